@@ -18,7 +18,10 @@ fn segments(harness: &ModelHarness) -> Vec<u64> {
 
 /// A WAL on a full disk. An idle partition's entry lies in its second segment.
 fn full_wal(options: Options) -> ModelHarness {
-    let mut harness = ModelHarness::opened(1, options);
+    fill(ModelHarness::opened(1, options))
+}
+
+fn fill(mut harness: ModelHarness) -> ModelHarness {
     for i in 0..40 {
         harness.append_entry(0, &[i; 6000]).unwrap();
         if segments(&harness)[1] < harness.wal().stats().bytes && harness.partition(9).entries.is_empty() {
@@ -119,6 +122,11 @@ fn recovery_skips_checkpoint_that_begins_in_reclaimed_segment() {
                     report.bad_checkpoints
                 );
                 assert!(harness.check_all());
+                if harness.wal().stats().spares == 0 {
+                    // Checkpoints and this recovery have used the entire reserve. The next recovery needs a segment, so
+                    // the WAL must first run long enough to reclaim one.
+                    harness.idle_for(Duration::from_millis(100));
+                }
                 harness.close();
                 harness.open().unwrap_or_else(|e| panic!("{context}, again: {e}"));
                 assert!(harness.check_all());
@@ -127,6 +135,15 @@ fn recovery_skips_checkpoint_that_begins_in_reclaimed_segment() {
     }
     println!("{kinds:?}");
     assert!(kinds.iter().all(|n| *n > 0), "{kinds:?}");
+}
+
+/// Regression: a checkpoint of the untrimmed state exceeded the reserve and stalled, so no later one could start.
+#[test]
+fn trim_frees_full_disk_although_large_checkpoint_has_stalled() {
+    let mut harness = full_wal(Options { checkpoint_every: 148 << 10, ..tiny_options() });
+    trim_and_reclaim(&mut harness, true);
+    assert!(harness.await_space());
+    assert!(harness.check_all());
 }
 
 /// As long as all segments exist, recovery needs no checkpoint.
@@ -148,8 +165,12 @@ fn recovery_without_intact_checkpoint_replays_everything() {
 }
 
 /// A full WAL whose last segment is also filled with hard states: `hard_states` of them, or as many as fit.
-fn full_wal_with_hard_states(hard_states: u64) -> ModelHarness {
-    let mut harness = full_wal(Options { checkpoint_every: 96 << 10, ..tiny_options() });
+fn full_wal_with_hard_states(seed: u64, hard_states: u64) -> ModelHarness {
+    let mut harness = ModelHarness::opened(seed, Options { checkpoint_every: 96 << 10, ..tiny_options() });
+    // A segment rewrite copies the first segment into a spare. This entry is never trimmed, because the trim would
+    // otherwise free that spare at once, and there would always be room for another batch.
+    harness.append_entry(8, b"retained").unwrap();
+    let mut harness = fill(harness);
     // Checkpoints would free the segments that hold only hard states.
     harness.allows_checkpoints = false;
     for generation in 2..2 + hard_states {
@@ -159,7 +180,7 @@ fn full_wal_with_hard_states(hard_states: u64) -> ModelHarness {
         harness.drain();
     }
     harness.allows_checkpoints = true;
-    // One last batch trims everything, if it fits.
+    // One last batch trims the other partitions, if it fits.
     for partition in [0, 9] {
         let last = harness.commit_all(partition);
         let _ = harness.append_low_water(partition, last + 1);
@@ -202,10 +223,13 @@ fn has_room(harness: &mut ModelHarness) -> bool {
 #[ignore = "a search: `.ci/long` runs it"]
 fn reclaim_waits_for_reference_unless_no_batch_fits() {
     let (mut referenced_first, mut no_room, mut stuck) = (0, 0, 0);
-    for (hard_states, busy) in (20..90).flat_map(|hard_states| [(hard_states, false), (hard_states, true)]) {
-        let context = format!("{hard_states} hard states, busy {busy}");
+    let sweep = (20..90).flat_map(|hard_states| [(1, hard_states, false), (1, hard_states, true)]);
+    // If both checkpoints barely fit, the disk's timing decides whether the last batch references the second one.
+    let races = (2..12).flat_map(|seed| (36..39).map(move |hard_states| (seed, hard_states, true)));
+    for (seed, hard_states, busy) in sweep.chain(races) {
+        let context = format!("seed {seed}, {hard_states} hard states, busy {busy}");
         for corrupt in [true, false] {
-            let mut harness = full_wal_with_hard_states(hard_states);
+            let mut harness = full_wal_with_hard_states(seed, hard_states);
             if !await_reclaim(&mut harness, Duration::from_secs(2), busy) {
                 if corrupt {
                     stuck += 1;

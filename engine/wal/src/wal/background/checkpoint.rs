@@ -485,6 +485,23 @@ impl Checkpoints {
         }
     }
 
+    /// Abandons a checkpoint that has stalled on a full disk because its remainder exceeds the reserve, provided that a
+    /// batch was written since it captured the state. That batch may have trimmed or deleted most of the state, so the
+    /// checkpoint that starts next may fit. Otherwise the stalled checkpoint would block reclamation forever.
+    pub(crate) fn abandon_if_stalled(&mut self, core: &mut WalCore) {
+        let is_outdated = |job: &CheckpointJob| job.trailer.is_none() && job.lsn < core.growing.lsn;
+        // The reserve looks smaller than it is while the allocator prepares or recycles a segment.
+        let is_reserve_known = core.allocator.next.is_some() && !core.allocator.is_recycling();
+        if core.is_full()
+            && self.job.as_ref().is_some_and(is_outdated)
+            && is_reserve_known
+            && !self.has_work(core)
+            && self.frees_space(core)
+        {
+            self.abandon(core, "it exceeds the reserve of the full disk");
+        }
+    }
+
     fn abandon(&mut self, core: &mut WalCore, reason: &'static str) {
         tracing::warn!(reason, "checkpoint abandoned");
         self.finish_job(core);
