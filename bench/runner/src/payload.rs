@@ -9,7 +9,6 @@
 use crate::random::{Random, mix};
 use bytes::{Bytes, BytesMut};
 use std::collections::VecDeque;
-use tidelog_io::CpuPrefetcher;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 
 /// The size of the stamp, which is also the minimum payload size.
@@ -20,8 +19,6 @@ const NOISE_SEED: u64 = 0x0074_6964_656C_6F67;
 const NOISE_BYTES_MIN: usize = 256 << 10;
 /// Payloads share allocations of about this size.
 const CHUNK_BYTES: usize = 1 << 20;
-/// How far ahead a chunk's memory is prefetched, because the chunks do not stay in a core's cache.
-const PREFETCH_DISTANCE_BYTES: usize = 3 << 10;
 /// The maximum number of full chunks retained for reuse.
 const FULL_CHUNKS_MAX: usize = 64;
 
@@ -124,12 +121,6 @@ impl PayloadGenerator {
             .slice_for(stamp, self.payload_bytes)
             .expect("the stream was generated for this length");
         self.chunk.extend_from_slice(noise);
-        if self.payload_bytes <= PREFETCH_DISTANCE_BYTES {
-            CpuPrefetcher::prefetch_for_write(
-                self.chunk.as_ptr().wrapping_add(PREFETCH_DISTANCE_BYTES),
-                self.payload_bytes,
-            );
-        }
         self.chunk.split().freeze()
     }
 

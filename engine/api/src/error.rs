@@ -193,7 +193,6 @@ impl Error {
 }
 
 impl From<RequestError> for Error {
-    #[cold]
     fn from(error: RequestError) -> Error {
         match error {
             RequestError::Unknown => Error::Unknown {

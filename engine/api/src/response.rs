@@ -250,7 +250,6 @@ impl Responder {
     }
 
     /// Fails the requests with an unknown outcome, because their records may or may not be in the log.
-    #[cold]
     fn fail_as_unknown(&mut self) {
         Responder { sink: self.sink.take(), ..*self }.fail(RequestError::Unknown);
     }

@@ -34,7 +34,7 @@ pub fn majority_value<T: Ord + Copy>(values: &mut [T]) -> Option<T> {
 ///
 /// # Panics
 /// If there are no voters or more than [`VOTERS_MAX`]. Configurations are validated when a replica is created.
-#[inline(always)]
+#[inline]
 pub(crate) fn majority_value_by<V: Copy, T: Ord + Copy + Default>(voters: &[V], value: impl Fn(V) -> T) -> T {
     match *voters {
         [only] => value(only),
@@ -46,7 +46,6 @@ pub(crate) fn majority_value_by<V: Copy, T: Ord + Copy + Default>(voters: &[V], 
     }
 }
 
-#[inline(never)]
 fn majority_value_by_sorting<V: Copy, T: Ord + Copy + Default>(voters: &[V], value: impl Fn(V) -> T) -> T {
     let mut values = [T::default(); VOTERS_MAX];
     let values = values.get_mut(..voters.len()).expect("more voters than a configuration may have");

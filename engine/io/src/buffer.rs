@@ -68,7 +68,7 @@ impl IdleBuffers {
 
     /// Retains `region` for reuse if it fits within `bytes_max` or is the only idle buffer, and evicts it otherwise.
     /// Other size classes are evicted first to make room, so that sizes that are no longer used do not linger.
-    #[inline(always)]
+    #[inline]
     fn retain_or_evict(&mut self, class: usize, region: Region, bytes_max: usize) {
         if self.bytes + region.capacity() <= bytes_max || self.make_room(class, region.capacity(), bytes_max)
         {
@@ -80,7 +80,6 @@ impl IdleBuffers {
     }
 
     /// Evicts idle buffers of size classes other than `class`. Returns whether `bytes` more can be retained afterwards.
-    #[cold]
     fn make_room(&mut self, class: usize, bytes: usize, bytes_max: usize) -> bool {
         while self.bytes > 0 && self.bytes + bytes > bytes_max {
             let others = (0..CLASSES).filter(|other| *other != class);
@@ -159,7 +158,6 @@ impl Region {
 
     /// Returns the region's memory to the kernel immediately. Otherwise one long-lived buffer would keep its whole slab
     /// resident.
-    #[cold]
     fn evict(self) {
         let Some(slab) = self.slab.as_ref().filter(|slab| Arc::strong_count(slab) > 1) else { return };
         if slab.is_huge.swap(false, Ordering::Relaxed) {
@@ -232,7 +230,6 @@ impl BufferPool {
         AlignedBuf { region: ManuallyDrop::new(region), len, pool: self.clone() }
     }
 
-    #[cold]
     fn allocate(&self, capacity: usize) -> Region {
         self.take_from_new_slab(capacity).unwrap_or_else(|| Region::new(capacity))
     }
@@ -266,7 +263,7 @@ impl BufferPool {
         buffer
     }
 
-    #[inline(always)]
+    #[inline]
     fn recycle(&self, mut region: Region) {
         if region.in_arena {
             if let Some(arena) = &self.shared.arena {

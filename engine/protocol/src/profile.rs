@@ -69,7 +69,7 @@ impl Cost {
         }
     }
 
-    #[inline(always)]
+    #[inline]
     const fn write(appends: usize, payload_bytes: usize) -> Cost {
         let bytes = appends.wrapping_mul(Cost::APPEND_BYTES).wrapping_add(payload_bytes); // the frame size bounds both values
         Cost {
@@ -128,7 +128,7 @@ pub enum AuditPolicy {
 
 impl Request {
     /// Returns the request's required permission, cost and route.
-    #[inline(always)] // inlined so that a caller pays only for the fields that it uses
+    #[inline]
     pub fn profile(&self) -> RequestProfile<'_> {
         use AuditPolicy::{Always, Never, Once};
         use Permission::*;

@@ -201,7 +201,6 @@ impl Records {
 
     /// Appends the records of a Kafka batch that come after those already in `decoded`. Returns the batch's decoded
     /// size in bytes.
-    #[inline(never)]
     fn decode_kafka(
         &self,
         header: &RecordHeader,

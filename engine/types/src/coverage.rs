@@ -91,7 +91,6 @@ thread_local! {
 
 impl Branch {
     /// Records that this thread has taken the branch.
-    #[cold]
     pub fn mark(self) {
         COUNTS.with(|counts| counts[self as usize].update(|count| count.wrapping_add(1)));
     }

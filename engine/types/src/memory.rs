@@ -1,5 +1,5 @@
 //! Memory helpers for per-partition state, of which a shard holds thousands of instances: fields that are allocated
-//! only on first use, and prefetching into the CPU caches.
+//! only on first use.
 
 use core::ops::{Deref, DerefMut};
 use std::collections::{BTreeMap, VecDeque};
@@ -82,31 +82,5 @@ impl<T: ConstDefault + Eq> Eq for LazyBox<T> {}
 impl<T: ConstDefault + core::fmt::Debug> core::fmt::Debug for LazyBox<T> {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         T::fmt(self, f)
-    }
-}
-
-/// Why the shard is about to poll a replica. It determines which fields are worth prefetching.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum PollPurpose {
-    /// Entries are about to be appended to the replica's log.
-    Append,
-    /// Entries have become durable or committed, or the event-loop iteration is ending.
-    Other,
-}
-
-/// Prefetches memory that will be needed soon into the CPU caches. Prefetching does not block, so many cache misses can
-/// overlap.
-pub trait Prefetch {
-    /// Prefetches the bytes of the referenced value, but not the memory that it points to.
-    fn prefetch<T: ?Sized>(value: &T);
-
-    /// Prefetches the first and the last element of a queue, or the next slot of an empty one.
-    #[inline]
-    fn prefetch_ends<T>(queue: &VecDeque<T>) {
-        match queue.front().zip(queue.back()) {
-            Some((first, last)) => [first, last].into_iter().for_each(Self::prefetch),
-            None if queue.capacity() > 0 => Self::prefetch(queue.as_slices().0),
-            None => {}
-        }
     }
 }

@@ -503,7 +503,7 @@ fn neutral_word(payload_crc: u32) -> [u8; 8] {
 }
 
 /// Computes the checksum of `header[4..]`, which begins with `payload_crc`. The header includes its extension, if any.
-#[inline(always)]
+#[inline]
 fn header_checksum<const N: usize>(header: &[u8; N], payload_crc: u32) -> u32 {
     #[repr(align(8))]
     struct Aligned<T>(T);
@@ -666,13 +666,8 @@ impl RecordHeader {
     ///
     /// # Errors
     /// If the bytes are not a valid header.
+    #[inline]
     pub fn decode(bytes: &[u8]) -> Result<RecordHeader, RecordError> {
-        RecordHeader::decode_inlined(bytes)
-    }
-
-    /// The body of [`Self::decode`]. It is always inlined, so that the header is built directly in the caller's frame.
-    #[inline(always)]
-    fn decode_inlined(bytes: &[u8]) -> Result<RecordHeader, RecordError> {
         let short = |need| RecordError::Short { have: bytes.len(), need };
         let header: &[u8; HEADER_BYTES] = bytes.first_chunk().ok_or(short(HEADER_BYTES))?;
         let flags = header[14];
@@ -737,13 +732,9 @@ impl RecordHeader {
     ///
     /// # Errors
     /// If the bytes are not a valid record.
+    #[inline]
     pub fn decode_record(bytes: &[u8]) -> Result<(RecordHeader, &[u8]), RecordError> {
-        RecordHeader::decode_record_inlined(bytes)
-    }
-
-    #[inline(always)]
-    fn decode_record_inlined(bytes: &[u8]) -> Result<(RecordHeader, &[u8]), RecordError> {
-        let header = RecordHeader::decode_inlined(bytes)?;
+        let header = RecordHeader::decode(bytes)?;
         let need = header.record_bytes();
         let record = bytes.get(..need).ok_or(RecordError::Short { have: bytes.len(), need })?;
         let (payload, padding) = record[header.header_bytes()..].split_at(header.payload_len as usize);
@@ -940,7 +931,7 @@ impl<'a> Iterator for Records<'a> {
         if self.rest.is_empty() {
             return None;
         }
-        match RecordHeader::decode_record_inlined(self.rest) {
+        match RecordHeader::decode_record(self.rest) {
             Ok((header, payload)) => {
                 let offset = self.offset;
                 self.offset += header.record_bytes();

@@ -189,7 +189,6 @@ impl Inbound {
     }
 
     /// Completes the current frame if all of its large payload has arrived.
-    #[inline(never)]
     fn finish_large_payload(&mut self) -> Result<(), WireError> {
         if self.arrived_bytes() < self.awaited_bytes {
             return Ok(());
@@ -200,7 +199,7 @@ impl Inbound {
     }
 
     /// Completes the current frame with `payload`, after checking and removing its padding.
-    #[inline(always)]
+    #[inline]
     fn complete_with_payload(&mut self, mut payload: Bytes) -> Result<(), WireError> {
         let len = self.header.payload_len as usize;
         if payload.len() > len {
@@ -229,7 +228,7 @@ impl Inbound {
     }
 
     /// Advances to the next frame, if the current one is complete.
-    #[inline(always)]
+    #[inline]
     pub fn advance(&mut self) {
         if self.awaited_part != AwaitedPart::Nothing {
             return;
@@ -301,7 +300,7 @@ impl Inbound {
     }
 
     /// Lends out the buffers for the next receive. All complete frames must have been consumed.
-    #[inline(always)]
+    #[inline]
     pub fn lend_buffer(&mut self) -> RecvBuffer {
         self.lent_bytes = self.next_buffer_bytes();
         let limit = self.receive_limit();
@@ -345,7 +344,6 @@ impl Inbound {
     }
 
     /// Gives `bytes` a capacity of at least `len` and not much more, in memory that no payload refers to.
-    #[inline(never)]
     fn replace_buffer(&mut self, len: usize) {
         let reclaim =
             |bytes: &mut BytesMut| bytes.try_reclaim(len - bytes.len()) && bytes.capacity() <= 2 * len;
@@ -364,7 +362,7 @@ impl Inbound {
     }
 
     /// Takes back the lent buffers after a receive has written `bytes` bytes into them.
-    #[inline(always)]
+    #[inline]
     pub fn return_buffer(&mut self, buffer: RecvBuffer, bytes: usize) {
         self.adapt_size(bytes, buffer.free() == 0 && self.one_by_one_remaining == 0);
         (self.aligned, self.bytes) = (buffer.aligned, buffer.bytes);

@@ -271,7 +271,7 @@ impl Pipe {
     ///
     /// # Errors
     /// If the connection is broken, or its layer has failed.
-    #[inline(always)]
+    #[inline]
     pub fn complete_receive(&mut self, io: &mut dyn Io, completion: Completion) -> Result<usize, IoError> {
         self.receiving = false;
         match completion.result? {
@@ -298,7 +298,6 @@ impl Pipe {
     }
 
     /// Decodes received bytes into the frame buffer, and sends any response of the layer.
-    #[inline(never)] // keeps this stack frame out of the plaintext path
     fn receive_through_layer(&mut self, io: &mut dyn Io, mut bytes: BytesMut) -> Result<(), IoError> {
         let Some(layered) = self.layer_state.as_mut().filter(|it| !it.failed && !self.closing) else {
             return Ok(());
@@ -344,7 +343,7 @@ impl Pipe {
     ///
     /// # Errors
     /// If the connection is broken.
-    #[inline(always)]
+    #[inline]
     pub fn complete_send(&mut self, io: &mut dyn Io, completion: Completion) -> Result<bool, IoError> {
         let Some(layered) = &mut self.layer_state else {
             self.sending = false;

@@ -75,7 +75,6 @@ impl<T> Slab<T> {
         entry.key
     }
 
-    #[cold]
     fn grow(&mut self) -> usize {
         let slot = self.slots.len();
         assert!(slot as u64 <= SLOT_MASK, "bounds elsewhere keep a slab below 2^{SLOT_BITS} entries");

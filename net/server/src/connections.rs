@@ -377,8 +377,6 @@ impl Connections {
         }
     }
 
-    #[cold]
-    #[inline(never)]
     fn remove(&mut self, key: SlabKey) {
         self.table.remove(key);
     }

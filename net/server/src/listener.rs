@@ -77,8 +77,6 @@ impl Listener {
     }
 
     /// Handles a completed accept.
-    #[cold]
-    #[inline(never)]
     pub(crate) fn on_accept(&mut self, cx: &mut NetContext<'_>, result: Result<Output, IoError>) {
         self.accepting = false;
         match result {
@@ -134,8 +132,6 @@ impl Listener {
 
     /// Returns the first frame of a connection if it is complete, and otherwise receives more. If a frame is returned,
     /// the listener no longer owns the connection, and the caller must hand it to a new owner.
-    #[cold]
-    #[inline(never)]
     pub(crate) fn identify(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Option<FirstFrame> {
         let requires_tls = cx.connections.tls.as_ref().map(|tls| tls.is_required);
         let connection = cx.connections.get_mut(key)?;

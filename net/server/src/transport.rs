@@ -93,8 +93,6 @@ impl NetTransport {
             || self.listener.handshakes.deadline().is_some()
     }
 
-    #[cold]
-    #[inline(never)]
     fn pending_work_deadline(&self) -> Option<Monotonic> {
         let immediately =
             (self.peers.has_deferred() || self.connections.needs_poll).then(|| self.ticker.last_tick());
@@ -106,8 +104,6 @@ impl NetTransport {
         ])
     }
 
-    #[cold]
-    #[inline(never)]
     fn run_timers(&mut self, io: &mut dyn Io, events: &mut Vec<TransportEvent>) {
         self.connections.needs_poll = false;
         self.peers.take_deferred(events);
@@ -132,7 +128,6 @@ impl NetTransport {
         self.ticker.schedule_wakeup(self.peers.is_fully_connected());
     }
 
-    #[inline(never)]
     fn start_sends(&mut self, io: &mut dyn Io) {
         self.clients.counters.record_latencies(io);
         // Any completed send can free memory and so resume a throttled client. While a client is waiting, every
@@ -157,7 +152,6 @@ impl NetTransport {
     }
 
     /// Runs at most one TLS handshake step, and drains the queued steps of closed connections.
-    #[cold]
     fn run_handshakes(&mut self, io: &mut dyn Io, events: &mut Vec<TransportEvent>) {
         let mut may_run_step = true;
         loop {
@@ -179,7 +173,7 @@ impl NetTransport {
         }
     }
 
-    #[inline(always)]
+    #[inline]
     fn on_received(
         &mut self,
         io: &mut dyn Io,
@@ -243,7 +237,6 @@ impl NetTransport {
     }
 
     /// Handles a connection that the other end closed, or that broke.
-    #[cold]
     fn on_disconnect(
         &mut self,
         io: &mut dyn Io,

@@ -128,7 +128,6 @@ impl ProposalBatch<'_> {
     }
 
     /// Admits or rejects a proposal that has no records.
-    #[inline(never)]
     fn admit_control(&mut self, proposal: Proposal) -> Result<Admitted, Rejection> {
         let entry = match self.replica.decide_control(self.clock, proposal)? {
             Decision::Append(control) => NewEntry::from_control(control),
@@ -145,7 +144,7 @@ impl ProposalBatch<'_> {
     }
 
     /// Checks that the leader may append this entry now.
-    #[inline(always)]
+    #[inline]
     fn check_capacity(&self, entry: &NewEntry) -> Result<(), Rejection> {
         if self.is_transferring {
             return Err(Rejection::Transferring);
@@ -369,7 +368,6 @@ impl Replica {
     /// Rejects a request whose session has expired by `now`. The log must contain an entry whose timestamp proves the
     /// expiry, because otherwise the next leader, whose clock may be behind, could admit the rejected request. If no
     /// entry is late enough, a no-op is appended.
-    #[cold]
     fn reject_expired_session(
         &mut self,
         clock: Clock,

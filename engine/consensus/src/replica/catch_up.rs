@@ -102,7 +102,6 @@ impl Replica {
         if needs_removed_entries && has_room() { self.offer_snapshot_point(clock, peer) } else { None }
     }
 
-    #[cold]
     fn offer_snapshot_point(
         &mut self,
         clock: Clock,
@@ -278,7 +277,7 @@ impl Replica {
     /// Returns the last removed index if a snapshot point would restore lost state or allow corrupt entries to be
     /// dropped, and `None` otherwise. Corruption may hide the log's settings, so a replica with a state machine
     /// requests one too.
-    #[inline(always)]
+    #[inline]
     pub fn needed_snapshot_point(&self) -> Option<Index> {
         let removed = self.log.snapshot_point().index;
         let is_needed = self.log.has_removed_unknown_entries() && !self.environment.has_state_machine

@@ -137,7 +137,7 @@ impl Replica {
 
     /// Accepts `from` as the leader of `generation`, which must not be below the local generation. Returns false if
     /// that generation already has a different leader, which a correct peer never claims.
-    #[inline(always)]
+    #[inline]
     pub(super) fn accept_leader(
         &mut self,
         clock: Clock,
@@ -169,7 +169,7 @@ impl Replica {
 
     /// Reconciles the log with the entries of a matching append: skips known entries, truncates conflicting ones, and
     /// appends the rest. Returns false, and appends nothing, if no correct leader would send them.
-    #[inline(always)]
+    #[inline]
     fn append_entries(&mut self, clock: Clock, received: Entries<'_>, effects: &mut Effects) -> bool {
         let entries = received.metas;
         let is_in_log = |entry: &&EntryMeta| self.log.contains(entry.position);
@@ -197,7 +197,6 @@ impl Replica {
 
     /// Reports a leader that is missing committed entries, which means that some replica has violated invariant 8. The
     /// local entries are left untouched.
-    #[cold]
     pub(super) fn report_contradiction(
         &mut self,
         leader: NodeId,
@@ -212,7 +211,6 @@ impl Replica {
         }
     }
 
-    #[cold]
     pub(super) fn truncate(&mut self, clock: Clock, keep: Index, effects: &mut Effects) {
         // Invariant 8. The caller has already compared the append with the committed entries.
         assert!(
@@ -383,7 +381,7 @@ fn is_well_formed(append: &Append, entries: &[EntryMeta]) -> bool {
 }
 
 /// Whether an entry has the fields of its kind, and no others.
-#[inline(always)]
+#[inline]
 pub(super) fn has_valid_content(entry: &EntryMeta) -> bool {
     let has_no_records = || entry.batch == BatchHead::NONE && entry.session.is_none();
     entry.offset.0 <= NUMBER_MAX

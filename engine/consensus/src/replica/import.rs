@@ -160,7 +160,6 @@ impl Replica {
 
     /// Returns the timestamp for an entry without records, if replicated time is frozen for that entry. Time is not
     /// frozen for a cursor, because it expires in real time and is imported after all records.
-    #[cold]
     pub(super) fn frozen_timestamp(&self, control: &Control) -> Option<ReplicatedMs> {
         let is_frozen = match control {
             Control::Settings { settings, .. } => settings.is_restoring(),

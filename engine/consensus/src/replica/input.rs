@@ -94,7 +94,7 @@ impl Replica {
     ///
     /// # Panics
     /// If the conditions of [`Input::SnapshotTaken`] or [`Input::RaiseLowWater`] do not hold.
-    #[inline(always)] // callers pass a constant variant, so only its arm remains after inlining
+    #[inline]
     pub fn handle(&mut self, clock: Clock, input: Input<'_>, effects: &mut Effects) -> bool {
         let ops_before = effects.log_ops.len();
         match input {

@@ -186,7 +186,7 @@ impl Replica {
     }
 
     /// Like `append_new_entry`, but uses `timestamp_override`, if set, instead of the current replicated time.
-    #[inline(always)]
+    #[inline]
     pub(super) fn append_new_entry_at(
         &mut self,
         clock: Clock,
@@ -227,7 +227,7 @@ impl Replica {
     /// Returns the first peer at or after `start_slot` in [`Self::peers`] for which [`Self::take_snapshot_point`] or
     /// [`Self::take_append`] has work, together with its slot and its next index. `sendable` is the last entry that the
     /// shard can send.
-    #[inline(always)]
+    #[inline]
     pub fn next_recipient(&self, start_slot: usize, sendable: Index) -> Option<(usize, Member, Index)> {
         let (snapshot_point, last) = (self.log.snapshot_point().index, self.log.last().index.min(sendable));
         let peers = self.progress().get(start_slot..)?;
@@ -388,14 +388,13 @@ impl Replica {
     }
 
     /// Responds to the confirmed reads, and begins a heartbeat round if other reads are waiting for one.
-    #[inline(always)]
+    #[inline]
     pub(super) fn serve_reads(&mut self, clock: Clock, effects: &mut Effects) {
         if self.status().awaits_leadership_confirmation {
             self.serve_waiting_reads(clock, effects);
         }
     }
 
-    #[inline(never)]
     fn serve_waiting_reads(&mut self, clock: Clock, effects: &mut Effects) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let has_shard_heartbeat_quorum = leader.has_shard_heartbeat_quorum(&self.membership);
@@ -488,7 +487,7 @@ impl Replica {
     }
 
     /// Handles the response to an append or a heartbeat.
-    #[inline(always)]
+    #[inline]
     pub(super) fn on_reply(
         &mut self,
         clock: Clock,
@@ -622,7 +621,6 @@ impl Replica {
     }
 
     /// Stops counting `node` towards quorums, because it lost confirmed entries. Its log matches at most up to `end`.
-    #[cold]
     pub(super) fn mark_peer_lost(&mut self, node: NodeId, end: Index, effects: &mut Effects) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(node) else { return };

@@ -87,7 +87,7 @@ use removal_notices::RemovalNotices;
 use repair::DenialTally;
 use std::sync::Arc;
 use tickets::Tickets;
-use tidelog_types::memory::{LazyBox, PollPurpose, Prefetch};
+use tidelog_types::memory::LazyBox;
 use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId, Offset, PartitionId, Ticket};
 
 /// The maximum number of pending hard-state writes. Without this limit, a hung disk would accumulate one write for each
@@ -314,7 +314,6 @@ impl Replica {
     }
 
     /// Decides whether to handle a message from an earlier or later generation.
-    #[cold]
     fn accepts_other_generation(
         &mut self,
         clock: Clock,
@@ -387,7 +386,7 @@ impl Replica {
 
     /// Returns the time at which [`Self::tick`] is next due, or `bound` if that is earlier. The bound saves a busy
     /// leader from checking whether it is idle.
-    #[inline(always)]
+    #[inline]
     pub fn deadline_before(&self, bound: Monotonic) -> Monotonic {
         let deadline = match &self.state {
             RoleState::Leader(_) if self.excluded => Monotonic(0),
@@ -484,7 +483,7 @@ impl Replica {
     }
 
     /// Returns the replica's watermarks.
-    #[inline(always)] // most callers use one of the marks
+    #[inline]
     pub fn watermarks(&self) -> Watermarks {
         let last = self.log.last().index;
         if let Some(replaced) = self.replaced_log() {
@@ -571,24 +570,6 @@ impl Replica {
         }
     }
 
-    /// Prefetches the memory that polling the replica will touch, `DEPTH` (1 or 2) pointer hops away from the replica.
-    /// Each depth reads the memory that the previous depth prefetched.
-    #[inline(always)]
-    pub fn prefetch<P: Prefetch, const DEPTH: usize>(&self, purpose: PollPurpose) {
-        if DEPTH == 1 && purpose == PollPurpose::Append {
-            self.tickets.prefetch::<P>();
-            self.log.prefetch::<P>();
-        }
-        let RoleState::Leader(leader) = &self.state else { return };
-        if DEPTH == 1 {
-            return P::prefetch(&**leader);
-        }
-        leader.progress.as_slice().iter().for_each(P::prefetch);
-        if purpose == PollPurpose::Append {
-            P::prefetch_ends(&leader.uncommitted_sizes);
-        }
-    }
-
     /// See [`PendingMarks::replaced_log`].
     #[inline]
     fn replaced_log(&self) -> Option<&pending_marks::ReplacedLog> {
@@ -625,7 +606,7 @@ impl Replica {
     }
 
     /// Emits a log operation. Its ticket represents the current end of the log and the current generation.
-    #[inline(always)]
+    #[inline]
     fn emit_log_op(&mut self, kind: LogOpKind, effects: &mut Effects) -> Ticket {
         let ticket = self.tickets.issue(self.log.last().index, self.generation);
         effects.log_ops.push(LogOp { ticket, kind });
@@ -634,7 +615,6 @@ impl Replica {
 
     /// Adopts `generation` and `vote` as the hard state, which becomes durable before any message asserts it
     /// (invariants 1, 2, 9).
-    #[cold]
     fn save_hard_state(
         &mut self,
         clock: Clock,
@@ -661,7 +641,6 @@ impl Replica {
 
     /// Becomes a follower without a leader, in the same generation. Requests that were waiting on the leadership are
     /// rejected.
-    #[cold]
     fn step_down(&mut self, clock: Clock, effects: &mut Effects) {
         if self.is_leader() {
             let fresh_since = self.fresh_since(clock);
@@ -683,7 +662,7 @@ impl Replica {
     }
 
     /// Queues a message that asserts the current generation, and anything else that `ticket` makes durable.
-    #[inline(always)]
+    #[inline]
     fn send_after_ticket(
         &mut self,
         to: Member,

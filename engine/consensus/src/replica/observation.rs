@@ -54,7 +54,7 @@ pub enum Observation<'a> {
 
 impl Replica {
     /// Records a fact that the shard has observed at `now`.
-    #[inline(always)] // callers name the variant, so only its arm remains
+    #[inline]
     pub fn observe(&mut self, now: Monotonic, observation: Observation<'_>) {
         match observation {
             Observation::ChannelUp(node) => self.peer_up(node),

@@ -32,7 +32,6 @@ impl Overhead<'_> {
             && self.holds_only_overhead()
     }
 
-    #[cold]
     fn holds_only_overhead(self) -> bool {
         let state = self.0.newest_state();
         // The chunks of a restored snapshot may be the only copy of the state machine's state.

@@ -291,7 +291,7 @@ impl Progress {
     }
 
     /// Records that the peer confirmed everything up to `matched`. Returns whether that is progress.
-    #[inline(always)]
+    #[inline]
     pub(super) fn confirm(&mut self, matched: Index, now: Monotonic) -> bool {
         self.is_down = false;
         let made_progress = matched > self.matched;
@@ -320,7 +320,6 @@ impl Progress {
 
     /// Handles the rejection of an append after `prev`. `match_hint` is the highest index at which the logs may match,
     /// or `None` if that is below the leader's `snapshot_point`.
-    #[cold]
     pub(super) fn on_rejected(
         &mut self,
         prev: Index,
@@ -367,7 +366,6 @@ impl Progress {
         self.needs_removed_entries = true;
     }
 
-    #[cold]
     fn probe_from(&mut self, next: Index) {
         self.mode = ProgressMode::Probe { sent_at: None };
         self.next = next;

@@ -62,7 +62,7 @@ impl Replica {
     }
 
     /// Switches to the log's newest configuration, after the log has changed.
-    #[inline(always)]
+    #[inline]
     pub(super) fn refresh_configuration(&mut self, now: Monotonic) {
         let newest = self
             .log
@@ -74,7 +74,6 @@ impl Replica {
         }
     }
 
-    #[cold]
     fn switch_configuration(&mut self, now: Monotonic, newest: Arc<Configuration>) {
         self.membership = self.membership.with_configuration(self.membership.local(), newest).into();
         if let Some(confirmed) = &mut self.previously_acked {
@@ -225,7 +224,6 @@ impl Replica {
         self.finish_change(clock, configured_at, effects);
     }
 
-    #[cold]
     fn finish_change(&mut self, clock: Clock, configured_at: Position, effects: &mut Effects) {
         if self.membership.configuration().is_joint() {
             tidelog_types::Branch::JointInherited.mark_if(configured_at.generation < self.generation);
@@ -268,7 +266,7 @@ impl Replica {
 
     /// Sends removal notices to former members that have reconnected, or that this follower has not notified yet.
     /// Called when a heartbeat is due at the leader or arrives at a follower.
-    #[inline(always)]
+    #[inline]
     pub(super) fn notify_former_members(&mut self, effects: &mut Effects) {
         let configured_at = self.log.configured_at();
         if configured_at != Position::ZERO
@@ -280,7 +278,6 @@ impl Replica {
     }
 
     /// Sends the notices that are due under the committed configuration of the entry at `configured_at`.
-    #[inline(never)]
     fn send_removal_notices(&mut self, configured_at: Position, effects: &mut Effects) {
         if !self.removal_notices.is_announced(configured_at) && !self.is_leader() {
             let former = self.former_members();

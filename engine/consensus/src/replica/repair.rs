@@ -96,7 +96,6 @@ impl Replica {
 
     /// Accepts verified entries from a peer. Those that are corrupt here become [`LogOpKind::Repair`] operations, for
     /// which the caller has the bytes.
-    #[cold]
     pub(super) fn repair(&mut self, clock: Clock, fetched: Entries<'_>, effects: &mut Effects) {
         let mut remaining = fetched.metas;
         while let Some((first, _)) = remaining.split_first() {
@@ -202,7 +201,7 @@ impl Replica {
 
     /// Returns the last entry that a state machine at `applied` may apply: it is committed and durable here, with no
     /// corrupt entry in between. Corruption of entries that are already applied does not matter.
-    #[inline(always)]
+    #[inline]
     pub fn applicable_after(&self, applied: Index) -> Index {
         let end = self.log.high_water().min(self.counted_index());
         self.log.corrupt_from(applied.next()).map_or(end, |corrupt| end.min(corrupt.prev()))
@@ -243,7 +242,7 @@ impl Replica {
 
     /// Returns the last entry up to `end` that may be confirmed to the leader, and the ticket that must be durable
     /// first.
-    #[inline(always)]
+    #[inline]
     pub(super) fn confirmable(&self, end: Index) -> (Index, Ticket) {
         if !self.log.has_had_corruption() {
             return (end, self.tickets.covering(end));

@@ -58,7 +58,6 @@ impl Timestamps {
     }
 
     /// Computes the first timestamp of a tick.
-    #[inline(never)]
     fn read_clocks(
         &mut self,
         clock: Clock,

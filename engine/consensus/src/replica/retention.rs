@@ -36,7 +36,6 @@ impl Replica {
             .is_some_and(|pending| self.log_start_frees_enough(first, pending))
     }
 
-    #[cold]
     fn log_start_frees_enough(&self, first: Index, (entry_index, start): (Index, Index)) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
         let bytes_between = |from, to| self.log.bytes_from(from).saturating_sub(self.log.bytes_from(to));

@@ -28,7 +28,7 @@ impl AdmissionRules<'_> {
     }
 
     /// Checks an append against the seal, the fencing token, the expected offset and the quota.
-    #[inline(always)]
+    #[inline]
     pub(super) fn check_append(
         self,
         fence: Option<Fence>,
@@ -64,7 +64,6 @@ impl AdmissionRules<'_> {
     /// Whether the log has reached `quota`. A retention limit that fits within the quota may leave slightly more data
     /// than its size, and only further appends make retention continue. That excess does not count, because it would
     /// block those appends.
-    #[inline(never)]
     fn reaches_quota(self, quota: u64) -> bool {
         let (log, retention) = (self.0, self.0.newest_state().settings().retention_bytes);
         let is_within_retention =

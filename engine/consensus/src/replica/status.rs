@@ -106,8 +106,8 @@ pub struct Peer {
 }
 
 impl Replica {
-    /// Returns the replica's status. The call is inlined, so a caller pays only for the fields that it reads.
-    #[inline(always)] // so each field must come from inlined code that neither loops nor panics
+    /// Returns the replica's status.
+    #[inline]
     pub fn status(&self) -> Status {
         let leader = if let RoleState::Leader(leader) = &self.state { Some(leader) } else { None };
         Status {

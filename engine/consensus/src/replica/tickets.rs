@@ -7,7 +7,7 @@
 //! sent ([`crate::Replica::release`]).
 
 use std::collections::VecDeque;
-use tidelog_types::memory::{LazyBox, Prefetch};
+use tidelog_types::memory::LazyBox;
 use tidelog_types::{Generation, Index, Ticket};
 
 /// The state of the disk once `ticket` is durable.
@@ -54,7 +54,7 @@ impl Tickets {
     }
 
     /// Issues the ticket for an operation that leaves the log ending at `last`, with `generation` in the hard state.
-    #[inline(always)]
+    #[inline]
     pub(super) fn issue(&mut self, last: Index, generation: Generation) -> Ticket {
         self.issued = Ticket(self.issued.0 + 1);
         self.pending.push_back(PendingTicket { ticket: self.issued, last, generation });
@@ -108,7 +108,7 @@ impl Tickets {
     }
 
     /// Returns the ticket that makes the entries up to `index` durable, or 0 if they already are.
-    #[inline(always)]
+    #[inline]
     pub(super) fn covering(&self, index: Index) -> Ticket {
         if index <= self.durable_index {
             return Ticket(0);
@@ -116,11 +116,6 @@ impl Tickets {
         let slot = self.pending.partition_point(|pending| pending.last < index);
         let pending = self.pending.get(slot);
         pending.map(|p| p.ticket).expect("an entry of the log is durable or has a ticket")
-    }
-
-    /// Prefetches the memory that the next entry touches.
-    pub(super) fn prefetch<P: Prefetch>(&self) {
-        P::prefetch_ends(&self.pending);
     }
 
     /// Frees unused memory.

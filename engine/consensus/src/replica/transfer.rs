@@ -241,7 +241,6 @@ impl Replica {
         }
     }
 
-    #[cold]
     fn step_transfer(&mut self, clock: Clock, effects: &mut Effects) {
         let (last, committed) = (self.log.last().index, self.log.high_water());
         let (now, timeout, generation) = (clock.now, self.config.election_timeout, self.generation);

@@ -202,7 +202,6 @@ impl Corruption {
     }
 
     /// Returns the first corrupt range at or after `from` that has no pending repair.
-    #[cold]
     pub(crate) fn unrepaired_range_from(&self, from: Index) -> Option<(Index, Index)> {
         let mut from = from;
         while let Some((first, last)) = self.corrupt.first_from(from) {
@@ -226,7 +225,6 @@ impl Corruption {
     }
 
     /// Completes the repairs up to `ticket`, which is durable.
-    #[cold]
     pub(crate) fn finish_repairs(&mut self, ticket: Ticket) {
         while let Some(repair) = self.repairs.front().filter(|r| r.ticket <= ticket).copied() {
             self.remove(repair.first, repair.last);

@@ -10,7 +10,6 @@
 
 use crate::codec::{DecodeError, NumberReader, put_u64};
 use std::collections::VecDeque;
-use tidelog_types::memory::Prefetch;
 use tidelog_types::{EntryMeta, Index, Offset, Position};
 
 /// The maximum number of spans retained below the high-water mark of a busy log. It is lower in tests, which have short
@@ -67,13 +66,12 @@ impl EndOffsets {
         }
     }
 
-    #[inline(never)]
     fn span_at(&self, index: Index) -> Option<&OffsetSpan> {
         self.spans.get(self.spans_to(index).checked_sub(1)?)
     }
 
     /// Returns the last entry up to `index` whose end offset is known, and that offset.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn known_up_to(&self, index: Index) -> (Index, Offset) {
         match self.spans.back() {
             // Fast path, because each append looks up the end of the log.
@@ -105,7 +103,7 @@ impl EndOffsets {
     ///
     /// # Errors
     /// The offset at which the entry has to begin, or its lower bound.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn check_next(&self, entry: &EntryMeta) -> Result<(), Offset> {
         let previous = entry.position.index.prev();
         let (known, end) = self.known_up_to(previous);
@@ -124,7 +122,7 @@ impl EndOffsets {
     }
 
     /// Records a new or repaired entry that has passed the check.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn insert(&mut self, entry: &EntryMeta, high_water: Index) {
         let (previous, count) = (entry.position.index.prev(), entry.batch.count);
         self.expected.take_if(|expected| expected.0 == entry.position);
@@ -134,7 +132,6 @@ impl EndOffsets {
         }
     }
 
-    #[inline(never)]
     fn insert_slow(&mut self, entry: &EntryMeta, high_water: Index) {
         let (previous, count) = (entry.position.index.prev(), entry.batch.count);
         let slot = self.spans_to(previous);
@@ -200,11 +197,6 @@ impl EndOffsets {
     pub(crate) fn shrink(&mut self, high_water: Index) {
         self.spans.drain(..self.droppable_spans(high_water, IDLE_COMMITTED_SPANS_MAX));
         self.spans.shrink_to_fit();
-    }
-
-    /// Prefetches the memory that the next entry touches.
-    pub(crate) fn prefetch<P: Prefetch>(&self) {
-        self.spans.back().into_iter().for_each(P::prefetch);
     }
 
     pub(crate) fn encode(&self, high_water: Index, out: &mut Vec<u8>) {

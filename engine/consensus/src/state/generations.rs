@@ -109,7 +109,6 @@ impl Generations {
         self.run_at_or_before(index).or(self.runs.first()).map_or(Generation::ZERO, |run| run.generation)
     }
 
-    #[inline(never)]
     fn run_at_or_before(&self, index: Index) -> Option<&GenerationStart> {
         let next_run = self.runs.partition_point(|run| run.first <= index);
         next_run.checked_sub(1).and_then(|slot| self.runs.get(slot))
@@ -141,7 +140,6 @@ impl Generations {
         self.last = entry.index;
     }
 
-    #[cold]
     fn begin_run(&mut self, entry: Position) {
         let last = self.last();
         assert!(entry.index == last.index.next(), "a log is dense: {:?} after {:?}", entry, last);

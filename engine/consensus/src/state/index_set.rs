@@ -66,7 +66,6 @@ impl IndexSet {
     }
 
     /// This is out of line, because the sets of a healthy log are empty and are queried many times for each entry.
-    #[cold]
     fn search(&self, from: Index) -> Option<(Index, Index)> {
         let slot = self.ranges.partition_point(|(_, last)| *last < from);
         self.ranges.get(slot).map(|(first, last)| (from.max(*first), *last))

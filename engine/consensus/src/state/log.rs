@@ -28,7 +28,7 @@ use crate::state::snapshot_point::SnapshotPoint;
 use core::time::Duration;
 use std::sync::Arc;
 use tidelog_types::limits::KAFKA_RECORDS_MAX;
-use tidelog_types::memory::{LazyBox, Prefetch};
+use tidelog_types::memory::LazyBox;
 use tidelog_types::{
     EntryMeta, Fence, Generation, Index, Monotonic, Offset, Position, RecordKind, ReplicatedMs, ResourceId,
     SessionKey, SessionRef, Ticket,
@@ -109,7 +109,7 @@ impl Log {
 
     /// Returns the offset of the next record. It is not known after an unknown entry, or directly after a snapshot
     /// point.
-    #[inline(always)]
+    #[inline]
     pub fn next_offset(&self) -> Option<Offset> {
         self.end_offsets.end_of(self.last().index)
     }
@@ -286,7 +286,7 @@ impl Log {
     }
 
     /// Whether entries were removed before their effects were known.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn has_removed_unknown_entries(&self) -> bool {
         let is_removed = |index: Index| index <= self.snapshot_point().index;
         self.unknown_from(Index(1)).is_some_and(is_removed)
@@ -489,7 +489,7 @@ impl Log {
     /// # Errors
     /// If the entry does not fit its session, or does not begin at the log's end offset. The entry is then not
     /// appended.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn append(&mut self, entry: &EntryMeta) -> Result<(), SessionFault> {
         self.end_offsets
             .check_next(entry)
@@ -545,7 +545,7 @@ impl Log {
     }
 
     /// Appends an entry that the session table has accepted.
-    #[inline(always)]
+    #[inline]
     pub(super) fn push(&mut self, entry: &EntryMeta) {
         self.generations.push(entry.position);
         self.end_offsets.insert(entry, self.high_water);
@@ -568,7 +568,7 @@ impl Log {
     }
 
     /// Raises the high-water mark to at least `mark`. The state changes up to there take effect.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn commit(&mut self, mark: Index) {
         self.high_water = self.high_water.max(mark);
         self.log_starts.commit(self.high_water);
@@ -866,14 +866,6 @@ impl Log {
         let last = if removed { Index(u64::MAX) } else { self.last().index };
         self.configurations = Configurations::decode(input, last)?;
         Ok(())
-    }
-
-    /// Prefetches the memory that the next entry touches.
-    #[inline(always)]
-    pub(crate) fn prefetch<P: Prefetch>(&self) {
-        self.end_offsets.prefetch::<P>();
-        self.size.prefetch::<P>();
-        self.sessions.prefetch::<P>();
     }
 
     /// Frees unused memory.

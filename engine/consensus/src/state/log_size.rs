@@ -13,7 +13,7 @@
 use crate::codec::{DecodeError, NumberReader, put_u64};
 use std::collections::VecDeque;
 use tidelog_types::limits::BATCH_BYTES_MAX;
-use tidelog_types::memory::{LazyBox, Prefetch};
+use tidelog_types::memory::LazyBox;
 use tidelog_types::{Control, EntryMeta, Index, Offset, RecordKind, ReplicatedMs};
 
 /// The maximum number of samples; beyond it, they are thinned out to half. At 12 KiB, they make up most of the memory
@@ -186,7 +186,7 @@ impl LogSize {
     }
 
     /// Accounts for an appended entry.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn push(&mut self, entry: &EntryMeta) {
         if self.total_bytes >= self.next_sample_due.0 || entry.timestamp >= self.next_sample_due.1 {
             self.add_sample(entry);
@@ -202,7 +202,6 @@ impl LogSize {
         }
     }
 
-    #[cold]
     fn push_control(&mut self, entry: &EntryMeta) {
         if let Control::LogStart { index, .. } = entry.control {
             self.log_start = index;
@@ -215,7 +214,6 @@ impl LogSize {
         }
     }
 
-    #[inline(never)]
     fn add_sample(&mut self, entry: &EntryMeta) {
         let (index, offset, timestamp) = (entry.position.index, entry.offset, entry.timestamp);
         // The first entries of a newly created partition have no timestamp. They count as no older than the first entry
@@ -380,11 +378,6 @@ impl LogSize {
             Some(newer) if older_count > 0 && newer.previous_time <= time => newer.index,
             _ => older_count.checked_sub(1).map_or(Index::ZERO, |last| self.samples[last].index.next()),
         }
-    }
-
-    /// Prefetches the head of the samples.
-    pub(crate) fn prefetch<P: Prefetch>(&self) {
-        P::prefetch(&*self.samples);
     }
 
     /// Frees unused memory.

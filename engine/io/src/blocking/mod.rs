@@ -99,7 +99,6 @@ impl BlockingIo {
     }
 
     /// Advances the operations that wait for host name resolution.
-    #[cold]
     fn poll_resolver(&mut self) {
         loop {
             let next = self.resolver.advance(&mut self.ready);

@@ -254,7 +254,6 @@ impl UringIo {
     }
 
     /// Advances the operations that wait for host name resolution.
-    #[cold]
     fn poll_resolver(&mut self) {
         loop {
             let next = self.resolver.advance(&mut self.ready);
@@ -348,7 +347,6 @@ impl UringIo {
     }
 
     /// Handles the completions of polled writes.
-    #[inline(never)]
     fn reap_polled_completions(&mut self) {
         while let Some((user_data, result)) = self.polled.as_mut().and_then(PolledRing::next_completion) {
             if polled::is_declined(result) {

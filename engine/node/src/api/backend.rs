@@ -56,7 +56,6 @@ impl Forwarder {
         Forwarder { connect, client: OnceLock::new(), started_alone }
     }
 
-    #[cold]
     fn forward(&self, request: Request, send_options: &SendOptions, responder: Responder) -> Option<&Waker> {
         let client = match self.client.get().map_or_else(|| self.connect_client(), Ok) {
             Ok(client) => client,

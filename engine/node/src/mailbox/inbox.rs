@@ -17,13 +17,9 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use tidelog_io::{CpuPrefetcher, Waker};
+use tidelog_io::Waker;
 use tidelog_protocol::COALESCED_RECORD_BYTES_MAX;
 use tidelog_types::PartitionId;
-
-/// How many queue slots ahead a sender prefetches for writing. Queuing this many requests takes about as long as
-/// fetching a cache line from another core.
-const PREFETCH_DISTANCE: usize = 4;
 
 /// The state that the handles share with the shard.
 #[derive(Debug, Default)]
@@ -173,7 +169,7 @@ pub(crate) fn inbox(capacity: usize, waker: Waker, lifecycle: Arc<Lifecycle>) ->
 impl Inbox {
     /// Queues a request without waking the shard, and returns whether the caller must wake it. The request fails as
     /// *busy* if the queue is full, and as *unavailable* if the shard has stopped.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn enqueue(&self, request: Request, responder: Responder) -> bool {
         let mut buffer = self.shared.lock();
         let is_closed = buffer.is_closed;
@@ -187,10 +183,6 @@ impl Inbox {
         }
         let partition = request.partition().unwrap_or(PartitionId::CORE);
         let is_small = matches!(&request, Request::Write(Write::Append { batch, .. }) if batch.payload().len() <= COALESCED_RECORD_BYTES_MAX);
-        if let Some(last) = buffer.requests.back() {
-            // The shard was the last to use this memory, so it is probably in another core's cache.
-            CpuPrefetcher::prefetch_for_write(std::ptr::from_ref(last).wrapping_add(PREFETCH_DISTANCE), 1);
-        }
         buffer.requests.push_back(QueuedRequest::new(ReplyTo::Local(responder), partition, request));
         self.shared.queued.store(buffer.requests.len(), Ordering::Relaxed);
         !is_small

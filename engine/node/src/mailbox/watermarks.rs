@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use tidelog_consensus::Role;
-use tidelog_types::memory::Prefetch;
 use tidelog_types::{Generation, Index, NodeId};
 
 /// The watermarks of a partition on this node. `low_water - 1 <= applied <= min(high_water, durable)` always holds.
@@ -94,12 +93,6 @@ impl SharedWatermarks {
         self.flushed.store(watermarks.flushed.0, Ordering::Release);
         self.low_water.store(watermarks.low_water.0, Ordering::Release);
         self.first_readable.store(watermarks.first_readable.0, Ordering::Release);
-    }
-
-    /// Prefetches the memory that [`Self::publish`] touches.
-    pub(crate) fn prefetch<P: Prefetch>(&self) {
-        P::prefetch(&self.low_water);
-        P::prefetch(&self.high_water);
     }
 
     pub(crate) fn load(&self) -> Watermarks {

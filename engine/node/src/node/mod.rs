@@ -105,8 +105,6 @@ impl Node {
     }
 
     /// Does the node-wide work after a tick of the shard.
-    #[cold]
-    #[inline(never)]
     fn after_tick(&mut self, io: &mut dyn Io, outcome: TickOutcome) -> Result<TickOutcome, Error> {
         let Node { shard, events, role } = self;
         let needs_tick = match role {

@@ -44,8 +44,6 @@ impl ViewSubscriber {
     }
 
     /// Applies a new view of the node.
-    #[cold]
-    #[inline(never)]
     pub(super) fn apply_view(
         &mut self,
         io: &mut dyn Io,

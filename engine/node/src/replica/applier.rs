@@ -25,7 +25,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 use tidelog_consensus::Replica;
 use tidelog_types::limits::RESULT_BYTES_MAX;
-use tidelog_types::memory::Prefetch;
 use tidelog_types::{Generation, Index, Monotonic, Offset, PartitionId, Position, record};
 use tidelog_wal::RecordRange;
 
@@ -147,7 +146,7 @@ impl Applier {
 
     /// The applied index as readers see it. It is capped at the committed and durable index, because the state machine
     /// itself may be ahead of these after a restart.
-    #[inline(always)]
+    #[inline]
     pub(super) fn applied(&self, replica: &Replica) -> Index {
         if self.machine.is_none() {
             return self.log_floor;
@@ -162,7 +161,7 @@ impl Applier {
     }
 
     /// The watermarks of the log and of the state machine, as readers see them.
-    #[inline(always)]
+    #[inline]
     pub(super) fn watermarks(&self, replica: &Replica) -> Watermarks {
         let (log_marks, applied) = (replica.watermarks(), self.applied(replica));
         // A committed log start takes effect for readers even if entries below it are still retained.
@@ -258,7 +257,6 @@ impl Applier {
 
     /// Acknowledges the requests up to `last` with their cached results. Without a state machine, the result is
     /// `fallback`.
-    #[inline(never)]
     fn acknowledge_from_cache(&mut self, last: Index, fallback: NoResult, host: &mut impl ApplierHost) {
         let result =
             |position| self.machine.as_ref().map_or(Err(fallback), |it| it.machine.cached_result(position));
@@ -457,12 +455,6 @@ impl Applier {
     }
 
     // --- memory ---------------------------------------------------------------------------------------------
-
-    /// Prefetches the memory that the next entry touches.
-    #[inline]
-    pub(super) fn prefetch<P: Prefetch>(&self) {
-        self.waiting.prefetch::<P>();
-    }
 
     /// Frees unused memory.
     pub(super) fn shrink(&mut self) {

@@ -22,7 +22,7 @@ pub(crate) enum Blocked {
 
 impl QueuedRequest {
     /// Checks that the growing batch can accept this write to a leader's log now.
-    #[inline(always)]
+    #[inline]
     pub(super) fn check_room(&self, writer: &LogWriter, wal: &Wal) -> Result<(), Blocked> {
         if self.is_paced && wal.growing_bytes() >= BATCH_BYTES_TARGET {
             return Err(Blocked::TargetReached);

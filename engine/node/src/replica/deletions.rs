@@ -17,7 +17,6 @@ use tidelog_types::{EntryMeta, PartitionId, RecordKind, record};
 const CATCH_UP_BYTES_MAX: u64 = 2 << 20;
 
 /// Returns the size of a request's payload, if the request is a step in a deletion.
-#[cold]
 pub(crate) fn deletion_bytes(request: &Request) -> Option<usize> {
     let Request::Write(Write::Append { partition: PartitionId::CORE, batch, .. }) = request else {
         return None;
@@ -26,7 +25,6 @@ pub(crate) fn deletion_bytes(request: &Request) -> Option<usize> {
 }
 
 /// Admits a deletion of `bytes` on a leader with a full disk.
-#[cold]
 pub(super) fn admit(cx: &mut Context<'_>, writer: &LogWriter, bytes: usize) -> Result<(), RequestError> {
     let has_no_room = writer.is_blocked() || bytes > cx.wal.room_to_log_start();
     if let Some(retry_after) =
@@ -40,7 +38,6 @@ pub(super) fn admit(cx: &mut Context<'_>, writer: &LogWriter, bytes: usize) -> R
 
 /// Whether a leader's append brings a follower closer to a committed deletion that is not far ahead. A follower whose
 /// disk filled up before the others is missing the entries in between, and sending them may take many messages.
-#[cold]
 pub(super) fn leads_to_deletion(machine: Option<&CoreMachine>, log: &Log, append: &Append) -> bool {
     let first = append.prev.index.next();
     machine.map(CoreMachine::last_deletion).is_some_and(|deletion| {

@@ -23,7 +23,6 @@ impl HeartbeatState {
         Heartbeats { id, replica, state: self }
     }
 
-    #[cold]
     fn end_role(&self, id: PartitionId, replica: &Replica, liveness: &mut Liveness) {
         match self.leadership {
             (Some(leader), generation) if leader == replica.member().node => {
@@ -46,7 +45,7 @@ impl Heartbeats<'_> {
     /// On a leader, records which peers are connected and when they last acknowledged a shard heartbeat. On a follower,
     /// records the lease promise. Call this before anything that depends on the peers' state. It costs one comparison
     /// if nothing has changed.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn refresh(&mut self, liveness: &Liveness, clock: Clock) {
         if !self.replica.is_leader() {
             self.state.seen_version = 0;
@@ -57,7 +56,6 @@ impl Heartbeats<'_> {
         }
     }
 
-    #[inline(never)]
     fn record_acks(&mut self, liveness: &Liveness, clock: Clock) {
         self.state.seen_version = liveness.version();
         for i in 0..self.replica.peers().len() {

@@ -14,7 +14,7 @@ use std::borrow::Cow;
 use std::collections::VecDeque;
 use tidelog_consensus::{AssertingMessage, LogOpKind, Outgoing};
 use tidelog_types::limits::RECORD_ALIGN;
-use tidelog_types::memory::{LazyBox, Prefetch};
+use tidelog_types::memory::LazyBox;
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordHeader, Ticket};
 use tidelog_wal::Wal;
 
@@ -217,7 +217,6 @@ impl LogWriter {
         }
     }
 
-    #[cold]
     fn wait_for_room(&mut self, cx: &mut Context<'_>, id: PartitionId, ticket: Ticket, write: LogWrite) {
         if self.blocked_writes.is_empty() {
             cx.outbox.report_blocked(id);
@@ -225,7 +224,6 @@ impl LogWriter {
         self.blocked_writes.push_back((ticket, write));
     }
 
-    #[inline(never)]
     fn write_or_wait(&mut self, cx: &mut Context<'_>, id: PartitionId, ticket: Ticket, write: LogWrite) {
         if !self.blocked_writes.is_empty() || !write.try_append(cx.wal, ticket, id) {
             self.wait_for_room(cx, id, ticket, write);
@@ -276,12 +274,6 @@ impl LogWriter {
         self.deferred_messages.len()
     }
 
-    /// Prefetches the memory that the next entry touches.
-    #[inline]
-    pub(super) fn prefetch<P: Prefetch>(&self) {
-        P::prefetch_ends(&self.deferred_messages);
-    }
-
     /// Frees unused memory.
     pub(super) fn shrink(&mut self) {
         self.deferred_messages.shrink_to_fit();
@@ -327,7 +319,7 @@ pub(super) fn encode_record(header: &RecordHeader, payload: &[u8]) -> Bytes {
 }
 
 /// The bytes and headers of the entries `first ..= last` among those that a message carried.
-#[inline(always)]
+#[inline]
 fn slice_entries<'m>(
     records: &'m Bytes,
     metas: &'m [EntryMeta],

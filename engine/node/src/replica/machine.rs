@@ -188,7 +188,6 @@ impl Machine {
     }
 
     /// Looks up the cached result of an entry that is not part of the last batch.
-    #[cold]
     pub(super) fn cached_result(&self, entry: Position) -> std::result::Result<bytes::Bytes, NoResult> {
         if entry.index > self.applied {
             Err(NoResult::NotApplied)
@@ -399,7 +398,6 @@ impl Machine {
     }
 
     /// Takes the action that an error from the state machine calls for.
-    #[cold]
     fn handle_machine_error(&mut self, call: &str, error: MachineError, replica: &Replica, now: Monotonic) {
         let (partition, index) = (self.partition, self.applied.next());
         match error {
@@ -429,7 +427,6 @@ impl Machine {
     }
 
     /// Stops the node, because the state does not match its log.
-    #[cold]
     fn fail_recovery(&mut self, reason: RecoveryReason, message: String) {
         let message = format!("partition {}: {message}", self.partition);
         self.health = MachineHealth::Failed(Some(Error::recovery(reason, message)));
@@ -544,7 +541,6 @@ impl Machine {
     }
 
     /// Stops the node, because neither the log nor a snapshot can restore the state, and there is no peer.
-    #[cold]
     fn fail_unrecoverable(&mut self, snapshot_mark: Index, log_floor: Index) {
         let progress = format!(
             "the state machine has the entries up to {}, the log begins at {}",
@@ -617,7 +613,6 @@ impl Machine {
     }
 
     /// Passes a range of entries to an apply thread, which collects the state for `import` from them.
-    #[cold]
     pub(super) fn begin_import(&mut self, range: RecordRange, import: ImportedState) {
         let dir = self.dir.clone();
         self.call = Some(MachineCall::Import(self.slot.call_on_thread("install", move |guarded, caller| {
@@ -717,7 +712,6 @@ impl Machine {
     }
 
     /// Scans the next entry during a stall. Returns whether the state machine resumes with this entry.
-    #[cold]
     fn resumes_at(&mut self, header: &RecordHeader, payload: &[u8]) -> bool {
         let Some(stall) = self.stall.take_if(|stall| stall.scan_for_skip(header, payload)) else {
             return false;
@@ -769,7 +763,6 @@ impl Machine {
         Some(captured)
     }
 
-    #[cold]
     fn capture_scheduled(&mut self) {
         let can_progress = matches!(self.health, MachineHealth::Healthy) && self.stall.is_none();
         for (covered, purpose, captured) in std::mem::take(&mut self.scheduled_snapshots) {
@@ -801,7 +794,6 @@ impl Machine {
     }
 }
 
-#[inline(never)]
 fn cache_result(lane: &Lane, entry: &Entry<'_>, results: &Results) {
     let Applied { partition, position, .. } = entry.applied();
     lane.results().insert(partition, position, results.get(position.index));

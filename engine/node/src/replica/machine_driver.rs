@@ -19,7 +19,6 @@ pub(super) struct MachineDriver<'a> {
 
 impl MachineDriver<'_> {
     /// Passes the entries up to `limit` to the state machine. Unless `may_read` is set, it gets only cached entries.
-    #[inline(never)]
     pub(super) fn apply_up_to(self, cx: &mut Context<'_>, limit: Index, may_read: bool) {
         let id = self.replica.status().partition;
         while let Some((first, last, bytes_max)) = self.applier.next_range(limit)
@@ -56,7 +55,6 @@ impl MachineDriver<'_> {
         }
     }
 
-    #[inline(never)]
     fn poll(self, cx: &mut Context<'_>) {
         self.applier.advance(self.replica, cx.clock.now, cx);
         let failure = self.applier.machine_mut().and_then(Machine::take_failure);

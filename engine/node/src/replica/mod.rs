@@ -26,7 +26,7 @@
 //! | `operations`, `catalog_progress`, `recovery` | validation of operations; the log compared with the catalog; admin requests after a lost quorum |
 //! | `reads`, `read_bounds` | the [`ReadHandler`], which serves reads and queries; where a read falls in the committed records |
 //! | `context`, `outbox` | the parts of the shard that a call borrows; the notifications that it leaves for the shard |
-//! | `schedule` | the table of a shard's replicas, their ticks and their prefetching |
+//! | `schedule` | the table of a shard's replicas and their ticks |
 //! | `follower_margin` | removable entries that are retained for peers whose progress is unknown |
 //! | `waiters` | requests that wait for an entry |
 //! | `deletions` | the entries of the consistent core that are accepted on a full disk |
@@ -120,13 +120,12 @@ use std::time::Duration;
 use tidelog_consensus::{
     CorruptRange, Input, LogOpKind, Message, Observation, ReadOutcome, Replica, SharedValues, SnapshotMeta,
 };
-use tidelog_io::CpuPrefetcher;
 use tidelog_metadata::Core;
-use tidelog_types::memory::{LazyBox, PollPurpose, Prefetch};
+use tidelog_types::memory::LazyBox;
 use tidelog_types::{
     Clock, Index, Monotonic, NodeId, Offset, Offsets, PartitionId, Position, SessionId, Ticket,
 };
-use tidelog_wal::{ReadError, RecordRange, Wal};
+use tidelog_wal::{ReadError, RecordRange};
 use transfer::Transfers;
 
 /// The delay before retrying a read that the WAL rejected. This happens because the WAL reads only one segment without
@@ -289,7 +288,7 @@ impl PartitionReplica {
             .or_else(|| is_deferring.then(|| "keeps asking for another try".into()))
     }
 
-    #[inline(always)]
+    #[inline]
     pub(crate) fn watermarks(&self) -> Watermarks {
         self.applier.watermarks(&self.replica)
     }
@@ -306,7 +305,7 @@ impl PartitionReplica {
 
     /// Publishes the watermarks to the application's handles, and asserts that they are consistent (invariants 5, 10).
     /// Returns whether the leadership has changed since the last call.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn publish(&mut self) -> bool {
         let watermarks = self.watermarks();
         assert!(
@@ -381,7 +380,7 @@ impl PartitionReplica {
 
     /// The time of the partition's next tick, or `bound` if that is earlier. The protocol, repair, retention and
     /// waiting requests can each need a tick.
-    #[inline(always)]
+    #[inline]
     fn deadline_before(&self, bound: Monotonic) -> Monotonic {
         let mut earliest = self.replica.deadline_before(bound);
         let mut consider = |deadline: Option<Monotonic>| {
@@ -402,7 +401,7 @@ impl PartitionReplica {
     }
 
     /// See [`Replica::observe`].
-    #[inline(always)] // callers name the variant
+    #[inline]
     pub(crate) fn observe(&mut self, now: Monotonic, observation: Observation<'_>) {
         if let Observation::ChannelUp(node) | Observation::ChannelDown(node) = observation {
             self.replicator.discard_read(node);
@@ -411,7 +410,7 @@ impl PartitionReplica {
     }
 
     /// Passes an input to the protocol, and executes the resulting effects.
-    #[inline(always)] // callers name the variant
+    #[inline]
     pub(crate) fn handle(&mut self, cx: &mut Context<'_>, input: Input<'_>) {
         self.replica.handle(cx.clock, input, &mut cx.scratch.effects);
         self.process_effects(cx, AppendSource::None);
@@ -436,7 +435,6 @@ impl PartitionReplica {
         }
     }
 
-    #[inline(never)]
     fn submit_log_ops(&mut self, cx: &mut Context<'_>, source: &AppendSource<'_>) {
         cx.scratch.effects.log_ops.reverse();
         while let Some(op) = cx.scratch.effects.log_ops.pop() {
@@ -451,7 +449,6 @@ impl PartitionReplica {
         }
     }
 
-    #[inline(never)]
     fn send_when_durable(&mut self, cx: &mut Context<'_>) {
         cx.scratch.effects.send_when_durable.reverse();
         while let Some((ticket, out)) = cx.scratch.effects.send_when_durable.pop() {
@@ -463,7 +460,6 @@ impl PartitionReplica {
         }
     }
 
-    #[inline(never)]
     fn on_committed(&mut self, cx: &mut Context<'_>, high_water: Index) {
         cx.wal.record_high_water(self.id, high_water);
         self.shared_marks.raise_high_water(high_water);
@@ -476,7 +472,6 @@ impl PartitionReplica {
 
     /// The slow path of `process_effects`, for steps with effects that a normal append does not have. Executes
     /// everything except log writes.
-    #[inline(never)]
     fn process_other_effects(&mut self, cx: &mut Context<'_>) {
         cx.scratch.effects.send_now.reverse();
         while let Some(out) = cx.scratch.effects.send_now.pop() {
@@ -514,7 +509,6 @@ impl PartitionReplica {
     }
 
     /// Executes the rare effects: reported problems, role changes and aborted leadership transfers.
-    #[cold]
     fn process_rare_effects(&mut self, cx: &mut Context<'_>) {
         let effects = &mut cx.scratch.effects;
         let (problems, aborted) = (take(&mut effects.anomalies), effects.transfer_aborted.take());
@@ -549,7 +543,6 @@ impl PartitionReplica {
 
     /// Prepares for a new snapshot point, after which the log begins at `first`. `retains_entries` is set if the
     /// entries from `first` on stay in the log, and `has_snapshot` if a snapshot covers the entries before it.
-    #[cold]
     fn on_snapshot_point(&mut self, first: Index, retains_entries: bool, has_snapshot: bool) {
         self.replicator.discard_all_reads();
         if !retains_entries {
@@ -682,7 +675,7 @@ impl PartitionReplica {
 
     // --- the state machine ----------------------------------------------------------------------------------
 
-    #[inline(always)]
+    #[inline]
     fn machine_driver(&mut self) -> MachineDriver<'_> {
         MachineDriver { replica: &mut self.replica, applier: &mut self.applier }
     }
@@ -712,7 +705,6 @@ impl PartitionReplica {
 
     /// Advances the applied index past corrupt entries. Without a state machine, nothing needs the bytes of a committed
     /// entry whose effect is known, so such an entry does not hold back the low-water mark.
-    #[cold]
     fn skip_corrupt_entries(&mut self) {
         let last_known =
             self.replica.log().first_unusable().map_or(self.replica.watermarks().high_water, Index::prev);
@@ -720,7 +712,6 @@ impl PartitionReplica {
         self.applier.record_applicable(self.replica.applicable_after(applied));
     }
 
-    #[inline(never)]
     fn wake_readers(&mut self, cx: &mut Context<'_>) {
         while self.with_reader(cx, |reader, cx| reader.wake(cx)) {}
     }
@@ -841,29 +832,6 @@ impl PartitionReplica {
     }
 
     // --- memory ---------------------------------------------------------------------------------------------
-
-    /// Prefetches the memory that polling this replica touches. Depth 0 is the replica itself; for the other depths see
-    /// [`tidelog_consensus::Replica::prefetch`].
-    #[inline(always)]
-    pub(crate) fn prefetch<const DEPTH: usize>(&self, purpose: PollPurpose, wal: Option<&Wal>) {
-        if DEPTH == 0 {
-            return CpuPrefetcher::prefetch(self);
-        }
-        self.replica.prefetch::<CpuPrefetcher, DEPTH>(purpose);
-        let (is_append, is_leader) = (purpose == PollPurpose::Append, self.replica.is_leader());
-        // A leader also looks up the entries for its peers.
-        if let Some(wal) = wal.filter(|_| is_append || is_leader) {
-            wal.prefetch(self.id, DEPTH - 1);
-        }
-        if DEPTH == 1 {
-            self.shared_marks.prefetch::<CpuPrefetcher>();
-            match (is_append, is_leader) {
-                (true, true) => self.applier.prefetch::<CpuPrefetcher>(),
-                (true, false) => self.writer.prefetch::<CpuPrefetcher>(),
-                (false, _) => {}
-            }
-        }
-    }
 
     /// See [`tidelog_consensus::Replica::shrink`].
     pub(crate) fn shrink(&mut self) {

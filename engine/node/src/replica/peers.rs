@@ -77,7 +77,6 @@ impl PartitionReplica {
         is_done
     }
 
-    #[cold]
     fn report_malformed(&self, cx: &mut Context<'_>, from: NodeId) {
         let reason = self.replica.status().malformed_reason;
         tracing::warn!(partition = %self.id, %from, reason, "a message that no correct peer sends; dropped");
@@ -85,7 +84,6 @@ impl PartitionReplica {
     }
 
     /// Handles a message that is not about the log.
-    #[cold]
     fn on_non_log_message(&mut self, cx: &mut Context<'_>, from: Member, body: &PeerBody, bytes: Bytes) {
         match *body {
             PeerBody::Snapshot(message) => {
@@ -109,7 +107,6 @@ impl PartitionReplica {
 
     /// Verifies the records of a message, and handles it. Returns `false` if only a part fit; `body` and `records` are
     /// then the remainder.
-    #[inline(never)]
     fn on_records(
         &mut self,
         cx: &mut Context<'_>,
@@ -188,7 +185,6 @@ impl PartitionReplica {
 
     /// Steps the replica with the leading entries for which a full disk still has space. The leader resends the others
     /// when there is room.
-    #[cold]
     fn step_on_full_disk(
         &mut self,
         cx: &mut Context<'_>,
@@ -277,7 +273,6 @@ impl PartitionReplica {
     }
 
     /// Sends the peers their snapshot points, their probes, and the entries up to `limit`.
-    #[inline(never)]
     fn send_to_peers(&mut self, cx: &mut Context<'_>, limit: Index) {
         let (id, mut next_slot) = (self.id, 0);
         let mut shared = SharedRange::default();
@@ -396,7 +391,6 @@ impl PartitionReplica {
 
     /// Handles a peer's repair request or response. `entries` describes the verified records of the message. Returns
     /// `false` if the growing batch has no room for them.
-    #[cold]
     fn on_repair(
         &mut self,
         cx: &mut Context<'_>,
@@ -535,7 +529,6 @@ fn parse_records(
 ///
 /// If `state_was_lost` is set, the replica also accepts the entries up to the leader's first entry of its generation.
 /// Until that entry is committed, the leader may know of too few commits to provide a snapshot.
-#[cold]
 fn truncate_to_committed(
     message: &mut PeerBody,
     records: &mut Bytes,

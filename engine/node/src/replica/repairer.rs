@@ -202,7 +202,6 @@ impl Repairer {
     }
 
     /// The time of the next request for entries or for a snapshot point, if one is needed.
-    #[cold]
     pub(super) fn deadline(&self, replica: &Replica) -> Option<Monotonic> {
         let point_at = self.needs_snapshot_point(replica).then_some(self.next_point_fetch_at);
         if !replica.log().is_corrupt() || replica.is_sole_member() {
@@ -218,7 +217,6 @@ impl Repairer {
     }
 
     /// Truncates the torn last write of the only voter, if no other replica has it. Returns whether it did.
-    #[cold]
     pub(super) fn truncate_torn_write(
         &self,
         RepairContext { id, replica, clock, effects, .. }: RepairContext<'_>,
@@ -235,7 +233,6 @@ impl Repairer {
     }
 
     /// Requests the current corrupt range, unless a request is outstanding.
-    #[cold]
     pub(super) fn fetch(&mut self, cx: &mut Context<'_>, replica: &Replica) {
         let id = replica.status().partition;
         let now = cx.clock.now;
@@ -512,7 +509,6 @@ impl Repairer {
     }
 
     /// Requests a snapshot point from the next peer, and schedules the next request.
-    #[cold]
     pub(super) fn fetch_snapshot_point(&mut self, cx: &mut Context<'_>, replica: &Replica) {
         let sources = replica.repair_sources();
         let slot = self.next_point_peer.checked_rem(sources.len()).unwrap_or(0);

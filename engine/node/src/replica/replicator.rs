@@ -35,7 +35,6 @@ pub(super) struct Replicator {
 impl Replicator {
     /// Returns the records that were read for a peer, if they begin at `first` and end at or before `last`. Otherwise,
     /// unless a read is in flight, calls `begin_read`, which returns whether it has started one.
-    #[inline(never)]
     pub(super) fn take_or_read(
         &mut self,
         peer: NodeId,
@@ -138,7 +137,6 @@ impl SharedRange {
 }
 
 /// Sends a peer this log's snapshot point, or notifies it that it needs a snapshot.
-#[cold]
 pub(super) fn send_snapshot_point(
     cx: &mut Context<'_>,
     replica: &mut Replica,

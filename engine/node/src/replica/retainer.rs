@@ -116,7 +116,7 @@ impl Retainer {
 
     /// The time of the next check for retention or for the state machine, even if nothing else happens. Most replicas
     /// need none.
-    #[inline(always)]
+    #[inline]
     pub(super) fn deadline(&self, view: RetentionView<'_>) -> Option<Monotonic> {
         let next_maintenance = self.last_maintenance_at.after(MAINTENANCE_INTERVAL);
         let low_water = view.replica.watermarks().low_water;
@@ -135,7 +135,6 @@ impl Retainer {
     }
 
     /// The deadline of a replica that has a state machine and no removable entries.
-    #[inline(never)]
     fn machine_deadline(
         &self,
         view: RetentionView<'_>,
@@ -164,7 +163,6 @@ impl Retainer {
     }
 
     /// Whether a snapshot is due, by bytes or by time.
-    #[inline(never)]
     pub(super) fn is_snapshot_due(&self, view: RetentionView<'_>, now: Monotonic) -> bool {
         let Some(machine) = view.machine() else { return false };
         let snapshot_mark = view.replica.log().snapshot().index;
@@ -544,13 +542,13 @@ impl RetentionView<'_> {
     }
 
     /// Returns the index below which the durable snapshot or the committed log start allows entries to be removed.
-    #[inline(always)]
+    #[inline]
     fn removable_below(&self) -> Index {
         self.removable_below_with(self.replica.status().log_start)
     }
 
     /// Returns the index below which entries could be removed if the log start were `log_start`.
-    #[inline(always)]
+    #[inline]
     fn removable_below_with(&self, log_start: Index) -> Index {
         let snapshot = self.snapshot_index().next();
         // After a restart, the state machine needs the entries after the snapshot.

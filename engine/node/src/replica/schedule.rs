@@ -11,9 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::SharedValues;
-use tidelog_types::memory::PollPurpose;
 use tidelog_types::{Monotonic, PartitionId, PartitionSlots};
-use tidelog_wal::Wal;
 
 /// Replicas by partition.
 #[derive(Default)]
@@ -47,54 +45,6 @@ impl Partitions {
         self.slots.get_mut(id).map(|partition| &mut **partition)
     }
 
-    /// Whether there are more replicas than fit into a CPU core's private caches.
-    pub(crate) fn exceeds_cpu_cache(&self) -> bool {
-        self.ids.len() >= CACHED_REPLICAS_MAX
-    }
-
-    /// Prefetches the memory that an append touches in the first [`PREFETCH_AHEAD`] of these replicas, and in their
-    /// logs if `wal` is given. The CPU cache misses then overlap, instead of occurring one after another as the
-    /// replicas are polled.
-    pub(crate) fn prefetch(&self, ids: impl Iterator<Item = PartitionId> + Clone, wal: Option<&Wal>) {
-        if self.exceeds_cpu_cache() {
-            let polls = ids.take(PREFETCH_AHEAD).map(|id| (id, PollPurpose::Append));
-            polls.clone().for_each(|poll| self.prefetch_depth::<0>(poll, wal));
-            polls.clone().for_each(|poll| self.prefetch_depth::<1>(poll, wal));
-            polls.for_each(|poll| self.prefetch_depth::<2>(poll, wal));
-        }
-    }
-
-    /// Prefetches for the polls that follow the current one. Each replica moves through the prefetch depths during the
-    /// polls before its own.
-    #[inline(never)]
-    fn prefetch_ahead<T: Copy>(
-        &self,
-        ahead: &[T],
-        to_poll: impl Fn(T) -> (PartitionId, PollPurpose),
-        wal: Option<&Wal>,
-    ) {
-        if let Some(third) = ahead.get(2) {
-            self.prefetch_depth::<0>(to_poll(*third), wal);
-        }
-        if let Some(second) = ahead.get(1) {
-            self.prefetch_depth::<1>(to_poll(*second), wal);
-        }
-        if let Some(first) = ahead.first() {
-            self.prefetch_depth::<2>(to_poll(*first), wal);
-        }
-    }
-
-    #[inline(always)]
-    fn prefetch_depth<const DEPTH: usize>(
-        &self,
-        (id, purpose): (PartitionId, PollPurpose),
-        wal: Option<&Wal>,
-    ) {
-        if let Some(replica) = self.get(id) {
-            replica.prefetch::<DEPTH>(purpose, wal);
-        }
-    }
-
     /// Iterates over all replicas, in the order of their partition IDs.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (PartitionId, &PartitionReplica)> {
         self.starting_at(PartitionId(0))
@@ -115,46 +65,6 @@ impl Partitions {
     pub(crate) fn into_iter(self) -> impl Iterator<Item = (PartitionId, PartitionReplica)> {
         let Partitions { mut slots, ids, .. } = self;
         ids.into_iter().filter_map(move |id| Some((id, *slots.remove(id)?)))
-    }
-}
-
-/// The number of replicas that are prefetched before they are polled. It is large enough for their cache misses to
-/// overlap, and small enough for them to stay in the core's private caches until then.
-pub(crate) const PREFETCH_AHEAD: usize = 16;
-
-/// The number of replicas that fit into a CPU core's private caches (about 3 KiB each).
-const CACHED_REPLICAS_MAX: usize = 256;
-
-/// The upcoming polls of replicas, in order, so that their memory can be prefetched.
-#[derive(Debug, Default)]
-pub(crate) struct PollPrefetcher {
-    /// Empty if there are few replicas.
-    polls: Vec<(PartitionId, PollPurpose)>,
-    position: usize,
-}
-
-impl PollPrefetcher {
-    /// Starts a sequence of polls, in this order.
-    #[inline]
-    pub(crate) fn begin(
-        &mut self,
-        partitions: &Partitions,
-        polls: impl Iterator<Item = (PartitionId, PollPurpose)>,
-    ) {
-        self.position = 0;
-        self.polls.clear();
-        if partitions.exceeds_cpu_cache() {
-            self.polls.extend(polls);
-        }
-    }
-
-    /// Prefetches before the next poll. `wal` is given if the polls also touch the WAL.
-    #[inline]
-    pub(crate) fn next(&mut self, partitions: &Partitions, wal: Option<&Wal>) {
-        if self.position + 1 < self.polls.len() {
-            self.position += 1;
-            partitions.prefetch_ahead(&self.polls[self.position..], |poll| poll, wal);
-        }
     }
 }
 
@@ -199,15 +109,10 @@ impl<const KIND: usize> ReplicaList<KIND> {
         replica.schedule.is_listed[KIND]
     }
 
-    /// Polls the replicas that still exist, and empties the list. They were in use when they were inserted, so only a
-    /// long list needs prefetching.
-    #[inline(always)]
+    /// Polls the replicas that still exist, and empties the list.
+    #[inline]
     pub(crate) fn drain(&mut self, partitions: &mut Partitions, mut poll: impl FnMut(&mut PartitionReplica)) {
-        let is_long = self.0.len() > CACHED_REPLICAS_MAX;
-        for (i, id) in self.0.iter().enumerate() {
-            if is_long {
-                partitions.prefetch_ahead(&self.0[i + 1..], |id| (id, PollPurpose::Other), None);
-            }
+        for id in &self.0 {
             if let Some(replica) = partitions.get_mut(*id)
                 && core::mem::take(&mut replica.schedule.is_listed[KIND])
             {
@@ -253,7 +158,6 @@ impl IdleTracker {
         now >= self.period_ends_at && self.end_period(now, partitions, on_idle)
     }
 
-    #[cold]
     fn end_period(
         &mut self,
         now: Monotonic,
@@ -293,7 +197,7 @@ const NEVER: Monotonic = Monotonic(u64::MAX);
 impl TickQueue {
     /// Schedules a replica's tick for its deadline. If the deadline is later than the queued one, this is noticed only
     /// when the queued one expires.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn schedule(&mut self, replica: &mut PartitionReplica) {
         let at = replica.deadline_before(replica.schedule.tick_at);
         if at < replica.schedule.tick_at {
@@ -322,7 +226,6 @@ impl TickQueue {
         None
     }
 
-    #[inline(never)]
     fn pop_first(&mut self, now: Monotonic, partitions: &mut Partitions) -> Option<PartitionId> {
         let (_, id) = self.queue.pop_first().expect("the next time is in the queue");
         self.next = self.queue.first().map(|(at, _)| *at);
@@ -335,7 +238,6 @@ impl TickQueue {
         (at <= now).then_some(id)
     }
 
-    #[inline(never)]
     fn move_to(&mut self, replica: &mut PartitionReplica, at: Monotonic) {
         let queued = core::mem::replace(&mut replica.schedule.tick_at, at);
         if queued != NEVER {

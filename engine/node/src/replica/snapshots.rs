@@ -161,7 +161,6 @@ impl RetentionView<'_> {
         if may_need_snapshot { self.compute_required_snapshot_index() } else { None }
     }
 
-    #[inline(never)]
     fn compute_required_snapshot_index(self) -> Option<Index> {
         if self.replica.is_sole_member()
             || self.replica.is_leader()

@@ -126,7 +126,6 @@ pub(crate) fn probe(local: &mut PartitionReplica, cx: &mut Context<'_>) {
 }
 
 /// Probes the members if a log-only replica needs a response, either to transfer its leadership or to remove entries.
-#[cold]
 pub(super) fn tick_log_only(local: &mut PartitionReplica, cx: &mut Context<'_>) {
     let first_retained = local.copies.first_needed().max(local.replica.watermarks().low_water);
     if local.replica.is_leader() || first_retained < local.replica.status().log_start {
@@ -135,7 +134,6 @@ pub(super) fn tick_log_only(local: &mut PartitionReplica, cx: &mut Context<'_>) 
 }
 
 /// Handles a probe (`copy` is `None`) or a response.
-#[cold]
 pub(super) fn handle_incoming(
     local: &mut PartitionReplica,
     cx: &mut Context<'_>,

@@ -1,7 +1,7 @@
 //! The requests of a partition that wait for their entry to be committed and then applied (R20).
 
 use std::collections::{BTreeMap, VecDeque};
-use tidelog_types::memory::{LazyBox, Prefetch};
+use tidelog_types::memory::LazyBox;
 use tidelog_types::{Generation, Index, Position};
 
 /// A waiter, which may represent several requests.
@@ -129,11 +129,6 @@ impl<W: RequestCount> WaitingList<W> {
         while let Some((_, waiters)) = self.retries.allocated_mut().and_then(BTreeMap::pop_first) {
             waiters.into_iter().for_each(|(_, waiter)| on_unknown_outcome(waiter));
         }
-    }
-
-    /// Prefetches the memory that the next entry will touch.
-    pub(crate) fn prefetch<P: Prefetch>(&self) {
-        P::prefetch_ends(&self.proposed);
     }
 
     /// Frees unused memory.

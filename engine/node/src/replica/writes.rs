@@ -40,7 +40,6 @@ pub(super) const TRANSFERRING: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(2), reason: BusyReason::Transferring };
 
 /// The error that readers and writers get while a log is being restored.
-#[cold]
 pub(super) fn restoring_error() -> RequestError {
     RequestError::unavailable(UnavailableReason::Other, Rejection::Restoring.to_string())
 }
@@ -302,7 +301,6 @@ impl PartitionReplica {
     }
 
     /// Proposes entries from a backup, and responds once the log is committed up to its new end.
-    #[inline(never)]
     pub(super) fn import(&mut self, cx: &mut Context<'_>, reply_to: ReplyTo, entries: &Bytes) {
         for entry in records(entries) {
             let Ok((_, header, payload)) = entry else {
@@ -385,7 +383,6 @@ impl PartitionReplica {
 
     /// Responds to a proposal that was not admitted, either immediately or once the reason for the rejection can no
     /// longer change. `requested_offset` is the offset of a trim or a cursor.
-    #[cold]
     fn reject(
         &mut self,
         cx: &mut Context<'_>,
@@ -404,7 +401,6 @@ impl PartitionReplica {
     }
 
     /// Like [`Self::reject`], for rejections that do not come from the consensus protocol.
-    #[cold]
     fn reject_with(&mut self, cx: &mut Context<'_>, reply_to: ReplyTo, error: RequestError) {
         match error {
             RequestError::Busy { .. }

@@ -7,7 +7,6 @@
 use crate::mailbox::reply_to::ReplyTo;
 use std::task::Waker;
 use std::time::Duration;
-use tidelog_io::CpuPrefetcher;
 use tidelog_types::Monotonic;
 use tidelog_wal::CommitDelay;
 
@@ -17,8 +16,6 @@ const ROUND_TRIP_MIN: Duration = Duration::from_micros(300);
 /// The maximum number of appends that accumulate in the inbox without waking the shard. Beyond that, they are encoded
 /// while the disk is writing, so that the next batch is ready in time.
 const ACCUMULATED_APPENDS_MAX: u64 = 63;
-/// This many wake-ups take about as long as fetching a cache line from another core.
-const PREFETCH_DISTANCE: usize = 8;
 
 /// Decides whether the open batch waits, by counting the writers that were just acknowledged and are expected to append
 /// again.
@@ -116,18 +113,7 @@ impl BatchDelay {
 
     /// Runs the deferred wake-ups.
     pub(crate) fn wake(&mut self) {
-        if !self.wakers.is_empty() {
-            self.wakers.reverse();
-            while let Some(waker) = self.wakers.pop() {
-                if let Some([upcoming, ..]) = self.wakers.last_chunk::<PREFETCH_DISTANCE>() {
-                    // A wake-up writes to its task, or to the `Arc` reference counts that precede the task in memory.
-                    let task = upcoming.data().cast::<usize>();
-                    CpuPrefetcher::prefetch_for_write(task, 1);
-                    CpuPrefetcher::prefetch_for_write(task.wrapping_sub(2), 1);
-                }
-                waker.wake();
-            }
-        }
+        self.wakers.drain(..).for_each(Waker::wake);
     }
 }
 

@@ -24,8 +24,6 @@ use tidelog_types::{Monotonic, ShardId, filled};
 
 impl Shard {
     /// Handles a completion that belongs neither to the transport nor to the open WAL.
-    #[cold]
-    #[inline(never)]
     pub(super) fn handle_rare_completion(&mut self, io: &mut dyn Io, completion: Completion) {
         self.scheduler.request_housekeeping();
         if completion.tag == IoTag::engine(SPACE_QUERY_ID) {
@@ -43,8 +41,6 @@ impl Shard {
     }
 
     /// Runs the timers of the small files, monitors the disk and the state machines, and advances the state of the WAL.
-    #[cold]
-    #[inline(never)]
     pub(super) fn run_maintenance(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         self.network.retry_files(io);
         self.steady_clock.tick(io, || newest_timestamp(self.state.as_open()));
@@ -68,8 +64,6 @@ impl Shard {
 
     /// Starts the replicas of created logs, drops those of deleted logs, and releases the inputs that were waiting for
     /// them.
-    #[cold]
-    #[inline(never)]
     pub(super) fn follow_catalog(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let Some(open) = self.state.as_open_mut() else { return Ok(()) };
         let (network, map, is_stopping) =
@@ -88,8 +82,6 @@ impl Shard {
 
     /// Pops and handles the last event in the transport's list, which must be neither a replica's message nor a
     /// request.
-    #[cold]
-    #[inline(never)]
     pub(super) fn handle_rare_event(
         &mut self,
         io: &mut dyn Io,
@@ -172,8 +164,6 @@ impl Shard {
     }
 
     /// Processes the shard heartbeats, and starts or removes the replicas that peer messages have added or removed.
-    #[cold]
-    #[inline(never)]
     pub(super) fn process_peer_updates(&mut self, io: &mut dyn Io) {
         self.with_replicas(io, |replicas, cx| {
             replicas.process_heartbeats(cx);
@@ -189,8 +179,6 @@ impl Shard {
     }
 
     /// Advances a graceful stop, the control plane and the snapshots.
-    #[cold]
-    #[inline(never)]
     pub(super) fn run_services(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         if self.stop.has_begun() {
             let open = split(&mut self.state, io, &mut self.network, self.clock);
@@ -216,8 +204,6 @@ impl Shard {
     }
 
     /// Acts on the protocol violations, and on an exclusion of this node, that this tick's messages have revealed.
-    #[cold]
-    #[inline(never)]
     pub(super) fn handle_violations(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         if let Some(level) = self.control.feature_upgrade.take_accepted() {
             shard_events.push(ShardEvent::RaiseFeatureLevel(level));
@@ -244,8 +230,6 @@ impl Shard {
     }
 
     /// Completes a stop that has drained, or schedules the next housekeeping. Returns whether the shard has stopped.
-    #[cold]
-    #[inline(never)]
     pub(super) fn finish_housekeeping(&mut self, io: &mut dyn Io) -> Result<bool, Error> {
         self.state.check_state_machines()?;
         self.state.wake_responded_callers();

@@ -522,7 +522,6 @@ impl Shard {
         }
     }
 
-    #[inline(never)]
     fn tick_replicas(&mut self, io: &mut dyn Io) {
         if let Some((replicas, mut cx)) = split(&mut self.state, io, &mut self.network, self.clock) {
             replicas.tick(&mut cx, self.node.map.as_deref());
@@ -530,7 +529,6 @@ impl Shard {
         self.check_urgent_work_and_core();
     }
 
-    #[inline(never)]
     fn serve_reads(&mut self, io: &mut dyn Io) {
         let Some(open) = self.state.as_open_mut() else { return };
         open.reads.begin_tick();
@@ -595,7 +593,6 @@ impl Shard {
     }
 
     /// Calls `step` with the replicas and their context, if the WAL is open. The context is large, so it is built out of line.
-    #[inline(never)]
     fn with_replicas(&mut self, io: &mut dyn Io, step: impl FnOnce(&mut Replicas, &mut Context<'_>)) {
         if let Some((replicas, mut cx)) = split(&mut self.state, io, &mut self.network, self.clock) {
             step(replicas, &mut cx);
@@ -603,7 +600,6 @@ impl Shard {
     }
 
     /// Polls the replicas that were touched (marked as having work) in this tick, and reports their changes.
-    #[inline(never)]
     fn poll_touched(&mut self, io: &mut dyn Io) {
         let Some((replicas, mut cx)) = split(&mut self.state, io, &mut self.network, self.clock) else {
             return;
@@ -659,7 +655,6 @@ impl Shard {
         }
     }
 
-    #[inline(never)]
     fn dispatch_wal_events(&mut self, io: &mut dyn Io) {
         let Some(open) = self.state.as_open_mut() else { return };
         let is_append = |event: &WalEvent| matches!(event, WalEvent::Durable { partition, .. } if *partition != PartitionId::CORE);
@@ -676,7 +671,6 @@ impl Shard {
 
     /// Forwards the responses of the node's other shards, and completes the node-wide requests that have all their
     /// responses.
-    #[inline(never)]
     fn poll_siblings(&mut self) {
         let Some(siblings) = &mut self.siblings else { return };
         let completed =
@@ -699,7 +693,6 @@ impl Shard {
     ///
     /// # Errors
     /// If a call has panicked.
-    #[inline(never)]
     fn resume_state_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let mut other_completions = Vec::new();
         let finished =
@@ -713,7 +706,6 @@ impl Shard {
     }
 
     /// Handles the time that has elapsed since the last tick, before any completion is processed.
-    #[inline(never)]
     fn handle_elapsed_time(&mut self, io: &mut dyn Io) {
         if self.disk.health.deadline().is_some_and(|at| self.clock.now >= at) {
             self.scheduler.request_housekeeping();
@@ -752,7 +744,7 @@ impl Shard {
 
     /// Passes a completion of this class to its owner. Completions are large, so `take` moves it only once the owner is
     /// known.
-    #[inline(always)]
+    #[inline]
     fn complete(
         &mut self,
         io: &mut dyn Io,
@@ -780,7 +772,6 @@ impl Shard {
         }
     }
 
-    #[inline(never)]
     fn handle_transport_events(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         let mut cancelled = Vec::new();
         // Events are large, so each is moved only when its kind is known.
@@ -821,7 +812,6 @@ impl Shard {
     }
 
     /// Publishes the counters and the gauges.
-    #[inline(never)]
     fn publish_metrics(&mut self) {
         let open = self.state.as_open();
         let waiting = self.inbox.len() + open.map_or(0, |open| open.replicas.writes.paced_count());

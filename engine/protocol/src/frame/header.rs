@@ -192,7 +192,7 @@ impl FrameHeader {
         out
     }
 
-    #[inline(always)]
+    #[inline]
     fn encode_into(&self, out: &mut [u8; HEADER_BYTES]) {
         if let Err(error) = self.check_lengths() {
             panic!("{error}");
@@ -210,7 +210,7 @@ impl FrameHeader {
         out[..4].copy_from_slice(&crc.to_le_bytes());
     }
 
-    #[inline(always)]
+    #[inline]
     fn check_lengths(&self) -> Result<(), WireError> {
         let (kind, (meta_max, payload_max)) = (self.kind, self.kind.limits());
         let check = |part, len, max| {
@@ -225,7 +225,7 @@ impl FrameHeader {
     ///
     /// # Errors
     /// If the bytes are not a valid header.
-    #[inline(always)]
+    #[inline]
     pub fn decode(bytes: &[u8]) -> Result<Option<FrameHeader>, WireError> {
         if bytes.get(4..8).is_some_and(|magic| magic != MAGIC) {
             return Err(WireError::Magic);
@@ -272,7 +272,7 @@ impl FrameHeader {
 
 /// Computes the checksum of the header bytes after the checksum field. The field is replaced with a neutral value
 /// rather than skipped, because full, aligned words are checksummed fastest.
-#[inline(always)]
+#[inline]
 fn header_checksum(header: &[u8; HEADER_BYTES]) -> u32 {
     #[repr(align(8))]
     struct Words([u8; HEADER_BYTES]);

@@ -319,7 +319,7 @@ fn decode_wait_policy(
 ///
 /// # Errors
 /// If the frame is not a valid request.
-#[inline(always)] // so that an append is built in place where it is queued
+#[inline]
 pub fn decode_request(
     header: &FrameHeader,
     meta: &[u8],

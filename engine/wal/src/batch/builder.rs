@@ -103,7 +103,7 @@ impl GrowingBatch {
     }
 
     /// Whether a footer with `extra_spans` more spans still fits if the records end at `end`.
-    #[inline(always)]
+    #[inline]
     fn fits(&self, end: usize, extra_spans: usize, class: RecordClass) -> bool {
         let (spans_max, reserve) = match class {
             RecordClass::Bulk | RecordClass::Reclaim => (ENTRY_SPANS_MAX, self.reserve),
@@ -115,7 +115,7 @@ impl GrowingBatch {
     }
 
     /// Plans the placement of records of these shapes, which add at most `spans` spans. Returns `None` unless all fit.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn plan(
         &self,
         shapes: impl Iterator<Item = RecordShape>,
@@ -169,7 +169,6 @@ impl GrowingBatch {
         }
     }
 
-    #[inline(never)]
     fn grow(&mut self, min_bytes: usize) {
         if self.offset == 0 {
             self.add_chunk(0, min_bytes.max(self.predicted_bytes));
@@ -182,7 +181,7 @@ impl GrowingBatch {
         }
     }
 
-    #[inline(always)]
+    #[inline]
     fn add_chunk(&mut self, start: usize, bytes: usize) {
         // Use a whole size class of the pool, which would allocate that much anyway.
         let buffer = self.pool.take(bytes.next_power_of_two());
@@ -198,7 +197,7 @@ impl GrowingBatch {
     }
 
     /// Returns the next `bytes` bytes of the last chunk, and advances the offset past them.
-    #[inline(always)]
+    #[inline]
     fn next_slot(&mut self, bytes: usize) -> &mut [u8] {
         let offset = self.offset;
         self.offset += bytes;
@@ -206,7 +205,7 @@ impl GrowingBatch {
     }
 
     /// Accounts for a record that was put, given its encoded header and the length of its payload.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn count_record(&mut self, record: &[u8], payload_len: usize) {
         self.records += 1;
         self.records_crc.add(record);
@@ -243,7 +242,7 @@ impl GrowingBatch {
     }
 
     /// Encodes a record's header, and returns its offset.
-    #[inline(always)]
+    #[inline]
     fn put_header(&mut self, header: &RecordHeader) -> usize {
         let offset = self.offset;
         let head = self.next_slot(header.header_bytes());
@@ -322,7 +321,7 @@ impl GrowingBatch {
     }
 
     /// Adds an entry to the footer.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn add_entry_span(&mut self, log: &mut PartitionLog, entry: &EntrySpan) {
         self.spans.add_entry(self.seq, log, entry);
     }
@@ -367,7 +366,7 @@ impl GrowingBatch {
     }
 
     /// Finishes the batch and begins the next one, which has no LSN until [`Self::start_at`] is called.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn freeze(&mut self, identity: &BatchIdentity, prev: BatchLink, flags: u32) -> FrozenBatch {
         if self.offset == 0 {
             let min_bytes = PAGE_BYTES + self.spans.footer_bytes(0);

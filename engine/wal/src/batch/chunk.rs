@@ -74,7 +74,7 @@ impl Chunk {
 
     /// Appends the chunk's bytes to two lists. `pages`, for the disk, is split at page boundaries. `buffers`, for
     /// readers, is split only before and after borrowed bytes, and holds the offset of each buffer.
-    #[inline(always)]
+    #[inline]
     pub(super) fn freeze(self, pages: &mut Vec<Bytes>, buffers: &mut OffsetBuffers) {
         let mut copied = self.buffer.freeze();
         // How much of `copied` each list already has, and the offset that its first byte would have if nothing more

@@ -18,7 +18,7 @@ pub(super) struct HeadersChecksum {
 
 impl HeadersChecksum {
     /// Adds the header with which `record` begins.
-    #[inline(always)]
+    #[inline]
     pub(super) fn add(&mut self, record: &[u8]) {
         if self.buffered.len() == BUFFERED_MAX {
             self.crc = self.take();

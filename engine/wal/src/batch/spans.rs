@@ -65,7 +65,7 @@ impl BatchSpans {
     }
 
     /// Adds an entry of the batch with sequence number `seq`.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn add_entry(&mut self, seq: u64, log: &mut PartitionLog, entry: &EntrySpan) {
         let (span_seq, slot) = log.footer_span;
         let needs_own_span =

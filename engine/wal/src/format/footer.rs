@@ -110,7 +110,7 @@ impl Footer {
     }
 
     /// Encodes the footer into `bytes`, which must have exactly the footer's length.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn encode_into(&self, current: &[Span], echo: &[Span], bytes: &mut [u8]) {
         let (mut out, spans) = bytes.split_at_mut(FOOTER_BYTES);
         out.put_slice(&FOOTER_MAGIC);

@@ -90,7 +90,7 @@ impl PartitionLog {
 
     /// Adds an entry of `bytes` bytes at `lsn`, in the batch that starts at `batch`. Indexes must arrive in order.
     /// `before` holds the entry's own offset and timestamp.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn append(
         &mut self,
         position: Position,
@@ -175,7 +175,7 @@ impl PartitionLog {
     }
 
     /// Extends the span before list position `slot` with the entry, if that is allowed. Returns whether it did.
-    #[inline(always)]
+    #[inline]
     fn try_extend_span(&mut self, slot: usize, position: Position, lsn: Lsn, bytes: u32, batch: Lsn) -> bool {
         if let Some(span) = slot.checked_sub(1).and_then(|slot| self.spans.get_mut(slot))
             && span.generation == position.generation

@@ -6,8 +6,6 @@
 
 use crate::index::partition::{PartitionLog, SegmentRefCounts};
 use std::collections::BTreeSet;
-use tidelog_io::CpuPrefetcher;
-use tidelog_types::memory::Prefetch;
 use tidelog_types::{PartitionId, PartitionSlots};
 
 /// The index of each partition, by id.
@@ -29,17 +27,6 @@ impl PartitionIndexes {
         self.logs.get_mut(id).map(|log| &mut **log)
     }
 
-    /// Prefetches the memory that an append touches: the `PartitionLog` itself at depth 0, and its newest span at depth
-    /// 1.
-    #[inline]
-    pub(crate) fn prefetch(&self, id: PartitionId, depth: usize) {
-        match (self.get(id), depth) {
-            (Some(log), 0) => CpuPrefetcher::prefetch(log),
-            (Some(log), 1) => log.spans.back().into_iter().for_each(CpuPrefetcher::prefetch),
-            _ => {}
-        }
-    }
-
     /// Returns the log of `id`, creating it if it is missing.
     #[inline]
     pub(crate) fn get_or_create(&mut self, id: PartitionId) -> &mut PartitionLog {
@@ -49,7 +36,6 @@ impl PartitionIndexes {
         self.get_mut(id).expect("a missing log was just added")
     }
 
-    #[cold]
     fn add(&mut self, id: PartitionId) {
         self.ids.insert(id);
         self.logs.insert(id, Box::default());

@@ -310,7 +310,7 @@ impl SegmentTable {
 }
 
 /// Modifies the last file that begins at or before `lsn`. That is usually the newest file, which needs no search.
-#[inline(always)]
+#[inline]
 fn update_file_at(
     by_base: &mut BTreeMap<Lsn, SegmentFile>,
     lsn: Lsn,

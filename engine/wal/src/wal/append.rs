@@ -686,13 +686,6 @@ impl Wal {
         self.core.message_bytes_max()
     }
 
-    /// Prefetches the memory that an append to `partition` touches into the CPU cache. Depth 1 follows the pointers
-    /// that depth 0 fetches.
-    #[inline]
-    pub fn prefetch(&self, partition: PartitionId, depth: usize) {
-        self.core.partitions.prefetch(partition, depth);
-    }
-
     /// Frees the unused memory in the index of an idle partition.
     pub fn shrink(&mut self, partition: PartitionId) {
         if let Some(log) = self.core.partitions.get_mut(partition) {
@@ -735,7 +728,7 @@ fn reject_oversized(bytes: usize) -> Result<(), Busy> {
 }
 
 /// Asserts that an entry follows the log's last entry, in a generation that the hard state has reached.
-#[inline(always)]
+#[inline]
 fn assert_follows(log: &PartitionLog, position: Position, prev_generation: Generation) {
     assert_eq!(
         position.index,
@@ -754,7 +747,7 @@ fn assert_follows(log: &PartitionLog, position: Position, prev_generation: Gener
 }
 
 /// Splits the first record off `records`, which have been verified already.
-#[inline(always)]
+#[inline]
 fn next_record<'a>(records: &mut &'a [u8]) -> (TrustedHeader<'a>, &'a [u8]) {
     let record = TrustedHeader::at(records)
         .and_then(|header| Some((header, records.split_off(..header.record_bytes())?)));

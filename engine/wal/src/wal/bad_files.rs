@@ -119,7 +119,6 @@ impl WalCore {
         }
     }
 
-    #[cold]
     pub(super) fn on_bad_file_retried(&mut self, io: &mut dyn Io, result: &Result<Output, IoError>) {
         if let Ok(Output::Opened { file, .. }) = *result {
             self.submit(io, PendingOp::CloseFile, Op::CloseFile { file });

@@ -12,7 +12,6 @@ use tidelog_types::Monotonic;
 
 impl Wal {
     /// Runs a round of housekeeping, unless the WAL has failed.
-    #[cold]
     pub(super) fn run_housekeeping(&mut self, io: &mut dyn Io, save: Option<&mut SaveCallback<'_>>) {
         if self.core.failed {
             return;
@@ -94,7 +93,6 @@ impl Wal {
     }
 
     /// Computes [`Self::deadline`] without using the deadlines cached in `idle_limits`.
-    #[cold]
     pub(super) fn compute_deadline(&self) -> Option<Monotonic> {
         let (core, idle) = (&self.core, self.core.is_idle());
         if !core.events.is_empty() {

@@ -315,7 +315,6 @@ impl Wal {
         }
     }
 
-    #[cold]
     fn fail_on_error(&mut self, result: Result<(), WalError>) {
         if let Err(error) = result
             && !self.core.failed
@@ -339,7 +338,6 @@ impl Wal {
         }
     }
 
-    #[cold]
     fn on_segment_checked(&mut self, file: FileId, result: Result<Output, IoError>) {
         self.core.segment_checked_at = Some(self.core.clock.now);
         // The WAL itself may have removed a segment that is no longer active.
@@ -372,7 +370,6 @@ impl Wal {
         self.core.idle_limits.has_expired(self.core.clock.now) || !self.core.events.is_empty()
     }
 
-    #[cold]
     fn run_timers(&mut self, io: &mut dyn Io, events: &mut Vec<WalEvent>) {
         if !self.core.failed {
             if self.marker_is_due() {
@@ -542,7 +539,7 @@ impl Wal {
     }
 
     /// Makes the batch that was just finished the WAL's last batch, and returns the operation that writes it.
-    #[inline(always)]
+    #[inline]
     fn register(&mut self, extent: &BatchExtent, pages: Vec<bytes::Bytes>, buffers: OffsetBuffers) -> Op {
         self.checkpoints.record_references(self.checkpoints.references(), extent.link, &self.core.active);
         self.reader.cache_batch(extent, buffers, self.core.durable, self.core.clock.now);
@@ -595,7 +592,6 @@ impl Wal {
         }
     }
 
-    #[cold]
     fn on_allocator_complete(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
         let core = &mut self.core;
         if core.failed {
@@ -661,7 +657,6 @@ impl Wal {
         }
     }
 
-    #[cold]
     fn fail(&mut self, error: WalError) {
         if error.error.kind == IoErrorKind::NoSpace {
             tracing::warn!(%error, "no space for a batch; it may be partly written, so the WAL will be reopened");

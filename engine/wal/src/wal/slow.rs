@@ -137,7 +137,6 @@ impl SlowBatches {
         (self.last_completed_at, self.longest_tick, self.awaits_segment) = (now, 0, false);
     }
 
-    #[cold]
     fn cause(&self, excess: u64) -> SlowCause {
         let is_present = |cause: &SlowCause| match cause {
             SlowCause::NoSegment => self.awaits_segment,

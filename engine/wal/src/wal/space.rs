@@ -185,7 +185,6 @@ impl WalCore {
         remaining >= batch_bytes_max + reclaim_bytes && self.allocator.ready_count() >= self.space.reserve()
     }
 
-    #[cold]
     fn set_full(&mut self, full: bool) {
         self.space.full = full;
         if full {

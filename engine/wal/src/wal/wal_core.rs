@@ -171,7 +171,7 @@ impl WalCore {
         self.growing.is_empty() && self.writes.is_empty()
     }
 
-    #[inline(always)]
+    #[inline]
     pub(super) fn submit(&mut self, io: &mut dyn Io, pending: PendingOp, op: Op) {
         self.record_activity(&pending);
         let tag = self.operations.register(pending);
@@ -179,7 +179,7 @@ impl WalCore {
     }
 
     /// Records that an operation starts or completes, because it may delay a batch or create work for housekeeping.
-    #[inline(always)]
+    #[inline]
     pub(super) fn record_activity(&mut self, pending: &PendingOp) {
         if !matches!(pending, PendingOp::Batch(_)) {
             self.idle_limits.expire();
@@ -196,7 +196,7 @@ impl WalCore {
     }
 
     /// Checks that new entries are admitted now. Entries of the consistent core never wait for a segment rewrite.
-    #[inline(always)]
+    #[inline]
     pub(super) fn admit_entries(&self, class: RecordClass, partition: PartitionId) -> Result<(), Busy> {
         self.admit_class(class)?;
         if self.stalls_appends && class == RecordClass::Bulk && partition != PartitionId::CORE {
@@ -205,7 +205,7 @@ impl WalCore {
         Ok(())
     }
 
-    #[inline(always)]
+    #[inline]
     fn admit_class(&self, class: RecordClass) -> Result<(), Busy> {
         match class {
             _ if self.failed => Err(Busy { reason: WalBusyReason::Failed, room: 0 }),
@@ -246,7 +246,7 @@ impl WalCore {
     }
 
     /// The guaranteed room for a class of records in bytes, even while entries are rejected because the disk is full.
-    #[inline(always)]
+    #[inline]
     pub(super) fn room_for(&self, class: RecordClass) -> usize {
         if self.failed {
             return 0;
@@ -268,7 +268,7 @@ impl WalCore {
     }
 
     /// Plans where records go in the growing batch. An empty batch rolls to the next segment if the active one is full.
-    #[inline(always)]
+    #[inline]
     pub(super) fn plan_records(
         &mut self,
         shapes: impl Iterator<Item = RecordShape> + Clone,
@@ -280,7 +280,7 @@ impl WalCore {
 
     /// Like [`Self::plan_records`], but `class` decides only about the reserved space in the batch, and `roll_class`
     /// decides whether the batch may roll to the next segment.
-    #[inline(always)]
+    #[inline]
     pub(super) fn plan_with_roll_class(
         &mut self,
         shapes: impl Iterator<Item = RecordShape> + Clone,
@@ -294,7 +294,6 @@ impl WalCore {
         self.plan_in_next_segment(shapes, spans, class, roll_class)
     }
 
-    #[cold]
     fn plan_in_next_segment(
         &mut self,
         shapes: impl Iterator<Item = RecordShape>,
@@ -344,7 +343,7 @@ impl WalCore {
     }
 
     /// Finishes the growing batch, whose header references `checkpoints`. The caller must call [`Self::advance`] next.
-    #[inline(always)]
+    #[inline]
     pub(super) fn freeze(&mut self, checkpoints: (Lsn, Lsn), flags: u32) -> FrozenBatch {
         let identity = BatchIdentity {
             incarnation: self.options.incarnation,
@@ -364,7 +363,7 @@ impl WalCore {
     }
 
     /// Advances the end of the WAL past the batch that was just finished, and returns the operation that writes it.
-    #[inline(always)]
+    #[inline]
     pub(super) fn advance(&mut self, extent: &BatchExtent, pages: Vec<Bytes>) -> Op {
         self.arbiter.set_has_background(false);
         self.link = extent.link;

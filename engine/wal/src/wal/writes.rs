@@ -59,7 +59,7 @@ impl BatchWrites {
     }
 
     /// Registers a submitted batch. Returns whether it carries a ticket.
-    #[inline(always)]
+    #[inline]
     pub(super) fn register(
         &mut self,
         extent: &BatchExtent,
@@ -80,7 +80,7 @@ impl BatchWrites {
     }
 
     /// The write of the batch `seq`, if it is in flight. This relies on sequence numbers having no gaps.
-    #[inline(always)]
+    #[inline]
     fn find(&mut self, seq: u64) -> Option<&mut BatchWrite> {
         let index = seq.checked_sub(self.in_flight.front()?.seq)?;
         self.in_flight.get_mut(index as usize).filter(|write| write.seq == seq)

@@ -143,7 +143,6 @@ impl ClientCore {
     /// Drops the routes that no request has used for a while, because their logs may have been deleted. A dropped route
     /// only costs one redirect. If more routes remain than partitions can exist, all routes without a request are
     /// dropped.
-    #[cold]
     pub(super) fn drop_unused_routes(&mut self, now: Monotonic) {
         let in_use: FixedSet<RouteKey> = self.requests.iter().map(|(_, pending)| pending.route).collect();
         self.routes.retain(|key, route| in_use.contains(key) || now.since(route.used_at) < UNUSED_ROUTE_TTL);

@@ -207,7 +207,6 @@ impl AccessGate {
     ///
     /// # Errors
     /// The error to send in response to the request.
-    #[inline(never)]
     pub(crate) fn authorize(
         &self,
         caller: &mut Caller,
@@ -284,7 +283,6 @@ impl AccessGate {
         })
     }
 
-    #[cold]
     fn audit_admin(&self, caller: &mut Caller, requirement: &Requirement, request: &Request) {
         for detail in audit_details(request) {
             let line = format!("{}: {detail}", self.describe_action(requirement));

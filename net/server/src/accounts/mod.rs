@@ -217,7 +217,7 @@ impl Accounts {
     }
 
     /// Records that one part of an account's usage has changed from `before` to `after`.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn update_usage(&mut self, id: AccountId, before: &PoolUsage, after: &PoolUsage) {
         self.pools.used.update(before, after);
         if id != AccountId::ANONYMOUS {
@@ -254,7 +254,7 @@ impl Accounts {
 
     /// Admits a request whose frames take `wire_bytes`, and charges its CPU time. The caller must then record the
     /// request's pool usage.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn admit(
         &mut self,
         id: AccountId,
@@ -267,7 +267,6 @@ impl Accounts {
         }
     }
 
-    #[inline(never)]
     fn admit_principal(&mut self, id: AccountId, cost: Cost, wire_bytes: usize) -> Result<(), Throttle> {
         let (now, is_contended) = (self.now, self.is_contended(id));
         let limiter = &self.get(id).limiter;

@@ -50,7 +50,7 @@ impl PoolUsage {
     }
 
     /// Subtracts `before` and adds `after`.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn update(&mut self, before: &PoolUsage, after: &PoolUsage) {
         self.0 = core::array::from_fn(|i| self.0[i].wrapping_sub(before.0[i]).wrapping_add(after.0[i]));
     }
@@ -112,7 +112,7 @@ impl Pools {
 
     /// Whether a caller without a principal may take `amount`. Its calls and forwarded requests are bounded by the
     /// shard's own queues instead.
-    #[inline(always)]
+    #[inline]
     pub(super) fn has_room(&self, pool: Pool, amount: usize) -> bool {
         let used = self.used[pool];
         match pool {

@@ -149,7 +149,7 @@ impl ClientConnection {
     }
 
     /// Registers a request, and returns the id by which this node refers to it.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn add_request(&mut self, decoded: &DecodedRequest, cost: &Cost, now: Monotonic) -> u64 {
         self.last_request_at = now;
         self.pending.insert(decoded, cost, now)
@@ -158,7 +158,7 @@ impl ClientConnection {
     /// Queues the response to a request, and returns its size in bytes. The state machine's result of an append is
     /// omitted if it needs more memory than the request held plus `headroom`, because appends are admitted before the
     /// size of their results is known.
-    #[inline(always)]
+    #[inline]
     pub(super) fn respond(
         &mut self,
         pending: &PendingRequest,
@@ -181,7 +181,6 @@ impl ClientConnection {
     }
 
     /// Queues a response of any size, and returns its size in bytes.
-    #[inline(never)]
     fn queue(&mut self, request_id: u64, response: Response) -> usize {
         let failure = |reason: String| Err(RequestError::unavailable(UnavailableReason::Other, reason));
         let large = match response {

@@ -37,7 +37,6 @@ impl ClientCounters {
         } += requests as u64;
     }
 
-    #[cold]
     pub(super) fn record_error(&mut self, error: &RequestError, requests: usize) {
         use RequestError as E;
         let [not_leader, disk_full, busy, unavailable, unknown, fenced, limit, invalid, others] =

@@ -113,7 +113,7 @@ enum PauseReason {
 
 impl ClientState {
     /// Brings the account up to date with the connection's current usage.
-    #[inline(always)]
+    #[inline]
     fn sync_usage(&mut self, accounts: &mut Accounts) {
         accounts.update_usage(self.account, &self.charged, &self.requests.pending.usage);
         self.charged = self.requests.pending.usage;
@@ -183,8 +183,6 @@ impl ClientServer {
 
     /// Takes ownership of a connection from the listener, and either sends the server hello or rejects the client. An
     /// empty `expected_cluster` accepts any cluster.
-    #[cold]
-    #[inline(never)]
     pub(crate) fn adopt(
         &mut self,
         cx: &mut NetContext<'_>,
@@ -431,7 +429,6 @@ impl ClientServer {
     }
 
     /// Handles a keepalive or a cancellation. Returns whether to keep reading from the connection.
-    #[cold]
     fn process_control_frame(
         &mut self,
         cx: &mut NetContext<'_>,
@@ -462,7 +459,6 @@ impl ClientServer {
 
     /// Charges a request to its account, and then passes it to the shard or rejects it. A throttled request is stored
     /// in `blocked_request`.
-    #[inline(never)]
     fn admit(
         &mut self,
         cx: &mut NetContext<'_>,
@@ -634,7 +630,6 @@ impl ClientServer {
 
     /// Parks a read to be retried later if the account cannot afford its response. Returns `true` in that case, and the
     /// caller drops the response.
-    #[inline(never)]
     fn park_if_over_budget(&mut self, to: ClientRef, response: &Response) -> bool {
         let (key, now) = (SlabKey(to.connection), self.accounts.now);
         let Some(client) = self.clients.get_mut(key) else { return false };
@@ -668,7 +663,6 @@ impl ClientServer {
     }
 
     /// Releases a request of a closed connection. Returns whether there was such a request.
-    #[cold]
     fn release_orphan(&mut self, client_ref: ClientRef) -> bool {
         let (request, nth) = ClientRef::parts(client_ref.request);
         let parent = ClientRef { request, ..client_ref };
@@ -683,7 +677,6 @@ impl ClientServer {
 
     /// Audits a response that denies access. A denial by the consistent core arrives as a command's result, and is
     /// converted to an error like any other denial.
-    #[inline(never)]
     fn audit_denial(&self, connections: &mut Connections, to: ClientRef, response: &mut Response) {
         let key = SlabKey(to.connection);
         if let Ok(Reply::Appended { result: Ok(result), .. }) = response
@@ -737,7 +730,6 @@ impl ClientServer {
     }
 
     /// Stops reading from a client, and puts it in a wait queue.
-    #[cold]
     fn pause(&mut self, key: SlabKey, kind: WaitKind, throttle: Throttle) {
         let Some(client) = self.clients.get_mut(key) else { return };
         (client.pause_reason, client.throttled.1) = (PauseReason::Throttled, self.accounts.now);
@@ -757,7 +749,6 @@ impl ClientServer {
 
     /// Passes a client's parked reads to the shard as far as its account allows, unless other reads of the account are
     /// queued ahead of them.
-    #[inline(never)]
     fn resume_reads(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         while let Some(client) =
             self.clients.get(key).filter(|it| !it.is_in_read_queue && it.can_resume(&self.limits))
@@ -824,7 +815,6 @@ impl ClientServer {
     }
 
     /// Applies changed permissions, and resumes the clients whose accounts allow it.
-    #[inline(never)]
     pub(crate) fn resume_waiting(&mut self, cx: &mut NetContext<'_>) {
         if self.gate.take_needs_refresh() {
             self.refresh_permissions(cx);

@@ -34,7 +34,7 @@ pub(super) struct PendingRequest {
 }
 
 impl PendingRequest {
-    #[inline(always)]
+    #[inline]
     pub(super) fn usage(&self) -> PoolUsage {
         let mut usage = PoolUsage::default();
         usage[if self.admission_pool == AdmissionPool::Wait { Pool::LongPolls } else { Pool::Requests }] =
@@ -47,7 +47,7 @@ impl PendingRequest {
 
     /// Splits off the part of the request that the `nth` response belongs to (see [`ClientRef::parts`]). Also returns
     /// whether that completes the request.
-    #[inline(always)]
+    #[inline]
     pub(super) fn split(&mut self, nth: u64) -> (PendingRequest, bool) {
         let full = PendingRequest { request_id: self.request_id.wrapping_add(nth), ..*self };
         if nth == 0 || self.request_count == 1 {
@@ -117,7 +117,7 @@ impl PendingRequests {
 
     /// Registers a request, and returns the id by which this node refers to it. A read that reserves response memory
     /// starts out parked.
-    #[inline(always)]
+    #[inline]
     pub(super) fn insert(&mut self, decoded: &DecodedRequest, cost: &Cost, now: Monotonic) -> u64 {
         let pending = PendingRequest {
             request_id: decoded.request_id,
@@ -140,7 +140,6 @@ impl PendingRequests {
         key.0
     }
 
-    #[inline(never)]
     fn insert_slow(
         &mut self,
         key: SlabKey,
@@ -175,7 +174,7 @@ impl PendingRequests {
     ///
     /// # Panics
     /// If the request is not in flight, because each request gets exactly one response (R20).
-    #[inline(always)]
+    #[inline]
     pub(super) fn remove(&mut self, request: u64) -> PendingRequest {
         let (key, nth) = ClientRef::parts(request);
         let key = SlabKey(key);
@@ -192,7 +191,6 @@ impl PendingRequests {
         removed
     }
 
-    #[inline(never)]
     fn remove_slow(&mut self, key: SlabKey, removed: PendingRequest) {
         self.usage.update(&removed.usage(), &PoolUsage::default());
         let Some(read) = self.reads.remove(&key) else { return };

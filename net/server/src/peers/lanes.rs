@@ -66,7 +66,7 @@ struct Lane {
 
 impl Lane {
     /// Encodes a message into the last frame or a new one, and returns that frame.
-    #[inline(always)]
+    #[inline]
     fn push(&mut self, kind: FrameKind, message: &PeerMessage, record_bytes: usize) -> &mut QueuedFrame {
         if !self.frames.back().is_some_and(|last| last.can_add(kind, record_bytes)) {
             self.frames.push_back(QueuedFrame::new(kind));

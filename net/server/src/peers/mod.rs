@@ -479,8 +479,6 @@ impl PeerNetwork {
     }
 
     /// Handles a completed connect.
-    #[cold]
-    #[inline(never)]
     pub(crate) fn on_connect(
         &mut self,
         cx: &mut NetContext<'_>,
@@ -537,8 +535,6 @@ impl PeerNetwork {
     // --- hellos and rejections ---------------------------------------------------------------------------
 
     /// Takes ownership of an accepted connection whose first frame was `hello`.
-    #[cold]
-    #[inline(never)]
     pub(crate) fn adopt(&mut self, cx: &mut NetContext<'_>, key: SlabKey, hello: PeerHello) {
         let Some(connection) = cx.connections.get_mut(key) else { return };
         connection.become_peer();
@@ -547,8 +543,6 @@ impl PeerNetwork {
         self.read(cx, key);
     }
 
-    #[cold]
-    #[inline(never)]
     fn on_hello(&mut self, cx: &mut NetContext<'_>, key: SlabKey, received: PeerHello) {
         let Some(local) = &self.hello else { return };
         let Some(remote) = cx.connections.get(key).map(Connection::remote) else { return };
@@ -774,8 +768,6 @@ impl PeerNetwork {
         }
     }
 
-    #[cold]
-    #[inline(never)]
     fn on_rejection(&mut self, cx: &mut NetContext<'_>, key: SlabKey, rejection: &Rejection) {
         let Some(remote) = cx.connections.get(key).map(Connection::remote) else { return };
         let Some(channel) = self.channels.get(key) else { return };
@@ -1240,7 +1232,6 @@ impl PeerNetwork {
 }
 
 /// Passes the messages of the current frame to the shard.
-#[inline(never)]
 fn deliver_messages(
     channel: &Channel,
     from: PeerShard,

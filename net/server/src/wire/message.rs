@@ -41,7 +41,7 @@ const READ_INDEX_REPLY: u8 = 25;
 type MessageFields = (u8, bool, Generation, [u64; 5]);
 
 /// Encodes a message into its 64 bytes. The records of an append or a repair travel separately.
-#[inline(always)] // the bytes are built where they are queued
+#[inline]
 pub fn encode_message(partition: PartitionId, message: &PeerBody) -> [u8; SLOT_BYTES] {
     let fields = match message {
         PeerBody::Raft(raft) => match raft {
@@ -96,8 +96,6 @@ pub fn encode_message(partition: PartitionId, message: &PeerBody) -> [u8; SLOT_B
 
 /// Encodes a rare message with postcard. The message is taken by value, because a reference would force the caller to
 /// keep every other message in memory too.
-#[cold]
-#[inline(never)]
 fn rare_fields(message: PeerBody) -> MessageFields {
     let mut body = [[0; 8]; (SLOT_BYTES - BODY_OFFSET) / 8];
     postcard::to_slice(&message, body.as_flattened_mut()).expect("a rare message has at most four integers");
@@ -107,7 +105,6 @@ fn rare_fields(message: PeerBody) -> MessageFields {
 
 /// Decodes a rare message. Only the bytes that the encoder would write are accepted, so each message has exactly one
 /// encoding.
-#[cold]
 fn decode_rare(partition: PartitionId, slot: &[u8]) -> Result<PeerBody, WireError> {
     let body = slot.get(BODY_OFFSET..).ok_or(WireError::Truncated)?;
     let is_canonical = |message: &PeerBody| {
@@ -125,7 +122,7 @@ pub fn set_share(message: &mut [u8; SLOT_BYTES], bytes: u32) {
 
 /// Encodes the slot that precedes a message and identifies its two replicas. Returns `None` if both are initial
 /// replicas.
-#[inline(always)]
+#[inline]
 pub fn encode_replica_pair(partition: PartitionId, replicas: ReplicaPair) -> Option<[u8; SLOT_BYTES]> {
     let ReplicaPair { from, to, directory } = replicas;
     let words = [from.index.0, to.index.0, to.generation.0, directory.0, 0];
@@ -133,7 +130,7 @@ pub fn encode_replica_pair(partition: PartitionId, replicas: ReplicaPair) -> Opt
         .then(|| encode(partition, (REPLICA_PAIR, false, from.generation, words)))
 }
 
-#[inline(always)]
+#[inline]
 fn encode(partition: PartitionId, (code, flag, generation, words): MessageFields) -> [u8; SLOT_BYTES] {
     let mut slot = [0u8; SLOT_BYTES];
     let mut put = |offset: usize, bytes: &[u8]| slot[offset..offset + bytes.len()].copy_from_slice(bytes);
@@ -167,7 +164,7 @@ pub(super) fn decode_health(code: u64) -> Result<DiskHealth, WireError> {
 pub type AddressedMessage = (PartitionId, ReplicaPair, PeerBody);
 
 /// Removes the first message from `slots`, and returns it with its share of the payload.
-#[inline(always)] // the message is built where it is queued
+#[inline]
 fn take_addressed(slots: &mut &[u8]) -> Result<(AddressedMessage, usize), WireError> {
     let mut slot = take_slot(slots)?;
     let (partition, mut replicas) = (word(slot, 1), ReplicaPair::default());
@@ -197,7 +194,7 @@ fn word(slot: &[u8; SLOT_BYTES], index: usize) -> u64 {
 }
 
 /// Like [`take_addressed`], for a frame whose payload is not shared between messages.
-#[inline(always)]
+#[inline]
 fn take_unshared(slots: &mut &[u8]) -> Result<AddressedMessage, WireError> {
     match take_addressed(slots)? {
         (addressed, 0) => Ok(addressed),
@@ -205,7 +202,7 @@ fn take_unshared(slots: &mut &[u8]) -> Result<AddressedMessage, WireError> {
     }
 }
 
-#[inline(always)]
+#[inline]
 fn decode_replica_pair(slot: &[u8; SLOT_BYTES]) -> Result<ReplicaPair, WireError> {
     let position =
         |index, generation| Position::new(Index(word(slot, index)), Generation(word(slot, generation)));
@@ -221,7 +218,7 @@ fn decode_replica_pair(slot: &[u8; SLOT_BYTES]) -> Result<ReplicaPair, WireError
     Ok(replicas)
 }
 
-#[inline(always)]
+#[inline]
 fn decode_message(partition: PartitionId, slot: &[u8; SLOT_BYTES]) -> Result<PeerBody, WireError> {
     let (code, flag) = match *slot {
         [code, 0, 0, 0, ..] => (code, false),
@@ -257,7 +254,7 @@ fn decode_message(partition: PartitionId, slot: &[u8; SLOT_BYTES]) -> Result<Pee
 }
 
 /// Decodes a Raft message with a fixed layout. Also returns the bitwise OR of the words that it does not use.
-#[inline(always)]
+#[inline]
 fn raft_message((code, flag, generation, words): MessageFields) -> Result<(Message, u64), WireError> {
     let [a, b, c, d, e] = words;
     Ok(match code {

@@ -295,14 +295,14 @@ impl Sessions {
     ///
     /// # Errors
     /// If the entry is inconsistent with the table, which is then unchanged.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn apply(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), SessionFault> {
         self.apply_batched(entry, high_water).map(|()| self.prune_timestamps(high_water))
     }
 
     /// Like `apply`, but for one entry of a batch. The caller must call [`Self::prune_timestamps`] after the last
     /// entry.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn apply_batched(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), SessionFault> {
         let (index, timestamp) = (entry.position.index, entry.timestamp);
         if index <= self.pruned_to {
@@ -316,7 +316,6 @@ impl Sessions {
     }
 
     /// Applies the entry's session and fence, on behalf of [`Self::apply`].
-    #[inline(never)]
     fn apply_to_table(&mut self, entry: &EntryMeta, high_water: Index) -> Result<(), SessionFault> {
         let fence_and_newest = resource_fence(entry).map(|fence| (fence, self.fences.newest(fence.resource)));
         if let Some((Fence { resource, token }, newest)) = fence_and_newest
@@ -338,7 +337,6 @@ impl Sessions {
         Ok(())
     }
 
-    #[cold]
     fn open(
         &mut self,
         key_and_expiry: (SessionKey, u64),
@@ -499,7 +497,7 @@ impl Sessions {
 }
 
 /// Checks that `entry`, which holds `request`, may follow the entries of its session.
-#[inline(always)]
+#[inline]
 fn check_sequence(
     session: &Session,
     request: SessionRef,

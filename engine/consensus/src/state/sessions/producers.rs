@@ -34,7 +34,6 @@ impl Sessions {
 
     /// Maps a producer's batch of `count` records to a sequence number of its session: the next number, or for a retry
     /// the number of the first attempt. Any other batch gets 0, which is rejected as a gap.
-    #[inline(never)]
     pub(crate) fn sequence_for_batch(
         &self,
         id: SessionId,

@@ -105,7 +105,6 @@ impl Sessions {
 
     /// Prunes the cached results up to the entry `committed`: first the results that their clients have already
     /// received, and then the oldest results beyond [`RESULTS_MAX`].
-    #[cold]
     pub(super) fn prune_results(&mut self, committed: Index, removed_to: Index) {
         let mut shares = Vec::new();
         for session in self.sessions.values_mut() {

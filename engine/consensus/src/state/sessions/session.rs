@@ -75,7 +75,7 @@ impl Session {
     }
 
     /// The next sequence number to admit, as far as the known entries show.
-    #[inline(always)]
+    #[inline]
     pub(super) fn next_sequence(&self) -> u64 {
         self.ranges.back().map_or(self.last_pruned + 1, SequenceRange::end)
     }
@@ -173,7 +173,7 @@ impl Session {
     }
 
     /// Appends `sequence` at `index`. It is the next sequence number, or a later one if the log has unknown entries.
-    #[inline(always)]
+    #[inline]
     pub(super) fn push(&mut self, sequence: u64, index: u64, digest: RequestDigest) {
         if let skipped @ 1.. = sequence - self.next_sequence() {
             self.skip_digests(skipped);
@@ -223,7 +223,7 @@ impl Session {
     }
 
     /// Prunes the oldest committed requests that exceed the limits. Returns the index of the last pruned request.
-    #[inline(always)]
+    #[inline]
     pub(super) fn prune_excess(&mut self, ranges_max: usize, high_water: Index) -> Index {
         let (mut last, newest) = (Index::ZERO, self.next_sequence() - 1);
         while self.ranges.len() > ranges_max || newest - self.last_pruned > RETRY_WINDOW as u64 {

@@ -8,7 +8,7 @@ use super::Sessions;
 use super::fences::Fences;
 use super::keys::SessionKeys;
 use std::collections::VecDeque;
-use tidelog_types::memory::{ConstDefault, Prefetch};
+use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Index, ReplicatedMs};
 
 /// The number of entries below the high-water mark whose timestamps are retained, so that the table can be
@@ -47,7 +47,7 @@ impl TimestampIndex {
     }
 
     /// Records the timestamp of the entry `index`, which is usually the newest one.
-    #[inline(always)]
+    #[inline]
     pub(super) fn record(&mut self, index: Index, timestamp: ReplicatedMs) {
         match self.0.back() {
             Some((last, newest)) if *last < index && *newest >= timestamp => {}
@@ -56,7 +56,6 @@ impl TimestampIndex {
         }
     }
 
-    #[cold]
     fn record_out_of_order(&mut self, index: Index, timestamp: ReplicatedMs) {
         let i = self.0.partition_point(|(i, _)| *i < index);
         let is_redundant = i
@@ -84,7 +83,7 @@ impl TimestampIndex {
 
     /// Prunes the history that is at least `retained_entries` entries below `high_water`, except for its newest
     /// element.
-    #[inline(always)]
+    #[inline]
     pub(super) fn prune_retaining(&mut self, high_water: Index, retained_entries: u64) {
         let prune_to = Index(high_water.0.saturating_sub(retained_entries));
         while self.0.get(1).is_some_and(|(entry_index, _)| *entry_index <= prune_to) {
@@ -103,11 +102,6 @@ impl Sessions {
             high_water,
             if never_had_session { HISTORY_ENTRIES_UNUSED } else { HISTORY_ENTRIES },
         );
-    }
-
-    /// Prefetches the memory that the next entry touches.
-    pub(crate) fn prefetch<P: Prefetch>(&self) {
-        P::prefetch_ends(&self.timestamps.0);
     }
 
     /// Frees the memory that an idle log does not need.

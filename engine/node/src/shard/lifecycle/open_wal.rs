@@ -117,7 +117,7 @@ impl OpenWal {
     }
 
     /// Borrows the replicas, the snapshots and the context separately.
-    #[inline(always)]
+    #[inline]
     pub(in crate::shard) fn split<'a>(
         &'a mut self,
         io: &'a mut dyn Io,
@@ -178,7 +178,7 @@ impl OpenWal {
 
     /// Whether the replicas have left any work for the housekeeping. This must cover every service to which a
     /// [`Context`] can give work.
-    #[inline(always)]
+    #[inline]
     pub(in crate::shard) fn has_backlog(&self) -> bool {
         self.has_urgent_work()
             || self.outbox.has_blocked()
@@ -191,8 +191,6 @@ impl OpenWal {
     }
 
     /// Queues the shard heartbeats that are due, and the acks for the heartbeats that arrived in this tick.
-    #[cold]
-    #[inline(never)]
     pub(in crate::shard) fn send_heartbeats(&mut self, transport: &mut dyn Transport, clock: Clock) {
         let wal_epoch = self.wal.epoch();
         if !self.liveness.may_send(clock.now) {
@@ -219,7 +217,6 @@ impl OpenWal {
 
     /// Buffers this tick's messages for partitions that may start soon. Returns the held requests that need not wait
     /// any longer.
-    #[cold]
     pub(in crate::shard) fn release_held_requests(&mut self, now: Monotonic) -> Vec<QueuedRequest> {
         for (from, message) in std::mem::take(&mut self.replicas.unrouted_messages) {
             if self.awaits_partition(message.partition) {
@@ -253,7 +250,7 @@ impl OpenWal {
 }
 
 /// Splits an open WAL's state into the replicas and the context for a call into one of them.
-#[inline(always)]
+#[inline]
 pub(in crate::shard) fn split<'a>(
     state: &'a mut WalState,
     io: &'a mut dyn Io,

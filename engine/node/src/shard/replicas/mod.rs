@@ -21,9 +21,7 @@ use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::mailbox::watermarks::Leadership;
 use crate::model::transport::{PeerBody, PeerMessage, PeerShard, ShardHeartbeat};
 use crate::replica::backpressure::{BATCH_BYTES_TARGET, Blocked};
-use crate::replica::schedule::{
-    IdleTracker, PREFETCH_AHEAD, Partitions, PollPrefetcher, TickQueue, TouchedPartitions, WatermarkSenders,
-};
+use crate::replica::schedule::{IdleTracker, Partitions, TickQueue, TouchedPartitions, WatermarkSenders};
 use crate::replica::{Context, Machine, Outbox, PartitionReplica};
 use crate::request::{Request, RequestError, UnavailableReason};
 use crate::services::{Liveness, ReadPurpose};
@@ -40,7 +38,7 @@ use tidelog_consensus::{
     CorruptRange, DiskState, ImmediateMessage, Input, Member, Message, Observation, RestoredState, Role,
 };
 use tidelog_metadata::PartitionMap;
-use tidelog_types::memory::{PollPurpose, RETAINED_QUEUE_CAPACITY};
+use tidelog_types::memory::RETAINED_QUEUE_CAPACITY;
 use tidelog_types::{
     AppendOptions, Clock, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, Ticket,
 };
@@ -71,8 +69,6 @@ pub(super) struct Replicas {
     touched: TouchedPartitions,
     /// Finds idle replicas, so that their queues can release memory.
     idle: IdleTracker,
-    /// Prefetches the replicas that the current events concern into the CPU cache.
-    prefetcher: PollPrefetcher,
     /// Partitions whose entries cannot be sent until the WAL submits its next batch, each with its last submitted
     /// index.
     unsent: Vec<(PartitionId, Index)>,
@@ -151,7 +147,7 @@ impl Replicas {
 
     /// Delivers a peer's message to its replica. Returns `false` if the WAL ran out of room, in which case `message`
     /// holds the undelivered remainder.
-    #[inline(always)]
+    #[inline]
     fn deliver_message(&mut self, cx: &mut Context<'_>, from: NodeId, message: &mut PeerMessage) -> bool {
         match self.partitions.get_mut(message.partition) {
             Some(p) if p.replica().member().added_at == message.replicas.to => {
@@ -166,7 +162,6 @@ impl Replicas {
     }
 
     /// Handles a message to a replica that this shard does not have.
-    #[cold]
     fn deliver_to_unknown_replica(&mut self, cx: &mut Context<'_>, from: NodeId, message: &PeerMessage) {
         if let Some((id, added_at)) = self.replica_to_create(message) {
             return cx.outbox.report_added(id, added_at);
@@ -333,10 +328,7 @@ impl Replicas {
     /// if the queue is blocked.
     fn submit_batches(&mut self, cx: &mut Context<'_>) -> bool {
         self.writes.group_by_partition();
-        self.prefetcher
-            .begin(&self.partitions, self.writes.batch_partitions().map(|id| (id, PollPurpose::Append)));
         while let Some(id) = self.writes.next_batch() {
-            self.prefetcher.next(&self.partitions, Some(cx.wal));
             let p = self
                 .partitions
                 .get_mut(id)
@@ -359,7 +351,6 @@ impl Replicas {
 
     /// Removes the requests that need no room in the WAL from a blocked queue and handles them, for example writes to
     /// partitions that another node leads.
-    #[cold]
     fn bypass_blocked_queue(&mut self, cx: &mut Context<'_>) {
         for queued in self.writes.remove(|queued| !must_stay_queued(&self.partitions, queued)) {
             self.bypass(cx, queued);
@@ -409,7 +400,6 @@ impl Replicas {
     }
 
     /// Queues the messages that arrived before their replicas started. [`Self::deliver`] must follow in the same tick.
-    #[cold]
     pub(super) fn receive_early(&mut self, now: Monotonic) {
         for (from, message) in self.early_messages.release(now, |id| self.partitions.get(id).is_some()) {
             self.receive(from, message);
@@ -441,15 +431,7 @@ impl Replicas {
     /// without entries (heartbeats, votes) overtake the backlog.
     fn deliver_messages(&mut self, cx: &mut Context<'_>) {
         let mut messages = std::mem::take(&mut self.messages);
-        let targets = messages.iter().map(|(_, message)| {
-            (
-                message.partition,
-                if message.records.is_empty() { PollPurpose::Other } else { PollPurpose::Append },
-            )
-        });
-        self.prefetcher.begin(&self.partitions, targets);
         for (from, message) in &mut messages {
-            self.prefetcher.next(&self.partitions, Some(cx.wal));
             let must_wait = !message.records.is_empty() && !self.backlog.is_empty();
             if must_wait || !self.deliver_message(cx, *from, message) {
                 self.backlog.push(&cx.io.buffers(), *from, message.clone());
@@ -490,12 +472,7 @@ impl Replicas {
                     self.touched.insert(p);
                 }
             }
-            self.prefetcher.begin(
-                &self.partitions,
-                heartbeat.watermarks.iter().map(|it| (it.partition, PollPurpose::Other)),
-            );
             for marks in &heartbeat.watermarks {
-                self.prefetcher.next(&self.partitions, Some(cx.wal));
                 if let Some(p) = self.partitions.get_mut(marks.partition) {
                     p.on_leader_watermarks(cx, from.node, marks);
                     self.touched.insert(p);
@@ -628,17 +605,11 @@ impl Replicas {
         events: &mut Vec<WalEvent>,
         hub: &EventHub,
     ) -> Option<WalError> {
-        let durable = events.iter().filter_map(|event| match event {
-            WalEvent::Durable { partition, .. } => Some((*partition, PollPurpose::Other)),
-            _ => None,
-        });
-        self.prefetcher.begin(&self.partitions, durable);
         let mut failure = None;
         events.reverse();
         while let Some(event) = events.pop() {
             match event {
                 WalEvent::Durable { partition, ticket } => {
-                    self.prefetcher.next(&self.partitions, Some(cx.wal));
                     if let Some(p) = self.touch(partition) {
                         p.on_durable(cx, ticket);
                     }
@@ -678,7 +649,6 @@ impl Replicas {
         failure
     }
 
-    #[inline(never)]
     fn on_read_completed(
         &mut self,
         cx: &mut Context<'_>,
@@ -733,7 +703,6 @@ impl Replicas {
     }
 
     /// Writes the Raft steps of the replicas that were waiting for room in the WAL.
-    #[cold]
     pub(super) fn write_blocked(&mut self, cx: &mut Context<'_>) {
         for id in cx.outbox.take_blocked() {
             let Some(p) = self.partitions.get_mut(id) else { continue };
@@ -746,7 +715,7 @@ impl Replicas {
 
     /// Submits the WAL's current batch. With `may_wait`, the batch may be delayed for writers that have just received a
     /// response and are likely to append again.
-    #[inline(always)] // every tick calls this, and inlining avoids building a context for the call
+    #[inline]
     pub(super) fn write_batch(&mut self, cx: &mut Context<'_>, may_wait: bool) {
         let ready_bytes = (cx.wal.is_ready() && may_wait).then(|| cx.wal.growing_bytes());
         if cx.batch_delay.should_delay(cx.clock.now, ready_bytes) {
@@ -774,9 +743,6 @@ impl Replicas {
 
     /// Appends a partition's state for a checkpoint.
     pub(super) fn save(&self, id: PartitionId, out: &mut Vec<u8>) {
-        if (id.0 as usize).is_multiple_of(PREFETCH_AHEAD) {
-            self.partitions.prefetch((id.0..=u64::MAX).take(PREFETCH_AHEAD).map(PartitionId), None);
-        }
         PartitionOrigin::save(self.origins.get(&id), out);
         if let Some(p) = self.partitions.get(id) {
             p.replica().save(out);
@@ -870,7 +836,7 @@ impl Replicas {
 
     /// Polls each touched replica, which sends its entries, publishes its watermarks and schedules its next timer.
     /// Returns whether an idle period has ended, after which idle queues release their memory.
-    #[inline(always)]
+    #[inline]
     pub(super) fn poll_touched(
         &mut self,
         cx: &mut Context<'_>,
@@ -934,7 +900,6 @@ impl Replicas {
 
     /// Touches the replicas for which the WAL has submitted more entries. Polling adds a replica to `unsent` again if
     /// necessary.
-    #[inline(never)]
     fn touch_submitted(&mut self, wal: &Wal) {
         self.unsent.retain(|&(id, last_submitted)| {
             let Some(p) = self.partitions.get_mut(id) else { return false };

@@ -10,7 +10,6 @@ impl OpenWal {
     /// Removes the waiting reads whose handles were dropped, and the waiting reads of clients for which `is_cancelled`
     /// returns `true`. Such a client gets an error response, which frees its request slot. A read that is not waiting
     /// gets its normal response.
-    #[cold]
     pub(in crate::shard) fn cancel_reads(
         &mut self,
         transport: &mut dyn Transport,

@@ -96,7 +96,6 @@ impl Shard {
 
     /// Routes a read, or a write that may have to wait or be rejected. All other requests are administrative and go to
     /// `admin`.
-    #[inline(never)]
     fn dispatch(&mut self, io: &mut dyn Io, reply_to: ReplyTo, request: Request) {
         let partition = match request {
             Request::Write(ref write) if write.partition() != PartitionId::CORE => write.partition(),

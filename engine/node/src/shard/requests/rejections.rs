@@ -63,7 +63,6 @@ impl Rejections<'_> {
     }
 
     /// Whether a request must wait for its newly created partition, instead of being served or rejected.
-    #[cold]
     pub(super) fn must_await_partition(&self, partition: PartitionId) -> bool {
         let Some(open) = self.state.as_open() else { return false };
         // A client cannot know of a partition before the core's leader does.

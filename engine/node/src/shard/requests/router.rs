@@ -104,7 +104,7 @@ impl RequestRouter<'_> {
         }
     }
 
-    #[inline(always)]
+    #[inline]
     fn submit_or_reject(&mut self, io: &mut dyn Io, rejection: Option<RequestError>, queued: QueuedRequest) {
         match rejection {
             Some(error) => self.network.respond(queued.reply_to, Err(error)),
@@ -112,8 +112,7 @@ impl RequestRouter<'_> {
         }
     }
 
-    /// Passes a request to its replica. Not inlined, because the context that it builds is large.
-    #[inline(never)]
+    /// Passes a request to its replica.
     fn submit(&mut self, io: &mut dyn Io, queued: QueuedRequest) {
         if let Some((replicas, mut cx)) = split(self.state, io, self.network, self.clock) {
             replicas.submit_request(&mut cx, queued);

@@ -138,12 +138,6 @@ impl WriteQueue {
         self.queue.front().filter(|_| self.blocked.is_none()).map(|first| first.partition)
     }
 
-    /// The partitions of the next batches, for prefetching.
-    pub(in crate::shard) fn batch_partitions(&self) -> impl Iterator<Item = PartitionId> {
-        let (ids, mut last) = (self.queue.iter().take(SUBMIT_THRESHOLD).map(|write| write.partition), None);
-        ids.filter(move |id| last.replace(*id) != Some(*id))
-    }
-
     /// Passes the front of the queue to `submit` until the first batch has been consumed. `submit` returns how many
     /// writes of that batch it has accepted, or an error that blocks the queue.
     #[inline]
@@ -180,7 +174,6 @@ impl WriteQueue {
     }
 
     /// Splits each coalesced client request in the first batch into its individual appends.
-    #[inline(never)]
     pub(in crate::shard) fn split_coalesced(&mut self) {
         let id = self.next_batch();
         let first_batch = self.queue.iter().take_while(|write| Some(write.partition) == id);
@@ -301,7 +294,6 @@ impl WriteQueue {
     }
 
     /// Moves the first batch from the queue into a hold until its partition has settings.
-    #[cold]
     pub(in crate::shard) fn await_settings(
         &mut self,
         now: Monotonic,
@@ -316,7 +308,6 @@ impl WriteQueue {
 
     /// Returns the held writes whose partitions are ready to the front of the queue, where they came from, and rejects
     /// the other writes whose deadline has passed. Returns whether any write was requeued.
-    #[cold]
     pub(in crate::shard) fn release_settings_holds(
         &mut self,
         now: Monotonic,

@@ -175,7 +175,7 @@ impl Meter {
     }
 
     /// Updates the metrics that appends and reads change, and returns all metrics.
-    #[inline(always)]
+    #[inline]
     pub(in crate::shard) fn update(&mut self, open: Option<&OpenWal>, requests_waiting: usize) -> &Metrics {
         let (metrics, baseline) = (&mut self.current, &self.at_last_close);
         metrics.requests_waiting = requests_waiting as u64;

@@ -35,8 +35,6 @@ const ENCODE_BYTES_PER_TICK: usize = 256 << 10;
 const RECLAIM_GAIN_RATIO: u64 = CHECKPOINT_SHARE;
 /// Minimum time between two checkpoints that are written only to free unused files.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of partitions prefetched ahead of the one being saved, so that their cache misses overlap.
-const PREFETCH_DISTANCE: usize = 16;
 
 /// The payload size of a full chunk in bytes.
 fn chunk_bytes(core: &WalCore) -> usize {
@@ -290,11 +288,7 @@ impl Checkpoints {
             ids.len(),
         );
         let mut state = Vec::new();
-        for (at, &id) in ids.iter().enumerate() {
-            if at.is_multiple_of(PREFETCH_DISTANCE) {
-                let upcoming = ids.iter().skip(at).take(PREFETCH_DISTANCE);
-                (0..2).for_each(|depth| upcoming.clone().for_each(|id| core.partitions.prefetch(*id, depth)));
-            }
+        for &id in &ids {
             if let Some(log) = core.partitions.get(id) {
                 state.clear();
                 save(id, &mut state);
@@ -427,7 +421,6 @@ impl Checkpoints {
     }
 
     /// Checks a record that was read back. Returns `true` if it was the last one, which makes the checkpoint valid.
-    #[cold]
     pub(crate) fn on_verify_read(
         &mut self,
         core: &mut WalCore,

@@ -257,7 +257,6 @@ impl Summaries {
     }
 
     /// Handles the completion of an operation on the summary file.
-    #[cold]
     pub(crate) fn on_write_complete(
         &mut self,
         core: &mut WalCore,

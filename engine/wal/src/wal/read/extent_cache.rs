@@ -116,7 +116,7 @@ impl ExtentCache {
     }
 
     /// Drops all extents if no read has used one for a while.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn evict_if_idle(&mut self, now: Monotonic) {
         if !self.cached.is_empty() && now.since(self.last_used_at) >= IDLE_TIMEOUT {
             self.cached.clear();

@@ -98,7 +98,7 @@ impl WalReader {
     }
 
     /// Caches the buffers of a finished batch. Batches that end at or before `durable` may be evicted to make room.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn cache_batch(
         &mut self,
         batch: &BatchExtent,
@@ -463,7 +463,6 @@ impl WalReader {
         extents.into_iter().for_each(|extent| submit(PendingOp::ReadExtent(gather_id, extent.0), extent));
     }
 
-    #[inline(never)]
     pub(crate) fn on_extent_read(
         &mut self,
         cx: &mut ReadContext<'_>,
@@ -476,7 +475,6 @@ impl WalReader {
         }
     }
 
-    #[inline(never)]
     pub(crate) fn on_file_opened(
         &mut self,
         cx: &mut ReadContext<'_>,
@@ -554,7 +552,6 @@ impl WalReader {
         cx.core.open_files.unpin(job.base);
     }
 
-    #[inline(never)]
     pub(crate) fn on_read_complete(
         &mut self,
         cx: &mut ReadContext<'_>,

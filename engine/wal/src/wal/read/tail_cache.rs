@@ -47,7 +47,7 @@ impl TailCache {
 
     /// Inserts a batch. Batches that end at or before `durable` may be evicted. `other_bytes` is the part of the memory
     /// budget that other caches use.
-    #[inline(always)]
+    #[inline]
     pub(crate) fn insert(
         &mut self,
         batch: &BatchExtent,
@@ -134,7 +134,7 @@ impl TailCache {
 
 impl CachedBatch {
     /// The buffer that contains `offset`, with its start offset in the batch.
-    #[inline(always)]
+    #[inline]
     fn buffer_at(&self, offset: usize) -> Option<&(usize, Bytes)> {
         self.buffers.get(self.buffers.partition_point(|p| p.0 <= offset).checked_sub(1)?)
     }
@@ -145,7 +145,7 @@ impl CachedBatch {
     }
 
     /// Adds the bytes `from .. to` of this batch to `out`, buffer by buffer, without copying them.
-    #[inline(always)]
+    #[inline]
     fn slice(&self, mut from: usize, to: usize, out: &mut RecordCollector) {
         out.bytes += to - from;
         while from < to

@@ -73,7 +73,6 @@ impl Scrubber {
         }
     }
 
-    #[cold]
     pub(crate) fn on_header_file_opened(
         &mut self,
         core: &mut WalCore,
@@ -99,7 +98,6 @@ impl Scrubber {
         core.submit(io, PendingOp::WriteHeader, write);
     }
 
-    #[cold]
     pub(crate) fn on_header_written(
         &mut self,
         core: &mut WalCore,

@@ -376,7 +376,6 @@ impl Rewriter {
     }
 
     /// Handles the completion of an operation on a sorted segment.
-    #[cold]
     pub(crate) fn on_write_complete(
         &mut self,
         core: &mut WalCore,
