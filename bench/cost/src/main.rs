@@ -77,8 +77,8 @@ fn reset_profile_dir() -> Result<PathBuf> {
     Ok(dir)
 }
 
-/// Measures all cases and compares the counts with the reference figures. With `write`, the counts first replace the
-/// reference figures. Returns whether the comparison passed.
+/// Measures all cases and compares the counts with the reference figures. With `write`, the figures are first lowered
+/// to the counts. Returns whether the comparison passed.
 fn check(write: bool) -> Result<bool> {
     let mut figures = match fs::read_to_string(FIGURES_PATH) {
         Err(error) if error.kind() == ErrorKind::NotFound => Figures::default(),
@@ -108,11 +108,7 @@ fn check(write: bool) -> Result<bool> {
     if comparison.failures.is_empty() {
         println!("All {} figures hold.", counts.len());
     } else {
-        println!(
-            "Find the cause in the profiles in {}. If a rise is needed, run `{COMMAND} -- --write` and give the \
-             reason in the commit. No figure may end more than 10 % above its best.",
-            dir.display()
-        );
+        println!("Find the cause in the profiles in {}.", dir.display());
     }
     Ok(comparison.failures.is_empty())
 }
