@@ -19,7 +19,8 @@ use tidelog::EngineError;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::transport::{
-    ClientRef, PeerMessage, PeerShard, QueueLevel, ShardHeartbeat, Transport, TransportEvent, Work,
+    ClientRef, ClientTransport, MembershipTransport, PeerMessage, PeerShard, PeerTransport, QueueLevel,
+    ShardHeartbeat, Transport, TransportEvent, Work,
 };
 use tidelog::internal::wal_epochs::PeerEpochs;
 use tidelog_connection::{NetOp, SlabKey, parse_io_tag};
@@ -324,14 +325,6 @@ impl Transport for NetTransport {
         Ok(Some(address))
     }
 
-    fn restore_peer_epochs(&mut self, epochs: PeerEpochs) {
-        self.peers.restore_peer_epochs(epochs);
-    }
-
-    fn update_hello(&mut self, io: &mut dyn Io, hello: Hello) {
-        self.peers.update_hello(io, &mut self.connections, hello);
-    }
-
     fn queues(&self) -> Vec<QueueLevel> {
         let ([clients, client_bytes], [peers, peer_bytes]) = (self.clients.queues(), self.peers.queues());
         vec![clients, self.listener.queue_level(), client_bytes, peers, peer_bytes]
@@ -352,35 +345,6 @@ impl Transport for NetTransport {
             top_throttled: self.clients.accounts.top_throttled(),
             ..self.clients.counters.traffic()
         })
-    }
-
-    fn record_durable(&mut self, epoch: u64, batch: u64) {
-        self.peers.set_durable_position(epoch, batch);
-    }
-
-    fn on_excluded(&mut self, io: &mut dyn Io) {
-        self.peers.exclude_self(io, &mut self.connections);
-    }
-
-    fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, reason: &str) {
-        self.peers.report_violation(io, &mut self.connections, peer, partition, reason);
-    }
-
-    fn set_address_book(&mut self, io: &mut dyn Io, addresses: &AddressBook) {
-        self.peers.set_addresses(io, &mut self.connections, addresses);
-        self.clients.gate.set_allowlist(addresses.allowlist());
-    }
-
-    fn set_map(&mut self, map: &Arc<PartitionMap>) {
-        self.clients.gate.set_map(map);
-    }
-
-    fn directory_key(&self) -> Option<DirectoryKey> {
-        self.clients.gate.local_key
-    }
-
-    fn probe(&mut self, io: &mut dyn Io, node: NodeId, address: Address) {
-        self.peers.probe_for_admission(io, node, address, false);
     }
 
     fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<TransportEvent>) {
@@ -421,6 +385,14 @@ impl Transport for NetTransport {
         if self.has_pending_work() { self.pending_work_deadline() } else { self.ticker.deadline() }
     }
 
+    fn flush(&mut self, io: &mut dyn Io) {
+        if self.connections.has_dirty() {
+            self.start_sends(io);
+        }
+    }
+}
+
+impl PeerTransport for NetTransport {
     fn send(&mut self, to: NodeId, message: PeerMessage) -> bool {
         self.peers.send(&mut self.connections, to, message)
     }
@@ -432,23 +404,58 @@ impl Transport for NetTransport {
     fn send_capacity(&self, to: NodeId, partition: PartitionId) -> usize {
         self.peers.send_capacity(to, partition)
     }
+}
 
-    fn throttled_for(&self, connection: u64) -> core::time::Duration {
-        self.clients.throttled_for(SlabKey(connection))
+impl ClientTransport for NetTransport {
+    fn respond(&mut self, client: ClientRef, response: Response) {
+        self.clients.respond(&mut self.connections, client, response);
     }
 
     fn charge(&mut self, client: ClientRef, work: Work) -> bool {
         self.clients.charge(client, work)
     }
 
-    fn respond(&mut self, client: ClientRef, response: Response) {
-        self.clients.respond(&mut self.connections, client, response);
+    fn throttled_for(&self, connection: u64) -> core::time::Duration {
+        self.clients.throttled_for(SlabKey(connection))
+    }
+}
+
+impl MembershipTransport for NetTransport {
+    fn restore_peer_epochs(&mut self, epochs: PeerEpochs) {
+        self.peers.restore_peer_epochs(epochs);
     }
 
-    fn flush(&mut self, io: &mut dyn Io) {
-        if self.connections.has_dirty() {
-            self.start_sends(io);
-        }
+    fn update_hello(&mut self, io: &mut dyn Io, hello: Hello) {
+        self.peers.update_hello(io, &mut self.connections, hello);
+    }
+
+    fn record_durable(&mut self, epoch: u64, batch: u64) {
+        self.peers.set_durable_position(epoch, batch);
+    }
+
+    fn directory_key(&self) -> Option<DirectoryKey> {
+        self.clients.gate.local_key
+    }
+
+    fn set_address_book(&mut self, io: &mut dyn Io, addresses: &AddressBook) {
+        self.peers.set_addresses(io, &mut self.connections, addresses);
+        self.clients.gate.set_allowlist(addresses.allowlist());
+    }
+
+    fn set_map(&mut self, map: &Arc<PartitionMap>) {
+        self.clients.gate.set_map(map);
+    }
+
+    fn probe(&mut self, io: &mut dyn Io, node: NodeId, address: Address) {
+        self.peers.probe_for_admission(io, node, address, false);
+    }
+
+    fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, reason: &str) {
+        self.peers.report_violation(io, &mut self.connections, peer, partition, reason);
+    }
+
+    fn on_excluded(&mut self, io: &mut dyn Io) {
+        self.peers.exclude_self(io, &mut self.connections);
     }
 }
 

@@ -18,7 +18,10 @@ use tidelog::embedded::no_machines;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::request::{Request, Response, Write};
-use tidelog::internal::transport::{ClientRef, PeerMessage, PeerShard, Transport, TransportEvent};
+use tidelog::internal::transport::{
+    ClientRef, ClientTransport, MembershipTransport, PeerMessage, PeerShard, PeerTransport, Transport,
+    TransportEvent,
+};
 use tidelog::internal::wal_epochs::PeerEpochs;
 use tidelog::internal::{InboxReceiver, Node, Options, TickOutcome};
 use tidelog_io::{Completion, DirectoryLock, Io, Wait, lock_directory};
@@ -41,13 +44,6 @@ impl Transport for MailboxTransport {
     fn start(&mut self, _: &mut dyn Io, _: Hello) -> Result<Option<SocketAddr>, tidelog::EngineError> {
         Ok(None)
     }
-    fn restore_peer_epochs(&mut self, _: PeerEpochs) {}
-    fn update_hello(&mut self, _: &mut dyn Io, _: Hello) {}
-    fn record_durable(&mut self, _: u64, _: u64) {}
-    fn on_excluded(&mut self, _: &mut dyn tidelog_io::Io) {}
-    fn report_violation(&mut self, _: &mut dyn tidelog_io::Io, _: NodeId, _: PartitionId, _: &str) {}
-    fn set_address_book(&mut self, _: &mut dyn Io, _: &AddressBook) {}
-    fn probe(&mut self, _: &mut dyn Io, _: NodeId, _: tidelog::reads::Address) {}
     fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<TransportEvent>) {}
     fn tick(&mut self, _: &mut dyn Io, events: &mut Vec<TransportEvent>) {
         let requests = &mut self.0.borrow_mut().requests;
@@ -59,6 +55,10 @@ impl Transport for MailboxTransport {
     fn deadline(&self) -> Option<Monotonic> {
         None
     }
+    fn flush(&mut self, _: &mut dyn Io) {}
+}
+
+impl PeerTransport for MailboxTransport {
     fn send(&mut self, _: NodeId, _: PeerMessage) -> bool {
         false
     }
@@ -66,6 +66,9 @@ impl Transport for MailboxTransport {
     fn send_capacity(&self, _: NodeId, _: PartitionId) -> usize {
         0
     }
+}
+
+impl ClientTransport for MailboxTransport {
     fn respond(&mut self, client: ClientRef, response: Response) {
         let outcome = match response {
             Ok(_) => Outcome::Acked,
@@ -73,7 +76,16 @@ impl Transport for MailboxTransport {
         };
         self.0.borrow_mut().results.push(RecordResult { tag: client.request, outcome });
     }
-    fn flush(&mut self, _: &mut dyn Io) {}
+}
+
+impl MembershipTransport for MailboxTransport {
+    fn restore_peer_epochs(&mut self, _: PeerEpochs) {}
+    fn update_hello(&mut self, _: &mut dyn Io, _: Hello) {}
+    fn record_durable(&mut self, _: u64, _: u64) {}
+    fn set_address_book(&mut self, _: &mut dyn Io, _: &AddressBook) {}
+    fn probe(&mut self, _: &mut dyn Io, _: NodeId, _: tidelog::reads::Address) {}
+    fn report_violation(&mut self, _: &mut dyn tidelog_io::Io, _: NodeId, _: PartitionId, _: &str) {}
+    fn on_excluded(&mut self, _: &mut dyn tidelog_io::Io) {}
 }
 
 /// An engine whose shard runs on the load generator's thread.

@@ -1,6 +1,13 @@
 //! The interface between a shard and the network: [`Transport`], its events, and the messages between nodes.
 //!
-//! The network crate implements it. A single node without a network uses [`NoTransport`].
+//! | Trait | Caller |
+//! |---|---|
+//! | [`Transport`] | the shard's event loop, which starts and polls the transport |
+//! | [`PeerTransport`] | replication, repair, snapshot transfers and shard heartbeats |
+//! | [`ClientTransport`] | the handlers of requests |
+//! | [`MembershipTransport`] | the shard, when the identity of this node or the members of the cluster change |
+//!
+//! The network crate implements them. A single node without a network uses [`NoTransport`].
 
 use crate::config::Config;
 use crate::model::address_book::{AddressBook, DirectoryRegistration, Registration};
@@ -283,7 +290,7 @@ pub enum TransportEvent {
         /// The peer says that the consistent core has admitted this node's data directory.
         admitted: bool,
     },
-    /// The result of [`Transport::probe`].
+    /// The result of [`MembershipTransport::probe`].
     Probed {
         /// The node.
         node: NodeId,
@@ -347,8 +354,8 @@ pub enum TransportEvent {
 }
 
 /// A shard's network interface, which runs on the shard's own io_uring instance. All calls come from the shard's event
-/// loop.
-pub trait Transport {
+/// loop, which owns the transport, drives it with these methods, and lends its supertraits to the shard's components.
+pub trait Transport: MessageTransport + MembershipTransport {
     /// Checks that [`Self::start`] will find its address free. Called before anything is created on the disk for this
     /// node.
     ///
@@ -362,52 +369,12 @@ pub trait Transport {
     /// # Errors
     /// If it cannot listen.
     fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, Error>;
-    /// Restores the persisted WAL epochs of the peers. Called before [`Self::start`].
-    fn restore_peer_epochs(&mut self, epochs: PeerEpochs);
-    /// Sends this hello on every connection, after something about this node has changed, such as its bootstrap.
-    fn update_hello(&mut self, io: &mut dyn Io, hello: Hello);
-    /// Records the epoch of this node's WAL, and its last durable batch that contained anything reported as durable.
-    /// Later messages carry both to the peers, so that they can detect a rollback of this node's directory.
-    fn record_durable(&mut self, epoch: u64, batch: u64);
-    /// Closes every channel to a peer and allows no new one, because this node is excluded.
-    fn on_excluded(&mut self, io: &mut dyn Io);
-    /// Closes the channel to a peer that violated the protocol for a partition, and sends the peer the reason.
-    fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, reason: &str);
-    /// Applies a new address book, and closes the connections of directories that were replaced.
-    fn set_address_book(&mut self, io: &mut dyn Io, addresses: &AddressBook);
-    /// Applies a new partition map, which contains the permissions of clients.
-    fn set_map(&mut self, _: &Arc<PartitionMap>) {}
-    /// The key with which the data directory authenticates itself, available once the transport has started. `None`
-    /// without TLS.
-    fn directory_key(&self) -> Option<DirectoryKey> {
-        None
-    }
-    /// Connects to an address at which a node is waiting to be admitted, and learns that node's data directory.
-    fn probe(&mut self, io: &mut dyn Io, node: NodeId, address: Address);
     /// Handles a completion of one of this transport's operations.
     fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<TransportEvent>);
     /// Runs the timers that are due.
     fn tick(&mut self, io: &mut dyn Io, events: &mut Vec<TransportEvent>);
     /// The time at which `tick` must be called next.
     fn deadline(&self) -> Option<Monotonic>;
-    /// Queues a message to the shard that hosts its partition. Returns `false` and drops the message if the channel is
-    /// down or its send budget is exhausted. The replica then retransmits whatever is still needed.
-    fn send(&mut self, to: NodeId, message: PeerMessage) -> bool;
-    /// Queues a shard heartbeat after all queued small messages. It is never dropped while the channel is up.
-    fn send_heartbeat(&mut self, to: PeerShard, heartbeat: ShardHeartbeat);
-    /// The number of bytes for a partition that can still be queued to a peer before `send` rejects bulk data.
-    fn send_capacity(&self, to: NodeId, partition: PartitionId) -> usize;
-    /// Charges work to a client's account, and returns whether the shard may do it. If the transport takes a request
-    /// back, the shard drops it and receives it again later.
-    fn charge(&mut self, _: ClientRef, _: Work) -> bool {
-        true
-    }
-    /// How long reading from a client's connection was paused because its account was over its quota.
-    fn throttled_for(&self, _connection: u64) -> core::time::Duration {
-        core::time::Duration::ZERO
-    }
-    /// Queues a response.
-    fn respond(&mut self, client: ClientRef, response: Response);
     /// Sends everything that is queued, at the end of the tick, with one send per connection.
     fn flush(&mut self, io: &mut dyn Io);
     /// The transport's queues, for the node's status.
@@ -420,6 +387,64 @@ pub trait Transport {
     }
 }
 
+/// Sends to both peers and clients. The two share a port and a table of connections, so they cannot be borrowed
+/// separately, and a caller that needs both borrows this trait.
+pub trait MessageTransport: PeerTransport + ClientTransport {}
+
+impl<T: PeerTransport + ClientTransport> MessageTransport for T {}
+
+/// Sends messages to the shards of other nodes.
+pub trait PeerTransport {
+    /// Queues a message to the shard that hosts its partition. Returns `false` and drops the message if the channel is
+    /// down or its send budget is exhausted. The replica then retransmits whatever is still needed.
+    fn send(&mut self, to: NodeId, message: PeerMessage) -> bool;
+    /// Queues a shard heartbeat after all queued small messages. It is never dropped while the channel is up.
+    fn send_heartbeat(&mut self, to: PeerShard, heartbeat: ShardHeartbeat);
+    /// The number of bytes for a partition that can still be queued to a peer before `send` rejects bulk data.
+    fn send_capacity(&self, to: NodeId, partition: PartitionId) -> usize;
+}
+
+/// Responds to the requests of clients, and charges the work for them to the clients' accounts.
+pub trait ClientTransport {
+    /// Queues a response.
+    fn respond(&mut self, client: ClientRef, response: Response);
+    /// Charges work to a client's account, and returns whether the shard may do it. If the transport takes a request
+    /// back, the shard drops it and receives it again later.
+    fn charge(&mut self, _: ClientRef, _: Work) -> bool {
+        true
+    }
+    /// How long reading from a client's connection was paused because its account was over its quota.
+    fn throttled_for(&self, _connection: u64) -> core::time::Duration {
+        core::time::Duration::ZERO
+    }
+}
+
+/// Decides which nodes and clients may connect, from what the shard tells it about this node and the cluster.
+pub trait MembershipTransport {
+    /// Restores the persisted WAL epochs of the peers. Called before [`Transport::start`].
+    fn restore_peer_epochs(&mut self, epochs: PeerEpochs);
+    /// Sends this hello on every connection, after something about this node has changed, such as its bootstrap.
+    fn update_hello(&mut self, io: &mut dyn Io, hello: Hello);
+    /// Records the epoch of this node's WAL, and its last durable batch that contained anything reported as durable.
+    /// Later messages carry both to the peers, so that they can detect a rollback of this node's directory.
+    fn record_durable(&mut self, epoch: u64, batch: u64);
+    /// The key with which the data directory authenticates itself, available once the transport has started. `None`
+    /// without TLS.
+    fn directory_key(&self) -> Option<DirectoryKey> {
+        None
+    }
+    /// Applies a new address book, and closes the connections of directories that were replaced.
+    fn set_address_book(&mut self, io: &mut dyn Io, addresses: &AddressBook);
+    /// Applies a new partition map, which contains the permissions of clients.
+    fn set_map(&mut self, _: &Arc<PartitionMap>) {}
+    /// Connects to an address at which a node is waiting to be admitted, and learns that node's data directory.
+    fn probe(&mut self, io: &mut dyn Io, node: NodeId, address: Address);
+    /// Closes the channel to a peer that violated the protocol for a partition, and sends the peer the reason.
+    fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, reason: &str);
+    /// Closes every channel to a peer and allows no new one, because this node is excluded.
+    fn on_excluded(&mut self, io: &mut dyn Io);
+}
+
 /// The transport of a single node without a network.
 #[derive(Clone, Copy, Debug)]
 pub struct NoTransport;
@@ -428,18 +453,15 @@ impl Transport for NoTransport {
     fn start(&mut self, _: &mut dyn Io, _: Hello) -> Result<Option<SocketAddr>, Error> {
         Ok(None)
     }
-    fn restore_peer_epochs(&mut self, _: PeerEpochs) {}
-    fn update_hello(&mut self, _: &mut dyn Io, _: Hello) {}
-    fn record_durable(&mut self, _: u64, _: u64) {}
-    fn on_excluded(&mut self, _: &mut dyn Io) {}
-    fn report_violation(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
-    fn set_address_book(&mut self, _: &mut dyn Io, _: &AddressBook) {}
-    fn probe(&mut self, _: &mut dyn Io, _: NodeId, _: Address) {}
     fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<TransportEvent>) {}
     fn tick(&mut self, _: &mut dyn Io, _: &mut Vec<TransportEvent>) {}
     fn deadline(&self) -> Option<Monotonic> {
         None
     }
+    fn flush(&mut self, _: &mut dyn Io) {}
+}
+
+impl PeerTransport for NoTransport {
     fn send(&mut self, _: NodeId, _: PeerMessage) -> bool {
         false
     }
@@ -447,6 +469,18 @@ impl Transport for NoTransport {
     fn send_capacity(&self, _: NodeId, _: PartitionId) -> usize {
         0
     }
+}
+
+impl ClientTransport for NoTransport {
     fn respond(&mut self, _: ClientRef, _: Response) {}
-    fn flush(&mut self, _: &mut dyn Io) {}
+}
+
+impl MembershipTransport for NoTransport {
+    fn restore_peer_epochs(&mut self, _: PeerEpochs) {}
+    fn update_hello(&mut self, _: &mut dyn Io, _: Hello) {}
+    fn record_durable(&mut self, _: u64, _: u64) {}
+    fn set_address_book(&mut self, _: &mut dyn Io, _: &AddressBook) {}
+    fn probe(&mut self, _: &mut dyn Io, _: NodeId, _: Address) {}
+    fn report_violation(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
+    fn on_excluded(&mut self, _: &mut dyn Io) {}
 }

@@ -6,7 +6,7 @@ use super::{AwaitedEntry, Outbox, Waiter};
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::address_book::AddressBook;
 use crate::model::state_machine::Results;
-use crate::model::transport::{PeerBody, PeerMessage, ReplicaPair, SnapshotMessage, Transport};
+use crate::model::transport::{MessageTransport, PeerBody, PeerMessage, ReplicaPair, SnapshotMessage};
 use crate::request::{AdminReply, NoResult, Reply, RequestError, Response};
 use crate::services::{BatchDelay, FullDiskBudget, Liveness, PendingRead, ReadScheduler, WalLoad};
 use bytes::Bytes;
@@ -47,7 +47,7 @@ impl Scratch {
 pub(crate) struct Context<'a> {
     pub(crate) io: &'a mut dyn Io,
     pub(crate) wal: &'a mut Wal,
-    pub(crate) transport: &'a mut dyn Transport,
+    pub(crate) transport: &'a mut dyn MessageTransport,
     pub(crate) reads: &'a mut ReadScheduler,
     pub(crate) batch_delay: &'a mut BatchDelay,
     pub(crate) liveness: &'a mut Liveness,

@@ -2,21 +2,17 @@
 
 use super::Context;
 use crate::mailbox::reply_to::ReplyTo;
-use crate::model::address_book::AddressBook;
-use crate::model::bootstrap::Hello;
-use crate::model::error::Error;
 use crate::model::retention::RetentionOptions;
-use crate::model::transport::{ClientRef, PeerMessage, PeerShard, ShardHeartbeat, Transport, TransportEvent};
-use crate::model::wal_epochs::PeerEpochs;
+use crate::model::transport::{
+    ClientRef, ClientTransport, PeerMessage, PeerShard, PeerTransport, ShardHeartbeat,
+};
 use crate::request::Response;
 use crate::services::{BatchDelay, Liveness, ReadScheduler};
-use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog_consensus::{Config, Configuration, Replica, RestoredState};
-use tidelog_io::{Completion, Io};
 use tidelog_types::{
-    Address, Clock, EntryMeta, Generation, Incarnation, Index, Monotonic, NodeId, Offset, PartitionId,
-    Position, RecordHeader, RecordKind, ShardId, WallMs,
+    Clock, EntryMeta, Generation, Incarnation, Index, Monotonic, NodeId, Offset, PartitionId, Position,
+    RecordHeader, RecordKind, ShardId, WallMs,
 };
 use tidelog_wal::{LostEntries, Options, RecordRange, Replay, Wal};
 
@@ -138,22 +134,7 @@ impl Services {
 #[derive(Default)]
 struct RecordingTransport(Vec<Response>);
 
-impl Transport for RecordingTransport {
-    fn start(&mut self, _: &mut dyn Io, _: Hello) -> Result<Option<SocketAddr>, Error> {
-        Ok(None)
-    }
-    fn restore_peer_epochs(&mut self, _: PeerEpochs) {}
-    fn update_hello(&mut self, _: &mut dyn Io, _: Hello) {}
-    fn record_durable(&mut self, _: u64, _: u64) {}
-    fn on_excluded(&mut self, _: &mut dyn Io) {}
-    fn report_violation(&mut self, _: &mut dyn Io, _: NodeId, _: PartitionId, _: &str) {}
-    fn set_address_book(&mut self, _: &mut dyn Io, _: &AddressBook) {}
-    fn probe(&mut self, _: &mut dyn Io, _: NodeId, _: Address) {}
-    fn complete(&mut self, _: &mut dyn Io, _: Completion, _: &mut Vec<TransportEvent>) {}
-    fn tick(&mut self, _: &mut dyn Io, _: &mut Vec<TransportEvent>) {}
-    fn deadline(&self) -> Option<Monotonic> {
-        None
-    }
+impl PeerTransport for RecordingTransport {
     fn send(&mut self, _: NodeId, _: PeerMessage) -> bool {
         false
     }
@@ -161,10 +142,12 @@ impl Transport for RecordingTransport {
     fn send_capacity(&self, _: NodeId, _: PartitionId) -> usize {
         0
     }
+}
+
+impl ClientTransport for RecordingTransport {
     fn respond(&mut self, _: ClientRef, response: Response) {
         self.0.push(response);
     }
-    fn flush(&mut self, _: &mut dyn Io) {}
 }
 
 struct NoopReplay;

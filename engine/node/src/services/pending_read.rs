@@ -1,7 +1,7 @@
 //! The state of a client's read, from its arrival until its response.
 
 use crate::mailbox::reply_to::ReplyTo;
-use crate::model::transport::{Transport, Work};
+use crate::model::transport::{ClientTransport, Work};
 use crate::request::{ConsistencyLevel, Start, Until, WaitPolicy};
 use bytes::Bytes;
 use std::time::Duration;
@@ -83,7 +83,7 @@ impl PendingRead {
 
     /// Charges work to the readers' accounts, and removes the readers whose requests the transport takes back to submit
     /// again later. Returns `false` if no reader remains.
-    pub(crate) fn charge(&mut self, transport: &mut dyn Transport, work: Work) -> bool {
+    pub(crate) fn charge(&mut self, transport: &mut dyn ClientTransport, work: Work) -> bool {
         self.remove_readers(
             |reply_to| matches!(reply_to, ReplyTo::Client(client) if !transport.charge(*client, work)),
         )

@@ -39,7 +39,7 @@ impl Network {
         }
     }
 
-    /// See [`Transport::directory_key`].
+    /// The key with which the data directory authenticates itself, or `None` without TLS.
     pub(crate) fn directory_key(&self) -> Option<tidelog_types::DirectoryKey> {
         self.transport.directory_key()
     }

@@ -562,7 +562,7 @@ impl ClientServer {
         connection.pipe.receive(cx.io);
     }
 
-    /// See [`Transport::charge`](tidelog::internal::transport::Transport::charge).
+    /// See [`ClientTransport::charge`](tidelog::internal::transport::ClientTransport::charge).
     pub(crate) fn charge(&mut self, client_ref: ClientRef, work: Work) -> bool {
         let (key, now) = (SlabKey(client_ref.connection), self.accounts.now);
         let Some(client) = self.clients.get_mut(key) else {
@@ -724,7 +724,7 @@ impl ClientServer {
 
     // --- throttling --------------------------------------------------------------------------------------
 
-    /// See [`Transport::throttled_for`](tidelog::internal::transport::Transport::throttled_for).
+    /// See [`ClientTransport::throttled_for`](tidelog::internal::transport::ClientTransport::throttled_for).
     pub(crate) fn throttled_for(&self, key: SlabKey) -> Duration {
         self.clients.get(key).map_or(Duration::ZERO, |client| client.throttled.0)
     }

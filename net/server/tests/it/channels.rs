@@ -5,7 +5,7 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::transport::{PeerBody, Transport};
+use tidelog::internal::transport::{PeerBody, PeerTransport};
 use tidelog::internal::wal_epochs::WalEpoch;
 use tidelog_consensus::{ImmediateMessage, Message};
 use tidelog_net::internal::wire;

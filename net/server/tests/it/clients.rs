@@ -16,7 +16,7 @@ fn cluster(seed: u64, leader: u64) -> Cluster {
         tidelog_metadata::Core::bootstrap(vec![vec![NodeId(leader)]; 8], 1).map().clone(),
     );
     for node in 1..=3 {
-        tidelog::internal::transport::Transport::set_map(&mut cluster.node(node).net, &map);
+        tidelog::internal::transport::MembershipTransport::set_map(&mut cluster.node(node).net, &map);
         cluster.node(node).mode =
             if node == leader { StubMode::Leader } else { StubMode::Follower(Some(leader)) };
     }

@@ -8,7 +8,7 @@ use std::net::TcpStream;
 use tidelog::config::Config;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::identity::Identity;
-use tidelog::internal::transport::Transport;
+use tidelog::internal::transport::{MembershipTransport, Transport};
 use tidelog_net::internal::Limits;
 use tidelog_net::internal::wire::{self, FrameHeader, FrameKind, RejectionCode};
 use tidelog_protocol::{Read, Request};

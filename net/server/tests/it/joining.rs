@@ -6,7 +6,7 @@ use crate::common::*;
 use std::net::SocketAddr;
 use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::transport::{AddressUpdate, PeerMessage, ReplicaPair, Transport};
+use tidelog::internal::transport::{AddressUpdate, MembershipTransport, PeerMessage, ReplicaPair, Transport};
 use tidelog_metadata::{Command, Core, DirectoryRegistration, Registration};
 use tidelog_net::internal::wire::{FrameKind, PeerHello, Rejection, RejectionCode};
 use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, Position};

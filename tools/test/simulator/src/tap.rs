@@ -12,7 +12,8 @@ use tidelog::internal::address_book::AddressBook;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::request::Response;
 use tidelog::internal::transport::{
-    ClientRef, PeerBody, PeerMessage, PeerShard, QueueLevel, ShardHeartbeat, Transport, TransportEvent,
+    ClientRef, ClientTransport, MembershipTransport, PeerBody, PeerMessage, PeerShard, PeerTransport,
+    QueueLevel, ShardHeartbeat, Transport, TransportEvent,
 };
 use tidelog::internal::wal_epochs::PeerEpochs;
 use tidelog::internal::{Node, TickOutcome};
@@ -265,38 +266,11 @@ impl Transport for TapTransport {
     fn start(&mut self, io: &mut dyn Io, hello: Hello) -> Result<Option<SocketAddr>, tidelog::EngineError> {
         self.inner.start(io, hello)
     }
-    fn restore_peer_epochs(&mut self, known: PeerEpochs) {
-        self.inner.restore_peer_epochs(known);
-    }
-    fn update_hello(&mut self, io: &mut dyn Io, hello: Hello) {
-        self.inner.update_hello(io, hello);
-    }
     fn traffic(&self) -> tidelog::status::Traffic {
         self.inner.traffic()
     }
     fn queues(&self) -> Vec<QueueLevel> {
         self.inner.queues()
-    }
-    fn record_durable(&mut self, epoch: u64, batch: u64) {
-        self.inner.record_durable(epoch, batch);
-    }
-    fn on_excluded(&mut self, io: &mut dyn Io) {
-        self.inner.on_excluded(io);
-    }
-    fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, reason: &str) {
-        self.inner.report_violation(io, peer, partition, reason);
-    }
-    fn set_address_book(&mut self, io: &mut dyn Io, addresses: &AddressBook) {
-        self.inner.set_address_book(io, addresses);
-    }
-    fn set_map(&mut self, map: &std::sync::Arc<tidelog_metadata::PartitionMap>) {
-        self.inner.set_map(map);
-    }
-    fn directory_key(&self) -> Option<tidelog_types::DirectoryKey> {
-        self.inner.directory_key()
-    }
-    fn probe(&mut self, io: &mut dyn Io, node: NodeId, address: tidelog::reads::Address) {
-        self.inner.probe(io, node, address);
     }
     fn complete(&mut self, io: &mut dyn Io, completion: Completion, events: &mut Vec<TransportEvent>) {
         let first_new = events.len();
@@ -309,6 +283,12 @@ impl Transport for TapTransport {
     fn deadline(&self) -> Option<Monotonic> {
         self.inner.deadline()
     }
+    fn flush(&mut self, io: &mut dyn Io) {
+        self.inner.flush(io);
+    }
+}
+
+impl PeerTransport for TapTransport {
     fn send(&mut self, to: NodeId, message: PeerMessage) -> bool {
         self.late_responses.on_sent(&message);
         let without_records = PeerMessage { records: Default::default(), ..message.clone() };
@@ -324,16 +304,46 @@ impl Transport for TapTransport {
     fn send_capacity(&self, to: NodeId, partition: PartitionId) -> usize {
         self.inner.send_capacity(to, partition)
     }
+}
+
+impl ClientTransport for TapTransport {
+    fn respond(&mut self, client: ClientRef, response: Response) {
+        self.inner.respond(client, response);
+    }
     fn charge(&mut self, client: ClientRef, work: tidelog::internal::transport::Work) -> bool {
         self.inner.charge(client, work)
     }
     fn throttled_for(&self, connection: u64) -> std::time::Duration {
         self.inner.throttled_for(connection)
     }
-    fn respond(&mut self, client: ClientRef, response: Response) {
-        self.inner.respond(client, response);
+}
+
+impl MembershipTransport for TapTransport {
+    fn restore_peer_epochs(&mut self, known: PeerEpochs) {
+        self.inner.restore_peer_epochs(known);
     }
-    fn flush(&mut self, io: &mut dyn Io) {
-        self.inner.flush(io);
+    fn update_hello(&mut self, io: &mut dyn Io, hello: Hello) {
+        self.inner.update_hello(io, hello);
+    }
+    fn record_durable(&mut self, epoch: u64, batch: u64) {
+        self.inner.record_durable(epoch, batch);
+    }
+    fn directory_key(&self) -> Option<tidelog_types::DirectoryKey> {
+        self.inner.directory_key()
+    }
+    fn set_address_book(&mut self, io: &mut dyn Io, addresses: &AddressBook) {
+        self.inner.set_address_book(io, addresses);
+    }
+    fn set_map(&mut self, map: &std::sync::Arc<tidelog_metadata::PartitionMap>) {
+        self.inner.set_map(map);
+    }
+    fn probe(&mut self, io: &mut dyn Io, node: NodeId, address: tidelog::reads::Address) {
+        self.inner.probe(io, node, address);
+    }
+    fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, reason: &str) {
+        self.inner.report_violation(io, peer, partition, reason);
+    }
+    fn on_excluded(&mut self, io: &mut dyn Io) {
+        self.inner.on_excluded(io);
     }
 }

@@ -5,7 +5,7 @@ use super::recovery::InitialPlacement;
 use super::state::WalState;
 use crate::mailbox::reply_to::QueuedRequest;
 use crate::model::options::Options;
-use crate::model::transport::{PeerShard, Transport};
+use crate::model::transport::{PeerShard, PeerTransport};
 use crate::replica::backpressure::{BATCH_BYTES_TARGET, Blocked};
 use crate::replica::{ApplyBudget, Context, Outbox, Scratch};
 use crate::services::{BatchDelay, LeaseSettings, Liveness, ReadScheduler, WalLoad};
@@ -191,7 +191,7 @@ impl OpenWal {
     }
 
     /// Queues the shard heartbeats that are due, and the acks for the heartbeats that arrived in this tick.
-    pub(in crate::shard) fn send_heartbeats(&mut self, transport: &mut dyn Transport, clock: Clock) {
+    pub(in crate::shard) fn send_heartbeats(&mut self, transport: &mut dyn PeerTransport, clock: Clock) {
         let wal_epoch = self.wal.epoch();
         if !self.liveness.may_send(clock.now) {
             return;

@@ -1,7 +1,7 @@
 //! Cancels reads that nobody is waiting for any more. Otherwise they would occupy their slots until they time out.
 
 use crate::mailbox::reply_to::ReplyTo;
-use crate::model::transport::{ClientRef, Transport};
+use crate::model::transport::{ClientRef, ClientTransport};
 use crate::request::{RequestError, UnavailableReason};
 use crate::shard::lifecycle::open_wal::OpenWal;
 use std::cell::RefCell;
@@ -12,7 +12,7 @@ impl OpenWal {
     /// gets its normal response.
     pub(in crate::shard) fn cancel_reads(
         &mut self,
-        transport: &mut dyn Transport,
+        transport: &mut dyn ClientTransport,
         is_cancelled: &dyn Fn(&ClientRef) -> bool,
     ) {
         let cancelled = RefCell::new(Vec::new());

@@ -13,7 +13,7 @@ use crate::mailbox::response::ResponseQueue;
 use crate::mailbox::shared_view::SharedView;
 use crate::model::options::Options;
 use crate::model::router;
-use crate::model::transport::{QueueLevel, Transport, Work};
+use crate::model::transport::{ClientTransport, QueueLevel, Work};
 use crate::request::{Read, Request, RequestError, Response, Write};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -168,7 +168,7 @@ impl Siblings {
         &mut self,
         options: &Options,
         now: Monotonic,
-        transport: &mut dyn Transport,
+        transport: &mut dyn ClientTransport,
         (reply_to, request): (ReplyTo, Request),
         address: impl FnOnce(ShardId) -> Option<Address>,
         reject: impl FnOnce(ReplyTo, RequestError),

@@ -15,7 +15,10 @@ use tidelog::internal::bootstrap::{BootstrapRecord, Hello, Member};
 use tidelog::internal::request::{
     BusyReason, ConsistencyLevel, NodeStatus, Read, Records, Reply, Request, RequestError, Response, Write,
 };
-use tidelog::internal::transport::{ClientRef, NotFound, PeerBody, PeerMessage, Transport, TransportEvent};
+use tidelog::internal::transport::{
+    ClientRef, ClientTransport, MembershipTransport, NotFound, PeerBody, PeerMessage, PeerTransport,
+    Transport, TransportEvent,
+};
 use tidelog::internal::wal_epochs::PeerEpochs;
 use tidelog_consensus::{Append, ImmediateMessage, Message};
 use tidelog_io::{ConnId, Io, IoTag, Op, Output, Wait};
