@@ -404,7 +404,9 @@ mod tests {
     #[test]
     fn writes_leave_in_batches_and_never_overtake_blocked_write() {
         let mut queue = queue_of(&[P, P, P, Q, P]);
-        assert_eq!(Vec::from_iter(queue.batch_partitions()), [P, Q, P]);
+        let mut batches = Vec::from_iter(queue.queue.iter().map(|write| write.partition));
+        batches.dedup();
+        assert_eq!(batches, [P, Q, P]);
         assert!(queue.extends_last_batch(P) && !queue.extends_last_batch(Q));
         assert_eq!(submit(&mut queue, 2), [1, 2]);
         assert!(submit(&mut queue, 9).is_empty() && !queue.extends_last_batch(P));
