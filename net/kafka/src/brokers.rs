@@ -2,13 +2,13 @@
 //! for their routes. All of this is only a hint for clients, because a broker that is not the leader rejects their
 //! requests.
 
-use crate::gateway::Gateway;
 use crate::lock;
+use crate::node::LocalNode;
 use crate::wire::messages::metadata::Broker;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tidelog::reads::Target;
@@ -45,14 +45,14 @@ impl Brokers {
     }
 
     /// Returns the reachable nodes, with the advertised addresses of their gateways.
-    pub(crate) fn list(&self, gateway: &Gateway, map: &PartitionMap) -> BTreeMap<NodeId, Broker> {
+    pub(crate) fn list(&self, local_node: &LocalNode, map: &PartitionMap) -> BTreeMap<NodeId, Broker> {
         let observations = lock(&self.0);
         let brokers = observations
             .hosts
             .iter()
             .filter(|host| !observations.unreachable.contains(&host.node))
             .filter_map(|Host { node, address, .. }| {
-                let address = gateway.options.advertised_address(*node, address)?;
+                let address = local_node.options.advertised_address(*node, address)?;
                 let host =
                     address.name().map(String::from).or(address.socket().map(|it| it.ip().to_string()))?;
                 Some((
@@ -72,15 +72,15 @@ impl Brokers {
     /// preferred leader.
     pub(crate) fn leader(
         &self,
-        gateway: &Gateway,
+        local_node: &LocalNode,
         map: &PartitionMap,
         partition: PartitionId,
     ) -> Option<NodeId> {
         let entry = map.entry(partition)?;
         let local = entry
             .members
-            .contains(gateway.node)
-            .then(|| gateway.handles.replica(partition).leadership()?.leader);
+            .contains(local_node.id)
+            .then(|| local_node.handles.replica(partition).leadership()?.leader);
         local
             .flatten()
             .or_else(|| lock(&self.0).leaders.get(&partition).copied())
@@ -88,23 +88,25 @@ impl Brokers {
     }
 
     /// Polls the other nodes forever. Each round probes every shard that hosts a partition without a replica on this
-    /// node, and at least one shard of each node.
-    pub(crate) async fn run(&self, gateway: &Gateway) {
+    /// node, and at least one shard of each node. Rounds are longer while the number of `connections` is 0.
+    pub(crate) async fn run(&self, local_node: &LocalNode, connections: &AtomicUsize) {
         let (mut in_flight, mut responses) = (BTreeSet::new(), FuturesUnordered::new());
         let (mut version, mut probes) = (None, BTreeMap::new());
         loop {
-            let (map, local_routes) =
-                (gateway.catalog().map, request_routes(&gateway.handles.replica(PartitionId::CORE)).await);
+            let (map, local_routes) = (
+                local_node.catalog().map,
+                request_routes(&local_node.handles.replica(PartitionId::CORE)).await,
+            );
             let hosts = local_routes.map_or(Vec::new(), |local_routes| local_routes.hosts.clone());
             if version.replace(map.version()) != Some(map.version()) || hosts != lock(&self.0).hosts {
-                probes = plan_probes(gateway.node, &hosts, &map);
+                probes = plan_probes(local_node.id, &hosts, &map);
                 let mut observations = lock(&self.0);
                 observations.leaders.retain(|partition, _| map.entry(*partition).is_some());
                 observations.hosts = hosts;
             }
             for (&key, (target, partition)) in probes.iter().filter(|(key, _)| in_flight.insert(**key)) {
                 let response = request_routes(
-                    &gateway.cluster.partition_by_id(*partition).at(target.clone()).within(PROBE_TIMEOUT),
+                    &local_node.cluster.partition_by_id(*partition).at(target.clone()).within(PROBE_TIMEOUT),
                 );
                 responses.push(async move { (key, response.await) });
             }
@@ -115,8 +117,8 @@ impl Brokers {
                 }
                 std::future::pending::<()>().await;
             };
-            let is_idle = map.is_bootstrapped() && gateway.connections.load(Ordering::Relaxed) == 0;
-            gateway
+            let is_idle = map.is_bootstrapped() && connections.load(Ordering::Relaxed) == 0;
+            local_node
                 .with_timeout(
                     (POLL_INTERVAL + INTERVAL_PER_PROBE * probes.len() as u32) * if is_idle { 4 } else { 1 },
                     receive_responses,

@@ -1,7 +1,8 @@
 //! [`Client`] holds the permissions and the resource account of one connection. The account tracks the memory, CPU time
 //! and bytes that the client uses, so that one client cannot starve the others.
 
-use crate::gateway::{Catalog, Gateway};
+use crate::catalog::Catalog;
+use crate::gateway::Gateway;
 use crate::wire::{Code, Rejection};
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -39,7 +40,8 @@ impl<'a> Client<'a> {
         remote: SocketAddr,
     ) -> Result<Client<'a>, String> {
         let mut gate = gateway.gate();
-        let free = gateway.options.connections.saturating_sub(gateway.connections.load(Ordering::Relaxed));
+        let free =
+            gateway.node.options.connections.saturating_sub(gateway.connections.load(Ordering::Relaxed));
         let remaining =
             free.checked_sub(1).ok_or("the Kafka port has all its connections: raise kafka.connections")?;
         let port_client = RefCell::new(gate.connect(identity, remote, remaining as u64)?);
@@ -99,7 +101,9 @@ impl<'a> Client<'a> {
             self.wait_while_throttled().await;
             let result = self.gateway.gate().authorize(&mut self.port_client.borrow_mut(), &mut request);
             match result {
-                Err(RequestError::Busy { retry_after, .. }) => self.gateway.time.sleep(retry_after).await,
+                Err(RequestError::Busy { retry_after, .. }) => {
+                    self.gateway.node.time.sleep(retry_after).await
+                }
                 result => return Ok(result.map(|()| request).map_err(Error::from)?),
             }
         }
@@ -112,10 +116,10 @@ impl<'a> Client<'a> {
 
     /// Charges the CPU time used since `started_at`. Once a time slice is used up, yields to the other connections.
     pub(crate) async fn charge_and_yield(&self, started_at: Monotonic) {
-        self.uncharged_time.update(|total| total + self.gateway.now().since(started_at));
+        self.uncharged_time.update(|total| total + self.gateway.node.now().since(started_at));
         if self.uncharged_time.get() >= TIME_SLICE {
             self.charge_cpu(self.uncharged_time.take());
-            self.gateway.time.sleep(Duration::ZERO).await;
+            self.gateway.node.time.sleep(Duration::ZERO).await;
             self.wait_while_throttled().await;
         }
     }
@@ -133,7 +137,7 @@ impl<'a> Client<'a> {
     async fn wait_until(&self, condition: &mut dyn FnMut() -> bool) {
         let mut backoff = BACKOFF_RANGE.0;
         while !condition() {
-            self.gateway.time.sleep(backoff).await;
+            self.gateway.node.time.sleep(backoff).await;
             backoff = (2 * backoff).min(BACKOFF_RANGE.1);
         }
     }

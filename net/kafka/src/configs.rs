@@ -1,202 +1,27 @@
-//! Topic configuration: DescribeConfigs and IncrementalAlterConfigs. Configs that the engine enforces are stored in the
-//! log's settings, and all others in its free-form properties.
+//! The DescribeConfigs and IncrementalAlterConfigs APIs. Topics can be described and altered, brokers only described.
 
 use crate::client::{Client, DESCRIBE_TOPIC};
 use crate::gateway::Gateway;
+use crate::topic_config::{
+    CLEANUP_POLICY, MAX_MESSAGE_BYTES, RETENTION_BYTES, RETENTION_MS, SOURCE_DEFAULT, TopicConfig,
+};
 use crate::topics::{execute, owned_topic};
 use crate::wire::messages::describe_configs::{self, Config};
 use crate::wire::messages::incremental_alter_configs as alter_configs;
 use crate::wire::{Code, Rejection};
 use std::collections::BTreeSet;
-use std::num::NonZeroU64;
-use tidelog_metadata::{Command, LogInfo, Properties};
-use tidelog_types::LogSettings;
+use tidelog_metadata::Command;
 
-/// Kafka's codes for resource types and config sources.
+/// Kafka's codes for resource types.
 const RESOURCE_TOPIC: i8 = 2;
 const RESOURCE_BROKER: i8 = 4;
-const SOURCE_TOPIC: i8 = 1;
-const SOURCE_DEFAULT: i8 = 5;
-
-const CLEANUP_POLICY: &str = "cleanup.policy";
-const RETENTION_MS: &str = "retention.ms";
-const RETENTION_BYTES: &str = "retention.bytes";
-const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
-const TIMESTAMP_TYPE: &str = "message.timestamp.type";
-const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
-const COMPACTION_LAG: &str = "min.compaction.lag.ms";
-const UNLIMITED: &str = "9223372036854775807";
-
-#[derive(Clone, Copy)]
-enum ValidValues {
-    Between(i64, i64),
-    Ratio,
-    OneOf(&'static [&'static str]),
-}
-
-use ValidValues::{Between, OneOf, Ratio};
-const NON_NEGATIVE: ValidValues = Between(0, i64::MAX);
-
-/// The accepted configs, with their defaults and valid values. Those from `compression.type` onwards concern only
-/// Kafka's own storage, so they have no effect.
-const SETTINGS: &[(&str, &str, ValidValues)] = &[
-    (CLEANUP_POLICY, "delete", OneOf(&["delete", "compact", "compact,delete", "delete,compact"])),
-    (RETENTION_MS, "604800000", Between(-1, i64::MAX)),
-    (RETENTION_BYTES, "-1", Between(i64::MIN, i64::MAX)),
-    (MAX_MESSAGE_BYTES, "2097152", Between(1, tidelog_types::limits::PAYLOAD_BYTES_MAX as i64)),
-    (TIMESTAMP_TYPE, "CreateTime", OneOf(&["CreateTime", "LogAppendTime"])),
-    (MIN_INSYNC_REPLICAS, "1", Between(1, 5)),
-    ("unclean.leader.election.enable", "false", OneOf(&["false"])),
-    ("compression.type", "producer", OneOf(&["producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"])),
-    (COMPACTION_LAG, UNLIMITED, NON_NEGATIVE),
-    ("delete.retention.ms", "86400000", NON_NEGATIVE),
-    ("file.delete.delay.ms", "60000", NON_NEGATIVE),
-    ("flush.messages", "1", NON_NEGATIVE),
-    ("flush.ms", "0", NON_NEGATIVE),
-    ("index.interval.bytes", "4096", NON_NEGATIVE),
-    ("min.cleanable.dirty.ratio", "0.5", Ratio),
-    ("preallocate", "false", OneOf(&["false", "true"])),
-    ("segment.bytes", "1073741824", NON_NEGATIVE),
-    ("segment.index.bytes", "10485760", NON_NEGATIVE),
-    ("segment.jitter.ms", "0", NON_NEGATIVE),
-    ("segment.ms", "604800000", NON_NEGATIVE),
-];
-
-pub(crate) fn has_append_time(log: &LogInfo) -> bool {
-    log.properties.get(TIMESTAMP_TYPE).is_some_and(|it| it == "LogAppendTime")
-}
-
-pub(crate) fn needs_keys(log: &LogInfo) -> bool {
-    log.properties.get(CLEANUP_POLICY).is_some_and(|it| it.contains("compact"))
-}
-
-/// A topic's configuration as Kafka clients see it.
-pub(crate) struct TopicConfig {
-    /// The configs that are set explicitly.
-    overrides: Properties,
-    pub(crate) replicas: u32,
-}
-
-impl TopicConfig {
-    pub(crate) fn new(replicas: u32) -> TopicConfig {
-        TopicConfig { overrides: Properties::new(), replicas }
-    }
-
-    fn from_log(log: &LogInfo) -> TopicConfig {
-        let (mut config, settings) =
-            (TopicConfig { overrides: log.properties.clone(), replicas: log.replicas }, log.settings);
-        let limits = [(RETENTION_MS, settings.retention_age_ms), (RETENTION_BYTES, settings.retention_bytes)]
-            .into_iter()
-            .filter(|_| !log.is_compact());
-        for (name, limit) in
-            limits.chain([(MAX_MESSAGE_BYTES, NonZeroU64::new(settings.record_bytes_max.into()))])
-        {
-            let value = limit.map_or("-1".into(), |limit| limit.to_string());
-            if config.get(name) != value {
-                config.overrides.insert(name.into(), value);
-            }
-        }
-        config
-    }
-
-    fn get(&self, name: &str) -> &str {
-        self.overrides
-            .get(name)
-            .map_or_else(|| SETTINGS.iter().find(|it| it.0 == name).map_or("", |it| it.1), String::as_str)
-    }
-
-    /// Validates and sets a config, or resets it to its default if `value` is `None`.
-    pub(crate) fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), Rejection> {
-        let reject = |reason: String| Err(Code::INVALID_CONFIG.with_message(format!("{name:.64} {reason}")));
-        let Some((.., values)) = SETTINGS.iter().find(|it| it.0 == name) else {
-            return reject("is no setting that Tidelog supports".into());
-        };
-        let Some(value) = value.map(|it| it.replace(' ', "")) else {
-            self.overrides.remove(name);
-            return Ok(());
-        };
-        // An append always waits for exactly a quorum, so a higher minimum cannot be honoured.
-        match if name == MIN_INSYNC_REPLICAS { Between(1, (self.replicas / 2 + 1).into()) } else { *values } {
-            Between(min, max) if !value.parse().is_ok_and(|it| (min..=max).contains(&it)) => {
-                reject(format!("must be a number from {min} to {max}"))
-            }
-            Ratio if !value.parse().is_ok_and(|it: f64| (0.0..=1.0).contains(&it)) => {
-                reject("must be a number from 0 to 1".into())
-            }
-            OneOf(choices) if !choices.contains(&&*value) => reject(format!("must be one of {choices:?}")),
-            _ => {
-                self.overrides.insert(name.into(), value);
-                Ok(())
-            }
-        }
-    }
-
-    /// Applies one IncrementalAlterConfigs operation: 0 is set, 1 delete, 2 append and 3 subtract.
-    fn apply_change(
-        &mut self,
-        alter_configs::Change { name, operation, value }: &alter_configs::Change,
-    ) -> Result<(), Rejection> {
-        match (operation, value) {
-            (0, Some(value)) => self.set(name, Some(value)),
-            (1, _) => self.set(name, None),
-            (2 | 3, Some(value)) if name == CLEANUP_POLICY => {
-                let other_policies = self
-                    .get(CLEANUP_POLICY)
-                    .split(',')
-                    .filter(|policy| value.split(',').all(|it| it != *policy));
-                let policies =
-                    Vec::from_iter(other_policies.chain((*operation == 2).then_some(&**value))).join(",");
-                self.set(name, Some(&policies))
-            }
-            _ => Err(Code::INVALID_CONFIG.with_message(format!("{name:.64} does not take this operation"))),
-        }
-    }
-
-    /// Returns the log settings and properties for this configuration, based on the `current` settings. If the cleanup
-    /// policy is just `compact`, the retention is stored as a property but not enforced.
-    pub(crate) fn to_log_settings(&self, current: LogSettings) -> (LogSettings, Properties) {
-        let (mut properties, is_compact) = (self.overrides.clone(), self.get(CLEANUP_POLICY) == "compact");
-        properties.retain(|name, _| {
-            name != MAX_MESSAGE_BYTES && (is_compact || name != RETENTION_MS && name != RETENTION_BYTES)
-        });
-        let limit = |name| {
-            self.get(name)
-                .parse()
-                .ok()
-                .filter(|_| !is_compact)
-                .and_then(|limit: u64| NonZeroU64::new(limit.max(1)))
-        };
-        let record_bytes_max = self.get(MAX_MESSAGE_BYTES).parse().unwrap_or(current.record_bytes_max);
-        (
-            LogSettings {
-                retention_age_ms: limit(RETENTION_MS),
-                retention_bytes: limit(RETENTION_BYTES),
-                record_bytes_max,
-                ..current
-            },
-            properties,
-        )
-    }
-
-    pub(crate) fn describe(&self) -> impl Iterator<Item = Config> {
-        SETTINGS.iter().map(|&(name, ..)| {
-            let source = if self.overrides.contains_key(name) { SOURCE_TOPIC } else { SOURCE_DEFAULT };
-            let value = match name {
-                COMPACTION_LAG => UNLIMITED.into(),
-                MIN_INSYNC_REPLICAS if source == SOURCE_DEFAULT => (self.replicas / 2 + 1).to_string(),
-                _ => self.get(name).into(),
-            };
-            Config { name: name.into(), value: Some(value), source, ..Default::default() }
-        })
-    }
-}
 
 fn broker_configs(gateway: &Gateway) -> Vec<Config> {
     let defaults = TopicConfig::new(gateway.brokers.count().min(3) as u32);
     let node_configs = [
-        ("broker.id", gateway.node.to_string()),
-        ("auto.create.topics.enable", gateway.options.auto_create.to_string()),
-        ("num.partitions", gateway.options.partitions.to_string()),
+        ("broker.id", gateway.node.id.to_string()),
+        ("auto.create.topics.enable", gateway.node.options.auto_create.to_string()),
+        ("num.partitions", gateway.node.options.partitions.to_string()),
         ("default.replication.factor", defaults.replicas.to_string()),
     ];
     let topic_defaults = [
@@ -223,7 +48,7 @@ pub(crate) async fn describe(
     client: &Client<'_>,
     request: describe_configs::Request,
 ) -> describe_configs::Response {
-    let (catalog, mut seen) = (client.gateway.fresh_catalog().await, BTreeSet::new());
+    let (catalog, mut seen) = (client.gateway.node.fresh_catalog().await, BTreeSet::new());
     let resources = request.resources.into_iter().map(|describe_configs::Resource { kind, name, keys }| {
         let result = match kind {
             _ if !seen.insert((kind, name.clone())) => Err(Code::INVALID_REQUEST),
@@ -231,7 +56,9 @@ pub(crate) async fn describe(
                 .partition(&catalog, DESCRIBE_TOPIC, &name, 0)
                 .map(|(log, _)| TopicConfig::from_log(log).describe().collect()),
             RESOURCE_BROKER if name.is_empty() => Ok(Vec::new()),
-            RESOURCE_BROKER if name == client.gateway.node.to_string() => Ok(broker_configs(client.gateway)),
+            RESOURCE_BROKER if name == client.gateway.node.id.to_string() => {
+                Ok(broker_configs(client.gateway))
+            }
             _ => Err(Code::INVALID_REQUEST),
         };
         let (code, mut configs) =
@@ -244,7 +71,7 @@ pub(crate) async fn describe(
 }
 
 pub(crate) async fn alter(client: &Client<'_>, request: alter_configs::Request) -> alter_configs::Response {
-    let (catalog, mut resources) = (client.gateway.fresh_catalog().await, Vec::new());
+    let (catalog, mut resources) = (client.gateway.node.fresh_catalog().await, Vec::new());
     for alter_configs::Resource { kind, name, changes } in request.resources {
         let alter = async {
             if kind != RESOURCE_TOPIC {

@@ -133,7 +133,7 @@ impl Channel<'_> {
         if let Some(tls) = &self.tls {
             frame = vec![tls.borrow_mut().encode(&frame).into()];
         }
-        self.gateway.with_timeout(FRAME_TIMEOUT, self.send(&frame)).await.ok_or(CloseReason::Closed)?
+        self.gateway.node.with_timeout(FRAME_TIMEOUT, self.send(&frame)).await.ok_or(CloseReason::Closed)?
     }
 
     async fn receive<'c>(
@@ -141,7 +141,11 @@ impl Channel<'_> {
         client: &'c Client<'c>,
         buffer: &mut BytesMut,
     ) -> Result<Frame<'c>, CloseReason> {
-        self.gateway.with_timeout(IDLE_TIMEOUT, self.fill(buffer, 12)).await.ok_or(CloseReason::Closed)??;
+        self.gateway
+            .node
+            .with_timeout(IDLE_TIMEOUT, self.fill(buffer, 12))
+            .await
+            .ok_or(CloseReason::Closed)??;
         let (length, key, version, correlation_id) =
             (buffer.get_u32() as usize, buffer.get_i16(), buffer.get_i16(), buffer.get_i32());
         let api = APIS
@@ -160,6 +164,7 @@ impl Channel<'_> {
             memory[0].grow(length).await;
         }
         self.gateway
+            .node
             .with_timeout(FRAME_TIMEOUT, self.fill(buffer, length))
             .await
             .ok_or(CloseReason::Closed)??;
@@ -305,7 +310,7 @@ async fn run_connection(mut channel: Channel<'_>, remote: SocketAddr) -> Result<
     let (gateway, buffer) = (channel.gateway, &mut BytesMut::new());
     let timeout = if gateway.accepts_plaintext { IDLE_TIMEOUT } else { HANDSHAKE_TIMEOUT };
     let identity = match select(
-        pin!(gateway.with_timeout(timeout, channel.handshake(buffer))),
+        pin!(gateway.node.with_timeout(timeout, channel.handshake(buffer))),
         begin_handshake(gateway),
     )
     .await

@@ -4,65 +4,26 @@
 //! first read under each leadership is linearizable, and so is the read that confirms that error.
 
 use crate::client::{Client, Reservation};
-use crate::gateway::leader_generation;
+use crate::node::leader_generation;
+use crate::reads::{read, read_error_code, read_with};
 use crate::wire::messages::fetch;
 use crate::wire::{Code, flatten, regroup};
 use crate::{batches, millis};
 use futures_util::future::select_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tidelog::{ConsistencyLevel, Error, LocalReplica, Offset, Partition, PartitionId, Pending};
+use tidelog::{ConsistencyLevel, LocalReplica, Offset, PartitionId, Pending};
 use tidelog_metadata::PermissionKind;
 use tidelog_net::internal::Pool;
-use tidelog_protocol::{Bounds, Read, Records, Reply, Request, Start, Until, WaitPolicy};
+use tidelog_protocol::{Bounds, Records, Start, Until, WaitPolicy};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Generation, Index};
 
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// The timeout of a read that does not wait for new records.
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The backoff of a request whose long poll has failed, or has no memory for its result.
 const BACKOFF: Duration = Duration::from_millis(10);
 const CONCURRENT_READS_MAX: usize = 16;
-
-pub(crate) fn read(
-    partition: &Partition,
-    from: Start,
-    bytes_max: usize,
-    consistency: ConsistencyLevel,
-) -> Pending<Box<Records>> {
-    read_with(partition, from, bytes_max, consistency, WaitPolicy::of(READ_TIMEOUT))
-}
-
-fn read_with(
-    partition: &Partition,
-    from: Start,
-    bytes_max: usize,
-    consistency: ConsistencyLevel,
-    wait_policy: WaitPolicy,
-) -> Pending<Box<Records>> {
-    let bytes_max = bytes_max.clamp(1, APPEND_BYTES_MAX) as u32;
-    let request = Request::Read(Read::Records {
-        partition: partition.id(),
-        from,
-        to: None,
-        bytes_max,
-        consistency,
-        wait_policy,
-    });
-    partition.request(request, |reply| match reply {
-        Reply::Records(records) => Ok(records),
-        _ => Err(Error::unexpected_reply()),
-    })
-}
-
-/// Returns the error code for a failed read. Only codes that Kafka itself would send are used, because consumers treat
-/// any other as fatal.
-pub(crate) fn read_error_code(error: Error) -> Code {
-    let known = [Code::OFFSET_OUT_OF_RANGE, Code::STORAGE_ERROR];
-    Some(error.into()).filter(|code| known.contains(code)).unwrap_or(Code::NOT_LEADER)
-}
 
 /// A partition's start and end offsets at some high-water mark, read under a confirmed leadership.
 #[derive(Clone, Copy)]
@@ -103,13 +64,12 @@ impl Fetcher {
         if request.session_epoch > 0 {
             return fetch::Response { code: Code::FETCH_SESSION_ID_NOT_FOUND, ..Default::default() };
         }
-        let (gateway, size, mut seen) =
-            (client.gateway, |bytes: i32| usize::try_from(bytes).unwrap_or(0), BTreeSet::new());
-        let catalog = gateway.catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index))).await;
+        let (node, size, mut seen) =
+            (&client.gateway.node, |bytes: i32| usize::try_from(bytes).unwrap_or(0), BTreeSet::new());
+        let catalog = node.catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index))).await;
         let mut fetches = Vec::from_iter(flatten(&request.topics).map(|(name, requested)| {
             let (_, id) = client.partition(&catalog, &[PermissionKind::ReadLogs], name, requested.index)?;
-            let replica =
-                seen.insert(id).then(|| gateway.handles.replica(id)).ok_or(Code::INVALID_REQUEST)?;
+            let replica = seen.insert(id).then(|| node.handles.replica(id)).ok_or(Code::INVALID_REQUEST)?;
             let generation = leader_generation(&replica).ok_or(Code::NOT_LEADER)?;
             let next_offset = Offset(requested.offset.try_into().or(Err(Code::OFFSET_OUT_OF_RANGE))?);
             let cached_bounds = self.bounds_cache.get(&id).filter(|it| it.generation == generation).copied();
@@ -128,8 +88,7 @@ impl Fetcher {
         } else {
             Duration::ZERO
         };
-        let (deadline, mut active) =
-            (gateway.now().after(wait), Vec::from_iter(fetches.iter_mut().flatten()));
+        let (deadline, mut active) = (node.now().after(wait), Vec::from_iter(fetches.iter_mut().flatten()));
         // Rotate the partitions round-robin, so that each gets to go first and none starves.
         let first = self.request_count.checked_rem(active.len()).unwrap_or(0);
         active.rotate_left(first);
@@ -140,7 +99,7 @@ impl Fetcher {
         };
         loop {
             read_partitions(&mut active, budget).await;
-            let remaining = deadline.since(gateway.now());
+            let remaining = deadline.since(node.now());
             if budget.used >= size(request.min_bytes)
                 || remaining.is_zero()
                 || active.iter().any(|it| it.code != Code::NONE || !it.is_at_end())
@@ -218,7 +177,7 @@ async fn await_records(
     let mut unsealed =
         Vec::from_iter(fetches.iter_mut().filter(|it| it.cached_bounds.is_some_and(|it| !it.bounds.sealed)));
     if unsealed.is_empty() {
-        return client.gateway.time.sleep(timeout).await;
+        return client.gateway.node.time.sleep(timeout).await;
     }
     let policy = WaitPolicy { time: timeout, until: Until::FirstRecord };
     let (result, i, _) = select_all(
@@ -233,7 +192,7 @@ async fn await_records(
             unsealed[i].code = unsealed[i].add_batches(&result, budget).err().unwrap_or_default();
             budget.memory.set(budget.used);
         }
-        _ => client.gateway.time.sleep(BACKOFF.min(timeout)).await,
+        _ => client.gateway.node.time.sleep(BACKOFF.min(timeout)).await,
     }
 }
 

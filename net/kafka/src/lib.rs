@@ -6,25 +6,45 @@
 //! - **Scope.** The gateway knows nothing about shards and disks, because it uses the node's client handles. Only
 //!   [`Port`] uses threads and sockets, so tests run everything else in simulated time.
 //!
+//! Each layer imports only from itself and from the layers below it:
+//!
+//! | Layer | Modules |
+//! |---|---|
+//! | Connections | `port`, `connection` |
+//! | Request handlers | `produce`, `fetch`, `offsets`, `topics`, `configs`, `groups` |
+//! | Authorization and accounting for one connection | `client` |
+//! | The state that all connections share | `gateway`, which owns `brokers`, `coordinator` and `failed_batches` |
+//! | Access to the engine | `node`, `catalog`, `reads` |
+//! | Formats | [`wire`], `batches`, `topic_config` |
+//!
 //! See `docs/kafka.md` for the user documentation, and `docs/design/kafka.md` for the design rationale.
 
 mod batches;
 mod brokers;
+mod catalog;
 mod client;
 mod configs;
 mod connection;
+mod coordinator;
+mod failed_batches;
 mod fetch;
 mod gateway;
 mod groups;
+mod node;
 mod offsets;
 mod port;
 mod produce;
+mod reads;
+mod topic_config;
 mod topics;
 pub mod wire;
 
 pub use connection::Socket;
-pub use gateway::{Gateway, Time};
-pub use groups::records::{Commit, Membership, StoredGroup, StoredMember, partition_of_group, read_groups};
+pub use coordinator::records::{
+    Commit, Membership, StoredGroup, StoredMember, partition_of_group, read_groups,
+};
+pub use gateway::Gateway;
+pub use node::Time;
 pub use port::Port;
 
 /// Locks `mutex`, ignoring poisoning: a panic ends only its own connection, and the other connections keep using the

@@ -1,9 +1,10 @@
 //! The ListOffsets and DeleteRecords APIs, which look up offsets in a partition and advance its start.
 
 use crate::batches;
+use crate::catalog::Catalog;
 use crate::client::{Client, DESCRIBE_TOPIC};
-use crate::fetch::{read, read_error_code};
-use crate::gateway::{Catalog, leader_generation};
+use crate::node::leader_generation;
+use crate::reads::{read, read_error_code};
 use crate::wire::messages::{delete_records, list_offsets};
 use crate::wire::{Code, flatten, regroup};
 use futures_util::{StreamExt, stream};
@@ -30,13 +31,13 @@ fn leader_replica(
     name: &str,
     index: i32,
 ) -> Result<LocalReplica, Code> {
-    let replica = client.gateway.handles.replica(client.partition(catalog, permissions, name, index)?.1);
+    let replica = client.gateway.node.handles.replica(client.partition(catalog, permissions, name, index)?.1);
     leader_generation(&replica).and(Some(replica)).ok_or(Code::NOT_LEADER)
 }
 
 pub(crate) async fn list(client: &Client<'_>, request: list_offsets::Request) -> list_offsets::Response {
     let catalog =
-        client.gateway.catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index))).await;
+        client.gateway.node.catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index))).await;
     let mut seen = BTreeSet::new();
     let responses = stream::iter(flatten(&request.topics)).map(
         |(name, &list_offsets::Partition { index, timestamp, .. })| {
@@ -87,7 +88,7 @@ async fn find_offset(
         // This read can fail because a trim has overtaken the search, so the error is retriable.
         let page = read(replica, from, 1 << 20, ConsistencyLevel::Local).await.or(Err(Code::NOT_LEADER))?;
         for (header, payload) in batches::data_entries(&page)? {
-            let (started_at, mut found) = (client.gateway.now(), None);
+            let (started_at, mut found) = (client.gateway.node.now(), None);
             let timestamp = if scanned > SCAN_BYTES_MAX { i64::MIN } else { timestamp };
             let mut check_record = |offset, record_ms| {
                 found = found
@@ -119,7 +120,7 @@ async fn find_offset(
 
 pub(crate) async fn trim(client: &Client<'_>, request: delete_records::Request) -> delete_records::Response {
     let catalog =
-        client.gateway.catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index))).await;
+        client.gateway.node.catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index))).await;
     let trim = async |name, index, offset| {
         let replica = leader_replica(client, &catalog, &[PermissionKind::OwnLogs], name, index)?;
         let before = match offset {
@@ -137,6 +138,7 @@ pub(crate) async fn trim(client: &Client<'_>, request: delete_records::Request) 
     for (name, &delete_records::Partition { index, offset }) in flatten(&request.topics) {
         let start = client
             .gateway
+            .node
             .with_timeout(timeout, trim(name, index, offset))
             .await
             .unwrap_or(Err(Code::REQUEST_TIMED_OUT));

@@ -5,11 +5,14 @@
 //! the previous batch on its connection and partition. Only a batch with a session is also attempted immediately,
 //! because the session rejects a batch that is out of order.
 
+use crate::catalog::Catalog;
 use crate::client::Client;
-use crate::gateway::{Catalog, Gateway};
+use crate::failed_batches::hash_partition;
+use crate::gateway::Gateway;
+use crate::topic_config::{has_append_time, needs_keys};
 use crate::wire::messages::{init_producer_id, produce};
 use crate::wire::{Code, Rejection, flatten, regroup};
-use crate::{batches, configs, lock, millis};
+use crate::{batches, lock, millis};
 use futures_channel::oneshot;
 use futures_util::future::{LocalBoxFuture, join_all};
 use std::cell::Cell;
@@ -25,16 +28,8 @@ use tidelog_types::{LogName, Monotonic, ProducerSequence, SessionId, SessionKey,
 
 /// The range to which a request's timeout is clamped.
 const TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
-const FAILURE_RETENTION: Duration = Duration::from_secs(60);
-const FAILURES_MAX: usize = 1 << 16;
 /// The number of partition queues above which a connection drops its idle ones.
 const QUEUES_MAX: usize = 4096;
-
-/// Identifies a partition by a hash of its topic name and index, because the node may not know its ID yet. A collision
-/// only delays a producer's first batch.
-fn hash_partition(topic: &str, index: i32) -> u64 {
-    u64::from(tidelog_types::checksum(topic.as_bytes())) << 32 | u64::from(index.cast_unsigned())
-}
 
 /// Returns the session key and base sequence of a batch, if its producer is idempotent.
 fn producer_sequence_of(client: &Client<'_>, partition: &produce::Partition) -> Option<(SessionKey, u32)> {
@@ -43,49 +38,6 @@ fn producer_sequence_of(client: &Client<'_>, partition: &produce::Partition) -> 
     let key =
         u128::try_from(batch.producer_id).ok()? << 16 | u128::from(batch.producer_epoch.cast_unsigned());
     Some((client.id().session_key(SessionKey(key)), batch.first_sequence.cast_unsigned()))
-}
-
-/// For each producer and partition, the earliest batch that recently failed on this node with a retriable error, and so
-/// will be resent.
-///
-/// A new session accepts any sequence number for its first batch. If it accepted a later batch now, the failed batch
-/// could never be appended (KAFKA-15591).
-#[derive(Default)]
-pub(crate) struct FailedBatches(BTreeMap<(u64, SessionKey), (u32, Monotonic)>);
-
-impl FailedBatches {
-    /// Whether an earlier batch of this producer has failed and is still expected to be resent.
-    fn has_earlier_failure(
-        &self,
-        partition_hash: u64,
-        (key, sequence): (SessionKey, u32),
-        now: Monotonic,
-    ) -> bool {
-        // Sequence numbers have 31 bits, and wrap around.
-        self.0.get(&(partition_hash, key)).is_some_and(|(failed, expires_at)| {
-            now < *expires_at && (sequence.wrapping_sub(*failed) << 1).cast_signed() > 0
-        })
-    }
-
-    fn record_outcome(
-        &mut self,
-        partition_hash: u64,
-        producer_sequence @ (key, sequence): (SessionKey, u32),
-        code: Code,
-        now: Monotonic,
-    ) {
-        if code == Code::NONE || !self.has_earlier_failure(partition_hash, producer_sequence, now) {
-            self.0.remove(&(partition_hash, key));
-            if code.is_retriable() {
-                self.0.insert((partition_hash, key), (sequence, now.after(FAILURE_RETENTION)));
-            }
-        }
-        if self.0.len() > FAILURES_MAX {
-            let mut expiry_times = Vec::from_iter(self.0.values().map(|(_, expires_at)| *expires_at));
-            let median = *expiry_times.select_nth_unstable(FAILURES_MAX / 2).1;
-            self.0.retain(|_, (_, expires_at)| *expires_at > median);
-        }
-    }
 }
 
 /// Orders the batches of one connection for one partition.
@@ -112,16 +64,22 @@ impl Producer {
         request: produce::Request,
         version: i16,
     ) -> LocalBoxFuture<'a, produce::Response> {
-        let catalog =
-            client.gateway.catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index))).await;
-        let deadline =
-            client.gateway.now().after(millis(request.timeout_ms).clamp(TIMEOUT_RANGE.0, TIMEOUT_RANGE.1));
+        let catalog = client
+            .gateway
+            .node
+            .catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index)))
+            .await;
+        let deadline = client
+            .gateway
+            .node
+            .now()
+            .after(millis(request.timeout_ms).clamp(TIMEOUT_RANGE.0, TIMEOUT_RANGE.1));
         if self.queues.len() > QUEUES_MAX {
             self.queues.retain(|_, queue| Rc::strong_count(queue) > 1);
         }
         let mut responses = Vec::new();
         for (name, partition @ &produce::Partition { index, .. }) in flatten(&request.topics) {
-            let (started_at, mut record_errors) = (client.gateway.now(), Vec::new());
+            let (started_at, mut record_errors) = (client.gateway.node.now(), Vec::new());
             let queued = match request.acks {
                 _ if request.transactional_id.is_some() => {
                     Err(Code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED.into())
@@ -176,11 +134,10 @@ impl Producer {
         if name == LogName::GROUPS {
             return Err(Code::INVALID_TOPIC.with_message("only coordinators write this topic"));
         }
-        let append_ms = configs::has_append_time(log).then(|| gateway.time.wall_ms().cast_signed());
+        let append_ms = has_append_time(log).then(|| gateway.node.time.wall_ms().cast_signed());
         let (records, limit) =
             (partition.records.clone().unwrap_or_default(), log.settings.record_bytes_max as usize);
-        let batch =
-            batches::validate(records, limit, configs::needs_keys(log).then_some(record_errors), append_ms)?;
+        let batch = batches::validate(records, limit, needs_keys(log).then_some(record_errors), append_ms)?;
         if version < 7 && batches::is_zstd(batch.payload()) {
             return Err(Code::UNSUPPORTED_COMPRESSION_TYPE.into());
         }
@@ -188,7 +145,7 @@ impl Producer {
             (hash_partition(name, partition.index), producer_sequence_of(client, partition));
         let new_queue = || {
             Rc::new(PartitionQueue {
-                replica: gateway.handles.replica(id),
+                replica: gateway.node.handles.replica(id),
                 session: Cell::default(),
                 last_batch_done: Cell::default(),
             })
@@ -233,7 +190,8 @@ impl QueuedBatch {
             _ = previous_done.await;
         }
         let stored = gateway
-            .with_timeout(deadline.since(gateway.now()), self.append(client))
+            .node
+            .with_timeout(deadline.since(gateway.node.now()), self.append(client))
             .await
             .unwrap_or(Err(Code::REQUEST_TIMED_OUT.into()));
         if let Some(producer_sequence) = self.producer_sequence {
@@ -242,7 +200,7 @@ impl QueuedBatch {
                 self.partition_hash,
                 producer_sequence,
                 code,
-                gateway.now(),
+                gateway.node.now(),
             );
         }
         Ok((stored?, self.append_ms.unwrap_or(-1)))
@@ -264,7 +222,7 @@ impl QueuedBatch {
                 Err(Error::Rejected(RequestError::Busy { retry_after, reason }))
                     if reason != BusyReason::DiskFull =>
                 {
-                    client.gateway.time.sleep(retry_after).await
+                    client.gateway.node.time.sleep(retry_after).await
                 }
                 Err(Error::Rejected(RequestError::SessionExpired)) => self.queue.session.set(None),
                 Err(Error::Rejected(RequestError::SequenceGap { .. })) if is_early => {}
@@ -283,7 +241,7 @@ impl QueuedBatch {
             lock(&gateway.failed_batches).has_earlier_failure(
                 self.partition_hash,
                 producer_sequence,
-                gateway.now(),
+                gateway.node.now(),
             )
         })
     }
@@ -326,7 +284,7 @@ pub(crate) async fn init_producer(
     client: &Client<'_>,
     request: init_producer_id::Request,
 ) -> init_producer_id::Response {
-    let (random, default_response) = (client.gateway.random(), init_producer_id::Response::default());
+    let (random, default_response) = (client.gateway.node.random(), init_producer_id::Response::default());
     match request.transactional_id {
         Some(_) => init_producer_id::Response {
             code: Code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED,

@@ -2,10 +2,11 @@
 //! controller.
 
 use crate::brokers::broker_id;
+use crate::catalog::Catalog;
 use crate::client::{Client, DESCRIBE_TOPIC};
-use crate::configs::TopicConfig;
-use crate::gateway::{Catalog, Gateway};
+use crate::gateway::Gateway;
 use crate::millis;
+use crate::topic_config::TopicConfig;
 use crate::wire::messages::{create_partitions, create_topics, delete_topics, describe_cluster, metadata};
 use crate::wire::{Code, Rejection};
 use futures_util::future::LocalBoxFuture;
@@ -68,7 +69,7 @@ async fn authorize(client: &Client<'_>, command: &Command, timeout_ms: i32) -> R
     client.authorize(Request::Write(Write::Command { command: command.encode().into() })).await?;
     let author =
         if client.has_permission(&[PermissionKind::Admin], None) { PrincipalId::NONE } else { client.id() };
-    Ok(client.gateway.cluster.clone().within(admin_timeout(timeout_ms)).on_behalf_of(author))
+    Ok(client.gateway.node.cluster.clone().within(admin_timeout(timeout_ms)).on_behalf_of(author))
 }
 
 /// Executes a command. It counts as successful once the consistent core has committed it, and the returned catalog then
@@ -86,7 +87,7 @@ pub(crate) fn execute<'a>(
 
 async fn refresh_if_committed(client: &Client<'_>, result: Result<(), Error>) -> Result<Catalog, Rejection> {
     match result {
-        Ok(()) | Err(Error::Incomplete { .. }) => Ok(client.gateway.fresh_catalog().await),
+        Ok(()) | Err(Error::Incomplete { .. }) => Ok(client.gateway.node.fresh_catalog().await),
         Err(error) => Err(error.into()),
     }
 }
@@ -106,7 +107,7 @@ pub(crate) fn owned_topic<'c>(
 }
 
 fn cluster_id(gateway: &Gateway) -> Option<String> {
-    gateway.cluster.backend().cluster_tag().map(|tag| format!("tidelog-{tag:08x}"))
+    gateway.node.cluster.backend().cluster_tag().map(|tag| format!("tidelog-{tag:08x}"))
 }
 
 pub(crate) async fn metadata(
@@ -116,7 +117,7 @@ pub(crate) async fn metadata(
 ) -> metadata::Response {
     let (gateway, requested) =
         (client.gateway, request.topics.filter(|topics| version > 0 || !topics.is_empty()));
-    let mut catalog = gateway.catalog();
+    let mut catalog = gateway.node.catalog();
     let (mut names, mut seen, mut rejected) = (Vec::new(), BTreeSet::new(), BTreeMap::new());
     match requested {
         Some(requested) => names.extend(
@@ -133,8 +134,9 @@ pub(crate) async fn metadata(
                 .filter(|name| catalog.topic(name).is_some() && is_visible(client, name)),
         ),
     }
-    catalog = gateway.catalog_with(names.iter().map(|name| (&**name, 0))).await;
-    for name in names.iter().filter(|_| request.allow_auto_topic_creation && gateway.options.auto_create) {
+    catalog = gateway.node.catalog_with(names.iter().map(|name| (&**name, 0))).await;
+    for name in names.iter().filter(|_| request.allow_auto_topic_creation && gateway.node.options.auto_create)
+    {
         if catalog.is_fresh
             && catalog.topic(name).is_none()
             && client.has_permission(&[PermissionKind::OwnLogs], Some(name))
@@ -146,10 +148,10 @@ pub(crate) async fn metadata(
                     .err()
                     .map(|rejection| (name, rejection.code)),
             );
-            catalog = gateway.fresh_catalog().await;
+            catalog = gateway.node.fresh_catalog().await;
         }
     }
-    let (brokers, started_at) = (gateway.brokers.list(gateway, &catalog.map), gateway.now());
+    let (brokers, started_at) = (gateway.brokers.list(&gateway.node, &catalog.map), gateway.node.now());
     let topics = Vec::from_iter(names.iter().map(|name| {
         let response = metadata::TopicMetadata {
             name: name.clone(),
@@ -181,7 +183,7 @@ pub(crate) async fn metadata(
         };
         metadata::TopicMetadata { code, ..response }
     }));
-    client.charge_cpu(gateway.now().since(started_at));
+    client.charge_cpu(gateway.node.now().since(started_at));
     let operation_bits = authorized_operations(
         client,
         request.include_cluster_authorized_operations,
@@ -221,7 +223,7 @@ fn partition_metadata(
                 .map(|node| broker_id(*node))
                 .collect()
         };
-        let leader = gateway.brokers.leader(gateway, map, id).and_then(|node| brokers.get(&node));
+        let leader = gateway.brokers.leader(&gateway.node, map, id).and_then(|node| brokers.get(&node));
         let (code, leader) =
             leader.map_or((Code::LEADER_NOT_AVAILABLE, -1), |broker| (Code::NONE, broker.id));
         let replicas = voters.iter().copied().map(broker_id).collect();
@@ -242,7 +244,8 @@ pub(crate) async fn describe_cluster(
     client: &Client<'_>,
     request: describe_cluster::Request,
 ) -> describe_cluster::Response {
-    let brokers = client.gateway.brokers.list(client.gateway, &client.gateway.catalog().map).into_values();
+    let brokers =
+        client.gateway.brokers.list(&client.gateway.node, &client.gateway.node.catalog().map).into_values();
     let brokers =
         Vec::from_iter(brokers.map(|metadata::Broker { id, host, port, rack }| describe_cluster::Broker {
             id,
@@ -265,7 +268,7 @@ pub(crate) async fn describe_cluster(
 }
 
 pub(crate) async fn create(client: &Client<'_>, request: create_topics::Request) -> create_topics::Response {
-    let catalog = client.gateway.fresh_catalog().await;
+    let catalog = client.gateway.node.fresh_catalog().await;
     let responses = stream::iter(&request.topics).map(async |requested| {
         let created = create_one(client, &catalog, requested, &request).await;
         let response = created.unwrap_or_else(|Rejection { code, message }| create_topics::TopicResult {
@@ -298,7 +301,7 @@ async fn create_one(
         return Err(Code::INVALID_REPLICA_ASSIGNMENT.with_message(NO_ASSIGNMENT_MESSAGE));
     }
     let partitions = match requested.partitions {
-        -1 => client.gateway.options.partitions,
+        -1 => client.gateway.node.options.partitions,
         count @ 1.. => count.cast_unsigned(),
         _ => return Err(Code::INVALID_PARTITIONS.with_message("a topic has at least one partition")),
     };
@@ -320,7 +323,7 @@ async fn create_one(
         ..Default::default()
     };
     if !request.validate_only {
-        let (log, spec) = (LogId(client.gateway.random()), LogSpec { partitions, replicas, settings });
+        let (log, spec) = (LogId(client.gateway.node.random()), LogSpec { partitions, replicas, settings });
         let command = Command::CreateTopic {
             log,
             name: name.clone(),
@@ -342,7 +345,7 @@ async fn create_one(
 }
 
 pub(crate) async fn delete(client: &Client<'_>, request: delete_topics::Request) -> delete_topics::Response {
-    let catalog = client.gateway.fresh_catalog().await;
+    let catalog = client.gateway.node.fresh_catalog().await;
     let by_id = BTreeMap::from_iter(catalog.map.logs().map(|log| (log.topic_id(), &log.name)));
     let by_name = request.names.into_iter().map(|name| (Some(name), 0));
     let requested = request.topics.into_iter().map(|it| (it.name, it.id)).chain(by_name);
@@ -370,7 +373,7 @@ pub(crate) async fn create_partitions(
     client: &Client<'_>,
     request: create_partitions::Request,
 ) -> create_partitions::Response {
-    let (catalog, mut topics) = (client.gateway.fresh_catalog().await, Vec::new());
+    let (catalog, mut topics) = (client.gateway.node.fresh_catalog().await, Vec::new());
     for create_partitions::CreatePartitionsTopic { name, count, assignments } in request.topics {
         let add_partitions = async {
             let (log, partitions) = (owned_topic(client, &catalog, &name)?, count.try_into().unwrap_or(0));

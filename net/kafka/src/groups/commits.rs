@@ -1,10 +1,10 @@
 //! The OffsetCommit, OffsetFetch and OffsetDelete APIs. A consumer that is told it has no committed offset skips or
 //! repeats records, so any uncertainty is reported as an error instead.
 
-use super::records::{Commit, GroupRecord, TopicPartition, commit_bytes};
 use super::{DESCRIBE_GROUP, GroupHandle, WRITE_GROUP};
+use crate::catalog::Catalog;
 use crate::client::{Client, DESCRIBE_TOPIC};
-use crate::gateway::Catalog;
+use crate::coordinator::records::{Commit, GroupRecord, TopicPartition, commit_bytes};
 use crate::wire::messages::{offset_commit, offset_delete, offset_fetch};
 use crate::wire::{Code, Topic, flatten, regroup};
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,8 +29,11 @@ fn readable_topic<'c>(
 pub(crate) async fn store(client: &Client<'_>, request: offset_commit::Request) -> offset_commit::Response {
     let store = async {
         let handle = GroupHandle::open(client, &request.group, WRITE_GROUP).await?;
-        let catalog =
-            client.gateway.catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index))).await;
+        let catalog = client
+            .gateway
+            .node
+            .catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index)))
+            .await;
         let codes = handle.with_group(|group, cx| {
             group.validate_commit(cx, &request.member, request.instance.as_deref(), request.generation)?;
             let mut seen = BTreeSet::new();
@@ -110,8 +113,8 @@ async fn committed_offsets(
     client: &Client<'_>,
     request: &offset_fetch::Request,
 ) -> Result<BTreeMap<TopicPartition, Commit>, Code> {
-    let (gateway, handle) =
-        (client.gateway, GroupHandle::open(client, &request.group, DESCRIBE_GROUP).await?);
+    let (node, handle) =
+        (&client.gateway.node, GroupHandle::open(client, &request.group, DESCRIBE_GROUP).await?);
     let mut memory = client.new_reservation(Pool::Responses);
     memory.grow(handle.with_group(|group, _| Ok(group.stored.offset_bytes))?).await;
     let requested = request
@@ -125,8 +128,8 @@ async fn committed_offsets(
             });
         Ok(BTreeMap::from_iter(matching.map(|(key, commit)| (key.clone(), commit.clone()))))
     })?;
-    handle.coordinator.confirm(gateway).await?;
-    let (catalog, count_before) = (gateway.fresh_catalog().await, commits.len());
+    handle.coordinator.confirm(node).await?;
+    let (catalog, count_before) = (node.fresh_catalog().await, commits.len());
     commits.retain(|(name, index), commit| {
         catalog.partition(name, *index).is_some_and(|(log, _)| log.topic_id() == commit.topic)
     });
@@ -136,7 +139,7 @@ async fn committed_offsets(
     for (key, commit) in &mut commits {
         if let Some((log, id)) = catalog.partition(&key.0, key.1) {
             commit.offset = commit
-                .resume_offset(log.id, &gateway.cluster.partition_by_id(id))
+                .resume_offset(log.id, &node.cluster.partition_by_id(id))
                 .await
                 .or(Err(Code::COORDINATOR_LOADING))?;
         }
@@ -148,7 +151,7 @@ pub(crate) async fn delete(client: &Client<'_>, request: offset_delete::Request)
     let delete = async {
         let (handle, catalog) = (
             GroupHandle::open(client, &request.group, WRITE_GROUP).await?,
-            client.gateway.fresh_catalog().await,
+            client.gateway.node.fresh_catalog().await,
         );
         let topics = handle.with_group(|group, cx| {
             group.tick(cx);

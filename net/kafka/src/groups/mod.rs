@@ -2,22 +2,17 @@
 //! offsets.
 
 pub(crate) mod commits;
-mod coordinator;
-mod group;
-pub(crate) mod records;
-
-pub(crate) use coordinator::Coordinators;
 
 use crate::client::Client;
+use crate::coordinator::Coordinator;
+use crate::coordinator::group::{Context, Group, JoinRequest, ResponseReceiver};
+use crate::coordinator::records::{PARTITIONS, StoredMember, partition_of_group};
 use crate::topics::authorized_operations;
 use crate::wire::messages::{
     self as m, delete_groups, describe_groups, join_group, leave_group, list_groups, sync_group,
 };
 use crate::wire::{Code, Rejection};
-use coordinator::Coordinator;
 use futures_util::future::LocalBoxFuture;
-use group::{Context, Group, JoinRequest, ResponseReceiver};
-use records::{PARTITIONS, StoredMember, partition_of_group};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,13 +55,13 @@ impl<'a> GroupHandle<'a> {
             Ok(GroupHandle {
                 client,
                 name,
-                coordinator: client.gateway.coordinators.for_group(client.gateway, name).await?,
+                coordinator: client.gateway.coordinators.for_group(&client.gateway.node, name).await?,
             })
         })
     }
 
     fn with_group<T>(&self, f: impl FnOnce(&mut Group, Context) -> Result<T, Code>) -> Result<T, Code> {
-        self.coordinator.with_group(self.client.gateway, self.name, self.client.id(), f)
+        self.coordinator.with_group(&self.client.gateway.node, self.name, self.client.id(), f)
     }
 
     /// Waits for a response, and then until the records that it depends on are durable.
@@ -87,7 +82,7 @@ pub(crate) async fn find_coordinator(
                 .with_message("Tidelog has no transactions: leave transactional.id out"));
         }
         client.require(DESCRIBE_GROUP, &request.key)?;
-        if gateway.catalog().topic(LogName::GROUPS).is_none() {
+        if gateway.node.catalog().topic(LogName::GROUPS).is_none() {
             // The offsets topic is created on first use, because a restore needs a cluster without logs. Its cleanup
             // policy prevents anyone from setting a retention.
             let spec = LogSpec {
@@ -96,7 +91,7 @@ pub(crate) async fn find_coordinator(
                 settings: LogSettings { require_fence: true, ..LogSettings::UNTIL_TRIMMED },
             };
             let (log, properties) =
-                (LogId(gateway.random()), [("cleanup.policy".into(), "compact".into())].into());
+                (LogId(gateway.node.random()), [("cleanup.policy".into(), "compact".into())].into());
             let command = Command::CreateTopic {
                 log,
                 name: LogName::GROUPS.into(),
@@ -104,16 +99,17 @@ pub(crate) async fn find_coordinator(
                 placement_nodes: Default::default(),
                 properties,
             };
-            let created = gateway.cluster.clone().within(CREATE_TIMEOUT).execute_log_command(command).await;
-            if gateway.fresh_catalog().await.topic(LogName::GROUPS).is_none() {
+            let created =
+                gateway.node.cluster.clone().within(CREATE_TIMEOUT).execute_log_command(command).await;
+            if gateway.node.fresh_catalog().await.topic(LogName::GROUPS).is_none() {
                 created.map_err(|error| Code::COORDINATOR_NOT_AVAILABLE.with_message(error))?;
             }
         }
-        let catalog = gateway.catalog();
+        let catalog = gateway.node.catalog();
         let partition = catalog.partition(LogName::GROUPS, partition_of_group(&request.key).cast_signed());
-        let leader = partition.and_then(|(_, id)| gateway.brokers.leader(gateway, &catalog.map, id));
+        let leader = partition.and_then(|(_, id)| gateway.brokers.leader(&gateway.node, &catalog.map, id));
         leader
-            .and_then(|node| gateway.brokers.list(gateway, &catalog.map).remove(&node))
+            .and_then(|node| gateway.brokers.list(&gateway.node, &catalog.map).remove(&node))
             .ok_or(Code::COORDINATOR_NOT_AVAILABLE.into())
     };
     match find.await {
@@ -143,7 +139,7 @@ pub(crate) async fn join(
     } = request;
     let is_new = member.is_empty();
     let id = if is_new {
-        format!("{:.100}-{:032x}", instance.as_deref().unwrap_or(client_id), client.gateway.random())
+        format!("{:.100}-{:032x}", instance.as_deref().unwrap_or(client_id), client.gateway.node.random())
     } else {
         member.clone()
     };
@@ -171,7 +167,7 @@ pub(crate) async fn join(
             JoinRequest { id: id.clone(), is_new, requires_member_id: version >= 4, protocol_type, info };
         group
             .await_durable(group.with_group(|group, cx| {
-                group.join(cx, join_request, client.gateway.options.rebalance_delay)
+                group.join(cx, join_request, client.gateway.node.options.rebalance_delay)
             })?)
             .await
     };
@@ -277,7 +273,7 @@ pub(crate) async fn list(client: &Client<'_>, request: list_groups::Request) -> 
         if client
             .gateway
             .coordinators
-            .for_partition(client.gateway, index)
+            .for_partition(&client.gateway.node, index)
             .and_then(|it| it.for_each_group(add))
             == Err(Code::COORDINATOR_LOADING)
         {

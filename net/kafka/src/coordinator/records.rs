@@ -1,7 +1,7 @@
 //! The records of the log `__consumer_offsets`. Each record replaces one piece of a group's state (its membership or
 //! one offset), so any suffix of the log that contains all live records is enough to restore the groups.
 
-use crate::fetch::read;
+use crate::reads::read;
 use crate::wire::{Decoder, Topic, Wire};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use tidelog_protocol::Start;
 use tidelog_types::{LogId, PrincipalId, ReplicatedMs};
 
 /// The number of partitions of `__consumer_offsets`. Any additional partitions stay unused.
-pub(super) const PARTITIONS: u32 = 16;
+pub(crate) const PARTITIONS: u32 = 16;
 
 /// Returns the index of the `__consumer_offsets` partition that stores a group.
 pub fn partition_of_group(group: &str) -> u32 {
@@ -20,12 +20,12 @@ pub fn partition_of_group(group: &str) -> u32 {
 }
 
 /// A topic name and a partition index.
-pub(super) type TopicPartition = (String, i32);
+pub(crate) type TopicPartition = (String, i32);
 
 /// A change to a group. The log stores it together with the group's name, encoded with postcard. Later versions may add
 /// variants.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum GroupRecord {
+pub(crate) enum GroupRecord {
     Membership(Membership),
     Offset(TopicPartition, Option<Commit>),
     Deleted,
@@ -96,11 +96,11 @@ pub struct StoredMember {
     pub client_id: String,
     /// The member's IP address.
     pub host: String,
-    pub(super) session_timeout_ms: i32,
-    pub(super) rebalance_timeout_ms: i32,
+    pub(crate) session_timeout_ms: i32,
+    pub(crate) rebalance_timeout_ms: i32,
     /// The member's assignors with their subscriptions, in order of preference.
-    pub(super) protocols: Vec<(String, Vec<u8>)>,
-    pub(super) assignment: Vec<u8>,
+    pub(crate) protocols: Vec<(String, Vec<u8>)>,
+    pub(crate) assignment: Vec<u8>,
 }
 
 impl StoredMember {
@@ -109,16 +109,16 @@ impl StoredMember {
         decode_first_field(&self.assignment).unwrap_or_default()
     }
 
-    pub(super) fn metadata(&self, protocol: &str) -> Option<&[u8]> {
+    pub(crate) fn metadata(&self, protocol: &str) -> Option<&[u8]> {
         self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, it)| &it[..])
     }
 
-    pub(super) fn topics(&self) -> Option<Vec<String>> {
+    pub(crate) fn topics(&self) -> Option<Vec<String>> {
         decode_first_field(&self.protocols.first()?.1)
     }
 
     /// Returns an upper bound on the member's size in a record, including its ID.
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let protocols: usize =
             self.protocols.iter().map(|(name, metadata)| 48 + name.len() + metadata.len()).sum();
         128 + 2 * (self.instance.as_ref().map_or(0, String::len) + self.client_id.len())
@@ -139,10 +139,10 @@ pub struct StoredGroup {
     pub membership: Membership,
     /// The committed offsets, by topic and partition.
     pub offsets: BTreeMap<(String, i32), Commit>,
-    pub(super) offset_bytes: usize,
+    pub(crate) offset_bytes: usize,
 }
 
-pub(super) fn commit_bytes(topic: &str, commit: &Commit) -> usize {
+pub(crate) fn commit_bytes(topic: &str, commit: &Commit) -> usize {
     128 + topic.len() + commit.metadata.len()
 }
 

@@ -20,10 +20,10 @@ const PENDING_MEMBER_BYTES: usize = 512;
 
 /// The current time, and the number of bytes by which a group may still grow.
 #[derive(Clone, Copy)]
-pub(super) struct Context {
+pub(crate) struct Context {
     pub(super) now: Monotonic,
-    pub(super) wall_ms: u64,
-    pub(super) available_bytes: usize,
+    pub(crate) wall_ms: u64,
+    pub(crate) available_bytes: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,7 +38,7 @@ enum Phase {
 
 /// The sender for a member's pending JoinGroup or SyncGroup response, if there is one.
 type Waiter<T> = Option<Sender<Result<T, Code>>>;
-pub(super) type ResponseReceiver<T> = Receiver<Result<T, Code>>;
+pub(crate) type ResponseReceiver<T> = Receiver<Result<T, Code>>;
 
 fn resolve<T>(waiter: &mut Waiter<T>, response: Result<T, Code>) {
     if let Some(waiter) = waiter.take() {
@@ -63,19 +63,19 @@ struct Member {
 }
 
 /// A member's request to join the group.
-pub(super) struct JoinRequest {
+pub(crate) struct JoinRequest {
     /// The member ID from the request, or a newly generated one.
-    pub(super) id: String,
-    pub(super) is_new: bool,
+    pub(crate) id: String,
+    pub(crate) is_new: bool,
     /// Whether a new member must first learn its ID and then join again, so that a lost response leaves no orphaned
     /// member (KIP-394).
-    pub(super) requires_member_id: bool,
-    pub(super) protocol_type: String,
-    pub(super) info: StoredMember,
+    pub(crate) requires_member_id: bool,
+    pub(crate) protocol_type: String,
+    pub(crate) info: StoredMember,
 }
 
-pub(super) struct Group {
-    pub(super) stored: StoredGroup,
+pub(crate) struct Group {
+    pub(crate) stored: StoredGroup,
     pub(super) unwritten: Vec<GroupRecord>,
     phase: Phase,
     /// The current generation. Its `members` field is unused, because the live members are in `Group::members`.
@@ -101,19 +101,19 @@ impl Group {
         }
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
     /// Whether the group has no state worth retaining, which is Kafka's `Dead` state.
-    pub(super) fn is_dead(&self) -> bool {
+    pub(crate) fn is_dead(&self) -> bool {
         self.is_empty()
             && self.pending_members.is_empty()
             && self.stored.offsets.is_empty()
             && self.stored.membership.time_ms == 0
     }
 
-    pub(super) fn state(&self) -> &'static str {
+    pub(crate) fn state(&self) -> &'static str {
         match self.phase {
             _ if self.is_dead() => "Dead",
             Phase::Stable if self.is_empty() => "Empty",
@@ -123,7 +123,7 @@ impl Group {
         }
     }
 
-    pub(super) fn protocol_type(&self) -> &str {
+    pub(crate) fn protocol_type(&self) -> &str {
         &self.current.protocol_type
     }
 
@@ -132,7 +132,7 @@ impl Group {
             + PENDING_MEMBER_BYTES * self.pending_members.len()
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let stored = self.stored.membership.members.values().map(StoredMember::bytes).sum();
         if self.is_dead() { 0 } else { 1024 + self.member_bytes().max(stored) + self.stored.offset_bytes }
     }
@@ -143,12 +143,12 @@ impl Group {
             .ok_or(Code::GROUP_MAX_SIZE_REACHED)
     }
 
-    pub(super) fn write(&mut self, record: GroupRecord) {
+    pub(crate) fn write(&mut self, record: GroupRecord) {
         self.unwritten.push(record.clone());
         self.stored.apply(record);
     }
 
-    pub(super) fn write_membership(&mut self, cx: Context) {
+    pub(crate) fn write_membership(&mut self, cx: Context) {
         let members = self.members.iter().map(|(id, it)| (id.clone(), it.info.clone())).collect();
         self.write(GroupRecord::Membership(Membership {
             members,
@@ -158,7 +158,7 @@ impl Group {
     }
 
     /// Removes a group without members.
-    pub(super) fn delete(&mut self) {
+    pub(crate) fn delete(&mut self) {
         self.pending_members.clear();
         self.write(GroupRecord::Deleted);
     }
@@ -189,7 +189,7 @@ impl Group {
         is_current.then(|| member.last_heartbeat = cx.now).ok_or(Code::ILLEGAL_GENERATION)
     }
 
-    pub(super) fn heartbeat(
+    pub(crate) fn heartbeat(
         &mut self,
         cx: Context,
         id: &str,
@@ -204,7 +204,7 @@ impl Group {
         }
     }
 
-    pub(super) fn validate_commit(
+    pub(crate) fn validate_commit(
         &mut self,
         cx: Context,
         id: &str,
@@ -223,7 +223,7 @@ impl Group {
     }
 
     /// Handles JoinGroup. A group that was empty delays its rebalance until no new member has joined for `delay`.
-    pub(super) fn join(
+    pub(crate) fn join(
         &mut self,
         cx: Context,
         request: JoinRequest,
@@ -406,7 +406,7 @@ impl Group {
         }
     }
 
-    pub(super) fn sync(
+    pub(crate) fn sync(
         &mut self,
         cx: Context,
         request: &sync_group::Request,
@@ -450,7 +450,7 @@ impl Group {
     }
 
     /// Removes a member. An operator may identify a static member by its instance ID alone.
-    pub(super) fn leave(&mut self, cx: Context, id: &str, instance: Option<&str>) -> Result<(), Code> {
+    pub(crate) fn leave(&mut self, cx: Context, id: &str, instance: Option<&str>) -> Result<(), Code> {
         let id = self.static_member_id(instance).filter(|_| id.is_empty()).map_or(id.into(), String::clone);
         if self.pending_members.remove(&id).is_none() {
             self.member(&id, instance)?;
@@ -463,7 +463,7 @@ impl Group {
 
     /// Expires sessions and rebalance phases whose deadlines have passed. A member that is waiting for a response does
     /// not expire, because it cannot send heartbeats.
-    pub(super) fn tick(&mut self, cx: Context) {
+    pub(crate) fn tick(&mut self, cx: Context) {
         let (count_before, sync_timed_out) = (
             self.members.len(),
             matches!(self.phase, Phase::CompletingRebalance { deadline } if cx.now >= deadline),
@@ -481,13 +481,13 @@ impl Group {
     }
 
     /// Returns the topics that the members subscribe to, or `None` if the members are not consumers.
-    pub(super) fn subscriptions(&self) -> Option<Vec<String>> {
+    pub(crate) fn subscriptions(&self) -> Option<Vec<String>> {
         let per_member =
             self.members.values().map(|it| it.info.topics().filter(|_| self.protocol_type() == "consumer"));
         Some(per_member.collect::<Option<Vec<_>>>()?.concat())
     }
 
-    pub(super) fn describe(&self) -> describe_groups::DescribedGroup {
+    pub(crate) fn describe(&self) -> describe_groups::DescribedGroup {
         let if_stable =
             |bytes: &[u8]| Bytes::copy_from_slice(if self.phase == Phase::Stable { bytes } else { &[] });
         let protocol =

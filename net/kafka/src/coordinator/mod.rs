@@ -4,12 +4,16 @@
 //! partition. Its in-memory state is ahead of the log by the records in flight, so after any failure of the writer, the
 //! coordinator is dropped and loaded again.
 
-use super::group::{Context, Group};
-use super::records::{GroupRecord, PARTITIONS, StoredGroup, partition_of_group, read_groups};
-use crate::gateway::{Catalog, Gateway, leader_generation};
+pub(crate) mod group;
+pub(crate) mod records;
+
+use crate::catalog::Catalog;
 use crate::lock;
+use crate::node::{LocalNode, leader_generation};
 use crate::wire::Code;
 use futures_util::future::join_all;
+use group::{Context, Group};
+use records::{GroupRecord, PARTITIONS, StoredGroup, partition_of_group, read_groups};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -31,52 +35,50 @@ const EMPTY_RETENTION_MS: u64 = 600_000;
 #[derive(Default)]
 pub(crate) struct Coordinators([Mutex<Weak<Coordinator>>; PARTITIONS as usize]);
 
-fn leader_replica(gateway: &Gateway, index: u32) -> Option<(LocalReplica, Generation)> {
-    let id = gateway
+fn leader_replica(node: &LocalNode, index: u32) -> Option<(LocalReplica, Generation)> {
+    let id = node
         .catalog()
         .partition(LogName::GROUPS, index.cast_signed())
         .filter(|(log, _)| !log.settings.is_restoring())?
         .1;
-    let replica = gateway.handles.replica(id);
+    let replica = node.handles.replica(id);
     leader_generation(&replica).map(|generation| (replica, generation))
 }
 
 impl Coordinators {
-    pub(super) fn for_partition(&self, gateway: &Gateway, index: u32) -> Result<Arc<Coordinator>, Code> {
+    pub(crate) fn for_partition(&self, node: &LocalNode, index: u32) -> Result<Arc<Coordinator>, Code> {
         let loaded = lock(&self.0[index as usize]).upgrade().filter(|it| it.is_active());
         loaded.ok_or_else(|| {
-            leader_replica(gateway, index).map_or(Code::NOT_COORDINATOR, |_| Code::COORDINATOR_LOADING)
+            leader_replica(node, index).map_or(Code::NOT_COORDINATOR, |_| Code::COORDINATOR_LOADING)
         })
     }
 
     /// Returns the coordinator of a group, waiting briefly if it is loading. A load is usually short, whereas some
     /// clients back off for seconds after `COORDINATOR_LOADING`.
-    pub(super) async fn for_group(&self, gateway: &Gateway, group: &str) -> Result<Arc<Coordinator>, Code> {
-        let deadline = gateway.now().after(3 * TICK);
+    pub(crate) async fn for_group(&self, node: &LocalNode, group: &str) -> Result<Arc<Coordinator>, Code> {
+        let deadline = node.now().after(3 * TICK);
         loop {
-            match self.for_partition(gateway, partition_of_group(group)) {
-                Err(Code::COORDINATOR_LOADING) if gateway.now() < deadline => {
-                    gateway.time.sleep(TICK / 10).await
-                }
+            match self.for_partition(node, partition_of_group(group)) {
+                Err(Code::COORDINATOR_LOADING) if node.now() < deadline => node.time.sleep(TICK / 10).await,
                 result => return result,
             }
         }
     }
 
-    pub(crate) async fn run(&self, gateway: &Gateway) {
+    pub(crate) async fn run(&self, node: &LocalNode) {
         let run = async |(index, slot)| loop {
-            gateway.time.sleep(TICK).await;
-            let Some((replica, generation)) = leader_replica(gateway, index) else { continue };
-            match Coordinator::load(gateway, replica, generation).await {
+            node.time.sleep(TICK).await;
+            let Some((replica, generation)) = leader_replica(node, index) else { continue };
+            match Coordinator::load(node, replica, generation).await {
                 Ok(coordinator) => {
                     *lock(slot) = Arc::downgrade(&coordinator);
-                    _ = coordinator.serve(gateway).await;
+                    _ = coordinator.serve(node).await;
                     // Dropping the groups wakes the waiting members, which then get `NOT_COORDINATOR`.
                     *lock(&coordinator.table) = None;
                 }
                 Err(error) if error.retry() == tidelog::Retry::No => {
                     tracing::warn!(partition = index, %error, "the consumer groups cannot be loaded");
-                    gateway.time.sleep(WRITE_TIMEOUT).await;
+                    node.time.sleep(WRITE_TIMEOUT).await;
                 }
                 Err(_) => {}
             }
@@ -85,7 +87,7 @@ impl Coordinators {
     }
 }
 
-pub(super) struct Coordinator {
+pub(crate) struct Coordinator {
     replica: LocalReplica,
     generation: Generation,
     table: Mutex<Option<GroupTable>>,
@@ -119,7 +121,7 @@ impl GroupLog {
 
 impl Coordinator {
     async fn load(
-        gateway: &Gateway,
+        node: &LocalNode,
         replica: LocalReplica,
         generation: Generation,
     ) -> Result<Arc<Coordinator>, Error> {
@@ -135,7 +137,7 @@ impl Coordinator {
         let groups = read_groups(&replica)
             .await?
             .into_iter()
-            .map(|(name, stored)| (name, Group::new(stored, gateway.now())));
+            .map(|(name, stored)| (name, Group::new(stored, node.now())));
         let table = GroupTable { groups: groups.collect(), usage: BTreeMap::new(), log };
         Ok(Arc::new(Coordinator { replica, generation, table: Mutex::new(Some(table)) }))
     }
@@ -153,15 +155,15 @@ impl Coordinator {
             .or(Err(Code::NOT_COORDINATOR))
     }
 
-    async fn serve(&self, gateway: &Gateway) -> Result<(), Code> {
-        let mut last_sweep_ms = gateway.time.wall_ms();
+    async fn serve(&self, node: &LocalNode) -> Result<(), Code> {
+        let mut last_sweep_ms = node.time.wall_ms();
         while self.is_active() {
-            let cx = Context { now: gateway.now(), wall_ms: gateway.time.wall_ms(), available_bytes: 0 };
+            let cx = Context { now: node.now(), wall_ms: node.time.wall_ms(), available_bytes: 0 };
             let is_sweep_due = cx.wall_ms.abs_diff(last_sweep_ms)
-                >= EMPTY_RETENTION_MS.min(gateway.options.offsets_retention.as_millis() as u64);
+                >= EMPTY_RETENTION_MS.min(node.options.offsets_retention.as_millis() as u64);
             let catalog = if is_sweep_due {
                 last_sweep_ms = cx.wall_ms;
-                Some(gateway.fresh_catalog().await)
+                Some(node.fresh_catalog().await)
             } else {
                 None
             };
@@ -170,7 +172,7 @@ impl Coordinator {
                     table
                         .groups
                         .values_mut()
-                        .for_each(|group| expire(group, cx, catalog, gateway.options.offsets_retention))
+                        .for_each(|group| expire(group, cx, catalog, node.options.offsets_retention))
                 });
                 table.tick(cx)?;
                 table.rewrite()
@@ -180,30 +182,30 @@ impl Coordinator {
                 // The result is ignored, because a backup may be holding the records. The next trim then removes them.
                 drop(self.with_table(|table| Ok(table.log.writer.trim(before)))?);
             }
-            gateway.time.sleep(TICK).await;
+            node.time.sleep(TICK).await;
         }
         Ok(())
     }
 
     /// Calls `f` with a group, and appends the records that it produces. A group that does not exist is created in the
     /// `Dead` state, and is retained only if `f` changes that.
-    pub(super) fn with_group<T>(
+    pub(crate) fn with_group<T>(
         &self,
-        gateway: &Gateway,
+        node: &LocalNode,
         name: &str,
         principal: PrincipalId,
         f: impl FnOnce(&mut Group, Context) -> Result<T, Code>,
     ) -> Result<T, Code> {
         let (mut f, mut result) = (Some(f), Err(Code::NOT_COORDINATOR));
         self.with_table(|table| {
-            table.update_group(gateway, name, principal, &mut |group, cx| {
+            table.update_group(node, name, principal, &mut |group, cx| {
                 f.take().into_iter().for_each(|f| result = f(group, cx))
             })
         })?;
         result
     }
 
-    pub(super) fn for_each_group(&self, mut f: impl FnMut(&str, &Group)) -> Result<(), Code> {
+    pub(crate) fn for_each_group(&self, mut f: impl FnMut(&str, &Group)) -> Result<(), Code> {
         self.with_table(|table| {
             table.groups.iter().for_each(|(name, group)| f(name, group));
             Ok(())
@@ -211,15 +213,15 @@ impl Coordinator {
     }
 
     /// Waits until all records appended so far are durable.
-    pub(super) async fn flush(&self) -> Result<(), Code> {
+    pub(crate) async fn flush(&self) -> Result<(), Code> {
         let flushed = self.with_table(|table| Ok(table.log.writer.flush()))?.await;
         flushed.or_else(|error| self.with_table(|_| Err(error)))
     }
 
     /// Confirms that the state read so far is durable, and that no other coordinator has acquired the writer.
-    pub(super) async fn confirm(&self, gateway: &Gateway) -> Result<(), Code> {
+    pub(crate) async fn confirm(&self, node: &LocalNode) -> Result<(), Code> {
         self.flush().await?;
-        let token = gateway
+        let token = node
             .with_timeout(WRITE_TIMEOUT, self.replica.describe())
             .await
             .and_then(Result::ok)
@@ -236,7 +238,7 @@ impl Coordinator {
 impl GroupTable {
     fn update_group(
         &mut self,
-        gateway: &Gateway,
+        node: &LocalNode,
         name: &str,
         principal: PrincipalId,
         f: &mut dyn FnMut(&mut Group, Context),
@@ -244,7 +246,7 @@ impl GroupTable {
         let group = self.groups.entry(name.into()).or_insert_with(|| {
             let mut stored = StoredGroup::default();
             stored.membership.owner = principal;
-            Group::new(stored, gateway.now())
+            Group::new(stored, node.now())
         });
         let (owner, old_bytes, free) = (
             group.stored.membership.owner,
@@ -253,7 +255,7 @@ impl GroupTable {
         );
         let used = self.usage.entry(owner).or_default();
         let available_bytes = if owner == PrincipalId::NONE { free } else { free.saturating_sub(*used) / 2 };
-        f(group, Context { now: gateway.now(), wall_ms: gateway.time.wall_ms(), available_bytes });
+        f(group, Context { now: node.now(), wall_ms: node.time.wall_ms(), available_bytes });
         *used = (*used + group.bytes()).saturating_sub(old_bytes);
         self.log.append(name, &mut std::mem::take(&mut group.unwritten).into_iter())?;
         if group.is_dead() {

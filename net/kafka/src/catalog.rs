@@ -1,0 +1,31 @@
+//! [`Catalog`] maps topic names to logs and partitions. It is a local copy of the metadata in the consistent core (the
+//! cluster's metadata Raft group), so it may be stale.
+
+use crate::wire::Code;
+use std::sync::Arc;
+use tidelog::PartitionId;
+use tidelog_metadata::{LogInfo, LogState, PartitionMap};
+
+/// The node's copy of the cluster's logs and their partitions.
+pub(crate) struct Catalog {
+    pub(crate) map: Arc<PartitionMap>,
+    /// Whether the consistent core has confirmed this copy during the current request. Only then does a missing topic
+    /// mean that the topic does not exist.
+    pub(crate) is_fresh: bool,
+}
+
+impl Catalog {
+    /// Returns the error code for something that is missing from this catalog: `definite` if the catalog is fresh, and
+    /// a retriable code otherwise.
+    pub(crate) fn code_for_missing(&self, definite: Code) -> Code {
+        if self.is_fresh { definite } else { Code::NOT_LEADER }
+    }
+
+    pub(crate) fn topic(&self, name: &str) -> Option<&LogInfo> {
+        self.map.log_named(name).filter(|log| log.state != LogState::Deleting)
+    }
+
+    pub(crate) fn partition(&self, name: &str, index: i32) -> Option<(&LogInfo, PartitionId)> {
+        self.topic(name).and_then(|log| Some((log, log.partitions.get(index.try_into().ok()?)?)))
+    }
+}

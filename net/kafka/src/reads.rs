@@ -1,0 +1,49 @@
+//! Reads of a partition's stored batches, for fetches, offset lookups and committed offsets.
+
+use crate::wire::Code;
+use std::time::Duration;
+use tidelog::{ConsistencyLevel, Error, Partition, Pending};
+use tidelog_protocol::{Read, Records, Reply, Request, Start, WaitPolicy};
+use tidelog_types::limits::APPEND_BYTES_MAX;
+
+/// The timeout of a read that does not wait for new records.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Reads the records that exist now, without waiting for new ones.
+pub(crate) fn read(
+    partition: &Partition,
+    from: Start,
+    bytes_max: usize,
+    consistency: ConsistencyLevel,
+) -> Pending<Box<Records>> {
+    read_with(partition, from, bytes_max, consistency, WaitPolicy::of(READ_TIMEOUT))
+}
+
+pub(crate) fn read_with(
+    partition: &Partition,
+    from: Start,
+    bytes_max: usize,
+    consistency: ConsistencyLevel,
+    wait_policy: WaitPolicy,
+) -> Pending<Box<Records>> {
+    let bytes_max = bytes_max.clamp(1, APPEND_BYTES_MAX) as u32;
+    let request = Request::Read(Read::Records {
+        partition: partition.id(),
+        from,
+        to: None,
+        bytes_max,
+        consistency,
+        wait_policy,
+    });
+    partition.request(request, |reply| match reply {
+        Reply::Records(records) => Ok(records),
+        _ => Err(Error::unexpected_reply()),
+    })
+}
+
+/// Returns the error code for a failed read. Only codes that Kafka itself would send are used, because consumers treat
+/// any other as fatal.
+pub(crate) fn read_error_code(error: Error) -> Code {
+    let known = [Code::OFFSET_OUT_OF_RANGE, Code::STORAGE_ERROR];
+    Some(error.into()).filter(|code| known.contains(code)).unwrap_or(Code::NOT_LEADER)
+}
