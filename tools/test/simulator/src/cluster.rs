@@ -2,34 +2,29 @@
 //! `World`, which provides disks, network and clocks. This module starts the node processes, ticks their event loops
 //! and stops them.
 
-use crate::checkers::{CheckResult, Checkers, RemovalPhase};
+use crate::checkers::{CheckResult, Checkers};
 use crate::embedded_app::{AppCounters, EmbeddedApp};
+use crate::node::{Node, Process, ProcessExit};
 use crate::node_configs::NodeConfigs;
 use crate::open_prediction::OpenPrediction;
 use crate::profile::{PORT, Profile};
 use crate::shared_io::SharedIo;
-use crate::state_machine::{Journal, MachineStep};
-use crate::tap::{SentMessages, TapIo, TapTransport};
+use crate::tap::TapIo;
 use crate::undecided::undecidable_entry;
 use crate::wal_reader;
-use std::any::Any;
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 use std::time::Duration;
 use tidelog::internal::bootstrap::Hello;
 use tidelog::internal::engine::connect_shards;
 use tidelog::internal::identity::Identity;
-use tidelog::internal::request::PartitionStatus;
-use tidelog::internal::transport::{PeerMessage, owner};
-use tidelog::internal::{InboxReceiver, Options, Shard};
+use tidelog::internal::{InboxReceiver, Options};
 use tidelog_consensus::Replica;
 use tidelog_io::Io;
 use tidelog_net::internal::{NetOptions, NetTransport};
 use tidelog_sim::{CrashPoint, Random, World};
-use tidelog_testing::internal::{SimProcess, SimShard, net_options};
+use tidelog_testing::internal::{SimProcess, net_options};
 use tidelog_types::limits::PAGE_BYTES;
-use tidelog_types::{Index, NodeId, PartitionId, ShardId};
+use tidelog_types::{Index, PartitionId, ShardId};
 
 /// The names of the disk faults after which a process is allowed to fail.
 pub(crate) const DISK_ERROR_FAULTS: [&str; 8] = [
@@ -43,165 +38,6 @@ pub(crate) const DISK_ERROR_FAULTS: [&str; 8] = [
     "name error",
 ];
 
-/// How a node's process exited, if the simulator did not kill it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum ProcessExit {
-    /// A clean stop.
-    Stopped,
-    /// The process failed with exit code 1 and this message.
-    Failed(String),
-    /// The machine lost power.
-    Crashed,
-    /// The start had a different result than the offline inspection tools predicted (invariant 23). This is a violation
-    /// regardless of any injected faults.
-    Mispredicted(String),
-}
-
-/// A running node process, with all of its shards.
-pub(crate) struct Process {
-    inner: SimProcess,
-    /// The application that embeds the node, if this run has one.
-    pub(crate) app: Option<EmbeddedApp>,
-    /// The number of consecutive ticks after which the node requested another tick immediately. Used to detect busy
-    /// loops.
-    pub(crate) immediate_ticks: u32,
-}
-
-impl Process {
-    /// The node on shard 0.
-    pub(crate) fn node(&self) -> &tidelog::internal::Node {
-        self.inner.node()
-    }
-
-    /// The I/O of shard 0.
-    pub(crate) fn io(&self) -> &TapIo {
-        tap(&self.inner.shards[0])
-    }
-
-    /// Shard 0.
-    pub(crate) fn shard(&self) -> &Shard {
-        self.node().shard()
-    }
-
-    /// All shards, in order of shard number.
-    pub(crate) fn shards(&self) -> impl Iterator<Item = &Shard> {
-        self.inner.shards.iter().map(|hosted| hosted.node.shard())
-    }
-
-    /// A shard by its number.
-    pub(crate) fn shard_at(&self, shard: u32) -> &Shard {
-        self.shards().nth(shard as usize).expect("the node has this shard")
-    }
-
-    /// Returns the number of the shard that owns `partition`.
-    pub(crate) fn shard_of(&self, partition: PartitionId) -> u32 {
-        owner(partition, self.inner.shards.len() as u32).get()
-    }
-
-    /// The replica of a partition.
-    pub(crate) fn replica(&self, partition: PartitionId) -> Option<&Replica> {
-        self.shard_at(self.shard_of(partition)).replica(partition)
-    }
-
-    /// The partitions that have a replica on this node, possibly including the consistent core.
-    pub(crate) fn partitions(&self) -> impl Iterator<Item = u64> {
-        self.shards().flat_map(Shard::partitions).map(PartitionId::get)
-    }
-
-    /// The replicas of all partitions except the consistent core.
-    fn data_replicas(&self) -> impl Iterator<Item = (u64, &Replica)> {
-        let partitions = self.partitions().filter(|id| *id != PartitionId::CORE.get());
-        partitions.filter_map(|id| Some((id, self.replica(PartitionId(id))?)))
-    }
-
-    pub(crate) fn io_of(&mut self, shard: u32) -> &mut TapIo {
-        <dyn Any>::downcast_mut(&mut *self.inner.shards[shard as usize].io).expect("each shard has a tap")
-    }
-
-    /// Returns the number of operations and bytes in flight.
-    pub(crate) fn in_flight_load(&self) -> (usize, u64) {
-        let loads = self.inner.shards.iter().map(|hosted| tap(hosted).in_flight_load());
-        loads.fold((0, 0), |total, shard| (total.0 + shard.0, total.1 + shard.1))
-    }
-
-    /// Whether `message` quotes an error that the simulated device returned to one of this process's shards.
-    pub(crate) fn quotes_device_error(&self, message: &str) -> bool {
-        self.inner.shards.iter().any(|hosted| tap(hosted).quotes_device_error(message))
-    }
-
-    /// Returns the status of the replicas of all shards.
-    pub(crate) fn status(&self) -> Vec<PartitionStatus> {
-        self.inner.shards.iter().flat_map(|hosted| hosted.node.status().partitions).collect()
-    }
-}
-
-/// The replicas on all shards of a node.
-pub(crate) struct Replicas<'a>(Vec<&'a Shard>);
-
-impl Replicas<'_> {
-    pub(crate) fn replica(&self, partition: PartitionId) -> Option<&Replica> {
-        self.0.iter().find_map(|shard| shard.replica(partition))
-    }
-}
-
-/// One machine of the cluster.
-pub(crate) struct Node {
-    pub(crate) id: u64,
-    pub(crate) process: Option<Process>,
-    /// The number of processes started so far.
-    pub(crate) boots: u64,
-    /// The number of shards.
-    pub(crate) shards: u32,
-    /// The run id (see `run_id_of`) of each shard's WAL at the last call of `take_released`.
-    last_run_ids: BTreeMap<u32, (u64, u64)>,
-    sent: SentMessages,
-    /// The number of responses from earlier generations that were redelivered to this node after it became leader
-    /// again.
-    late_responses: Rc<Cell<u64>>,
-    /// The partition whose messages this node drops.
-    dropped_partition: Rc<Cell<Option<PartitionId>>>,
-    pub(crate) journal: Journal,
-    /// The accumulated counters of the embedding applications in this node's earlier processes.
-    past_app_counters: AppCounters,
-}
-
-impl Node {
-    /// The messages that [`Self::take_sent`] will return.
-    #[cfg(test)]
-    pub(crate) fn sent(&self) -> Vec<(NodeId, PeerMessage)> {
-        self.sent.borrow().clone()
-    }
-
-    /// Takes the messages that the node sent to peers since the last call.
-    pub(crate) fn take_sent(&self) -> Vec<(NodeId, PeerMessage)> {
-        std::mem::take(&mut self.sent.borrow_mut())
-    }
-
-    /// Takes the positions of the WAL files that a shard renamed or removed since the last call. Each comes with
-    /// whether the WAL stayed open throughout, or was being opened in the meantime.
-    pub(crate) fn take_released(&mut self, shard: u32) -> Vec<(u64, RemovalPhase)> {
-        let run_id = self.run_id_of(shard);
-        let Some(process) = &mut self.process else { return Vec::new() };
-        let previous_run_id = self.last_run_ids.insert(shard, run_id);
-        let running = process.shard_at(shard).wal().is_some() && previous_run_id == Some(run_id);
-        let phase = if running { RemovalPhase::Running } else { RemovalPhase::Recovering };
-        process.io_of(shard).take_released().into_iter().map(|position| (position, phase)).collect()
-    }
-
-    /// Takes the steps that the node's state machines applied since the last call.
-    pub(crate) fn take_applied(&self) -> Vec<MachineStep> {
-        self.journal.take()
-    }
-
-    /// Returns the boot count and the WAL epoch of a shard. The pair changes whenever the process restarts or the WAL
-    /// is reopened.
-    pub(crate) fn run_id_of(&self, shard: u32) -> (u64, u64) {
-        let epoch =
-            self.process.as_ref().and_then(|p| p.shard_at(shard).recovery()).map_or(0, |report| report.epoch);
-        (self.boots, epoch)
-    }
-}
-
 /// All nodes of a run, whether they are up or down.
 pub(crate) struct Cluster {
     world: World,
@@ -212,30 +48,31 @@ pub(crate) struct Cluster {
     /// Nodes that run a newer version, which supports one more feature level.
     pub(crate) upgraded: BTreeSet<u64>,
     pub(crate) node_configs: NodeConfigs,
+    /// The applications that embed the running processes, by node. An application ends with its process.
+    pub(crate) apps: BTreeMap<u64, EmbeddedApp>,
+    /// The accumulated counters of the applications that have ended.
+    past_app_counters: AppCounters,
 }
 
 impl Cluster {
     pub(crate) fn new(world: &World, profile: &Profile) -> Cluster {
         let nodes = profile.all_nodes().map(|id| {
             world.watch_durable(id);
-            let node = Node {
-                id,
-                process: None,
-                boots: 0,
-                shards: profile.shards_of(id),
-                last_run_ids: BTreeMap::new(),
-                sent: SentMessages::default(),
-                late_responses: Rc::default(),
-                dropped_partition: Rc::default(),
-                journal: Journal::new(profile.machine_profile, id, world.seed()),
-                past_app_counters: AppCounters::default(),
-            };
-            (id, node)
+            (id, Node::new(id, profile, world.seed()))
         });
         let mut node_configs = NodeConfigs::default();
         node_configs.use_host_names = profile.host_names;
         let (world, profile, nodes) = (world.clone(), profile.clone(), nodes.collect());
-        Cluster { nodes, world, profile, joined: BTreeSet::new(), upgraded: BTreeSet::new(), node_configs }
+        Cluster {
+            nodes,
+            world,
+            profile,
+            joined: BTreeSet::new(),
+            upgraded: BTreeSet::new(),
+            node_configs,
+            apps: BTreeMap::new(),
+            past_app_counters: AppCounters::default(),
+        }
     }
 
     /// Starts a node's process. Returns its exit if it failed to start. If `crash` is set, the machine loses power at
@@ -263,19 +100,9 @@ impl Cluster {
             },
             ..net_options(options)
         };
-        node.sent.borrow_mut().clear();
-        node.journal.restart();
-        node.boots += 1;
-        let (sent, late_responses, dropped_partition) =
-            (node.sent.clone(), node.late_responses.clone(), node.dropped_partition.clone());
+        node.begin_boot();
         let transport = |options: &Options| {
-            let inner = Box::new(NetTransport::new(net_options_for(options)));
-            Box::new(TapTransport::new(
-                inner,
-                sent.clone(),
-                late_responses.clone(),
-                dropped_partition.clone(),
-            ))
+            Box::new(node.tap_transport(Box::new(NetTransport::new(net_options_for(options)))))
         };
         let shared = SharedIo::new(self.world.boot(id));
         let mut io = TapIo::new(shared.for_shard(0));
@@ -367,7 +194,8 @@ impl Cluster {
                 random,
             )
         });
-        node.process = Some(Process { inner, app, immediate_ticks: 0 });
+        node.process = Some(Process::new(inner));
+        self.apps.extend(app.map(|app| (id, app)));
         None
     }
 
@@ -384,21 +212,15 @@ impl Cluster {
 
     /// Runs one tick of a node's event loop. Returns the exit of its process if the tick ended it.
     pub(crate) fn tick(&mut self, id: u64) -> Option<ProcessExit> {
-        let node = self.nodes.get_mut(&id)?;
-        let process = node.process.as_mut()?;
+        let process = self.nodes.get_mut(&id)?.process.as_mut()?;
         let _span = log_span(&self.world, id);
-        let exit = match process.inner.tick() {
-            Ok(Some(deadline)) => {
-                let is_immediate = deadline <= process.inner.now();
-                process.immediate_ticks = if is_immediate { process.immediate_ticks + 1 } else { 0 };
+        match process.tick() {
+            Ok(deadline) => {
                 self.world.sleep_until(id, Some(deadline));
-                return None;
+                None
             }
-            Ok(None) => ProcessExit::Stopped,
-            Err(_) if !process.io().is_alive() => ProcessExit::Crashed,
-            Err(error) => ProcessExit::Failed(error.to_string()),
-        };
-        Some(exit)
+            Err(exit) => Some(exit),
+        }
     }
 
     /// Returns the hello that a node's process sends to its peers.
@@ -414,64 +236,44 @@ impl Cluster {
         may_set_cursors: bool,
         checkers: &mut Checkers,
     ) -> CheckResult {
-        let Some(Process { inner, app: Some(app), .. }) =
-            self.nodes.get_mut(&id).and_then(|node| node.process.as_mut())
-        else {
-            return Ok(());
-        };
-        let replicas = Replicas(inner.shards.iter().map(|hosted| hosted.node.shard()).collect());
-        app.tick(
-            inner.now(),
-            may_send,
-            may_set_cursors && self.profile.disk_bytes.is_none(),
-            &replicas,
-            checkers,
-        )
+        let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
+        let Some((app, process)) = self.apps.get_mut(&id).zip(process) else { return Ok(()) };
+        app.tick(process, may_send, may_set_cursors && self.profile.disk_bytes.is_none(), checkers)
     }
 
     /// Returns the summed counters of all embedding applications, past and present.
     pub(crate) fn app_counters(&self) -> AppCounters {
-        let mut total = AppCounters::default();
-        for node in self.nodes.values() {
-            total += node.past_app_counters;
-            if let Some(app) = node.process.as_ref().and_then(|process| process.app.as_ref()) {
-                total += app.counters();
-            }
+        let mut total = self.past_app_counters;
+        for app in self.apps.values() {
+            total += app.counters();
         }
         total
     }
 
     /// Whether no embedding application has a request pending.
     pub(crate) fn apps_are_idle(&self) -> bool {
-        let processes = self.nodes.values().filter_map(|node| node.process.as_ref());
-        processes.filter_map(|process| process.app.as_ref()).all(EmbeddedApp::is_idle)
+        self.apps.values().all(EmbeddedApp::is_idle)
     }
 
     /// Removes a process that exited or crashed, and saves the counters of its application.
     pub(crate) fn reap_process(&mut self, id: u64) {
         if let Some(node) = self.nodes.get_mut(&id) {
-            let reaped = node.process.take();
-            if let Some(app) = reaped.and_then(|process| process.app) {
-                node.past_app_counters += app.counters();
-            }
+            node.process = None;
         }
-    }
-
-    /// Makes a node drop all messages of one partition from now on. `None` ends this.
-    #[cfg(test)]
-    pub(crate) fn drop_messages_of(&self, id: u64, partition: Option<PartitionId>) {
-        self.nodes[&id].dropped_partition.set(partition);
+        if let Some(app) = self.apps.remove(&id) {
+            self.past_app_counters += app.counters();
+        }
     }
 
     /// Returns the number of responses from earlier generations that were redelivered to leaders.
     pub(crate) fn late_responses(&self) -> u64 {
-        self.nodes.values().map(|node| node.late_responses.get()).sum()
+        self.nodes.values().map(Node::late_responses).sum()
     }
 
     /// Begins a clean stop.
     pub(crate) fn stop(&mut self, id: u64) {
         if let Some(process) = self.nodes.get_mut(&id).and_then(|n| n.process.as_mut()) {
-            process.inner.shards.iter_mut().for_each(|hosted| hosted.node.stop());
+            process.stop();
             self.world.wake(id);
         }
     }
@@ -538,15 +340,7 @@ impl Cluster {
 
     /// Returns a node's status, or `None` while it is down.
     pub(crate) fn status(&self, id: u64) -> Option<tidelog::internal::request::NodeStatus> {
-        let process = self.nodes.get(&id)?.process.as_ref()?;
-        let mut merged = process.node().status();
-        for shard_status in process.inner.shards[1..].iter().map(|hosted| hosted.node.status()) {
-            merged.partitions.extend(shard_status.partitions);
-            merged.scrub.extend(shard_status.scrub);
-            merged.waits.extend(shard_status.waits);
-            merged.reports.extend(shard_status.reports);
-        }
-        Some(merged)
+        Some(self.nodes.get(&id)?.process.as_ref()?.node_status())
     }
 
     pub(crate) fn replica(&self, id: u64, partition: PartitionId) -> Option<&Replica> {
@@ -689,10 +483,6 @@ p.durable,
     pub(crate) fn leaderless_timeout(&self) -> Duration {
         self.profile.election_timeout_max() * 10
     }
-}
-
-fn tap(shard: &SimShard) -> &TapIo {
-    <dyn Any>::downcast_ref(&*shard.io).expect("each shard has a tap")
 }
 
 /// Labels a node's log messages with its id and the simulated time, until the returned span is dropped.

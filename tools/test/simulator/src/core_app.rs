@@ -10,6 +10,7 @@ mod member;
 mod watcher;
 
 use crate::checkers::{CheckResult, Checkers, Violation, violated};
+use crate::profile::CoreAppProfile;
 use key_owner::KeyOwner;
 use member::{Member, TaskHolder};
 use std::net::SocketAddr;
@@ -31,16 +32,6 @@ const MILLI: u64 = 1_000_000;
 const PAUSE_NS: (u64, u64) = (20 * MILLI, 200 * MILLI);
 /// The longest time for which a query waits for a change.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The settings of a run's consistent-core applications.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct CoreAppProfile {
-    pub(crate) count: u64,
-    /// The number of tasks in their group.
-    pub(crate) tasks: u32,
-    /// Whether they write more changes than the key space retains in its history.
-    pub(crate) flood: bool,
-}
 
 /// A request of one component.
 enum AppRequest {

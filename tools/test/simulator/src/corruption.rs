@@ -26,13 +26,10 @@
 mod files;
 
 use crate::checkers::{BatchLocation, Checkers, DiskChecker, EntryKey, StoredEntry};
-use crate::wal_reader;
+use crate::wal_reader::{self, NodeShard, segment_file};
 use files::{CorruptFiles, FileCorruption};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_sim::{Random, World};
-
-/// A node and the number of one of its shards. Each shard has its own WAL.
-pub(crate) type NodeShard = (u64, u32);
 
 const PAGE_BYTES: u64 = 4096;
 const BATCH_HEADER_BYTES: u64 = 128;
@@ -601,15 +598,4 @@ fn is_header_corrupt(world: &World, shard: NodeShard, base: u64) -> bool {
     let copy = |at: u64| world.durable_range(shard.0, &path, at, 4096);
     let is_intact = |bytes: &Vec<u8>| matches!(wal_reader::items(bytes).first(), Some(wal_reader::Item::Segment(segment)) if segment.base == file_base);
     !copy(0).is_some_and(|bytes| is_intact(&bytes)) || copy(0) != copy(PAGE_BYTES)
-}
-
-/// Returns the path and base LSN of the segment file that contains `lsn`.
-pub(crate) fn segment_file(world: &World, shard: NodeShard, lsn: u64) -> Option<(String, u64)> {
-    wal_reader::files_of(world, shard.0, shard.1)
-        .into_iter()
-        .filter_map(|(path, bytes)| {
-            let base = wal_reader::segment_base(&path)?;
-            (base <= lsn && lsn < base + bytes).then_some((path, base))
-        })
-        .next_back()
 }

@@ -8,7 +8,7 @@
 mod tails;
 
 use crate::checkers::{AwaitedAppend, AwaitedRead, CheckResult, Checkers, ensure, violated};
-use crate::cluster::Replicas;
+use crate::node::Process;
 use crate::payload::AppendId;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -148,16 +148,16 @@ impl EmbeddedApp {
     /// back retention.
     pub(crate) fn tick(
         &mut self,
-        now: Monotonic,
+        process: &Process,
         may_send: bool,
         may_set_cursors: bool,
-        replicas: &Replicas<'_>,
         checkers: &mut Checkers,
     ) -> CheckResult {
+        let now = process.now();
         self.handles.set_time(now);
-        self.poll_responses(replicas, checkers)?;
+        self.poll_responses(process, checkers)?;
         let is_corrupt =
-            |id: &u64| replicas.replica(PartitionId(*id)).is_some_and(|r| r.log().corrupt_entries() > 0);
+            |id: &u64| process.replica(PartitionId(*id)).is_some_and(|r| r.log().corrupt_entries() > 0);
         self.corrupt_partitions = (0..self.partitions).filter(is_corrupt).collect();
 
         if !may_send {
@@ -168,15 +168,15 @@ impl EmbeddedApp {
             let interval = Duration::from_nanos(self.random.between((0, 2 * INTERVAL_NS)));
             self.next_operation_at = self.next_operation_at.max(now).after(interval);
             let partition = self.random.below(self.partitions);
-            self.run_random_operation(partition, replicas, may_set_cursors, checkers)?;
+            self.run_random_operation(partition, process, may_set_cursors, checkers)?;
         }
         self.queue.flush();
         Ok(())
     }
 
     /// Draws a random offset within the records that the local replica retains.
-    fn draw_offset(&mut self, partition: u64, replicas: &Replicas<'_>) -> Offset {
-        let Some(replica) = replicas.replica(PartitionId(partition)) else { return Offset::ZERO };
+    fn draw_offset(&mut self, partition: u64, process: &Process) -> Offset {
+        let Some(replica) = process.replica(PartitionId(partition)) else { return Offset::ZERO };
         let first =
             replica.log().end_at_least(replica.watermarks().low_water.prev()).max(replica.state().start());
         Offset(self.random.between((first.0, replica.end_offset().max(first).0)))
@@ -185,7 +185,7 @@ impl EmbeddedApp {
     fn run_random_operation(
         &mut self,
         partition: u64,
-        replicas: &Replicas<'_>,
+        process: &Process,
         may_set_cursors: bool,
         checkers: &mut Checkers,
     ) -> CheckResult {
@@ -218,7 +218,7 @@ impl EmbeddedApp {
             }
             77..=79 => self.counters.dropped += u64::from(self.appends.pop_front().is_some()),
             80..=89 if self.reads.len() < PENDING_MAX => {
-                let from = self.draw_offset(partition, replicas);
+                let from = self.draw_offset(partition, process);
                 let (consistency, min_index) = self.draw_consistency(partition, handle, checkers);
                 let (submitted_ns, linearizable) = (checkers.history.now, consistency.is_linearizable());
                 let awaited = AwaitedRead {
@@ -240,7 +240,7 @@ impl EmbeddedApp {
             90..=92 if may_set_cursors => {
                 // The checkers find the cursor in the log, so the response is not needed.
                 let (name, offset) =
-                    (format!("program-{}", self.random.below(2)), self.draw_offset(partition, replicas));
+                    (format!("program-{}", self.random.below(2)), self.draw_offset(partition, process));
                 let expiry = Duration::from_millis(self.random.between((1, CURSOR_MAX_MS)));
                 drop(handle.set_cursor_for(&name, offset, expiry));
                 self.counters.cursors += 1;
@@ -289,11 +289,11 @@ impl EmbeddedApp {
         (AwaitedAppend::non_idempotent(partition, append_id, &checkers.history), batch)
     }
 
-    fn poll_responses(&mut self, replicas: &Replicas<'_>, checkers: &mut Checkers) -> CheckResult {
+    fn poll_responses(&mut self, process: &Process, checkers: &mut Checkers) -> CheckResult {
         let mut cx = Context::from_waker(Waker::noop());
         for (append, mut pending) in std::mem::take(&mut self.appends) {
             match Pin::new(&mut pending).poll(&mut cx) {
-                Poll::Ready(outcome) => self.check_append_outcome(&append, outcome, replicas, checkers)?,
+                Poll::Ready(outcome) => self.check_append_outcome(&append, outcome, process, checkers)?,
                 Poll::Pending => self.appends.push_back((append, pending)),
             }
         }
@@ -336,7 +336,7 @@ impl EmbeddedApp {
                 );
             };
             self.counters.queue_responses += 1;
-            self.check_append_outcome(&append, completion.outcome, replicas, checkers)?;
+            self.check_append_outcome(&append, completion.outcome, process, checkers)?;
         }
         self.completions = completions;
         Ok(())
@@ -346,7 +346,7 @@ impl EmbeddedApp {
         &mut self,
         append: &AwaitedAppend,
         outcome: Result<Appended, Error>,
-        replicas: &Replicas<'_>,
+        process: &Process,
         checkers: &mut Checkers,
     ) -> CheckResult {
         self.counters.responses += 1;
@@ -358,7 +358,7 @@ impl EmbeddedApp {
                     && history.expected_result(append.partition, appended.index.0, commits).is_some();
                 ensure(
                     27,
-                    !is_result_missing || self.may_omit_result(&appended, append.partition, replicas),
+                    !is_result_missing || self.may_omit_result(&appended, append.partition, process),
                     || {
                         format!(
                             "application {}: partition {}: entry {} was acknowledged without its result, by a leader that can apply it",
@@ -373,9 +373,9 @@ impl EmbeddedApp {
 
     /// Whether an append may be acknowledged without its result. The valid reasons are that the leader was deposed, its
     /// WAL was closed, its state machine's state was lost, or corruption prevented the entry from being applied.
-    fn may_omit_result(&self, appended: &Appended, partition: u64, replicas: &Replicas<'_>) -> bool {
+    fn may_omit_result(&self, appended: &Appended, partition: u64, process: &Process) -> bool {
         self.may_lose_state
-            || replicas.replica(PartitionId(partition)).is_none_or(|replica| {
+            || process.replica(PartitionId(partition)).is_none_or(|replica| {
                 !replica.is_leader()
                     || replica.generation() != appended.generation
                     || replica.log().corrupt_entries() > 0

@@ -23,9 +23,9 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tidelog_net::ClientOptions;
 use tidelog_net::client::internal::Driver;
-use tidelog_net::client::{Client, Log, Partition};
+use tidelog_net::client::{Client, Error, Log, Partition, RequestError};
 use tidelog_sim::{Random, World};
-use tidelog_types::Monotonic;
+use tidelog_types::{Monotonic, Offset};
 
 /// The id of the first of these applications in the simulated world.
 const FIRST_OWNER_ID: u64 = 171;
@@ -290,6 +290,35 @@ impl OwnerState {
             .borrow_mut()
             .push(Box::new(move |checkers| check(checkers).map(|value| slot.set(Some(value)))));
         poll_fn(|_| result.take().map_or(Poll::Pending, Poll::Ready)).await
+    }
+
+    /// Picks a random offset of a partition, which is sometimes below its start or past its end.
+    async fn random_offset(&self, partition: &Partition) -> Offset {
+        let id = partition.id().0;
+        let (start, end) = self
+            .check(move |checkers| {
+                Ok((
+                    checkers.commits_mut().state(id).map_or(0, |it| it.start),
+                    checkers.history.acked_end(id),
+                ))
+            })
+            .await;
+        Offset(if self.one_in(8) { end } else { self.between((start.saturating_sub(2), end.max(start) + 2)) })
+    }
+
+    /// Checks the error of any request to a partition, and counts the rejections that the state of its log causes.
+    async fn check_error(&self, partition: u64, error: Error) {
+        let Error::Rejected(rejection) = error else { return };
+        match rejection {
+            RequestError::LogDeleted => self.count_event(OwnerEvent::RejectedByDeletion),
+            RequestError::Sealed { .. } => self.count_event(OwnerEvent::RejectedBySeal),
+            RequestError::HeldByCursor { .. } => self.count_event(OwnerEvent::TrimBlockedByCursor),
+            RequestError::QuotaExceeded { .. } | RequestError::TooLarge { .. } => {
+                self.count_event(OwnerEvent::RejectedBySettings)
+            }
+            _ => {}
+        }
+        self.check(move |checkers| checkers.check_rejection(partition, &rejection)).await;
     }
 
     async fn wait_for(&self, condition: impl Fn(&OwnerState) -> bool) {

@@ -29,6 +29,7 @@ mod log_history;
 mod log_owner;
 mod lone_tail_fault;
 mod members;
+mod node;
 mod node_configs;
 mod open_prediction;
 mod panics;

@@ -1,7 +1,6 @@
 //! The configuration of a run's cluster and clients, drawn from the seed. Limits are deliberately small, so that rare
 //! code paths become common.
 
-use crate::core_app::CoreAppProfile;
 use crate::state_machine::MachineProfile;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -160,6 +159,16 @@ pub(crate) struct Profile {
     pub(crate) shards: Vec<u32>,
     /// The capacity of each node's disk, if it is small: slightly more than the configuration needs.
     pub(crate) disk_bytes: Option<u64>,
+}
+
+/// The settings of a run's consistent-core applications.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct CoreAppProfile {
+    pub(crate) count: u64,
+    /// The number of tasks in their group.
+    pub(crate) tasks: u32,
+    /// Whether they write more changes than the key space retains in its history.
+    pub(crate) flood: bool,
 }
 
 /// Returns `partitions`, followed by the partition of the consistent core.

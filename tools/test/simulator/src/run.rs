@@ -27,11 +27,12 @@ mod triggered_faults;
 
 use crate::SimOptions;
 use crate::checkers::{CheckResult, Checkers, Violation, ensure, violated};
-use crate::cluster::{Cluster, DISK_ERROR_FAULTS, ProcessExit};
+use crate::cluster::{Cluster, DISK_ERROR_FAULTS};
 use crate::corruption::FaultAtlas;
 use crate::faults::{InjectedFault, STALL_NS, Schedule};
 use crate::hostile::{Behaviours, HostileMember};
 use crate::lone_tail_fault::{self, LoneTailFault};
+use crate::node::ProcessExit;
 use crate::panics;
 use crate::profile::Profile;
 use crate::report::{COMMITS_MIN, Failure, NoticedBy, Outcome, RECOVERIES_MIN, SeedReport};

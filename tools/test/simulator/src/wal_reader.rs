@@ -12,6 +12,9 @@ use std::sync::Arc;
 use tidelog_sim::World;
 use tidelog_types::{Fence, ResourceId};
 
+/// A node and the number of one of its shards. Each shard has its own WAL.
+pub(crate) type NodeShard = (u64, u32);
+
 const PAGE_BYTES: usize = 4096;
 const RECORD_HEADER_BYTES: usize = 64;
 const BATCH_HEADER_BYTES: usize = 128;
@@ -173,6 +176,17 @@ pub(crate) fn files_of(world: &World, node: u64, shard: u32) -> Vec<(String, u64
     let mut files = world.files(node);
     files.retain(|(path, _)| shard_of(path) == shard);
     files
+}
+
+/// Returns the path and base LSN of the segment file that contains `lsn`.
+pub(crate) fn segment_file(world: &World, shard: NodeShard, lsn: u64) -> Option<(String, u64)> {
+    files_of(world, shard.0, shard.1)
+        .into_iter()
+        .filter_map(|(path, bytes)| {
+            let base = segment_base(&path)?;
+            (base <= lsn && lsn < base + bytes).then_some((path, base))
+        })
+        .next_back()
 }
 
 /// Returns the base LSN in a segment's file name, or `None` for any other file.

@@ -6,7 +6,7 @@
 use super::commit::Commits;
 use super::retention::SNAPSHOT_DIR;
 use super::{CheckResult, Checkers, DurableLog, ensure};
-use crate::cluster::Node;
+use crate::node::Node;
 use crate::wal_reader::kind;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_consensus::Replica;

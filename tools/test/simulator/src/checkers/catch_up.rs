@@ -3,7 +3,7 @@
 //! the faults have ended. The disks show which replicas have not, regardless of what their leader reports.
 
 use super::Checkers;
-use crate::cluster::{Node, Process};
+use crate::node::{Node, Process};
 use std::collections::BTreeSet;
 use tidelog_types::PartitionId;
 

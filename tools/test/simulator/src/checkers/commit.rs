@@ -1,8 +1,7 @@
 //! Reconstructs the committed log of each partition and checks it (invariants 4, 5, 6, 12, 21). A node's high-water
 //! mark is accepted only if the simulator's own model of the disks confirms it.
 
-use super::content::{Contents, EntryContent};
-use super::history::AwaitedAppend;
+use super::content::{CommittedEntry, Contents, EntryContent};
 use super::ledger::{Ledger, LedgerState, appends};
 use super::violation::{CheckResult, ensure, violated};
 use crate::members::{Member, Members};
@@ -12,27 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tidelog::RequestError;
 use tidelog_consensus::Replica;
-use tidelog_types::{Fence, Index, ResourceId};
-
-/// A committed entry.
-#[derive(Clone, Debug)]
-pub(crate) struct CommittedEntry {
-    pub(crate) generation: u64,
-    pub(crate) kind: u8,
-    pub(crate) hash: u64,
-    /// The first offset, and the offset after the last record.
-    pub(crate) offset: u64,
-    pub(crate) end: u64,
-    pub(crate) user_records: Arc<[UserRecord]>,
-    /// The integers of the record's header extension, whose meaning depends on `kind`.
-    pub(crate) extension: [u64; 7],
-    pub(crate) bytes: u64,
-    pub(crate) session: Option<(u64, u64)>,
-    pub(crate) fence: Option<Fence>,
-    pub(crate) timestamp: u64,
-    /// The hash that a simulated state machine holds once it has applied the entry.
-    pub(crate) state_hash: u32,
-}
+use tidelog_types::{Fence, Index, OffsetAndEpoch, ResourceId};
 
 /// The parts of an entry that can justify a response: its kind, the offset after it, and its header extension.
 type Evidence = (u8, u64, [u64; 7]);
@@ -251,10 +230,11 @@ impl Commits {
     /// Checks the rejection of a conditional append: the reported log end or fencing token must be correct.
     pub(crate) fn check_condition_failure(
         &self,
-        append: &AwaitedAppend,
+        partition: u64,
+        expected: Option<OffsetAndEpoch>,
+        fence: Option<Fence>,
         error: &RequestError,
     ) -> CheckResult {
-        let AwaitedAppend { partition, expected, fence, .. } = *append;
         match error {
             RequestError::Mismatch { end } => {
                 let was_log_end = end.0 == 0 || self.has_evidence(partition, |(_, at, _)| at == end.0);

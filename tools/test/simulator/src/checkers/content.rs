@@ -50,6 +50,26 @@ impl EntryContent {
     }
 }
 
+/// A committed entry.
+#[derive(Clone, Debug)]
+pub(crate) struct CommittedEntry {
+    pub(crate) generation: u64,
+    pub(crate) kind: u8,
+    pub(crate) hash: u64,
+    /// The first offset, and the offset after the last record.
+    pub(crate) offset: u64,
+    pub(crate) end: u64,
+    pub(crate) user_records: Arc<[UserRecord]>,
+    /// The integers of the record's header extension, whose meaning depends on `kind`.
+    pub(crate) extension: [u64; 7],
+    pub(crate) bytes: u64,
+    pub(crate) session: Option<(u64, u64)>,
+    pub(crate) fence: Option<Fence>,
+    pub(crate) timestamp: u64,
+    /// The hash that a simulated state machine holds once it has applied the entry.
+    pub(crate) state_hash: u32,
+}
+
 /// All entries that were ever durable anywhere.
 #[derive(Debug, Default)]
 pub(crate) struct Contents {

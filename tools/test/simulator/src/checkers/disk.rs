@@ -10,21 +10,12 @@ use super::content::Contents;
 use super::durable_log::{DurableLog, StoredEntry};
 use super::sorted_segments::{EntryKey, SortedSegment, SortedSegments};
 use super::violation::{CheckResult, ensure, violated};
+use crate::node::RemovalPhase;
 use crate::wal_reader::{self, Batch, Record, kind};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Sentinel LSN that means "no batch".
 const NO_BATCH: u64 = u64::MAX;
-
-/// The phase in which a segment or a sorted segment was removed or renamed.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum RemovalPhase {
-    /// While the WAL was running. The file must no longer be needed at that moment.
-    Running,
-    /// During WAL recovery, or in a tick that opened the WAL. The leftovers of an unfinished recovery are removed in
-    /// this phase, and their position is reused.
-    Recovering,
-}
 
 /// A durable record, with the WAL epoch and LSN of its batch.
 #[derive(Clone, Debug)]

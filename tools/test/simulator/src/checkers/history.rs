@@ -9,7 +9,8 @@
 //!   (simulator) time.
 //! - The result returned for an append is the state machine's result for that append's own entry.
 
-use super::commit::{Commits, CommittedEntry};
+use super::commit::Commits;
+use super::content::CommittedEntry;
 use super::ledger::appends;
 use super::violation::{CheckResult, ensure, violated};
 use crate::log_history::LogHistory;

@@ -4,8 +4,7 @@
 //! The model is written from `docs/formats/record.md` and shares no code with the product. Clients announce their trims
 //! and seals here before they send them, so that an entry which no client requested is detected.
 
-use super::commit::CommittedEntry;
-use super::content::EntryContent;
+use super::content::{CommittedEntry, EntryContent};
 use super::violation::{CheckResult, ensure};
 use crate::payload::{AppendId, FIRST_WRITER_ID, Label};
 use crate::wal_reader::{UserRecord, kind};

@@ -4,7 +4,7 @@
 //! open and the node keeps the same replica of the core. No two voters of a partition share a host.
 
 use super::{CheckResult, ensure};
-use crate::cluster::Node;
+use crate::node::Node;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog::internal::Shard;
 use tidelog_metadata::{MoveReason, PartitionMap};

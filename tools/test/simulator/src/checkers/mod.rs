@@ -52,20 +52,19 @@ use timestamps::TimestampChecker;
 pub(crate) use violation::{CheckResult, Violation, ensure, violated};
 use watches::WatchChecker;
 
-use crate::cluster::{Node, Process};
-use crate::corruption::NodeShard;
 use crate::key_history::KeyHistories;
 use crate::members::{Members, replica_number};
+use crate::node::{Node, Process};
 use crate::profile::Profile;
 use crate::state_machine::{MachineStep, MachineStepKind};
-use crate::wal_reader::{self, Item, Segment};
+use crate::wal_reader::{self, Item, NodeShard, Segment};
 pub(crate) use batch_location::BatchLocation;
 use catalog::CatalogChecker;
 pub(crate) use catalog::is_created;
 use commit::Commits;
 use content::Contents;
 use denials::DenialChecker;
-pub(crate) use disk::{DiskChecker, RemovalPhase};
+pub(crate) use disk::DiskChecker;
 pub(crate) use durable_log::{DurableLog, StoredEntry};
 use election::ElectionChecker;
 use holders::HolderChecker;
@@ -198,7 +197,12 @@ impl Checkers {
     ) -> CheckResult {
         if let Some(rejection) = error.rejection() {
             self.check_rejection(append.partition, rejection)?;
-            self.commits.check_condition_failure(append, rejection)?;
+            self.commits.check_condition_failure(
+                append.partition,
+                append.expected,
+                append.fence,
+                rejection,
+            )?;
         }
         match error.outcome() {
             Outcome::NotDone => self.record_not_appended(append, &error.to_string()),

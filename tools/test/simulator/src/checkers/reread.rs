@@ -8,7 +8,6 @@
 use super::disk::DiskChecker;
 use super::violation::{CheckResult, ensure};
 use super::{EntryKey, read_segment_header, wal_reader};
-use crate::corruption;
 use crate::wal_reader::{Batch, Item, kind};
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_sim::World;
@@ -67,7 +66,7 @@ pub(crate) fn compare(
         // Segments are released in any order, so the files may be left with an older hard state and a checkpoint.
         let released = || {
             !disk.has_batch(log.hard_state_lsn)
-                || corruption::segment_file(world, (id, shard), log.hard_state_lsn).is_none()
+                || wal_reader::segment_file(world, (id, shard), log.hard_state_lsn).is_none()
         };
         ensure(2, newest == log.hard_state || newest < log.hard_state && released(), || {
             format!(

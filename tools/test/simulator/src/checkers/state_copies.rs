@@ -6,7 +6,7 @@
 //! each other.
 
 use super::{CheckResult, Checkers, MapChecker, ensure};
-use crate::cluster::Node;
+use crate::node::Node;
 use std::collections::BTreeMap;
 use tidelog_consensus::Member;
 use tidelog_types::{NodeId, PartitionId, Position};

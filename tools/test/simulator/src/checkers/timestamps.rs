@@ -7,7 +7,7 @@
 
 use super::commit::Commits;
 use super::violation::{CheckResult, ensure};
-use crate::cluster::Node;
+use crate::node::Node;
 use crate::profile::TIME_STEP_MAX;
 use std::collections::BTreeMap;
 use tidelog_sim::World;

@@ -1,8 +1,9 @@
 //! The keys that a simulated application writes to the consistent core and attaches to its lease. All applications use
 //! the same few keys, so keys also move from one lease to another.
 
-use super::{AppRequest, AppResponse, CoreAppProfile, is_from_before_recovery};
+use super::{AppRequest, AppResponse, is_from_before_recovery};
 use crate::checkers::{CheckResult, Checkers, LEASED_KEY_PREFIX, Violation, violated};
+use crate::profile::CoreAppProfile;
 use tidelog_metadata::{Change, Command, Outcome, Query, QueryResponse, VALUE_BYTES_MAX};
 use tidelog_sim::Random;
 

@@ -5,9 +5,10 @@
 //! after it. A summary may be corrupted at any time, because its segment holds the same information. In both cases, the
 //! WAL must eventually replace the file.
 
-use super::{NodeShard, PAGE_BYTES};
+use super::PAGE_BYTES;
 use crate::checkers::{Checkers, SortedSegment};
 use crate::wal_reader;
+use crate::wal_reader::NodeShard;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use tidelog_sim::{FileAccess, Random, World};

@@ -8,8 +8,8 @@ use std::time::Duration;
 use tidelog_metadata::Command;
 use tidelog_net::ClientRequest;
 use tidelog_net::client::logs::LogChange;
-use tidelog_net::client::{Error, Log, LogOptions, Partition, RequestError};
-use tidelog_types::{Authority, CursorName, Fence, NodeId, Offset, PartitionId};
+use tidelog_net::client::{Log, LogOptions, Partition};
+use tidelog_types::{Authority, CursorName, Fence, NodeId, PartitionId};
 
 /// The maximum number of partitions of a log.
 const PARTITIONS_MAX: u32 = 3;
@@ -166,17 +166,6 @@ async fn alter(owner: &OwnerState, name: &'static str) {
     owner.count_event(OwnerEvent::Altered);
 }
 
-/// Picks a random offset of a partition, which is sometimes below its start or past its end.
-pub(super) async fn random_offset(owner: &OwnerState, partition: &Partition) -> Offset {
-    let id = partition.id().0;
-    let (start, end) = owner
-        .check(move |checkers| {
-            Ok((checkers.commits_mut().state(id).map_or(0, |it| it.start), checkers.history.acked_end(id)))
-        })
-        .await;
-    Offset(if owner.one_in(8) { end } else { owner.between((start.saturating_sub(2), end.max(start) + 2)) })
-}
-
 /// Picks a random authority for a request: forced, none, the current writer's fencing token, or a stale token.
 async fn random_authority(owner: &OwnerState, id: u64) -> Authority {
     let writer =
@@ -190,7 +179,7 @@ async fn random_authority(owner: &OwnerState, id: u64) -> Authority {
 }
 
 async fn trim(owner: &OwnerState, partition: &Partition) {
-    let (id, before) = (partition.id().0, random_offset(owner, partition).await);
+    let (id, before) = (partition.id().0, owner.random_offset(partition).await);
     let authority = random_authority(owner, id).await;
     owner
         .check(move |checkers| {
@@ -200,7 +189,7 @@ async fn trim(owner: &OwnerState, partition: &Partition) {
         .await;
     let bounds = match partition.trim_with(authority, before).await {
         Ok(bounds) => bounds,
-        Err(error) => return check_error(owner, id, error).await,
+        Err(error) => return owner.check_error(id, error).await,
     };
     let is_inside_batch = owner
         .check(move |checkers| {
@@ -229,7 +218,7 @@ async fn seal(owner: &OwnerState, partition: &Partition) {
         .await;
     let bounds = match partition.seal_with(authority).await {
         Ok(bounds) => bounds,
-        Err(error) => return check_error(owner, id, error).await,
+        Err(error) => return owner.check_error(id, error).await,
     };
     owner
         .check(move |checkers| {
@@ -246,14 +235,14 @@ async fn seal(owner: &OwnerState, partition: &Partition) {
 /// Sets or deletes a cursor. Half of the cursors expire.
 async fn update_cursor(owner: &OwnerState, partition: &Partition) {
     let (id, name) = (partition.id().0, owner.pick(&["backup", "consumer"]).unwrap_or_default());
-    let (offset, authority) = (random_offset(owner, partition).await, random_authority(owner, id).await);
+    let (offset, authority) = (owner.random_offset(partition).await, random_authority(owner, id).await);
     let result = match owner.below(3) {
         0 => return drop(partition.delete_cursor_with(authority, name).await),
         1 => partition.set_cursor_with(authority, name, offset, None).await,
         _ => partition.set_cursor_with(authority, name, offset, Some(random_age(owner))).await,
     };
     if let Err(error) = result {
-        return check_error(owner, id, error).await;
+        return owner.check_error(id, error).await;
     }
     let name: CursorName = name.parse().expect("the name is valid");
     owner.check(move |checkers| {
@@ -280,7 +269,7 @@ async fn describe(owner: &OwnerState, partition: &Partition) {
                 })
                 .await;
         }
-        Err(error) => check_error(owner, id, error).await,
+        Err(error) => owner.check_error(id, error).await,
     }
 }
 
@@ -290,19 +279,4 @@ async fn move_replica(owner: &OwnerState, partition: PartitionId) {
     if owner.client.consistent_core().move_replica(partition, node(), node()).await.is_ok() {
         owner.count_event(OwnerEvent::Moved);
     }
-}
-
-/// Checks the error of any request to a partition, and counts the rejections that the state of its log causes.
-pub(super) async fn check_error(owner: &OwnerState, partition: u64, error: Error) {
-    let Error::Rejected(rejection) = error else { return };
-    match rejection {
-        RequestError::LogDeleted => owner.count_event(OwnerEvent::RejectedByDeletion),
-        RequestError::Sealed { .. } => owner.count_event(OwnerEvent::RejectedBySeal),
-        RequestError::HeldByCursor { .. } => owner.count_event(OwnerEvent::TrimBlockedByCursor),
-        RequestError::QuotaExceeded { .. } | RequestError::TooLarge { .. } => {
-            owner.count_event(OwnerEvent::RejectedBySettings)
-        }
-        _ => {}
-    }
-    owner.check(move |checkers| checkers.check_rejection(partition, &rejection)).await;
 }

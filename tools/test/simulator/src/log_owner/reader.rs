@@ -1,7 +1,7 @@
 //! The reads and tails (streaming reads) of a log owner, through the production client handles. A tail continues when
 //! its node fails, and another node then serves it.
 
-use super::{OwnerEvent, OwnerState, actions};
+use super::{OwnerEvent, OwnerState};
 use crate::checkers::AwaitedRead;
 use crate::tail_checker::{TailChecker, draw_start};
 use std::cell::RefCell;
@@ -22,7 +22,7 @@ fn with_random_target(owner: &OwnerState, partition: &Partition) -> Partition {
 
 /// Performs and checks one linearizable read.
 pub(super) async fn read(owner: &OwnerState, partition: &Partition) {
-    let (id, from) = (partition.id().0, actions::random_offset(owner, partition).await);
+    let (id, from) = (partition.id().0, owner.random_offset(partition).await);
     let (min_index, submitted_ns) =
         owner.check(move |checkers| Ok((checkers.history.acked_index(id), checkers.history.now))).await;
     let awaited = AwaitedRead {
@@ -43,7 +43,7 @@ pub(super) async fn read(owner: &OwnerState, partition: &Partition) {
                 .await;
             owner.count_event(OwnerEvent::Read);
         }
-        Err(error) => actions::check_error(owner, id, error).await,
+        Err(error) => owner.check_error(id, error).await,
     }
 }
 

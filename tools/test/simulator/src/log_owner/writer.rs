@@ -1,7 +1,7 @@
 //! The appends of a log owner: batches sent through the production `Writer`, and non-idempotent appends without a
 //! fencing token, which must be rejected once a writer has been acquired.
 
-use super::{LOG_NAMES, OwnerEvent, OwnerState, actions, reader};
+use super::{LOG_NAMES, OwnerEvent, OwnerState, reader};
 use crate::checkers::{AwaitedAppend, ensure};
 use crate::payload::FIRST_WRITER_ID;
 use crate::wal_reader::kind;
@@ -40,7 +40,7 @@ pub(super) async fn append(owner: &OwnerState, partition: &Partition) {
 }
 
 async fn check_append_error(owner: &OwnerState, append: AwaitedAppend, error: Error) {
-    actions::check_error(owner, append.partition, error.clone()).await;
+    owner.check_error(append.partition, error.clone()).await;
     owner.check(move |checkers| checkers.check_append_error(&append, &error)).await;
 }
 
@@ -88,7 +88,7 @@ pub(super) async fn write(owner: &OwnerState) {
         options.timeout(timeout).entries_in_flight(owner.between((1, 4)) as usize).entry_bytes(64 << 10);
     let mut writer = match open_writer(owner, &partition, options).await {
         Ok(writer) => writer,
-        Err(error) => return actions::check_error(owner, id, error).await,
+        Err(error) => return owner.check_error(id, error).await,
     };
     let (client, fence) = (FIRST_WRITER_ID * owner.id + owner.next_number(), writer.fence());
     let mut in_flight = VecDeque::new();

@@ -6,8 +6,8 @@
 //! other features and with all faults.
 
 use super::triggered_faults::FaultTrigger;
-use crate::core_app::CoreAppProfile;
 use crate::faults::{InjectedFault, Schedule};
+use crate::profile::CoreAppProfile;
 use crate::profile::Profile;
 use tidelog_sim::Random;
 

@@ -7,8 +7,8 @@
 
 use super::{ALARM_BOOT, Run, SECOND};
 use crate::checkers::{CheckResult, ensure, violated};
-use crate::cluster::ProcessExit;
 use crate::faults::InjectedFault;
+use crate::node::ProcessExit;
 use std::path::Path;
 use std::time::Duration;
 use tidelog::internal::Shard;

@@ -7,8 +7,8 @@
 
 use super::{ALARM_POWER_LOSS, Run, SECOND};
 use crate::checkers::{CheckResult, Violation, violated};
-use crate::cluster::ProcessExit;
-use crate::corruption;
+use crate::node::ProcessExit;
+use crate::wal_reader;
 
 /// One of this many batches at the end of a WAL is corrupted. After a clean stop, a WAL ends with a checkpoint's chunk,
 /// its end record and a sync marker.
@@ -51,7 +51,7 @@ impl Run {
     fn corrupt_trailing_batch(&mut self, id: u64) -> Option<()> {
         let batches = self.checkers.disk((id, 0))?.batches();
         let batch = *self.random.pick(&batches[batches.len().saturating_sub(LAST_BATCHES)..])?;
-        let (path, base_lsn) = corruption::segment_file(&self.world, (id, 0), batch.lsn)?;
+        let (path, base_lsn) = wal_reader::segment_file(&self.world, (id, 0), batch.lsn)?;
         self.world
             .flip_bit(id, path, batch.lsn - base_lsn + self.random.below(batch.records_end))
             .then_some(())

@@ -195,7 +195,7 @@ impl ScriptedRun {
             location.only_entries && disk.is_known_durable(&location),
             "the batch must hold only entries and be known durable"
         );
-        let (path, base_lsn) = crate::corruption::segment_file(&self.run.world, (id, 0), batch).unwrap();
+        let (path, base_lsn) = wal_reader::segment_file(&self.run.world, (id, 0), batch).unwrap();
         let bytes = self.run.world.durable_contents(id, &path).unwrap();
         let items = wal_reader::items_at(&bytes).into_iter();
         let records = items.filter_map(|(_, item)| match item {

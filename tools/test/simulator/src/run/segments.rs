@@ -17,8 +17,8 @@
 use super::Run;
 use super::identity::read_identity;
 use crate::checkers::{CheckResult, Violation, ensure, violated};
-use crate::cluster::ProcessExit;
 use crate::faults::InjectedFault;
+use crate::node::ProcessExit;
 use crate::wal_reader;
 use std::ops::Range;
 use tidelog_types::{Index, PartitionId};

@@ -152,13 +152,13 @@ fn wiped_node_does_not_bootstrap_existing_partition_again() {
         let id = create(s, &client, LogOptions::until_trimmed().replicas(3)).partition(0).id();
         s.wait(client.append(id)).unwrap();
         s.start(3);
-        s.run.borrow().cluster.drop_messages_of(3, Some(id));
+        s.run.borrow().cluster.nodes[&3].drop_messages_of(Some(id));
         s.run_for(secs(2));
         s.wipe(2);
         s.start(2);
         s.admit(2, true).unwrap();
         s.run_for(secs(3));
-        s.run.borrow().cluster.drop_messages_of(3, None);
+        s.run.borrow().cluster.nodes[&3].drop_messages_of(None);
         s.wait_for_moves();
         s.leader(id);
         assert_eq!(s.wait(client.append(id)).unwrap().offsets.start, Offset(1));

@@ -121,7 +121,7 @@ fn leader_with_stale_map_does_not_execute_cancelled_move() {
             );
             s.make_leader(if leads_from_start { stale } else { other }, P0);
             // The new replica cannot catch up for now.
-            s.run.borrow().cluster.drop_messages_of(to, Some(P0));
+            s.run.borrow().cluster.nodes[&to].drop_messages_of(Some(P0));
             let core = s.client().core();
             s.wait(core.move_replica(P0, NodeId(from), NodeId(to))).unwrap();
             s.wait_until(WAIT_TIMEOUT, "the learner is in the map", || {
@@ -129,9 +129,9 @@ fn leader_with_stale_map_does_not_execute_cancelled_move() {
                     map.entry(P0).is_some_and(|entry| entry.members.contains(NodeId(to)))
                 })
             });
-            s.run.borrow().cluster.drop_messages_of(stale, Some(CORE));
+            s.run.borrow().cluster.nodes[&stale].drop_messages_of(Some(CORE));
             s.wait(core.cancel_move(P0)).unwrap();
-            s.run.borrow().cluster.drop_messages_of(to, None);
+            s.run.borrow().cluster.nodes[&to].drop_messages_of(None);
             if !leads_from_start {
                 s.wait_for_moves();
                 s.make_leader(stale, P0);
@@ -142,7 +142,7 @@ fn leader_with_stale_map_does_not_execute_cancelled_move() {
             assert!(s.node_map_satisfies(stale, |map| {
                 map.move_request(P0).is_some_and(|request| request.reason == MoveReason::Operator)
             }));
-            s.run.borrow().cluster.drop_messages_of(stale, None);
+            s.run.borrow().cluster.nodes[&stale].drop_messages_of(None);
             s.wait_for_moves();
             assert_eq!(s.voters(P0), old);
         });
@@ -405,14 +405,14 @@ fn going_below_replication_factor_requires_force() {
 fn status_suggests_command_for_blocked_move_and_replacement() {
     scenario_with(with_nodes(4), |s| {
         let ((old, new), core) = (freeze_placement(s), s.client().core());
-        s.run.borrow().cluster.drop_messages_of(new[0], Some(P0));
+        s.run.borrow().cluster.nodes[&new[0]].drop_messages_of(Some(P0));
         s.wait(core.move_replica(P0, NodeId(old[0]), NodeId(new[0]))).unwrap();
         let wait = find_wait_status(s, "move");
         assert_eq!(wait.waits_for, format!("node {} to catch up with the log", new[0]));
         assert_eq!(wait.command, "tidelog partition cancel 0");
         s.wait(core.cancel_move(P0)).unwrap();
         s.wait_for_moves();
-        s.run.borrow().cluster.drop_messages_of(new[0], None);
+        s.run.borrow().cluster.nodes[&new[0]].drop_messages_of(None);
 
         restart_wiped(s, old[0]);
         request_replacement(s, old[0]);

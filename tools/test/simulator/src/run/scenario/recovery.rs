@@ -204,7 +204,7 @@ pub(super) fn corrupt_data_record(s: &Scenario, node: u64, batch: u64) {
 
 /// Flips a bit in the payload of the first record of `kind` in the WAL batch at LSN `batch`.
 pub(super) fn corrupt_first_record(s: &Scenario, node: u64, batch: u64, kind: u8) {
-    let (path, base) = crate::corruption::segment_file(&s.world, (node, 0), batch).unwrap();
+    let (path, base) = crate::wal_reader::segment_file(&s.world, (node, 0), batch).unwrap();
     let items = wal_reader::items_at(&s.world.durable_contents(node, &path).unwrap());
     let records = items.into_iter().find_map(|(_, item)| match item {
         Item::Batch(found) if found.lsn == batch => Some(found.records),
@@ -615,13 +615,13 @@ fn recovered_partition_does_not_apply_disabled_retention() {
         let last = (0..10).map(|_| s.wait(client.append(id)).unwrap()).last().unwrap();
         let survivor = s.others(s.leader(id))[0];
         until_committed(s, &[survivor], id, last.position.index.0);
-        s.run.borrow().cluster.drop_messages_of(survivor, Some(id));
+        s.run.borrow().cluster.nodes[&survivor].drop_messages_of(Some(id));
         s.wait(cluster.alter_log("kept", LogChange::new().retention_age(None))).unwrap();
         s.run_for(secs(1));
         allow_data_loss(s);
         let lost = s.others(survivor);
         lost.iter().for_each(|node| s.kill(*node));
-        s.run.borrow().cluster.drop_messages_of(survivor, None);
+        s.run.borrow().cluster.nodes[&survivor].drop_messages_of(None);
         s.run_for(secs(10));
         apply(s, [lost[0], lost[1]]).unwrap();
         s.run_for(secs(3));
@@ -688,7 +688,7 @@ fn orphan_partitions_become_normal_log_once_named() {
         let client = s.client();
         let options = LogOptions::until_trimmed().partitions(2).quota(1 << 20);
         s.make_leader(1, CORE);
-        s.run.borrow().cluster.drop_messages_of(3, Some(CORE));
+        s.run.borrow().cluster.nodes[&3].drop_messages_of(Some(CORE));
         let log = s.wait(client.handle.cluster().create_log("orders", options)).unwrap();
         let id = log.partition(1).id();
         s.wait(client.append(id)).unwrap();
@@ -696,7 +696,7 @@ fn orphan_partitions_become_normal_log_once_named() {
         // The core is recovered on the node that missed the log's creation. Then another node returns with its
         // replicas.
         [1, 2].into_iter().for_each(|node| s.kill(node));
-        s.run.borrow().cluster.drop_messages_of(3, None);
+        s.run.borrow().cluster.nodes[&3].drop_messages_of(None);
         apply(s, [1, 2]).unwrap();
         s.start(2);
         s.admit(2, false).unwrap();

@@ -53,7 +53,7 @@ fn heartbeat_sent_before_read_does_not_confirm_it() {
         script.run_for(1000);
         let leader = script.leader();
         let (follower_a, follower_b) = followers(leader);
-        let app = script.run.cluster.nodes[&leader].process.as_ref().unwrap().app.as_ref().unwrap();
+        let app = &script.run.cluster.apps[&leader];
         let partition = app.partition(PARTITION);
         let is_served = |script: &mut ScriptedRun| {
             let read = std::pin::pin!(partition.read_page(.., tidelog::ConsistencyLevel::Linearizable));
