@@ -1,26 +1,21 @@
-//! Checks that all replicas agree. Each state machine is wrapped, so that it reports every state that it reaches.
+//! [`Checker`] verifies that all replicas agree on their states, and on the results of their entries.
 //!
 //! A state is identified by the number of records that it reflects. The first state reported for a given number is the
 //! reference, and every later one must equal it, whether it was reached by applying entries, installing a snapshot or
 //! opening files on disk.
 
-use crate::files::FileTracker;
-use crate::shadows::{COPY_NODE, ShadowReplicas, TWIN_NODE};
-use crate::simulation::Subject;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as MapEntry;
-use std::io::{self, Read};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tidelog::NodeId;
-use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
+use tidelog::state_machine::Entry;
+
+/// The node ids under which the two shadow replicas, which run outside the cluster, report their states.
+pub(crate) const TWIN_NODE: NodeId = NodeId(101);
+pub(crate) const COPY_NODE: NodeId = NodeId(102);
 
 /// The maximum number of differing lines that an error message shows for each state.
 const LINES_SHOWN: usize = 3;
-const DETERMINISM_ADVICE: &str = "`apply` must depend only on the entries: not on a clock, on random numbers, on the order of a hash map, or on where a batch ends";
-
-pub(crate) fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
-}
+pub(crate) const DETERMINISM_ADVICE: &str = "`apply` must depend only on the entries: not on a clock, on random numbers, on the order of a hash map, or on where a batch ends";
 
 /// Records and cross-checks everything that the state machines report during one run.
 #[derive(Default)]
@@ -39,7 +34,7 @@ pub(crate) struct Checker {
 
 /// Formats a replica's name for error messages.
 #[derive(Clone, Copy)]
-pub(crate) struct ReplicaName(NodeId);
+pub(crate) struct ReplicaName(pub(crate) NodeId);
 
 impl std::fmt::Display for ReplicaName {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -67,13 +62,19 @@ impl Checker {
         self.nodes.entry(node).or_default()
     }
 
-    fn report_violation(&mut self, description: String) {
+    pub(crate) fn report_violation(&mut self, description: String) {
         self.violation.get_or_insert(description);
     }
 
     /// Compares the state of `node` after `end` records with the reference. For the error message, `action` describes
     /// how the state was reached.
-    fn check_state(&mut self, node: NodeId, end: u64, state: String, (action, advice): (&str, &str)) {
+    pub(crate) fn check_state(
+        &mut self,
+        node: NodeId,
+        end: u64,
+        state: String,
+        (action, advice): (&str, &str),
+    ) {
         self.machine_status(node).end = Some(end);
         let replica = ReplicaName(node);
         let (reference, first_replica) = match self.reference_states.entry(end) {
@@ -97,7 +98,7 @@ impl Checker {
         }
     }
 
-    fn check_entry(&mut self, node: NodeId, entry: &Entry<'_>, result: Option<&[u8]>) {
+    pub(crate) fn check_entry(&mut self, node: NodeId, entry: &Entry<'_>, result: Option<&[u8]>) {
         let replica = ReplicaName(node);
         for (offset, record) in entry.offsets.into_iter().zip(entry.records()) {
             match self.records.get(offset.0 as usize) {
@@ -122,123 +123,4 @@ fn lines_only_in(label: &str, state: &str, other: &str) -> String {
     let shown = lines.iter().take(LINES_SHOWN).map(|line| format!("\n  only {label}: {line}"));
     let omitted = lines.len().checked_sub(LINES_SHOWN).filter(|omitted| *omitted > 0);
     shown.chain(omitted.map(|omitted| format!("\n  only {label}: {omitted} further lines"))).collect()
-}
-
-/// The state of a run that is shared with its state machines.
-pub(crate) struct RunState<S: Subject> {
-    pub(crate) subject: S,
-    pub(crate) checker: Mutex<Checker>,
-    pub(crate) files: Mutex<FileTracker>,
-    /// `None` outside a run, and while a shadow replica is being called.
-    pub(crate) shadows: Mutex<Option<ShadowReplicas<S>>>,
-}
-
-/// Wraps the application's state machine on one node, and reports each of its states to the checker.
-pub(crate) struct CheckedMachine<S: Subject> {
-    pub(crate) node: NodeId,
-    pub(crate) machine: Arc<Mutex<S::Machine>>,
-    pub(crate) shared: Arc<RunState<S>>,
-}
-
-impl<S: Subject> CheckedMachine<S> {
-    pub(crate) fn new(node: NodeId, shared: &Arc<RunState<S>>) -> CheckedMachine<S> {
-        let dir = lock(&shared.files).dir(node);
-        std::fs::create_dir_all(&dir).expect("the temporary directory is writable");
-        CheckedMachine {
-            node,
-            machine: Arc::new(Mutex::new(shared.subject.machine(&dir))),
-            shared: Arc::clone(shared),
-        }
-    }
-
-    /// Calls the state machine. The node may be made to crash during the call.
-    fn call<T>(&self, name: &'static str, call: impl FnOnce(&mut S::Machine) -> T) -> T {
-        lock(&self.shared.files).current_call = Some((self.node, name));
-        let outcome = call(&mut lock(&self.machine));
-        lock(&self.shared.files).current_call = None;
-        outcome
-    }
-
-    fn check_state(&self, end: u64, explanation: (&str, &str)) {
-        let state = self.shared.subject.describe(&lock(&self.machine));
-        lock(&self.shared.checker).check_state(self.node, end, state, explanation);
-    }
-}
-
-impl<S: Subject> StateMachine for CheckedMachine<S> {
-    fn open(&mut self) -> Result<Stored> {
-        let (node, opened) = (self.node, self.call("open", StateMachine::open));
-        let replica = ReplicaName(node);
-        let end = if let Ok(Stored::At(at)) = opened { at.end.0 } else { 0 };
-        let mut checker = lock(&self.shared.checker);
-        let (flushed, last_exit) =
-            (checker.machine_status(node).flushed, checker.machine_status(node).last_exit.clone());
-        match &opened {
-            Err(MachineError::RetryAfter(_)) => return opened,
-            Err(error) => checker.report_violation(format!(
-                "{replica} cannot open its state {last_exit}: {error}\nA state on disk must survive a crash at any moment"
-            )),
-            Ok(_) if end < flushed => checker.report_violation(format!(
-                "{replica} had flushed {flushed} records, but {last_exit} its state holds only {end}.\n`flush` must make everything durable that was applied"
-            )),
-            Ok(_) => {
-                drop(checker);
-                let advice = "`apply` and `install` must store the position of the last entry atomically with their changes";
-                self.check_state(end, (&format!("has opened its state {last_exit}"), advice));
-            }
-        }
-        opened
-    }
-
-    fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
-        self.call("apply", |machine| machine.apply(batch, results))?;
-        let mut checker = lock(&self.shared.checker);
-        batch.iter().for_each(|entry| checker.check_entry(self.node, entry, results.get(entry.index)));
-        drop(checker);
-        let end = batch.last().map_or(0, |last| last.offsets.end.0);
-        self.check_state(end, ("has applied a batch", DETERMINISM_ADVICE));
-        let Some(mut shadows) = lock(&self.shared.shadows).take() else { return Ok(()) };
-        match shadows.on_batch_applied(self.node, batch, results) {
-            Ok(()) => *lock(&self.shared.shadows) = Some(shadows),
-            // Shadow replicas cannot wait for a retry, so the run continues without them.
-            Err(MachineError::RetryAfter(_)) => {}
-            Err(error) => {
-                lock(&self.shared.checker).report_violation(format!("a replica has failed: {error}"))
-            }
-        }
-        Ok(())
-    }
-
-    fn flush(&mut self) -> Result<()> {
-        self.call("flush", StateMachine::flush)?;
-        // If the node crashed during the call, the flush guarantees nothing.
-        if lock(&self.shared.files).crash_image.is_none() {
-            let mut checker = lock(&self.shared.checker);
-            let status = checker.machine_status(self.node);
-            status.flushed = status.end.unwrap_or(0);
-        }
-        Ok(())
-    }
-
-    fn snapshot(&mut self) -> io::Result<Snapshot> {
-        self.call("snapshot", StateMachine::snapshot)
-    }
-
-    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
-        // Once it installs a snapshot, the node no longer relies on what the old state had flushed.
-        lock(&self.shared.checker).machine_status(self.node).flushed = 0;
-        self.call("install", |machine| machine.install(at, snapshot))?;
-        lock(&self.shared.checker).installs += u64::from(self.node != COPY_NODE);
-        let advice = "`snapshot` must return the whole state as it is at the call, and `install` must replace the whole state";
-        self.check_state(at.end.0, ("has installed a snapshot", advice));
-        Ok(())
-    }
-
-    fn query(&self, query: &[u8], response: &mut Vec<u8>) -> bool {
-        lock(&self.machine).query(query, response)
-    }
-
-    fn runs_on_shard(&self) -> bool {
-        lock(&self.machine).runs_on_shard()
-    }
 }

@@ -8,6 +8,8 @@
 //! Both run the same code as a real node, on simulated disks, networks and clocks.
 
 #[cfg(feature = "simulate")]
+mod checked_machine;
+#[cfg(feature = "simulate")]
 mod checker;
 mod cluster;
 #[cfg(feature = "simulate")]
@@ -18,8 +20,18 @@ pub mod internal;
 mod shadows;
 #[cfg(feature = "simulate")]
 mod simulation;
+#[cfg(feature = "simulate")]
+mod subject;
 
 pub use cluster::TestCluster;
 #[cfg(feature = "simulate")]
-pub use simulation::{Failure, Report, Subject, simulate};
+pub use simulation::{Failure, Report, simulate};
+#[cfg(feature = "simulate")]
+pub use subject::Subject;
 pub use tidelog_sim::Random;
+
+/// Locks `shared` and ignores poisoning, because the state machine under test may panic.
+#[cfg(feature = "simulate")]
+fn lock<T>(shared: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    shared.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

@@ -5,19 +5,40 @@
 //! takes snapshots, which are read only after it has applied further entries. The *copy* installs those snapshots, and
 //! opens the files that a crash of another replica would leave.
 
-use crate::checker::{CheckedMachine, RunState, lock};
+use crate::checked_machine::{CheckedMachine, RunState};
+use crate::checker::{COPY_NODE, MachineStatus, TWIN_NODE};
 use crate::files::{self, DiskImage};
-use crate::simulation::Subject;
-use std::sync::Arc;
+use crate::lock;
+use crate::subject::Subject;
+use std::sync::{Arc, Mutex};
 use tidelog::NodeId;
 use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
 
-pub(crate) const TWIN_NODE: NodeId = NodeId(101);
-pub(crate) const COPY_NODE: NodeId = NodeId(102);
 /// The snapshot check and the flush check each run once per this many entries.
 const CHECK_INTERVAL_ENTRIES: u64 = 128;
 /// How many times a node's files are copied and opened after it has applied a batch of several entries.
 const BATCH_CHECKS_MAX: u32 = 8;
+
+/// The shadow replicas of a run, which all nodes feed with their batches. `None` once they have stopped.
+pub(crate) type SharedShadows<S> = Arc<Mutex<Option<ShadowReplicas<S>>>>;
+
+/// Passes a batch that `node` has applied to the shadow replicas, and stops them if they fail.
+pub(crate) fn feed<S: Subject>(
+    shared: &SharedShadows<S>,
+    node: NodeId,
+    batch: &[Entry<'_>],
+    results: &mut Results,
+) {
+    let Some(mut shadows) = lock(shared).take() else { return };
+    match shadows.on_batch_applied(node, batch, results) {
+        Ok(()) => *lock(shared) = Some(shadows),
+        // Shadow replicas cannot wait for a retry, so the run continues without them.
+        Err(MachineError::RetryAfter(_)) => {}
+        Err(error) => {
+            lock(&shadows.twin.shared.checker).report_violation(format!("a replica has failed: {error}"))
+        }
+    }
+}
 
 pub(crate) struct ShadowReplicas<S: Subject> {
     twin: CheckedMachine<S>,
@@ -42,12 +63,7 @@ impl<S: Subject> ShadowReplicas<S> {
     }
 
     /// Replays a batch that `node` has applied, and runs the checks that are due.
-    pub(crate) fn on_batch_applied(
-        &mut self,
-        node: NodeId,
-        batch: &[Entry<'_>],
-        results: &mut Results,
-    ) -> Result<()> {
+    fn on_batch_applied(&mut self, node: NodeId, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
         if self.is_on_disk.is_none() {
             self.is_on_disk = Some(self.twin.open()? != Stored::InMemory);
         }
@@ -120,10 +136,9 @@ impl<S: Subject> ShadowReplicas<S> {
         let dir = lock(&shared.files).dir(COPY_NODE);
         drop(std::fs::remove_dir_all(&dir));
         files::restore(&dir, &image)?;
-        lock(&shared.checker).nodes.insert(
-            COPY_NODE,
-            crate::checker::MachineStatus { end: None, flushed, last_exit: last_exit.into() },
-        );
+        lock(&shared.checker)
+            .nodes
+            .insert(COPY_NODE, MachineStatus { end: None, flushed, last_exit: last_exit.into() });
         let mut copy = CheckedMachine::new(COPY_NODE, shared);
         copy.open().map(|stored| (copy, stored))
     }

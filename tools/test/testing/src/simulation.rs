@@ -4,17 +4,19 @@
 //! repairs the fault. A round that destroys data lasts until the node has caught up again, so the cluster never loses
 //! more data than it can tolerate.
 
-use crate::checker::{CheckedMachine, Checker, RunState, lock};
+use crate::checked_machine::{CheckedMachine, RunState};
+use crate::checker::Checker;
 use crate::cluster::{TestCluster, poll_once};
 use crate::files::{self, DiskImage, FileTracker};
-use crate::shadows::ShadowReplicas;
+use crate::lock;
+use crate::shadows::{self, ShadowReplicas, SharedShadows};
+use crate::subject::Subject;
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tidelog::embedded::RecoveryReason;
-use tidelog::{Appended, EngineError, NodeId, Partition, PartitionId, Pending, StateMachine};
+use tidelog::{Appended, EngineError, NodeId, Partition, PartitionId, Pending};
 use tidelog_sim::Random;
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
@@ -27,32 +29,6 @@ const APPEND_INTERVAL_MAX_MS: u64 = 60;
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(120);
 /// With these settings snapshots are frequent, and a node that was offline for a second needs one to catch up.
 const SETTINGS: [(&str, &str); 2] = [("snapshot.every", "1MiB"), ("retention.follower_bytes", "0B")];
-
-/// A state machine under test, with its workload.
-pub trait Subject: Send + Sync + 'static {
-    /// The application's state machine.
-    type Machine: StateMachine;
-
-    /// Creates the state machine for a node that is starting. A persistent state machine must keep all of its files
-    /// below `dir`, which already exists.
-    fn machine(&self, dir: &Path) -> Self::Machine;
-
-    /// Generates the next random record to append. Keep the state small, because it is described after every batch.
-    fn record(&self, random: &mut Random) -> Vec<u8>;
-
-    /// Describes the entire state as text, with one line per item. Equal states must produce equal text.
-    fn describe(&self, machine: &Self::Machine) -> String;
-
-    /// Checks the state of each replica at the end of a run. `records` contains all committed records, in order. This
-    /// is the only check that finds a bug that affects all replicas in the same way, such as skipping a record.
-    ///
-    /// # Errors
-    /// Returns a message that describes what is wrong.
-    fn check(&self, machine: &Self::Machine, records: &[&[u8]]) -> Result<(), String> {
-        let _ = (machine, records);
-        Ok(())
-    }
-}
 
 /// Statistics for the runs that passed.
 #[derive(Clone, Debug, Default)]
@@ -137,12 +113,7 @@ impl std::error::Error for Failure {}
 /// # Ok::<(), tidelog_testing::Failure>(())
 /// ```
 pub fn simulate<S: Subject>(subject: S, seeds: impl IntoIterator<Item = u64>) -> Result<Report, Failure> {
-    let shared = Arc::new(RunState {
-        subject,
-        checker: Mutex::default(),
-        files: Mutex::default(),
-        shadows: Mutex::default(),
-    });
+    let shared = Arc::new(RunState { subject, checker: Mutex::default(), files: Mutex::default() });
     let mut report = Report::default();
     for seed in seeds {
         let fail = |description| Failure { seed, description };
@@ -150,9 +121,9 @@ pub fn simulate<S: Subject>(subject: S, seeds: impl IntoIterator<Item = u64>) ->
             tempfile::tempdir().map_err(|error| fail(format!("there is no temporary directory: {error}")))?;
         (*lock(&shared.files), *lock(&shared.checker)) = (FileTracker::new(root.path()), Checker::default());
         let run = || {
-            *lock(&shared.shadows) = Some(ShadowReplicas::new(&shared));
-            let result = Run::new(seed, &shared, &mut report).execute();
-            *lock(&shared.shadows) = None;
+            let shadows = Arc::new(Mutex::new(Some(ShadowReplicas::new(&shared))));
+            let result = Run::new(seed, &shared, &shadows, &mut report).execute();
+            *lock(&shadows) = None;
             result
         };
         let intercepted =
@@ -185,13 +156,22 @@ struct Run<'a, S: Subject> {
 }
 
 impl<'a, S: Subject> Run<'a, S> {
-    fn new(seed: u64, shared: &'a Arc<RunState<S>>, report: &'a mut Report) -> Run<'a, S> {
+    fn new(
+        seed: u64,
+        shared: &'a Arc<RunState<S>>,
+        shadows: &SharedShadows<S>,
+        report: &'a mut Report,
+    ) -> Run<'a, S> {
         let state_machines = StateMachines::default();
-        let (registry, run_state) = (Arc::clone(&state_machines), Arc::clone(shared));
+        let (registry, run_state, shadows) =
+            (Arc::clone(&state_machines), Arc::clone(shared), Arc::clone(shadows));
         let cluster = TestCluster::with(seed, NODES.len() as u64, &SETTINGS, move |node| {
-            let (registry, shared) = (Arc::clone(&registry), Arc::clone(&run_state));
+            let (registry, shared, shadows) =
+                (Arc::clone(&registry), Arc::clone(&run_state), Arc::clone(&shadows));
             tidelog::machines(move |_| {
-                let checked = CheckedMachine::new(node, &shared);
+                let (mut checked, shadows) = (CheckedMachine::new(node, &shared), Arc::clone(&shadows));
+                checked.observer =
+                    Some(Box::new(move |batch, results| shadows::feed(&shadows, node, batch, results)));
                 lock(&registry).insert(node, Arc::downgrade(&checked.machine));
                 Some(checked)
             })
