@@ -23,8 +23,9 @@ use crate::clock;
 use crate::error::BenchError;
 use crate::progress::Progress;
 use crate::random::Random;
-use crate::report::{Report, Shape, Spread, Workload, format_number};
+use crate::report::{Report, Shape, Spread, Workload};
 use crate::rounds::OTHER_CORES_MAX;
+use crate::statistics::format_number;
 use core::fmt::{self, Display, Formatter};
 use serde::Serialize;
 

@@ -8,8 +8,8 @@
 use crate::clock;
 use crate::error::BenchError;
 use crate::payload::{PayloadGenerator, Stamp};
-use crate::report::{DeviceSample, Spread};
 use crate::scratch::ScratchFile;
+use crate::statistics::{Spread, ratio};
 use bytes::Bytes;
 use core::fmt::{self, Display, Formatter};
 use core::time::Duration;
@@ -122,6 +122,18 @@ pub struct SingleWriteLatency {
     pub p50_us: f64,
     /// The 99th percentile of the latency.
     pub p99_us: f64,
+}
+
+/// The performance of the raw device in one round. Each value is the best across all back-ends and sync modes.
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DeviceSample {
+    /// Durable 4 KiB writes per second, at queue depth 1.
+    pub syncs_per_s: f64,
+    /// The throughput of durable 1 MiB writes at queue depth 1, in bytes per second.
+    pub write_bytes_per_s: f64,
+    /// Bytes per second of direct sequential reads.
+    pub read_bytes_per_s: f64,
 }
 
 /// The measured performance of the raw device.
@@ -367,7 +379,7 @@ impl Stopwatch {
         nanos
     }
     fn laps_per_second(&self) -> f64 {
-        crate::usage::ratio(self.laps as f64, self.last_lap.since(self.start).as_secs_f64())
+        ratio(self.laps as f64, self.last_lap.since(self.start).as_secs_f64())
     }
 }
 

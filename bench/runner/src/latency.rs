@@ -6,8 +6,7 @@
 
 use crate::clock::Moment;
 use crate::error::BenchError;
-use crate::report::rounded;
-use crate::usage::ratio;
+use crate::statistics::{ratio, rounded};
 use core::time::Duration;
 use hdrhistogram::Histogram;
 use hdrhistogram::serialization::V2DeflateSerializer;

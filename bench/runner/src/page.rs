@@ -8,6 +8,7 @@
 mod html;
 mod metric;
 mod plots;
+mod plotted_run;
 mod section;
 mod setup;
 mod table;
@@ -126,4 +127,8 @@ fn group_by<K: PartialEq, T>(items: impl IntoIterator<Item = T>, key: impl Fn(&T
 /// Returns each item once, in the order of its first appearance.
 fn distinct<T: PartialEq + Clone>(items: impl IntoIterator<Item = T>) -> Vec<T> {
     group_by(items, T::clone).into_iter().map(|(item, _)| item).collect()
+}
+
+fn pluralize(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }

@@ -12,19 +12,20 @@ mod round;
 mod shape;
 mod text;
 
+pub use crate::device::DeviceSample;
+pub use crate::statistics::Spread;
 pub use build::Build;
-pub use round::{DeviceSample, Round, Spread, higher_is_better};
+pub use round::{Round, higher_is_better};
 pub use shape::{Shape, Workload};
-pub(crate) use text::format_number;
 
 use crate::device::DeviceReport;
+use crate::generator::GeneratorData;
 use crate::host::Host;
 use crate::latency::{LatencySummary, Percentile, TimelinePoint};
 use crate::load::Measurements;
-use crate::merge::GeneratorData;
 use crate::slow_batches::SlowBatches;
+use crate::statistics::{ratio, rounded};
 use crate::unacknowledged::ErrorCounts;
-use crate::usage::ratio;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -124,12 +125,6 @@ pub struct TimelineMark {
     pub at_s: f64,
     /// A short description of the event.
     pub label: String,
-}
-
-/// Rounds `value` to `digits` decimals.
-pub(crate) fn rounded(value: f64, digits: i32) -> f64 {
-    let scale = 10f64.powi(digits);
-    (value * scale).round() / scale
 }
 
 impl Report {

@@ -6,6 +6,7 @@
 
 use crate::clock::{self, Moment};
 use crate::slow_batches::SlowBatchProbe;
+use crate::statistics::ratio;
 use core::time::Duration;
 use std::fs;
 use std::path::Path;
@@ -130,11 +131,6 @@ impl Usage {
     pub fn other_cores(&self) -> f64 {
         ratio(self.other_cpu.as_secs_f64(), self.elapsed.as_secs_f64())
     }
-}
-
-/// Returns `a / b`, or 0 if `b` is not positive.
-pub(crate) fn ratio(a: f64, b: f64) -> f64 {
-    if b > 0.0 { a / b } else { 0.0 }
 }
 
 /// Returns the CPU time of another process's live threads, from the scheduler's nanosecond counters.

@@ -4,7 +4,8 @@ use crate::clock::{self, Moment};
 use crate::error::BenchError;
 use crate::load::{LoadDriver, Measurements, Target};
 use crate::rounds::RoundContext;
-use crate::usage::{Meter, ratio};
+use crate::statistics::ratio;
+use crate::usage::Meter;
 use core::time::Duration;
 use std::sync::mpsc::{Receiver, Sender, channel};
 

@@ -1,7 +1,8 @@
 //! The comparison of one metric between systems A and B, and a text table of such comparisons.
 
 use super::Estimate;
-use crate::report::{Report, Round, Spread, format_number, higher_is_better};
+use crate::report::{Report, Round, Spread, higher_is_better};
+use crate::statistics::format_number;
 use core::fmt::{self, Display, Formatter};
 use serde::Serialize;
 

@@ -1,7 +1,7 @@
 //! Builds the plots of a page from reports.
 
 use super::metric::Metric;
-use super::section::{PlotGroup, PlottedRun};
+use super::plotted_run::{PlotGroup, PlottedRun};
 use crate::plot::{Axis, Bar, Bars, Chart, ChartSeries, Colour, Unit, nines, stack};
 use crate::report::{Report, Spread, Workload};
 use crate::{latency::TimelinePoint, sweep};

@@ -3,7 +3,8 @@
 use super::html::Html;
 use super::metric::Metric;
 use super::plots::{self, FULL_WIDTH, HALF_WIDTH};
-use super::{distinct, group_by, table};
+use super::plotted_run::{PlotGroup, PlottedRun};
+use super::{distinct, group_by, pluralize, table};
 use crate::plot::{Colour, Unit};
 use crate::report::{Report, Workload};
 use crate::sweep;
@@ -12,20 +13,9 @@ use crate::workload::shards::SHARDS_PARAMETER;
 /// The names of baselines that only write and fsync. They serve as references for the engines, and are drawn in grey.
 const BASELINE_NAMES: [&str; 3] = ["raw", "floor", "fio"];
 
-/// A heading, which may be empty, and the runs that share a plot. There is at least one run.
-pub(super) type PlotGroup<'a> = (String, Vec<PlottedRun<'a>>);
-
 /// A heading, which may be empty, and the plots in one row. Each plot has a kind, and an SVG document if there is data
 /// for it.
 type PlotRow = (String, Vec<(&'static str, Option<String>)>);
-
-/// A report with its label and colour on a plot.
-pub(super) struct PlottedRun<'a> {
-    /// What distinguishes this run from the others in its group: the system's name, or the load.
-    pub(super) label: String,
-    pub(super) colour: Colour,
-    pub(super) report: &'a Report,
-}
 
 /// The runs of one workload that have the same payload size and the same number of nodes.
 pub(super) struct Section<'a> {
@@ -215,8 +205,4 @@ fn load_label(report: &Report) -> String {
         }
     }));
     if parts.is_empty() { report.name.clone() } else { parts.join(", ") }
-}
-
-pub(super) fn pluralize(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }

@@ -2,8 +2,8 @@
 
 use super::html::{Cell, Html};
 use super::metric::{Metric, spread_cell};
-use super::section::{PlotGroup, PlottedRun, pluralize};
-use super::{distinct, group_by};
+use super::plotted_run::{PlotGroup, PlottedRun};
+use super::{distinct, group_by, pluralize};
 use crate::plot::Unit;
 use crate::report::{Report, Spread, Workload};
 use crate::rounds::OTHER_CORES_MAX;

@@ -1,9 +1,9 @@
-//! The results of one round of a run, and the spread of a metric over all rounds.
+//! The results of one round of a run.
 
-use super::rounded;
+use crate::device::DeviceSample;
 use crate::latency::LatencySummary;
 use crate::load::Measurements;
-use crate::usage::ratio;
+use crate::statistics::{ratio, rounded};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -37,18 +37,6 @@ pub struct Round {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     #[serde(rename = "figures")]
     pub metrics: BTreeMap<String, f64>,
-}
-
-/// The performance of the raw device in one round. Each value is the best across all back-ends and sync modes.
-#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct DeviceSample {
-    /// Durable 4 KiB writes per second, at queue depth 1.
-    pub syncs_per_s: f64,
-    /// The throughput of durable 1 MiB writes at queue depth 1, in bytes per second.
-    pub write_bytes_per_s: f64,
-    /// Bytes per second of direct sequential reads.
-    pub read_bytes_per_s: f64,
 }
 
 impl Round {
@@ -91,37 +79,4 @@ impl Round {
 /// Whether a higher value of the metric is better. This is the case for rates, whose names end with `_per_s`.
 pub fn higher_is_better(metric: &str) -> bool {
     metric.ends_with("_per_s")
-}
-
-/// The median and the range of a metric over the rounds.
-#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
-pub struct Spread {
-    /// The lowest value.
-    pub min: f64,
-    /// The median.
-    pub median: f64,
-    /// The highest value.
-    pub max: f64,
-}
-
-impl Spread {
-    /// Returns the spread of `values`, or `None` if there are none.
-    pub fn of(values: &[f64]) -> Option<Spread> {
-        let mut sorted = values.to_vec();
-        sorted.sort_by(f64::total_cmp);
-        let (min, max, count) = (*sorted.first()?, *sorted.last()?, sorted.len());
-        Some(Spread { min, median: (sorted[(count - 1) / 2] + sorted[count / 2]) / 2.0, max })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn median_handles_odd_and_even_counts() {
-        assert_eq!(Spread::of(&[]), None);
-        assert_eq!(Spread::of(&[5.0, 1.0, 3.0]), Some(Spread { min: 1.0, median: 3.0, max: 5.0 }));
-        assert_eq!(Spread::of(&[5.0, 1.0, 3.0, 4.0]).unwrap().median, 3.5);
-    }
 }

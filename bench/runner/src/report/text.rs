@@ -1,29 +1,9 @@
 //! The human-readable text form of a report.
 
-use super::{Report, Spread};
+use super::Report;
 use crate::slow_batches::{SlowBatchTotals, SlowBatches};
+use crate::statistics::format_number;
 use core::fmt::{self, Display, Formatter};
-
-/// Formats a number with up to two decimals, using fewer for larger values.
-pub(crate) fn format_number(value: f64) -> String {
-    let digits = match value.abs() {
-        100.0.. => 0,
-        10.0.. => 1,
-        _ => 2,
-    };
-    format!("{value:.digits$}")
-}
-
-impl Display for Spread {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        f.pad(&format!(
-            "{} ({} to {})",
-            format_number(self.median),
-            format_number(self.min),
-            format_number(self.max)
-        ))
-    }
-}
 
 impl Display for SlowBatches {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {

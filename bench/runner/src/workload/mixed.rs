@@ -8,7 +8,8 @@ use crate::error::BenchError;
 use crate::load::{LoadDriver, Measurements, Pace};
 use crate::report::{Report, Workload};
 use crate::rounds::{Run, load_shape};
-use crate::usage::{Meter, ratio};
+use crate::statistics::ratio;
+use crate::usage::Meter;
 use tidelog::config::unit::format_size;
 
 /// The options of the workload.
