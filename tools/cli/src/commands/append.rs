@@ -1,6 +1,7 @@
 //! `tidelog append`: appends records and prints the outcome of each.
 
-use super::log::NamedPartition;
+use super::fence::{FenceArg, fence};
+use super::lookup::NamedPartition;
 use super::{ClusterArgs, RecordArgs};
 use crate::clock;
 use crate::failure::{Exit, Failure};
@@ -25,8 +26,8 @@ use tidelog::{Batch, ConsistencyLevel, Error, NoResult, RequestError};
 use tidelog_net::{Client, ClientRequest};
 use tidelog_types::limits::{PAYLOAD_BYTES_MAX, RECORDS_MAX};
 use tidelog_types::{
-    AppendOptions, Fence, LogName, Monotonic, Offset, OffsetAndEpoch, PartitionId, ResourceId, Sequence,
-    SessionKey, SessionRef, framed_bytes,
+    AppendOptions, LogName, Monotonic, Offset, OffsetAndEpoch, PartitionId, Sequence, SessionKey, SessionRef,
+    framed_bytes,
 };
 
 pub(crate) const EXAMPLES: &str = "Examples:
@@ -83,50 +84,6 @@ pub(crate) struct Args {
     pub(crate) timeout: Duration,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
-}
-
-/// The value of `--fence`: a resource name or number, and a fencing token.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct FenceArg {
-    resource: String,
-    token: u64,
-}
-
-/// Parses the value of `--fence`.
-pub(super) fn fence(text: &str) -> Result<FenceArg, String> {
-    let parts = text.rsplit_once(':').and_then(|(resource, token)| {
-        let token = token.parse().ok().filter(|token| *token > 0)?;
-        (!resource.is_empty() && resource.parse() != Ok(0u128))
-            .then(|| FenceArg { resource: resource.into(), token })
-    });
-    parts.ok_or_else(|| {
-        "write RESOURCE:TOKEN, such as printer:4711. The token is a number from 1 on, and so is a resource of your own".into()
-    })
-}
-
-impl FenceArg {
-    /// Builds the fence. If the resource is given by name, its id is looked up in the consistent core.
-    pub(super) fn resolve(&self, client: &Client) -> Result<Fence, Failure> {
-        let FenceArg { resource, token } = self;
-        let id = match resource.parse().ok().and_then(ResourceId::new) {
-            _ if resource == "@writer" => ResourceId::WRITER,
-            Some(id) if !resource.starts_with('+') => id,
-            _ => {
-                let lookup = match client.consistent_core().resource(resource.as_str()).wait() {
-                    // The lookup only catches mistakes early. The id is derived from the name, so a client that may not
-                    // read the resource computes it.
-                    Err(error) if error.is_denied() => Some(tidelog_metadata::resource_id(resource)),
-                    lookup => lookup.map_err(Failure::failed)?,
-                };
-                lookup.ok_or_else(|| {
-                    Failure::failed(format!(
-                        "the consistent core does not know a resource {resource:?}: get a lease of it first"
-                    ))
-                })?
-            }
-        };
-        Ok(Fence { resource: id, token: *token })
-    }
 }
 
 /// The maximum number of batches read from the input ahead of those in flight.

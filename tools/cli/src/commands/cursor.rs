@@ -1,7 +1,9 @@
 //! `tidelog cursor`: manages cursors, which are named offsets in a partition. Records at or after a cursor are never
 //! trimmed or expired.
 
-use super::log::{self, AuthorityArgs, CommonArgs, PartitionArgs};
+use super::CommonArgs;
+use super::fence::{AuthorityArgs, failure_with_hint};
+use super::lookup::{PartitionArgs, open_log};
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag;
 use crate::output::human_size;
@@ -127,9 +129,9 @@ fn set_or_delete(
         Some((at, expiry)) => partition.set_cursor_with(authority, name, at, expiry),
         None => partition.delete_cursor_with(authority, name),
     };
-    changed.wait().map_err(|error| {
-        log::failure_with_hint(format!("cannot change the cursor {name} of {target}"), &error)
-    })?;
+    changed
+        .wait()
+        .map_err(|error| failure_with_hint(format!("cannot change the cursor {name} of {target}"), &error))?;
     let offset = position.map(|(at, _)| at.offset);
     let json =
         serde_json::json!({ "log": target.log, "partition": target.number, "name": name, "offset": offset });
@@ -140,7 +142,7 @@ fn set_or_delete(
 }
 
 fn list(args: &ListArgs) -> Result<(), Failure> {
-    let log = log::open(&args.common.connect()?, &args.log, args.common.timeout);
+    let log = open_log(&args.common.connect()?, &args.log, args.common.timeout);
     let partitions = log.and_then(|log| log.describe().wait()?.all());
     let partitions = partitions.map_err(|error| {
         Failure::failed(format!("cannot list the cursors of the log {}: {error}", args.log))

@@ -1,6 +1,7 @@
 //! `tidelog group`: shows Kafka consumer groups, by reading the internal log in which they are stored.
 
-use super::log::{self, CommonArgs};
+use super::CommonArgs;
+use super::lookup::open_log;
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::output::count;
 use serde::Serialize;
@@ -70,7 +71,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Describe { group, common } => (Some(group), common),
     };
     let client = common.connect()?;
-    let open = |name: &str| match name.parse().map(|name| log::open(&client, &name, common.timeout)) {
+    let open = |name: &str| match name.parse().map(|name| open_log(&client, &name, common.timeout)) {
         Err(_) | Ok(Err(Error::NoSuchLog { .. })) => Ok(None),
         Ok(opened) => opened.map(Some),
     };

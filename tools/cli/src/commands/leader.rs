@@ -1,7 +1,7 @@
 //! `tidelog leader`: transfers the leadership of partitions.
 
 use super::ClusterArgs;
-use super::log::LogArgs;
+use super::lookup::LogArgs;
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;

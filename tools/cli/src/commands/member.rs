@@ -11,7 +11,7 @@ pub(crate) mod requests;
 pub(crate) mod target;
 
 use super::ClusterArgs;
-use super::log::{CACHED_CATALOG_TIMEOUT, CORE_TIMEOUT, LogArgs, partition_label};
+use super::lookup::{CACHED_CATALOG_TIMEOUT, CORE_TIMEOUT, LogArgs, partition_label};
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -27,7 +27,7 @@ use tidelog::internal::request::{
 };
 use tidelog_net::reads::Target;
 use tidelog_net::{Client, ClientRequest, Error};
-use tidelog_types::{Index, Monotonic, NodeId, Offset, PartitionId, Position};
+use tidelog_types::{Index, LogId, Monotonic, NodeId, Offset, PartitionId, Position};
 
 pub(crate) const EXAMPLES: &str = "Example:
   tidelog member list --cluster 127.0.0.1:7101";
@@ -216,6 +216,19 @@ fn format_nodes(nodes: &Nodes) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
+/// The JSON output of a command that the consistent core executes.
+#[derive(Serialize)]
+struct CommandOutput {
+    map_version: u64,
+}
+
+/// Reports that the consistent core has executed a command: `text` for text output, or the version of the partition map
+/// for JSON.
+fn print_done(output: &OutputArgs, map_version: u64, text: &str) -> Result<Exit, Failure> {
+    output.print(&CommandOutput { map_version }, text)?;
+    Ok(Exit::Success)
+}
+
 /// A cluster client for membership commands, with a cache of the partitions' leaders.
 pub(crate) struct MembersClient<'a> {
     pub(crate) client: Client,
@@ -228,6 +241,12 @@ impl MembersClient<'_> {
     pub(crate) fn connect(args: &ClusterArgs) -> Result<MembersClient<'_>, Failure> {
         let client = args.connect()?;
         Ok(MembersClient { client, args, leaders: RefCell::default() })
+    }
+
+    /// Returns the names of the logs. They only make the output more readable, so an error yields an empty map.
+    fn log_names(&self) -> BTreeMap<LogId, String> {
+        let logs = self.client.cluster().list_logs().wait_timeout(CACHED_CATALOG_TIMEOUT).unwrap_or_default();
+        logs.into_iter().map(|log| (log.id, log.name)).collect()
     }
 
     /// Returns every partition of the cluster, including those without a leader. The consistent core comes last.

@@ -1,4 +1,5 @@
-//! The subcommands. Each file contains the flags and the implementation of one command.
+//! The subcommands. Each file contains the flags and the implementation of one command, except for those that
+//! several commands share, such as `fence` and `lookup`.
 
 pub(crate) mod access;
 pub(crate) mod append;
@@ -12,12 +13,14 @@ pub(crate) mod debug;
 pub(crate) mod demo;
 pub(crate) mod dev;
 pub(crate) mod doctor;
+mod fence;
 pub(crate) mod group;
 pub(crate) mod init;
 pub(crate) mod keys;
 pub(crate) mod leader;
 pub(crate) mod leases;
 pub(crate) mod log;
+mod lookup;
 pub(crate) mod manual;
 pub(crate) mod member;
 pub(crate) mod node;
@@ -35,6 +38,10 @@ pub(crate) mod wal;
 use crate::failure::Failure;
 use crate::flag;
 use crate::framing::Framing;
+use crate::output::OutputArgs;
+use serde::Serialize;
+use std::time::Duration;
+use tidelog::Cluster;
 use tidelog_net::client::ConsistentCore;
 use tidelog_net::{Client, ClientOptions};
 use tidelog_types::Address;
@@ -81,11 +88,37 @@ fn consistent_core(args: &ClusterArgs) -> Result<ConsistentCore, Failure> {
     Ok(args.connect()?.consistent_core())
 }
 
+#[derive(clap::Args, Debug)]
+pub(crate) struct CommonArgs {
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    /// Timeout for each request, including retries
+    #[arg(long, value_name = "D", default_value = "10s", value_parser = flag::duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+impl CommonArgs {
+    fn client(&self) -> Result<Client, Failure> {
+        Client::connect(self.cluster.options()?.timeout(self.timeout)).map_err(Failure::failed)
+    }
+
+    fn connect(&self) -> Result<Cluster, Failure> {
+        Ok(self.client()?.cluster().within(self.timeout))
+    }
+
+    /// Prints a result as JSON or as text.
+    fn print(&self, json: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Failure> {
+        Ok(self.output.print(json, text())?)
+    }
+}
+
 /// Selects a partition, and how its records are framed in a byte stream.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct RecordArgs {
     #[command(flatten)]
-    pub(crate) partition: log::PartitionArgs,
+    pub(crate) partition: lookup::PartitionArgs,
     /// Format of the records in the input, or on stdout with --output text
     #[arg(long, value_enum, default_value_t = Framing::Lines)]
     pub(crate) framing: Framing,

@@ -1,7 +1,7 @@
 //! `tidelog snapshot`: snapshots of state machines.
 
 use super::ClusterArgs;
-use super::log::LogArgs;
+use super::lookup::LogArgs;
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag;

@@ -4,10 +4,10 @@
 use super::forecast::{self, DryRunArgs};
 use super::{
     ClusterArgs, LEADER_TIMEOUT, Members, MembersClient, MoveOptionArgs, Nodes, POLL_INTERVAL,
-    REQUEST_TIMEOUT, format_nodes, reconfigure_to, requests,
+    REQUEST_TIMEOUT, format_nodes, print_done, reconfigure_to, requests,
 };
 use crate::clock;
-use crate::commands::log::{self, CACHED_CATALOG_TIMEOUT, LogArgs, partition_label};
+use crate::commands::lookup::{CACHED_CATALOG_TIMEOUT, LogArgs, open_log, partition_label};
 use crate::failure::{Exit, Failure};
 use crate::logging;
 use crate::node_survey::reachable_statuses;
@@ -377,18 +377,12 @@ fn fetch_full_nodes(cluster: &MembersClient<'_>) -> Result<Nodes, Failure> {
 
 type LogNames = BTreeMap<LogId, String>;
 
-/// Returns the names of the logs. They only make the output more readable, so an error yields an empty map.
-pub(super) fn log_names(cluster: &MembersClient<'_>) -> LogNames {
-    let logs = cluster.client.cluster().list_logs().wait_timeout(CACHED_CATALOG_TIMEOUT).unwrap_or_default();
-    logs.into_iter().map(|log| (log.id, log.name)).collect()
-}
-
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let core = cluster.client.consistent_core();
     let selected_log = args.log.open(&cluster.client)?.map(|log| log.id());
     let (mut views, logs) = match core.partitions().wait() {
-        Ok(views) => (views, log_names(&cluster)),
+        Ok(views) => (views, cluster.log_names()),
         // Every node has a copy of the partition map, so fall back to a possibly stale read.
         Err(error) => {
             let stale_views = core.partitions_stale().wait().map_err(|_| Failure::failed(&error))?;
@@ -629,19 +623,6 @@ fn balance(args: &BalanceArgs) -> Result<Exit, Failure> {
     print_done(&args.output, map_version, text)
 }
 
-/// The JSON output of a command that the consistent core executes.
-#[derive(Serialize)]
-struct CommandOutput {
-    map_version: u64,
-}
-
-/// Reports that the consistent core has executed a command: `text` for text output, or the version of the partition map
-/// for JSON.
-pub(crate) fn print_done(output: &OutputArgs, map_version: u64, text: &str) -> Result<Exit, Failure> {
-    output.print(&CommandOutput { map_version }, text)?;
-    Ok(Exit::Success)
-}
-
 /// A node, with the facts that decide whether a partition is placed on it.
 #[derive(Serialize)]
 struct Candidate {
@@ -733,7 +714,7 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
     let partition = match (&args.key, args.partition) {
         (Some(key), _) => {
             let name = args.log.log.clone().unwrap_or_default();
-            let log = log::open(&cluster.client.cluster(), &name, CACHED_CATALOG_TIMEOUT)
+            let log = open_log(&cluster.client.cluster(), &name, CACHED_CATALOG_TIMEOUT)
                 .map_err(Failure::failed)?;
             log.partition_for(key).id()
         }
@@ -746,7 +727,7 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
     let node_views = core.nodes().wait().map_err(Failure::failed)?;
     let full_nodes = fetch_full_nodes(&cluster)?;
     let nodes = candidates(partition, &views, &node_views, &cluster.members()?, &full_nodes);
-    let (line, mut out) = (PlacementLine::new(view, &log_names(&cluster), &full_nodes), Printer::new());
+    let (line, mut out) = (PlacementLine::new(view, &cluster.log_names(), &full_nodes), Printer::new());
     let missing = (view.replicas as usize).saturating_sub(line.voters.len());
     match args.output.output {
         Output::Json => out.object(&PlacementExplanation { line, missing, nodes })?,

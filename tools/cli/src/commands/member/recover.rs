@@ -7,7 +7,8 @@
 
 use crate::clock;
 use crate::commands::ClusterArgs;
-use crate::commands::log::{LogArgs, describe_settings, partition_label};
+use crate::commands::log::describe_settings;
+use crate::commands::lookup::{LogArgs, partition_label};
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::node_survey::query_all_with_retry;

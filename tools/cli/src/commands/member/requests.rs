@@ -3,13 +3,11 @@
 //! [`Admin`] submits the requests and tracks their progress. This file adds the flags, the dry runs and the advice on
 //! errors.
 
-use super::partitions::log_names;
-use super::partitions::print_done;
 use super::target::NodeOrHost;
-use super::{MembersClient, MoveOptionArgs, POLL_INTERVAL, forecast, reachable_statuses};
+use super::{MembersClient, MoveOptionArgs, POLL_INTERVAL, forecast, print_done, reachable_statuses};
 use crate::clock;
 use crate::commands::config::{FIRST_PORT, PORT_STRIDE};
-use crate::commands::log::partition_label;
+use crate::commands::lookup::partition_label;
 use crate::failure::{Exit, Failure};
 use crate::flag;
 use crate::output::{count, human_size};
@@ -110,7 +108,7 @@ impl<'a> AdminSession<'a> {
             }
         };
         let Some(partition) = partitions.iter().find(|it| it.members.voters == [node]) else { return Ok(()) };
-        let log = log_names(self.cluster).remove(&partition.log).unwrap_or_default();
+        let log = self.cluster.log_names().remove(&partition.log).unwrap_or_default();
         let partition = partition_label(partition.partition.get(), &log, partition.number);
         let advice = format!(
             "start the node on that directory, if it still exists. Otherwise give the log up with `tidelog log delete --force`. After `tidelog member replace {node} --force`, all nodes refuse that directory for good"

@@ -1,0 +1,91 @@
+//! The flags `--fence` and `--force`, with which a command acts on a partition that a fencing token protects.
+
+use super::CommonArgs;
+use crate::failure::Failure;
+use tidelog::writes::Authority;
+use tidelog::{Error, RequestError};
+use tidelog_net::Client;
+use tidelog_types::{Fence, ResourceId};
+
+/// The value of `--fence`: a resource name or number, and a fencing token.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct FenceArg {
+    resource: String,
+    token: u64,
+}
+
+/// Parses the value of `--fence`.
+pub(super) fn fence(text: &str) -> Result<FenceArg, String> {
+    let parts = text.rsplit_once(':').and_then(|(resource, token)| {
+        let token = token.parse().ok().filter(|token| *token > 0)?;
+        (!resource.is_empty() && resource.parse() != Ok(0u128))
+            .then(|| FenceArg { resource: resource.into(), token })
+    });
+    parts.ok_or_else(|| {
+        "write RESOURCE:TOKEN, such as printer:4711. The token is a number from 1 on, and so is a resource of your own".into()
+    })
+}
+
+impl FenceArg {
+    /// Builds the fence. If the resource is given by name, its id is looked up in the consistent core.
+    pub(super) fn resolve(&self, client: &Client) -> Result<Fence, Failure> {
+        let FenceArg { resource, token } = self;
+        let id = match resource.parse().ok().and_then(ResourceId::new) {
+            _ if resource == "@writer" => ResourceId::WRITER,
+            Some(id) if !resource.starts_with('+') => id,
+            _ => {
+                let lookup = match client.consistent_core().resource(resource.as_str()).wait() {
+                    // The lookup only catches mistakes early. The id is derived from the name, so a client that may not
+                    // read the resource computes it.
+                    Err(error) if error.is_denied() => Some(tidelog_metadata::resource_id(resource)),
+                    lookup => lookup.map_err(Failure::failed)?,
+                };
+                lookup.ok_or_else(|| {
+                    Failure::failed(format!(
+                        "the consistent core does not know a resource {resource:?}: get a lease of it first"
+                    ))
+                })?
+            }
+        };
+        Ok(Fence { resource: id, token: *token })
+    }
+}
+
+#[derive(clap::Args, Debug)]
+pub(super) struct AuthorityArgs {
+    /// Act under this fence, as with `tidelog append`. An outdated fencing token is rejected
+    #[arg(long, value_name = "RESOURCE:TOKEN", value_parser = fence)]
+    fence: Option<FenceArg>,
+    /// Act without a fencing token, even if a writer or a consumer holds one
+    #[arg(long, conflicts_with = "fence")]
+    force: bool,
+}
+
+impl AuthorityArgs {
+    pub(super) fn resolve(&self, common: &CommonArgs) -> Result<Authority, Failure> {
+        Ok(match &self.fence {
+            Some(fence) => fence.resolve(&common.client()?)?.into(),
+            None if self.force => Authority::Force,
+            None => Authority::None,
+        })
+    }
+}
+
+pub(super) fn is_held_for_backup(error: &Error) -> bool {
+    matches!(error.rejection(), Some(RequestError::HeldByCursor { name, .. }) if name.is_for_backup())
+}
+
+/// Builds the failure for a trim, a seal or a cursor change, with a hint if a fence is missing or a backup holds the
+/// records.
+pub(super) fn failure_with_hint(action: String, error: &Error) -> Failure {
+    if *error == RequestError::FenceRequired {
+        Failure::failed(format!("{action}: it is protected by a fence"))
+            .advise("give the current token with --fence, or overrule its holder with --force. A new token becomes current by an append or a take-over")
+    } else if is_held_for_backup(error) {
+        Failure::failed(format!("{action}: {error}")).advise(
+            "repeat the trim when a backup has these records. An admin's --force removes them at once",
+        )
+    } else {
+        Failure::failed(format!("{action}: {error}"))
+    }
+}

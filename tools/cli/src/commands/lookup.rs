@@ -1,0 +1,188 @@
+//! Finds the log or the partition that the flags of a command name.
+//!
+//! Names are resolved by the consistent core. Partitions stay available while the core has no quorum, so a lookup then
+//! falls back to one node's cached copy of the catalog.
+
+use crate::failure::Failure;
+use crate::flag;
+use crate::output::count;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tidelog::{Cluster, Error, Log, Partition};
+use tidelog_net::Client;
+use tidelog_types::limits::PARTITIONS_MAX;
+use tidelog_types::{LogName, PartitionId};
+
+/// How long to wait for the consistent core to resolve a log name before falling back to one node's cached copy of the
+/// catalog.
+pub(super) const CORE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long operator commands wait for a cached copy of the catalog.
+pub(super) const CACHED_CATALOG_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The partition that a command reads or writes.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct PartitionArgs {
+    /// Name of the log
+    #[arg(long, value_name = "NAME", default_value = LogName::DEFAULT)]
+    pub(crate) log: LogName,
+    /// Number of the partition in the log. Default: 0
+    #[arg(long, value_name = "P", value_parser = flag::partition)]
+    pub(crate) partition: Option<u64>,
+    /// Use the partition that this routing key maps to
+    #[arg(long, value_name = "K", conflicts_with = "partition")]
+    pub(crate) key: Option<String>,
+}
+
+/// A partition, together with the log name and partition number by which the user knows it.
+#[derive(Clone, Debug)]
+pub(crate) struct NamedPartition {
+    pub(crate) log: LogName,
+    pub(crate) number: u64,
+    pub(crate) partition: Partition,
+    /// Whether the name was resolved from a cached catalog, so the consistent core has not confirmed that the partition
+    /// belongs to this log.
+    pub(crate) uses_cached_catalog: bool,
+}
+
+impl std::fmt::Display for NamedPartition {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.log.as_str() {
+            LogName::DEFAULT => write!(f, "partition {}", PartitionId(self.number)),
+            log => write!(f, "partition {} of the log {log}", self.number),
+        }
+    }
+}
+
+impl PartitionArgs {
+    pub(crate) fn find(&self, cluster: &Cluster, timeout: Duration) -> Result<NamedPartition, Failure> {
+        let number = self.partition.unwrap_or(0);
+        let by_id = |cluster: &Cluster, uses_cached_catalog| NamedPartition {
+            log: self.log.clone(),
+            number,
+            partition: cluster.partition_by_id(PartitionId(number)),
+            uses_cached_catalog,
+        };
+        // No log has this many partitions, so the number is a partition id: that of the consistent core, or of a
+        // partition whose log no longer exists.
+        if self.log.as_str() == LogName::DEFAULT && number >= PARTITIONS_MAX {
+            return Ok(by_id(cluster, false));
+        }
+        // The ids of the default log's partitions equal their numbers, so they can be addressed even if no node can
+        // resolve the log's name.
+        let is_initial = self.log.as_str() == LogName::DEFAULT && self.key.is_none();
+        match open_log(cluster, &self.log, if is_initial { timeout.min(CORE_TIMEOUT) } else { timeout }) {
+            Ok(log) => {
+                let number = self.key.as_ref().map_or(number, |key| log.number_for(key).into());
+                look_up_partition(cluster, &log, &self.log, number, timeout)
+            }
+            Err(error) if is_initial && !error.is_denied() && !matches!(error, Error::NoSuchLog { .. }) => {
+                Ok(by_id(&cluster.clone().with_cached_catalog(), true))
+            }
+            Err(error) => Err(Failure::failed(format!("cannot open the log {}: {error}", self.log))),
+        }
+    }
+}
+
+/// The optional `--log` flag of operator commands, which decides how partition numbers are interpreted.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct LogArgs {
+    /// Name of the log that the partition number refers to. Without it, the number is an id from
+    /// `tidelog status --partitions`
+    #[arg(long, value_name = "NAME")]
+    pub(crate) log: Option<LogName>,
+}
+
+impl LogArgs {
+    /// Opens the log, if `--log` was given.
+    pub(crate) fn open(&self, client: &Client) -> Result<Option<Log>, Failure> {
+        let open = |name| {
+            let log = open_log(&client.cluster(), name, CACHED_CATALOG_TIMEOUT);
+            log.map_err(|error| Failure::failed(format!("cannot open the log {name}: {error}")))
+        };
+        self.log.as_ref().map(open).transpose()
+    }
+
+    /// Resolves a partition number to a partition id.
+    pub(crate) fn id(&self, client: &Client, partition: u64) -> Result<u64, Failure> {
+        match self.open(client)?.zip(self.log.as_ref()) {
+            Some((log, name)) => {
+                Ok(look_up_partition(&client.cluster(), &log, name, partition, CACHED_CATALOG_TIMEOUT)?
+                    .partition
+                    .id()
+                    .get())
+            }
+            None => Ok(partition),
+        }
+    }
+
+    /// Returns the id of one partition, or the ids of all partitions of the log. `None` stands for all partitions of
+    /// the cluster.
+    pub(crate) fn ids(
+        &self,
+        client: &Client,
+        partition: Option<u64>,
+    ) -> Result<Option<BTreeSet<u64>>, Failure> {
+        Ok(match partition {
+            Some(partition) => Some([self.id(client, partition)?].into()),
+            None => {
+                self.open(client)?.map(|log| log.info().partitions.iter().map(PartitionId::get).collect())
+            }
+        })
+    }
+}
+
+/// Labels a partition for operators with its id, followed by its log and number unless the id already implies them.
+pub(crate) fn partition_label(id: u64, log: &str, number: u32) -> String {
+    match id < PARTITIONS_MAX || log.is_empty() {
+        true => format!("partition {}", PartitionId(id)),
+        false => format!("partition {id} ({log}/{number})"),
+    }
+}
+
+/// Opens a log, falling back to a cached catalog. Partitions stay available without the consistent core, so a core that
+/// has lost its quorum must not stop the command.
+pub(super) fn open_log(cluster: &Cluster, name: &LogName, timeout: Duration) -> Result<Log, Error> {
+    match cluster.open_log(name.as_str()).wait_timeout(timeout.min(CORE_TIMEOUT)) {
+        definitive @ (Ok(_) | Err(Error::NoSuchLog { .. })) => definitive,
+        Err(error) if error.is_denied() => Err(error),
+        // Wait a little longer, so that the client's own timeout fires first, because its error includes the nodes'
+        // responses. A node that is down adds another second.
+        Err(_) => cluster
+            .open_log_cached(name.as_str())
+            .wait_timeout(timeout.saturating_add(timeout / 10 + CORE_TIMEOUT)),
+    }
+}
+
+/// Looks up a partition of a log that may come from a cached catalog. The log may have gained partitions since then, so
+/// only the consistent core can confirm that the partition does not exist.
+pub(super) fn look_up_partition(
+    cluster: &Cluster,
+    log: &Log,
+    name: &LogName,
+    number: u64,
+    timeout: Duration,
+) -> Result<NamedPartition, Failure> {
+    if !log.uses_cached_catalog() || number < log.partition_count().into() {
+        return partition_in(log, name, number);
+    }
+    let log = cluster.open_log(name.as_str()).wait_timeout(timeout).map_err(|error| {
+        Failure::failed(format!("cannot look up partition {number} of the log {name}: {error}"))
+    })?;
+    partition_in(&log, name, number)
+}
+
+fn partition_in(log: &Log, name: &LogName, number: u64) -> Result<NamedPartition, Failure> {
+    let partition =
+        u32::try_from(number).ok().and_then(|number| log.get_partition(number)).ok_or_else(|| {
+            let partitions = count(log.partition_count().into(), "partition");
+            Failure::failed(format!(
+                "the log {name} has no partition {number}: it has {partitions}, numbered from 0"
+            ))
+        })?;
+    Ok(NamedPartition {
+        log: name.clone(),
+        number,
+        partition,
+        uses_cached_catalog: log.uses_cached_catalog(),
+    })
+}
