@@ -1,6 +1,6 @@
 //! Launch settings for the local node processes that `demo`, `dev` and `bench` spawn from this executable.
 
-use std::io::Error;
+use std::io::{Error, ErrorKind};
 use std::net::{SocketAddr, TcpListener};
 use std::process::{Command, Stdio};
 use tidelog_launcher::ClusterSpec;
@@ -45,10 +45,7 @@ pub(crate) fn free_addresses(nodes: u64, shards: u32) -> std::io::Result<Vec<Soc
     while (addresses.len() as u64) < nodes {
         let first = TcpListener::bind("127.0.0.1:0").map_err(no_free_ports)?;
         let first_address = first.local_addr()?;
-        let port = |shard: u32| u16::try_from(u32::from(first_address.port()) + shard).unwrap_or(0);
-        let shard_listeners: std::io::Result<Vec<_>> =
-            (1..shards).map(|shard| TcpListener::bind((first_address.ip(), port(shard)))).collect();
-        match shard_listeners {
+        match bind_other_shards(first_address, shards) {
             Ok(shard_listeners) => {
                 addresses.push(first_address);
                 listeners.extend(shard_listeners);
@@ -59,4 +56,26 @@ pub(crate) fn free_addresses(nodes: u64, shards: u32) -> std::io::Result<Vec<Soc
         listeners.push(first);
     }
     Ok(addresses)
+}
+
+/// Binds the ports of all shards but the first, which follow the port of `first`.
+fn bind_other_shards(first: SocketAddr, shards: u32) -> std::io::Result<Vec<TcpListener>> {
+    let bind = |shard: u32| {
+        let port = u16::try_from(u32::from(first.port()) + shard)
+            .map_err(|_| Error::new(ErrorKind::InvalidInput, "a shard would need a port above 65535"))?;
+        TcpListener::bind((first.ip(), port))
+    };
+    (1..shards).map(bind).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn port_above_65535_is_not_free() {
+        let last = SocketAddr::from(([127, 0, 0, 1], u16::MAX));
+        assert!(bind_other_shards(last, 1).unwrap().is_empty());
+        assert_eq!(bind_other_shards(last, 2).unwrap_err().kind(), ErrorKind::InvalidInput);
+    }
 }
