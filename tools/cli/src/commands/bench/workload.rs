@@ -605,12 +605,19 @@ fn sweep_table(reports: &[Report]) -> Vec<String> {
     lines
 }
 
-/// Returns one line for each kind of note in the reports.
+/// Returns one line for each kind of note in the reports. Notes of the same kind differ only in their numbers, and the
+/// note with the highest numbers is shown.
 pub(super) fn note_lines(reports: &[Report]) -> Vec<String> {
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    let kind = |note: &str| note.replace(is_numeric, "");
+    let numbers = |note: &str| -> Vec<f64> {
+        note.split(|c| !is_numeric(c)).filter_map(|number| number.parse().ok()).collect()
+    };
     let mut notes = Vec::from_iter(reports.iter().flat_map(|report| &report.notes));
-    // Notes of the same kind differ only in their numbers, so keep only the one that sorts highest.
-    notes.sort_by(|a, b| b.cmp(a));
-    notes.dedup_by_key(|note| note.replace(|c: char| c.is_ascii_digit(), ""));
+    notes.sort_by(|a, b| {
+        (kind(b), numbers(b)).partial_cmp(&(kind(a), numbers(a))).expect("digits never parse as NaN")
+    });
+    notes.dedup_by_key(|note| kind(note));
     notes.iter().map(|note| format!("note on some runs: {note}")).collect()
 }
 
@@ -621,5 +628,24 @@ pub(super) fn knee_line(reports: &[Report]) -> String {
         None => "no rate was sustained".to_owned(),
         Some(index) if index + 1 == reports.len() => format!("no knee up to {} records/s", rate(index)),
         Some(index) => format!("the knee is between {} and {} records/s", rate(index), rate(index + 1)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn note_with_highest_number_represents_its_kind() {
+        let report = |notes: [&str; 2]| Report { notes: notes.map(String::from).into(), ..Report::default() };
+        let reports = [
+            report(["9 records were late", "9.5 cores were busy"]),
+            report(["100 records were late", "10.25 cores were busy"]),
+            report(["20 records were late", "10.5 cores were busy"]),
+        ];
+        assert_eq!(
+            note_lines(&reports),
+            ["note on some runs: 100 records were late", "note on some runs: 10.5 cores were busy"]
+        );
     }
 }
