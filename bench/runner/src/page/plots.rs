@@ -149,11 +149,9 @@ pub(super) fn timeline(runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
         true => Axis::logarithmic(Unit::Count, ChartSeries::y_values(&rates)),
         false => Axis::from_zero(Unit::Count, ChartSeries::y_values(&rates)),
     };
-    // The timeline of a scan counts reads, each of which returns many records.
-    let noun = if runs[0].report.workload == Workload::Read { "Reads" } else { "Records" };
     let charts = [
         Chart {
-            title: format!("{noun} per second"),
+            title: "Records per second".into(),
             height,
             x: time.clone(),
             y: rate_axis,

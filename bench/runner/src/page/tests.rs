@@ -1,6 +1,6 @@
 use super::*;
 use crate::latency::{LatencySummary, Percentile, TimelinePoint};
-use crate::report::{Round, Shape, TimelineMark};
+use crate::report::{Round, Shape, TimelineMark, Workload};
 
 /// Returns the report of a closed loop with three rounds whose rates are close to `rate`.
 fn fake_report(name: &str, writers: u32, rate: f64) -> Report {
@@ -120,6 +120,12 @@ fn extreme_values_still_render() {
         );
     }
     assert!(Page::new("", &[]).plots().is_empty() && Page::new("", &[Report::default()]).plots().is_empty());
+}
+
+#[test]
+fn timeline_of_read_workload_counts_records() {
+    let report = Report { workload: Workload::Read, ..with_timeline(fake_report("a", 1, 9.0), "mark") };
+    assert!(Page::new("", &[report]).plots().iter().any(|plot| plot.svg.contains("Records per second")));
 }
 
 #[test]
