@@ -1,4 +1,4 @@
-//! [`CheckedMachine`] wraps the application's state machine, and reports every state that it reaches to the [`Checker`].
+//! [`CheckedMachine`] wraps the application's state machine, and reports each of its states to the [`Checker`].
 
 use crate::checker::{COPY_NODE, Checker, DETERMINISM_ADVICE, ReplicaName};
 use crate::files::FileTracker;
