@@ -1,41 +1,31 @@
 //! One replica of a partition, hosted on its shard. It turns the decisions of the Raft protocol (its *effects*) into
 //! WAL writes, peer messages and client responses.
 //!
-//! `process_effects` does this after every protocol step. The shard owns the replica and calls it from its event loop,
-//! without locks (R14). The state is split into components with private fields:
+//! The shard owns the [`PartitionReplica`] and calls it from its event loop, without locks (R14). The replica routes
+//! each event to one of its parts, and then executes the protocol's effects in `process_effects`. This file handles
+//! timers and WAL completions, `requests` handles client requests, and `messages` handles the messages of peers.
 //!
-//! | Part | State |
-//! |---|---|
-//! | [`LogWriter`] | log writes that wait for room in the WAL, and messages that wait until a write is durable |
-//! | [`Replicator`] | disk reads for lagging peers |
-//! | [`Applier`] | the state machine, and the appends that wait for their responses |
-//! | [`ReadQueue`] | reads that wait for a read index, an entry or the state machine |
-//! | [`Repairer`] | requests for intact copies of corrupt entries, and which peers cannot supply them |
-//! | [`HeartbeatState`] | the role that peers assume this replica has, based on shard heartbeats |
-//! | [`Transfers`] | the requests that wait for a leadership transfer |
-//! | [`StateCopies`] | which other members have a usable copy of the state machine's state |
-//! | [`Retainer`] | when snapshots are due, and every reason to retain old entries |
+//! Only these three files see the shard's [`Context`]. A part owns its state, borrows the few `ports` that it needs,
+//! and returns what remains to be done. It never executes effects itself, so it can be tested without a replica around
+//! it. A part imports only from the parts that are listed before it:
 //!
-//! [`PartitionReplica`] connects them to the protocol, the WAL and the network. This file handles timers and WAL
-//! completions. The other files are:
+//! | Part | Subject | Reaches |
+//! |---|---|---|
+//! | `apply` | the state machine, and the acknowledgement of committed entries | clients; reads the WAL |
+//! | `repair` | intact copies of corrupt entries | peers; reads the WAL |
+//! | `read` | reads, queries, and read rounds (Raft's ReadIndex) | clients; reads the WAL |
+//! | `write` | proposals, log writes, and the messages that wait until a write is durable | clients, peers; writes the WAL |
+//! | `members` | membership changes, leadership transfers, and recovery from a lost quorum | clients, peers |
+//! | `retention` | snapshots, and the removal of old entries | nothing |
+//! | `replication` | entries between a leader and its followers; shard heartbeats | peers; reads the WAL |
+//!
+//! The remaining files are:
 //!
 //! | File | Subject |
 //! |---|---|
-//! | `requests`, `peers` | client requests; messages from the other replicas |
-//! | `backpressure`, `writes`, `packing` | backpressure from the WAL; batches of appends, and operations; appends that share an entry |
-//! | `operations`, `catalog_progress`, `recovery` | validation of operations; the log compared with the catalog; admin requests after a lost quorum |
-//! | `reads`, `read_bounds` | the [`ReadHandler`], which serves reads and queries; where a read falls in the committed records |
-//! | `context`, `outbox` | the parts of the shard that a call borrows; the notifications that it leaves for the shard |
+//! | `publisher` | the watermarks and the leadership that the application's handles see |
+//! | `records`, `rejections` | encodings and errors that several parts share |
 //! | `schedule` | the table of a shard's replicas and their ticks |
-//! | `follower_margin` | removable entries that are retained for peers whose progress is unknown |
-//! | `waiters` | requests that wait for an entry |
-//! | `deletions` | the entries of the consistent core that are accepted on a full disk |
-//! | `fencing` | the check of an append's fencing token |
-//! | `machine`, `machine_slot`, `apply_budget` | the progress of a state machine; the thread on which it is called; its time budget on the shard |
-//! | `machine_driver` | the delivery of entries to the state machine |
-//! | `imported_state` | the snapshot that a restore has written into the log |
-//! | `core_machine`, `stall` | the state machine of the consistent core; its failure at an entry |
-//! | `snapshots`, `snapshot_files` | the [`Snapshotter`], which begins, offers and installs snapshots; reading snapshot files |
 //! | `waits` | the waits that have no timeout, as the status reports them |
 //!
 //! - **Guarantees.** No message in `send_when_durable` is sent before its ticket (the sequence number of a storage
@@ -44,89 +34,55 @@
 //! - **Out of scope.** The rules of the protocol (`tidelog-consensus`), and the location of records on disk
 //!   (`tidelog-wal`).
 
-mod applier;
-mod apply_budget;
-pub(crate) mod backpressure;
-mod catalog_progress;
+mod apply;
 mod context;
-pub(crate) mod core_machine;
-pub(crate) mod deletions;
-mod fencing;
-mod follower_margin;
-mod heartbeats;
-mod imported_state;
-mod log_writer;
-mod machine;
-mod machine_driver;
-mod machine_slot;
-mod operations;
-mod outbox;
-mod packing;
-mod peers;
-mod read_bounds;
-mod read_queue;
-mod reads;
-mod recovery;
-mod repairer;
-mod replicator;
+mod members;
+mod messages;
+mod ports;
+mod publisher;
+mod read;
+mod records;
+mod rejections;
+mod repair;
+mod replication;
 mod requests;
-mod retainer;
+mod retention;
 pub(crate) mod schedule;
-pub(crate) mod snapshot_files;
-mod snapshots;
-pub(crate) mod stall;
-pub(crate) mod state_copies;
 #[cfg(test)]
 mod testing;
-mod transfer;
-mod waiters;
 pub(crate) mod waits;
-mod writes;
+mod write;
 
-pub(crate) use apply_budget::ApplyBudget;
-pub(crate) use catalog_progress::CatalogProgress;
-pub(crate) use context::{Context, Scratch};
-pub(crate) use machine::{CapturedState, Machine};
-pub(crate) use outbox::{Outbox, ReplicaMetrics};
-pub(crate) use read_queue::{PARKED_MAX, READS_WAITING_MAX};
-pub(crate) use repairer::send_repair_range;
-pub(crate) use snapshots::{ReceivedSnapshotMessage, SnapshotInput, SnapshotOffer, SnapshotStart};
-pub(crate) use transfer::WAITING_MAX as TRANSFERS_WAITING_MAX;
+pub(crate) use apply::{ApplyBudget, CapturedState, CoreMachine, Machine, snapshot_files};
+pub(crate) use context::{Context, Messaging, Scratch, Storage};
+pub(crate) use members::TRANSFERS_WAITING_MAX;
+pub(crate) use ports::{ClusterView, Outbox, ReceivedSnapshotMessage, ReplicaMetrics};
+pub(crate) use read::{PARKED_MAX, READS_WAITING_MAX};
+pub(crate) use repair::send_repair_range;
+pub(crate) use retention::{SnapshotInput, SnapshotOffer, SnapshotStart};
+pub(crate) use write::{BATCH_BYTES_TARGET, Blocked, CatalogProgress, deletion_bytes};
 
 use crate::mailbox::reply_to::ReplyTo;
 use crate::mailbox::watermarks::{Leadership, SharedWatermarks, Watermarks};
 use crate::model::retention::{RetentionBlocker, RetentionOptions};
-use crate::model::transport::PeerBody;
 use crate::request::{Bounds, CorruptionStatus, RequestError, TransferReason, UnavailableReason};
-use crate::services::PendingRead;
-use applier::Applier;
-use core_machine::CoreMachine;
-use heartbeats::HeartbeatState;
-use log_writer::{AppendSource, LogWriter};
-use machine_driver::MachineDriver;
-use operations::OperationRules;
-use read_queue::{ReadQueue, RoundWaiter};
-use reads::ReadHandler;
-use repairer::{RepairContext, Repairer};
-use replicator::Replicator;
-use retainer::{Retainer, RetentionView};
+use apply::{Applier, MachineDriver, MachineView};
+use members::{StateCopies, Transfers, client_reason, has_skipped_entries};
+use publisher::Publisher;
+use read::{ReadHandler, ReadQueue, committed_bounds};
+use repair::Repairer;
+use replication::Replicator;
+use retention::{Installation, Retainer, RetentionView, Snapshotter};
 use schedule::ScheduleState;
-use snapshots::{Installation, Snapshotter};
-use stall::CoreStall;
-use state_copies::StateCopies;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
-use tidelog_consensus::{
-    CorruptRange, Input, LogOpKind, Message, Observation, ReadOutcome, Replica, SharedValues, SnapshotMeta,
-};
+use tidelog_consensus::{CorruptRange, Input, LogOpKind, Observation, Replica, SharedValues, SnapshotMeta};
 use tidelog_metadata::Core;
 use tidelog_types::memory::LazyBox;
-use tidelog_types::{
-    Clock, Index, Monotonic, NodeId, Offset, Offsets, PartitionId, Position, SessionId, Ticket,
-};
+use tidelog_types::{Clock, Index, Monotonic, NodeId, PartitionId, Ticket};
 use tidelog_wal::{ReadError, RecordRange};
-use transfer::Transfers;
+use write::{AppendSource, LogWriter};
 
 /// The delay before retrying a read that the WAL rejected. This happens because the WAL reads only one segment without
 /// a summary at a time, and because an entry that is being moved cannot be read until its batch is written.
@@ -135,52 +91,22 @@ const READ_RETRY_DELAY: Duration = Duration::from_millis(2);
 const _: () =
     assert!(size_of::<PartitionReplica>() <= 1280, "put components that few replicas use into a `LazyBox`");
 
-/// A request that waits for its entry to be committed and applied.
-#[derive(Debug)]
-struct Waiter {
-    reply_to: ReplyTo,
-    kind: AwaitedEntry,
-    /// The number of appends that this waiter stands for, because they were packed here or coalesced by the client.
-    request_count: u32,
-    since: Monotonic,
-}
-
-impl waiters::RequestCount for Waiter {
-    fn request_count(&self) -> usize {
-        self.request_count as usize
-    }
-}
-
-/// The kind of request that an awaited entry was proposed for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum AwaitedEntry {
-    Append(Offsets),
-    Session(SessionId),
-    Members,
-}
-
-/// The replica of one partition on this node: the Raft state, and the components that execute its effects.
+/// The replica of one partition on this node: the Raft state, and the parts that execute its effects.
 pub(crate) struct PartitionReplica {
     id: PartitionId,
     replica: Replica,
     writer: LogWriter,
-    replicator: Replicator,
-    applier: Applier,
     reads: ReadQueue,
+    applier: Applier,
     repairer: LazyBox<Repairer>,
+    replicator: Replicator,
     retainer: Retainer,
     copies: LazyBox<StateCopies>,
+    transfers: Transfers,
+    publisher: Publisher,
     /// Set when the WAL rejected a read. No read starts before this time, because otherwise every event-loop iteration
     /// would retry immediately.
     read_retry_at: Option<Monotonic>,
-    shared_marks: Arc<SharedWatermarks>,
-    /// The leadership that was last published to the application's handles.
-    published_leadership: Option<Leadership>,
-    transfers: Transfers,
-    /// The position of the newest configuration entry at the last check. Before the first check, it is a position that
-    /// no log has.
-    last_config_position: Position,
-    heartbeats: HeartbeatState,
     schedule: ScheduleState,
 }
 
@@ -206,11 +132,8 @@ impl PartitionReplica {
             retainer: Retainer::new(retention.for_partition(id), clock.now),
             copies: LazyBox::default(),
             read_retry_at: None,
-            shared_marks: marks,
-            published_leadership: None,
+            publisher: Publisher::new(marks),
             transfers: Transfers::default(),
-            last_config_position: Position { index: Index(u64::MAX), ..Position::ZERO },
-            heartbeats: HeartbeatState::default(),
             schedule: ScheduleState::NEW,
         };
         partition.applier.start(&partition.replica, clock.now);
@@ -221,17 +144,17 @@ impl PartitionReplica {
     /// Fails all waiting requests when the shard fails or closes. Uncommitted appends get an *unknown outcome* error,
     /// and reads get *unavailable*.
     pub(crate) fn fail_pending(&mut self, cx: &mut Context<'_>, reason: UnavailableReason, message: &str) {
-        self.transfers.fail(cx, TransferReason::Other, message);
+        self.transfers.fail(&mut cx.network.clients(), TransferReason::Other, message);
         let error = RequestError::unavailable(reason, message);
-        self.applier.abandon_waiters(cx);
-        self.reads.take_all().for_each(|request| request.fail(cx, error.clone()));
+        self.applier.abandon_waiters(&mut cx.apply_ports());
+        self.reads.take_all().for_each(|request| request.fail(&mut cx.network.clients(), error.clone()));
     }
 
     /// Closes a replica that was removed from this node, and clears the leadership that the handles see. Returns its
     /// state machine.
     pub(crate) fn close(self) -> Option<Machine> {
-        self.shared_marks.set_leadership(None);
-        self.into_machine()
+        self.publisher.close();
+        self.applier.into_machine()
     }
 
     /// Returns the state machine, for reuse when the shard reopens its WAL.
@@ -255,6 +178,17 @@ impl PartitionReplica {
         self.applier.waiting_count() + if self.replica.is_leader() { self.reads.round_count() } else { 0 }
     }
 
+    /// Whether the replica can skip its poll at the end of the tick, despite the writes so far. A leader without peers
+    /// has nothing to send or publish until its entries are durable, and it is polled when that happens.
+    #[inline]
+    pub(crate) fn awaits_only_local_disk(&self) -> bool {
+        let (replica, watermarks) = (&self.replica, self.replica.watermarks());
+        replica.is_leader()
+            && replica.is_sole_member()
+            && watermarks.durable < watermarks.last
+            && self.reads.round_count() == 0
+    }
+
     /// The numbers of deferred messages, read rounds, parked reads, and requests that wait for a leadership transfer.
     pub(crate) fn queue_lengths(&self) -> [usize; 4] {
         [
@@ -270,24 +204,6 @@ impl PartitionReplica {
         self.reads.parked_count()
     }
 
-    /// The applied index of the state machine, if there is one.
-    pub(crate) fn applied(&self) -> Option<Index> {
-        self.applier.machine().map(|_| self.watermarks().applied)
-    }
-
-    /// See [`Applier::applied_end`].
-    pub(crate) fn applied_end(&self) -> Option<Offset> {
-        self.applier.applied_end()
-    }
-
-    /// Describes why the state machine makes no progress, if it does not.
-    pub(crate) fn machine_blocked_reason(&self) -> Option<String> {
-        let is_deferring = self.applier.machine()?.is_deferring();
-        self.applier
-            .blocked_reason(&self.replica)
-            .or_else(|| is_deferring.then(|| "keeps asking for another try".into()))
-    }
-
     #[inline]
     pub(crate) fn watermarks(&self) -> Watermarks {
         self.applier.watermarks(&self.replica)
@@ -295,7 +211,7 @@ impl PartitionReplica {
 
     /// The committed records that readers see here.
     pub(crate) fn bounds(&self) -> Bounds {
-        read_bounds::bounds(&self.replica)
+        committed_bounds(&self.replica)
     }
 
     /// An estimate of the stored bytes of the records from the committed start on.
@@ -303,41 +219,15 @@ impl PartitionReplica {
         self.replica.log().record_bytes_from(self.replica.state().start())
     }
 
-    /// Publishes the watermarks to the application's handles, and asserts that they are consistent (invariants 5, 10).
-    /// Returns whether the leadership has changed since the last call.
+    /// See [`Publisher::publish`].
     #[inline]
-    pub(crate) fn publish(&mut self) -> bool {
-        let watermarks = self.watermarks();
-        assert!(
-            watermarks.low_water.prev() <= watermarks.applied
-                && watermarks.applied <= watermarks.high_water.min(watermarks.durable),
-            "partition {}: inconsistent watermarks: {:?}",
-            self.id,
-            self.watermarks()
-        );
-        self.shared_marks.publish(watermarks);
-        let leadership = Some(self.leadership());
-        let changed = self.published_leadership != leadership;
-        if changed {
-            self.published_leadership = leadership;
-            self.shared_marks.set_leadership(leadership);
-        }
-        changed
+    pub(crate) fn publish(&mut self) -> Option<Leadership> {
+        self.publisher.publish(&self.replica, self.applier.watermarks(&self.replica))
     }
 
-    pub(crate) fn leadership(&self) -> Leadership {
-        let replica = &self.replica;
-        Leadership { generation: replica.generation(), leader: replica.leader(), role: replica.status().role }
-    }
-
-    /// Whether the partition's configuration has changed since the last call.
+    /// See [`Publisher::take_members_changed`].
     pub(crate) fn take_members_changed(&mut self) -> bool {
-        let current = self.replica.log().configured_at();
-        let changed = self.last_config_position != current;
-        if changed {
-            self.last_config_position = current;
-        }
-        changed
+        self.publisher.take_members_changed(&self.replica)
     }
 
     // --- time and effects -----------------------------------------------------------------------------------
@@ -350,8 +240,8 @@ impl PartitionReplica {
     pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
         self.retainer.on_tick(cx.clock.now);
         self.read_retry_at = self.read_retry_at.filter(|at| *at > cx.clock.now);
-        self.replica.environment_mut().disk = cx.disk;
-        self.heartbeats().refresh(cx.liveness, cx.clock);
+        self.replica.environment_mut().disk = cx.storage.disk;
+        self.heartbeats().refresh(cx.network.liveness, cx.clock);
         self.machine_driver().report_status();
         let previous_target = self.replica.status().stall_transfer_target;
         self.replica.tick(cx.clock, &mut cx.scratch.effects);
@@ -361,17 +251,15 @@ impl PartitionReplica {
             tracing::warn!(partition = %self.id, %to, "the disk has stalled: the leadership is transferred to that node");
         }
         self.process_effects(cx, AppendSource::None);
-        self.transfers.poll(cx, &self.replica);
+        self.transfers.poll(&mut cx.network.clients(), &self.replica, cx.clock.now);
         self.transfer_if_stalled(cx);
-        if self.replica.status().environment.is_log_only {
-            state_copies::tick_log_only(self, cx);
+        if self.copies.needs_probe(&self.replica) {
+            self.probe_state_copies(cx);
         }
-        while let Some((key, read)) = self.reads.pop_expired(cx.clock.now) {
-            self.with_reader(cx, |reader, cx| reader.expire(cx, key, read));
-        }
+        while self.with_reader(cx, |reader| reader.expire_next()) {}
         self.poll_repair(cx);
         if self.repairer.is_snapshot_point_fetch_due(&self.replica, cx.clock.now) {
-            self.repairer.fetch_snapshot_point(cx, &self.replica);
+            self.repair_handler(cx).fetch_snapshot_point();
         }
         // Apply entries that were already committed and durable when the WAL was opened, and retry rejected WAL reads.
         self.apply(cx);
@@ -419,7 +307,7 @@ impl PartitionReplica {
     /// Executes the effects of a protocol step. `source` has the bytes of the entries that the step appends.
     #[inline]
     fn process_effects(&mut self, cx: &mut Context<'_>, source: AppendSource<'_>) {
-        self.heartbeats().report_role_change(cx.liveness);
+        self.heartbeats().report_role_change(cx.network.liveness);
         if !cx.scratch.effects.log_ops.is_empty() {
             self.submit_log_ops(cx, &source);
         }
@@ -427,7 +315,11 @@ impl PartitionReplica {
             return self.process_other_effects(cx);
         }
         if !cx.scratch.effects.send_when_durable.is_empty() {
-            self.send_when_durable(cx);
+            self.writer.send_when_durable(
+                &self.replica,
+                &mut cx.network.peers(),
+                &mut cx.scratch.effects.send_when_durable,
+            );
         }
         if let Some(high_water) = cx.scratch.effects.committed {
             cx.scratch.effects.committed = None;
@@ -440,29 +332,18 @@ impl PartitionReplica {
         while let Some(op) = cx.scratch.effects.log_ops.pop() {
             match op.kind {
                 LogOpKind::Truncate { .. } => self.replicator.discard_all_reads(),
-                LogOpKind::SnapshotPoint { start, retains_suffix: retains_entries, has_snapshot, .. } => {
-                    self.on_snapshot_point(start.index.next(), retains_entries, has_snapshot)
+                LogOpKind::SnapshotPoint { start, retains_suffix, has_snapshot, .. } => {
+                    self.on_snapshot_point(start.index, retains_suffix, has_snapshot)
                 }
                 _ => {}
             }
-            self.writer.write(cx, self.id, op.ticket, &op.kind, source);
-        }
-    }
-
-    fn send_when_durable(&mut self, cx: &mut Context<'_>) {
-        cx.scratch.effects.send_when_durable.reverse();
-        while let Some((ticket, out)) = cx.scratch.effects.send_when_durable.pop() {
-            if self.writer.is_durable(ticket) {
-                cx.send_asserting(&self.replica, out);
-            } else {
-                self.writer.defer(ticket, out);
-            }
+            self.writer.write(&mut cx.partition_wal(self.id), op.ticket, &op.kind, source);
         }
     }
 
     fn on_committed(&mut self, cx: &mut Context<'_>, high_water: Index) {
-        cx.wal.record_high_water(self.id, high_water);
-        self.shared_marks.raise_high_water(high_water);
+        cx.storage.wal.record_high_water(self.id, high_water);
+        self.publisher.raise_high_water(high_water);
         if let Some(since) = self.applier.proposed_at(high_water) {
             cx.outbox.metrics.commit_us.add_time(cx.clock.now.since(since));
         }
@@ -473,19 +354,11 @@ impl PartitionReplica {
     /// The slow path of `process_effects`, for steps with effects that a normal append does not have. Executes
     /// everything except log writes.
     fn process_other_effects(&mut self, cx: &mut Context<'_>) {
-        cx.scratch.effects.send_now.reverse();
-        while let Some(out) = cx.scratch.effects.send_now.pop() {
-            cx.send(
-                &self.replica,
-                out.to,
-                PeerBody::Raft(Message::Immediate(out.message)),
-                Default::default(),
-            );
-        }
-        self.send_when_durable(cx);
-        let effects = &mut cx.scratch.effects;
+        let (effects, peers) = (&mut cx.scratch.effects, &mut cx.network.peers());
+        effects.send_now.drain(..).for_each(|out| peers.send_immediate(&self.replica, out));
+        self.writer.send_when_durable(&self.replica, peers, &mut effects.send_when_durable);
         if take(&mut effects.needs_shard_heartbeat) {
-            cx.liveness.request_heartbeat(self.id);
+            cx.network.liveness.request_heartbeat(self.id);
         }
         // Applying may run further protocol steps, which must not see these effects again.
         let committed = effects.committed.take();
@@ -499,11 +372,11 @@ impl PartitionReplica {
         if let Some(mut reads) = reads {
             let mut retries = Vec::new();
             for (round, outcome) in reads.drain(..) {
-                retries.extend(self.end_round(cx, round, outcome));
+                retries.extend(self.with_reader(cx, |reader| reader.end_round(round, outcome)));
             }
             cx.scratch.effects.reads = reads;
             for read in retries {
-                self.with_reader(cx, |reader, cx| reader.start_round(cx, read));
+                self.with_reader(cx, |reader| reader.start_round(read));
             }
         }
     }
@@ -518,13 +391,13 @@ impl PartitionReplica {
         }
         if let Some(reason) = aborted {
             tracing::warn!(partition = %self.id, %reason, "leadership transfer aborted; this node remains the leader");
-            self.transfers.fail(cx, transfer::client_reason(&reason), &reason.to_string());
+            self.transfers.fail(&mut cx.network.clients(), client_reason(&reason), &reason.to_string());
         }
         if let Some(generation) = deposed {
             tracing::info!(partition = %self.id, %generation, waiting = self.applier.waiting_count(), "leadership lost");
             // This must happen before the new high-water mark is processed, because that may cover different entries at
             // the awaited indexes.
-            self.applier.abandon_waiters(cx);
+            self.applier.abandon_waiters(&mut cx.apply_ports());
             self.replicator.discard_all_reads();
         }
         if role_changed {
@@ -535,25 +408,29 @@ impl PartitionReplica {
                 leader = self.replica.leader().map(NodeId::get),
                 "role"
             );
-            self.machine_driver().advance(cx);
-            self.transfers.poll(cx, &self.replica);
-            recovery::RecoveryHandler::of(&mut self.replica).save_skipped_entries(cx);
+            self.machine_driver().advance(&mut cx.apply_ports());
+            self.transfers.poll(&mut cx.network.clients(), &self.replica, cx.clock.now);
+            // Only a checkpoint records that a recovery has skipped corrupt entries. If the node crashes before that,
+            // the operator must repeat the recovery.
+            if has_skipped_entries(&self.replica) {
+                cx.storage.wal.request_checkpoint();
+                cx.outbox.accept_corruption(self.id);
+            }
         }
     }
 
-    /// Prepares for a new snapshot point, after which the log begins at `first`. `retains_entries` is set if the
-    /// entries from `first` on stay in the log, and `has_snapshot` if a snapshot covers the entries before it.
-    fn on_snapshot_point(&mut self, first: Index, retains_entries: bool, has_snapshot: bool) {
+    /// Prepares for a new snapshot point, which replaces the entries up to `covered`. `retains_entries` is set if the
+    /// later entries stay in the log, and `has_snapshot` if a snapshot has the state at `covered`.
+    fn on_snapshot_point(&mut self, covered: Index, retains_entries: bool, has_snapshot: bool) {
         self.replicator.discard_all_reads();
         if !retains_entries {
             tracing::info!(
-                partition = %self.id, %first,
+                partition = %self.id, first = %covered.next(),
                 "this replica is missing entries that its leader has removed: its log begins anew after them"
             );
         }
         if !retains_entries && !has_snapshot {
-            self.applier.skip_to(first.prev());
-            self.replica.environment_mut().missing_state = self.applier.needs_peer_snapshot(&self.replica);
+            self.machine_driver().on_entries_lost(covered);
         }
     }
 
@@ -564,34 +441,28 @@ impl PartitionReplica {
     pub(crate) fn with_reader<T>(
         &mut self,
         cx: &mut Context<'_>,
-        call: impl FnOnce(&mut ReadHandler<'_>, &mut Context<'_>) -> T,
+        call: impl FnOnce(&mut ReadHandler<'_>) -> T,
     ) -> T {
-        let PartitionReplica { reads, replica, applier, repairer, heartbeats, .. } = self;
-        let mut reader = ReadHandler::new(reads, replica, applier, repairer, heartbeats);
-        let result = call(&mut reader, cx);
-        if reader.began_round() {
+        let mut reader = ReadHandler {
+            id: self.id,
+            queue: &mut self.reads,
+            replica: &mut self.replica,
+            applier: &mut self.applier,
+            repairer: &self.repairer,
+            next_heartbeat: cx.network.liveness.next_number(),
+            log: cx.storage.reader(),
+            clients: cx.network.clients(),
+            outbox: cx.outbox,
+            effects: &mut cx.scratch.effects,
+            clock: cx.clock,
+            cluster_tag: cx.cluster.tag,
+            began_round: false,
+        };
+        let result = call(&mut reader);
+        if reader.began_round {
             self.process_effects(cx, AppendSource::None);
         }
         result
-    }
-
-    /// Resumes the request that waited for a read round. Returns the read if it must start a new round.
-    fn end_round(&mut self, cx: &mut Context<'_>, round: u64, outcome: ReadOutcome) -> Option<PendingRead> {
-        match (self.reads.end_round(round)?, outcome) {
-            (RoundWaiter::Read(read), _) => {
-                return self.with_reader(cx, |reader, cx| reader.end_round(cx, read, outcome));
-            }
-            (RoundWaiter::Rejection(reply_to, error), ReadOutcome::At(_)) => cx.respond(reply_to, Err(error)),
-            (RoundWaiter::Operation(reply_to, awaited), ReadOutcome::At(_)) => {
-                let response = OperationRules::of(&mut self.replica).response_for(cx.clock, awaited);
-                cx.respond(reply_to, response);
-            }
-            (request, ReadOutcome::NotLeader) => {
-                let error = cx.not_leader(self.id, self.replica.leader());
-                request.fail(cx, error);
-            }
-        }
-        None
     }
 
     /// Drops the readers for which `is_gone` returns `true`. Returns whether other reads still wait.
@@ -614,11 +485,7 @@ impl PartitionReplica {
         }
         let applied_on_commit = cx.scratch.effects.committed.is_some();
         self.process_effects(cx, AppendSource::None);
-        while let Some(out) = self.writer.pop_sendable() {
-            if self.replica.release(&out.message) {
-                cx.send_asserting(&self.replica, out);
-            }
-        }
+        self.writer.send_deferred(&self.replica, &mut cx.network.peers());
         if !applied_on_commit {
             self.apply(cx);
         }
@@ -626,7 +493,7 @@ impl PartitionReplica {
 
     /// Retries the log writes that waited for room in the WAL. Returns whether any still wait.
     pub(crate) fn retry_blocked_writes(&mut self, cx: &mut Context<'_>) -> bool {
-        self.writer.retry_blocked(cx, self.id)
+        self.writer.retry_blocked(&mut cx.partition_wal(self.id))
     }
 
     /// Handles a WAL read that failed because it found corruption, or because the WAL cannot serve it now.
@@ -650,7 +517,7 @@ impl PartitionReplica {
     pub(crate) fn on_corruption_found(&mut self, cx: &mut Context<'_>, range: CorruptRange, location: &str) {
         self.repairer.record_location(location);
         self.replica.record_applied(self.applier.applied_or_floor());
-        self.repairer.mark_corrupt(RepairContext::of(&mut self.replica, cx), range);
+        self.repair_handler(cx).mark_corrupt(range);
         if self.is_corrupt() {
             cx.outbox.report_corrupt(self.id);
         }
@@ -680,50 +547,28 @@ impl PartitionReplica {
         MachineDriver { replica: &mut self.replica, applier: &mut self.applier }
     }
 
+    #[inline]
+    pub(crate) fn machine(&self) -> MachineView<'_> {
+        MachineView { replica: &self.replica, applier: &self.applier }
+    }
+
     /// Applies committed entries as far as the shard's apply budget allows, and resumes the appends and reads that
     /// waited for them.
     #[inline]
     pub(crate) fn apply(&mut self, cx: &mut Context<'_>) {
-        self.machine_driver().advance(cx);
-        let applied = self.applier.processed_to();
-        let limit = self.replica.applicable_after(applied);
-        match self.applier.machine() {
-            Some(_) => {
-                let may_read = self.read_retry_at.is_none();
-                self.machine_driver().apply_up_to(cx, limit, may_read);
-            }
-            None if self.is_corrupt() => self.skip_corrupt_entries(),
-            None => self.applier.record_applicable(limit),
-        }
-        if self.applier.has_committed_waiters() {
-            self.applier.acknowledge_unapplied(&self.replica, cx);
-        }
+        let may_read = self.read_retry_at.is_none();
+        self.machine_driver().apply_committed(&mut cx.apply_ports(), may_read);
         if self.reads.parked_count() > 0 {
-            self.wake_readers(cx);
+            while self.with_reader(cx, |reader| reader.wake()) {}
         }
-    }
-
-    /// Advances the applied index past corrupt entries. Without a state machine, nothing needs the bytes of a committed
-    /// entry whose effect is known, so such an entry does not hold back the low-water mark.
-    fn skip_corrupt_entries(&mut self) {
-        let last_known =
-            self.replica.log().first_unusable().map_or(self.replica.watermarks().high_water, Index::prev);
-        let applied = self.applier.processed_to().max(last_known);
-        self.applier.record_applicable(self.replica.applicable_after(applied));
-    }
-
-    fn wake_readers(&mut self, cx: &mut Context<'_>) {
-        while self.with_reader(cx, |reader, cx| reader.wake(cx)) {}
     }
 
     /// Handles a completed disk read for the state machine. `range` is `None` if the read failed; it is then retried
     /// later.
     pub(crate) fn on_apply_read(&mut self, cx: &mut Context<'_>, range: Option<RecordRange>) {
-        self.applier.set_reading(false);
-        if let Some(range) = range {
-            if self.applier.is_next_range(&range) {
-                self.machine_driver().apply_range(cx, range);
-            }
+        let has_succeeded = range.is_some();
+        self.machine_driver().on_read(&mut cx.apply_ports(), range);
+        if has_succeeded {
             self.apply(cx);
         }
     }
@@ -732,28 +577,6 @@ impl PartitionReplica {
     /// restored.
     pub(crate) fn core(&self) -> Option<&Core> {
         self.applier.core_machine().map(CoreMachine::core)
-    }
-
-    pub(crate) fn stall(&self) -> Option<&CoreStall> {
-        self.applier.stall()
-    }
-
-    /// Whether the state machine is being opened or restored.
-    pub(crate) fn is_restoring(&self) -> bool {
-        self.applier.is_restoring() || self.is_missing_state()
-    }
-
-    /// Whether the state machine cannot apply entries until a peer sends a snapshot or an operator intervenes.
-    pub(crate) fn is_machine_blocked(&self) -> bool {
-        self.applier.blocked_reason(&self.replica).is_some()
-    }
-
-    /// Whether the state machine waits for a peer's snapshot, because neither the log nor this node's snapshot can restore it.
-    ///
-    /// The replica cannot rebuild the state in the meantime, so the commit of a new append must not depend on it (see
-    /// `truncate_to_committed` in `peers`). It also does not stand for election.
-    pub(crate) fn is_missing_state(&self) -> bool {
-        self.replica.status().environment.missing_state
     }
 
     /// Records whether any node runs a state machine for this partition. If one does and this node does not, this
@@ -799,15 +622,13 @@ impl PartitionReplica {
     pub(crate) fn enforce_retention(&mut self, cx: &mut Context<'_>) {
         let (id, now) = (self.id, cx.clock.now);
         // A full disk is no reason to wait, because advancing the log start frees space.
-        let may_write = !self.writer.is_blocked() && (cx.wal.is_full() || cx.wal.room() > 0);
+        let may_write = !self.writer.is_blocked() && (cx.storage.wal.is_full() || cx.storage.wal.room() > 0);
         let PartitionReplica { replica, applier, retainer, repairer, copies, .. } = self;
         let view = RetentionView { replica, applier, repairer, copies };
-        retainer.observe_space(view.replica, now, cx.wal.is_short_of_space(), cx.wal.is_full());
-        retainer.set_lag_limit(cx.wal.lag_bytes_max());
-        retainer.prune_fetchers(view, now);
+        retainer.observe_wal(view, cx.storage.wal, now);
         if may_write
             && retainer.begin_check(view, now)
-            && !CatalogProgress::of(&self.replica).lags_catalog(cx)
+            && !CatalogProgress::of(&self.replica).lags_catalog(cx.cluster.catalog, cx.storage.wal.is_full())
             && self.replica.handle(cx.clock, Input::ApplyRetention, &mut cx.scratch.effects)
         {
             let start = self.replica.log().newest_state().start();
@@ -816,7 +637,7 @@ impl PartitionReplica {
         }
         let PartitionReplica { replica, applier, retainer, repairer, copies, .. } = self;
         let view = RetentionView { replica, applier, repairer, copies };
-        let first_being_read = || cx.reads.first_client_read_index(id);
+        let first_being_read = || cx.storage.reads.first_client_read_index(id);
         if let Some(first) = retainer.next_low_water(view, now, first_being_read) {
             self.handle(cx, Input::RaiseLowWater(first));
         }

@@ -1,24 +1,26 @@
-//! Dispatches client requests at a replica, and handles membership changes and leadership transfers. Appends and
-//! operations are in `is_write`, and reads are in `reads`.
+//! Routes client requests to the parts of a replica, and acts on the outcomes that the parts return.
 
-use super::backpressure::Blocked;
-use super::log_writer::AppendSource;
-use super::recovery::RecoveryHandler;
-use super::stall::CoreStall;
-use super::transfer::{WAITING_MAX, client_reason};
-use super::writes::reject_oversized;
-use super::{AwaitedEntry, Context, PartitionReplica, Waiter, deletions, state_copies};
-use crate::mailbox::inbox::RETRY_AFTER;
+use super::PartitionReplica;
+use super::apply::{AwaitedEntry, Waiter};
+use super::context::Context;
+use super::members::{RecoveryHandler, change_error, client_reason, is_last_copy, requested_change};
+use super::read::{AwaitedReply, RoundWaiter};
+use super::rejections::request_error;
+use super::write::{
+    AppendBatch, AppendSource, Appender, Blocked, CatalogProgress, OperationHandler, PartitionWal,
+    WriteOutcome, admit_deletion, deletion_bytes, reject_oversized,
+};
 use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::request::{
-    Admin, AdminReply, ConsistencyLevel, InvalidReason, Operation, Read, Reply, Request, RequestError, Until,
-    Write,
+    Admin, AdminReply, ConsistencyLevel, InvalidReason, Operation, Read, Reply, Request, RequestError,
+    Response, Until, Write,
 };
 use crate::services::PendingRead;
-use tidelog_consensus::{ChangeRejected, MembershipChange, TransferError};
-use tidelog_metadata::Command;
+use bytes::Bytes;
+use tidelog_consensus::{ChangeRejected, MembershipChange, Proposal, Rejection, TransferError};
+use tidelog_metadata::{DesiredState, InitialCursors};
 use tidelog_protocol::COALESCED_RECORD_BYTES_MAX;
-use tidelog_types::{Index, NodeId};
+use tidelog_types::{Authority, NodeId, Offset, record};
 
 impl PartitionReplica {
     /// Whether a request writes to the log of a leader. Only such a request may have to wait for room in the WAL.
@@ -36,12 +38,6 @@ impl PartitionReplica {
         self.replica.status().awaits_settings && self.replica.is_leader()
     }
 
-    /// Whether a state machine produces a result for each entry, on this node or on another.
-    #[inline]
-    pub(super) fn partition_has_machine(&self) -> bool {
-        self.applier.machine().is_some() || self.replica.status().environment.is_log_only
-    }
-
     /// The number of appends that are guaranteed to get the same admission decision here. A client's coalesced appends
     /// must be split into single appends if there are more.
     #[inline]
@@ -49,7 +45,7 @@ impl PartitionReplica {
         let settings = self.replica.log().newest_state().settings();
         let has_limit = settings.quota_bytes.is_some()
             || (settings.record_bytes_max as usize) < COALESCED_RECORD_BYTES_MAX;
-        if (self.partition_has_machine() || has_limit) && self.replica.is_leader() {
+        if (self.machine().runs_on_any_node() || has_limit) && self.replica.is_leader() {
             0
         } else {
             self.replica.remaining_append_capacity(self.applier.waiting_count())
@@ -60,8 +56,8 @@ impl PartitionReplica {
     /// number of requests handled, which is at least 1.
     ///
     /// # Errors
-    /// Fails if the first request has to wait, which happens only if [`Self::writes`] is true for it. A replica that is
-    /// not the leader rejects writes immediately, regardless of the state of its disk.
+    /// Fails if the first request has to wait, which happens only if [`Self::is_leader_write`] is true for it. A
+    /// replica that is not the leader rejects writes immediately, regardless of the state of its disk.
     pub(crate) fn handle_requests(
         &mut self,
         cx: &mut Context<'_>,
@@ -69,15 +65,16 @@ impl PartitionReplica {
     ) -> Result<usize, Blocked> {
         let first = &mut queue[0];
         if self.is_leader_write(&first.request)
-            && let Err(blocked) = first.check_room(&self.writer, cx.wal)
+            && let Err(blocked) = first.check_room(&self.writer, cx.storage.wal)
         {
-            let bytes = cx.wal.is_full().then(|| deletions::deletion_bytes(&first.request)).flatten();
-            if let Err(error) = deletions::admit(cx, &self.writer, bytes.ok_or(blocked)?) {
+            let bytes = cx.storage.wal.is_full().then(|| deletion_bytes(&first.request)).flatten();
+            let (bytes, budget) = (bytes.ok_or(blocked)?, &mut *cx.storage.full_disk_budget);
+            if let Err(error) = admit_deletion(cx.storage.wal, &self.writer, budget, cx.clock.now, bytes) {
                 cx.respond(first.take_reply_to(), Err(error));
                 return Ok(1);
             }
         }
-        self.heartbeats().refresh(cx.liveness, cx.clock);
+        self.heartbeats().refresh(cx.network.liveness, cx.clock);
         let is_leader = self.replica.is_leader();
         if is_leader && matches!(first.request, Request::Write(Write::Append { .. })) {
             return Ok(self.append(cx, queue));
@@ -89,20 +86,26 @@ impl PartitionReplica {
             }
             Request::Write(_) if !is_leader => self.redirect_to_leader(cx, reply_to),
             Request::Write(Write::OpenSession { key, terms, .. }) => {
-                self.open_session(cx, reply_to, key, terms)
+                let outcome = self.operation_handler(cx).open_session(key, terms);
+                self.conclude_write(cx, reply_to, outcome);
             }
             Request::Write(Write::Operate { operation, principal, .. }) => {
-                self.handle_operation(cx, reply_to, operation, principal)
+                let waiting_rounds = self.reads.round_count();
+                let outcome = self.operation_handler(cx).operate(operation, principal, waiting_rounds);
+                self.conclude_write(cx, reply_to, outcome);
             }
-            Request::Write(Write::Import { ref entries, .. }) => self.import(cx, reply_to, entries),
+            Request::Write(Write::Import { ref entries, .. }) => {
+                let outcome = self.import(cx, entries);
+                self.conclude_write(cx, reply_to, outcome);
+            }
             Request::Read(Read::Records { from, to, bytes_max, consistency, wait_policy, .. }) => {
                 let defaults = PendingRead::new(cx.clock.now, reply_to, consistency, wait_policy);
                 let read = PendingRead { from, to, bytes_max: bytes_max as usize, ..defaults };
-                self.with_reader(cx, |reader, cx| reader.read(cx, read));
+                self.with_reader(cx, |reader| reader.read(read));
             }
             Request::Read(Read::Query { consistency, .. })
                 if consistency != ConsistencyLevel::Local
-                    && let Some(stall) = self.stall() =>
+                    && let Some(stall) = self.machine().stall() =>
             {
                 cx.respond(reply_to, Err(stall.rejection()));
             }
@@ -114,35 +117,35 @@ impl PartitionReplica {
                 };
                 let defaults = PendingRead::new(cx.clock.now, reply_to, consistency, wait_policy);
                 let read = PendingRead { wait_condition: awaits, query: Some(query.clone()), ..defaults };
-                self.with_reader(cx, |reader, cx| reader.read(cx, read));
+                self.with_reader(cx, |reader| reader.read(read));
             }
             Request::Admin(Admin::Reconfigure {
-                expected_configuration: expect,
-                ref voters,
-                ref learners,
-                ..
+                expected_configuration, ref voters, ref learners, ..
             }) => {
-                self.reconfigure(cx, reply_to, expect, voters.clone(), learners.clone());
+                let (voters, learners) = (voters.clone(), learners.clone());
+                let change = requested_change(
+                    &self.replica,
+                    cx.network.addresses,
+                    expected_configuration,
+                    voters,
+                    learners,
+                );
+                // If the change is rejected, the error has already been sent as the response.
+                _ = self.change_members(cx, reply_to, &change);
             }
             Request::Admin(Admin::Transfer { to, .. }) => self.request_transfer(cx, reply_to, to),
             Request::Admin(Admin::Forget { .. }) => {
-                let is_last_copy = state_copies::is_last_copy(self, cx.catalog);
-                if RecoveryHandler::of(&mut self.replica).forget(cx, reply_to, is_last_copy) {
+                let is_last_copy = is_last_copy(self.machine(), cx.cluster.catalog);
+                if self.recover(cx, reply_to, |it| it.forget(is_last_copy)) {
                     self.process_effects(cx, AppendSource::None);
                 }
             }
             Request::Admin(Admin::PrepareRecovery { generation, chosen, .. }) => {
-                RecoveryHandler::of(&mut self.replica).prepare(cx, reply_to, generation, chosen);
+                self.recover(cx, reply_to, |it| it.prepare(generation, chosen));
                 self.process_effects(cx, AppendSource::None);
             }
-            Request::Admin(Admin::Recover { end, prepared, retained: ref retained_nodes, .. }) => {
-                if RecoveryHandler::of(&mut self.replica).recover_as_sole_voter(
-                    cx,
-                    reply_to,
-                    end,
-                    prepared,
-                    retained_nodes,
-                ) {
+            Request::Admin(Admin::Recover { end, prepared, ref retained, .. }) => {
+                if self.recover(cx, reply_to, |it| it.recover_as_sole_voter(end, prepared, retained)) {
                     self.process_effects(cx, AppendSource::None);
                 }
             }
@@ -157,49 +160,138 @@ impl PartitionReplica {
         Ok(1)
     }
 
-    /// Returns the error for a command of the consistent core that must be rejected. A stalled leader accepts only the
-    /// command that skips its failed entry, and no other leader accepts a skip.
-    pub(crate) fn command_rejection(&self, command: &Command) -> Option<RequestError> {
-        match (self.stall(), command) {
-            _ if !self.replica.is_leader() => None,
-            (Some(stall), Command::Skip(index)) if stall.index() == *index => None,
-            (_, Command::Skip(index)) => Some(RequestError::invalid(
-                InvalidReason::NotPermitted,
-                format!(
-                    "the leader of the consistent core has not failed at entry {index}: see `tidelog status`"
-                ),
-            )),
-            (stall, _) => stall.map(CoreStall::rejection),
+    /// Rejects a request that only the leader can handle.
+    fn redirect_to_leader(&self, cx: &mut Context<'_>, reply_to: ReplyTo) {
+        let (mut clients, rejection) = (cx.network.clients(), self.replica.status().redirect);
+        let error = request_error(&self.replica, &self.repairer, &clients, rejection, None);
+        clients.respond(reply_to, Err(error));
+    }
+
+    // --- writes ---------------------------------------------------------------------------------------------
+
+    /// On a leader, proposes the appends at the front of `queue` as one batch, and returns how many it consumed.
+    #[inline]
+    fn append(&mut self, cx: &mut Context<'_>, queue: &mut [QueuedRequest]) -> usize {
+        let appender = Appender {
+            id: self.id,
+            replica: &mut self.replica,
+            writer: &mut self.writer,
+            applier: &mut self.applier,
+            log: PartitionWal::new(cx.storage.wal, cx.outbox, cx.cluster.tag, self.id),
+            clients: cx.network.clients(),
+            granted_tokens: cx.cluster.granted_tokens,
+            effects: &mut cx.scratch.effects,
+            clock: cx.clock,
+        };
+        let AppendBatch { consumed, unanswered } = appender.append(queue);
+        if let Some((requests, outcome)) = unanswered {
+            for request in &mut queue[requests] {
+                self.conclude_write(cx, request.take_reply_to(), outcome.clone());
+            }
+        }
+        self.process_effects(cx, AppendSource::None);
+        consumed
+    }
+
+    fn operation_handler<'a>(&'a mut self, cx: &'a mut Context<'_>) -> OperationHandler<'a> {
+        OperationHandler {
+            id: self.id,
+            replica: &mut self.replica,
+            writer: &self.writer,
+            wal: cx.storage.wal,
+            full_disk_budget: cx.storage.full_disk_budget,
+            cluster: cx.cluster,
+            effects: &mut cx.scratch.effects,
+            clock: cx.clock,
         }
     }
 
-    // --- members --------------------------------------------------------------------------------------------
+    /// Proposes and writes the entries from a backup, up to the first one that is rejected.
+    fn import(&mut self, cx: &mut Context<'_>, entries: &Bytes) -> WriteOutcome {
+        for entry in record::records(entries) {
+            let Ok((_, header, payload)) = entry else { return WriteOutcome::Failed(RequestError::Checksum) };
+            match self.operation_handler(cx).import(&header, payload) {
+                Ok(Some(ref meta)) => {
+                    let payload = &entries.slice_ref(payload);
+                    self.process_effects(cx, AppendSource::Proposal { meta, payload });
+                }
+                Ok(None) => {}
+                Err(rejection) => return WriteOutcome::Rejected(rejection, None),
+            }
+        }
+        WriteOutcome::Admitted(AwaitedReply::Bounds)
+    }
 
-    /// Handles a request to change the membership. All members must be on known nodes.
-    fn reconfigure(
+    /// Responds to a write request, or hands it to the part in which it waits for its response.
+    fn conclude_write(&mut self, cx: &mut Context<'_>, reply_to: ReplyTo, outcome: WriteOutcome) {
+        let now = cx.clock.now;
+        let request = match outcome {
+            WriteOutcome::Proposed(ref meta, awaited) => {
+                cx.network.clients().record_arrival(now, &reply_to);
+                self.applier.await_new(meta.position, Waiter::new(reply_to, awaited, now));
+                return self.process_effects(cx, AppendSource::Proposal { meta, payload: &Bytes::new() });
+            }
+            WriteOutcome::Duplicate(position, awaited) => {
+                self.publisher.raise_high_water(self.replica.watermarks().high_water);
+                let waiter = Waiter::new(reply_to, awaited, now);
+                self.applier.await_existing(&self.replica, position, waiter, &mut cx.apply_ports());
+                return self.process_effects(cx, AppendSource::None);
+            }
+            WriteOutcome::Admitted(awaited) => RoundWaiter::Operation(reply_to, awaited),
+            WriteOutcome::Rejected(rejection, offset) => {
+                // This request may have ended a leadership transfer that had timed out.
+                self.process_effects(cx, AppendSource::None);
+                let error =
+                    request_error(&self.replica, &self.repairer, &cx.network.clients(), rejection, offset);
+                if !rejection.needs_confirmation() {
+                    return cx.respond(reply_to, Err(error));
+                }
+                RoundWaiter::Rejection(reply_to, error)
+            }
+            WriteOutcome::FailedIfCommitted(error) => RoundWaiter::Rejection(reply_to, error),
+            WriteOutcome::Failed(error) => return cx.respond(reply_to, Err(error)),
+        };
+        self.with_reader(cx, |reader| reader.await_confirmation(request));
+        // The effects may include an operation's entry, or an entry whose timestamp proves that a session has expired.
+        self.process_effects(cx, AppendSource::None);
+    }
+
+    /// On a leader, proposes the deletion or the settings that the catalog specifies, unless the log already has them.
+    /// A rejection is ignored, because the caller repeats the call until the desired state is
+    /// [reached](CatalogProgress::committed_state).
+    ///
+    /// A partition that was added to an existing log writes its inherited `cursors` before its first settings, and
+    /// therefore before any record.
+    pub(crate) fn propose_desired_state(
         &mut self,
         cx: &mut Context<'_>,
-        reply_to: ReplyTo,
-        expect: Index,
-        voters: Vec<NodeId>,
-        learners: Vec<NodeId>,
+        desired: &DesiredState,
+        cursors: Option<&InitialCursors>,
     ) {
-        let current = self.replica.configuration();
-        let new_nodes = voters.iter().chain(&learners).filter(|node| current.member(**node).is_none());
-        let joined_nodes = new_nodes.filter_map(|node| cx.addresses.joined_node(*node)).collect();
-        // If the change is rejected, the error has already been sent as the response.
-        _ = self.change_members(
-            cx,
-            reply_to,
-            &MembershipChange {
-                expected_index: expect,
-                voters,
-                learners,
-                joined_nodes,
-                always_append: false,
-            },
-        );
+        let proposal = CatalogProgress::of(&self.replica).next_proposal(desired);
+        let Some(proposal) = proposal.filter(|_| !self.writer.is_blocked()) else { return };
+        self.heartbeats().refresh(cx.network.liveness, cx.clock);
+        let cursors = cursors.filter(|_| self.replica.status().awaits_settings && !desired.deleted);
+        for (&name, &expiry_ms) in cursors.into_iter().flatten() {
+            let cursor = Proposal::Cursor {
+                name,
+                at: Some(Offset::ZERO.into()),
+                expiry_ms,
+                authority: Authority::None,
+            };
+            let admitted = self.replica.propose(cx.clock, cursor, &mut cx.scratch.effects);
+            self.process_effects(cx, AppendSource::None);
+            if admitted.is_err_and(|rejection| rejection != Rejection::CursorsFull)
+                || self.writer.is_blocked()
+            {
+                return;
+            }
+        }
+        _ = self.replica.propose(cx.clock, proposal, &mut cx.scratch.effects);
+        self.process_effects(cx, AppendSource::None);
     }
+
+    // --- members --------------------------------------------------------------------------------------------
 
     /// Proposes a membership change. The response is sent when the new configuration is committed.
     pub(crate) fn change_members(
@@ -209,14 +301,19 @@ impl PartitionReplica {
         change: &MembershipChange,
     ) -> Result<(), ChangeRejected> {
         // The peers of a quiesced partition are in contact only through shard heartbeats.
-        self.heartbeats().refresh(cx.liveness, cx.clock);
+        self.heartbeats().refresh(cx.network.liveness, cx.clock);
         let (members, connected) =
-            ((&*change.voters, &*change.learners), |node| cx.liveness.is_connected(node, self.id));
-        let copy_check =
-            state_copies::check_membership_change(self, cx.clock.now, members, cx.catalog, &connected);
+            ((&*change.voters, &*change.learners), |node| cx.network.liveness.is_connected(node, self.id));
+        let copy_check = self.copies.check_membership_change(
+            self.machine(),
+            cx.clock.now,
+            members,
+            cx.cluster.catalog,
+            &connected,
+        );
         let result = self.replica.propose_members(cx.clock, change, copy_check, &mut cx.scratch.effects);
         if matches!(result, Err(ChangeRejected::TooFewStateCopies { .. })) {
-            state_copies::probe(self, cx);
+            self.probe_state_copies(cx);
         }
         match result {
             Ok(position) if position.index <= self.replica.watermarks().high_water => {
@@ -224,42 +321,38 @@ impl PartitionReplica {
             }
             Ok(position) => {
                 tracing::info!(partition = %self.id, entry = %position.index, voters = ?change.voters, learners = ?change.learners, "membership change proposed");
-                self.applier.await_new(
-                    position,
-                    Waiter { reply_to, kind: AwaitedEntry::Members, request_count: 1, since: cx.clock.now },
-                );
+                self.applier.await_new(position, Waiter::new(reply_to, AwaitedEntry::Members, cx.clock.now));
                 self.process_effects(cx, AppendSource::None);
             }
-            Err(ChangeRejected::NotLeader { hint }) => {
-                let error = cx.not_leader(self.id, hint);
-                cx.respond(reply_to, Err(error));
-            }
             Err(ref rejected) => {
-                let (current, is_retryable) =
-                    (self.replica.log().configured_at().index, rejected.is_retryable());
-                cx.respond(
-                    reply_to,
-                    Err(RequestError::MembersUnchanged {
-                        current,
-                        retryable: is_retryable,
-                        reason: rejected.to_string(),
-                    }),
-                );
+                let error = change_error(&self.replica, &cx.network.clients(), rejected);
+                cx.respond(reply_to, Err(error));
             }
         }
         result.map(drop)
+    }
+
+    /// Runs an operator's request to a replica that has lost its quorum or its membership, and responds to it. Returns
+    /// whether it has succeeded. The caller executes the protocol's effects.
+    fn recover(
+        &mut self,
+        cx: &mut Context<'_>,
+        reply_to: ReplyTo,
+        request: impl FnOnce(&mut RecoveryHandler<'_>) -> Response,
+    ) -> bool {
+        let response =
+            request(&mut RecoveryHandler::new(&mut self.replica, cx.clock, &mut cx.scratch.effects));
+        let has_succeeded = response.is_ok();
+        cx.respond(reply_to, response);
+        has_succeeded
     }
 
     // --- leadership transfers -------------------------------------------------------------------------------
 
     /// Handles a request to transfer the leadership to `to`, or to the most suitable voter if `to` is `None`.
     fn request_transfer(&mut self, cx: &mut Context<'_>, reply_to: ReplyTo, to: Option<NodeId>) {
-        let (leader, generation) = (self.replica.leader(), self.replica.generation());
-        if let Some(leader) = leader.filter(|node| self.replica.is_leader() && to == Some(*node)) {
-            return cx.respond(reply_to, Ok(Reply::Admin(AdminReply::Transferred { leader, generation })));
-        }
-        if self.transfers.waiter_count() >= WAITING_MAX {
-            return cx.respond(reply_to, Err(RequestError::busy(RETRY_AFTER)));
+        if let Some(response) = self.transfers.immediate_response(&self.replica, to) {
+            return cx.respond(reply_to, response);
         }
         match self.begin_transfer(cx, to) {
             Ok(()) => self.transfers.add_waiter(reply_to),
@@ -281,11 +374,11 @@ impl PartitionReplica {
         to: Option<NodeId>,
     ) -> Result<(), TransferError> {
         let previous_target = self.replica.status().transferring_to;
-        self.replica.environment_mut().disk = cx.disk;
-        self.heartbeats().refresh(cx.liveness, cx.clock);
+        self.replica.environment_mut().disk = cx.storage.disk;
+        self.heartbeats().refresh(cx.network.liveness, cx.clock);
         let to = self.replica.transfer(cx.clock, to, &mut cx.scratch.effects)?;
         if previous_target.is_none() {
-            self.transfers.begin(cx, &self.replica, to);
+            self.transfers.begin(&mut cx.network.clients(), &self.replica, to, cx.clock.now);
         }
         self.process_effects(cx, AppendSource::None);
         Ok(())

@@ -1,18 +1,20 @@
-//! Fixtures for the unit tests of a replica's components: logs, records and shard services.
+//! Fixtures for the unit tests of a replica's components: logs, records, and the ports of a shard.
 
-use super::Context;
+use super::ports::{Clients, LogReader, Peers};
 use crate::mailbox::reply_to::ReplyTo;
+use crate::model::address_book::AddressBook;
 use crate::model::retention::RetentionOptions;
 use crate::model::transport::{
-    ClientRef, ClientTransport, PeerMessage, PeerShard, PeerTransport, ShardHeartbeat,
+    ClientRef, ClientTransport, PeerBody, PeerMessage, PeerShard, PeerTransport, ShardHeartbeat,
 };
 use crate::request::Response;
-use crate::services::{BatchDelay, Liveness, ReadScheduler};
+use crate::services::{BatchDelay, ReadScheduler, WalLoad};
 use std::time::Duration;
-use tidelog_consensus::{Config, Configuration, Replica, RestoredState};
+use tidelog_consensus::{Config, Configuration, Effects, Input, LogOpKind, Replica, RestoredState};
+use tidelog_sim::SimIo;
 use tidelog_types::{
     Clock, EntryMeta, Generation, Incarnation, Index, Monotonic, NodeId, Offset, PartitionId, Position,
-    RecordHeader, RecordKind, ShardId, WallMs,
+    RecordHeader, RecordKind, ShardId, Ticket, WallMs,
 };
 use tidelog_wal::{LostEntries, Options, RecordRange, Replay, Wal};
 
@@ -56,11 +58,28 @@ pub(super) fn follower(extend_log: impl FnOnce(&mut RestoredState)) -> Replica {
     (1..=10).for_each(|index| log.entry(&header(index).meta()));
     log.high_water(Index(10));
     extend_log(&mut log);
+    replica(3, log)
+}
+
+/// Returns the leader of a new partition with one voter. `write` gets the log writes of its election, which count as
+/// durable immediately.
+pub(super) fn leader(mut write: impl FnMut(Ticket, &LogOpKind)) -> Replica {
+    let (mut replica, mut effects) = (replica(1, RestoredState::new()), Effects::default());
+    replica.handle(CLOCK, Input::FirstCampaign, &mut effects);
+    while let Some(ticket) = effects.log_ops.last().map(|op| op.ticket) {
+        std::mem::take(&mut effects).log_ops.iter().for_each(|op| write(op.ticket, &op.kind));
+        replica.on_durable(CLOCK, ticket, &mut effects);
+    }
+    assert!(replica.is_leader(), "the only voter wins its election");
+    replica
+}
+
+fn replica(voters: u64, log: RestoredState) -> Replica {
     let second = Duration::from_secs(1);
     let config = Config {
         node: NodeId(1),
         partition: ID,
-        configuration: Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]),
+        configuration: Configuration::new((1..=voters).map(NodeId).collect()),
         election_timeout: second,
         stall_timeout: 2 * second,
         heartbeat: second / 10,
@@ -88,65 +107,82 @@ pub(super) fn retention(follower_bytes: u64) -> RetentionOptions {
     }
 }
 
-/// The services of a shard that has an empty WAL and no peers.
-#[derive(Default)]
-pub(super) struct Services {
+/// An empty WAL on a simulated disk.
+pub(super) struct TestWal {
+    pub(super) wal: Wal,
     pub(super) reads: ReadScheduler,
-    transport: RecordingTransport,
+    load: WalLoad,
+    io: SimIo,
 }
 
-impl Services {
-    /// Calls `call` with a context at the time [`CLOCK`].
-    pub(super) fn with_context<T>(&mut self, call: impl FnOnce(&mut Context<'_>) -> T) -> T {
-        let world = tidelog_sim::World::new(1);
-        let mut io = world.boot(1);
+impl Default for TestWal {
+    fn default() -> TestWal {
+        let mut io = tidelog_sim::World::new(1).boot(1);
         let options = Options::new("/data/wal", NodeId(1), ShardId(0), Incarnation(7));
         let options = Options { segment_bytes: 192 << 10, batch_bytes_max: 64 << 10, ..options };
-        let (mut wal, ..) = Wal::open(&mut io, options, &mut NoopReplay).unwrap();
-        call(&mut Context {
-            io: &mut io,
-            wal: &mut wal,
-            transport: &mut self.transport,
-            reads: &mut self.reads,
-            batch_delay: &mut BatchDelay::new(Duration::ZERO, Duration::ZERO, 1),
-            liveness: &mut Liveness::new(Duration::from_millis(100), Duration::from_secs(1), None),
-            load: &Default::default(),
-            apply_budget: &mut Default::default(),
-            full_disk_budget: &mut Default::default(),
-            granted_tokens: &Default::default(),
-            catalog: None,
-            outbox: &mut Default::default(),
-            scratch: &mut Default::default(),
-            clock: CLOCK,
-            disk: Default::default(),
-            cluster: 0,
-            addresses: &Default::default(),
-        })
-    }
-
-    /// The responses that were sent to clients.
-    pub(super) fn responses(&self) -> &[Response] {
-        &self.transport.0
+        let (wal, ..) = Wal::open(&mut io, options, &mut NoopReplay).unwrap();
+        TestWal { wal, reads: ReadScheduler::default(), load: WalLoad::default(), io }
     }
 }
 
-/// A transport without peers that records the responses to clients.
-#[derive(Default)]
-struct RecordingTransport(Vec<Response>);
+impl TestWal {
+    pub(super) fn reader(&mut self) -> LogReader<'_> {
+        LogReader::new(&mut self.io, &mut self.wal, &self.load, &mut self.reads)
+    }
+}
 
-impl PeerTransport for RecordingTransport {
-    fn send(&mut self, _: NodeId, _: PeerMessage) -> bool {
-        false
+/// Clients that record their responses.
+pub(super) struct TestClients {
+    responses: Responses,
+    batch_delay: BatchDelay,
+    addresses: AddressBook,
+}
+
+impl Default for TestClients {
+    fn default() -> TestClients {
+        let batch_delay = BatchDelay::new(Duration::ZERO, Duration::ZERO, 1);
+        TestClients { responses: Responses(Vec::new()), batch_delay, addresses: AddressBook::default() }
+    }
+}
+
+impl TestClients {
+    pub(super) fn port(&mut self) -> Clients<'_> {
+        Clients::new(&mut self.responses, &mut self.batch_delay, &self.addresses)
+    }
+
+    pub(super) fn responses(&self) -> &[Response] {
+        &self.responses.0
+    }
+}
+
+struct Responses(Vec<Response>);
+
+impl ClientTransport for Responses {
+    fn respond(&mut self, _: ClientRef, response: Response) {
+        self.0.push(response);
+    }
+}
+
+/// Peers that accept and record every message.
+#[derive(Default)]
+pub(super) struct TestPeers {
+    pub(super) sent: Vec<PeerBody>,
+}
+
+impl TestPeers {
+    pub(super) fn port(&mut self) -> Peers<'_> {
+        Peers::new(self)
+    }
+}
+
+impl PeerTransport for TestPeers {
+    fn send(&mut self, _: NodeId, message: PeerMessage) -> bool {
+        self.sent.push(message.message);
+        true
     }
     fn send_heartbeat(&mut self, _: PeerShard, _: ShardHeartbeat) {}
     fn send_capacity(&self, _: NodeId, _: PartitionId) -> usize {
-        0
-    }
-}
-
-impl ClientTransport for RecordingTransport {
-    fn respond(&mut self, _: ClientRef, response: Response) {
-        self.0.push(response);
+        usize::MAX
     }
 }
 

@@ -13,7 +13,7 @@ const RECOVER_PLAN_COMMAND: &str = "tidelog recover plan";
 /// Returns the reason why a replica that has a leader makes no progress. Unlike [`wait_status`], this is cheap.
 pub(crate) fn stall_reason(local: &PartitionReplica, now: Monotonic) -> Option<&'static str> {
     let is_hung = local.applier.machine().is_some_and(|machine| machine.stalled_for(now).is_some());
-    if is_hung || local.is_machine_blocked() || local.stall().is_some() {
+    if is_hung || local.machine().is_blocked() || local.machine().stall().is_some() {
         return Some("its state machine applies nothing");
     }
     let since = local.replicator.uncommitted_since()?;
@@ -76,7 +76,7 @@ pub(crate) fn wait_status(
             ),
             format!("tidelog partition forget {partition} {node}"),
         ),
-        None if local.is_missing_state() => (
+        None if local.machine().is_missing_state() => (
             "leader",
             "a leader or a peer with a snapshot, because the state machine needs entries that this log has removed. If no peer has one, stop this node and give it a copy of another replica's state".into(),
             RECOVER_PLAN_COMMAND.into(),

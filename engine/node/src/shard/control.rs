@@ -17,7 +17,7 @@ use crate::model::space::{ShardSpace, SpaceRequirement};
 use crate::model::transport::ReportedExclusion;
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::schedule::Partitions;
-use crate::replica::{CatalogProgress, Context, PartitionReplica, state_copies};
+use crate::replica::{CatalogProgress, Context, PartitionReplica};
 use crate::request::{Admin, Request, RequestError, Response};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -293,11 +293,7 @@ impl ControlHost<'_> {
     ) {
         for id in copy_checks {
             self.with_replicas(io, |replicas, cx| {
-                replicas
-                    .partitions
-                    .get_mut(id)
-                    .into_iter()
-                    .for_each(|leader| state_copies::probe(leader, cx));
+                replicas.partitions.get_mut(id).into_iter().for_each(|leader| leader.probe_state_copies(cx));
             });
         }
         changes.into_iter().for_each(|change| self.propose_members(io, change));
@@ -311,7 +307,7 @@ impl ControlHost<'_> {
         };
         let partition = change.partition();
         let Some(replica) = replicas.touch(partition) else { return };
-        replica.heartbeats().refresh(cx.liveness, cx.clock);
+        replica.heartbeats().refresh(cx.network.liveness, cx.clock);
         if let Some(target) =
             self.control.controller.transfer_target_before_change(cx.clock, &change, &*replica)
             && replica.begin_transfer(&mut cx, Some(target)).is_ok()
@@ -467,11 +463,11 @@ impl ReplicaView for PartitionReplica {
     }
 
     fn has_stopped_state_machine(&self, node: NodeId, clock: Clock) -> bool {
-        state_copies::is_reported_stopped(self, node, clock.now)
+        self.state_copies().is_reported_stopped(self.replica(), node, clock.now)
     }
 
     fn has_state_machine(&self) -> bool {
-        self.applied_end().is_some()
+        self.machine().applied_end().is_some()
     }
 
     fn check_state_copies(
@@ -481,8 +477,8 @@ impl ReplicaView for PartitionReplica {
         map: &PartitionMap,
         is_connected: &dyn Fn(NodeId) -> bool,
     ) -> Result<(), ChangeRejected> {
-        state_copies::check_membership_change(
-            self,
+        self.state_copies().check_membership_change(
+            self.machine(),
             clock.now,
             (&next.voters, &next.learners),
             Some(map),

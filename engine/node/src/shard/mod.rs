@@ -298,12 +298,12 @@ impl Shard {
                             // it.
                             partition.is_corrupt()
                                 && replica.first_blocking_entry().is_some()
-                                && !partition.is_restoring()
-                                || partition.is_machine_blocked()
+                                && !partition.machine().is_restoring()
+                                || partition.machine().is_blocked()
                                 || replica.is_leader()
                                     && watermarks.high_water == replica.watermarks().last
                                     && watermarks.applied == watermarks.high_water
-                                    && !partition.is_restoring()
+                                    && !partition.machine().is_restoring()
                                     && partition.core().is_none_or(|core| is_map_published(core.map()))
                                     && !(replica.status().awaits_settings
                                         && open
@@ -337,7 +337,7 @@ impl Shard {
     /// The reason why the consistent core's state machine has stalled, if it is on this shard and has stalled. Used by
     /// the simulator's checkers.
     pub fn core_failure(&self) -> Option<&str> {
-        Some(&self.state.core()?.stall()?.reason)
+        Some(&self.state.core()?.machine().stall()?.reason)
     }
 
     /// The queues whose limits do not depend on the configuration, for the simulator's checkers.

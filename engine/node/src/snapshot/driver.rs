@@ -220,10 +220,15 @@ impl Snapshots {
                     continue;
                 }
                 // A new snapshot may cover enough for the peer.
-                SnapshotOffer::Unavailable if partition.applied().is_some() => self.schedule(id),
+                SnapshotOffer::Unavailable if partition.machine().applied().is_some() => self.schedule(id),
                 SnapshotOffer::Stream | SnapshotOffer::Unavailable => {}
             }
-            cx.send_snapshot(partition.replica(), from, SnapshotMessage::Unavailable, Vec::new());
+            cx.network.peers().send_snapshot(
+                partition.replica(),
+                from,
+                SnapshotMessage::Unavailable,
+                Vec::new(),
+            );
         }
     }
 
@@ -243,10 +248,10 @@ impl Snapshots {
             self.job.iter().chain(&self.parked).any(|job| job.partition == id)
                 || self.receiver.is_receiving(id)
         };
-        self.remover.run(cx.io, &mut self.tags, |id| partitions.get(id).is_some(), is_busy);
+        self.remover.run(cx.storage.io, &mut self.tags, |id| partitions.get(id).is_some(), is_busy);
         let now = cx.clock.now;
         if let Some(io_duration) = self.last_io_duration.take() {
-            self.resume_at = Some(now.after(self.throttle.pause(cx.load, io_duration)));
+            self.resume_at = Some(now.after(self.throttle.pause(cx.storage.load, io_duration)));
         }
         while self.in_flight.is_none() {
             let Some(job) = &mut self.job else {
@@ -262,7 +267,7 @@ impl Snapshots {
                 // The replica was removed from its partition.
                 let (requesters, close) = (std::mem::take(&mut job.requesters), job.file.close());
                 self.job = None;
-                self.in_flight = close.map(|op| (self.tags.submit(cx.io, op), now));
+                self.in_flight = close.map(|op| (self.tags.submit(cx.storage.io, op), now));
                 for requester in requesters {
                     let reason = "the partition has no replica on this node any more";
                     cx.respond(requester, Err(RequestError::unavailable(UnavailableReason::Other, reason)));
@@ -273,7 +278,7 @@ impl Snapshots {
                 return;
             }
             self.resume_at = Some(now);
-            match job.next_step(&cx.io.buffers(), io_bytes_max(cx.load, now)) {
+            match job.next_step(&cx.storage.io.buffers(), io_bytes_max(cx.storage.load, now)) {
                 JobStep::AwaitChunk => {
                     self.resume_at = None;
                     if self.park_at.take_if(|at| now >= *at).is_none() || self.parked.len() >= PARKED_MAX {
@@ -284,7 +289,7 @@ impl Snapshots {
                 }
                 JobStep::Op(op) => {
                     self.park_at = None;
-                    self.in_flight = Some((self.tags.submit(cx.io, op), now));
+                    self.in_flight = Some((self.tags.submit(cx.storage.io, op), now));
                 }
                 JobStep::WriteMark if !job.is_mark_submitted => {
                     if partition.retention_view().may_write_snapshot_mark(job.covered) {
@@ -330,7 +335,8 @@ impl Snapshots {
         match start {
             SnapshotStart::Started(input) => {
                 tracing::info!(partition = %id, covered = ?input.covered, "snapshot started");
-                let header = SnapshotHeader { partition: id, covered: input.covered, cluster: cx.cluster };
+                let header =
+                    SnapshotHeader { partition: id, covered: input.covered, cluster: cx.cluster.tag };
                 self.job = Some(SnapshotJob::new(&self.data_dir, header, input, requesters, now));
                 self.resume_at = Some(now);
             }

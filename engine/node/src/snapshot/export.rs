@@ -108,9 +108,9 @@ impl Exports {
         let log = replica.replica().log();
         let header = RecordHeader {
             partition: replica.id(),
-            cluster: cx.cluster,
+            cluster: cx.cluster.tag,
             // Two snapshots at the same entry may differ, so a random index distinguishes their chunks.
-            index: Index(cx.io.random()),
+            index: Index(cx.storage.io.random()),
             generation: input.covered.generation,
             timestamp: log.newest_timestamp(),
             ..RecordHeader::of_control(
@@ -203,13 +203,13 @@ impl Drop for ExportStream {
 
 /// If `end` is given, checks that the replica is the leader and has committed the records below `end`.
 fn check_leader(
-    cx: &Context<'_>,
+    cx: &mut Context<'_>,
     replica: &PartitionReplica,
     end: Option<Offset>,
 ) -> Result<(), RequestError> {
     let Some(end) = end else { return Ok(()) };
     if !replica.replica().is_leader() {
-        return Err(cx.not_leader(replica.id(), replica.replica().leader()));
+        return Err(cx.network.clients().not_leader(replica.id(), replica.replica().leader()));
     }
     if replica.bounds().end < end { Err(RequestError::busy(RETRY_AFTER)) } else { Ok(()) }
 }
@@ -221,7 +221,7 @@ fn applied_end(replica: &PartitionReplica) -> Result<Offset, RequestError> {
             "the leader runs no state machine for the partition, and no voter with the state has taken over";
         return Err(RequestError::unavailable(UnavailableReason::NoSnapshot, reason));
     }
-    let Some(applied) = replica.applied_end() else {
+    let Some(applied) = replica.machine().applied_end() else {
         return Err(RequestError::invalid(
             InvalidReason::NoStateMachine,
             "the partition has no state machine",
@@ -233,7 +233,7 @@ fn applied_end(replica: &PartitionReplica) -> Result<Offset, RequestError> {
 /// See [`Export::Applied`].
 fn export_applied(replica: &PartitionReplica) -> Response {
     let offsets = Offsets { start: Offset::ZERO, end: applied_end(replica)? };
-    match replica.machine_blocked_reason() {
+    match replica.machine().no_progress_reason() {
         Some(reason) => Err(RequestError::unavailable(
             UnavailableReason::NoSnapshot,
             format!("the state machine {reason}"),

@@ -244,7 +244,7 @@ impl SnapshotReceiver {
         if let Some((result, io_duration)) = self.io_result.take()
             && let Some(job) = &mut self.job
         {
-            self.resume_at = self.resume_at.max(now.after(self.throttle.pause(cx.load, io_duration)));
+            self.resume_at = self.resume_at.max(now.after(self.throttle.pause(cx.storage.load, io_duration)));
             job.on_completion(result);
             job.process_incoming(cx);
         }
@@ -268,7 +268,7 @@ impl SnapshotReceiver {
                     continue;
                 };
                 job.stage = ReceiveStage::Finished;
-                self.in_flight = Some((tags.submit(cx.io, close), now));
+                self.in_flight = Some((tags.submit(cx.storage.io, close), now));
                 return;
             };
             match &job.stage {
@@ -314,7 +314,7 @@ impl SnapshotReceiver {
                         {
                             job.request_chunk(cx, replica);
                         }
-                        self.in_flight = Some((tags.submit(cx.io, op), now));
+                        self.in_flight = Some((tags.submit(cx.storage.io, op), now));
                     }
                 }
             }
@@ -338,7 +338,7 @@ impl SnapshotReceiver {
         self.job = Some(FetchJob {
             partition: id,
             dir,
-            cluster: cx.cluster,
+            cluster: cx.cluster.tag,
             source: None,
             file: None,
             verifier: SnapshotVerifier::default(),
@@ -397,7 +397,7 @@ impl FetchJob {
                 .generation_at(high_water)
                 .map_or(Position::ZERO, |generation| Position::new(high_water, generation));
             let fetch = SnapshotMessage::Fetch { covered, offset, min_index: above, committed };
-            cx.send_snapshot(replica.replica(), *to, fetch, Vec::new());
+            cx.network.peers().send_snapshot(replica.replica(), *to, fetch, Vec::new());
         }
     }
 
@@ -443,7 +443,7 @@ impl FetchJob {
             return Err(FormatError::Length { bytes: file_bytes, expected_bytes: verifier.offset() });
         }
         let verified_bytes = usize::try_from(verifier.offset() - offset).unwrap_or(usize::MAX);
-        let mut buffer = cx.io.buffers().take(verified_bytes);
+        let mut buffer = cx.storage.io.buffers().take(verified_bytes);
         buffer.copy_from_slice(bytes.get(..verified_bytes).unwrap_or_default());
         let to_chunk = |buffer: Bytes| VerifiedChunk { data: buffer, offset, is_last };
         self.writing = Some(to_chunk(buffer.freeze()));
@@ -464,7 +464,7 @@ impl FetchJob {
         let read = |file| Op::Read {
             file,
             offset: self.verifier.offset(),
-            buffer: cx.io.buffers().take(io_bytes_max(cx.load, cx.clock.now)),
+            buffer: cx.storage.io.buffers().take(io_bytes_max(cx.storage.load, cx.clock.now)),
         };
         Some(match &mut self.stage {
             ReceiveStage::RunOps(ops, next_stage) => match ops.pop_front() {

@@ -151,7 +151,7 @@ impl SnapshotSender {
             }
             return;
         };
-        let room = cx.transport.send_capacity(request.to.node, request.partition);
+        let room = cx.network.transport.send_capacity(request.to.node, request.partition);
         match room {
             0 => return, // the peer is offline, or will retry
             room if room < ROOM_MIN => {
@@ -167,8 +167,8 @@ impl SnapshotSender {
                     return notify(cx, partitions, &request, SnapshotMessage::Unavailable);
                 }
                 let (file, offset) = (open.file, request.offset);
-                let bytes = io_bytes_max(cx.load, now).min(room / ROOM_MIN * ROOM_MIN / 2);
-                let op = Op::Read { file, offset, buffer: cx.io.buffers().take(bytes) };
+                let bytes = io_bytes_max(cx.storage.load, now).min(room / ROOM_MIN * ROOM_MIN / 2);
+                let op = Op::Read { file, offset, buffer: cx.storage.io.buffers().take(bytes) };
                 self.submit(cx, tags, op, SenderOp::Read(request));
             }
             Some(open) => {
@@ -185,7 +185,7 @@ impl SnapshotSender {
     }
 
     fn submit(&mut self, cx: &mut Context<'_>, tags: &mut IoTags, op: Op, sender_op: SenderOp) {
-        let tag = tags.submit(cx.io, op);
+        let tag = tags.submit(cx.storage.io, op);
         self.in_flight = Some((tag, sender_op));
     }
 
@@ -208,7 +208,12 @@ impl SnapshotSender {
                 let message =
                     SnapshotMessage::Chunk { covered: request.covered, offset: request.offset, file_bytes };
                 if let Some(partition) = partitions.get(request.partition) {
-                    cx.send_snapshot(partition.replica(), request.to, message, vec![buffer.freeze()]);
+                    cx.network.peers().send_snapshot(
+                        partition.replica(),
+                        request.to,
+                        message,
+                        vec![buffer.freeze()],
+                    );
                 }
             }
             (SenderOp::Close, _) => self.open_file = None,
@@ -223,6 +228,6 @@ impl SnapshotSender {
 
 fn notify(cx: &mut Context<'_>, partitions: &Partitions, request: &ChunkRequest, message: SnapshotMessage) {
     if let Some(partition) = partitions.get(request.partition) {
-        cx.send_snapshot(partition.replica(), request.to, message, Vec::new());
+        cx.network.peers().send_snapshot(partition.replica(), request.to, message, Vec::new());
     }
 }

@@ -53,8 +53,8 @@ impl PeerStreams {
         let stream = existing.filter(|it| it.covered.index >= min_index).and_then(|it| it.resume_stream(covered, offset)).or_else(|| {
             let input = (self.0.len() < STREAMS_MAX).then(|| replica.snapshots().begin_stream(min_index))??;
             tracing::info!(%partition, to = %to.node, covered = %input.covered.index, "started streaming a snapshot to a peer");
-            let header = SnapshotHeader { partition, covered: input.covered, cluster: cx.cluster };
-            let source = SnapshotSource::new(header, cx.io.random(), input);
+            let header = SnapshotHeader { partition, covered: input.covered, cluster: cx.cluster.tag };
+            let source = SnapshotSource::new(header, cx.storage.io.random(), input);
             Some(PeerStream { partition, to, covered: header.covered, source, chunk: None, send_at: None, last_request_at: now })
         });
         let Some(stream) = stream else { return false };
@@ -86,7 +86,7 @@ impl PeerStreams {
             replica.is_some_and(|replica| {
                 let Err(reason) = stream.send(cx, replica) else { return true };
                 tracing::warn!(partition = %stream.partition, %reason, "failed to stream a snapshot to a peer");
-                cx.send_snapshot(replica.replica(), stream.to, SnapshotMessage::Unavailable, Vec::new());
+                cx.network.peers().send_snapshot(replica.replica(), stream.to, SnapshotMessage::Unavailable, Vec::new());
                 false
             })
         });
@@ -107,10 +107,10 @@ impl PeerStream {
     }
 
     fn send(&mut self, cx: &mut Context<'_>, replica: &PartitionReplica) -> Result<(), String> {
-        let (now, room) = (cx.clock.now, cx.transport.send_capacity(self.to.node, self.partition));
+        let (now, room) = (cx.clock.now, cx.network.transport.send_capacity(self.to.node, self.partition));
         if self.chunk.is_none() {
-            let bytes_max = io_bytes_max(cx.load, now).min(room.max(ROOM_MIN) / 2);
-            self.chunk = self.source.poll(cx.io.buffers(), bytes_max)?;
+            let bytes_max = io_bytes_max(cx.storage.load, now).min(room.max(ROOM_MIN) / 2);
+            self.chunk = self.source.poll(cx.storage.io.buffers(), bytes_max)?;
         }
         let Some(chunk) = self.chunk.as_ref().filter(|_| self.send_at.is_some_and(|at| at <= now)) else {
             return Ok(());
@@ -121,7 +121,7 @@ impl PeerStream {
         }
         let file_bytes = chunk.totals.map_or(0, |_| chunk.end);
         let message = SnapshotMessage::Chunk { covered: self.covered, offset: chunk.offset, file_bytes };
-        cx.send_snapshot(replica.replica(), self.to, message, chunk.data.clone());
+        cx.network.peers().send_snapshot(replica.replica(), self.to, message, chunk.data.clone());
         self.send_at = None;
         Ok(())
     }

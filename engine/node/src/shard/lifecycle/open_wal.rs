@@ -6,8 +6,9 @@ use super::state::WalState;
 use crate::mailbox::reply_to::QueuedRequest;
 use crate::model::options::Options;
 use crate::model::transport::{PeerShard, PeerTransport};
-use crate::replica::backpressure::{BATCH_BYTES_TARGET, Blocked};
-use crate::replica::{ApplyBudget, Context, Outbox, Scratch};
+use crate::replica::{
+    ApplyBudget, BATCH_BYTES_TARGET, Blocked, ClusterView, Context, Messaging, Outbox, Scratch, Storage,
+};
 use crate::services::{BatchDelay, LeaseSettings, Liveness, ReadScheduler, WalLoad};
 use crate::shard::network::Network;
 use crate::shard::replica_manager::catalog::{CatalogFollower, Presence};
@@ -125,23 +126,29 @@ impl OpenWal {
         clock: Clock,
     ) -> BorrowedParts<'a> {
         let cx = Context {
-            io,
-            wal: &mut self.wal,
-            transport: &mut *network.transport,
-            reads: &mut self.reads,
-            batch_delay: &mut self.batch_delay,
-            liveness: &mut self.liveness,
-            load: &self.load,
+            clock,
+            storage: Storage {
+                io,
+                wal: &mut self.wal,
+                reads: &mut self.reads,
+                load: &self.load,
+                full_disk_budget: &mut self.full_disk_budget,
+                disk: self.disk,
+            },
+            network: Messaging {
+                transport: &mut *network.transport,
+                addresses: &network.addresses,
+                liveness: &mut self.liveness,
+                batch_delay: &mut self.batch_delay,
+            },
+            cluster: ClusterView {
+                tag: self.cluster_tag,
+                catalog: self.catalog.map(),
+                granted_tokens: &self.granted_tokens,
+            },
             apply_budget: &mut self.apply_budget,
-            full_disk_budget: &mut self.full_disk_budget,
-            granted_tokens: &self.granted_tokens,
-            catalog: self.catalog.map(),
             outbox: &mut self.outbox,
             scratch: &mut self.scratch,
-            clock,
-            disk: self.disk,
-            cluster: self.cluster_tag,
-            addresses: &network.addresses,
         };
         (&mut self.replicas, &mut self.snapshots, cx)
     }

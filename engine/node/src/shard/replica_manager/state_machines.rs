@@ -3,8 +3,7 @@
 use crate::model::options::Options;
 use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
-use crate::replica::Machine;
-use crate::replica::core_machine::CoreMachine;
+use crate::replica::{CoreMachine, Machine};
 use crate::services::ApplyThreads;
 use crate::shard::MachineFactory;
 use std::collections::BTreeMap;

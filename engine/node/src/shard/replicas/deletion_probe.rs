@@ -42,13 +42,16 @@ impl DeletionProbe {
                 tracing::info!(%partition, "other nodes confirm that the partition was deleted");
                 cx.outbox.report_removed(partition);
             } else if !is_answer
-                && cx.catalog.is_some_and(|map| map.lifecycle(partition) == PartitionLifecycle::Deleted)
+                && cx
+                    .cluster
+                    .catalog
+                    .is_some_and(|map| map.lifecycle(partition) == PartitionLifecycle::Deleted)
             {
                 send(cx, from, partition, true);
             }
             false
         });
-        if !cx.wal.is_full() {
+        if !cx.storage.wal.is_full() {
             self.next_round_at = cx.clock.now.after(ROUND_INTERVAL);
         } else if cx.clock.now >= self.next_round_at {
             self.start_round(cx, partitions);
@@ -71,8 +74,8 @@ impl DeletionProbe {
         self.queried = ids.by_ref().take(PARTITIONS_MAX).map(|id| (id, None)).collect();
         self.next_partition = ids.next().unwrap_or_default();
         // Other nodes may be full or down too, so each round picks its nodes at random.
-        let mut nodes = Vec::from_iter(cx.addresses.peers());
-        nodes.sort_by_cached_key(|_| cx.io.random());
+        let mut nodes = Vec::from_iter(cx.network.addresses.peers());
+        nodes.sort_by_cached_key(|_| cx.storage.io.random());
         for node in nodes.into_iter().take(NODES_MAX) {
             self.queried.keys().for_each(|id| send(cx, node, *id, false));
         }
@@ -81,7 +84,7 @@ impl DeletionProbe {
 
 fn send(cx: &mut Context<'_>, to: NodeId, partition: PartitionId, is_answer: bool) {
     let (message, (ends, records)) = (PeerBody::Deleted { is_response: is_answer }, Default::default());
-    cx.transport.send(to, PeerMessage { partition, replicas: ends, message, records });
+    cx.network.transport.send(to, PeerMessage { partition, replicas: ends, message, records });
 }
 
 #[cfg(test)]

@@ -20,9 +20,8 @@ use crate::mailbox::events::{Event, EventHub};
 use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::mailbox::watermarks::Leadership;
 use crate::model::transport::{PeerBody, PeerMessage, PeerShard, ShardHeartbeat};
-use crate::replica::backpressure::{BATCH_BYTES_TARGET, Blocked};
 use crate::replica::schedule::{IdleTracker, Partitions, TickQueue, TouchedPartitions, WatermarkSenders};
-use crate::replica::{Context, Machine, Outbox, PartitionReplica};
+use crate::replica::{BATCH_BYTES_TARGET, Blocked, Context, Machine, Outbox, PartitionReplica};
 use crate::request::{Request, RequestError, UnavailableReason};
 use crate::services::{Liveness, ReadPurpose};
 use crate::snapshot::Snapshots;
@@ -236,8 +235,8 @@ impl Replicas {
 
     /// Fails all requests that are waiting for the WAL.
     pub(super) fn abandon(&mut self, cx: &mut Context<'_>, reason: UnavailableReason, detail: &str) {
-        for read in cx.reads.abandon() {
-            cx.respond_to_readers(read, Err(RequestError::unavailable(reason, detail)));
+        for read in cx.storage.reads.abandon() {
+            cx.network.clients().respond_to_readers(read, Err(RequestError::unavailable(reason, detail)));
         }
         for reply_to in self.writes.abandon() {
             cx.respond(reply_to, Err(RequestError::unavailable(reason, detail)));
@@ -376,7 +375,7 @@ impl Replicas {
             _ = replica.handle_requests(cx, &mut [QueuedRequest::new(ReplyTo::Node, core, request)]);
             self.touched.insert(replica);
         } else {
-            cx.send_command(replica.replica(), command);
+            cx.network.peers().send_command(replica.replica(), command);
         }
     }
 
@@ -434,7 +433,7 @@ impl Replicas {
         for (from, message) in &mut messages {
             let must_wait = !message.records.is_empty() && !self.backlog.is_empty();
             if must_wait || !self.deliver_message(cx, *from, message) {
-                self.backlog.push(&cx.io.buffers(), *from, message.clone());
+                self.backlog.push(&cx.storage.io.buffers(), *from, message.clone());
             }
         }
         messages.clear();
@@ -444,15 +443,15 @@ impl Replicas {
     /// Processes this tick's shard heartbeats, after its messages, and detects peers whose heartbeats or heartbeat
     /// responses are overdue.
     pub(super) fn process_heartbeats(&mut self, cx: &mut Context<'_>) {
-        if self.heartbeats.is_empty() && cx.liveness.deadline().is_none_or(|at| cx.clock.now < at) {
+        if self.heartbeats.is_empty() && cx.network.liveness.deadline().is_none_or(|at| cx.clock.now < at) {
             return;
         }
         let (mut received, now) = (std::mem::take(&mut self.heartbeats), cx.clock.now);
         for (from, heartbeat) in &received {
-            if cx.liveness.ends_wal_epoch(*from, heartbeat) {
-                self.copy_liveness_to_replicas(*from, cx.liveness, cx.clock);
+            if cx.network.liveness.ends_wal_epoch(*from, heartbeat) {
+                self.copy_liveness_to_replicas(*from, cx.network.liveness, cx.clock);
             }
-            let changes = cx.liveness.handle_incoming(cx.clock, *from, heartbeat);
+            let changes = cx.network.liveness.handle_incoming(cx.clock, *from, heartbeat);
             if changes.wal_epoch_ended {
                 self.touch_shared(*from, |p| {
                     p.observe(now, Observation::HeartbeatAcksStopped(from.node));
@@ -483,22 +482,22 @@ impl Replicas {
             }
         }
         if received.iter().any(|(_, heartbeat)| heartbeat.acked_number > 0) {
-            let mut readers = cx.liveness.take_reading_partitions();
+            let mut readers = cx.network.liveness.take_reading_partitions();
             readers.retain(|id| {
                 self.partitions.get_mut(*id).is_some_and(|p| {
                     self.touched.insert(p);
                     p.on_shard_heartbeats_acked(cx)
                 })
             });
-            cx.liveness.requeue_reading_partitions(readers);
+            cx.network.liveness.requeue_reading_partitions(readers);
         }
-        while let Some((peer, last_heard)) = cx.liveness.take_heartbeat_timeout(now) {
+        while let Some((peer, last_heard)) = cx.network.liveness.take_heartbeat_timeout(now) {
             tracing::info!(%peer, "no shard heartbeat received for an election timeout");
             self.touch_shared(peer, |p| {
                 p.observe(now, Observation::HeartbeatsStopped(peer.node, last_heard))
             });
         }
-        while let Some(peer) = cx.liveness.take_ack_timeout(now) {
+        while let Some(peer) = cx.network.liveness.take_ack_timeout(now) {
             tracing::info!(%peer, "no response to shard heartbeats for an election timeout");
             self.touch_shared(peer, |p| p.observe(now, Observation::HeartbeatAcksStopped(peer.node)));
         }
@@ -641,7 +640,7 @@ impl Replicas {
                 WalEvent::SpaceAvailable => {
                     tracing::info!("disk space for segments is available again");
                     self.is_disk_full = false;
-                    *cx.full_disk_budget = Default::default();
+                    *cx.storage.full_disk_budget = Default::default();
                     hub.publish(Event::DiskHasSpace);
                 }
             }
@@ -655,7 +654,7 @@ impl Replicas {
         read: ReadId,
         result: Result<RecordRange, ReadError>,
     ) {
-        let purpose = cx.reads.finish(read);
+        let purpose = cx.storage.reads.finish(read);
         if let (Some(purpose), Err(error)) = (&purpose, &result) {
             let partition = purpose.partition();
             if let Some(p) = self.touch(partition) {
@@ -671,10 +670,10 @@ impl Replicas {
         match purpose {
             Some(ReadPurpose::Client { partition, request: pending_read }) => {
                 match self.partitions.get_mut(partition) {
-                    Some(p) => p.with_reader(cx, |reader, cx| reader.on_disk_read(cx, pending_read, result)),
+                    Some(p) => p.with_reader(cx, |reader| reader.on_disk_read(pending_read, result)),
                     None => {
                         let reason = "the partition has no replica on this node any more";
-                        cx.respond_to_readers(
+                        cx.network.clients().respond_to_readers(
                             pending_read,
                             Err(RequestError::unavailable(UnavailableReason::Other, reason)),
                         );
@@ -683,14 +682,14 @@ impl Replicas {
             }
             Some(ReadPurpose::Peer { partition, peer }) => {
                 let bytes = result.as_ref().map_or(0, |range| range.read_bytes);
-                cx.reads.charge(cx.load, cx.clock.now, peer, bytes);
+                cx.storage.reads.charge(cx.storage.load, cx.clock.now, peer, bytes);
                 if let Some(p) = self.touch(partition) {
                     p.on_peer_read(peer, result.ok());
                 }
             }
             Some(ReadPurpose::Repair { partition, peer }) => {
                 if let (Ok(range), Some(p)) = (result, self.partitions.get(partition)) {
-                    crate::replica::send_repair_range(cx, p.replica(), peer, range);
+                    crate::replica::send_repair_range(&mut cx.network.peers(), p.replica(), peer, range);
                 }
             }
             Some(ReadPurpose::Apply { partition }) => {
@@ -717,13 +716,13 @@ impl Replicas {
     /// response and are likely to append again.
     #[inline]
     pub(super) fn write_batch(&mut self, cx: &mut Context<'_>, may_wait: bool) {
-        let ready_bytes = (cx.wal.is_ready() && may_wait).then(|| cx.wal.growing_bytes());
-        if cx.batch_delay.should_delay(cx.clock.now, ready_bytes) {
+        let ready_bytes = (cx.storage.wal.is_ready() && may_wait).then(|| cx.storage.wal.growing_bytes());
+        if cx.network.batch_delay.should_delay(cx.clock.now, ready_bytes) {
             // The batch is submitted in a later tick.
-        } else if self.may_checkpoint(cx.outbox, cx.wal, cx.clock.now) {
-            cx.wal.flush_with_checkpoint(cx.io, &mut |id, out| self.save(id, out));
+        } else if self.may_checkpoint(cx.outbox, cx.storage.wal, cx.clock.now) {
+            cx.storage.wal.flush_with_checkpoint(cx.storage.io, &mut |id, out| self.save(id, out));
         } else {
-            cx.wal.flush(cx.io);
+            cx.storage.wal.flush(cx.storage.io);
             // Blocked steps go to the front of the next batch, because under load new entries would otherwise use up
             // all the room again.
             self.write_blocked(cx);
@@ -757,25 +756,28 @@ impl Replicas {
 
     /// Serves client reads in order of arrival, up to the byte limit of one tick.
     pub(super) fn serve_reads(&mut self, cx: &mut Context<'_>) {
-        while let Some((id, read)) = cx.reads.dequeue() {
+        while let Some((id, read)) = cx.storage.reads.dequeue() {
             // The reader has given up.
             if !read.is_awaited() {
                 continue;
             }
             let Some(p) = self.partitions.get_mut(id) else {
                 let reason = "the partition has no replica on this node any more";
-                cx.respond_to_readers(read, Err(RequestError::unavailable(UnavailableReason::Other, reason)));
+                cx.network.clients().respond_to_readers(
+                    read,
+                    Err(RequestError::unavailable(UnavailableReason::Other, reason)),
+                );
                 continue;
             };
             #[allow(clippy::result_large_err)] // the error hands the read back to the caller
-            let served_now = p.with_reader(cx, |reader, cx| reader.serve_now(cx, read));
+            let served_now = p.with_reader(cx, |reader| reader.serve_now(read));
             if p.parked_reads() > 0 {
                 self.touched.insert(p); // its deadline may have changed
             }
             match served_now {
-                Ok(bytes) => cx.reads.record_served(bytes),
+                Ok(bytes) => cx.storage.reads.record_served(bytes),
                 // The queue resumes when one of the disk reads in flight completes.
-                Err(read) => return cx.reads.requeue_front(id, read),
+                Err(read) => return cx.storage.reads.requeue_front(id, read),
             }
         }
     }
@@ -844,9 +846,9 @@ impl Replicas {
         mut on_change: impl FnMut(PartitionId, ReplicaChange),
     ) -> bool {
         let now = cx.clock.now;
-        cx.reads.sweep(cx.load, now, |id| _ = self.touch(id));
+        cx.storage.reads.sweep(cx.storage.load, now, |id| _ = self.touch(id));
         if !self.unsent.is_empty() {
-            self.touch_submitted(cx.wal);
+            self.touch_submitted(cx.storage.wal);
         }
         let mut leadership_changed = false;
         self.touched.drain(&mut self.partitions, |p| {
@@ -855,14 +857,14 @@ impl Replicas {
             if let Some(last_submitted) = p.replicate(cx, leader_first) {
                 self.unsent.push((id, last_submitted));
             }
-            if p.publish() {
+            if let Some(leadership) = p.publish() {
                 leadership_changed = true;
-                on_change(id, ReplicaChange::Leadership(p.leadership()));
+                on_change(id, ReplicaChange::Leadership(leadership));
             }
             if p.take_members_changed() {
                 on_change(id, ReplicaChange::Members);
             }
-            p.heartbeats().quiesce_if_leader_alive(cx.liveness, now);
+            p.heartbeats().quiesce_if_leader_alive(cx.network.liveness, now);
             if p.heartbeats().leads_peers() {
                 self.touched_leaders.insert(p);
             }
@@ -883,7 +885,7 @@ impl Replicas {
         });
         let period_ended = self.idle.tick(now, &mut self.partitions, |p| {
             p.shrink();
-            cx.wal.shrink(p.id());
+            cx.storage.wal.shrink(p.id());
         });
         if period_ended {
             self.messages.shrink_to(RETAINED_QUEUE_CAPACITY);
@@ -984,7 +986,7 @@ impl Replicas {
     pub(super) fn campaign(&mut self, cx: &mut Context<'_>, id: PartitionId) {
         if let Some(p) = self.partitions.get_mut(id).filter(|_| self.candidates.len() < CAMPAIGNS_MAX) {
             self.candidates.insert(id);
-            p.set_disk_state(cx.disk);
+            p.set_disk_state(cx.storage.disk);
             p.handle(cx, Input::FirstCampaign);
         }
     }
@@ -1032,10 +1034,10 @@ impl Replicas {
     pub(super) fn remove_replica(&mut self, cx: &mut Context<'_>, id: PartitionId, removed_age: Duration) {
         let Some(partition) = self.partitions.get(id) else { return };
         let added_at = partition.replica().member().added_at;
-        if cx.wal.append_removed(id, added_at).is_err() {
+        if cx.storage.wal.append_removed(id, added_at).is_err() {
             return cx.outbox.report_removed(id); // retried when there is room
         }
-        let mut restored = RestoredState::joining(added_at, Ticket(0), cx.wal.hard_state(id));
+        let mut restored = RestoredState::joining(added_at, Ticket(0), cx.storage.wal.hard_state(id));
         restored.copy_configuration(partition.replica());
         restored.remove();
         self.former.insert(id, FormerReplica::from_restored(&restored));
@@ -1052,8 +1054,8 @@ impl Replicas {
         id: PartitionId,
         added_at: Position,
     ) -> Option<RestoredState> {
-        let hard_state = cx.wal.hard_state(id);
-        let ticket = cx.wal.append_joined(id, added_at).ok()?;
+        let hard_state = cx.storage.wal.hard_state(id);
+        let ticket = cx.storage.wal.append_joined(id, added_at).ok()?;
         self.retained_logs.forget(id);
         tracing::info!(partition = %id, added_at = %added_at.index, "added a replica of the partition on this node");
         self.drop_replica(cx, id).into_iter().for_each(Machine::remove);
@@ -1068,7 +1070,7 @@ impl Replicas {
         for reply_to in self.writes.abandon_replica(id) {
             cx.respond(reply_to, Err(RequestError::unavailable(UnavailableReason::Other, reason)));
         }
-        partition.heartbeats().end_role(cx.liveness);
+        partition.heartbeats().end_role(cx.network.liveness);
         self.candidates.remove(&id);
         self.ticks.cancel(&mut partition);
         cx.outbox.forget(id);

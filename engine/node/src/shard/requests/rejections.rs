@@ -5,7 +5,7 @@ use crate::mailbox::reply_to::ReplyTo;
 use crate::model::address_book::AddressBook;
 use crate::model::transport::PeerShard;
 use crate::model::view::NodeView;
-use crate::replica::deletions::deletion_bytes;
+use crate::replica::deletion_bytes;
 use crate::request::{
     Admin, ConsistencyLevel, InvalidReason, Operation, Read, Request, RequestError, UnavailableReason, Write,
 };
@@ -201,7 +201,7 @@ impl Rejections<'_> {
                     Some(command) if !command.is_for_clients() && matches!(reply_to, ReplyTo::Client(_)) => {
                         "only nodes send this command"
                     }
-                    Some(command) => return self.state.core()?.command_rejection(&command),
+                    Some(command) => return self.state.core()?.machine().command_rejection(&command),
                 }
             }
             _ => return None,

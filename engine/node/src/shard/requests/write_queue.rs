@@ -15,7 +15,7 @@
 
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
-use crate::replica::backpressure::Blocked;
+use crate::replica::Blocked;
 use crate::request::{Read, Request, RequestError};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -109,8 +109,8 @@ impl<'a> StatusView<'a> {
                         )),
                         needs_snapshot: needing_snapshot.map(|peer| peer.node).collect(),
                         durable: watermarks.durable,
-                        applied: p.applied(),
-                        missing_state: crate::replica::state_copies::is_missing_state(p),
+                        applied: p.machine().applied(),
+                        missing_state: p.machine().cannot_provide_state(),
                         lag: None,
                         last: replica.watermarks().last,
                         last_generation: replica.log().last().generation,
@@ -260,7 +260,10 @@ impl<'a> StatusView<'a> {
             }));
         }
         waits.extend(
-            self.state.core().and_then(|core| core.stall()).map(|stall| stall.wait_status(self.clock.now)),
+            self.state
+                .core()
+                .and_then(|core| core.machine().stall())
+                .map(|stall| stall.wait_status(self.clock.now)),
         );
         waits.extend(self.apply_threads.stalled().map(|running| {
             filled!(WaitStatus {

@@ -1,0 +1,597 @@
+//! The state machine of a replica, and the responses to appends.
+//!
+//! On a partition with a state machine, an append is acknowledged when its entry has been applied on this node, and the
+//! response carries the entry's result. Without a state machine, it is acknowledged when its entry is committed.
+//!
+//! If an entry is committed but will not be applied while the client waits, the append is acknowledged without a
+//! result. That happens if the entry was applied before a retry arrived, if it or an earlier entry is corrupt on this
+//! node, if the state machine has stopped or is being rebuilt, or if this node loses leadership first.
+
+use super::core_machine::CoreMachine;
+use super::machine::Machine;
+use super::machine_slot::GuardedMachine;
+use super::stall::CoreStall;
+use super::waiters::{Waiter, WaitingList};
+use crate::mailbox::inbox::RETRY_AFTER;
+use crate::mailbox::lifecycle::panic_message;
+use crate::mailbox::watermarks::Watermarks;
+use crate::model::state_machine::{Results, StateMachine};
+use crate::request::{InvalidReason, NoResult, Reply, RequestError, Response, UnavailableReason};
+use crate::services::CallHandle;
+use bytes::Bytes;
+use std::any::Any;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
+use tidelog_consensus::Replica;
+use tidelog_types::limits::RESULT_BYTES_MAX;
+use tidelog_types::{Index, Monotonic, Offset, PartitionId, Position, record};
+use tidelog_wal::RecordRange;
+
+/// The maximum number of appends that wait for a partition's state machine. Further appends are rejected as *busy*.
+const WAITING_MAX: usize = 64 << 10;
+/// How long an apply thread serves queries before it lets the next batch of entries run. A running query is not
+/// interrupted.
+const QUERY_TIME_SLICE: Duration = Duration::from_millis(2);
+
+/// An applied index, and the responses to queries, each with the ID that the caller gave the query. The responses
+/// reflect at least that index.
+pub(super) type QueryResponses = (Index, Vec<(u64, Response)>);
+
+/// The state machine of one replica, if it has one, and the appends that wait for their responses.
+pub(crate) struct Applier {
+    machine: Option<Box<HostedMachine>>,
+    /// The last entry that the log can no longer supply to the state machine. Without a state machine, this is the last
+    /// entry that could have been applied.
+    log_floor: Index,
+    waiting: WaitingList<Waiter>,
+}
+
+/// A state machine, and the replica's bookkeeping for it.
+struct HostedMachine {
+    machine: Machine,
+    /// The queries that the apply threads are executing.
+    running_queries: Option<CallHandle<QueryResponses>>,
+    /// Whether a disk read for the state machine is in flight.
+    is_reading: bool,
+    /// The time at which the last batch was submitted to the apply threads.
+    batch_started_at: Monotonic,
+}
+
+/// Provides an applier's clock, and receives its responses.
+pub(crate) trait ApplierHost {
+    /// The current time. Unlike the shard's cached clock, it advances within an event-loop iteration.
+    fn precise_now(&self) -> Monotonic;
+
+    /// Responds to a request whose entry is committed.
+    fn acknowledge(&mut self, position: Position, waiter: Waiter, result: Result<Bytes, NoResult>);
+
+    /// Responds that the outcome of a request is unknown.
+    fn respond_unknown(&mut self, waiter: Waiter);
+
+    /// Records the time that a batch of entries took in the state machine.
+    fn record_apply_time(&mut self, time: Duration);
+}
+
+impl Applier {
+    /// Creates the applier for a log whose entries up to `log_floor` were removed.
+    pub(crate) fn new(machine: Option<Machine>, log_floor: Index) -> Applier {
+        let machine = machine.map(|machine| {
+            Box::new(HostedMachine {
+                machine,
+                running_queries: None,
+                is_reading: false,
+                batch_started_at: Monotonic(0),
+            })
+        });
+        let mut applier = Applier { machine, log_floor, waiting: WaitingList::new() };
+        applier.skip_to(log_floor);
+        applier
+    }
+
+    pub(crate) fn machine(&self) -> Option<&Machine> {
+        self.machine.as_ref().map(|it| &it.machine)
+    }
+
+    /// The state machine of the consistent core, if this replica has it and it can be read.
+    pub(crate) fn core_machine(&self) -> Option<&CoreMachine> {
+        let machine: &dyn Any = self.machine().filter(|_| !self.is_unavailable())?.on_shard()?;
+        machine.downcast_ref()
+    }
+
+    pub(crate) fn machine_mut(&mut self) -> Option<&mut Machine> {
+        self.machine.as_mut().map(|it| &mut it.machine)
+    }
+
+    /// Returns the state machine, for reuse when the shard reopens its WAL.
+    pub(crate) fn into_machine(self) -> Option<Machine> {
+        self.machine.map(|it| it.machine)
+    }
+
+    /// See [`Machine::is_unavailable`].
+    pub(crate) fn is_unavailable(&self) -> bool {
+        self.machine().is_some_and(|machine| machine.is_unavailable(self.log_floor))
+    }
+
+    /// See [`Machine::is_stopped`].
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.machine().is_some_and(Machine::is_stopped)
+    }
+
+    /// See [`Machine::is_restoring`].
+    pub(crate) fn is_restoring(&self) -> bool {
+        self.machine().is_some_and(|machine| machine.is_restoring(self.log_floor))
+    }
+
+    /// Whether the state machine [needs](Machine::needs_peer_snapshot) a peer's snapshot now, may turn out to need one
+    /// once it is open, or would need one after a restart.
+    pub(super) fn needs_peer_snapshot(&self, replica: &Replica) -> bool {
+        self.machine().is_some_and(|machine| {
+            let snapshot_mark = replica.log().snapshot().index;
+            machine.needs_peer_snapshot(snapshot_mark, self.log_floor)
+                || machine.is_opening() && snapshot_mark < self.log_floor
+                || machine.has_unmarked_snapshot()
+        })
+    }
+
+    /// See [`Machine::blocked_reason`].
+    pub(crate) fn blocked_reason(&self, replica: &Replica) -> Option<String> {
+        self.machine()?.blocked_reason(replica.log().snapshot().index, self.log_floor)
+    }
+
+    /// The last entry that the state machine has applied, or that it will get from a snapshot.
+    pub(crate) fn applied_or_floor(&self) -> Index {
+        self.machine().map_or(self.log_floor, |machine| machine.applied().max(self.log_floor))
+    }
+
+    /// The applied index as readers see it. It is capped at the committed and durable index, because the state machine
+    /// itself may be ahead of these after a restart.
+    #[inline]
+    pub(crate) fn applied(&self, replica: &Replica) -> Index {
+        if self.machine.is_none() {
+            return self.log_floor;
+        }
+        let marks = replica.watermarks();
+        self.applied_or_floor().min(marks.high_water.min(marks.durable))
+    }
+
+    /// The last entry that the state machine does not need after a restart.
+    pub(super) fn flushed(&self, replica: &Replica) -> Index {
+        self.machine().map_or(Index::ZERO, |machine| machine.flushed(replica.log().snapshot().index))
+    }
+
+    /// The watermarks of the log and of the state machine, as readers see them.
+    #[inline]
+    pub(crate) fn watermarks(&self, replica: &Replica) -> Watermarks {
+        let (log_marks, applied) = (replica.watermarks(), self.applied(replica));
+        // A committed log start takes effect for readers even if entries below it are still retained.
+        let first_readable = replica.status().log_start.max(log_marks.low_water);
+        let (low_water, flushed) = (log_marks.low_water, self.flushed(replica));
+        Watermarks {
+            low_water,
+            first_readable,
+            flushed,
+            applied,
+            durable: log_marks.durable,
+            high_water: log_marks.high_water,
+        }
+    }
+
+    /// The offset after the last applied record. Returns `None` without a state machine.
+    pub(crate) fn applied_end(&self) -> Option<Offset> {
+        self.machine().map(Machine::end_offset)
+    }
+
+    // --- waiting appends ------------------------------------------------------------------------------------
+
+    /// The number of requests that wait for their entries.
+    pub(crate) fn waiting_count(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Returns the error for a new append if the state machine is far behind or cannot apply entries. The consistent
+    /// core is exempt, because it has its own rules.
+    #[inline]
+    pub(crate) fn rejection(&self, id: PartitionId, replica: &Replica) -> Option<RequestError> {
+        self.machine().filter(|_| id != PartitionId::CORE)?;
+        let reason = self
+            .blocked_reason(replica)
+            .map(|reason| format!("the state machine of partition {id} {reason}"));
+        reason
+            .map(|reason| RequestError::unavailable(UnavailableReason::Other, reason))
+            .or_else(|| (self.waiting_count() >= WAITING_MAX).then(|| RequestError::busy(RETRY_AFTER)))
+    }
+
+    /// Queues a request until the entry that was just proposed for it is committed and applied.
+    pub(crate) fn await_new(&mut self, position: Position, waiter: Waiter) {
+        self.waiting.push(position, waiter);
+    }
+
+    /// Queues a retried request whose entry is already in the leader's log. If the entry is committed and needs no
+    /// further result, the request is acknowledged immediately.
+    pub(crate) fn await_existing(
+        &mut self,
+        replica: &Replica,
+        position: Position,
+        waiter: Waiter,
+        host: &mut impl ApplierHost,
+    ) {
+        self.on_committed(replica.watermarks().high_water);
+        self.waiting.push_retry(replica.generation(), position, waiter);
+        self.acknowledge_unapplied(replica, host);
+    }
+
+    /// The time of the oldest proposal that this high-water mark commits.
+    #[inline]
+    pub(crate) fn proposed_at(&self, high_water: Index) -> Option<Monotonic> {
+        self.waiting.first_uncommitted(high_water).map(|waiter| waiter.since)
+    }
+
+    /// Records that the entries up to `high_water` are committed.
+    pub(crate) fn on_committed(&mut self, high_water: Index) {
+        self.waiting.mark_committed(high_water);
+    }
+
+    /// Whether a request waits although its entry is committed.
+    #[inline]
+    pub(super) fn has_committed_waiters(&self) -> bool {
+        !self.waiting.is_empty() && self.waiting.has_waiter_up_to(self.waiting.committed_index())
+    }
+
+    /// Acknowledges the appends whose entries are committed but will not be applied while they wait.
+    pub(super) fn acknowledge_unapplied(&mut self, replica: &Replica, host: &mut impl ApplierHost) {
+        if self.waiting.is_empty() {
+            return;
+        }
+        let committed = self.waiting.committed_index();
+        let last = match self.machine() {
+            // The waiters get an *unknown outcome* error when the node stops.
+            Some(machine) if machine.has_failed() => return,
+            Some(machine) => {
+                let next = self.applied_or_floor().next();
+                let is_corrupt = !self.is_restoring() && replica.log().corrupt_from(next) == Some(next);
+                let is_stuck = is_corrupt || self.blocked_reason(replica).is_some();
+                if is_stuck { committed } else { machine.applied().min(committed) }
+            }
+            None => committed,
+        };
+        if self.machine.is_none() && !replica.status().environment.is_log_only {
+            self.waiting.take_up_to(last, |position, waiter| {
+                host.acknowledge(position, waiter, Err(NoResult::NoStateMachine))
+            });
+        } else {
+            self.acknowledge_from_cache(last, NoResult::NotApplied, host);
+        }
+    }
+
+    /// Acknowledges the requests up to `last` with their cached results. Without a state machine, the result is
+    /// `fallback`.
+    fn acknowledge_from_cache(&mut self, last: Index, fallback: NoResult, host: &mut impl ApplierHost) {
+        let result =
+            |position| self.machine.as_ref().map_or(Err(fallback), |it| it.machine.cached_result(position));
+        self.waiting.take_up_to(last, |position, waiter| {
+            // Appends are packed into one entry only if the leader knew of no state machine.
+            let result = if waiter.reply_to.request_count() > 1 {
+                Err(NoResult::NoStateMachine)
+            } else {
+                result(position)
+            };
+            host.acknowledge(position, waiter, result);
+        });
+    }
+
+    /// Responds to all waiting appends when leadership is lost or the WAL closes. Committed appends get their position,
+    /// and the others get an *unknown outcome* error.
+    pub(crate) fn abandon_waiters(&mut self, host: &mut impl ApplierHost) {
+        if !self.machine().is_some_and(Machine::has_failed) {
+            self.acknowledge_from_cache(self.waiting.committed_index(), NoResult::NoStateMachine, host);
+        }
+        self.waiting.abandon(|waiter| host.respond_unknown(waiter));
+    }
+
+    /// Acknowledges the requests for the entries up to `last`. A result that is not in `results` comes from the cache.
+    fn acknowledge_applied(&mut self, last: Index, results: &Results, host: &mut impl ApplierHost) {
+        let Some(hosted) = &mut self.machine else { return };
+        // The batch may have begun before the WAL was reopened, in which case the reopened log may not know yet that
+        // its entries are committed.
+        self.waiting.take_up_to(last.min(self.waiting.committed_index()), |position, waiter| {
+            let index = position.index;
+            let result = results.get(index).map(Bytes::copy_from_slice).ok_or(NoResult::TooLarge);
+            host.acknowledge(
+                position,
+                waiter,
+                if results.contains(index) { result } else { hosted.machine.cached_result(position) },
+            );
+        });
+    }
+
+    // --- applying -------------------------------------------------------------------------------------------
+
+    /// The last entry that was applied or, during a stall, scanned.
+    pub(super) fn processed_to(&self) -> Index {
+        self.machine().map_or(self.log_floor, |machine| machine.processed_to().max(self.log_floor))
+    }
+
+    /// Lets the state machine of a new replica begin to restore its state. No request waits for it yet.
+    pub(crate) fn start(&mut self, replica: &Replica, now: Monotonic) {
+        let log_floor = self.log_floor;
+        self.machine_mut().map(|machine| machine.advance(replica, log_floor, now));
+    }
+
+    /// See [`Machine::advance`]. Also acknowledges the appends of a batch that has completed.
+    pub(super) fn advance(&mut self, replica: &Replica, now: Monotonic, host: &mut impl ApplierHost) {
+        let log_floor = self.log_floor;
+        let Some(HostedMachine { machine, batch_started_at: batch_began, .. }) = self.machine.as_deref_mut()
+        else {
+            return;
+        };
+        if let Some(results) = machine.advance(replica, log_floor, now) {
+            host.record_apply_time(now.since(*batch_began));
+            let last = machine.applied();
+            self.acknowledge_applied(last, &results, host);
+        }
+    }
+
+    /// See [`Machine::next_range`].
+    pub(super) fn next_range(&self, limit: Index) -> Option<(Index, Index, usize)> {
+        self.machine.as_ref().filter(|it| !it.is_reading)?.machine.next_range(self.log_floor, limit)
+    }
+
+    /// Records whether a disk read for the next range of entries is in flight.
+    pub(super) fn set_reading(&mut self, reading: bool) {
+        self.machine.iter_mut().for_each(|it| it.is_reading = reading);
+    }
+
+    /// Whether a range that was read from disk is still the next one to apply.
+    pub(super) fn is_next_range(&self, range: &RecordRange) -> bool {
+        self.next_range(range.last).is_some_and(|(first, ..)| first == range.first)
+    }
+
+    /// Passes a range of entries to the state machine. If the state machine runs on the shard, this applies the entries
+    /// and acknowledges their appends, and stops after the first entry that completes at or after `deadline`. Returns
+    /// the record bytes that were applied on the shard.
+    pub(super) fn apply_range(
+        &mut self,
+        (replica, range): (&Replica, RecordRange),
+        (now, deadline): (Monotonic, Monotonic),
+        results: &mut Results,
+        host: &mut impl ApplierHost,
+    ) -> usize {
+        let (mut bytes, started_at) = (0, host.precise_now());
+        if let Some(machine) = self.machine_mut()
+            && let Some(import) = machine.pending_import(replica)
+        {
+            machine.begin_import(range, import);
+            return 0;
+        }
+        if let Some(hosted) = self.machine.as_mut().filter(|hosted| hosted.machine.on_shard().is_none()) {
+            hosted.batch_started_at = now;
+            hosted.machine.begin_batch(range, now);
+            return 0;
+        }
+        for record in record::records_in_buffers(&range.buffers) {
+            let (header, _, payload) = record.expect("the WAL returns only verified records");
+            let machine = self.machine_mut().expect("only called with a state machine");
+            if !machine.apply_on_shard((&header, payload), results, (replica, now)) {
+                break;
+            }
+            if self.waiting.has_waiter_up_to(header.index) {
+                self.acknowledge_applied(header.index, results, host);
+            }
+            bytes += header.record_bytes();
+            if host.precise_now() >= deadline {
+                break;
+            }
+        }
+        let elapsed = host.precise_now().since(started_at);
+        host.record_apply_time(elapsed);
+        self.machine_mut().into_iter().for_each(|machine| machine.adapt_range_size(elapsed));
+        bytes
+    }
+
+    /// Records that the entries up to `limit` could have been applied by now.
+    pub(super) fn record_applicable(&mut self, limit: Index) {
+        if self.machine.is_none() {
+            self.log_floor = self.log_floor.max(limit);
+        }
+    }
+
+    /// Records that a peer's snapshot or snapshot point has replaced the entries up to `covered`.
+    pub(crate) fn skip_to(&mut self, covered: Index) {
+        if let Some(machine) = self.machine_mut() {
+            machine.skip_to(covered);
+            self.log_floor = self.log_floor.max(covered);
+        }
+    }
+
+    /// The stall of the consistent core's state machine, if it has failed at an entry.
+    pub(crate) fn stall(&self) -> Option<&CoreStall> {
+        self.machine()?.stall()
+    }
+
+    /// See [`Machine::should_transfer_leadership`].
+    pub(crate) fn should_transfer_leadership(&mut self, replica: &Replica, now: Monotonic) -> bool {
+        let (snapshot_mark, log_floor) = (replica.log().snapshot().index, self.log_floor);
+        self.machine_mut()
+            .is_some_and(|machine| machine.should_transfer_leadership(snapshot_mark, log_floor, now))
+    }
+
+    // --- queries --------------------------------------------------------------------------------------------
+
+    /// Executes a query immediately. Returns `None` if it must wait for the state machine or for an apply thread.
+    pub(crate) fn try_query(&self, id: PartitionId, query: &[u8]) -> Option<Response> {
+        let Some(machine) = self.machine() else {
+            let reason = format!("partition {id} has no state machine on this node");
+            return Some(Err(RequestError::invalid(InvalidReason::NotPermitted, reason)));
+        };
+        Some(execute_query(machine.on_shard().filter(|_| !self.is_unavailable())?, id, query))
+    }
+
+    /// Whether [`Self::submit_queries`] may be called now.
+    pub(crate) fn can_submit_queries(&self) -> bool {
+        self.machine.as_ref().is_some_and(|it| it.running_queries.is_none()) && !self.is_unavailable()
+    }
+
+    /// Submits queries, each with an ID. [`Self::take_query_responses`] returns their responses.
+    pub(crate) fn submit_queries(&mut self, id: PartitionId, queries: Vec<(u64, Bytes)>) {
+        let Some(HostedMachine { machine, running_queries, .. }) = self.machine.as_deref_mut() else {
+            return;
+        };
+        let applied = machine.applied();
+        let execute = move |guarded: &mut GuardedMachine, is_time_up: &dyn Fn() -> bool| {
+            let mut responses = Vec::new();
+            // Queries that are not executed stay in the read queue, whether time ran out or the state machine has just
+            // failed.
+            for (query_id, query) in queries.iter().filter(|_| guarded.check().is_ok()) {
+                responses.push((*query_id, execute_query(&*guarded.machine, id, query)));
+                if is_time_up() {
+                    break;
+                }
+            }
+            (applied, responses)
+        };
+        *running_queries = Some(match machine.on_shard() {
+            Some(_) => machine.slot().call("query", move |guarded| execute(guarded, &|| false)),
+            None => machine.slot().call_on_thread("query", move |guarded, caller| {
+                execute(guarded, &caller.timer(QUERY_TIME_SLICE))
+            }),
+        });
+    }
+
+    pub(crate) fn take_query_responses(&mut self) -> Option<QueryResponses> {
+        let running_queries = &mut self.machine.as_mut()?.running_queries;
+        running_queries.as_ref()?.take().inspect(|_| *running_queries = None)
+    }
+
+    // --- memory ---------------------------------------------------------------------------------------------
+
+    /// Frees unused memory.
+    pub(crate) fn shrink(&mut self) {
+        self.waiting.shrink();
+    }
+}
+
+fn execute_query(machine: &dyn StateMachine, id: PartitionId, query: &[u8]) -> Response {
+    let mut result = Vec::new();
+    // A query changes nothing, so a panic leaves the state intact. The rejection is final, so that the client does not
+    // retry the query on the next node.
+    let is_supported =
+        catch_unwind(AssertUnwindSafe(|| machine.query(query, &mut result))).map_err(|panic| {
+            let reason = format!(
+                "the state machine of partition {id} has panicked at this query: {}",
+                panic_message(&*panic)
+            );
+            RequestError::invalid(InvalidReason::Other, reason)
+        })?;
+    if !is_supported {
+        let reason = format!("the state machine of partition {id} does not answer this question");
+        Err(RequestError::invalid(InvalidReason::NotPermitted, reason))
+    } else if result.len() > RESULT_BYTES_MAX {
+        Err(RequestError::TooLarge { bytes: result.len() as u64, limit: RESULT_BYTES_MAX as u64 })
+    } else {
+        Ok(Reply::QueryResult { result: result.into() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mailbox::reply_to::ReplyTo;
+    use crate::model::state_machine::{Applied, Entry, MachineError, Result, Snapshot};
+    use crate::replica::apply::AwaitedEntry;
+    use crate::replica::testing::{ID, entry_range, follower};
+    use crate::services::ApplyThreads;
+    use tidelog_types::Generation;
+
+    /// A state machine on the shard whose result is the index of the entry. It fails at the given index.
+    struct FailsAt(u64);
+
+    impl StateMachine for FailsAt {
+        fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
+            let [entry] = batch else { unreachable!("a batch on the shard has one entry") };
+            results.set(entry, [entry.index.0 as u8]);
+            if entry.index.0 == self.0 { Err(MachineError::StopNode("as planned".into())) } else { Ok(()) }
+        }
+
+        fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+            unreachable!("no test takes a snapshot")
+        }
+
+        fn install(&mut self, _: Applied, _: &mut dyn std::io::Read) -> Result<()> {
+            unreachable!("no test takes a snapshot")
+        }
+
+        fn runs_on_shard(&self) -> bool {
+            true
+        }
+    }
+
+    #[derive(Default)]
+    struct FakeHost {
+        results: Vec<(u64, Option<u8>)>,
+        unknown: usize,
+    }
+
+    impl ApplierHost for FakeHost {
+        fn precise_now(&self) -> Monotonic {
+            Monotonic(5)
+        }
+
+        fn acknowledge(
+            &mut self,
+            position: Position,
+            _: Waiter,
+            result: std::result::Result<Bytes, NoResult>,
+        ) {
+            self.results.push((position.index.0, result.ok().map(|result| result[0])));
+        }
+
+        fn record_apply_time(&mut self, _: Duration) {}
+
+        fn respond_unknown(&mut self, _: Waiter) {
+            self.unknown += 1;
+        }
+    }
+
+    /// Returns an applier with appends that wait for the entries 1 to 4, of which three are committed. It has applied
+    /// as many as `deadline` allows.
+    fn applier_after_apply(machine: FailsAt, deadline: u64) -> (Applier, FakeHost) {
+        let lane = ApplyThreads::new(None, Default::default()).lane(ID);
+        let machine = Machine::new(Box::new(machine), lane, (0, ID), Default::default());
+        let (mut applier, mut host, replica) =
+            (Applier::new(Some(machine), Index::ZERO), FakeHost::default(), follower(|_| {}));
+        applier.start(&replica, Monotonic(0));
+        for index in 1..=4 {
+            let waiter = Waiter {
+                reply_to: ReplyTo::Node,
+                kind: AwaitedEntry::Append(Default::default()),
+                request_count: 1,
+                since: Monotonic(0),
+            };
+            applier.await_new(Position::new(Index(index), Generation(1)), waiter);
+        }
+        applier.on_committed(Index(3));
+        let times = (Monotonic(0), Monotonic(deadline));
+        applier.apply_range((&replica, entry_range(1, 3)), times, &mut Results::default(), &mut host);
+        applier.acknowledge_unapplied(&replica, &mut host);
+        (applier, host)
+    }
+
+    #[test]
+    fn append_waits_for_result_until_leadership_is_lost() {
+        let (mut applier, mut host) = applier_after_apply(FailsAt(0), 5);
+        assert_eq!(host.results, [(1, Some(1))], "the deadline passed after one entry");
+        assert_eq!(applier.next_range(Index(3)).map(|(first, ..)| first), Some(Index(2)));
+        applier.abandon_waiters(&mut host);
+        assert_eq!((host.results, host.unknown), (vec![(1, Some(1)), (2, None), (3, None)], 1));
+    }
+
+    #[test]
+    fn nothing_is_applied_or_acknowledged_after_failure() {
+        let (mut applier, mut host) = applier_after_apply(FailsAt(2), 9);
+        assert!(
+            applier.machine_mut().unwrap().take_failure().is_some() && applier.next_range(Index(3)).is_none()
+        );
+        applier.abandon_waiters(&mut host);
+        assert_eq!((host.results, host.unknown), (vec![(1, Some(1))], 3));
+    }
+}

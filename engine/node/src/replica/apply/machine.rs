@@ -1,0 +1,816 @@
+//! Tracks the progress of a state machine through its partition's log. This state survives when the shard reopens its
+//! WAL.
+//!
+//! 1. The state is **opened**. An on-disk state reports its last applied entry.
+//! 2. That entry is **verified** against the log, once the log is committed up to it. A state that belongs to another
+//!    log stops the node.
+//! 3. A state that is behind the node's snapshot **installs** that snapshot, unless it already has all of its records.
+//!    If the snapshot is corrupt or holds no state, the log is replayed instead. If the log does not reach back far
+//!    enough, the state needs a peer's snapshot.
+//! 4. Entries are **applied**, one batch at a time.
+//!
+//! Two positions recur below. The *log floor* is the last entry that the replica's log can no longer supply to the
+//! state machine. The *snapshot mark* is the WAL's record of the last entry that this node's snapshot covers.
+
+use super::budget::ApplyRangeSize;
+use super::core_machine::CoreMachine;
+use super::imported_state;
+use super::machine_slot::{GuardedMachine, MachineSlot};
+use super::snapshot_files::{self, InstallOutcome, InstallRequest};
+use super::stall::CoreStall;
+use crate::model::error::{Error, RecoveryReason};
+use crate::model::snapshot_format::SnapshotHeader;
+use crate::model::state_machine::{
+    Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored,
+};
+use crate::request::NoResult;
+use crate::services::{CALL_STALL_THRESHOLD, CallHandle, Lane};
+use std::any::Any;
+use std::path::PathBuf;
+use std::time::Duration;
+use tidelog_consensus::{ImportedState, Lineage, Replica};
+use tidelog_types::{
+    Index, Monotonic, Offset, OffsetAndEpoch, PartitionId, Position, RecordHeader, RecordKind, record,
+};
+use tidelog_wal::RecordRange;
+
+/// The limits of a batch on an apply thread.
+const BATCH_ENTRIES_MAX: u64 = 1024;
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// The minimum and maximum interval between two leadership transfers. Transfers back off in case the state machine
+/// fails on all replicas.
+const TRANSFER_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The maximum number of snapshots that wait for the state machine to reach their entries.
+const SCHEDULED_SNAPSHOTS_MAX: usize = 16;
+/// A count of applied bytes so large that a snapshot is due immediately.
+const SNAPSHOT_DUE: u64 = u64::MAX / 2;
+
+/// The state machine's part of a snapshot, or the reason why there is none. It is `None` for an on-disk state that was
+/// only flushed.
+pub(crate) type CapturedState = std::result::Result<Option<Snapshot>, String>;
+
+/// What a snapshot is taken for.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum SnapshotPurpose {
+    /// The snapshot lets a restart skip old entries. An on-disk state is only flushed.
+    Restart,
+    /// The snapshot is sent elsewhere, so it must contain the state.
+    Peer,
+}
+
+/// A state machine and its progress. Its applied index may be ahead of the replica's watermarks.
+pub(crate) struct Machine {
+    slot: MachineSlot,
+    partition: PartitionId,
+    cluster: u32,
+    /// The directory of the partition's snapshots.
+    dir: PathBuf,
+    /// Whether the state lives on disk. `None` until it is open.
+    is_on_disk: Option<bool>,
+    applied: Index,
+    /// The offset after the last applied record.
+    end_offset: Offset,
+    /// The last entry of an opened state, until it has been verified against the log.
+    unverified: Option<Applied>,
+    /// Whether the log does not have the unverified entry yet.
+    is_ahead_of_log: bool,
+    /// The snapshot mark of a local snapshot that cannot restore the state, and the reason.
+    unusable_snapshot: (Index, String),
+    /// A peer's snapshot that ends below the snapshot mark. A restart would not find it, so it counts only once the
+    /// state installed from it has been flushed.
+    unmarked_snapshot: Option<Position>,
+    health: MachineHealth,
+    call: Option<MachineCall>,
+    /// The result of the last flush, until it has been handled.
+    pending_flush: Option<CallHandle<Result<()>>>,
+    /// The snapshots to capture when the state reaches their entries, in order. A batch ends at the first of these
+    /// entries.
+    scheduled_snapshots: Vec<(Index, SnapshotPurpose, CallHandle<CapturedState>)>,
+    /// The earliest time for the next call, if the state machine has returned `RetryAfter`.
+    retry_at: Option<Monotonic>,
+    /// Record bytes applied since the last snapshot began.
+    bytes_since_snapshot: u64,
+    range_size: ApplyRangeSize,
+    /// Set if this is the consistent core's state machine and it has failed at an entry.
+    stall: Option<Box<CoreStall>>,
+    /// The time since which the state machine has been unable to serve, and the time of the next leadership transfer.
+    transfer_backoff: Option<(Monotonic, Monotonic)>,
+    /// The time since which its calls have returned `RetryAfter`, or since which its replica has been leader while the
+    /// state is not open.
+    deferred_since: Option<Monotonic>,
+}
+
+enum MachineHealth {
+    Healthy,
+    /// The state is corrupt, and only a snapshot can replace it.
+    Corrupt(String),
+    /// The state machine gets no further calls until the node restarts.
+    Stopped(String),
+    /// The node must stop with this error. It is `None` once the shard has taken it.
+    Failed(Option<Error>),
+}
+
+/// The call in flight.
+enum MachineCall {
+    Open(CallHandle<Result<Stored>>),
+    /// Installs the snapshot that covers this entry.
+    Install(Index, CallHandle<InstallOutcome>),
+    /// Flushes the state that was installed from an unmarked snapshot.
+    Flush(CallHandle<Result<()>>),
+    /// Processes the entries that lead up to an imported state.
+    Import(CallHandle<Result<(Index, Offset)>>),
+    Apply {
+        last: Index,
+        bytes: usize,
+        started_at: Monotonic,
+        task: CallHandle<Result<(Offset, Results)>>,
+    },
+}
+
+impl Machine {
+    /// Starts opening a state machine. `dir` is the snapshot directory of its partition.
+    pub(crate) fn new(
+        machine: Box<dyn StateMachine>,
+        lane: Lane,
+        (cluster, partition): (u32, PartitionId),
+        dir: PathBuf,
+    ) -> Machine {
+        let mut slot = MachineSlot::new(machine, lane);
+        Machine {
+            call: Some(MachineCall::Open(slot.call("open", GuardedMachine::open))),
+            slot,
+            partition,
+            cluster,
+            dir,
+            is_on_disk: None,
+            applied: Index::ZERO,
+            end_offset: Offset::ZERO,
+            unverified: None,
+            is_ahead_of_log: false,
+            unusable_snapshot: Default::default(),
+            unmarked_snapshot: None,
+            health: MachineHealth::Healthy,
+            pending_flush: None,
+            scheduled_snapshots: Vec::new(),
+            retry_at: None,
+            bytes_since_snapshot: 0,
+            range_size: ApplyRangeSize::default(),
+            stall: None,
+            transfer_backoff: None,
+            deferred_since: None,
+        }
+    }
+
+    // --- state ----------------------------------------------------------------------------------------------
+
+    /// The last entry that the state holds.
+    pub(crate) fn applied(&self) -> Index {
+        self.applied
+    }
+
+    /// The offset after the last record that the state holds.
+    pub(super) fn end_offset(&self) -> Offset {
+        self.end_offset
+    }
+
+    /// The last entry that was applied or, during a stall, scanned.
+    pub(super) fn processed_to(&self) -> Index {
+        self.stall.as_ref().map_or(self.applied, |stall| stall.last_scanned())
+    }
+
+    /// The record bytes applied since the last snapshot began.
+    pub(crate) fn bytes_since_snapshot(&self) -> u64 {
+        self.bytes_since_snapshot
+    }
+
+    pub(crate) fn is_on_disk(&self) -> bool {
+        self.is_on_disk == Some(true)
+    }
+
+    /// Looks up the cached result of an entry that is not part of the last batch.
+    pub(super) fn cached_result(&self, entry: Position) -> std::result::Result<bytes::Bytes, NoResult> {
+        if entry.index > self.applied {
+            Err(NoResult::NotApplied)
+        } else {
+            self.slot.lane().results().get(self.partition, entry)
+        }
+    }
+
+    pub(super) fn is_deferring(&self) -> bool {
+        self.deferred_since.is_some()
+    }
+
+    pub(crate) fn retry_at(&self) -> Option<Monotonic> {
+        self.retry_at
+    }
+
+    pub(super) fn stall(&self) -> Option<&CoreStall> {
+        self.stall.as_deref()
+    }
+
+    /// The state machine, if it may be called on the shard now.
+    pub(crate) fn on_shard(&self) -> Option<&dyn StateMachine> {
+        self.slot.on_shard()
+    }
+
+    pub(crate) fn slot(&mut self) -> &mut MachineSlot {
+        &mut self.slot
+    }
+
+    /// Notifies the state machine that its replica was removed.
+    pub(crate) fn remove(mut self) {
+        self.slot.mark_removed();
+    }
+
+    /// Returns the last entry that a restart does not need, given the node's `snapshot_mark`.
+    pub(crate) fn flushed(&self, snapshot_mark: Index) -> Index {
+        if self.is_on_disk.is_some() && snapshot_mark > self.unusable_snapshot.0 {
+            snapshot_mark
+        } else {
+            Index::ZERO
+        }
+    }
+
+    /// Whether the node is stopping because this state machine has failed.
+    pub(super) fn has_failed(&self) -> bool {
+        matches!(self.health, MachineHealth::Failed(_))
+    }
+
+    /// Takes the error with which the node must stop.
+    pub(super) fn take_failure(&mut self) -> Option<Error> {
+        if let MachineHealth::Failed(error) = &mut self.health { error.take() } else { None }
+    }
+
+    /// Whether the state machine gets no further calls, although the node keeps running.
+    pub(crate) fn is_stopped(&self) -> bool {
+        matches!(self.health, MachineHealth::Stopped(_))
+    }
+
+    fn is_halted(&self) -> bool {
+        matches!(self.health, MachineHealth::Stopped(_) | MachineHealth::Failed(_))
+    }
+
+    fn needs_snapshot(&self, log_floor: Index) -> bool {
+        match self.health {
+            MachineHealth::Healthy => self.is_on_disk.is_some() && self.applied < log_floor,
+            MachineHealth::Corrupt(_) => true,
+            MachineHealth::Stopped(_) | MachineHealth::Failed(_) => false,
+        }
+    }
+
+    /// Whether the local snapshot with this mark can restore the state.
+    fn can_use_snapshot(&self, snapshot_mark: Index, log_floor: Index) -> bool {
+        snapshot_mark > self.unusable_snapshot.0 && snapshot_mark >= log_floor.max(self.applied)
+    }
+
+    pub(crate) fn is_opening(&self) -> bool {
+        self.is_on_disk.is_none() && !self.is_halted()
+    }
+
+    /// Whether a peer's snapshot below the node's snapshot mark is being installed or flushed.
+    pub(crate) fn has_unmarked_snapshot(&self) -> bool {
+        self.unmarked_snapshot.is_some() && !self.is_halted()
+    }
+
+    /// Whether the state is being opened or installed, or waits for a snapshot.
+    pub(super) fn is_restoring(&self, log_floor: Index) -> bool {
+        self.is_opening()
+            || matches!(self.call, Some(MachineCall::Install(..) | MachineCall::Import(_)))
+            || self.needs_snapshot(log_floor)
+    }
+
+    /// Whether the state can neither be read nor accept entries.
+    pub(super) fn is_unavailable(&self, log_floor: Index) -> bool {
+        self.is_restoring(log_floor) || self.is_halted() || self.is_ahead_of_log
+    }
+
+    /// Whether only a peer's snapshot can restore the state. `snapshot_mark` is that of the local snapshot.
+    pub(super) fn needs_peer_snapshot(&self, snapshot_mark: Index, log_floor: Index) -> bool {
+        self.needs_snapshot(log_floor)
+            && !self.can_use_snapshot(snapshot_mark, log_floor)
+            && !matches!(self.call, Some(MachineCall::Install(..)))
+    }
+
+    /// Describes why the state machine cannot apply entries until a peer sends a snapshot or an operator intervenes.
+    pub(super) fn blocked_reason(&self, snapshot_mark: Index, log_floor: Index) -> Option<String> {
+        match &self.health {
+            MachineHealth::Stopped(reason) => Some(format!("has stopped until the node restarts: {reason}")),
+            MachineHealth::Corrupt(reason) => {
+                Some(format!("is rebuilt from the snapshot of a peer: {reason}"))
+            }
+            _ if self.needs_peer_snapshot(snapshot_mark, log_floor) => Some(format!(
+                "has the entries up to {}, and the log begins at {}. It is rebuilt from the snapshot of a peer",
+                self.applied,
+                log_floor.next()
+            )),
+            _ => None,
+        }
+    }
+
+    /// How long the state machine has been stuck at its next entries, if that is long enough to count as a stall.
+    pub(crate) fn stalled_for(&self, now: Monotonic) -> Option<Duration> {
+        let apply_started_at = if let Some(MachineCall::Apply { started_at: since, .. }) = self.call {
+            Some(since)
+        } else {
+            None
+        };
+        self.deferred_since
+            .or(apply_started_at)
+            .map(|since| now.since(since))
+            .filter(|time| *time >= CALL_STALL_THRESHOLD)
+    }
+
+    /// Returns whether a leader should try to transfer its leadership now, because its state machine cannot serve.
+    pub(super) fn should_transfer_leadership(
+        &mut self,
+        snapshot_mark: Index,
+        log_floor: Index,
+        now: Monotonic,
+    ) -> bool {
+        if self.is_opening() {
+            self.deferred_since.get_or_insert(now);
+        }
+        let is_hung = self.stalled_for(now).is_some();
+        if !(is_hung
+            || self.stall.is_some()
+            || self.is_halted()
+            || self.needs_peer_snapshot(snapshot_mark, log_floor))
+        {
+            self.transfer_backoff = None;
+            return false;
+        }
+        let (since, transfer_at) = self.transfer_backoff.get_or_insert((now, now));
+        let is_due = now >= *transfer_at;
+        if is_due {
+            *transfer_at = now.after(now.since(*since).clamp(TRANSFER_BACKOFF.0, TRANSFER_BACKOFF.1));
+        }
+        is_due
+    }
+
+    // --- opening and installing -----------------------------------------------------------------------------
+
+    /// Collects the result of the call in flight, and starts any call that must precede further entries. Returns the
+    /// results of a batch that has completed.
+    pub(super) fn advance(&mut self, replica: &Replica, log_floor: Index, now: Monotonic) -> Option<Results> {
+        if let Some(flushed) = self.pending_flush.as_ref().and_then(CallHandle::take) {
+            self.pending_flush = None;
+            // The snapshot task retries a flush by itself.
+            if let Some(error) = flushed.err().filter(|error| !matches!(error, MachineError::RetryAfter(_))) {
+                self.handle_machine_error("flush", error, replica, now);
+            }
+        }
+        let results = self.poll_call(replica, now);
+        self.retry_at = self.retry_at.filter(|at| *at > now);
+        if self.call.is_none() && self.retry_at.is_none() && !self.is_halted() {
+            self.prepare(replica, log_floor);
+        }
+        if !self.scheduled_snapshots.is_empty() {
+            self.capture_scheduled();
+        }
+        results
+    }
+
+    fn poll_call(&mut self, replica: &Replica, now: Monotonic) -> Option<Results> {
+        let (name, error) = match self.call.as_ref()? {
+            MachineCall::Open(task) => ("open", task.take()?.map(|stored| self.on_opened(stored)).err()),
+            &MachineCall::Install(snapshot_mark, ref task) => {
+                ("install", task.take().map(|it| self.on_installed(snapshot_mark, it))?.err())
+            }
+            MachineCall::Flush(task) => ("flush", task.take()?.map(|()| self.unmarked_snapshot = None).err()),
+            MachineCall::Import(task) => {
+                let result = task.take()?;
+                self.slot.return_to_shard();
+                ("install", result.map(|progress| self.on_import_progress(progress)).err())
+            }
+            &MachineCall::Apply { last, bytes, ref task, .. } => match task.take()? {
+                Ok((end, results)) => {
+                    (self.call, self.deferred_since, self.applied, self.end_offset) = (None, None, last, end);
+                    self.bytes_since_snapshot += bytes as u64;
+                    return Some(results);
+                }
+                Err(error) => ("apply", Some(error)),
+            },
+        };
+        self.call = None;
+        self.deferred_since.take_if(|_| error.is_none());
+        error.into_iter().for_each(|error| self.handle_machine_error(name, error, replica, now));
+        None
+    }
+
+    /// Takes the action that an error from the state machine calls for.
+    fn handle_machine_error(&mut self, call: &str, error: MachineError, replica: &Replica, now: Monotonic) {
+        let (partition, index) = (self.partition, self.applied.next());
+        match error {
+            _ if self.is_halted() => {}
+            MachineError::RetryAfter(delay) => {
+                self.deferred_since.get_or_insert(now);
+                self.retry_at = Some(now.after(delay.max(Duration::from_millis(1))))
+            }
+            MachineError::Rebuild(reason) => {
+                tracing::warn!(%partition, call, %reason, "the state machine requests a rebuild from a peer's snapshot");
+                self.unusable_snapshot =
+                    (replica.log().snapshot().index, format!("`{call}` reports damage: {reason}"));
+                self.unmarked_snapshot = None;
+                self.is_on_disk.get_or_insert(true);
+                (self.health, self.unverified, self.is_ahead_of_log) =
+                    (MachineHealth::Corrupt(reason), None, false);
+            }
+            MachineError::StopPartition(reason) => {
+                tracing::error!(%partition, call, %reason, "the state machine has stopped and will not be called until the node restarts");
+                self.health = MachineHealth::Stopped(reason);
+            }
+            MachineError::StopNode(reason) => {
+                let reason = format!("`{call}` has failed: {reason}");
+                self.health = MachineHealth::Failed(Some(Error::StateMachine { partition, index, reason }));
+            }
+        }
+    }
+
+    /// Stops the node, because the state does not match its log.
+    fn fail_recovery(&mut self, reason: RecoveryReason, message: String) {
+        let message = format!("partition {}: {message}", self.partition);
+        self.health = MachineHealth::Failed(Some(Error::recovery(reason, message)));
+    }
+
+    fn on_opened(&mut self, stored: Stored) {
+        self.is_on_disk = Some(stored != Stored::InMemory);
+        let Stored::At(state) = stored else { return };
+        if (state.cluster, state.partition) == (self.cluster, self.partition) {
+            // The state may be ahead of a log that has lost its tail, because the peers can still supply those entries.
+            (self.applied, self.end_offset, self.unverified) = (state.position.index, state.end, Some(state));
+            return;
+        }
+        let reason = format!(
+            "the state machine holds the state of partition {} of cluster {:08x}, and this is cluster {:08x}. Start with the state that belongs to this log, or with an empty state",
+            state.partition, state.cluster, self.cluster
+        );
+        self.fail_recovery(RecoveryReason::StateMachine, reason);
+    }
+
+    /// Verifies the last entry of an opened state against the log, once the log is committed that far. A missing entry
+    /// is also conclusive on a leader, which has every committed entry, and after a later generation has committed,
+    /// because no entry of an earlier generation follows a committed one.
+    fn verify_against_log(&mut self, state: Applied, replica: &Replica) {
+        let (log, position) = (replica.log(), state.position);
+        self.is_ahead_of_log = log.denies(position);
+        let high_water = replica.watermarks().high_water;
+        let is_superseded = log.generation_at(high_water) > Some(position.generation);
+        if high_water < position.index && !(self.is_ahead_of_log && (replica.is_leader() || is_superseded)) {
+            return;
+        }
+        let lineage = match log.generation_at(position.index) {
+            Some(_) => Lineage::Shared,
+            None => {
+                replica.state().lineage(OffsetAndEpoch::new(state.end, position.generation.recovery_epoch()))
+            }
+        };
+        let has_different_end = log.end_after(position.index).is_some_and(|end| end != state.end);
+        if position.index > log.last().index {
+            let reason = format!(
+                "the state machine has applied entries up to {}, but the log of this node ends at {}. It holds a newer state of this log. Start with the log that belongs to this state, or with an empty state",
+                position.index,
+                log.last().index
+            );
+            self.fail_recovery(RecoveryReason::StateMachine, reason);
+        } else if self.is_ahead_of_log || has_different_end || matches!(lineage, Lineage::Diverged { .. }) {
+            let reason = format!(
+                "the state machine has applied entry {} of generation {}, which this log does not have. A recovery or a restored backup has lost that entry. Start with an empty state",
+                position.index, position.generation
+            );
+            self.fail_recovery(RecoveryReason::StateMachine, reason);
+        } else if lineage == Lineage::LaterEpoch {
+            self.health = MachineHealth::Corrupt(
+                "the log no longer tells whether it had the entries of the state".into(),
+            );
+        }
+        (self.unverified, self.is_ahead_of_log) = (None, false);
+    }
+
+    /// Opens, verifies or restores the state, whichever is due.
+    fn prepare(&mut self, replica: &Replica, log_floor: Index) {
+        if self.is_on_disk.is_none() {
+            self.call = Some(MachineCall::Open(self.slot.call("open", GuardedMachine::open)));
+            return;
+        }
+        if let Some(state) = self.unverified {
+            self.verify_against_log(state, replica);
+        }
+        let (snapshot_mark, is_healthy) =
+            (replica.log().snapshot(), matches!(self.health, MachineHealth::Healthy));
+        // A snapshot point may have moved past the snapshot.
+        self.unmarked_snapshot.take_if(|covered| covered.index < log_floor);
+        match self.unmarked_snapshot.filter(|_| !self.is_halted()) {
+            Some(covered) if self.needs_snapshot(log_floor) => {
+                return self.begin_install(covered, None, false);
+            }
+            Some(_) => {
+                return self.call = Some(MachineCall::Flush(self.slot.call("flush", GuardedMachine::flush)));
+            }
+            None => {}
+        }
+        let is_behind = self.applied < log_floor.max(snapshot_mark.index) || !is_healthy;
+        if !is_behind
+            || self.unverified.is_some()
+            || self.is_halted()
+            || replica.status().snapshot_mark_pending
+        {
+            return;
+        }
+        // An on-disk state may skip ahead to the log floor or the snapshot mark if the entries in between contain no
+        // records.
+        let state_end = Some(self.end_offset).filter(|_| is_healthy && self.is_on_disk());
+        let is_current = |index: &Index| state_end.is_some() && replica.log().end_after(*index) == state_end;
+        self.applied =
+            [log_floor, snapshot_mark.index].into_iter().filter(is_current).fold(self.applied, Index::max);
+        if (self.applied < snapshot_mark.index || !is_healthy)
+            && self.can_use_snapshot(snapshot_mark.index, log_floor)
+        {
+            self.begin_install(snapshot_mark, state_end, is_healthy && self.applied >= log_floor);
+        } else if self.needs_snapshot(log_floor) && replica.is_sole_member() {
+            self.fail_unrecoverable(snapshot_mark.index, log_floor);
+        }
+    }
+
+    /// See [`InstallRequest`].
+    fn begin_install(&mut self, covered: Position, state_end: Option<Offset>, verify_first: bool) {
+        let header = SnapshotHeader { partition: self.partition, covered, cluster: self.cluster };
+        let request = InstallRequest { dir: self.dir.clone(), header, state_end, verify_first };
+        let task =
+            self.slot.call_on_thread("install", move |guarded, caller| install(&request, guarded, caller));
+        self.call = Some(MachineCall::Install(covered.index, task));
+    }
+
+    /// Stops the node, because neither the log nor a snapshot can restore the state, and there is no peer.
+    fn fail_unrecoverable(&mut self, snapshot_mark: Index, log_floor: Index) {
+        let progress = format!(
+            "the state machine has the entries up to {}, the log begins at {}",
+            self.applied,
+            log_floor.next()
+        );
+        let (reason, message) = match &self.health {
+            MachineHealth::Corrupt(message) => {
+                (RecoveryReason::StateMachine, format!("the state is damaged: {message}"))
+            }
+            _ if snapshot_mark < log_floor => {
+                (RecoveryReason::StateMachine, format!("{progress}, and no snapshot covers those between"))
+            }
+            _ if self.is_on_disk() => {
+                (RecoveryReason::StateMachine, format!("{progress}, and {}", self.unusable_snapshot.1))
+            }
+            _ => (RecoveryReason::Snapshot, format!("{progress}, and {}", self.unusable_snapshot.1)),
+        };
+        let advice = if log_floor == Index::ZERO {
+            "Start with an empty state"
+        } else {
+            "Restore the state from a backup"
+        };
+        self.fail_recovery(reason, format!("{message}. No other replica can help. {advice}"));
+    }
+
+    fn on_installed(&mut self, covered: Index, outcome: InstallOutcome) -> Result<()> {
+        self.slot.return_to_shard();
+        match outcome {
+            _ if self.is_halted() => {}
+            InstallOutcome::Unneeded => self.applied = covered,
+            InstallOutcome::Done(end) => {
+                (self.applied, self.end_offset, self.health, self.stall) =
+                    (covered, end, MachineHealth::Healthy, None);
+                // A flush replaces the copy of a state on disk.
+                self.bytes_since_snapshot = if self.is_on_disk() { SNAPSHOT_DUE } else { 0 };
+            }
+            InstallOutcome::Unusable { reason, has_begun } => {
+                tracing::warn!(partition = %self.partition, %reason, "the state machine needs the log or the snapshot of a peer");
+                if has_begun {
+                    self.health = MachineHealth::Corrupt(reason.clone());
+                }
+                self.unusable_snapshot = (covered.max(self.unusable_snapshot.0), reason);
+                (self.unmarked_snapshot, self.bytes_since_snapshot) = (None, SNAPSHOT_DUE);
+            }
+            InstallOutcome::Rejected(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    /// Records a peer's snapshot that does not go past the node's `snapshot_mark`. A snapshot exactly at the mark has
+    /// replaced the local file.
+    pub(crate) fn on_snapshot_fetched(&mut self, covered: Position, snapshot_mark: Position) {
+        if covered == snapshot_mark {
+            self.unusable_snapshot = Default::default();
+        } else {
+            self.unmarked_snapshot = Some(covered);
+        }
+    }
+
+    /// Records that the entries up to `log_floor` will not be applied. This ends a stall at any of them.
+    pub(super) fn skip_to(&mut self, log_floor: Index) {
+        self.stall.take_if(|_| self.applied < log_floor);
+    }
+
+    /// The state that a restore has written into the log, if it is not installed yet. The state machine is empty until
+    /// then.
+    pub(crate) fn pending_import(&self, replica: &Replica) -> Option<ImportedState> {
+        replica.state().imported().filter(|imported| self.end_offset < imported.end)
+    }
+
+    /// Passes a range of entries to an apply thread, which collects the state for `import` from them.
+    pub(super) fn begin_import(&mut self, range: RecordRange, import: ImportedState) {
+        let dir = self.dir.clone();
+        self.call = Some(MachineCall::Import(self.slot.call_on_thread("install", move |guarded, caller| {
+            let stopping = caller.shutdown_flag();
+            let result = caller
+                .with_io(|fg| imported_state::process_range(fg, (&dir, import), &range, guarded, stopping));
+            result.map_err(MachineError::StopNode)?
+        })));
+    }
+
+    fn on_import_progress(&mut self, (last, end): (Index, Offset)) {
+        (self.applied, self.end_offset) = (last, end);
+        if end > Offset::ZERO {
+            self.bytes_since_snapshot = SNAPSHOT_DUE;
+        }
+    }
+
+    // --- applying -------------------------------------------------------------------------------------------
+
+    /// The first index, last index and maximum bytes of the next range to apply, if the state machine can accept
+    /// entries up to `limit` now.
+    pub(super) fn next_range(&self, log_floor: Index, limit: Index) -> Option<(Index, Index, usize)> {
+        let first = self.processed_to().next();
+        let limit = self.scheduled_snapshots.iter().fold(limit, |limit, (covered, ..)| limit.min(*covered));
+        let is_idle = self.call.is_none() && self.retry_at.is_none() && self.unverified.is_none();
+        (first <= limit && is_idle && !self.is_unavailable(log_floor)).then(|| {
+            match self.slot.runs_on_shard() {
+                true => (first, limit, self.range_size.bytes()),
+                false => (first, limit.min(Index(first.0 + BATCH_ENTRIES_MAX - 1)), BATCH_BYTES_MAX),
+            }
+        })
+    }
+
+    /// Adapts the size of the next range on the shard to the time that the last one took.
+    pub(super) fn adapt_range_size(&mut self, elapsed: Duration) {
+        self.range_size.adapt(elapsed);
+    }
+
+    /// Submits a range of entries to the apply threads.
+    pub(super) fn begin_batch(&mut self, range: RecordRange, now: Monotonic) {
+        assert!(range.first == self.applied.next(), "entries must be applied without gaps (invariant 5)");
+        let (last, bytes, lane) = (range.last, range.bytes, self.slot.lane().clone());
+        let task = self.slot.call("apply", move |guarded| {
+            let (mut batch, mut results, mut end) = (Vec::new(), Results::default(), Offset::ZERO);
+            for record in record::records_in_buffers(&range.buffers) {
+                let (header, _, payload) = record.expect("the WAL returns only verified records");
+                batch.extend((header.kind == RecordKind::Data).then(|| Entry::new(&header, payload)));
+                end = header.offsets().end;
+            }
+            results.reset(range.first, range.last);
+            batch.iter().try_for_each(Entry::check_format)?;
+            guarded.apply(&batch, &mut results)?;
+            batch
+                .iter()
+                .filter(|entry| entry.session.is_some())
+                .for_each(|entry| cache_result(&lane, entry, &results));
+            Ok((end, results))
+        });
+        self.call = Some(MachineCall::Apply { last, bytes, started_at: now, task });
+    }
+
+    /// Applies the next entry on the shard. Returns whether further entries may follow. Afterwards, `results` has the
+    /// entry's result if it was applied, and is empty otherwise.
+    pub(super) fn apply_on_shard(
+        &mut self,
+        (header, payload): (&RecordHeader, &[u8]),
+        results: &mut Results,
+        (replica, now): (&Replica, Monotonic),
+    ) -> bool {
+        let index = header.index;
+        if self.stall.is_some() && !self.resumes_at(header, payload) {
+            results.reset(index, index.prev());
+            return true;
+        }
+        assert!(index == self.applied.next(), "entries must be applied without gaps (invariant 5)");
+        results.reset(index, index);
+        let machine = self.slot.on_shard_mut().expect("the state machine is on the shard");
+        if header.kind == RecordKind::Data
+            && let entry = Entry::new(header, payload)
+            && let Err(error) = entry.check_format().and_then(|()| machine.apply(&[entry], results))
+        {
+            results.reset(index, index.prev());
+            match self.partition {
+                PartitionId::CORE => {
+                    self.stall = Some(Box::new(CoreStall::begin(index, error.to_string(), now)))
+                }
+                _ => self.handle_machine_error("apply", error, replica, now),
+            }
+            return self.stall.is_some();
+        }
+        if header.kind == RecordKind::Data && header.session().is_some() {
+            cache_result(self.slot.lane(), &Entry::new(header, payload), results);
+        }
+        (self.applied, self.end_offset, self.deferred_since) = (index, header.offsets().end, None);
+        self.bytes_since_snapshot += header.record_bytes() as u64;
+        true
+    }
+
+    /// Scans the next entry during a stall. Returns whether the state machine resumes with this entry.
+    fn resumes_at(&mut self, header: &RecordHeader, payload: &[u8]) -> bool {
+        let Some(stall) = self.stall.take_if(|stall| stall.scan_for_skip(header, payload)) else {
+            return false;
+        };
+        tracing::warn!(first = %stall.index(), last = %header.index.prev(), "the consistent core skips these entries");
+        let core = self
+            .slot
+            .on_shard_mut()
+            .and_then(|machine| (machine as &mut dyn Any).downcast_mut::<CoreMachine>());
+        core.expect("only the consistent core stalls").skip(stall.index());
+        // Force a snapshot, because a restart after an upgrade could otherwise apply the skipped entries.
+        (self.applied, self.bytes_since_snapshot) = (header.index.prev(), SNAPSHOT_DUE);
+        true
+    }
+
+    // --- snapshots ------------------------------------------------------------------------------------------
+
+    /// The last entry that a snapshot would cover if it were queued now. A flush does not count the batch in flight,
+    /// because it also runs if that batch returns `RetryAfter`.
+    pub(crate) fn next_snapshot_index(&self, purpose: SnapshotPurpose) -> Index {
+        match self.call {
+            Some(MachineCall::Apply { last, .. })
+                if purpose == SnapshotPurpose::Peer || !self.is_on_disk() =>
+            {
+                last
+            }
+            _ => self.applied,
+        }
+    }
+
+    /// Requests a snapshot up to `covered`, which is [`Self::next_snapshot_index`] or a later entry. Returns `None` if
+    /// the snapshot cannot wait for that entry.
+    pub(crate) fn request_snapshot(
+        &mut self,
+        covered: Index,
+        purpose: SnapshotPurpose,
+    ) -> Option<CallHandle<CapturedState>> {
+        let captured = CallHandle::default();
+        if covered == self.next_snapshot_index(purpose) {
+            self.capture(purpose, captured.clone());
+        } else if self.scheduled_snapshots.len() < SCHEDULED_SNAPSHOTS_MAX && self.stall.is_none() {
+            self.scheduled_snapshots.push((covered, purpose, captured.clone()));
+        } else {
+            return None;
+        }
+        if purpose == SnapshotPurpose::Restart {
+            self.bytes_since_snapshot = 0;
+        }
+        Some(captured)
+    }
+
+    fn capture_scheduled(&mut self) {
+        let can_progress = matches!(self.health, MachineHealth::Healthy) && self.stall.is_none();
+        for (covered, purpose, captured) in std::mem::take(&mut self.scheduled_snapshots) {
+            if can_progress && (self.applied < covered || self.call.is_some()) {
+                self.scheduled_snapshots.push((covered, purpose, captured));
+                continue;
+            } else if can_progress && self.applied == covered {
+                self.capture(purpose, captured);
+            } else {
+                captured.set(Err(format!("the state machine has not stopped at entry {covered}")));
+            }
+            // The waiting snapshot is woken when a call completes, so spawn an empty call in case the result was
+            // produced on the shard.
+            self.slot.lane().for_snapshots().spawn("snapshot", |_| ());
+        }
+    }
+
+    fn capture(&mut self, purpose: SnapshotPurpose, captured: CallHandle<CapturedState>) {
+        if purpose == SnapshotPurpose::Peer || !self.is_on_disk() {
+            self.slot.call("snapshot", move |guarded| captured.set(guarded.snapshot().map(Some)));
+            return;
+        }
+        self.pending_flush = Some(self.slot.call("flush", move |guarded| {
+            let flushed = guarded.flush();
+            let result = flushed.clone().map_err(|error| format!("`flush` has failed: {error}"));
+            captured.set(result.map(|()| None));
+            flushed
+        }));
+    }
+}
+
+fn cache_result(lane: &Lane, entry: &Entry<'_>, results: &Results) {
+    let Applied { partition, position, .. } = entry.applied();
+    lane.results().insert(partition, position, results.get(position.index));
+}
+
+fn install(
+    request: &InstallRequest,
+    guarded: &mut GuardedMachine,
+    caller: &mut crate::services::CallingThread<'_, '_>,
+) -> InstallOutcome {
+    if let Err(stop @ (MachineError::StopPartition(_) | MachineError::StopNode(_))) = guarded.check() {
+        return InstallOutcome::Rejected(stop);
+    }
+    let stopping = caller.shutdown_flag();
+    let outcome = caller.with_io(|fg| snapshot_files::install(fg, request, &mut *guarded.machine, stopping));
+    if matches!(outcome, Ok(InstallOutcome::Done(_))) {
+        guarded.failure = None;
+    }
+    outcome.unwrap_or_else(|reason| InstallOutcome::Rejected(MachineError::StopNode(reason)))
+}

@@ -1,0 +1,34 @@
+//! Applies committed entries to the state machine, and acknowledges the requests that wait for them.
+//!
+//! | File | Subject |
+//! |---|---|
+//! | `applier` | the [`Applier`], which owns the state machine and the waiting requests |
+//! | `waiters` | the requests that wait for an entry |
+//! | `driver` | the [`MachineDriver`], which feeds entries from the WAL to the applier, and its [`ApplyPorts`] |
+//! | `view` | the [`MachineView`]: the condition of the state machine, for the other parts and the shard |
+//! | `machine`, `machine_slot` | the progress of a state machine; the thread on which it is called |
+//! | `budget` | the time that state machines may use on the shard |
+//! | `core_machine`, `stall` | the state machine of the consistent core; its failure at an entry |
+//! | `snapshot_files`, `imported_state` | the sources of a restored state: a snapshot file; chunks in the log |
+//!
+//! Nothing here writes to the WAL, sends a message to a peer or takes a protocol step.
+
+mod applier;
+mod budget;
+mod core_machine;
+mod driver;
+mod imported_state;
+mod machine;
+mod machine_slot;
+pub(crate) mod snapshot_files;
+mod stall;
+mod view;
+mod waiters;
+
+pub(crate) use applier::Applier;
+pub(crate) use budget::ApplyBudget;
+pub(crate) use core_machine::CoreMachine;
+pub(crate) use driver::{ApplyPorts, MachineDriver};
+pub(crate) use machine::{CapturedState, Machine, SnapshotPurpose};
+pub(crate) use view::MachineView;
+pub(crate) use waiters::{AwaitedEntry, Waiter};

@@ -1,0 +1,97 @@
+//! The condition of a replica's state machine, which depends on both the applier and the log.
+
+use super::applier::Applier;
+use super::stall::CoreStall;
+use crate::request::{InvalidReason, RequestError};
+use tidelog_consensus::Replica;
+use tidelog_metadata::Command;
+use tidelog_types::{Index, NodeId, Offset, PartitionId};
+
+/// A read-only view of a replica's state machine. A replica without a state machine has a view too.
+#[derive(Clone, Copy)]
+pub(crate) struct MachineView<'a> {
+    pub(crate) replica: &'a Replica,
+    pub(crate) applier: &'a Applier,
+}
+
+impl<'a> MachineView<'a> {
+    /// Whether a state machine produces a result for each entry, on this node or on another.
+    #[inline]
+    pub(crate) fn runs_on_any_node(self) -> bool {
+        self.applier.machine().is_some() || self.replica.status().environment.is_log_only
+    }
+
+    /// The applied index of the state machine, if there is one.
+    pub(crate) fn applied(self) -> Option<Index> {
+        self.applier.machine().map(|_| self.applier.applied(self.replica))
+    }
+
+    /// See [`Applier::applied_end`].
+    pub(crate) fn applied_end(self) -> Option<Offset> {
+        self.applier.applied_end()
+    }
+
+    /// Whether the state machine is being opened or restored.
+    pub(crate) fn is_restoring(self) -> bool {
+        self.applier.is_restoring() || self.is_missing_state()
+    }
+
+    /// Whether the state machine cannot apply entries until a peer sends a snapshot or an operator intervenes.
+    pub(crate) fn is_blocked(self) -> bool {
+        self.applier.blocked_reason(self.replica).is_some()
+    }
+
+    /// Describes why the state machine makes no progress, if it does not.
+    pub(crate) fn no_progress_reason(self) -> Option<String> {
+        let is_deferring = self.applier.machine()?.is_deferring();
+        self.applier
+            .blocked_reason(self.replica)
+            .or_else(|| is_deferring.then(|| "keeps asking for another try".into()))
+    }
+
+    /// Whether the state machine waits for a peer's snapshot, because neither the log nor this node's snapshot can
+    /// restore it.
+    ///
+    /// The replica cannot rebuild the state in the meantime, so the commit of a new append must not depend on it (see
+    /// `truncate_to_committed` in `replication`). It also does not stand for election.
+    pub(crate) fn is_missing_state(self) -> bool {
+        self.replica.status().environment.missing_state
+    }
+
+    /// Whether the partition has a state machine, but this replica could not provide its state even after a restart.
+    pub(crate) fn cannot_provide_state(self) -> bool {
+        let (log, status) = (self.replica.log(), self.replica.status());
+        let needs_peer = self.is_missing_state()
+            || self.applier.is_stopped() && log.snapshot().index < log.snapshot_point().index;
+        status.environment.is_log_only || status.partition != PartitionId::CORE && needs_peer
+    }
+
+    /// See [`Applier::stall`].
+    pub(crate) fn stall(self) -> Option<&'a CoreStall> {
+        self.applier.stall()
+    }
+
+    /// Returns the error for a command of the consistent core that must be rejected. A stalled leader accepts only the
+    /// command that skips its failed entry, and no other leader accepts a skip.
+    pub(crate) fn command_rejection(self, command: &Command) -> Option<RequestError> {
+        match (self.stall(), command) {
+            _ if !self.replica.is_leader() => None,
+            (Some(stall), Command::Skip(index)) if stall.index() == *index => None,
+            (_, Command::Skip(index)) => Some(RequestError::invalid(
+                InvalidReason::NotPermitted,
+                format!(
+                    "the leader of the consistent core has not failed at entry {index}: see `tidelog status`"
+                ),
+            )),
+            (stall, _) => stall.map(CoreStall::rejection),
+        }
+    }
+
+    /// Decodes a command of the consistent core that the node `from` has forwarded. Returns `None` unless this replica
+    /// leads and accepts the command from that node.
+    pub(crate) fn accept_forwarded_command(self, from: NodeId, command: &[u8]) -> Option<Command> {
+        let command =
+            Command::decode(command)?.restrict_to_sender(from, self.applier.core_machine()?.core().map())?;
+        (self.command_rejection(&command).is_none() && self.replica.is_leader()).then_some(command)
+    }
+}

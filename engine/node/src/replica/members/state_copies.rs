@@ -1,0 +1,355 @@
+//! Tracks which replicas have a copy of a state machine's state, and enforces the rule that preserves these copies
+//! (invariant 48).
+//!
+//! The log cannot rebuild the state once its first entries are removed, so having the log does not make a replica a
+//! copy. Only the replica itself knows whether it is one ([`local_copy`]), so the others probe it when a decision
+//! depends on that:
+//!
+//! - A leader changes the membership only if enough usable copies remain ([`validate_transitions`]).
+//! - A *log-only* replica, whose node does not run the state machine, removes only entries that a usable copy has.
+//! - A log-only leader transfers its leadership to a usable copy.
+//!
+//! Probes and responses may be lost. A replica that does not respond is never relied on.
+
+use crate::model::transport::{PeerBody, StateCopy};
+use crate::replica::apply::MachineView;
+use crate::replica::ports::Peers;
+use std::time::Duration;
+use tidelog_consensus::{ChangeRejected, Member, Replica};
+use tidelog_metadata::PartitionMap;
+use tidelog_types::memory::ConstDefault;
+use tidelog_types::{Clock, Index, Monotonic, NodeId, PartitionId};
+
+/// The minimum interval between two probes.
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a response stays valid, measured from when its probe was sent.
+const RESPONSE_TTL: Duration = Duration::from_secs(2);
+/// The minimum interval between two leadership transfers of a log-only leader, because appends wait while a transfer is
+/// failing.
+const TRANSFER_INTERVAL: Duration = Duration::from_secs(3);
+
+/// What the other members have reported about their copies of the state.
+#[derive(Debug, Default)]
+pub(crate) struct StateCopies {
+    /// The last response of each member, with the time at which its probe was sent.
+    responses: Vec<(Member, Monotonic, StateCopy)>,
+    /// The last entry that any usable copy is known to have reached.
+    last_covered: Index,
+    next_probe_at: Monotonic,
+    next_transfer_at: Monotonic,
+}
+
+impl ConstDefault for StateCopies {
+    const DEFAULT: &'static StateCopies = &StateCopies {
+        responses: Vec::new(),
+        last_covered: Index::ZERO,
+        next_probe_at: Monotonic(0),
+        next_transfer_at: Monotonic(0),
+    };
+}
+
+impl StateCopies {
+    /// The first entry that a log-only replica must retain.
+    pub(crate) fn first_needed(&self) -> Index {
+        self.last_covered.next()
+    }
+
+    /// Whether a member has recently reported that its state machine has stopped.
+    pub(crate) fn is_reported_stopped(&self, replica: &Replica, node: NodeId, now: Monotonic) -> bool {
+        let member = replica.configuration().member(node);
+        member.and_then(|member| self.response_of(member, now)) == Some(StateCopy::Stopped)
+    }
+
+    /// Whether a log-only replica needs a response to a probe, either to transfer its leadership or to remove entries.
+    pub(crate) fn needs_probe(&self, replica: &Replica) -> bool {
+        let first_retained = || self.first_needed().max(replica.watermarks().low_water);
+        replica.status().environment.is_log_only
+            && (replica.is_leader() || first_retained() < replica.status().log_start)
+    }
+
+    /// Probes the other members, unless the last probe was very recent.
+    pub(crate) fn probe(&mut self, replica: &Replica, peers: &mut Peers<'_>, now: Monotonic) {
+        if now < self.next_probe_at {
+            return;
+        }
+        self.next_probe_at = now.after(PROBE_INTERVAL);
+        let (members, local_node) = (replica.configuration(), replica.member().node);
+        for to in
+            members.members().into_iter().filter(|it| *it != local_node).filter_map(|it| members.member(it))
+        {
+            peers.send(replica, to, PeerBody::Copy { requested_at: now, copy: None }, Default::default());
+        }
+    }
+
+    /// Handles the response to a probe. Returns `false` if it is ignored, because it is not from a member or names a
+    /// probe that cannot have been sent.
+    pub(crate) fn on_response(
+        &mut self,
+        replica: &Replica,
+        (from, probed_at, copy): (Member, Monotonic, StateCopy),
+        now: Monotonic,
+    ) -> bool {
+        let is_valid = probed_at <= now && replica.configuration().contains(from);
+        if is_valid {
+            self.record((from, probed_at, copy), replica.log().snapshot_point().index);
+        }
+        is_valid
+    }
+
+    /// Whether a log-only leader should transfer its leadership to `node`, which has just reported `copy`.
+    pub(crate) fn should_transfer_to(
+        &self,
+        replica: &Replica,
+        node: NodeId,
+        copy: StateCopy,
+        clock: Clock,
+    ) -> bool {
+        replica.status().environment.is_log_only
+            && matches!(copy, StateCopy::Usable(_))
+            && clock.now >= self.next_transfer_at
+            && replica.steady_transfer_target(clock, &|candidate| candidate == node).is_some()
+    }
+
+    /// Records that the transfer which [`Self::should_transfer_to`] advised has begun.
+    pub(crate) fn on_transfer_started(&mut self, now: Monotonic) {
+        self.next_transfer_at = now.after(TRANSFER_INTERVAL);
+    }
+
+    /// Checks whether a leader may change to these voters and learners, based on the responses that it has. After a
+    /// rejection, the caller should [`Self::probe`].
+    pub(crate) fn check_membership_change(
+        &self,
+        leader: MachineView<'_>,
+        now: Monotonic,
+        (voters, learners): (&[NodeId], &[NodeId]),
+        map: Option<&PartitionMap>,
+        is_connected: &dyn Fn(NodeId) -> bool,
+    ) -> Result<(), ChangeRejected> {
+        let (replica, id) = (leader.replica, leader.replica.status().partition);
+        let entry = map.and_then(|map| map.entry(id));
+        let has_state_machine =
+            leader.runs_on_any_node() || entry.is_some_and(|entry| entry.state_machines.has_state_machine);
+        // Every node runs the state machine of the consistent core.
+        if !has_state_machine || id == PartitionId::CORE {
+            return Ok(());
+        }
+        let members = replica.configuration();
+        // An older entry of the partition map may describe an earlier replica on the same node.
+        let current =
+            map.zip(entry).filter(|(_, entry)| entry.members.position == replica.log().configured_at());
+        let transition_of = |node: NodeId| {
+            let copy = match node == replica.member().node {
+                true => Some(local_copy(leader, now)),
+                false => members.member(node).and_then(|member| self.response_of(member, now)),
+            };
+            let is_offline = copy.is_none() && !is_connected(node);
+            let leaving_node =
+                map.and_then(|map| map.nodes().get(node)).filter(|leaving_node| leaving_node.leaving);
+            let was_log_only =
+                is_offline && current.is_some_and(|(_, entry)| entry.state_machines.is_log_only(node));
+            let is_lost =
+                copy.is_none() && current.is_some_and(|(map, entry)| map.is_lost(&entry.members, node));
+            (!is_lost).then(|| MemberTransition {
+                node,
+                copy: copy.or(was_log_only.then_some(StateCopy::LogOnly)),
+                is_written_off: leaving_node.is_some_and(|leaving_node| leaving_node.forced || is_offline),
+                was_voter: members.is_voter(node),
+                will_be_voter: voters.contains(&node),
+                will_be_member: voters.contains(&node) || learners.contains(&node),
+            })
+        };
+        let replicas = entry.map_or(members.voters().len(), |entry| entry.replicas as usize);
+        // Having fewer voters than the replication factor requires an operator to force the change.
+        validate_transitions(
+            &Vec::from_iter(members.members().into_iter().filter_map(transition_of)),
+            replicas.min(voters.len()),
+        )
+    }
+
+    fn response_of(&self, member: Member, now: Monotonic) -> Option<StateCopy> {
+        let (_, probed_at, copy) = self.responses.iter().find(|(responder, ..)| *responder == member)?;
+        (now.since(*probed_at) <= RESPONSE_TTL).then_some(*copy)
+    }
+
+    /// Records a response. `snapshot_point` is the last entry that the local log has removed.
+    fn record(&mut self, (from, probed_at, mut copy): (Member, Monotonic, StateCopy), snapshot_point: Index) {
+        match copy {
+            // The next snapshot point will replace that member's log, and its state must then come from a peer.
+            StateCopy::Usable(last) if last < snapshot_point => copy = StateCopy::Incomplete,
+            StateCopy::Usable(last) => self.last_covered = self.last_covered.max(last),
+            _ => {}
+        }
+        self.responses.retain(|(responder, earlier, _)| {
+            responder.node != from.node && probed_at.since(*earlier) <= RESPONSE_TTL
+        });
+        self.responses.push((from, probed_at, copy));
+    }
+}
+
+/// Classifies the local replica's copy of the state.
+pub(crate) fn local_copy(local: MachineView<'_>, now: Monotonic) -> StateCopy {
+    let Some(machine) = local.applier.machine() else { return StateCopy::LogOnly };
+    if machine.is_stopped() || machine.stalled_for(now).is_some() {
+        return StateCopy::Stopped;
+    }
+    let (log, marks) = (local.replica.log(), local.applier.watermarks(local.replica));
+    let snapshot_mark = log.snapshot().index;
+    let survives_restart =
+        snapshot_mark >= log.snapshot_point().index && log.corrupt_from(snapshot_mark.next()).is_none();
+    // An empty replica appears to be missing nothing until it learns where the log begins, and its first `apply` may
+    // still fail. So it must have applied the entry that added it.
+    let has_applied = marks.applied >= local.replica.member().added_at.index;
+    match has_applied && survives_restart && !local.applier.is_unavailable() && !local.is_missing_state() {
+        true => StateCopy::Usable(marks.high_water.min(marks.durable)),
+        false => StateCopy::Incomplete,
+    }
+}
+
+/// A member's status before and after a membership change.
+#[derive(Clone, Copy)]
+struct MemberTransition {
+    node: NodeId,
+    /// The member's response to the probe, if there is one.
+    copy: Option<StateCopy>,
+    /// Whether an operator is removing the member's node by force, or while the node is offline.
+    is_written_off: bool,
+    was_voter: bool,
+    will_be_voter: bool,
+    will_be_member: bool,
+}
+
+impl MemberTransition {
+    fn is_usable(&self) -> bool {
+        matches!(self.copy, Some(StateCopy::Usable(_)))
+    }
+
+    fn is_log_only(&self) -> bool {
+        self.copy == Some(StateCopy::LogOnly)
+    }
+}
+
+/// Rejects a change that would leave too few usable copies. When in doubt, a departing voter counts as a copy, and a
+/// remaining voter does not.
+fn validate_transitions(members: &[MemberTransition], replicas: usize) -> Result<(), ChangeRejected> {
+    let count =
+        |predicate: fn(&MemberTransition) -> bool| members.iter().filter(|member| predicate(member)).count();
+    let copies_before = count(|it| {
+        it.was_voter
+            && if it.will_be_voter { it.is_usable() } else { !it.is_log_only() && !it.is_written_off }
+    });
+    // Even a log-only voter may hold the last copy, left by an application that ran on its data directory before.
+    let may_lose_last =
+        count(|it| if it.was_voter { !it.will_be_voter } else { !it.will_be_member && it.is_usable() }) > 0;
+    let has_too_few = count(|it| it.will_be_voter && it.is_usable())
+        < copies_before.min(replicas).max(may_lose_last.into());
+    // A new voter that is still waiting for its state would not acknowledge any entry.
+    let is_blocker = |it: &&MemberTransition| {
+        it.will_be_voter && !it.is_usable() && (has_too_few || !it.was_voter && !it.is_log_only())
+    };
+    let Some(member) = members.iter().filter(is_blocker).min_by_key(|it| (it.was_voter, it.is_log_only()))
+    else {
+        let reason = "the data directories of the new voters are lost".into();
+        return if has_too_few {
+            Err(ChangeRejected::TooFewStateCopies { reason, is_retryable: false })
+        } else {
+            Ok(())
+        };
+    };
+    let node = member.node;
+    let reason = match member.copy {
+        None => format!("node {node} has not said whether it has the state"),
+        Some(StateCopy::LogOnly) => format!("node {node} runs no state machine for the partition"),
+        Some(StateCopy::Stopped) => format!("the state machine on node {node} has stopped or hangs"),
+        Some(_) => format!("node {node} does not have the whole state yet"),
+    };
+    let is_retryable = members.iter().any(|it| matches!(it.copy, None | Some(StateCopy::Incomplete)));
+    Err(ChangeRejected::TooFewStateCopies { reason, is_retryable })
+}
+
+/// Whether this replica may have the last copy of the state, because the catalog lists all other members as log-only.
+pub(crate) fn is_last_copy(local: MachineView<'_>, map: Option<&PartitionMap>) -> bool {
+    let Some(entry) = map.and_then(|map| map.entry(local.replica.status().partition)) else { return false };
+    !local.cannot_provide_state() && entry.members.all().all(|node| entry.state_machines.is_log_only(node))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::testing::{CLOCK, TestPeers, follower};
+    use tidelog_types::Position;
+
+    /// Each word of `change` is a member. Its copy is `u`sable, `s`topped or `i`ncomplete, or the member is log-only
+    /// (`p`), written off (`g`) or unreachable (`?`). It stays a voter (`=`), becomes one (`+`), stops being one (`-`),
+    /// or is a learner that is removed (`x`).
+    fn allows(change: &str, replicas: usize) -> bool {
+        let parse_member = |word: &str| {
+            let (kind, action) = word.split_at(1);
+            let copy = match kind {
+                "u" => Some(StateCopy::Usable(Index(1))),
+                "p" => Some(StateCopy::LogOnly),
+                "s" => Some(StateCopy::Stopped),
+                "i" => Some(StateCopy::Incomplete),
+                _ => None,
+            };
+            let (was_voter, will_be_voter) = ("=-".contains(action), "=+".contains(action));
+            MemberTransition {
+                node: NodeId(1),
+                copy,
+                is_written_off: kind == "g",
+                was_voter,
+                will_be_voter,
+                will_be_member: will_be_voter,
+            }
+        };
+        validate_transitions(&Vec::from_iter(change.split(' ').map(parse_member)), replicas).is_ok()
+    }
+
+    #[test]
+    fn membership_change_preserves_copies_up_to_replication_factor() {
+        for change in ["u- u+", "s- u+", "u= u-", "u= p+", "s= ix", "u= ux"] {
+            assert!(allows(change, 1), "{change}");
+        }
+        for change in ["u- p+", "u- s+", "u- i+", "u- ?+", "p- p+", "p= u-", "p= g-", "u= i+", "s= ux"] {
+            assert!(!allows(change, 1), "{change}");
+        }
+        for change in ["u= ?= u- u+", "u= p= p- p+", "u= u= g- p+", "u= u= ?= ux"] {
+            assert!(allows(change, 3), "{change}");
+        }
+        for change in ["u= u= u- p+", "u= u= ?- p+", "u= u= i- p+", "u= u= ?= u-"] {
+            assert!(!allows(change, 3), "{change}");
+        }
+    }
+
+    #[test]
+    fn response_counts_only_if_fresh_and_within_retained_log() {
+        let (mut copies, probed_at) = (StateCopies::default(), Monotonic(5));
+        let (member, usable) =
+            (Member { node: NodeId(2), added_at: Position::ZERO }, StateCopy::Usable(Index(7)));
+        copies.record((member, probed_at, usable), Index(8));
+        assert_eq!(
+            (copies.response_of(member, probed_at), copies.first_needed()),
+            (Some(StateCopy::Incomplete), Index(1))
+        );
+        copies.record((member, probed_at, usable), Index(7));
+        assert_eq!((copies.response_of(member, probed_at), copies.first_needed()), (Some(usable), Index(8)));
+        let readded = Member { added_at: Position { index: Index(9), ..Position::ZERO }, ..member };
+        assert_eq!(
+            [
+                copies.response_of(readded, probed_at),
+                copies.response_of(member, probed_at.after(2 * RESPONSE_TTL))
+            ],
+            [None; 2]
+        );
+    }
+
+    #[test]
+    fn members_are_probed_at_most_once_per_interval() {
+        let (mut copies, mut peers, replica) =
+            (StateCopies::default(), TestPeers::default(), follower(|_| {}));
+        let sent = [Duration::ZERO, PROBE_INTERVAL / 2, PROBE_INTERVAL].map(|delay| {
+            copies.probe(&replica, &mut peers.port(), CLOCK.now.after(delay));
+            peers.sent.len()
+        });
+        assert_eq!(sent, [2, 2, 4]);
+    }
+}

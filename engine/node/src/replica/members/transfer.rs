@@ -1,0 +1,186 @@
+//! Leadership transfer requests for a partition, and their responses.
+//!
+//! The consensus protocol performs the transfer ([`tidelog_consensus::TransferError`] lists what can prevent it). This
+//! module responds to the requests once the next leader is known or the transfer is aborted. All requests for the same
+//! ongoing transfer get the same response.
+
+use crate::mailbox::inbox::RETRY_AFTER;
+use crate::mailbox::reply_to::ReplyTo;
+use crate::replica::ports::Clients;
+use crate::request::{AdminReply, Reply, RequestError, Response, TransferReason};
+use tidelog_consensus::{Replica, TransferError};
+use tidelog_types::{Generation, Monotonic, NodeId};
+
+/// The maximum number of requests that can wait for one transfer.
+pub(crate) const TRANSFERS_WAITING_MAX: usize = 64;
+
+/// Tracks the planned leadership transfers of one replica. At most one transfer is pending at a time.
+#[derive(Debug, Default)]
+pub(crate) struct Transfers(Option<Box<PendingTransfer>>);
+
+impl Transfers {
+    /// Returns the response to a request that needs no transfer because `to` already leads, or that cannot wait because
+    /// too many others do.
+    pub(crate) fn immediate_response(&self, replica: &Replica, to: Option<NodeId>) -> Option<Response> {
+        if let Some(leader) = replica.leader().filter(|node| replica.is_leader() && to == Some(*node)) {
+            return Some(Ok(Reply::Admin(AdminReply::Transferred {
+                leader,
+                generation: replica.generation(),
+            })));
+        }
+        (self.waiter_count() >= TRANSFERS_WAITING_MAX).then(|| Err(RequestError::busy(RETRY_AFTER)))
+    }
+
+    /// Records that the consensus protocol has begun a transfer. Requests that still wait for an earlier transfer fail.
+    pub(crate) fn begin(
+        &mut self,
+        clients: &mut Clients<'_>,
+        replica: &Replica,
+        target: NodeId,
+        now: Monotonic,
+    ) {
+        self.fail(clients, TransferReason::ChangeInProgress, "another transfer has begun");
+        tracing::info!(partition = %replica.status().partition, %target, "leadership transfer started");
+        // Allows for both stages of the transfer, plus an election if the target fails.
+        let deadline = now.after(replica.status().election_timeout * 5);
+        self.0 = Some(Box::new(PendingTransfer {
+            target,
+            generation: replica.generation(),
+            waiters: Vec::new(),
+            deadline,
+        }));
+    }
+
+    /// Queues a request until the outcome of the ongoing transfer is known.
+    pub(crate) fn add_waiter(&mut self, reply_to: ReplyTo) {
+        if let Some(transfer) = &mut self.0 {
+            transfer.waiters.push(reply_to);
+        }
+    }
+
+    /// The number of waiting requests.
+    pub(crate) fn waiter_count(&self) -> usize {
+        self.0.as_ref().map_or(0, |transfer| transfer.waiters.len())
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Monotonic> {
+        self.0.as_ref().map(|transfer| transfer.deadline)
+    }
+
+    /// Responds to the waiting requests if the next leader is known or the deadline has passed.
+    pub(crate) fn poll(&mut self, clients: &mut Clients<'_>, replica: &Replica, now: Monotonic) {
+        let Some(transfer) = &self.0 else { return };
+        let Some(outcome) = transfer.outcome(replica.leader(), replica.generation(), now) else {
+            return;
+        };
+        if let Ok(Reply::Admin(AdminReply::Transferred { leader, generation })) = &outcome {
+            tracing::info!(partition = %replica.status().partition, %leader, %generation, "leadership transfer completed");
+        }
+        self.finish(clients, || outcome.clone());
+    }
+
+    /// Ends the transfer and fails the waiting requests.
+    pub(crate) fn fail(&mut self, clients: &mut Clients<'_>, reason: TransferReason, message: &str) {
+        self.finish(clients, || Err(RequestError::NotTransferred { reason, message: message.to_owned() }));
+    }
+
+    fn finish(&mut self, clients: &mut Clients<'_>, outcome: impl Fn() -> Response) {
+        for reply_to in self.0.take().into_iter().flat_map(|transfer| transfer.waiters) {
+            clients.respond(reply_to, outcome());
+        }
+    }
+}
+
+/// A transfer whose outcome is not known yet.
+#[derive(Debug)]
+struct PendingTransfer {
+    target: NodeId,
+    /// The generation that the transfer ends.
+    generation: Generation,
+    waiters: Vec<ReplyTo>,
+    /// The deadline by which the new leader must be known.
+    deadline: Monotonic,
+}
+
+impl PendingTransfer {
+    /// Returns the response to the waiting requests once the next leader is known or the deadline has passed.
+    fn outcome(&self, leader: Option<NodeId>, generation: Generation, now: Monotonic) -> Option<Response> {
+        let (reason, message) = match leader.filter(|_| generation > self.generation) {
+            Some(leader) if leader == self.target => {
+                return Some(Ok(Reply::Admin(AdminReply::Transferred { leader, generation })));
+            }
+            Some(leader) => (
+                TransferReason::OtherLeaderElected,
+                format!("node {leader} was elected before node {} took over", self.target),
+            ),
+            None if now >= self.deadline => (
+                TransferReason::TimedOut,
+                "this node leads no more, and no new leader is known to it yet".into(),
+            ),
+            None => return None,
+        };
+        Some(Err(RequestError::NotTransferred { reason, message }))
+    }
+}
+
+/// Maps the consensus protocol's reason for not transferring to the reason that clients see.
+pub(crate) fn client_reason(error: &TransferError) -> TransferReason {
+    match error {
+        TransferError::NotLeader { .. } => TransferReason::OtherLeaderElected,
+        TransferError::InProgress { .. } | TransferError::MembershipChanging => {
+            TransferReason::ChangeInProgress
+        }
+        TransferError::NotVoter(_) => TransferReason::NotVoter,
+        TransferError::Unsteady(_)
+        | TransferError::NoCandidate
+        | TransferError::NoQuorum
+        | TransferError::Rejected(_)
+        | TransferError::Disconnected(_) => TransferReason::Unhealthy,
+        TransferError::Behind { .. } | TransferError::TooSlow(_) => TransferReason::Behind,
+        TransferError::TimedOut(_) => TransferReason::TimedOut,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::testing::{CLIENT, CLOCK, TestClients, follower};
+
+    #[test]
+    fn request_fails_once_on_next_transfer_or_deadline() {
+        let (mut clients, mut transfers, replica) =
+            (TestClients::default(), Transfers::default(), follower(|_| {}));
+        let port = &mut clients.port();
+        for to in [NodeId(2), NodeId(3)] {
+            transfers.begin(port, &replica, to, CLOCK.now);
+            transfers.add_waiter(CLIENT);
+            transfers.poll(port, &replica, CLOCK.now);
+        }
+        transfers.poll(port, &replica, transfers.deadline().unwrap());
+        transfers.fail(port, TransferReason::Other, "nobody waits");
+        assert!(matches!(
+            clients.responses(),
+            [
+                Err(RequestError::NotTransferred { reason: TransferReason::ChangeInProgress, .. }),
+                Err(RequestError::NotTransferred { reason: TransferReason::TimedOut, .. })
+            ]
+        ));
+    }
+
+    #[test]
+    fn transfer_succeeds_only_if_target_leads_later_generation() {
+        let transfer = PendingTransfer {
+            target: NodeId(2),
+            generation: Generation(4),
+            waiters: Vec::new(),
+            deadline: Monotonic(9),
+        };
+        let outcome = |leader, generation, now| {
+            transfer
+                .outcome(Some(NodeId(leader)), Generation(generation), Monotonic(now))
+                .map(|response| response.is_ok())
+        };
+        assert_eq!([outcome(1, 4, 8), outcome(1, 4, 9)], [None, Some(false)]);
+        assert_eq!([outcome(2, 5, 9), outcome(3, 5, 8)], [Some(true), Some(false)]);
+    }
+}

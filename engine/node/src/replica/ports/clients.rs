@@ -1,0 +1,88 @@
+//! Responses to requests, whether these came over the network or from a handle in this process.
+
+use crate::mailbox::reply_to::ReplyTo;
+use crate::model::address_book::AddressBook;
+use crate::model::transport::{ClientTransport, Work};
+use crate::request::{NoResult, Reply, RequestError, Response};
+use crate::services::{BatchDelay, PendingRead};
+use std::time::Duration;
+use tidelog_types::{Monotonic, NodeId, Offsets, PartitionId, Position};
+
+/// Delivers responses. It also tells the [`BatchDelay`] when writers arrive and leave, because group commit waits for
+/// writers that are likely to append again.
+pub(crate) struct Clients<'a> {
+    transport: &'a mut dyn ClientTransport,
+    batch_delay: &'a mut BatchDelay,
+    addresses: &'a AddressBook,
+}
+
+impl<'a> Clients<'a> {
+    #[inline]
+    pub(crate) fn new(
+        transport: &'a mut dyn ClientTransport,
+        batch_delay: &'a mut BatchDelay,
+        addresses: &'a AddressBook,
+    ) -> Self {
+        Clients { transport, batch_delay, addresses }
+    }
+
+    pub(crate) fn respond(&mut self, reply_to: ReplyTo, response: Response) {
+        match reply_to {
+            ReplyTo::Client(client) => self.transport.respond(client, response),
+            ReplyTo::Local(responder) => self.batch_delay.wake_later(responder.respond(response)),
+            ReplyTo::Node => {}
+        }
+    }
+
+    /// Responds to all readers that were merged into this read.
+    pub(crate) fn respond_to_readers(&mut self, read: PendingRead, response: Response) {
+        for other in read.merged_readers {
+            self.respond(other, response.clone());
+        }
+        self.respond(read.reply_to, response);
+    }
+
+    /// Acknowledges the appends of a partition without a state machine. `reply_to` may stand for several appends from
+    /// this process, each of which gets its own part of `offsets`.
+    #[inline]
+    pub(crate) fn acknowledge_appends(&mut self, reply_to: ReplyTo, offsets: Offsets, position: Position) {
+        if let ReplyTo::Local(responder) = reply_to {
+            return responder.acknowledge_each(offsets, position, self.batch_delay.wakers());
+        }
+        self.respond(
+            reply_to,
+            Ok(Reply::Appended { offsets, position, result: Err(NoResult::NoStateMachine) }),
+        );
+    }
+
+    /// Records that a writer has begun to wait for a new entry.
+    #[inline]
+    pub(crate) fn record_arrival(&mut self, now: Monotonic, writer: &ReplyTo) {
+        if self.batch_delay.waits_for(writer) {
+            self.batch_delay.record_arrival(now, writer.request_count());
+        }
+    }
+
+    /// Records that a writer is about to be acknowledged. `write_duration` is that of the WAL's last write.
+    #[inline]
+    pub(crate) fn record_ack(&mut self, now: Monotonic, write_duration: Duration, writer: &ReplyTo) {
+        if self.batch_delay.waits_for(writer) {
+            self.batch_delay.record_acks(now, write_duration, writer.request_count());
+        }
+    }
+
+    /// See [`PendingRead::charge`].
+    pub(crate) fn charge(&mut self, read: &mut PendingRead, work: Work) -> bool {
+        read.charge(self.transport, work)
+    }
+
+    /// Returns the error that redirects a client to the node `hint`.
+    pub(crate) fn not_leader(&self, partition: PartitionId, hint: Option<NodeId>) -> RequestError {
+        RequestError::NotLeader {
+            hint,
+            address: hint
+                .and_then(|n| self.addresses.partition_address(n, partition))
+                .map(|at| at.to_string()),
+        }
+    }
+}

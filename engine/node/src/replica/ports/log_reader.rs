@@ -1,0 +1,82 @@
+//! Read access to the shard's WAL.
+
+use crate::services::{PendingRead, ReadPurpose, ReadScheduler, WalLoad};
+use tidelog_io::Io;
+use tidelog_types::{Index, Lsn, Monotonic, NodeId, PartitionId};
+use tidelog_wal::{Seek, Wal};
+
+/// Reads the WAL. Every disk read is registered with the shard's [`ReadScheduler`], which limits the reads in flight
+/// and later routes the completion back to the replica.
+pub(crate) struct LogReader<'a> {
+    io: &'a mut dyn Io,
+    wal: &'a mut Wal,
+    load: &'a WalLoad,
+    pub(crate) scheduler: &'a mut ReadScheduler,
+}
+
+impl<'a> LogReader<'a> {
+    #[inline]
+    pub(crate) fn new(
+        io: &'a mut dyn Io,
+        wal: &'a mut Wal,
+        load: &'a WalLoad,
+        scheduler: &'a mut ReadScheduler,
+    ) -> Self {
+        LogReader { io, wal, load, scheduler }
+    }
+
+    /// The WAL, for its state and its tail cache.
+    #[inline]
+    pub(crate) fn wal(&self) -> &Wal {
+        self.wal
+    }
+
+    /// The current time. Unlike the shard's cached clock, it advances within an event-loop iteration.
+    pub(crate) fn precise_now(&self) -> Monotonic {
+        self.io.precise_now()
+    }
+
+    /// Starts a disk read of the entries `first ..= last`. Returns `false` if too many reads are in flight.
+    pub(crate) fn read(
+        &mut self,
+        purpose: ReadPurpose,
+        (first, last): (Index, Index),
+        bytes_max: usize,
+    ) -> bool {
+        let id = purpose.partition();
+        let Some(read) = self.scheduler.start(purpose) else { return false };
+        self.wal.read(self.io, read, id, first, last, bytes_max);
+        true
+    }
+
+    /// Starts a client's disk read, or returns the request if it must wait for other reads to complete.
+    #[allow(clippy::result_large_err)] // the error hands the read back
+    pub(crate) fn read_for_client(
+        &mut self,
+        id: PartitionId,
+        request: PendingRead,
+        (seek, last): (Seek, Index),
+        bytes_max: usize,
+    ) -> Result<(), PendingRead> {
+        let read = self.scheduler.start_for_client(id, request)?;
+        self.wal.read_at(self.io, read, id, seek, last, bytes_max);
+        Ok(())
+    }
+
+    /// Starts a disk read for a lagging peer. Returns `false` if the partition was queued instead. An `urgent` read
+    /// bypasses the rate limit.
+    pub(crate) fn read_for_peer(
+        &mut self,
+        now: Monotonic,
+        (id, peer): (PartitionId, NodeId),
+        (first, last): (Index, Index),
+        bytes_max: usize,
+        urgent: bool,
+    ) -> bool {
+        let position = || self.wal.position_of(id, first).unwrap_or(Lsn(0));
+        let started = self.scheduler.start_for_peer(self.load, now, (id, peer), bytes_max, urgent, position);
+        let Some((read, bytes, locality)) = started else { return false };
+        self.wal.read_with_locality(self.io, read, id, first, last, bytes, locality);
+        true
+    }
+}

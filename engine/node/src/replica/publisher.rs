@@ -1,0 +1,91 @@
+//! Publishes a replica's watermarks and leadership to the application's handles, which read them from other threads.
+
+use crate::mailbox::watermarks::{Leadership, SharedWatermarks, Watermarks};
+use std::sync::Arc;
+use tidelog_consensus::Replica;
+use tidelog_types::{Index, Position};
+
+/// The values that a replica has last published or reported to its shard.
+pub(super) struct Publisher {
+    shared: Arc<SharedWatermarks>,
+    leadership: Option<Leadership>,
+    /// The position of the newest configuration entry at the last check. Before the first check, it is a position that
+    /// no log has.
+    configured_at: Position,
+}
+
+impl Publisher {
+    pub(super) fn new(shared: Arc<SharedWatermarks>) -> Publisher {
+        Publisher {
+            shared,
+            leadership: None,
+            configured_at: Position { index: Index(u64::MAX), ..Position::ZERO },
+        }
+    }
+
+    /// Publishes a new high-water mark ahead of the other watermarks. Call this before acknowledging the entries up to
+    /// it, so that no writer sees a high-water mark below its own append.
+    #[inline]
+    pub(super) fn raise_high_water(&self, high_water: Index) {
+        self.shared.raise_high_water(high_water);
+    }
+
+    /// Publishes the watermarks, and asserts that they are consistent (invariants 5, 10). Returns the leadership if it
+    /// has changed since the last call.
+    #[inline]
+    pub(super) fn publish(&mut self, replica: &Replica, watermarks: Watermarks) -> Option<Leadership> {
+        assert!(
+            watermarks.low_water.prev() <= watermarks.applied
+                && watermarks.applied <= watermarks.high_water.min(watermarks.durable),
+            "partition {}: inconsistent watermarks: {watermarks:?}",
+            replica.status().partition
+        );
+        self.shared.publish(watermarks);
+        let leadership = Leadership {
+            generation: replica.generation(),
+            leader: replica.leader(),
+            role: replica.status().role,
+        };
+        if self.leadership == Some(leadership) {
+            return None;
+        }
+        self.leadership = Some(leadership);
+        self.shared.set_leadership(self.leadership);
+        self.leadership
+    }
+
+    /// Whether the partition's configuration has changed since the last call.
+    #[inline]
+    pub(super) fn take_members_changed(&mut self, replica: &Replica) -> bool {
+        let current = replica.log().configured_at();
+        std::mem::replace(&mut self.configured_at, current) != current
+    }
+
+    /// Tells the handles that the partition has no replica on this node any more.
+    pub(super) fn close(self) {
+        self.shared.set_leadership(None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::apply::Applier;
+    use crate::replica::testing::follower;
+    use tidelog_types::Generation;
+
+    #[test]
+    fn leadership_and_members_are_reported_once_per_change() {
+        let shared = Arc::<SharedWatermarks>::default();
+        let mut publisher = Publisher::new(Arc::clone(&shared));
+        let mut poll = |replica: &Replica| {
+            let watermarks = Applier::new(None, Index::ZERO).watermarks(replica);
+            (publisher.publish(replica, watermarks).is_some(), publisher.take_members_changed(replica))
+        };
+        let (first, later) = (follower(|_| {}), follower(|log| log.hard_state(Generation(2), None)));
+        assert_eq!([&first, &first, &later].map(&mut poll), [(true, true), (false, false), (true, false)]);
+        assert_eq!(shared.leadership().map(|leadership| leadership.generation), Some(Generation(2)));
+        publisher.close();
+        assert_eq!(shared.leadership(), None);
+    }
+}

@@ -1,0 +1,159 @@
+//! The range of committed records that readers see at a replica, and where a read falls within it.
+//!
+//! Every decision here is based on committed entries. A lagging replica may report that an offset is past its end, but
+//! it never reports a position as diverged: a recovery epoch that it does not know yields
+//! [`ReadLocation::LaterRecoveryEpoch`].
+
+use crate::request::{Bounds, RequestError, Start};
+use tidelog_consensus::{Lineage, Replica};
+use tidelog_io::BufferList;
+use tidelog_types::{Index, Offset, OffsetAndEpoch, Offsets, record};
+
+/// Where the start of a read falls in the committed records.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) enum ReadLocation {
+    /// The log has records for the read, from this offset on.
+    Records(Offset),
+    /// The requested range is empty, or the log is sealed at this offset.
+    Empty(Offset),
+    /// The record at this offset is not committed here yet.
+    Uncommitted(Offset),
+    /// The position belongs to a recovery epoch that is not committed here. Either this replica is behind, or the log
+    /// was replaced.
+    LaterRecoveryEpoch,
+    Rejected(RequestError),
+}
+
+/// Returns the bounds of the committed records that readers see at a replica.
+///
+/// After a snapshot point is installed, the committed state can be ahead of the entries, so the log counts as sealed
+/// only once they have arrived. If a snapshot has removed entries above the log start, `start` is only a lower bound,
+/// and the WAL has the exact value.
+pub(crate) fn committed_bounds(replica: &Replica) -> Bounds {
+    let (state, low_water) = (replica.state(), replica.watermarks().low_water);
+    let first_retained = if low_water > replica.status().log_start {
+        replica.log().end_at_least(low_water.prev())
+    } else {
+        Offset::ZERO
+    };
+    let start = state.start().max(first_retained);
+    let end = replica.end_offset().max(start);
+    Bounds {
+        start,
+        end,
+        recovery_epoch: state.recovery_epoch(),
+        sealed: state.sealed().is_some_and(|sealed| sealed <= end),
+    }
+}
+
+/// Locates a read of the records from `from` up to, but excluding, `to`. `min_offset` is how far the search for a
+/// [`Start::First`] or [`Start::Time`] has progressed.
+pub(super) fn locate(
+    bounds: Bounds,
+    lineage: impl FnOnce(OffsetAndEpoch) -> Lineage,
+    (from, min_offset): (Start, Offset),
+    to: Option<Offset>,
+) -> ReadLocation {
+    let first = match from {
+        Start::First | Start::Time(_) => min_offset.max(bounds.start),
+        Start::End => bounds.end,
+        Start::At(at) => match lineage(at) {
+            Lineage::Shared => at.offset,
+            Lineage::Diverged { end } => return ReadLocation::Rejected(RequestError::Diverged { from: end }),
+            Lineage::LaterEpoch => return ReadLocation::LaterRecoveryEpoch,
+        },
+    };
+    if first < bounds.start {
+        ReadLocation::Rejected(RequestError::Truncated { first: bounds.start })
+    } else if first > bounds.end && bounds.sealed {
+        ReadLocation::Rejected(RequestError::BeyondEnd { requested: first, end: bounds.end })
+    } else if first <= bounds.end && to.is_some_and(|to| to <= first) || first == bounds.end && bounds.sealed
+    {
+        ReadLocation::Empty(first)
+    } else if first >= bounds.end {
+        ReadLocation::Uncommitted(first)
+    } else {
+        ReadLocation::Records(first)
+    }
+}
+
+/// Truncates a sequence of entries after the entry at `last`, or after the entry that holds the record before `to` if
+/// that comes first. Returns the offsets of the remaining entries, or `None` if there are none.
+pub(super) fn truncate_entries(buffers: &mut BufferList, last: Index, to: Option<Offset>) -> Option<Offsets> {
+    let (mut offsets, mut bytes) = (None::<Offsets>, 0);
+    for record in record::records_in_buffers(buffers) {
+        let (header, ..) = record.expect("the WAL returns only verified records");
+        if header.index > last || offsets.zip(to).is_some_and(|(offsets, to)| offsets.end >= to) {
+            break;
+        }
+        offsets.get_or_insert(header.offsets()).end = header.offsets().end;
+        bytes += header.record_bytes();
+    }
+    buffers.retain(|buffer| {
+        buffer.truncate(bytes);
+        bytes -= buffer.len();
+        !buffer.is_empty()
+    });
+    offsets
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::testing::entry_range;
+    use tidelog_types::RecoveryEpoch;
+
+    const UNSEALED: Bounds =
+        Bounds { start: Offset(10), end: Offset(20), recovery_epoch: RecoveryEpoch(1), sealed: false };
+
+    fn read(bounds: Bounds, from: impl Into<Start>, to: Option<u64>) -> ReadLocation {
+        locate(bounds, |_| Lineage::Shared, (from.into(), Offset::ZERO), to.map(Offset))
+    }
+
+    #[test]
+    fn read_is_located_relative_to_log_bounds() {
+        assert_eq!(
+            read(UNSEALED, Offset(9), None),
+            ReadLocation::Rejected(RequestError::Truncated { first: Offset(10) })
+        );
+        assert_eq!(read(UNSEALED, Start::First, None), ReadLocation::Records(Offset(10)));
+        assert_eq!(read(UNSEALED, Start::First, Some(5)), ReadLocation::Empty(Offset(10)));
+        assert_eq!(read(UNSEALED, Offset(19), Some(20)), ReadLocation::Records(Offset(19)));
+        assert_eq!(read(UNSEALED, Start::End, None), ReadLocation::Uncommitted(Offset(20)));
+        assert_eq!(read(UNSEALED, Offset(21), Some(21)), ReadLocation::Uncommitted(Offset(21)));
+    }
+
+    #[test]
+    fn read_at_end_of_sealed_log_does_not_wait() {
+        let (sealed, end) = (Bounds { sealed: true, ..UNSEALED }, UNSEALED.end);
+        assert_eq!(read(sealed, end, None), ReadLocation::Empty(end));
+        let requested = end.next();
+        assert_eq!(
+            read(sealed, requested, None),
+            ReadLocation::Rejected(RequestError::BeyondEnd { requested, end })
+        );
+    }
+
+    #[test]
+    fn lagging_replica_does_not_report_divergence() {
+        let from = (OffsetAndEpoch::new(Offset(15), RecoveryEpoch(2)).into(), Offset::ZERO);
+        assert_eq!(locate(UNSEALED, |_| Lineage::LaterEpoch, from, None), ReadLocation::LaterRecoveryEpoch);
+        let diverged = ReadLocation::Rejected(RequestError::Diverged { from: Offset(12) });
+        assert_eq!(locate(UNSEALED, |_| Lineage::Diverged { end: Offset(12) }, from, None), diverged);
+    }
+
+    #[test]
+    fn entries_are_truncated_at_range_end_or_last_index() {
+        let all_entries: BufferList =
+            [entry_range(2, 4), entry_range(5, 7)].into_iter().flat_map(|range| range.buffers).collect();
+        for (last, to, entries) in
+            [(9, None, 6), (9, Some(4), 3), (5, Some(9), 4), (9, Some(0), 1), (1, None, 0)]
+        {
+            let mut buffers = all_entries.clone();
+            let offsets = truncate_entries(&mut buffers, Index(last), to.map(Offset));
+            assert_eq!(offsets, (entries > 0).then_some(Offsets::new(Offset(1), entries)));
+            assert_eq!(buffers.concat(), all_entries.concat()[..64 * entries as usize]);
+            assert!(buffers.iter().all(|buffer| !buffer.is_empty()));
+        }
+    }
+}

@@ -1,0 +1,723 @@
+//! How a replica serves reads and queries.
+//!
+//! Nothing above the high-water mark is read (R18). A read is served once this log is as fresh as its consistency level
+//! requires. Until then it is in the [`ReadQueue`], if it may wait. A linearizable read needs a *read round* (Raft's
+//! ReadIndex): a leader confirms that it is still the leader, and any other replica asks the leader how far its log
+//! must be committed.
+//!
+//! The read is then [located](locate) in the committed records, and again whenever it has waited. The WAL
+//! finds the entry that holds the first record. Entries are always sent in full, and the response names the offsets
+//! that belong to the read.
+//!
+//! The [`ReadHandler`] writes nothing, applies nothing and sends nothing to peers. The only protocol step that it takes
+//! is to begin a read round.
+
+use super::bounds::{ReadLocation, committed_bounds, locate, truncate_entries};
+use super::queue::{Condition, READS_WAITING_MAX, ReadQueue, WaitKey};
+use super::round_waiter::RoundWaiter;
+use crate::mailbox::inbox::RETRY_AFTER;
+use crate::model::transport::Work;
+use crate::replica::apply::Applier;
+use crate::replica::ports::{Clients, LogReader, Outbox};
+use crate::replica::rejections::{TRANSFERRING, request_error, restoring_error};
+use crate::replica::repair::Repairer;
+use crate::request::{
+    Bounds, ConsistencyLevel, InvalidReason, Records, Reply, RequestError, Response, Start,
+    UnavailableReason, Until,
+};
+use crate::services::{CALL_STALL_THRESHOLD, PendingRead, SearchRange};
+use bytes::Bytes;
+use std::time::Duration;
+use tidelog_consensus::{Effects, Observation, ReadOutcome, Rejection, Replica, RoundKind};
+use tidelog_types::limits::APPEND_BYTES_MAX;
+use tidelog_types::{Clock, Index, Offset, OffsetAndEpoch, Offsets, PartitionId, Position, filled};
+use tidelog_wal::{ReadError, RecordRange, Seek};
+
+/// Handles reads from their arrival to their response. Its state is in the [`ReadQueue`].
+pub(crate) struct ReadHandler<'a> {
+    pub(crate) id: PartitionId,
+    pub(crate) queue: &'a mut ReadQueue,
+    pub(crate) replica: &'a mut Replica,
+    pub(crate) applier: &'a mut Applier,
+    pub(crate) repairer: &'a Repairer,
+    pub(crate) log: LogReader<'a>,
+    pub(crate) clients: Clients<'a>,
+    pub(crate) outbox: &'a mut Outbox,
+    pub(crate) effects: &'a mut Effects,
+    pub(crate) clock: Clock,
+    pub(crate) cluster_tag: u32,
+    /// The number of the next shard heartbeat. No earlier heartbeat can confirm a round that begins now.
+    pub(crate) next_heartbeat: u64,
+    /// Set when a call ends by beginning a read round. The caller must then execute the protocol's effects before it
+    /// creates another handler.
+    pub(crate) began_round: bool,
+}
+
+impl ReadHandler<'_> {
+    /// Handles a new read, or resumes one that has waited. Before a new read, the caller must pass the acknowledged
+    /// shard heartbeats to the protocol, because they extend the leader lease.
+    pub(crate) fn read(&mut self, read: PendingRead) {
+        match read.consistency {
+            _ if self.replica.state().is_deleted() => {
+                self.clients.respond_to_readers(read, Err(RequestError::LogDeleted))
+            }
+            ConsistencyLevel::Local => self.read_at_index(read, Index::ZERO),
+            ConsistencyLevel::Stale(max_staleness) => match self.replica.fresh_since(self.clock) {
+                Some(fresh_since) if self.clock.now.since(fresh_since) <= max_staleness => {
+                    self.read_at_index(read, self.replica.watermarks().high_water)
+                }
+                _ => self.start_round(read),
+            },
+            ConsistencyLevel::Session(token) => {
+                let (high_water, Position { index, generation }) =
+                    (self.replica.watermarks().high_water, token.position);
+                let invalid_token = |reason| Err(RequestError::invalid(InvalidReason::Token, reason));
+                if token.cluster != self.cluster_tag {
+                    self.clients.respond_to_readers(read, invalid_token("the token is of another cluster"));
+                } else if token.partition != self.id {
+                    let reason =
+                        format!("the token is of partition {}, and not of {}", token.partition, self.id);
+                    self.clients
+                        .respond_to_readers(read, Err(RequestError::invalid(InvalidReason::Token, reason)));
+                } else if index > high_water {
+                    self.park(Condition::TokenCommitted, index.0, read);
+                } else if self.replica.log().generation_at(index).is_some_and(|found| found != generation) {
+                    self.clients.respond_to_readers(
+                        read,
+                        invalid_token("the log has another record in the place of the token's"),
+                    );
+                } else {
+                    self.read_at_index(read, index);
+                }
+            }
+            ConsistencyLevel::Lease => {
+                let now = self.log.precise_now();
+                match self.replica.lease().and_then(|lease| lease.read_index(now)) {
+                    Some(index) => self.on_read_index(read, index),
+                    None => self.start_round(read),
+                }
+            }
+            _ => self.start_round(read), // linearizable, the strictest level
+        }
+    }
+
+    /// Continues a read whose consistency level is satisfied. The read must reflect the entry at `index`.
+    fn read_at_index(&mut self, read: PendingRead, index: Index) {
+        let marks = self.applier.watermarks(self.replica);
+        match read.wait_condition {
+            // A reader would mistake a partially restored log for the complete log.
+            _ if self.replica.state().is_restoring() => {
+                self.clients.respond_to_readers(read, Err(restoring_error()))
+            }
+            Until::Applied | Until::NonEmptyResult if marks.applied < index => {
+                self.park(Condition::Applied, index.0, read);
+            }
+            Until::Applied | Until::NonEmptyResult => self.respond_applied(read),
+            _ => {
+                if let Some((read, _)) = self.locate(read) {
+                    self.schedule(read);
+                }
+            }
+        }
+    }
+
+    /// Responds to a read whose required entries the state machine has applied.
+    fn respond_applied(&mut self, mut read: PendingRead) {
+        if read.query.is_some() && !self.clients.charge(&mut read, Work::Query) {
+            return;
+        }
+        if let Some(query) = &read.query {
+            if let Some(response) = self.applier.try_query(self.id, query) {
+                return self.respond_to_query(read, response, self.applier.applied(self.replica));
+            }
+            // A query that may not wait for entries must still wait for its apply thread.
+            if !read.may_wait(self.clock.now) && !self.applier.is_unavailable() {
+                (read.deadline, read.wait_condition) =
+                    (Some(self.clock.now.after(CALL_STALL_THRESHOLD)), Until::Applied);
+            }
+            self.park(Condition::QueryExecuted, 0, read);
+            return self.poll_queries();
+        }
+        // The applied index is already that of the snapshot, but the application's state is not there yet.
+        if self.applier.is_unavailable() {
+            return self.park(Condition::Applied, 0, read);
+        }
+        let applied = self.applier.applied_end().unwrap_or_else(|| committed_bounds(self.replica).end);
+        self.respond_with_records(read, Offsets::new(applied, 0), Vec::new());
+    }
+
+    /// Sends the response to a query. If the result is empty and the query waits for a non-empty one, it is parked
+    /// until the entry after `applied` instead.
+    fn respond_to_query(&mut self, read: PendingRead, response: Response, applied: Index) {
+        let is_empty =
+            matches!(&response, Ok(Reply::QueryResult { result: response }) if response.is_empty());
+        if is_empty && read.wait_condition == Until::NonEmptyResult {
+            return self.park(Condition::Reevaluate, applied.next().0, read);
+        }
+        self.clients.respond_to_readers(read, response);
+    }
+
+    /// Sends the responses to the queries that the state machine has executed, and submits the waiting queries to it.
+    fn poll_queries(&mut self) {
+        loop {
+            if let Some((applied, responses)) = self.applier.take_query_responses() {
+                let has_failed = responses.is_empty();
+                for (query_id, response) in responses {
+                    if let Some(read) = self.queue.remove((Condition::QueryExecuted, 0, query_id)) {
+                        self.respond_to_query(read, response, applied);
+                    }
+                }
+                if has_failed {
+                    return;
+                }
+            }
+            match self.applier.can_submit_queries().then(|| self.queue.next_queries()) {
+                Some(queries) if !queries.is_empty() => self.applier.submit_queries(self.id, queries),
+                _ => return,
+            }
+        }
+    }
+
+    fn respond_with_records(&mut self, read: PendingRead, offsets: Offsets, records: Vec<Bytes>) {
+        let records = filled!(Records {
+            offsets,
+            bounds: committed_bounds(self.replica),
+            high_water: self.replica.watermarks().high_water,
+            staleness: self.staleness_of(&read),
+            records,
+        });
+        self.clients.respond_to_readers(read, Ok(Reply::Records(Box::new(records))));
+    }
+
+    /// Returns an upper bound on the age of the state that a response would reflect now.
+    fn staleness_of(&self, read: &PendingRead) -> Option<Duration> {
+        let fresh = self.replica.fresh_since(self.clock).max(read.fresh_as_of)?;
+        Some(self.clock.now.since(fresh))
+    }
+
+    /// Continues a read whose read index is confirmed. The entries up to `index` are all that it must reflect.
+    fn on_read_index(&mut self, mut read: PendingRead, index: Index) {
+        read.fresh_as_of = Some(read.arrived_at);
+        self.read_at_index(read, index);
+    }
+
+    /// Starts a read round, which waits for confirmation that this replica is the leader, or for the leader's read
+    /// index.
+    pub(crate) fn start_round(&mut self, read: PendingRead) {
+        if self.queue.round_count() >= READS_WAITING_MAX {
+            let busy = RequestError::busy(RETRY_AFTER);
+            return self.clients.respond_to_readers(read, Err(busy));
+        }
+        let round = self.queue.next_round();
+        self.replica.environment_mut().next_shard_heartbeat = self.next_heartbeat;
+        let mut result = self.replica.request_round(self.clock, RoundKind::LeaderRead, round, self.effects);
+        if matches!(result, Err(Rejection::NotLeader { .. })) {
+            let high_water = self.replica.watermarks().high_water;
+            if self.repairer.rejection(self.replica).is_some()
+                && self.replica.log().corrupt_from(high_water.next()).is_none()
+            {
+                // Corruption keeps the only member from leading, but its high-water mark covers everything that it has
+                // acknowledged.
+                return self.on_read_index(read, high_water);
+            }
+            if read.deadline.is_some() {
+                result = self.replica.request_round(self.clock, RoundKind::FollowerRead, round, self.effects);
+            }
+        }
+        match result {
+            Ok(()) => {
+                self.queue.await_round(round, RoundWaiter::Read(read));
+                self.began_round = true;
+            }
+            Err(Rejection::NotLeader { .. }) if matches!(read.consistency, ConsistencyLevel::Stale(_)) => {
+                let reason = "this node does not know how old its state is: it does not lead, and the read may not wait. Let it wait, or read from the leader";
+                self.clients.respond_to_readers(
+                    read,
+                    Err(RequestError::unavailable(UnavailableReason::TimedOut, reason)),
+                );
+            }
+            Err(Rejection::NotLeader { hint }) => {
+                let error = self.clients.not_leader(self.id, hint);
+                self.clients.respond_to_readers(read, Err(error));
+            }
+            Err(Rejection::Transferring) => self.clients.respond_to_readers(read, Err(TRANSFERRING)),
+            Err(_) => {
+                let busy = RequestError::busy(RETRY_AFTER);
+                self.clients.respond_to_readers(read, Err(busy));
+            }
+        }
+    }
+
+    /// Defers a response until the log is committed up to its current end and a majority has confirmed this node's
+    /// leadership. The caller must execute the protocol's effects afterwards, even if no round could begin.
+    pub(crate) fn await_confirmation(&mut self, request: RoundWaiter) {
+        let round = self.queue.next_round();
+        self.replica.environment_mut().next_shard_heartbeat = self.next_heartbeat;
+        match self.replica.request_round(self.clock, RoundKind::LogEnd, round, self.effects) {
+            Ok(()) => self.queue.await_round(round, request),
+            Err(rejection) => {
+                let error = request_error(self.replica, self.repairer, &self.clients, rejection, None);
+                request.fail(&mut self.clients, error);
+            }
+        }
+    }
+
+    /// Resumes the request that waited for a round. Returns the read if it must start a new round.
+    pub(crate) fn end_round(&mut self, round: u64, outcome: ReadOutcome) -> Option<PendingRead> {
+        match (self.queue.end_round(round)?, outcome) {
+            (RoundWaiter::Read(read), _) => return self.resume_after_round(read, outcome),
+            (RoundWaiter::Rejection(reply_to, error), ReadOutcome::At(_)) => {
+                self.clients.respond(reply_to, Err(error))
+            }
+            (RoundWaiter::Operation(reply_to, awaited), ReadOutcome::At(_)) => {
+                self.clients.respond(reply_to, awaited.response(self.replica, self.clock));
+            }
+            (request, ReadOutcome::NotLeader) => {
+                let error = self.clients.not_leader(self.id, self.replica.leader());
+                request.fail(&mut self.clients, error);
+            }
+        }
+        None
+    }
+
+    /// Continues a read whose round has ended. Returns it if it must start a new round.
+    fn resume_after_round(&mut self, read: PendingRead, outcome: ReadOutcome) -> Option<PendingRead> {
+        match outcome {
+            ReadOutcome::At(index) => {
+                assert!(
+                    index <= self.replica.watermarks().high_water,
+                    "a read index must not exceed the high-water mark"
+                );
+                self.on_read_index(read, index);
+            }
+            // The leader has changed, possibly to this replica, so the read starts a new round.
+            ReadOutcome::NotLeader if read.may_wait(self.clock.now) => return Some(read),
+            ReadOutcome::NotLeader if read.deadline.is_some() => {
+                self.respond_timed_out(Condition::Round, 0, read)
+            }
+            ReadOutcome::NotLeader => {
+                let error = self.clients.not_leader(self.id, self.replica.leader());
+                self.clients.respond_to_readers(read, Err(error));
+            }
+        }
+        None
+    }
+
+    /// Parks a read until the entry or record with this number meets the condition. If the read may not wait, or the
+    /// condition can never be met, it gets its response now.
+    fn park(&mut self, condition: Condition, number: u64, read: PendingRead) {
+        if !read.may_wait(self.clock.now)
+            || self.applier.is_stopped() && Condition::NEEDS_STATE_MACHINE.contains(&condition)
+        {
+            self.respond_timed_out(condition, number, read);
+        } else if self.queue.make_room(self.clock.now) {
+            self.outbox.report_parked(self.id);
+            match (condition == Condition::Reevaluate).then(|| self.applier.core_machine()).flatten() {
+                Some(core) => self.queue.park_watch(core, number, read),
+                None => self.queue.park(condition, number, read),
+            }
+        } else {
+            self.clients.respond_to_readers(read, Err(RequestError::busy(RETRY_AFTER)));
+        }
+    }
+
+    /// Resumes the reads whose entries are now committed or applied. Returns `true` if a read has begun a round, in
+    /// which case the caller must repeat the call for the remaining reads.
+    pub(crate) fn wake(&mut self) -> bool {
+        if self.replica.state().is_deleted() {
+            for read in self.queue.take_parked() {
+                self.clients.respond_to_readers(read, Err(RequestError::LogDeleted));
+            }
+            return false;
+        }
+        if self.applier.is_stopped() {
+            for condition in Condition::NEEDS_STATE_MACHINE {
+                while let Some(read) = self.queue.pop(condition, u64::MAX) {
+                    self.respond_timed_out(condition, 0, read);
+                }
+            }
+        }
+        let marks = self.applier.watermarks(self.replica);
+        while let Some(read) = self.queue.pop(Condition::TokenCommitted, marks.high_water.0) {
+            self.read(read);
+            if self.began_round {
+                return true;
+            }
+        }
+        while !self.applier.is_unavailable()
+            && let Some(read) = self.queue.pop(Condition::Applied, marks.applied.0)
+        {
+            self.respond_applied(read);
+        }
+        self.poll_queries();
+        if self.id == PartitionId::CORE
+            && let Some(core) = self.applier.core_machine()
+        {
+            for read in self.queue.take_matching(core) {
+                self.respond_applied(read);
+            }
+        }
+        if self.queue.may_reevaluate(self.clock.now, marks.applied) {
+            let mut queries = 0;
+            while let Some(read) = self.queue.pop(Condition::Reevaluate, marks.applied.0) {
+                let parked_before = self.queue.parked_count();
+                self.respond_applied(read);
+                // A query that was handed back to the transport because of its client's quota must not delay the
+                // queries of other clients.
+                queries += u32::from(self.queue.parked_count() > parked_before);
+            }
+            self.queue.record_reevaluated(self.clock.now, queries);
+        }
+        while let Some(read) = self.queue.pop(Condition::Durable, marks.durable.0) {
+            self.schedule(read);
+        }
+        let Bounds { end, sealed, .. } = committed_bounds(self.replica);
+        // No further record arrives in a sealed log, so wake all its readers.
+        let reached = if sealed { Some(u64::MAX) } else { end.0.checked_sub(1) };
+        while let Some(read) = reached.and_then(|last| self.queue.pop_merged(Offset(last))) {
+            self.schedule(read);
+        }
+        false
+    }
+
+    /// Responds to the next read whose deadline has passed. Returns `false` if there is none.
+    pub(crate) fn expire_next(&mut self) -> bool {
+        let Some((key, read)) = self.queue.pop_expired(self.clock.now) else { return false };
+        self.expire(key, read);
+        true
+    }
+
+    /// Responds to a read that has [expired](ReadQueue::pop_expired) under the given key.
+    fn expire(&mut self, (condition, number, round): WaitKey, read: PendingRead) {
+        if condition == Condition::Round {
+            self.replica.observe(self.clock.now, Observation::ReadCancelled(round));
+        }
+        self.respond_timed_out(condition, number, read);
+    }
+
+    /// Responds to a read whose condition was not met in time.
+    fn respond_timed_out(&mut self, condition: Condition, number: u64, read: PendingRead) {
+        let (marks, index) = (self.applier.watermarks(self.replica), Index(number));
+        let timeout_error =
+            |reason: String| Err(RequestError::unavailable(UnavailableReason::TimedOut, reason));
+        let response = match condition {
+            Condition::Round => timeout_error(format!(
+                "no leader of partition {} has confirmed in time how much the read must reflect. Its log is committed up to index {}",
+                self.id, marks.high_water
+            )),
+            _ if Condition::NEEDS_STATE_MACHINE.contains(&condition) && self.applier.is_unavailable() => {
+                let reason = self.applier.blocked_reason(self.replica);
+                timeout_error(format!(
+                    "the state machine {}",
+                    reason.as_deref().unwrap_or("is being opened or restored")
+                ))
+            }
+            Condition::Reevaluate | Condition::WatchFired => {
+                let query = read.query.as_deref().unwrap_or_default();
+                let progress = (condition == Condition::WatchFired).then(|| self.queue.watch_progress());
+                match progress.and_then(|progress| progress.advance(query)) {
+                    Some((_, response)) => Ok(Reply::QueryResult { result: response.encode().into() }),
+                    None => self
+                        .applier
+                        .try_query(self.id, query)
+                        .unwrap_or(Ok(Reply::QueryResult { result: Bytes::new() })),
+                }
+            }
+            Condition::QueryExecuted => timeout_error("the state machine has not answered in time".into()),
+            Condition::Applied => timeout_error(format!(
+                "the state machine has applied entries up to index {}, and the read must reflect those up to {index}",
+                marks.applied
+            )),
+            Condition::Durable => timeout_error(format!(
+                "entry {index} is committed, and the disk of this node has not taken it yet"
+            )),
+            Condition::TokenCommitted => {
+                Err(RequestError::Ahead { requested: index, high_water: marks.high_water })
+            }
+            // The log may have begun another recovery epoch in the meantime, so the read is located again.
+            Condition::FirstRecord => return self.read_at_index(read, Index::ZERO),
+        };
+        self.clients.respond_to_readers(read, response);
+    }
+
+    /// Hands a read that is ready to the shard's read scheduler.
+    fn schedule(&mut self, read: PendingRead) {
+        if let Err(read) = self.log.scheduler.enqueue(self.id, read) {
+            let busy = RequestError::busy(RETRY_AFTER);
+            self.clients.respond_to_readers(read, Err(busy));
+        }
+    }
+
+    /// If the log has records for the read, returns it with their first offset. Otherwise responds to the read or parks
+    /// it.
+    fn locate(&mut self, mut read: PendingRead) -> Option<(PendingRead, Offset)> {
+        let (bounds, state) = (committed_bounds(self.replica), self.replica.state());
+        let location = match self.unknown_end_error(&read, bounds) {
+            _ if state.is_deleted() => ReadLocation::Rejected(RequestError::LogDeleted),
+            Some(error) => ReadLocation::Rejected(error),
+            None => locate(bounds, |at| state.lineage(at), (read.from, read.min_offset), read.to),
+        };
+        let is_long_poll = read.wait_condition == Until::FirstRecord;
+        match location {
+            ReadLocation::Records(first) => return Some((read, first)),
+            ReadLocation::Uncommitted(first) if is_long_poll && read.may_wait(self.clock.now) => {
+                if read.from == Start::End {
+                    read.from = OffsetAndEpoch::new(first, bounds.recovery_epoch).into();
+                }
+                self.park(Condition::FirstRecord, first.0, read);
+            }
+            ReadLocation::Uncommitted(requested) if requested > bounds.end && !is_long_poll => {
+                self.clients
+                    .respond_to_readers(read, Err(RequestError::BeyondEnd { requested, end: bounds.end }));
+            }
+            ReadLocation::Uncommitted(at) | ReadLocation::Empty(at) => {
+                self.respond_with_records(read, Offsets::new(at, 0), Vec::new());
+            }
+            ReadLocation::LaterRecoveryEpoch if read.fresh_as_of.is_none() => self.start_round(read),
+            // The log is up to date and has never had that recovery epoch, so no record is known to match the reader's
+            // history.
+            ReadLocation::LaterRecoveryEpoch => {
+                self.clients.respond_to_readers(read, Err(RequestError::Diverged { from: Offset::ZERO }))
+            }
+            ReadLocation::Rejected(error) => self.clients.respond_to_readers(read, Err(error)),
+        }
+        None
+    }
+
+    /// Returns the error for a read that depends on the end of the log while corruption hides the last committed
+    /// entries or the content of the snapshot point. A reader would otherwise mistake the lower bound for the end, and
+    /// miss acknowledged records. A local read gets the intact records.
+    fn unknown_end_error(&self, read: &PendingRead, bounds: Bounds) -> Option<RequestError> {
+        let (log, high_water) = (self.replica.log(), self.replica.watermarks().high_water);
+        if !log.is_corrupt() && log.is_known(high_water) || log.end_after(high_water).is_some() {
+            return None;
+        }
+        let has_records = match read.from {
+            Start::At(at) => at.offset < bounds.end,
+            Start::First | Start::Time(_) => read.min_offset.max(bounds.start) < bounds.end,
+            Start::End => false,
+        };
+        let ignores_end =
+            read.consistency == ConsistencyLevel::Local || read.to.is_some_and(|to| to <= bounds.end);
+        let first_corrupt =
+            log.corrupt_from(log.index_at_or_before(bounds.end).min(high_water)).unwrap_or(high_water);
+        (!has_records || !ignores_end)
+            .then(|| self.repairer.corruption_error(self.id, self.replica, first_corrupt))
+    }
+
+    /// Serves a read that the scheduler has selected, or starts a disk read for it. Returns the bytes that this used,
+    /// or the read itself if it must wait for other disk reads.
+    #[allow(clippy::result_large_err)] // the error hands the read back
+    pub(crate) fn serve_now(&mut self, read: PendingRead) -> Result<usize, PendingRead> {
+        let Some((mut read, first)) = self.locate(read) else { return Ok(0) };
+        let from = OffsetAndEpoch::new(first, committed_bounds(self.replica).recovery_epoch).into();
+        if !self.clients.charge(&mut read, Work::Read(from)) {
+            return Ok(0);
+        }
+        let (high_water, sequenced) =
+            (self.replica.watermarks().high_water, self.log.wal().sequenced(self.id));
+        let (seek, needed) = match read.from {
+            Start::Time(time) => (Seek::Time(time), high_water),
+            _ => (Seek::Offset(first), self.replica.log().index_at_or_before(first).min(high_water)),
+        };
+        if needed > sequenced {
+            self.park(Condition::Durable, needed.0, read);
+            return Ok(0);
+        }
+        let (last, bytes_max) = (high_water.min(sequenced), read.bytes_max.clamp(1, APPEND_BYTES_MAX));
+        read.min_offset = first;
+        let found @ (Ok(from) | Err(from)) = self.log.wal().find_cached(self.id, seek);
+        if from > last && matches!(seek, Seek::Time(_)) {
+            // Every committed entry is older than the requested time, so the read gets its response now or is parked.
+            read.min_offset = committed_bounds(self.replica).end;
+            let located = self.locate(read);
+            assert!(located.is_none(), "there are no records past the end");
+            return Ok(0);
+        }
+        let found = found.ok().filter(|found| *found <= last);
+        if let Some(range) = found.and_then(|found| self.log.wal().cached(self.id, found, last, bytes_max)) {
+            let bytes = range.bytes;
+            self.respond_with_range(read, range);
+            return Ok(bytes);
+        }
+        read.search = SearchRange {
+            first_index: self.log.wal().floor(self.id, seek),
+            end: committed_bounds(self.replica).end,
+        };
+        self.log.read_for_client(self.id, read, (seek, last), bytes_max)?;
+        Ok(bytes_max)
+    }
+
+    /// Responds to a read with the entries that the WAL has found for it. If they only show where its records begin,
+    /// the read is scheduled again.
+    fn respond_with_range(&mut self, mut read: PendingRead, mut range: RecordRange) {
+        assert!(
+            range.last <= self.replica.watermarks().high_water,
+            "nothing above the high-water mark reaches a reader"
+        );
+        if let Some(trim) = self.replica.log().unknown_trim_from(range.first) {
+            let error = self.repairer.corruption_error(self.id, self.replica, trim);
+            return self.clients.respond_to_readers(read, Err(error));
+        }
+        let last = self.replica.log().corrupt_from(range.first).map_or(range.last, Index::prev);
+        let Some(offsets) = truncate_entries(&mut range.buffers, last, read.to) else {
+            let error = self.repairer.corruption_error(self.id, self.replica, range.first);
+            return self.clients.respond_to_readers(read, Err(error));
+        };
+        if matches!(read.from, Start::At(_)) && offsets.start > read.min_offset {
+            let first = offsets.start.max(committed_bounds(self.replica).start);
+            return self.clients.respond_to_readers(read, Err(RequestError::Truncated { first }));
+        }
+        let start = offsets.start.max(read.min_offset);
+        let end = read.to.map_or(offsets.end, |to| to.min(offsets.end));
+        if start < end {
+            return self.respond_with_records(read, Offsets { start, end }, range.buffers.into_vec());
+        }
+        if matches!(read.from, Start::Time(_)) || start > read.min_offset {
+            (read.from, read.min_offset) = (Start::First, start);
+            return self.schedule(read);
+        }
+        let reason = format!("the WAL has not found the record at offset {start} of partition {}", self.id);
+        self.clients
+            .respond_to_readers(read, Err(RequestError::unavailable(UnavailableReason::Unreadable, reason)));
+    }
+
+    /// Continues a client's read after its disk read.
+    pub(crate) fn on_disk_read(&mut self, mut read: PendingRead, result: Result<RecordRange, ReadError>) {
+        let error = match result {
+            Ok(range) if range.last <= self.replica.watermarks().high_water => {
+                return self.respond_with_range(read, range);
+            }
+            // The range was read from the log of an earlier replica.
+            Ok(_) | Err(ReadError::Busy) => RequestError::busy(RETRY_AFTER),
+            // Every entry was older than the requested time. Entries that were committed in the meantime may be older
+            // too.
+            Err(ReadError::NotInLog { .. }) if matches!(read.from, Start::Time(_)) => {
+                read.min_offset = read.search.end;
+                return self.schedule(read);
+            }
+            // The records were removed meanwhile.
+            Err(_) if read.min_offset < committed_bounds(self.replica).start => {
+                return self.schedule(read);
+            }
+            // The removal or the entry is not durable here yet.
+            Err(ReadError::NotInLog { .. }) => RequestError::busy(RETRY_AFTER),
+            Err(ReadError::Corrupt { index, .. })
+                if self.replica.log().corrupt_from(index) == Some(index) =>
+            {
+                self.repairer.corruption_error(self.id, self.replica, index)
+            }
+            Err(error) => {
+                let reason = format!("the WAL could not be read: {error}");
+                RequestError::unavailable(UnavailableReason::Unreadable, reason)
+            }
+        };
+        self.clients.respond_to_readers(read, Err(error));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::testing::{CLIENT, CLOCK, ID, TestClients, TestWal, follower, header};
+    use crate::request::{ReadToken, WaitPolicy};
+    use tidelog_types::RecoveryEpoch;
+
+    const LONG_POLL: WaitPolicy = WaitPolicy { time: Duration::from_secs(1), until: Until::FirstRecord };
+
+    #[derive(Default)]
+    struct Fixture {
+        wal: TestWal,
+        clients: TestClients,
+        queue: ReadQueue,
+    }
+
+    impl Fixture {
+        /// Calls the read handler of a follower that has committed the entries up to `last`.
+        fn with_handler<T>(&mut self, last: u64, call: impl FnOnce(&mut ReadHandler<'_>) -> T) -> T {
+            let mut replica = follower(|log| {
+                (11..=last).for_each(|index| log.entry(&header(index).meta()));
+                log.high_water(Index(last));
+            });
+            call(&mut ReadHandler {
+                id: ID,
+                queue: &mut self.queue,
+                replica: &mut replica,
+                applier: &mut Applier::new(None, Index(last)),
+                repairer: &Repairer::default(),
+                log: self.wal.reader(),
+                clients: self.clients.port(),
+                outbox: &mut Outbox::default(),
+                effects: &mut Effects::default(),
+                clock: CLOCK,
+                cluster_tag: 0,
+                next_heartbeat: 1,
+                began_round: false,
+            })
+        }
+
+        fn read(&mut self, consistency: ConsistencyLevel, from: Start, policy: WaitPolicy) {
+            let read = PendingRead { from, ..PendingRead::new(CLOCK.now, CLIENT, consistency, policy) };
+            self.with_handler(10, |reader| reader.read(read));
+        }
+
+        fn wake(&mut self, last: u64) -> bool {
+            self.with_handler(last, |reader| reader.wake())
+        }
+    }
+
+    fn session_at(index: u64) -> ConsistencyLevel {
+        ConsistencyLevel::Session(ReadToken { cluster: 0, partition: ID, position: header(index).position() })
+    }
+
+    #[test]
+    fn tail_read_waits_for_record_and_token_for_entry() {
+        let mut fixture = Fixture::default();
+        fixture.read(ConsistencyLevel::Local, Start::End, LONG_POLL);
+        fixture.read(session_at(12), Start::First, LONG_POLL);
+        fixture.read(session_at(12), Start::First, WaitPolicy::NONE);
+        for (last, parked, ready) in [(10, 2, 0), (11, 1, 1), (12, 0, 2)] {
+            assert!(!fixture.wake(last));
+            assert_eq!((fixture.queue.parked_count(), fixture.wal.reads.queued_count()), (parked, ready));
+        }
+        assert!(matches!(
+            fixture.clients.responses(),
+            [Err(RequestError::Ahead { requested: Index(12), .. })]
+        ));
+    }
+
+    #[test]
+    fn follower_serves_linearizable_read_only_after_round() {
+        let mut fixture = Fixture::default();
+        for policy in [WaitPolicy::NONE, LONG_POLL, LONG_POLL] {
+            fixture.read(ConsistencyLevel::Linearizable, Start::First, policy);
+        }
+        let Some(RoundWaiter::Read(read)) = fixture.queue.end_round(2) else {
+            panic!("the second read waits")
+        };
+        let read = fixture
+            .with_handler(10, |reader| reader.resume_after_round(read, ReadOutcome::NotLeader))
+            .unwrap();
+        assert_eq!(fixture.wal.reads.queued_count(), 0);
+        fixture.with_handler(10, |reader| reader.resume_after_round(read, ReadOutcome::At(Index(10))));
+        let (key, read) = fixture.queue.pop_expired(CLOCK.now.after(LONG_POLL.time)).unwrap();
+        fixture.with_handler(10, |reader| reader.expire(key, read));
+        assert_eq!(fixture.wal.reads.queued_count(), 1);
+        assert!(matches!(
+            fixture.clients.responses(),
+            [Err(RequestError::NotLeader { .. }), Err(RequestError::Unavailable { .. })]
+        ));
+    }
+
+    #[test]
+    fn waking_stops_after_each_read_that_begins_a_round() {
+        let mut fixture = Fixture::default();
+        (0..2).for_each(|_| {
+            fixture.read(session_at(11), OffsetAndEpoch::new(Offset(5), RecoveryEpoch(1)).into(), LONG_POLL)
+        });
+        assert_eq!(
+            [11; 3].map(|last| (fixture.wake(last), fixture.queue.round_count())),
+            [(true, 1), (true, 2), (false, 2)]
+        );
+    }
+}

@@ -1,0 +1,78 @@
+//! The requests that wait for a read round (Raft's ReadIndex), in which a majority confirms the leader.
+//!
+//! Besides linearizable reads, these are the operations and the rejections whose responses describe the log. Such a
+//! response is valid only if that part of the log is committed and no newer leader exists.
+
+use super::bounds::committed_bounds;
+use crate::mailbox::reply_to::ReplyTo;
+use crate::replica::ports::Clients;
+use crate::request::{Cursor, Description, Reply, RequestError, Response, WriterAcquired};
+use crate::services::PendingRead;
+use std::time::Duration;
+use tidelog_consensus::Replica;
+use tidelog_types::Clock;
+
+/// A request that waits for one of the leader's read rounds.
+#[derive(Debug)]
+pub(crate) enum RoundWaiter {
+    /// A read, to be served at the round's high-water mark.
+    Read(PendingRead),
+    /// A rejection that is based on this replica's log. It becomes valid, and is sent, once that part of the log is
+    /// committed under this leadership.
+    Rejection(ReplyTo, RequestError),
+    /// An operation that was admitted. It gets its response once the log is committed up to its entry.
+    Operation(ReplyTo, AwaitedReply),
+}
+
+impl RoundWaiter {
+    /// Fails a request whose round does not complete. An operation's entry may still be committed, so its outcome is
+    /// unknown.
+    pub(crate) fn fail(self, clients: &mut Clients<'_>, error: RequestError) {
+        match self {
+            RoundWaiter::Read(read) => clients.respond_to_readers(read, Err(error)),
+            RoundWaiter::Rejection(reply_to, _)
+            | RoundWaiter::Operation(reply_to, AwaitedReply::Description) => {
+                clients.respond(reply_to, Err(error))
+            }
+            RoundWaiter::Operation(reply_to, _) => clients.respond(reply_to, Err(RequestError::Unknown)),
+        }
+    }
+}
+
+/// The kind of response that an operation waits for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum AwaitedReply {
+    Bounds,
+    WriterAcquired(WriterAcquired),
+    Description,
+}
+
+impl AwaitedReply {
+    /// Returns the response to an operation whose entry is committed.
+    pub(super) fn response(self, replica: &mut Replica, clock: Clock) -> Response {
+        let now = replica.replicated_time(clock).unwrap_or(replica.log().newest_timestamp());
+        let (log, state) = (replica.log(), replica.state());
+        match self {
+            AwaitedReply::Bounds => Ok(Reply::Bounds(committed_bounds(replica))),
+            AwaitedReply::WriterAcquired(acquired) => Ok(Reply::WriterAcquired(acquired)),
+            AwaitedReply::Description if state.is_deleted() => Err(RequestError::LogDeleted),
+            AwaitedReply::Description => {
+                let cursors = state.cursors(now).map(|cursor| Cursor {
+                    name: cursor.name,
+                    offset: cursor.offset,
+                    bytes: log.record_bytes_from(cursor.offset),
+                    expires_in: cursor.expires.map(|at| Duration::from_millis(at.0.saturating_sub(now.0))),
+                });
+                Ok(Reply::Described(Box::new(Description {
+                    leader: replica.member().node,
+                    bounds: committed_bounds(replica),
+                    bytes: log.record_bytes_from(state.start()),
+                    settings: state.settings(),
+                    settings_version: state.settings_version().unwrap_or(0),
+                    writer_token: state.writer(),
+                    cursors: cursors.collect(),
+                })))
+            }
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Translates the rejections of the consensus protocol into the errors that clients see.
+
+use super::ports::Clients;
+use super::repair::Repairer;
+use crate::mailbox::inbox::RETRY_AFTER;
+use crate::request::{BusyReason, InvalidReason, RequestError, SessionScope, UnavailableReason};
+use std::time::Duration;
+use tidelog_consensus::{NUMBERED_FENCES_MAX, Rejection, Replica, SESSIONS_MAX};
+use tidelog_types::Offset;
+use tidelog_types::limits::CURSORS_MAX;
+
+/// The error that writers get during a leadership transfer. The retry delay is the typical duration of the last stage
+/// of a planned transfer.
+pub(super) const TRANSFERRING: RequestError =
+    RequestError::Busy { retry_after: Duration::from_millis(2), reason: BusyReason::Transferring };
+
+/// The error that readers and writers get while a log is being restored.
+pub(super) fn restoring_error() -> RequestError {
+    RequestError::unavailable(UnavailableReason::Other, Rejection::Restoring.to_string())
+}
+
+/// Returns the client's error for a rejection by `replica`. `requested_offset` is the offset of a trim or a cursor.
+pub(super) fn request_error(
+    replica: &Replica,
+    repairer: &Repairer,
+    clients: &Clients<'_>,
+    rejection: Rejection,
+    requested_offset: Option<Offset>,
+) -> RequestError {
+    match rejection {
+        Rejection::NotLeader { hint } => repairer
+            .rejection(replica)
+            .unwrap_or_else(|| clients.not_leader(replica.status().partition, hint)),
+        Rejection::Busy => RequestError::busy(RETRY_AFTER),
+        Rejection::Transferring => TRANSFERRING,
+        Rejection::SessionsFull { until_ms } => RequestError::SessionsFull {
+            scope: SessionScope::Partition,
+            limit: SESSIONS_MAX as u64 >> u32::from(replica.status().environment.limits_session_share),
+            retry_after: Duration::from_millis(until_ms),
+        },
+        Rejection::FencesFull => RequestError::FencesFull { limit: NUMBERED_FENCES_MAX as u64 },
+        Rejection::KeyInUse => {
+            RequestError::invalid(InvalidReason::Other, "another session has this key: draw a new key")
+        }
+        Rejection::SessionExpired => RequestError::SessionExpired,
+        Rejection::SequenceGap { expected } => RequestError::SequenceGap { expected },
+        Rejection::SequenceTooOld => RequestError::SequenceTooOld,
+        Rejection::SequenceReused { offset } => RequestError::SequenceReused { offset },
+        Rejection::Mismatch { end } => RequestError::Mismatch { end },
+        Rejection::Diverged { end } => RequestError::Diverged { from: end },
+        Rejection::TokenTooOld { newest } => RequestError::TokenTooOld { newest },
+        Rejection::FenceRequired => RequestError::FenceRequired,
+        Rejection::Sealed { end } => RequestError::Sealed { end },
+        Rejection::Deleted => RequestError::LogDeleted,
+        Rejection::QuotaExceeded { quota } => RequestError::QuotaExceeded {
+            bytes: replica.log().record_bytes_from(replica.state().start()),
+            limit: quota,
+        },
+        Rejection::BeyondEnd { end } => {
+            RequestError::BeyondEnd { requested: requested_offset.unwrap_or(end), end }
+        }
+        Rejection::BelowStart { start } => RequestError::Truncated { first: start },
+        Rejection::HeldByCursor { name, offset } => RequestError::HeldByCursor { name, offset },
+        Rejection::Restoring => restoring_error(),
+        Rejection::Import(_) | Rejection::Overhead { .. } => {
+            RequestError::invalid(InvalidReason::NotPermitted, rejection.to_string())
+        }
+        Rejection::CursorsFull => RequestError::CursorsFull { limit: CURSORS_MAX as u64 },
+    }
+}

@@ -1,0 +1,242 @@
+//! [`RepairHandler`]: exchanges repair messages with peers.
+//!
+//! The requests of peers are served like lagging followers: from the tail cache or by a disk read, as far as the
+//! channel has room.
+
+use super::repairer::{RepairStep, Repairer};
+use crate::model::transport::PeerBody;
+use crate::replica::ports::{LogReader, Peers};
+use crate::replica::records::snapshot_point_record;
+use crate::services::ReadPurpose;
+use tidelog_consensus::{
+    CorruptRange, Effects, Entries, Input, Member, RepairMessage, Replica, SnapshotPoint,
+};
+use tidelog_io::BufferList;
+use tidelog_types::limits::APPEND_BYTES_MAX;
+use tidelog_types::{Clock, EntryMeta, Index, PartitionId, Position};
+use tidelog_wal::RecordRange;
+
+/// Connects the [`Repairer`] to the protocol, the peers and the WAL for one call.
+pub(crate) struct RepairHandler<'a> {
+    pub(crate) id: PartitionId,
+    pub(crate) repairer: &'a mut Repairer,
+    pub(crate) replica: &'a mut Replica,
+    pub(crate) log: LogReader<'a>,
+    pub(crate) peers: Peers<'a>,
+    pub(crate) effects: &'a mut Effects,
+    pub(crate) clock: Clock,
+    pub(crate) cluster_tag: u32,
+}
+
+/// What remains to be done after a repair message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RepairOutcome {
+    Done,
+    /// The protocol has taken a step, so its effects must be executed.
+    Stepped,
+    /// Like `Stepped`, and the effects may write the entries of the message that fit into the WAL.
+    Repaired,
+    /// No entry fits into the WAL's growing batch, so the message must be handled again later.
+    NoRoom,
+}
+
+impl RepairHandler<'_> {
+    fn step(&mut self) -> (&mut Repairer, RepairStep<'_>) {
+        let (id, clock) = (self.id, self.clock);
+        (
+            self.repairer,
+            RepairStep { id, replica: self.replica, clock, effects: self.effects, reads: self.log.scheduler },
+        )
+    }
+
+    fn send(&mut self, to: Member, message: RepairMessage) -> bool {
+        self.peers.send(self.replica, to, PeerBody::Repair(message), BufferList::new())
+    }
+
+    /// Marks a range of entries as corrupt. The caller executes the protocol's effects.
+    pub(crate) fn mark_corrupt(&mut self, range: CorruptRange) {
+        let (repairer, step) = self.step();
+        repairer.mark_corrupt(step, range);
+    }
+
+    /// See [`Repairer::truncate_torn_write`]. If it returns `true`, the caller executes the protocol's effects.
+    pub(crate) fn truncate_torn_write(&mut self) -> bool {
+        let (repairer, step) = self.step();
+        repairer.truncate_torn_write(step)
+    }
+
+    /// Requests the current corrupt range, unless a request is outstanding.
+    pub(crate) fn fetch_entries(&mut self) {
+        let now = self.clock.now;
+        let Some((range, sources)) = self.repairer.next_fetch(self.id, self.replica, now, self.log.scheduler)
+        else {
+            return;
+        };
+        let CorruptRange { first, last, generation } = range;
+        let mut sent = false;
+        for source in sources {
+            sent |= self.send(source, RepairMessage::Fetch { generation, first, last });
+        }
+        if !sent {
+            self.repairer.end_fetch(self.log.scheduler, now, false);
+        }
+    }
+
+    /// Requests a snapshot point from the next peer.
+    pub(crate) fn fetch_snapshot_point(&mut self) {
+        if let Some(source) = self.repairer.next_snapshot_point_source(self.replica, self.clock.now) {
+            let removed = self.replica.needed_snapshot_point().unwrap_or(Index::ZERO);
+            self.send(source, RepairMessage::FetchSnapshotPoint { removed });
+        }
+    }
+
+    /// Handles a peer's request or response. `entries` describes the verified records of the message, and `fitting` has
+    /// the leading ones for which the WAL has room.
+    pub(crate) fn on_message(
+        &mut self,
+        from: Member,
+        message: &RepairMessage,
+        entries: Entries<'_>,
+        fitting: &[EntryMeta],
+    ) -> RepairOutcome {
+        match *message {
+            RepairMessage::Fetch { generation, first, last } => {
+                self.serve_entries(from, CorruptRange { first, last, generation });
+                RepairOutcome::Done
+            }
+            RepairMessage::FetchSnapshotPoint { removed } => {
+                self.serve_snapshot_point(from, removed);
+                RepairOutcome::Done
+            }
+            RepairMessage::SnapshotPoint => {
+                let Some(snapshot_point) = entries.snapshot_point else { return RepairOutcome::Done };
+                self.on_snapshot_point(from, snapshot_point);
+                RepairOutcome::Stepped
+            }
+            RepairMessage::Missing { generation, first, corrupt, durable_generation } => {
+                let (repairer, step) = self.step();
+                let denial = (!corrupt).then_some(durable_generation);
+                repairer.on_missing(step, from, Position::new(first, generation), denial);
+                if corrupt { RepairOutcome::Done } else { RepairOutcome::Stepped }
+            }
+            RepairMessage::Fetched { generation, first, count } => {
+                let first = Position::new(first, generation);
+                if !self.repairer.accepts(self.replica, first, count, entries.metas) {
+                    return RepairOutcome::Done;
+                }
+                // Entries that do not fit are requested again.
+                if fitting.is_empty() {
+                    return if self.log.wal().is_full() {
+                        RepairOutcome::Done
+                    } else {
+                        RepairOutcome::NoRoom
+                    };
+                }
+                let (repairer, step) = self.step();
+                repairer.on_fetched(step, from, first, Entries { metas: fitting, ..entries });
+                RepairOutcome::Repaired
+            }
+        }
+    }
+
+    fn on_snapshot_point(&mut self, from: Member, snapshot_point: &SnapshotPoint) {
+        let corrupt = self.replica.log().corrupt_entries();
+        if self.replica.handle(self.clock, Input::SnapshotPoint(snapshot_point), self.effects) {
+            tracing::warn!(
+                partition = %self.id, from = %from.node, first = %snapshot_point.start().index.next(), corrupt,
+                "the log now begins at a later entry: no replica retains the corrupt entries before it, and readers do not see them"
+            );
+        }
+    }
+
+    /// Sends a peer the entries that it has lost, as far as they are intact here.
+    fn serve_entries(&mut self, to: Member, CorruptRange { first, last, generation }: CorruptRange) {
+        let intact = self.replica.intact_range(first, last, generation);
+        // Retain the entries, because the peer may not accept all of them at once, or may need more.
+        self.repairer.peer_requests.record_fetch(to.node, intact.map(|(from, _)| from), self.clock.now);
+        let Some((from, last)) = intact else {
+            let corrupt = !self.replica.log().denies(Position::new(first, generation));
+            let durable_generation = self.replica.status().durable_generation;
+            self.send(to, RepairMessage::Missing { generation, first, corrupt, durable_generation });
+            return;
+        };
+        // If there is no room now, the peer asks again, here or elsewhere.
+        let bytes_max = APPEND_BYTES_MAX.min(self.peers.send_capacity(to.node, self.id));
+        if bytes_max == 0 {
+            return;
+        }
+        match self.log.wal().cached(self.id, from, last, bytes_max) {
+            Some(range) => send_repair_range(&mut self.peers, self.replica, to, range),
+            None => {
+                _ = self.log.read(
+                    ReadPurpose::Repair { partition: self.id, peer: to },
+                    (from, last),
+                    bytes_max,
+                )
+            }
+        }
+    }
+
+    /// Responds to a peer's request for a snapshot point. A peer that gets none asks again.
+    fn serve_snapshot_point(&mut self, to: Member, removed: Index) {
+        if self.peers.send_capacity(to.node, self.id) > 0
+            && self.repairer.peer_requests.allow_snapshot_point(to.node, self.clock.now)
+            && let Some(snapshot_point) = self.replica.snapshot_point(removed)
+        {
+            let record = snapshot_point_record(self.cluster_tag, self.id, &snapshot_point);
+            self.peers.send(
+                self.replica,
+                to,
+                PeerBody::Repair(RepairMessage::SnapshotPoint),
+                [record].into(),
+            );
+        }
+    }
+}
+
+/// Sends a range of entries to a peer that has lost them.
+pub(crate) fn send_repair_range(peers: &mut Peers<'_>, replica: &Replica, to: Member, range: RecordRange) {
+    if let Some(generation) = replica.log().generation_at(range.first) {
+        // The receiver checks that these are the right entries by comparing each one.
+        let count = range.last.0 - range.first.0 + 1;
+        peers.send(
+            replica,
+            to,
+            PeerBody::Repair(RepairMessage::Fetched { generation, first: range.first, count }),
+            range.buffers,
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::testing::{CLOCK, ID, TestPeers, TestWal, follower};
+    use tidelog_types::{Generation, NodeId};
+
+    #[test]
+    fn corrupt_entry_is_requested_from_a_peer_and_never_served() {
+        let (mut wal, mut peers, mut replica) = (TestWal::default(), TestPeers::default(), follower(|_| {}));
+        let peer = replica.configuration().member(NodeId(2)).unwrap();
+        let mut handler = RepairHandler {
+            id: ID,
+            repairer: &mut Repairer::default(),
+            replica: &mut replica,
+            log: wal.reader(),
+            peers: peers.port(),
+            effects: &mut Effects::default(),
+            clock: CLOCK,
+            cluster_tag: 0,
+        };
+        let (first, last, generation) = (Index(3), Index(3), Generation(1));
+        handler.mark_corrupt(CorruptRange { first, last, generation });
+        handler.fetch_entries();
+        let fetch = RepairMessage::Fetch { generation, first, last };
+        assert_eq!(handler.on_message(peer, &fetch, Entries::default(), &[]), RepairOutcome::Done);
+        let [PeerBody::Repair(request), PeerBody::Repair(response)] = &peers.sent[..] else {
+            panic!("{:?}", peers.sent)
+        };
+        assert_eq!(*request, fetch);
+        assert!(matches!(response, RepairMessage::Missing { corrupt: true, .. }), "{response:?}");
+    }
+}

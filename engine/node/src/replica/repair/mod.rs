@@ -1,0 +1,18 @@
+//! Repairs corrupt entries with intact copies from peers, and supplies such copies to peers.
+//!
+//! | File | Subject |
+//! |---|---|
+//! | `repairer` | the [`Repairer`], which decides without I/O which peer is asked for which entries, and when |
+//! | `peer_requests` | what peers have recently requested from this replica |
+//! | `handler` | the [`RepairHandler`], which sends the requests and handles the messages of peers |
+//!
+//! - **Guarantees.** No corrupt entry is sent to anyone. Only the verified records of a peer's response are used.
+//! - **Out of scope.** The leader, because repair does not need one; and writing the repaired entries, which the
+//!   protocol orders through its effects.
+
+mod handler;
+mod peer_requests;
+mod repairer;
+
+pub(crate) use handler::{RepairHandler, RepairOutcome, send_repair_range};
+pub(crate) use repairer::Repairer;

@@ -1,0 +1,220 @@
+//! [`EntrySender`]: sends a leader's entries and snapshot points to its followers.
+//!
+//! - **Entries** are sent from the tail cache, or from disk for lagging peers.
+//! - **Snapshot points** (the last entry before the retained log, with the log's state at it) are sent to a follower
+//!   whose next entries this log has removed. A snapshot point is one record, so it is verified like an entry, and it
+//!   counts as bulk data in flight.
+
+use super::replicator::Replicator;
+use crate::model::transport::PeerBody;
+use crate::replica::apply::Applier;
+use crate::replica::ports::{LogReader, Peers};
+use crate::replica::records::snapshot_point_record;
+use crate::replica::write::leads_to_deletion;
+use crate::services::Liveness;
+use tidelog_consensus::{ImmediateMessage, Member, Message, Observation, Replica, SnapshotPoint};
+use tidelog_io::BufferList;
+use tidelog_types::limits::APPEND_BYTES_MAX;
+use tidelog_types::{Clock, Index, NodeId, PartitionId};
+use tidelog_wal::RecordRange;
+
+/// Connects the [`Replicator`] to the protocol, the peers and the WAL for one call.
+pub(crate) struct EntrySender<'a> {
+    pub(crate) id: PartitionId,
+    pub(crate) replicator: &'a mut Replicator,
+    pub(crate) replica: &'a mut Replica,
+    pub(crate) applier: &'a Applier,
+    pub(crate) log: LogReader<'a>,
+    pub(crate) peers: Peers<'a>,
+    pub(crate) clock: Clock,
+    pub(crate) cluster_tag: u32,
+    /// Whether a disk read may start. Otherwise only cached entries are sent.
+    pub(crate) may_read: bool,
+}
+
+impl EntrySender<'_> {
+    /// Sends each peer the entries that it is missing and that the WAL has sequenced, that is, put into a submitted
+    /// batch. Returns the last sequenced entry if further entries wait for the WAL's next batch.
+    ///
+    /// With `leader_first`, only durable entries are sent, so that a peer's copy that is torn by a power loss can be
+    /// repaired from this node.
+    #[inline]
+    pub(crate) fn replicate(&mut self, liveness: &mut Liveness, leader_first: bool) -> Option<Index> {
+        // One read-index request serves all reads that arrived in this event-loop iteration.
+        if let Some(request) = self.replica.take_read_index_request(self.clock) {
+            self.peers.send_immediate(self.replica, request);
+        }
+        if !self.replica.is_leader() || self.replica.is_sole_member() {
+            self.replicator.clear_uncommitted();
+            return None;
+        }
+        let id = self.id;
+        if id == PartitionId::CORE {
+            // The other nodes start the replicas of a new log only once they know that its creation is committed, so
+            // send the high-water mark right away.
+            self.replicator.heartbeats(id, self.replica).take_watermarks(|node, marks| {
+                liveness.queue_leader_marks(node, marks);
+                liveness.request_heartbeat(id);
+            });
+        }
+        let sequenced = self.log.wal().sequenced(id);
+        let marks = self.replica.watermarks();
+        self.replicator.observe_commits(self.clock.now, marks.high_water, marks.last);
+        let sendable =
+            if leader_first { sequenced.min(self.replica.watermarks().durable) } else { sequenced };
+        if self.replica.next_recipient(0, sendable).is_some() {
+            self.send_to_peers(sendable);
+        }
+        self.replicator.drop_unsent();
+        (marks.last > sequenced).then_some(sequenced)
+    }
+
+    /// Sends the peers their snapshot points, their probes, and the entries up to `limit`.
+    fn send_to_peers(&mut self, limit: Index) {
+        let (id, mut next_slot) = (self.id, 0);
+        let mut shared = SharedRange::default();
+        while let Some((slot, to, next)) = self.replica.next_recipient(next_slot, limit) {
+            let peer = to.node;
+            next_slot = slot + 1;
+            if let Some(offer) =
+                self.replica.take_snapshot_point(self.clock, peer, || self.peers.send_capacity(peer, id) > 0)
+            {
+                self.send_snapshot_point(peer, offer);
+            }
+            // Corrupt entries are sent only after they are repaired.
+            let sendable =
+                self.replica.log().corrupt_from(next).map_or(limit, |corrupt| limit.min(corrupt.prev()));
+            let has_more_peers = next_slot < self.replica.peers().len();
+            let mut payload = None;
+            let append = self.replica.take_append(self.clock, peer, &mut |first, last, budget| {
+                let last = last.min(sendable);
+                let bytes_max = APPEND_BYTES_MAX
+                    .min(self.peers.send_capacity(peer, id))
+                    .min(usize::try_from(budget).unwrap_or(usize::MAX));
+                if first > last || bytes_max == 0 {
+                    return None;
+                }
+                payload = shared
+                    .take((first, last), bytes_max)
+                    .or_else(|| self.log.wal().cached(id, first, last, bytes_max));
+                match &payload {
+                    Some(range) if has_more_peers => shared.offer(range),
+                    Some(_) => {}
+                    None => {
+                        let urgent = self.replicator.is_commit_stalled(self.clock.now);
+                        let start_read = || {
+                            self.may_read
+                                && self.log.read_for_peer(
+                                    self.clock.now,
+                                    (id, peer),
+                                    (first, last),
+                                    bytes_max,
+                                    urgent,
+                                )
+                        };
+                        payload = self.replicator.take_or_read(peer, (first, last), start_read);
+                    }
+                }
+                payload.as_ref().map(|range| (range.last, range.bytes as u64))
+            });
+            let Some(mut append) = append else { continue };
+            if id == PartitionId::CORE {
+                append.frees_space |=
+                    leads_to_deletion(self.applier.core_machine(), self.replica.log(), &append);
+            }
+            let last = append.prev.index.plus(append.count);
+            let records = match payload {
+                Some(range) => {
+                    assert!(
+                        range.first == append.prev.index.next() && range.last == last,
+                        "an append must describe exactly the entries that it carries"
+                    );
+                    range.buffers
+                }
+                None => {
+                    assert!(append.count == 0, "an append without records must have no entries");
+                    BufferList::new()
+                }
+            };
+            if self.send(to, ImmediateMessage::Append(append), records) && last < limit {
+                next_slot = slot; // this peer may accept more
+            }
+        }
+    }
+
+    /// Sends a peer this log's snapshot point, or notifies it that it needs a snapshot.
+    fn send_snapshot_point(
+        &mut self,
+        peer: NodeId,
+        (message, snapshot_point): (ImmediateMessage, Option<SnapshotPoint>),
+    ) {
+        let id = self.id;
+        let Some(to) = self.replica.configuration().member(peer) else { return };
+        match &snapshot_point {
+            Some(snapshot_point) => tracing::info!(
+                partition = %id, %peer, first = %snapshot_point.start().index.next(),
+                "a follower needs entries that this log has removed: its log will restart after them"
+            ),
+            None => tracing::debug!(partition = %id, %peer, "a follower needs a snapshot"),
+        }
+        let records = snapshot_point
+            .iter()
+            .map(|snapshot_point| snapshot_point_record(self.cluster_tag, id, snapshot_point))
+            .collect();
+        self.send(to, message, records);
+    }
+
+    /// Sends a message, and returns whether it was queued. If it was dropped, the channel is reset, so that the protocol
+    /// does not wait for the response and restarts with a probe.
+    #[inline]
+    fn send(&mut self, to: Member, message: ImmediateMessage, records: BufferList) -> bool {
+        let is_queued =
+            self.peers.send(self.replica, to, PeerBody::Raft(Message::Immediate(message)), records);
+        if !is_queued {
+            self.replica.observe(self.clock.now, Observation::ChannelDown(to.node));
+            self.replica.observe(self.clock.now, Observation::ChannelUp(to.node));
+        }
+        is_queued
+    }
+}
+
+/// The records that one peer has just been sent from the tail cache. The next peer usually needs the same ones.
+#[derive(Default)]
+struct SharedRange(Option<RecordRange>);
+
+impl SharedRange {
+    #[inline]
+    fn offer(&mut self, range: &RecordRange) {
+        let buffers = match &range.buffers[..] {
+            [buffer] => [buffer.clone()].into(),
+            _ => range.buffers.clone(),
+        };
+        self.0 = Some(RecordRange { buffers, ..*range });
+    }
+
+    /// Takes the records, if they are exactly `first ..= last` and at most `bytes_max` long.
+    #[inline]
+    fn take(&mut self, (first, last): (Index, Index), bytes_max: usize) -> Option<RecordRange> {
+        self.0.take_if(|range| range.first == first && range.last == last && range.bytes <= bytes_max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::testing::entry_range;
+
+    #[test]
+    fn range_is_shared_only_on_exact_match() {
+        let (mut shared, offered) = (SharedRange::default(), entry_range(3, 5));
+        shared.offer(&offered);
+        let mut take = |first, last, bytes_max| {
+            shared.take((Index(first), Index(last)), bytes_max).map(|range| range.buffers)
+        };
+        for (first, last) in [(2, 5), (4, 5), (3, 4), (3, 6)] {
+            assert_eq!(take(first, last, usize::MAX), None);
+        }
+        assert_eq!(take(3, 5, offered.bytes - 1), None);
+        assert_eq!(take(3, 5, offered.bytes), Some(offered.buffers));
+    }
+}

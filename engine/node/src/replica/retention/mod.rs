@@ -1,0 +1,19 @@
+//! Decides when the state is snapshotted, and when old entries are removed from the log.
+//!
+//! | File | Subject |
+//! |---|---|
+//! | `retainer` | the [`Retainer`]: when snapshots are due, and every reason to retain old entries |
+//! | `follower_margin` | removable entries that are retained for peers whose progress is unknown |
+//! | `snapshotter` | the [`Snapshotter`], which begins, offers and installs snapshots |
+//! | `view` | the [`RetentionView`] of the log, the state machine and the repairs, on which all decisions are based |
+//!
+//! Nothing here performs I/O. The decisions are returned to the caller, or become effects of the protocol.
+
+mod follower_margin;
+mod retainer;
+mod snapshotter;
+mod view;
+
+pub(crate) use retainer::Retainer;
+pub(crate) use snapshotter::{Installation, SnapshotInput, SnapshotOffer, SnapshotStart, Snapshotter};
+pub(crate) use view::RetentionView;

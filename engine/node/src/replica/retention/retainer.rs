@@ -1,0 +1,702 @@
+//! Log retention: decides when a snapshot is due, and how far the low-water mark may advance to remove old entries.
+//!
+//! The low-water mark may advance over entries below the committed log start, so only the log's own retention settings
+//! and its trims remove records. The log of the consistent core has no settings and belongs to its state machine, so
+//! there a durable snapshot also makes entries removable.
+//!
+//! Removable entries are still retained for a while: for the state machine, for reads in progress, and for lagging
+//! replicas. Entries are retained for a replica only up to a limit in bytes and time, so a replica that never returns
+//! cannot fill the disk; it then needs a snapshot. Readers see a new log start immediately, even if entries below it
+//! are still retained.
+//!
+//! When disk space is short, the WAL lowers that limit to a share of the free space, so that the entries are removed
+//! before the disk is full. A follower does not know how far behind a peer is, so it then gives up its entire
+//! [`FollowerMargin`]. A peer that keeps acknowledging entries may always lag by one batch, until the disk has been
+//! full for [`FULL_DISK_LAG_TIMEOUT`].
+//!
+//! The log is also retained for a peer that has requested a snapshot: while the snapshot is taken, while it is sent,
+//! and until the peer has nearly caught up. This takes a long time for a large state, so a higher limit applies.
+
+use super::follower_margin::FollowerMargin;
+use super::view::RetentionView;
+use crate::model::retention::{CORE_LOG_BYTES, RetentionBlocker, RetentionOptions};
+use crate::replica::apply::{CoreMachine, Machine};
+use crate::replica::records::fitting_prefix;
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::Duration;
+use tidelog_consensus::{RECLAIM_RATIO_MIN, Replica};
+use tidelog_types::limits::BATCH_BYTES_MAX;
+use tidelog_types::memory::LazyBox;
+use tidelog_types::{Control, EntryMeta, Index, Monotonic, NodeId, Position, Suspended};
+use tidelog_wal::Wal;
+
+/// The interval between two checks of a log's age and size. It drops to `BUSY_CHECK_INTERVAL` once `BUSY_BYTES` have
+/// been appended since the last check, so that segments are not freed in bursts.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const BUSY_BYTES: u64 = 4 << 20;
+/// After this many appended bytes, the check runs as soon as possible, because the WAL keeps only a few freed segments
+/// for reuse.
+const VERY_BUSY_BYTES: u64 = 64 << 20;
+/// The minimum interval between two advances of the low-water mark that stop short of all removable entries.
+const RAISE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a log on a full disk waits for a lagging replica that makes no progress.
+const FULL_DISK_LAG_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A peer counts as active for this long after it has acknowledged an entry.
+const ACTIVE_FOR: Duration = Duration::from_secs(2);
+
+/// The interval between two checks while there are removable entries.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long a snapshot is retained for a peer after its last request.
+const FETCHER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The retention state of one replica's log.
+#[derive(Debug)]
+pub(crate) struct Retainer {
+    options: Arc<RetentionOptions>,
+    /// The time of the last check for entries to apply or to remove.
+    last_maintenance_at: Monotonic,
+    /// The time at which the last snapshot began.
+    last_snapshot_at: Monotonic,
+    /// The time of the last check of the log's age and size, and the log's total appended bytes at that time.
+    last_check_at: Monotonic,
+    bytes_at_last_check: u64,
+    /// The time at which the low-water mark last advanced.
+    last_raise_at: Monotonic,
+    shortage: SpaceShortage,
+    margin: LazyBox<FollowerMargin>,
+    /// The peers that have requested a snapshot and have not caught up since.
+    fetchers: LazyBox<BTreeMap<NodeId, FetchingPeer>>,
+}
+
+impl Retainer {
+    pub(crate) fn new(options: RetentionOptions, now: Monotonic) -> Retainer {
+        Retainer {
+            options: Arc::new(options),
+            last_maintenance_at: Monotonic(0),
+            last_snapshot_at: now,
+            last_check_at: Monotonic(0),
+            bytes_at_last_check: 0,
+            last_raise_at: Monotonic(0),
+            shortage: SpaceShortage::default(),
+            margin: LazyBox::default(),
+            fetchers: LazyBox::default(),
+        }
+    }
+
+    /// Records that the replica is being ticked.
+    pub(crate) fn on_tick(&mut self, now: Monotonic) {
+        self.last_maintenance_at = now;
+    }
+
+    /// Whether [`Self::deadline`] can be before `bound`. Only a state machine's retry can be due before the next
+    /// maintenance check.
+    #[inline]
+    pub(crate) fn may_be_due_before(&self, view: RetentionView<'_>, bound: Monotonic) -> bool {
+        self.last_maintenance_at.after(MAINTENANCE_INTERVAL) < bound
+            || view.machine().is_some_and(|it| it.retry_at().is_some())
+    }
+
+    /// The time of the next check for retention or for the state machine, even if nothing else happens. Most replicas
+    /// need none.
+    #[inline]
+    pub(crate) fn deadline(&self, view: RetentionView<'_>) -> Option<Monotonic> {
+        let next_maintenance = self.last_maintenance_at.after(MAINTENANCE_INTERVAL);
+        let low_water = view.replica.watermarks().low_water;
+        if view.removable_below() > low_water {
+            return Some(next_maintenance);
+        }
+        let Some(machine) = view.machine() else {
+            if view.replica.status().environment.is_log_only && view.replica.is_leader() {
+                return Some(next_maintenance);
+            }
+            return view
+                .may_expire()
+                .then(|| self.last_check_at.after(self.check_interval(view)).max(next_maintenance));
+        };
+        self.machine_deadline(view, machine, next_maintenance)
+    }
+
+    /// The deadline of a replica that has a state machine and no removable entries.
+    fn machine_deadline(
+        &self,
+        view: RetentionView<'_>,
+        machine: &Machine,
+        next_maintenance: Monotonic,
+    ) -> Option<Monotonic> {
+        let (applied, low_water) = (view.applier.applied_or_floor(), view.replica.watermarks().low_water);
+        if applied < view.replica.applicable_after(applied) || view.applier.is_unavailable() {
+            return Some(machine.retry_at().map_or(next_maintenance, |at| at.min(next_maintenance)));
+        }
+        // An on-disk state must be flushed before entries below a new log start are removed, and a periodic snapshot is
+        // due after its interval.
+        let may_remove_entries = view.may_expire() || view.replica.status().log_start > low_water;
+        let interval = self
+            .options
+            .snapshot_interval
+            .filter(|_| machine.applied() > view.replica.log().snapshot().index);
+        [
+            may_remove_entries.then(|| self.last_maintenance_at.after(RAISE_INTERVAL)),
+            interval.map(|max| self.last_snapshot_at.after(max)),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+        .map(|at| at.max(next_maintenance))
+    }
+
+    /// Whether a snapshot is due, by bytes or by time.
+    pub(crate) fn is_snapshot_due(&self, view: RetentionView<'_>, now: Monotonic) -> bool {
+        let Some(machine) = view.machine() else { return false };
+        let snapshot_mark = view.replica.log().snapshot().index;
+        let has_new_entries = machine.applied() > snapshot_mark && !view.applier.is_unavailable();
+        // If no replica has an intact copy of an applied entry, a restart could not rebuild the state from the log, so
+        // take a snapshot now.
+        let has_applied_corrupt = view
+            .replica
+            .log()
+            .corrupt_from(snapshot_mark.next())
+            .is_some_and(|first| first <= machine.applied());
+        if has_applied_corrupt && (view.replica.is_sole_member() || view.unrepairable().is_some()) {
+            return has_new_entries;
+        }
+        let is_overdue =
+            self.options.snapshot_interval.is_some_and(|max| now.since(self.last_snapshot_at) >= max);
+        let blocks_removal = machine.is_on_disk()
+            && view.replica.status().log_start > snapshot_mark.next()
+            && now.since(self.last_snapshot_at) >= RAISE_INTERVAL;
+        has_new_entries
+            && (machine.bytes_since_snapshot() >= self.options.snapshot_every
+                || is_overdue
+                || blocks_removal
+                || core_log_outgrows_state(machine))
+    }
+
+    pub(super) fn on_snapshot_started(&mut self, now: Monotonic) {
+        self.last_snapshot_at = now;
+    }
+
+    /// Adapts the limits for lagging peers to the free space of the WAL's disk.
+    pub(crate) fn observe_wal(&mut self, view: RetentionView<'_>, wal: &Wal, now: Monotonic) {
+        self.observe_space(view.replica, now, wal.is_short_of_space(), wal.is_full());
+        self.set_lag_limit(wal.lag_bytes_max());
+        self.prune_fetchers(view, now);
+    }
+
+    /// Records the state of the disk: `is_short` if it has less space than the next segments need, and `is_full` if it
+    /// has none.
+    fn observe_space(&mut self, replica: &Replica, now: Monotonic, is_short: bool, is_full: bool) {
+        let shortage = &mut self.shortage;
+        let matched_sum = replica.followers().fold(0, |sum: u64, peer| sum.wrapping_add(peer.matched.0));
+        let has_progressed = std::mem::replace(&mut shortage.matched_sum, matched_sum) != matched_sum;
+        if has_progressed || !shortage.is_full {
+            shortage.full_since = now;
+        }
+        (shortage.is_short, shortage.is_full) = (is_short, is_full);
+    }
+
+    /// Records the bytes that the disk can spare for lagging replicas, or `None` if it sets no limit.
+    fn set_lag_limit(&mut self, bytes: Option<u64>) {
+        self.shortage.lag_kib =
+            bytes.map(|bytes| NonZeroU32::MIN.saturating_add(u32::try_from(bytes >> 10).unwrap_or(u32::MAX)));
+    }
+
+    /// The maximum bytes to retain for a peer. An active peer gets at least one batch, so that it is not sent a
+    /// snapshot merely because a batch is in flight.
+    fn lag_bytes_max(&self, is_active: bool) -> u64 {
+        let disk_limit = self.shortage.lag_kib.map_or(u64::MAX, |kib| u64::from(kib.get()) << 10);
+        disk_limit.max(if is_active { BATCH_BYTES_MAX as u64 } else { 0 }).min(self.options.follower_bytes)
+    }
+
+    /// Records a leader's announcement that all replicas have the entries up to `index`.
+    pub(crate) fn record_replicated(&mut self, index: Index) {
+        self.margin.record_replicated(index);
+    }
+
+    /// Returns whether a leader should check the age and size of its log now. If so, schedules the next check.
+    pub(crate) fn begin_check(&mut self, view: RetentionView<'_>, now: Monotonic) -> bool {
+        let is_due = view.may_expire() && now.since(self.last_check_at) >= self.check_interval(view);
+        if is_due {
+            (self.last_check_at, self.bytes_at_last_check) = (now, view.replica.log().appended_bytes());
+        }
+        is_due
+    }
+
+    fn check_interval(&self, view: RetentionView<'_>) -> Duration {
+        let new_bytes = view.replica.log().appended_bytes().saturating_sub(self.bytes_at_last_check);
+        match new_bytes {
+            ..BUSY_BYTES => CHECK_INTERVAL,
+            BUSY_BYTES..VERY_BUSY_BYTES => BUSY_CHECK_INTERVAL,
+            _ => MAINTENANCE_INTERVAL,
+        }
+    }
+
+    /// Returns the index to which the low-water mark should advance now. `first_being_read` returns the first index of
+    /// any read in progress.
+    pub(crate) fn next_low_water(
+        &mut self,
+        view: RetentionView<'_>,
+        now: Monotonic,
+        first_being_read: impl FnOnce() -> Option<Index>,
+    ) -> Option<Index> {
+        if view.replica.status().low_water_pending {
+            return None;
+        }
+        let low_water = view.replica.watermarks().low_water;
+        let removable_below = view.removable_below();
+        if removable_below <= low_water {
+            return None;
+        }
+        if !view.replica.is_sole_member() {
+            self.margin.observe(view.replica.log(), now);
+        }
+        let first_being_read = first_being_read();
+        let (needed, _) = self.first_needed(view, now, first_being_read);
+        let first = needed.max(view.first_after_unrepairable(removable_below, first_being_read));
+        let removes_all = first == removable_below;
+        if first <= low_water || !removes_all && now.since(self.last_raise_at) < RAISE_INTERVAL {
+            return None;
+        }
+        self.last_raise_at = now;
+        Some(first)
+    }
+
+    /// Returns the first index that is still needed here, and what needs it. `first_being_read` is the first index of
+    /// any read in progress.
+    pub(crate) fn first_needed(
+        &self,
+        view: RetentionView<'_>,
+        now: Monotonic,
+        first_being_read: Option<Index>,
+    ) -> (Index, RetentionBlocker) {
+        let removable_below = view.removable_below();
+        let mut first = match view.snapshot_index().next() {
+            _ if removable_below <= Index(1) => (removable_below, RetentionBlocker::Nothing),
+            covered if covered == removable_below => (removable_below, RetentionBlocker::Snapshot),
+            _ => (removable_below, RetentionBlocker::LogStart),
+        };
+        let mut hold = |index: Index, holder: RetentionBlocker| {
+            if index < first.0 {
+                first = (index, holder);
+            }
+        };
+        hold(view.applier.applied(view.replica).next(), RetentionBlocker::Apply);
+        if let Some(index) = first_being_read {
+            hold(index, RetentionBlocker::Reader);
+        }
+        if view.replica.status().environment.is_log_only {
+            hold(view.copies.first_needed(), RetentionBlocker::State);
+        }
+        if view.replica.is_sole_member() {
+            return first;
+        }
+        // If an entry with an unknown effect were removed, its effect could never be learned, and this replica could
+        // not lead again, even after a restart.
+        let search_from = view.replica.watermarks().low_water.max(Index(1));
+        // Entries that no replica has are skipped, but later ones may still be repaired.
+        let unrepairable = view
+            .unrepairable()
+            .filter(|lost| view.replica.log().unknown_from(search_from) == Some(lost.first));
+        let search_from = unrepairable.map_or(search_from, |lost| lost.last.next());
+        if let Some(index) = view.replica.log().unknown_from(search_from) {
+            hold(index, RetentionBlocker::Repair);
+        }
+        self.hold_for_peers(view, now, &mut hold);
+        first
+    }
+
+    /// Calls `hold` with the first entry that each peer needs or may need, as far as the settings and the disk allow.
+    fn hold_for_peers(
+        &self,
+        view: RetentionView<'_>,
+        now: Monotonic,
+        hold: &mut impl FnMut(Index, RetentionBlocker),
+    ) {
+        let (options, shortage) = (&self.options, self.shortage);
+        // On a full disk, a peer that keeps sending requests is not waited for any longer than the others.
+        if !shortage.has_timed_out(now, now) {
+            self.retained_for_fetchers(view, now)
+                .for_each(|(peer, next)| hold(next, RetentionBlocker::Follower(peer)));
+            for (peer, first) in view.repairer.peer_requests.recent_fetches(now) {
+                if view.replica.log().bytes_from(first) <= options.follower_bytes {
+                    hold(first, RetentionBlocker::Follower(peer));
+                }
+            }
+        }
+        let margin_start =
+            |bytes| self.margin.first_retained(view.replica.log(), bytes, options.follower_age, now);
+        if !view.replica.is_leader() {
+            if !shortage.is_short {
+                hold(margin_start(self.lag_bytes_max(false)), RetentionBlocker::Followers);
+            }
+            return;
+        }
+        for peer in view.replica.followers().filter(|peer| !peer.needs_snapshot) {
+            let next = peer.matched.next();
+            let bytes_max = self.lag_bytes_max(now.since(peer.last_progress_at) < ACTIVE_FOR);
+            if peer.stuck && next < view.replica.status().log_start {
+                // A peer with a full disk cannot accept the entries up to the log start. Sending it a snapshot point
+                // frees its space instead.
+                hold(view.replica.status().log_start, RetentionBlocker::Follower(peer.node));
+            } else if peer.matched == Index::ZERO {
+                // The peer has not acknowledged anything yet.
+                if !shortage.is_short || now.since(peer.last_progress_at) < FULL_DISK_LAG_TIMEOUT {
+                    hold(margin_start(bytes_max), RetentionBlocker::Follower(peer.node));
+                }
+            } else if now.since(peer.last_progress_at) <= options.follower_age
+                && view.replica.log().bytes_from(next) <= bytes_max
+                && !shortage.has_timed_out(peer.last_progress_at, now)
+            {
+                hold(next, RetentionBlocker::Follower(peer.node));
+            }
+        }
+    }
+
+    /// Returns the snapshot for a peer that needs it to cover at least `min_index`, or `None` if there is no usable
+    /// one. A snapshot is usable only if the log continues right after it.
+    pub(super) fn snapshot_for(
+        &mut self,
+        view: RetentionView<'_>,
+        now: Monotonic,
+        to: NodeId,
+        min_index: Index,
+    ) -> Option<Position> {
+        let covered = view.replica.log().snapshot();
+        let log_continues = covered.index.next() >= view.replica.watermarks().low_water;
+        if view.snapshot_index() == Index::ZERO || covered.index < min_index || !log_continues {
+            // Retain the log for the next snapshot, which is usable only if the log continues right after it.
+            let awaited = self.fetchers.remove(&to).map(|fetcher| fetcher.covered);
+            let next = awaited
+                .filter(|at| *at > covered.index)
+                .or(view.machine().map(|_| view.applier.applied(view.replica)));
+            let next = next.filter(|at| *at > covered.index);
+            self.fetchers.extend(next.map(|covered| (to, FetchingPeer { covered, requested_at: now })));
+            return None;
+        }
+        self.record_fetcher(now, to, covered.index);
+        Some(covered)
+    }
+
+    /// Retains the entries after `covered` for a peer that has requested a chunk of that snapshot.
+    pub(super) fn record_fetcher(&mut self, now: Monotonic, to: NodeId, covered: Index) {
+        self.fetchers.insert(to, FetchingPeer { covered, requested_at: now });
+    }
+
+    /// Whether a peer is fetching the current snapshot, or is about to. A newer snapshot would restart its transfer.
+    pub(super) fn is_being_fetched(&self, view: RetentionView<'_>, now: Monotonic) -> bool {
+        let snapshot_mark = view.replica.log().snapshot().index;
+        let is_fetching = |fetcher: &FetchingPeer| {
+            fetcher.covered <= snapshot_mark && now.since(fetcher.requested_at) <= FETCHER_TIMEOUT
+        };
+        self.fetchers.values().any(is_fetching) && self.may_retain_for_fetchers(view, snapshot_mark.next())
+    }
+
+    /// Drops the peers that have stopped sending requests and for which nothing is retained.
+    fn prune_fetchers(&mut self, view: RetentionView<'_>, now: Monotonic) {
+        if !self.fetchers.is_empty() {
+            let retained: Vec<NodeId> = self.retained_for_fetchers(view, now).map(|(node, _)| node).collect();
+            self.fetchers.retain(|node, fetcher| {
+                retained.contains(node) || now.since(fetcher.requested_at) <= FETCHER_TIMEOUT
+            });
+        }
+    }
+
+    /// The peers that have requested a snapshot, and the first entry that is retained for each.
+    fn retained_for_fetchers(
+        &self,
+        view: RetentionView<'_>,
+        now: Monotonic,
+    ) -> impl Iterator<Item = (NodeId, Index)> {
+        self.fetchers
+            .iter()
+            .filter_map(move |(node, fetcher)| Some((*node, self.retained_for(view, *node, *fetcher, now)?)))
+    }
+
+    /// Returns the first entry that is retained for a peer. Returns `None` if the peer is unreachable, too far behind,
+    /// or so close that `retention.follower_bytes` is enough. Only a leader sees the peer's progress after its last
+    /// request.
+    fn retained_for(
+        &self,
+        view: RetentionView<'_>,
+        node: NodeId,
+        fetcher: FetchingPeer,
+        now: Monotonic,
+    ) -> Option<Index> {
+        let (options, peer) = (&self.options, view.replica.followers().find(|peer| peer.node == node));
+        let timeout =
+            if peer.is_some() { FETCHER_TIMEOUT.max(options.follower_age) } else { FETCHER_TIMEOUT };
+        let past_snapshot = peer.filter(|peer| peer.matched >= fetcher.covered);
+        let next = past_snapshot.map_or(fetcher.covered, |peer| peer.matched).next();
+        let last_progress_at = past_snapshot.map_or(fetcher.requested_at, |peer| peer.last_progress_at);
+        let is_nearly_caught_up =
+            past_snapshot.is_some() && view.replica.log().bytes_from(next) <= options.follower_bytes;
+        (!is_nearly_caught_up
+            && now.since(last_progress_at) <= timeout
+            && self.may_retain_for_fetchers(view, next))
+        .then_some(next)
+    }
+
+    /// Whether the log from `first` on still exists and is within the limits.
+    fn may_retain_for_fetchers(&self, view: RetentionView<'_>, first: Index) -> bool {
+        let bytes_max = if self.shortage.is_short { 0 } else { self.options.fetcher_bytes };
+        first >= view.replica.watermarks().low_water
+            && view.replica.log().bytes_from(first) <= bytes_max.max(self.options.follower_bytes)
+    }
+
+    /// Returns how many of a leader's entries are accepted on a full disk because they lead to a new log start. Without
+    /// these entries, a replica whose disk filled up while it was behind would never receive the log start.
+    ///
+    /// Either the log start is among the entries, or the leader has `announced` it, or it must follow because this log
+    /// is longer than retention allows. It has to free at least [`RECLAIM_RATIO_MIN`] times the entries' bytes. `room`
+    /// is the number of record bytes that the WAL accepts for them.
+    pub(crate) fn count_up_to_log_start(
+        &self,
+        view: RetentionView<'_>,
+        metas: &[EntryMeta],
+        announced: bool,
+        room: usize,
+    ) -> usize {
+        if metas.first().is_some_and(|first| view.replica.log().corrupt_from(first.position.index).is_some())
+        {
+            return 0; // repairs have no reserved space
+        }
+        let marks = view.replica.watermarks();
+        let retained_bytes = view.replica.log().bytes_from(marks.low_water);
+        let excess_bytes = match view.replica.state().settings().retention_bytes {
+            Some(bytes)
+                if view.machine().is_none()
+                    && view.replica.state().settings().suspended == Suspended::Nothing =>
+            {
+                let cursor_bytes =
+                    view.first_for_cursors().map_or(0, |first| view.replica.log().bytes_from(first));
+                let log = view.replica.log();
+                log.record_bytes_from(log.end_at_least(marks.low_water.prev()))
+                    .saturating_sub(bytes.get().max(cursor_bytes))
+            }
+            _ => 0,
+        };
+        let freed_by = |start: Index| {
+            let first = view.removable_below_with(start).min(marks.last.next());
+            retained_bytes.saturating_sub(view.replica.log().bytes_from(first))
+        };
+        // The leader has checked that an announced log start is worthwhile, but only this replica knows what its state
+        // machine holds back.
+        let freed_by_announced = if announced { freed_by(marks.last.next()) } else { 0 };
+        let (fit_count, _) = fitting_prefix(metas, room);
+        let (mut bytes, mut count) = (0, 0);
+        for (i, meta) in metas.iter().take(fit_count).enumerate() {
+            bytes += u64::from(meta.record_bytes);
+            let freed = match meta.control {
+                Control::LogStart { index, .. } => freed_by(index),
+                _ => 0,
+            };
+            if freed.max(excess_bytes).max(freed_by_announced) >= RECLAIM_RATIO_MIN * bytes {
+                count = i + 1;
+            }
+        }
+        count
+    }
+
+    /// Shares the allocation of the options with earlier replicas if they are equal. `last` has the options of the most
+    /// recent replica.
+    pub(crate) fn share(&mut self, last: &mut Option<Arc<RetentionOptions>>) {
+        match last {
+            Some(same) if *same == self.options => self.options = Arc::clone(same),
+            _ => *last = Some(Arc::clone(&self.options)),
+        }
+    }
+
+    /// Frees unused memory.
+    pub(crate) fn shrink(&mut self) {
+        self.fetchers.shrink_if(BTreeMap::is_empty);
+    }
+}
+
+/// A peer that has requested a snapshot.
+#[derive(Clone, Copy, Debug)]
+struct FetchingPeer {
+    /// The last entry that the peer's snapshot covers, or a lower bound if the snapshot has yet to be taken.
+    covered: Index,
+    /// The time of its last request.
+    requested_at: Monotonic,
+}
+
+/// The shortage of disk space as of the last check.
+#[derive(Clone, Copy, Debug, Default)]
+struct SpaceShortage {
+    /// There is less space than the next segments need.
+    is_short: bool,
+    is_full: bool,
+    /// The KiB that the disk can spare for lagging replicas, rounded up, if it sets a limit.
+    lag_kib: Option<NonZeroU32>,
+    /// The time since which the WAL has been full and no follower has acknowledged anything new.
+    full_since: Monotonic,
+    /// The sum of the followers' match indexes, which changes when any of them makes progress.
+    matched_sum: u64,
+}
+
+impl SpaceShortage {
+    /// Whether a full disk has waited long enough for a peer that last made progress at `last_progress_at`. A peer that
+    /// is up but rejects entries appears to make progress each time they are resent, so the time without any
+    /// acknowledgement counts as well.
+    fn has_timed_out(&self, last_progress_at: Monotonic, now: Monotonic) -> bool {
+        self.is_full && now.since(last_progress_at.min(self.full_since)) >= FULL_DISK_LAG_TIMEOUT
+    }
+}
+
+/// Whether the log of the consistent core has become large relative to its state. Every restart replays that log.
+fn core_log_outgrows_state(machine: &Machine) -> bool {
+    let core = || (machine.on_shard()? as &dyn Any).downcast_ref::<CoreMachine>().map(CoreMachine::core);
+    machine.bytes_since_snapshot() >= CORE_LOG_BYTES
+        && core().is_some_and(|core| machine.bytes_since_snapshot() >= 2 * core.approximate_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::apply::Applier;
+    use crate::replica::repair::Repairer;
+    use crate::replica::testing::{CLOCK, follower, header, retention};
+    use tidelog_consensus::{CorruptRange, Input};
+    use tidelog_types::{BatchHead, Generation, Offset};
+
+    const NOW: Monotonic = CLOCK.now;
+
+    /// Calls `test` for a follower that has applied ten entries, of which a snapshot covers eight.
+    fn with_snapshot(follower_bytes: u64, test: impl FnOnce(Retainer, RetentionView<'_>)) {
+        let replica = follower(|log| log.snapshot_mark(Position::new(Index(8), Generation(1))));
+        let view = RetentionView {
+            replica: &replica,
+            applier: &Applier::new(None, Index(10)),
+            repairer: &Repairer::default(),
+            copies: &LazyBox::NONE,
+        };
+        test(Retainer::new(retention(follower_bytes), NOW), view);
+    }
+
+    #[test]
+    fn follower_retains_entries_for_peers_until_space_is_short() {
+        with_snapshot(1 << 20, |mut retainer, view| {
+            assert_eq!(retainer.first_needed(view, NOW, None).1, RetentionBlocker::Followers);
+            retainer.observe_space(view.replica, NOW, true, false);
+            assert_eq!(retainer.first_needed(view, NOW, None), (Index(9), RetentionBlocker::Snapshot));
+        });
+    }
+
+    /// Regression: the age was measured against the last entry, so an idle log retained its margin forever.
+    #[test]
+    fn margin_of_idle_log_expires_by_local_clock() {
+        with_snapshot(1 << 20, |mut retainer, view| {
+            let age = retainer.options.follower_age;
+            let low_waters = [NOW, NOW.after(age / 2), NOW.after(age)]
+                .map(|now| retainer.next_low_water(view, now, || None));
+            assert_eq!(low_waters, [None, None, Some(Index(9))]);
+        });
+    }
+
+    #[test]
+    fn replicated_announcement_releases_only_the_margin() {
+        with_snapshot(1 << 20, |mut retainer, view| {
+            retainer.record_replicated(Index(4));
+            assert_eq!(retainer.first_needed(view, NOW, None), (Index(5), RetentionBlocker::Followers));
+            retainer.record_replicated(Index(u64::MAX));
+            assert_eq!(retainer.first_needed(view, NOW, None), (Index(9), RetentionBlocker::Snapshot));
+            assert_eq!(
+                retainer.first_needed(view, NOW, Some(Index(2))),
+                (Index(2), RetentionBlocker::Reader)
+            );
+        });
+    }
+
+    #[test]
+    fn low_water_advance_is_throttled_only_while_held_back() {
+        with_snapshot(0, |mut retainer, view| {
+            assert_eq!(retainer.next_low_water(view, NOW, || Some(Index(4))), Some(Index(4)));
+            assert_eq!(retainer.next_low_water(view, NOW, || Some(Index(5))), None);
+            assert_eq!(retainer.next_low_water(view, NOW, || None), Some(Index(9)));
+        });
+    }
+
+    fn removable_below(replica: &Replica, repairer: &Repairer) -> Index {
+        let applier = &Applier::new(None, Index(10));
+        RetentionView { replica, applier, repairer, copies: &LazyBox::NONE }.removable_below()
+    }
+
+    /// The index below which a snapshot up to `covered` makes entries removable, in a log with `controls` after its ten
+    /// records.
+    fn released_by(covered: u64, controls: &[Control]) -> Index {
+        let replica = follower(|log| {
+            for (index, control) in (11..).zip(controls) {
+                let (kind, batch) = (control.kind().unwrap(), BatchHead::NONE);
+                log.entry(&EntryMeta {
+                    kind,
+                    batch,
+                    control: *control,
+                    offset: Offset(10),
+                    ..header(index).meta()
+                });
+                log.high_water(Index(index));
+            }
+            log.snapshot_mark(Position::new(Index(covered), Generation(1)));
+        });
+        removable_below(&replica, &Repairer::default())
+    }
+
+    #[test]
+    fn snapshot_removes_no_record_that_settings_retain() {
+        let released_with = |controls: &[Control]| released_by(8, controls);
+        let settings = Control::Settings { version: 1, settings: Default::default() };
+        let trim = Control::LogStart { index: Index(4), offset: Offset(3) };
+        assert_eq!([&[][..], &[settings], &[settings, trim]].map(released_with), [9, 1, 4].map(Index));
+    }
+
+    /// Seed 1: a follower took a snapshot before the settings reached it, and removed the log's first entry.
+    #[test]
+    fn snapshot_removes_nothing_while_log_awaits_settings() {
+        let mut replica = follower(|log| log.snapshot_mark(Position::new(Index(8), Generation(1))));
+        replica.environment_mut().expects_settings = true;
+        assert_eq!(removable_below(&replica, &Repairer::default()), Index(1));
+    }
+
+    /// Seed 766852096: the snapshot also released the deletion's own entry.
+    #[test]
+    fn log_deleted_before_its_settings_retains_deletion_entry() {
+        assert_eq!(released_by(11, &[Control::Delete]), Index(11));
+    }
+
+    /// Regression: the intact records before a corrupt one were removed, although nobody had trimmed them.
+    #[test]
+    fn corruption_below_a_snapshot_releases_no_records() {
+        let released_for = |first: u64, last: u64| {
+            let control = Control::Settings { version: 1, settings: Default::default() };
+            let (kind, batch) = (control.kind().unwrap(), BatchHead::NONE);
+            let mut replica = follower(|log| {
+                log.entry(&EntryMeta { kind, batch, control, ..header(11).meta() });
+                log.snapshot_mark(Position::new(Index(8), Generation(1)));
+            });
+            let (first, last, mut repairer) = (Index(first), Index(last), Repairer::default());
+            let range = CorruptRange { first, last, generation: Generation(1) };
+            replica.handle(CLOCK, Input::Corrupt(range), &mut Default::default());
+            (2..=3).for_each(|peer| repairer.record_missing_on(&replica, NodeId(peer), first));
+            removable_below(&replica, &repairer)
+        };
+        assert_eq!([released_for(3, 4), released_for(8, 9), released_for(9, 9)], [1, 1, 1].map(Index));
+    }
+
+    #[test]
+    fn snapshot_is_retained_while_peer_fetches_it() {
+        with_snapshot(0, |mut retainer, view| {
+            assert_eq!(retainer.snapshot_for(view, NOW, NodeId(2), Index(9)), None);
+            assert!(!retainer.is_being_fetched(view, NOW));
+            assert!(retainer.snapshot_for(view, NOW, NodeId(2), Index(5)).is_some());
+            assert!(retainer.is_being_fetched(view, NOW.after(FETCHER_TIMEOUT)));
+            assert!(!retainer.is_being_fetched(view, NOW.after(2 * FETCHER_TIMEOUT)));
+        });
+    }
+}

@@ -1,0 +1,106 @@
+//! What the log, the state machine and the repairs allow to be removed, regardless of time and of the peers' needs.
+
+use crate::replica::apply::{Applier, Machine};
+use crate::replica::members::StateCopies;
+use crate::replica::repair::Repairer;
+use tidelog_consensus::{CorruptRange, Replica};
+use tidelog_types::Index;
+use tidelog_types::memory::LazyBox;
+
+/// A read-only view of the replica's other components, for retention and snapshots.
+#[derive(Clone, Copy)]
+pub(crate) struct RetentionView<'a> {
+    pub(crate) replica: &'a Replica,
+    pub(crate) applier: &'a Applier,
+    pub(crate) repairer: &'a Repairer,
+    pub(crate) copies: &'a LazyBox<StateCopies>,
+}
+
+impl RetentionView<'_> {
+    pub(crate) fn machine(&self) -> Option<&Machine> {
+        self.applier.machine()
+    }
+
+    /// The last entry that the local snapshot covers, if the snapshot is usable.
+    pub(super) fn snapshot_index(&self) -> Index {
+        let snapshot_mark = self.replica.log().snapshot().index;
+        self.machine().map_or(snapshot_mark, |machine| machine.flushed(snapshot_mark))
+    }
+
+    pub(crate) fn is_corrupt(&self) -> bool {
+        self.replica.log().is_corrupt()
+    }
+
+    pub(crate) fn unrepairable(&self) -> Option<CorruptRange> {
+        self.repairer.unrepairable(self.replica)
+    }
+
+    /// Returns the index below which the durable snapshot or the committed log start allows entries to be removed.
+    #[inline]
+    pub(super) fn removable_below(&self) -> Index {
+        self.removable_below_with(self.replica.status().log_start)
+    }
+
+    /// Returns the index below which entries could be removed if the log start were `log_start`.
+    #[inline]
+    pub(super) fn removable_below_with(&self, log_start: Index) -> Index {
+        let snapshot = self.snapshot_index().next();
+        // After a restart, the state machine needs the entries after the snapshot.
+        let start = self.machine().map_or(log_start, |_| log_start.min(snapshot));
+        if snapshot <= start || self.keeps_entries() { start } else { snapshot }
+    }
+
+    fn keeps_entries(&self) -> bool {
+        self.replica.status().environment.expects_settings
+            || self.replica.log().newest_state().retains_entries()
+    }
+
+    /// Returns the first entry that a cursor may need. A cursor counts from its proposal until its removal is
+    /// committed.
+    pub(super) fn first_for_cursors(&self) -> Option<Index> {
+        let log = self.replica.log();
+        let cursors =
+            [self.replica.state(), log.newest_state()].map(|state| state.cursors(log.newest_timestamp()));
+        cursors
+            .into_iter()
+            .flatten()
+            .map(|cursor| cursor.offset)
+            .min()
+            .map(|first| log.index_at_or_before(first))
+    }
+
+    /// Whether this replica leads a log whose retention settings may remove records.
+    pub(super) fn may_expire(&self) -> bool {
+        self.replica.is_leader() && self.replica.may_expire()
+    }
+
+    /// If some removable entries are corrupt and no replica has an intact copy, returns the first entry after them.
+    /// They are removed with everything before them, because no replica could catch up across them from this log
+    /// anyway.
+    pub(super) fn first_after_unrepairable(
+        &self,
+        removable_below: Index,
+        first_being_read: Option<Index>,
+    ) -> Index {
+        let Some(lost) = self
+            .unrepairable()
+            .filter(|lost| lost.first < removable_below && self.replica.log().is_known(lost.first))
+        else {
+            return Index::ZERO;
+        };
+        let unknown = self.replica.log().unknown_from(lost.first).unwrap_or(removable_below);
+        // A log without a state machine applies nothing and can skip removed entries. A state machine needs every entry
+        // that it has not applied.
+        let applied = if self.machine().is_some() {
+            self.applier.applied(self.replica).next()
+        } else {
+            removable_below
+        };
+        lost.last
+            .next()
+            .min(removable_below)
+            .min(unknown)
+            .min(applied)
+            .min(first_being_read.unwrap_or(applied))
+    }
+}

@@ -1,0 +1,293 @@
+//! [`Appender`]: validates and proposes a leader's appends, and encodes their entries into the WAL's growing batch.
+
+use super::fencing::{check_holder, fencing_token_rejection};
+use super::log_writer::{LogWriter, PartitionWal};
+use super::outcome::WriteOutcome;
+use super::packing::{Pack, PackLimits, packed_records};
+use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
+use crate::replica::apply::{Applier, AwaitedEntry, MachineView, Waiter};
+use crate::replica::ports::Clients;
+use crate::request::{Batch, Conditions, InvalidReason, Request, RequestError, Write};
+use std::ops::Range;
+use tidelog_consensus::{Admitted, Effects, Log, Proposal, Rejection, Replica};
+use tidelog_metadata::GrantedTokens;
+use tidelog_types::limits::PAYLOAD_BYTES_MAX;
+use tidelog_types::record::record_bytes;
+use tidelog_types::{
+    Clock, EntryMeta, Fence, Monotonic, Offsets, PartitionId, PrincipalId, SessionRef, checksum,
+};
+
+/// Proposes one batch of appends.
+pub(crate) struct Appender<'a> {
+    pub(crate) id: PartitionId,
+    pub(crate) replica: &'a mut Replica,
+    pub(crate) writer: &'a mut LogWriter,
+    pub(crate) applier: &'a mut Applier,
+    pub(crate) log: PartitionWal<'a>,
+    pub(crate) clients: Clients<'a>,
+    pub(crate) granted_tokens: &'a GrantedTokens,
+    pub(crate) effects: &'a mut Effects,
+    pub(crate) clock: Clock,
+}
+
+/// The result of [`Appender::append`].
+#[derive(Debug)]
+pub(crate) struct AppendBatch {
+    /// The number of requests that were taken from the queue.
+    pub(crate) consumed: usize,
+    /// If a retry or a rejection ended the batch, the requests in the queue that got no new entry, and their outcome.
+    pub(crate) unanswered: Option<(Range<usize>, WriteOutcome)>,
+}
+
+impl AppendBatch {
+    /// Returns a batch whose last `count` requests have this outcome.
+    fn ended_by(consumed: usize, count: usize, outcome: WriteOutcome) -> AppendBatch {
+        AppendBatch { consumed, unanswered: Some((consumed - count..consumed, outcome)) }
+    }
+}
+
+impl Appender<'_> {
+    /// Proposes the appends at the front of `queue`. The replica must lead, and the WAL must have room for the first
+    /// append.
+    ///
+    /// Each entry is encoded as soon as it is admitted, so the room left for the next entry is known exactly. A retry
+    /// or a rejection ends the batch, because responding to it may take further protocol steps. Several appends may be
+    /// *packed* into a single entry.
+    #[inline]
+    pub(crate) fn append(mut self, queue: &mut [QueuedRequest]) -> AppendBatch {
+        let may_pack = !MachineView { replica: self.replica, applier: self.applier }.runs_on_any_node();
+        let mut proposer = self.replica.propose_batch(self.clock, self.effects).expect("the replica leads");
+        let mut consumed = 0;
+        while let remaining = &mut queue[consumed..]
+            && let Some(write) = remaining.first()
+            && let Request::Write(Write::Append {
+                session,
+                conditions,
+                ref batch,
+                payload_crc,
+                principal,
+                ..
+            }) = write.request
+            && (consumed == 0
+                || write.partition == self.id && write.check_room(self.writer, self.log.wal()).is_ok())
+        {
+            consumed += 1;
+            let appends_max =
+                if may_pack { proposer.set_pending_appends(self.applier.waiting_count()) } else { 0 };
+            let (replica, payload) = (proposer.replica(), batch.payload());
+            if let Some(error) = reject_oversized(batch).or_else(|| self.applier.rejection(self.id, replica))
+            {
+                return AppendBatch::ended_by(consumed, 1, WriteOutcome::Failed(error));
+            }
+            let Conditions { expected, fence } = conditions.unwrap_or_default();
+            let session = session.map(|request| SessionRef {
+                session: replica.session_ids().in_log(request.session),
+                ..request
+            });
+            if let Some(error) = append_rejection(
+                replica.log(),
+                self.granted_tokens,
+                (principal, session, fence),
+                (batch, payload_crc),
+                !may_pack,
+            ) {
+                return AppendBatch::ended_by(consumed, 1, WriteOutcome::of_error(error));
+            }
+            let limits = || PackLimits {
+                appends: appends_max,
+                payload_bytes: proposer.payload_capacity().min(self.log.wal().room()),
+                record_bytes: replica.log().newest_state().settings().record_bytes_max as usize,
+            };
+            let pack = if may_pack { Pack::find(remaining, limits) } else { None };
+            let (appends, head, payload_bytes, payload_crc) = match pack {
+                // The WAL computes the checksum. The consensus protocol needs a checksum only to recognise a retry.
+                Some(pack) => (pack.appends, pack.head(), pack.payload_bytes, 0),
+                None if batch.is_checksum_missing() => (1, batch.head(), payload.len(), checksum(payload)),
+                None => (1, batch.head(), payload.len(), payload_crc),
+            };
+            consumed += appends - 1;
+            let extended = session.is_some() || fence.is_some();
+            let record_bytes = u32::try_from(record_bytes(payload_bytes, extended)).unwrap_or(u32::MAX);
+            let proposal = Proposal::Append {
+                batch: head,
+                session,
+                fence,
+                expected_end: expected,
+                record_bytes,
+                payload_crc,
+            };
+            let outcome = match proposer.admit(proposal, self.effects) {
+                Ok(Admitted::New(ref meta)) => {
+                    let (log, ticket) = (&mut self.log, proposer.ticket());
+                    if pack.is_some() {
+                        let records = packed_records(&remaining[..appends]);
+                        self.writer.write_packed(log, ticket, meta, payload_bytes, records);
+                    } else {
+                        let in_place = batch.is_in_place() || matches!(write.reply_to, ReplyTo::Client(_));
+                        self.writer.write_entry(log, ticket, meta, payload, in_place);
+                    }
+                    await_entry(
+                        self.applier,
+                        &mut self.clients,
+                        self.clock.now,
+                        meta,
+                        &mut remaining[..appends],
+                    );
+                    continue;
+                }
+                Ok(Admitted::Existing(receipt)) => {
+                    let awaited = AwaitedEntry::Append(Offsets::new(receipt.offset, receipt.count));
+                    WriteOutcome::Duplicate(receipt.position, awaited)
+                }
+                Err(Rejection::TokenTooOld { .. }) if fence.is_none() => {
+                    WriteOutcome::Rejected(Rejection::FenceRequired, None)
+                }
+                Err(rejection) => WriteOutcome::Rejected(rejection, None),
+            };
+            // Packed appends are rejected only for a reason that applies to each of them. They have no session, so
+            // they are never duplicates.
+            return AppendBatch::ended_by(consumed, appends, outcome);
+        }
+        AppendBatch { consumed, unanswered: None }
+    }
+}
+
+/// Returns an error if the batch is too large for any entry.
+#[inline]
+pub(crate) fn reject_oversized(batch: &Batch) -> Option<RequestError> {
+    let (bytes, limit) = (batch.payload().len() as u64, PAYLOAD_BYTES_MAX as u64);
+    if bytes > limit { Some(RequestError::TooLarge { bytes, limit }) } else { None }
+}
+
+/// Validates an append against the rules that the consensus protocol does not know, and returns the error if it breaks
+/// one.
+///
+/// The checksum is verified before the batch is assigned an index, so that the append can still be rejected.
+#[inline]
+fn append_rejection(
+    log: &Log,
+    granted: &GrantedTokens,
+    (principal, session, fence): (PrincipalId, Option<SessionRef>, Option<Fence>),
+    (batch, payload_crc): (&Batch, u32),
+    has_state_machine: bool,
+) -> Option<RequestError> {
+    if !batch.is_intact(payload_crc) {
+        return Some(RequestError::Checksum);
+    }
+    let largest_record_bytes = match batch.head().check(batch.payload()) {
+        Ok(largest_record_bytes) => largest_record_bytes as u64,
+        // Only a request from this process has no checksum. The Kafka gateway has already validated its records.
+        Err(_) if batch.is_checksum_missing() && batch.head().check_stored(batch.payload()).is_ok() => {
+            let reason = "the partition has a state machine, which takes no records of Kafka clients";
+            return has_state_machine.then(|| RequestError::invalid(InvalidReason::NotPermitted, reason));
+        }
+        Err(reason) => return Some(RequestError::invalid(InvalidReason::Batch, reason.to_string())),
+    };
+    if principal != PrincipalId::NONE {
+        if session
+            .and_then(|request| log.session_owner(request.session))
+            .is_some_and(|owner| owner != principal)
+        {
+            let reason = "the session of the append belongs to another principal".into();
+            return Some(RequestError::Denied { reason });
+        }
+        if let Err(denied) = check_holder(fence, principal, granted) {
+            return Some(denied);
+        }
+    }
+    let state = log.newest_state();
+    let limit = u64::from(state.settings().record_bytes_max);
+    // A retried batch that is already in the log still gets its offsets, even if its lease has since ended or the limit
+    // was lowered.
+    let is_new = || session.is_none_or(|request| log.is_next_in_session(request));
+    if (fence.is_some() || largest_record_bytes > limit)
+        && is_new()
+        && !state.is_deleted()
+        && state.sealed().is_none()
+    {
+        let too_large = (largest_record_bytes > limit)
+            .then_some(RequestError::TooLarge { bytes: largest_record_bytes, limit });
+        return fence.and_then(|fence| fencing_token_rejection(log, granted, fence)).or(too_large);
+    }
+    None
+}
+
+/// Registers the waiters for the appends in a new entry. Consecutive appends from the same thread share a waiter.
+#[inline]
+fn await_entry(
+    applier: &mut Applier,
+    clients: &mut Clients<'_>,
+    now: Monotonic,
+    entry: &EntryMeta,
+    appends: &mut [QueuedRequest],
+) {
+    let records_each = if appends.len() == 1 { entry.batch.count } else { 1 };
+    let (mut i, mut next_offset) = (0, entry.offset);
+    while let Some(first) = appends.get_mut(i) {
+        let (is_coalesced, mut reply_to) = (first.request.as_coalesced().is_some(), first.take_reply_to());
+        i += 1;
+        while appends.get_mut(i).is_some_and(|later| reply_to.merge(&mut later.reply_to)) {
+            i += 1;
+        }
+        let offsets = Offsets::new(next_offset, reply_to.request_count() * records_each);
+        next_offset = offsets.end;
+        let request_count = if is_coalesced { records_each } else { reply_to.request_count() };
+        clients.record_arrival(now, &reply_to);
+        let waiter = Waiter { reply_to, kind: AwaitedEntry::Append(offsets), request_count, since: now };
+        applier.await_new(entry.position, waiter);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::ports::Outbox;
+    use crate::replica::testing::{CLIENT, CLOCK, ID, TestClients, TestWal, leader};
+    use crate::replica::write::log_writer::AppendSource;
+    use tidelog_types::{AppendOptions, Index, Offset};
+
+    /// Proposes appends of one record each to a new leader. Returns the batch, the number of entries that it added, and
+    /// the number of requests that wait for these entries.
+    fn append(options: &[AppendOptions]) -> (AppendBatch, u64, usize) {
+        let (mut test_wal, mut outbox, mut writer) =
+            (TestWal::default(), Outbox::default(), LogWriter::new());
+        let mut log = PartitionWal::new(&mut test_wal.wal, &mut outbox, 0, ID);
+        let mut replica = leader(|ticket, op| writer.write(&mut log, ticket, op, &AppendSource::None));
+        let (mut applier, last_before) = (Applier::new(None, Index::ZERO), replica.log().last().index);
+        let request = |options: &AppendOptions| {
+            QueuedRequest::new(CLIENT, ID, Request::append(ID, *options, "a".into()))
+        };
+        let batch = Appender {
+            id: ID,
+            replica: &mut replica,
+            writer: &mut writer,
+            applier: &mut applier,
+            log,
+            clients: TestClients::default().port(),
+            granted_tokens: &GrantedTokens::default(),
+            effects: &mut Effects::default(),
+            clock: CLOCK,
+        }
+        .append(&mut Vec::from_iter(options.iter().map(request)));
+        (batch, replica.log().last().index.0 - last_before.0, applier.waiting_count())
+    }
+
+    #[test]
+    fn small_appends_share_one_entry() {
+        let (batch, entries, waiting) = append(&[AppendOptions::new(); 3]);
+        assert!(matches!(batch, AppendBatch { consumed: 3, unanswered: None }), "{batch:?}");
+        assert_eq!((entries, waiting), (1, 3));
+    }
+
+    #[test]
+    fn rejected_append_ends_the_batch() {
+        let plain = AppendOptions::new();
+        let (batch, entries, waiting) = append(&[plain, plain.expect(Offset(7)), plain]);
+        let Some((rejected, WriteOutcome::Rejected(Rejection::Mismatch { end }, _))) = batch.unanswered
+        else {
+            panic!("{batch:?}")
+        };
+        assert_eq!((batch.consumed, rejected, end), (2, 1..2, Offset(1)));
+        assert_eq!((entries, waiting), (1, 1));
+    }
+}

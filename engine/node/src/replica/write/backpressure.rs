@@ -1,0 +1,41 @@
+//! Backpressure from the WAL: decides when a write must wait for room in the growing batch, the one that is being
+//! filled.
+
+use super::log_writer::LogWriter;
+use crate::mailbox::reply_to::QueuedRequest;
+use crate::request::{Request, Write};
+use tidelog_types::limits::PAYLOAD_BYTES_MAX;
+use tidelog_wal::Wal;
+
+/// The size at which the growing batch stops accepting writes from the inbox. With the load split in two halves, one is
+/// encoded while the other is being written. A batch that took everything would leave its writers idle in the meantime.
+pub(crate) const BATCH_BYTES_TARGET: usize = 2 << 20;
+
+/// The reason why a write waits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Blocked {
+    /// The growing batch has no room for it.
+    NoRoom,
+    /// The growing batch has reached the size at which it stops accepting writes from the inbox.
+    TargetReached,
+}
+
+impl QueuedRequest {
+    /// Checks that the growing batch can accept this write to a leader's log now.
+    #[inline]
+    pub(crate) fn check_room(&self, writer: &LogWriter, wal: &Wal) -> Result<(), Blocked> {
+        if self.is_paced && wal.growing_bytes() >= BATCH_BYTES_TARGET {
+            return Err(Blocked::TargetReached);
+        }
+        let bytes = match &self.request {
+            Request::Write(Write::Append { batch, .. }) => batch.payload().len(),
+            Request::Write(Write::Import { entries, .. }) => entries.len().min(PAYLOAD_BYTES_MAX),
+            // A full disk has a reserve for operations.
+            Request::Write(Write::Operate { .. }) if wal.is_full() => return Ok(()),
+            _ => 1,
+        };
+        // An oversized append is rejected without waiting.
+        let must_wait = bytes <= PAYLOAD_BYTES_MAX && (writer.is_blocked() || bytes > wal.room());
+        if must_wait { Err(Blocked::NoRoom) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,254 @@
+//! Checks a fencing token against the grants of the consistent core: who may use the token, and whether it is still
+//! valid.
+
+use crate::request::{BusyReason, RequestError};
+use std::time::Duration;
+use tidelog_consensus::Log;
+use tidelog_metadata::GrantedTokens;
+use tidelog_types::{Fence, PrincipalId};
+
+/// The retry delay for a writer whose fencing token is not known here yet, because the consistent core may have only
+/// just granted it.
+const GRANT_RETRY_AFTER: Duration = Duration::from_millis(5);
+
+/// Rejects a request from `principal` that uses the token of another client's lease or task. This applies to both
+/// appends and operations. Only the partition's leader can decide it, because the node that holds the connection may
+/// not know of the grant yet.
+#[inline]
+pub(super) fn check_holder(
+    fence: Option<Fence>,
+    principal: PrincipalId,
+    granted: &GrantedTokens,
+) -> Result<(), RequestError> {
+    let newest =
+        fence.filter(|fence| principal != PrincipalId::NONE && fence.token == granted.newest(fence.resource));
+    match newest.and_then(|fence| granted.owner(fence.resource)) {
+        Some(holder) if holder != principal => Err(RequestError::Denied {
+            reason: "the fencing token belongs to another principal: acquire the resource yourself".into(),
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Checks a fencing token against the consistent core's grants.
+pub(super) fn fencing_token_rejection(
+    log: &Log,
+    granted: &GrantedTokens,
+    fence: Fence,
+) -> Option<RequestError> {
+    match check_token(fence, log.newest_token(fence.resource), log.token_floor(), granted) {
+        FenceCheck::Valid => None,
+        FenceCheck::Unknown => {
+            Some(RequestError::Busy { retry_after: GRANT_RETRY_AFTER, reason: BusyReason::NotGranted })
+        }
+        FenceCheck::Expired => Some(RequestError::TokenTooOld { newest: 0 }),
+    }
+}
+
+/// The result of checking an append's fencing token.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum FenceCheck {
+    /// The token is valid, unless the log has a higher one.
+    Valid,
+    /// This node has not yet learned from the consistent core that the token was granted.
+    Unknown,
+    /// The token's lease has ended, or it never had one.
+    Expired,
+}
+
+/// Checks a fencing token. If the consistent core issued the token and the log does not have it yet, it must be the
+/// newest one granted. The core does not remember earlier tokens, so it cannot tell them from forged ones. For other
+/// resources, applications number the tokens themselves.
+///
+/// `known` is the newest token that the replica knows for the resource. If it is 0, the replica may have evicted tokens
+/// up to `evicted_to`. A token in that range must then be the newest one, according to a state of the core that knows
+/// all tokens up to `evicted_to`. A core that has lost the end of its log knows this only for the tokens that it
+/// granted afterwards.
+fn check_token(fence: Fence, known: u64, evicted_to: u64, granted: &GrantedTokens) -> FenceCheck {
+    let Fence { resource, token } = fence;
+    let may_be_evicted = known == 0 && token <= evicted_to;
+    if !resource.is_named() {
+        return FenceCheck::Valid;
+    } else if token == 0 {
+        return FenceCheck::Expired;
+    }
+    let newest = granted.newest(resource);
+    let is_valid = if may_be_evicted {
+        newest == token && token >= granted.min_valid() && granted.last() >= evicted_to
+    } else {
+        token <= known || token == newest
+    };
+    // The core grants tokens in increasing order, so it knows all tokens up to its last one.
+    let is_expired = newest != token && granted.last() >= token || token < granted.min_valid();
+    match (is_valid, is_expired) {
+        (true, _) => FenceCheck::Valid,
+        (false, true) => FenceCheck::Expired,
+        (false, false) => FenceCheck::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use std::collections::BTreeMap;
+    use tidelog_metadata::{Command, Core, Outcome};
+    use tidelog_types::{Generation, Index, Position};
+
+    /// Two nodes have applied the core's log up to different commands. The lagging node still sees the earlier holder
+    /// as the current one.
+    #[test]
+    fn lagging_node_rejects_earlier_holder_after_token_eviction() {
+        let mut core = CoreHistory(vec![Core::bootstrap([], 1)], 1);
+        let mut grant = |resource, holder| {
+            let fence = core.grant(resource, holder);
+            let granted = core.0.last().unwrap().granted_tokens().clone();
+            core.apply(&Command::Revoke(fence.token));
+            (fence, granted)
+        };
+        let (first, lagging) = grant(0, 0);
+        let (second, up_to_date) = grant(0, 1);
+        let (other, later) = grant(1, 0);
+
+        // The log had `second`, and has evicted it.
+        assert_eq!(check_token(first, 0, second.token, &lagging), FenceCheck::Unknown);
+        assert_eq!(check_token(first, 0, second.token, &up_to_date), FenceCheck::Expired);
+        assert_eq!(check_token(second, 0, second.token, &up_to_date), FenceCheck::Valid);
+        assert_eq!(check_token(first, 0, second.token, &GrantedTokens::default()), FenceCheck::Unknown);
+        // It has also evicted a later token, for another resource.
+        assert_eq!(check_token(second, 0, other.token, &up_to_date), FenceCheck::Unknown);
+        assert_eq!(check_token(second, 0, other.token, &later), FenceCheck::Valid);
+        // A token that is not the newest is valid only if the log already has it.
+        assert_eq!(check_token(first, 0, 0, &up_to_date), FenceCheck::Expired);
+        assert_eq!(check_token(first, first.token, 0, &up_to_date), FenceCheck::Valid);
+        assert_eq!(check_token(second, second.token, 0, &lagging), FenceCheck::Valid);
+        assert_eq!(check_token(second, 0, 0, &lagging), FenceCheck::Unknown);
+    }
+
+    /// The core has lost the grant to the later holder, and the log with that holder's records has evicted its token.
+    #[test]
+    fn earlier_holder_stays_fenced_after_core_loses_later_grant() {
+        let mut core = Core::bootstrap([], 1);
+        let mut grant = |index, generation, resource: &str| {
+            let command = Command::Grant { resource: resource.into(), holder: "a".into(), ttl_ms: 5000 };
+            let at = Position::new(Index(index), Generation(generation));
+            match core.apply(at, &command.encode()) {
+                Outcome::Granted { lease: token, resource } => {
+                    (Fence { resource, token }, core.granted_tokens().clone())
+                }
+                other => panic!("{other:?}"),
+            }
+        };
+        let (earlier, before_recovery) = grant(13, 1, "disk");
+        let evicted_to = 2515; // the later holder's token
+        assert_eq!(check_token(earlier, 0, evicted_to, &before_recovery), FenceCheck::Unknown);
+        let (_, recovered) = grant(14, 1 + (1 << 16), "printer");
+        assert_eq!(check_token(earlier, 0, evicted_to, &recovered), FenceCheck::Expired);
+        let (fresh, latest) = grant(15, 1 + (1 << 16), "scanner");
+        assert_eq!(check_token(fresh, 0, evicted_to, &latest), FenceCheck::Valid);
+    }
+
+    /// The state of the core after each command, and the current generation.
+    struct CoreHistory(Vec<Core>, u64);
+
+    impl CoreHistory {
+        fn apply(&mut self, command: &Command) -> Outcome {
+            let at = Position::new(Index(self.0.len() as u64), Generation(self.1));
+            let mut core = self.0[self.0.len() - 1].clone();
+            let outcome = core.apply(at, &command.encode());
+            self.0.push(core);
+            outcome
+        }
+
+        /// Grants a resource to a new holder, revoking existing leases if necessary.
+        fn grant(&mut self, resource: u8, holder: usize) -> Fence {
+            let (resource, holder) = (format!("r{resource}"), format!("h{holder}"));
+            let grant = Command::Grant { resource, holder, ttl_ms: 5000 };
+            loop {
+                if let Outcome::Granted { lease: token, resource } = self.apply(&grant) {
+                    return Fence { resource, token };
+                }
+                let leases: Vec<u64> = self.0[self.0.len() - 1].leases().map(|(id, ..)| id).collect();
+                leases.into_iter().for_each(|id| _ = self.apply(&Command::Revoke(id)));
+            }
+        }
+    }
+
+    #[test]
+    fn token_that_was_never_granted_is_rejected() {
+        let mut core = CoreHistory(vec![Core::bootstrap([], 1)], 1);
+        let [first, other, second] =
+            [(0, 0), (1, 1), (0, 2)].map(|(resource, holder)| core.grant(resource, holder));
+        let granted = core.0[core.0.len() - 1].granted_tokens();
+        for known in [0, first.token] {
+            assert_eq!(
+                check_token(Fence { token: other.token, ..first }, known, 0, granted),
+                FenceCheck::Expired
+            );
+            assert_eq!(check_token(second, known, 0, granted), FenceCheck::Valid);
+        }
+        let unknown = Fence { resource: tidelog_types::ResourceId::named(7), token: 0 };
+        assert_eq!(check_token(unknown, 0, 0, granted), FenceCheck::Expired);
+    }
+
+    #[derive(Clone, Copy, Debug)]
+    enum FenceAction {
+        /// A resource is granted to a new holder.
+        Grant(u8),
+        /// A past or present holder appends, at a node whose copy of the core lags by the given number of commands.
+        Append(usize, usize),
+        /// The partition evicts the tokens up to this one.
+        Evict(usize),
+        /// The core loses its last commands, and continues without them.
+        Recover(usize),
+    }
+
+    fn any_action() -> impl Strategy<Value = FenceAction> {
+        prop_oneof![
+            3 => (0..3u8).prop_map(FenceAction::Grant),
+            6 => (0..40usize, 0..6usize).prop_map(|(holder, lag)| FenceAction::Append(holder, lag)),
+            1 => (0..40usize).prop_map(FenceAction::Evict),
+            1 => (0..12usize).prop_map(FenceAction::Recover),
+        ]
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(4096))]
+
+        /// No holder appends after a later holder, regardless of what the core loses, the partition evicts, or a node
+        /// has not learned yet.
+        #[test]
+        fn holders_append_in_the_order_of_their_tokens(steps in proptest::collection::vec(any_action(), 1..60)) {
+            let mut core = CoreHistory(vec![Core::bootstrap([], 1)], 1);
+            let mut granted = vec![core.grant(0, 0)];
+            // The tokens that the partition remembers, the highest evicted token, and the tokens that are actually in
+            // its log.
+            let (mut tokens, mut evicted_to, mut log) = (BTreeMap::new(), 0, BTreeMap::new());
+            for step in steps {
+                match step {
+                    FenceAction::Grant(resource) => granted.push(core.grant(resource, granted.len())),
+                    FenceAction::Append(holder, lag) => {
+                        let fence = granted[holder % granted.len()];
+                        let copy = &core.0[core.0.len().saturating_sub(1 + lag)];
+                        let known = tokens.get(&fence.resource).copied().unwrap_or(0);
+                        let is_valid = check_token(fence, known, evicted_to, copy.granted_tokens()) == FenceCheck::Valid;
+                        if is_valid && fence.token >= known {
+                            let last = log.insert(fence.resource, fence.token).unwrap_or(0);
+                            prop_assert!(fence.token >= last, "{fence:?} after {last}");
+                            tokens.insert(fence.resource, fence.token);
+                        }
+                    }
+                    FenceAction::Evict(holder) => {
+                        let limit = granted[holder % granted.len()].token;
+                        let is_evicted = |_: &_, token: &mut u64| *token <= limit;
+                        evicted_to = tokens.extract_if(.., is_evicted).map(|(_, token)| token).fold(evicted_to, u64::max);
+                    }
+                    FenceAction::Recover(lost) => {
+                        core.0.truncate(core.0.len().saturating_sub(lost).max(1));
+                        core.1 += 1 << 16;
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,444 @@
+//! Submits a replica's log writes to the shard's WAL, and defers the messages that depend on them.
+//!
+//! Writes enter the WAL in the order of their tickets (sequence numbers). If the WAL's growing batch, the one that is
+//! being filled, has no room for a write, that write and all later ones wait here, and the replica accepts no bulk data
+//! in the meantime. A message that asserts a write, such as a vote or an acknowledgement, is deferred until the write's
+//! ticket is durable (R10).
+//!
+//! No checkpoint begins while a write waits, and only checkpoints free space. So on a full disk, a waiting write uses
+//! the space that is reserved for work that frees space.
+
+use crate::replica::ports::{Outbox, Peers};
+use crate::replica::records::{encode_record, fitting_prefix};
+use bytes::Bytes;
+use std::borrow::Cow;
+use std::collections::VecDeque;
+use tidelog_consensus::{AssertingMessage, LogOpKind, Outgoing, Replica};
+use tidelog_types::memory::LazyBox;
+use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordHeader, Ticket};
+use tidelog_wal::Wal;
+
+/// The source of the entry bytes for a protocol step's `Append`.
+pub(crate) enum AppendSource<'a> {
+    None,
+    Proposal { meta: &'a EntryMeta, payload: &'a Bytes },
+    Message { records: &'a Bytes, metas: &'a [EntryMeta] },
+}
+
+/// The shard's WAL, as the writer of one partition sees it.
+pub(crate) struct PartitionWal<'a> {
+    wal: &'a mut Wal,
+    outbox: &'a mut Outbox,
+    cluster_tag: u32,
+    partition: PartitionId,
+}
+
+impl<'a> PartitionWal<'a> {
+    #[inline]
+    pub(crate) fn new(
+        wal: &'a mut Wal,
+        outbox: &'a mut Outbox,
+        cluster_tag: u32,
+        partition: PartitionId,
+    ) -> Self {
+        PartitionWal { wal, outbox, cluster_tag, partition }
+    }
+
+    #[inline]
+    pub(super) fn wal(&self) -> &Wal {
+        self.wal
+    }
+
+    #[inline]
+    fn header(&self, meta: &EntryMeta) -> RecordHeader {
+        RecordHeader::of_meta(meta, self.partition, self.cluster_tag)
+    }
+}
+
+/// One write to the log. It owns its data, so that it can wait for room in the WAL.
+#[derive(Debug)]
+enum LogWrite {
+    HardState {
+        generation: Generation,
+        vote: Option<NodeId>,
+    },
+    Truncate {
+        last_retained: Position,
+    },
+    SnapshotMark {
+        covered: Position,
+    },
+    LowWater {
+        first: Index,
+    },
+    SnapshotPoint {
+        start: Position,
+        retains_entries: bool,
+        has_snapshot: bool,
+        encoded: Vec<u8>,
+    },
+    Entry {
+        header: RecordHeader,
+        payload: Bytes,
+    },
+    Records {
+        records: Bytes,
+        metas: Vec<EntryMeta>,
+    },
+    /// Repaired entries, which are written to a new location in the WAL.
+    Repair {
+        records: Bytes,
+        metas: Vec<EntryMeta>,
+    },
+}
+
+/// The writing side of one replica.
+#[derive(Debug)]
+pub(crate) struct LogWriter {
+    durable: Ticket,
+    deferred_messages: VecDeque<(Ticket, Outgoing<AssertingMessage>)>,
+    /// The writes for which the growing batch had no room, in ticket order.
+    blocked_writes: LazyBox<VecDeque<(Ticket, LogWrite)>>,
+}
+
+impl LogWriter {
+    pub(crate) fn new() -> LogWriter {
+        LogWriter {
+            durable: Ticket(0),
+            deferred_messages: VecDeque::new(),
+            blocked_writes: LazyBox::default(),
+        }
+    }
+
+    /// Whether writes are waiting for room in the WAL.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.blocked_writes.allocated().is_some_and(|writes| !writes.is_empty())
+    }
+
+    /// How many of the entries, and how many record bytes, may be written now. See [`fitting_prefix`].
+    pub(crate) fn room_for(&self, metas: &[EntryMeta], room: usize) -> (usize, usize) {
+        if self.is_blocked() { (0, 0) } else { fitting_prefix(metas, room) }
+    }
+
+    /// Submits a write to the WAL, or queues it until there is room.
+    pub(crate) fn write(
+        &mut self,
+        log: &mut PartitionWal<'_>,
+        ticket: Ticket,
+        kind: &LogOpKind,
+        source: &AppendSource<'_>,
+    ) {
+        let write = match (kind, source) {
+            (LogOpKind::HardState { generation, vote }, _) => {
+                LogWrite::HardState { generation: *generation, vote: *vote }
+            }
+            (LogOpKind::Truncate { keep: last_retained }, _) => {
+                LogWrite::Truncate { last_retained: *last_retained }
+            }
+            (LogOpKind::SnapshotMark { covered }, _) => LogWrite::SnapshotMark { covered: *covered },
+            (LogOpKind::LowWater { first }, _) => LogWrite::LowWater { first: *first },
+            (
+                LogOpKind::SnapshotPoint { start, retains_suffix: retains_entries, has_snapshot, encoded },
+                _,
+            ) => LogWrite::SnapshotPoint {
+                start: *start,
+                retains_entries: *retains_entries,
+                has_snapshot: *has_snapshot,
+                encoded: encoded.clone(),
+            },
+            (LogOpKind::AppendControl(meta), _) => {
+                LogWrite::Entry { header: log.header(meta), payload: Bytes::new() }
+            }
+            (LogOpKind::AppendConfiguration { entry, payload }, _) => LogWrite::Entry {
+                header: RecordHeader {
+                    payload_len: u32::try_from(payload.len()).expect("a configuration is small"),
+                    payload_crc: entry.payload_crc,
+                    ..log.header(entry)
+                },
+                payload: Bytes::copy_from_slice(payload),
+            },
+            (LogOpKind::Append { first, last }, AppendSource::Proposal { meta, payload }) => {
+                assert!(*first == meta.position.index && first == last, "a proposal is one entry");
+                return self.write_entry(log, ticket, meta, payload, false);
+            }
+            (LogOpKind::Append { first, last }, AppendSource::Message { records, metas }) => {
+                return self.write_records(log, ticket, *first, *last, records, metas);
+            }
+            (LogOpKind::Repair { first, last }, AppendSource::Message { records, metas }) => {
+                let (records, metas) = slice_entries(records, metas, *first, *last);
+                LogWrite::Repair { records: records.into_owned(), metas: metas.to_vec() }
+            }
+            (LogOpKind::Append { .. } | LogOpKind::Repair { .. }, _) => {
+                panic!("the bytes of the entries to write are missing")
+            }
+        };
+        self.write_or_wait(log, ticket, write);
+    }
+
+    /// Like [`Self::write`], for a proposed entry. If `in_place` is set, the WAL may reference the payload instead of
+    /// copying it.
+    #[inline]
+    pub(super) fn write_entry(
+        &mut self,
+        log: &mut PartitionWal<'_>,
+        ticket: Ticket,
+        meta: &EntryMeta,
+        payload: &Bytes,
+        in_place: bool,
+    ) {
+        let header = RecordHeader {
+            payload_len: u32::try_from(payload.len()).expect("checked against the limit"),
+            ..log.header(meta)
+        };
+        let mut append = || match in_place {
+            true => log.wal.append_entry_in_place(ticket, &header, payload),
+            false => log.wal.append_entry(ticket, &header, payload),
+        };
+        if self.is_blocked() || append().is_err() {
+            self.wait_for_room(log, ticket, LogWrite::Entry { header, payload: payload.clone() });
+        }
+    }
+
+    /// Like [`Self::write_entry`], for records that take `payload_bytes` as a framed batch.
+    pub(super) fn write_packed<'r>(
+        &mut self,
+        log: &mut PartitionWal<'_>,
+        ticket: Ticket,
+        meta: &EntryMeta,
+        payload_bytes: usize,
+        records: impl Iterator<Item = &'r [u8]> + Clone,
+    ) {
+        let payload_len = u32::try_from(payload_bytes).expect("checked against the limit");
+        let header = RecordHeader { payload_len, ..log.header(meta) };
+        if self.is_blocked() || log.wal.append_framed(ticket, header, records.clone()).is_err() {
+            let payload = crate::request::Batch::from_iter(records).into_payload();
+            let header = RecordHeader { payload_crc: tidelog_types::checksum(&payload), ..header };
+            self.wait_for_room(log, ticket, LogWrite::Entry { header, payload });
+        }
+    }
+
+    fn write_records(
+        &mut self,
+        log: &mut PartitionWal<'_>,
+        ticket: Ticket,
+        first: Index,
+        last: Index,
+        records: &Bytes,
+        metas: &[EntryMeta],
+    ) {
+        let (records, metas) = slice_entries(records, metas, first, last);
+        let written = !self.is_blocked()
+            && match log.wal.is_full() {
+                false => log.wal.append_records(ticket, log.partition, &records, metas),
+                true => log.wal.append_records_to_log_start(ticket, log.partition, &records, metas),
+            }
+            .is_ok();
+        if !written {
+            self.wait_for_room(
+                log,
+                ticket,
+                LogWrite::Records { records: records.into_owned(), metas: metas.to_vec() },
+            );
+        }
+    }
+
+    fn wait_for_room(&mut self, log: &mut PartitionWal<'_>, ticket: Ticket, write: LogWrite) {
+        if self.blocked_writes.is_empty() {
+            log.outbox.report_blocked(log.partition);
+        }
+        self.blocked_writes.push_back((ticket, write));
+    }
+
+    fn write_or_wait(&mut self, log: &mut PartitionWal<'_>, ticket: Ticket, write: LogWrite) {
+        if !self.blocked_writes.is_empty() || !write.try_append(log.wal, ticket, log.partition) {
+            self.wait_for_room(log, ticket, write);
+        }
+    }
+
+    /// Retries the writes that waited for room. Returns whether any still wait.
+    pub(crate) fn retry_blocked(&mut self, log: &mut PartitionWal<'_>) -> bool {
+        while let Some((ticket, write)) = self.blocked_writes.front() {
+            if !write.try_append(log.wal, *ticket, log.partition) {
+                return true;
+            }
+            self.blocked_writes.pop_front();
+        }
+        false
+    }
+
+    /// Records that everything up to `ticket` is durable.
+    pub(crate) fn on_durable(&mut self, ticket: Ticket) {
+        assert!(ticket > self.durable, "tickets become durable in order");
+        self.durable = ticket;
+    }
+
+    /// Sends each of `messages` whose ticket is durable, and defers the others.
+    #[inline]
+    pub(crate) fn send_when_durable(
+        &mut self,
+        replica: &Replica,
+        peers: &mut Peers<'_>,
+        messages: &mut Vec<(Ticket, Outgoing<AssertingMessage>)>,
+    ) {
+        for (ticket, out) in messages.drain(..) {
+            if ticket <= self.durable {
+                peers.send_asserting(replica, out);
+            } else {
+                self.defer(ticket, out);
+            }
+        }
+    }
+
+    /// Sends the deferred messages whose tickets have become durable, except those that are no longer true.
+    #[inline]
+    pub(crate) fn send_deferred(&mut self, replica: &Replica, peers: &mut Peers<'_>) {
+        while let Some(out) = self.pop_sendable() {
+            if replica.release(&out.message) {
+                peers.send_asserting(replica, out);
+            }
+        }
+    }
+
+    /// Defers a message until its ticket is durable. A newer reply to the same peer for the same ticket replaces an
+    /// older one that it supersedes. Otherwise, while the disk hangs, every heartbeat from the leader would add a
+    /// message.
+    fn defer(&mut self, ticket: Ticket, out: Outgoing<AssertingMessage>) {
+        let is_superseded = |(older_ticket, older): &&mut (Ticket, Outgoing<AssertingMessage>)| {
+            *older_ticket == ticket && older.to == out.to && older.message.is_superseded_by(&out.message)
+        };
+        match self.deferred_messages.iter_mut().rev().find(is_superseded) {
+            Some((_, older)) => older.message = out.message,
+            None => self.deferred_messages.push_back((ticket, out)),
+        }
+    }
+
+    /// Removes the oldest deferred message, if its ticket is durable.
+    fn pop_sendable(&mut self) -> Option<Outgoing<AssertingMessage>> {
+        self.deferred_messages.pop_front_if(|(ticket, _)| *ticket <= self.durable).map(|(_, out)| out)
+    }
+
+    /// The number of deferred messages.
+    pub(crate) fn deferred_count(&self) -> usize {
+        self.deferred_messages.len()
+    }
+
+    /// Frees unused memory.
+    pub(crate) fn shrink(&mut self) {
+        self.deferred_messages.shrink_to_fit();
+        self.blocked_writes.shrink_if(VecDeque::is_empty);
+    }
+}
+
+impl LogWrite {
+    /// Appends the write to the WAL. Returns `false` if the WAL has no room for it now.
+    fn try_append(&self, wal: &mut Wal, ticket: Ticket, partition: PartitionId) -> bool {
+        let written = match self {
+            LogWrite::HardState { generation, vote } => {
+                wal.append_hard_state(ticket, partition, *generation, *vote)
+            }
+            LogWrite::Truncate { last_retained } => wal.append_truncation(ticket, partition, *last_retained),
+            LogWrite::SnapshotMark { covered } => wal.append_snapshot_mark(ticket, partition, *covered),
+            LogWrite::LowWater { first } => wal.append_low_water(ticket, partition, *first),
+            LogWrite::SnapshotPoint { start, retains_entries, has_snapshot, encoded } => {
+                wal.append_snapshot_point(ticket, partition, *start, *retains_entries, *has_snapshot, encoded)
+            }
+            LogWrite::Entry { header, payload } if wal.is_full() => wal.append_records_to_log_start(
+                ticket,
+                partition,
+                &encode_record(header, payload),
+                &[header.meta()],
+            ),
+            LogWrite::Entry { header, payload } => wal.append_entry(ticket, header, payload),
+            LogWrite::Records { records, metas } => {
+                wal.append_records_to_log_start(ticket, partition, records, metas)
+            }
+            LogWrite::Repair { records, metas } => wal.append_repair(ticket, partition, records, metas),
+        };
+        written.is_ok()
+    }
+}
+
+/// The bytes and headers of the entries `first ..= last` among those that a message carried.
+#[inline]
+fn slice_entries<'m>(
+    records: &'m Bytes,
+    metas: &'m [EntryMeta],
+    first: Index,
+    last: Index,
+) -> (Cow<'m, Bytes>, &'m [EntryMeta]) {
+    let from = metas.iter().position(|m| m.position.index == first);
+    let to = metas.iter().rposition(|m| m.position.index == last);
+    let (Some(from), Some(to)) = (from, to) else {
+        panic!("the replica writes entries {first}..={last} that its message did not carry");
+    };
+    let start: usize = metas[..from].iter().map(|m| m.record_bytes as usize).sum();
+    let bytes: usize = metas[from..=to].iter().map(|m| m.record_bytes as usize).sum();
+    let part = if bytes == records.len() {
+        Cow::Borrowed(records)
+    } else {
+        Cow::Owned(records.slice(start..start + bytes))
+    };
+    (part, &metas[from..=to])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::transport::PeerBody;
+    use crate::replica::testing::{ID, TestPeers, TestWal, entry_range, follower, header};
+    use tidelog_consensus::Message;
+
+    fn reply(matched: u64) -> Outgoing<AssertingMessage> {
+        let message =
+            AssertingMessage::AppendReply { generation: Generation(1), matched: Index(matched), round: 1 };
+        Outgoing { to: follower(|_| {}).member(), message }
+    }
+
+    #[test]
+    fn message_is_deferred_until_its_ticket_is_durable() {
+        let mut writer = LogWriter::new();
+        writer.defer(Ticket(1), reply(1));
+        writer.defer(Ticket(2), reply(2));
+        assert_eq!(writer.pop_sendable(), None);
+        writer.on_durable(Ticket(1));
+        assert_eq!((writer.pop_sendable(), writer.pop_sendable()), (Some(reply(1)), None));
+    }
+
+    #[test]
+    fn deferred_reply_is_replaced_only_when_superseded() {
+        let mut writer = LogWriter::new();
+        [1, 3, 2].into_iter().for_each(|matched| writer.defer(Ticket(1), reply(matched)));
+        writer.on_durable(Ticket(1));
+        assert_eq!(std::iter::from_fn(|| writer.pop_sendable()).collect::<Vec<_>>(), [reply(3), reply(2)]);
+    }
+
+    #[test]
+    fn blocked_writes_succeed_on_full_disk() {
+        let (mut test_wal, mut outbox) = (TestWal::default(), Outbox::default());
+        let log = &mut PartitionWal::new(&mut test_wal.wal, &mut outbox, 0, ID);
+        let (mut writer, records) = (LogWriter::new(), |index| entry_range(index, index).buffers.remove(0));
+        let writes = [
+            LogWrite::HardState { generation: Generation(1), vote: None },
+            LogWrite::Entry { header: header(1), payload: Bytes::new() },
+            LogWrite::Records { records: records(2), metas: vec![header(2).meta()] },
+            LogWrite::Repair { records: records(1), metas: vec![header(1).meta()] },
+        ];
+        (1..).zip(writes).for_each(|(ticket, write)| writer.wait_for_room(log, Ticket(ticket), write));
+        log.wal.reject_entries_until(tidelog_types::Monotonic(u64::MAX));
+        assert!(log.wal.is_full() && !writer.retry_blocked(log));
+    }
+
+    #[test]
+    fn acknowledgement_is_sent_only_after_its_ticket_is_durable() {
+        let (mut writer, mut peers, replica) = (LogWriter::new(), TestPeers::default(), follower(|_| {}));
+        writer.on_durable(Ticket(1));
+        writer.send_when_durable(
+            &replica,
+            &mut peers.port(),
+            &mut vec![(Ticket(1), reply(1)), (Ticket(2), reply(2))],
+        );
+        writer.send_deferred(&replica, &mut peers.port());
+        assert_eq!(peers.sent, [PeerBody::Raft(Message::Asserting(reply(1).message))]);
+        assert_eq!(writer.deferred_count(), 1);
+    }
+}
