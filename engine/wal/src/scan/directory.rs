@@ -115,7 +115,8 @@ pub(crate) fn read_header(
 ) -> Result<SegmentHeader, OpenError> {
     match read_header_and_length(disk, segment)? {
         (header, bytes) if header.bytes > bytes => {
-            Err(OpenError::SegmentMissing { dir: segment.path.clone(), lsn: header.base.plus(bytes) })
+            let dir = segment.path.parent().unwrap_or(&segment.path).to_path_buf();
+            Err(OpenError::SegmentMissing { dir, lsn: header.base.plus(bytes) })
         }
         (header, _) => Ok(header),
     }

@@ -96,6 +96,17 @@ fn loss_of_any_live_segment_is_detected() {
     assert!(detected > 20, "{detected}");
 }
 
+/// Regression: the error had the path of the segment in place of its directory.
+#[test]
+fn truncated_segment_is_reported_with_its_directory() {
+    let (mut harness, files) = wal_with_epochs(&no_checkpoint_options(), 1, 60);
+    assert!(harness.world.truncate(NODE, &files[0], 16384));
+    match harness.open() {
+        Err(OpenError::SegmentMissing { dir, .. }) => assert_eq!(dir.to_str(), Some(DIR)),
+        other => panic!("{other:?}"),
+    }
+}
+
 /// The next segment's header records how far the WAL was durable, so a file that was restored to an older state can be
 /// distinguished from one that was never written.
 #[test]
