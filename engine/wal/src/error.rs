@@ -5,6 +5,9 @@ use std::path::PathBuf;
 use tidelog_io::IoError;
 use tidelog_types::{Index, Lsn, PartitionId, Position, RecordError};
 
+/// The description of a file that belongs to another WAL.
+pub(crate) const FOREIGN_FILE: &str = "the file is not the one that this data directory wrote";
+
 /// The WAL rejected an append and wrote nothing. `reason` says when, and whether, to retry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("the WAL takes no more now: {reason:?}, room for {room} bytes")]
@@ -169,7 +172,7 @@ pub enum BatchDefect {
     #[error("the file is missing")]
     Missing,
     /// The checkpoint lists the file, but a file of another WAL has replaced it.
-    #[error("{}", crate::segment::owner::FOREIGN_FILE)]
+    #[error("{FOREIGN_FILE}")]
     Foreign,
     /// The file is shorter than the segment's recorded length.
     #[error("the file is cut short: its segment has {expected} bytes")]

@@ -18,7 +18,6 @@ use crate::segment::name::{self, is_sorted};
 use crate::segment::owner::Owner;
 use crate::segment::table::SegmentFile;
 use crate::state::log_state::ReplayedState;
-use crate::wal::read::reader::verified_summary_chunk;
 use tidelog_io::OpenMode;
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Lsn, PartitionId, RecordHeader};
@@ -74,12 +73,9 @@ impl RecordFile {
                 offset - skip as u64,
                 skip + (chunk.end().0 - chunk.lsn.0) as usize,
             )?;
-            let Some(payload) = verified_summary_chunk(
-                bytes.get(skip..).unwrap_or_default(),
-                options.incarnation,
-                base,
-                chunk,
-            ) else {
+            let Some(payload) =
+                chunk.verify(bytes.get(skip..).unwrap_or_default(), options.incarnation, base)
+            else {
                 return Ok(None);
             };
             let _ = visit_summary(payload, &mut |id, span| {

@@ -7,7 +7,8 @@
 //! The walk also ends at an intact record that this WAL cannot have written there, because it has another owner or does
 //! not fit the layout that the checkpoint records for the file. The records before it must then be discarded too.
 
-use crate::segment::owner::{FOREIGN_FILE, Owner};
+use crate::error::FOREIGN_FILE;
+use crate::segment::owner::Owner;
 use crate::segment::table::SegmentFile;
 use std::ops::Range;
 use tidelog_types::limits::PAGE_BYTES;

@@ -18,9 +18,6 @@ use crate::format::{SegmentHeader, SummaryHeader};
 use crate::options::Options;
 use tidelog_types::{Incarnation, NodeId, RecordHeader, RecordKind, ShardId};
 
-/// The description of a file that fails these checks.
-pub(crate) const FOREIGN_FILE: &str = "the file is not the one that this data directory wrote";
-
 /// The identity of a WAL, as recorded in its files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Owner {

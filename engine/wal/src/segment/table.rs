@@ -5,14 +5,14 @@
 //! *spans* (exact locations, for recent segments) and *refs* (which only name the file, for older ones). A file's
 //! `ref_count` counts both kinds, but the table does not know which ones they are.
 
-use crate::format::{ChunkStart, SegmentHeader};
+use crate::format::{ChunkStart, SegmentHeader, visit_summary};
 use crate::index::partition::SegmentRefCounts;
 use crate::index::span::SegmentRef;
 use crate::segment::name::{self, SORTED_START, is_sorted};
 use crate::segment::stats::{Health, SegmentStats, Totals};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use tidelog_types::Lsn;
 use tidelog_types::record::record_bytes;
+use tidelog_types::{Incarnation, Lsn, RecordHeader, RecordKind};
 
 /// One record of a summary: the start of its first span, and its location.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,6 +40,18 @@ impl SummaryChunk {
 
     pub(crate) const fn end(&self) -> Lsn {
         Lsn(self.lsn.0.saturating_add(record_bytes(self.len as usize, false) as u64))
+    }
+
+    /// Returns the payload of the record at the start of `bytes`, if that record is this chunk of the summary that the
+    /// data directory `store` wrote for the file at `base`.
+    pub(crate) fn verify<'b>(&self, bytes: &'b [u8], store: Incarnation, base: Lsn) -> Option<&'b [u8]> {
+        let (header, payload) = RecordHeader::decode_record(bytes).ok()?;
+        let mut first = None;
+        let head = visit_summary(payload, &mut |id, span| _ = first.get_or_insert(ChunkStart::of(id, &span)))
+            .ok()?;
+        let actual =
+            (header.kind, header.payload_len, head.incarnation, head.base, first.unwrap_or_default());
+        (actual == (RecordKind::Summary, self.len, store, base, self.first)).then_some(payload)
     }
 }
 

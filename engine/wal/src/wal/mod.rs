@@ -16,6 +16,7 @@
 pub(crate) mod append;
 pub(crate) mod background;
 mod bad_files;
+mod disk_api;
 pub(crate) mod disk_pressure;
 pub(crate) mod epoch;
 pub(crate) mod hints;

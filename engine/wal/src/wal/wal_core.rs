@@ -5,7 +5,8 @@
 //! checkpoints, summaries, segment rewrites and scrubbing keep their own state and are passed the core, which does not
 //! depend on them.
 
-use super::bad_files::BadFiles;
+use super::bad_files::{BadFile, BadFiles, is_access_error};
+use super::disk_pressure::DiskPressure;
 use super::idle_limits::IdleLimits;
 use super::operations::{Operations, PendingOp};
 use super::slow::SlowBatches;
@@ -20,13 +21,13 @@ use crate::event::{Stats, WalEvent};
 use crate::format::FLAG_MARKER;
 use crate::index::partitions::PartitionIndexes;
 use crate::options::Options;
-use crate::segment::allocator::{RESERVED_SEGMENTS, Segment, SegmentAllocator};
+use crate::segment::allocator::{RESERVED_SEGMENTS, Segment, SegmentAllocator, SpareDemand};
 use crate::segment::name;
 use crate::segment::open_files::OpenFiles;
 use crate::segment::table::{SegmentFile, SegmentTable};
 use bytes::Bytes;
 use std::path::PathBuf;
-use tidelog_io::{Io, Op};
+use tidelog_io::{Io, IoError, IoErrorKind, Op, Output};
 use tidelog_types::{
     Clock, Generation, Index, Lsn, Monotonic, PartitionId, Position, RecordHeader, RecordKind, record,
 };
@@ -396,6 +397,83 @@ impl WalCore {
     pub(super) fn close_cold_files(&mut self, io: &mut dyn Io) {
         while let Some(file) = self.open_files.evict(self.active.base()) {
             self.submit(io, PendingOp::CloseFile, Op::CloseFile { file });
+        }
+    }
+
+    // Disk space.
+
+    /// Whether entries are rejected because there is no space.
+    pub(super) const fn is_full(&self) -> bool {
+        self.space.is_full()
+    }
+
+    /// The pressure on the disk, which decides how eagerly space is reclaimed.
+    #[inline]
+    pub(super) fn disk_pressure(&self) -> DiskPressure {
+        self.space.pressure(&self.options, self.files.bytes())
+    }
+
+    /// Whether the free space is less than a full set of prepared segments would take.
+    #[inline]
+    pub(super) fn is_tight(&self) -> bool {
+        self.disk_pressure().is_tight()
+    }
+
+    /// The bytes that a segment rewrite may allocate from the file system. It leaves half of the free space for
+    /// appends.
+    pub(super) fn rewrite_bytes_available(&self) -> u64 {
+        match self.space.free_bytes() {
+            Some(free_bytes) => (free_bytes / 2).saturating_sub(self.options.batch_bytes_max as u64 / 4),
+            None if self.is_tight() => 0,
+            None => u64::MAX,
+        }
+    }
+
+    /// The state that determines how many spares the allocator maintains.
+    pub(super) fn spare_demand(&self) -> SpareDemand {
+        let budget = usize::try_from(self.options.interleaved_budget / self.options.segment_bytes);
+        SpareDemand {
+            live_segments: self.files.counts().0.min(budget.unwrap_or(usize::MAX)),
+            is_tight: self.is_tight(),
+            ready_min: if self.disk_pressure().is_short() { 1 + self.space.reserve() } else { 0 },
+        }
+    }
+
+    // Files that cannot be accessed.
+
+    pub(super) fn record_bad_file(&mut self, file: BadFile) {
+        // A summary is not in the table, so nothing is marked for it. A segment rewrite scans the segment instead.
+        file.base.into_iter().for_each(|base| self.files.update_stats(base, |it| it.is_inaccessible = true));
+        self.bad_files.insert(file, self.clock.now);
+        self.idle_limits.expire();
+    }
+
+    /// Records the file at `base` as inaccessible if opening or reading it failed with an access error.
+    pub(super) fn record_read_result(&mut self, base: Lsn, result: &Result<Output, IoError>) {
+        if let Err(error) = result
+            && is_access_error(error)
+            && !self.failed
+        {
+            self.record_bad_file(BadFile::unreadable(self.path_of(base), base, error.clone()));
+        }
+    }
+
+    pub(super) fn retry_bad_file(&mut self, io: &mut dyn Io) {
+        if let Some(op) = self.bad_files.begin_retry(self.clock.now) {
+            self.submit(io, PendingOp::RetryBadFile, op);
+        }
+    }
+
+    pub(super) fn on_bad_file_retried(&mut self, io: &mut dyn Io, result: &Result<Output, IoError>) {
+        if let Ok(Output::Opened { file, .. }) = *result {
+            self.submit(io, PendingOp::CloseFile, Op::CloseFile { file });
+        }
+        let has_succeeded = result.as_ref().err().is_none_or(|error| error.kind == IoErrorKind::NotFound);
+        if let Some(file) = self.bad_files.end_retry(has_succeeded) {
+            tracing::info!(file = %file.path.display(), "the file is accessible again, or was deleted");
+            file.base
+                .into_iter()
+                .for_each(|base| self.files.update_stats(base, |it| it.is_inaccessible = false));
         }
     }
 

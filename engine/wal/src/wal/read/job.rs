@@ -6,12 +6,13 @@
 //! index and generation) and compared with the index as it is when the bytes arrive, so entries that were truncated
 //! meanwhile are not returned.
 
+use crate::error::FOREIGN_FILE;
 use crate::event::{ReadId, ReadLocality, RecordRange};
 use crate::index::partition::PartitionLog;
 use crate::index::seek::Seek;
 use crate::index::span::{EntryLocation, LookupSpan};
 use crate::scan::segment_scan::SegmentScan;
-use crate::segment::owner::{FOREIGN_FILE, Owner};
+use crate::segment::owner::Owner;
 use crate::segment::table::SummaryChunk;
 use bytes::Bytes;
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};

@@ -14,15 +14,14 @@
 //! receives the result.
 
 use crate::batch::frozen::{BatchExtent, OffsetBuffers};
-use crate::error::ReadError;
+use crate::error::{FOREIGN_FILE, ReadError};
 use crate::event::RecordRange;
-use crate::format::{ChunkStart, visit_summary};
 use crate::index::seek::Seek;
 use crate::index::span::{EntryLocation, LookupSpan};
 use crate::index::summary_cache::{Block, SummaryCache};
 use crate::scan::segment_scan::SegmentScan;
 use crate::segment::name;
-use crate::segment::owner::{FOREIGN_FILE, Owner};
+use crate::segment::owner::Owner;
 use crate::segment::stats::Health;
 use crate::segment::table::{SegmentFile, SummaryChunk};
 use crate::wal::operations::PendingOp;
@@ -37,7 +36,7 @@ use std::sync::Arc;
 use tidelog_io::{IoError, IoErrorKind, Op, OpenMode, Output};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::record;
-use tidelog_types::{Incarnation, Index, Lsn, Monotonic, PartitionId, Position, RecordHeader, RecordKind};
+use tidelog_types::{Index, Lsn, Monotonic, PartitionId, Position};
 
 const PAGE: u64 = PAGE_BYTES as u64;
 
@@ -670,9 +669,7 @@ impl WalReader {
                 let base = name::segment_of(job.base);
                 let from = (chunk.lsn.0 - job.extent.0) as usize; // below a page
                 let record = data.get(from..).unwrap_or_default();
-                if let Some(payload) =
-                    verified_summary_chunk(record, cx.core.options.incarnation, base, &chunk)
-                {
+                if let Some(payload) = chunk.verify(record, cx.core.options.incarnation, base) {
                     self.summaries.insert(chunk.lsn, Block::from_chunk(payload));
                     return self.plan_read(cx, job);
                 }
@@ -702,20 +699,4 @@ impl WalReader {
             }
         }
     }
-}
-
-/// The payload of the record at the start of `bytes`, if that record is the expected `chunk` of the summary of the file
-/// at `base`.
-pub(crate) fn verified_summary_chunk<'b>(
-    bytes: &'b [u8],
-    store: Incarnation,
-    base: Lsn,
-    chunk: &SummaryChunk,
-) -> Option<&'b [u8]> {
-    let (header, payload) = RecordHeader::decode_record(bytes).ok()?;
-    let mut first = None;
-    let head =
-        visit_summary(payload, &mut |id, span| _ = first.get_or_insert(ChunkStart::of(id, &span))).ok()?;
-    let actual = (header.kind, header.payload_len, head.incarnation, head.base, first.unwrap_or_default());
-    (actual == (RecordKind::Summary, chunk.len, store, base, chunk.first)).then_some(payload)
 }

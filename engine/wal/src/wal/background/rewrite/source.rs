@@ -14,7 +14,6 @@ use crate::scan::segment_scan::SegmentScan;
 use crate::segment::name;
 use crate::segment::owner::Owner;
 use crate::wal::read::job::IO_RETRIES_MAX;
-use crate::wal::read::reader::verified_summary_chunk;
 use crate::wal::wal_core::WalCore;
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
@@ -143,7 +142,7 @@ impl SpanLoader {
                     return Need::Step;
                 }
                 let rest = bytes.get((chunk.lsn.0 - from.0) as usize..).unwrap_or_default(); // within a read
-                verified_summary_chunk(rest, core.options.incarnation, base, chunk)
+                chunk.verify(rest, core.options.incarnation, base)
             }
             (Some(chunk), None) => {
                 let ends = chunks.iter().skip(self.next_chunk).map(|next| next.end());
