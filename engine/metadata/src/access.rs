@@ -1,18 +1,14 @@
 //! Access control: the permissions and quotas of clients.
 //!
 //! The consistent core only stores permissions, and each node checks requests against its own copy of them. The core
-//! itself enforces only the rules that depend on its state: lease ownership, and the quotas and [fair
-//! shares](FairShare) of logs, keys and leases.
+//! itself enforces only the rules that depend on its state, which are in [`crate::authorization`].
 //!
 //! The order of fields and variants is part of the serialization format.
 
-use crate::keys::entry_size;
-use crate::leases::{self, Claim};
-use crate::{Command, Core, FairShare, KEY_SPACE_BYTES_MAX, LEASES_MAX, RESOURCES_MAX};
+use crate::claim::Claim;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{Principal, PrincipalId};
 
 /// The name of the account that holds the default quotas. A default applies to each client that does not have its own
@@ -235,6 +231,11 @@ impl Access {
         self.accounts.get(&PrincipalId::of(name)).filter(|account| account.name == name)
     }
 
+    /// Returns the account of a client by its id.
+    pub(crate) fn account_of(&self, client: PrincipalId) -> Option<&Arc<Account>> {
+        self.accounts.get(&client)
+    }
+
     /// Whether a client has an account.
     pub fn has_account(&self, client: PrincipalId) -> bool {
         self.accounts.contains_key(&client)
@@ -327,182 +328,5 @@ impl Access {
         accounts.extend((account != empty).then(|| (id, Arc::new(account))));
         self.version = version;
         Ok(())
-    }
-}
-
-/// The partition limit for a client that has no partition quota. Each partition needs an election when it is created
-/// and whenever its leader fails, and only an admin knows how many elections the hosts can sustain.
-const PARTITIONS_WITHOUT_QUOTA: u64 = 1024;
-
-/// The amount of something (keys, bytes, leases) that each client owns.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct OwnershipCounts(BTreeMap<PrincipalId, u64>);
-
-impl OwnershipCounts {
-    pub(crate) fn adjust(&mut self, owner: PrincipalId, delta: i64) {
-        match self.get(owner).saturating_add_signed(delta) {
-            0 => self.0.remove(&owner),
-            count => self.0.insert(owner, count),
-        };
-    }
-
-    fn get(&self, owner: PrincipalId) -> u64 {
-        self.0.get(&owner).copied().unwrap_or(0)
-    }
-}
-
-/// Checks a client's command against the ownership rules and quotas in the core's state. The error is the reason for
-/// the denial.
-pub(crate) fn check(
-    Core { map, keys, leases, .. }: &Core,
-    client: PrincipalId,
-    command: &Command,
-) -> Result<(), String> {
-    if client == PrincipalId::NONE {
-        return Ok(());
-    }
-    let access = map.access();
-    let check_quota = |owner, quota, new_usage: &dyn Fn() -> u64| match access.limit(owner, quota) {
-        Some(limit) if new_usage() > limit => Err(quota.exceeded_message(limit)),
-        _ => Ok(()),
-    };
-    let check_lease_owner = |id: u64| match leases.leases.get(&leases::lease_key(id)) {
-        Some(lease) if lease.owner != client => Err(format!("lease {id} belongs to another principal")),
-        _ => Ok(()),
-    };
-    // A quota replaces the client's fair share, but gives no access to the capacity that is reserved for admins and
-    // nodes.
-    let check_fair_share = |description: &str,
-                            quota: Option<Quota>,
-                            client_usage: &dyn Fn() -> u64,
-                            additional: u64,
-                            [used, capacity]: [u64; 2]| {
-        // Most requests would be fair even if this client owned everything in use, so its own usage rarely has to be
-        // counted.
-        let worst_case = FairShare {
-            client_usage: used + additional,
-            total_usage: used + additional,
-            capacity: FairShare::unreserved(capacity),
-        };
-        let has_quota = || quota.is_some_and(|quota| access.limit(client, quota).is_some());
-        if additional == 0
-            || worst_case.allows_permanent_use()
-            || has_quota() && worst_case.total_usage <= worst_case.capacity
-            || (FairShare { client_usage: client_usage() + additional, ..worst_case }).allows_permanent_use()
-        {
-            return Ok(());
-        }
-        Err(format!(
-            "this client has {} {description}, and {additional} more would exceed its share: {used} of {capacity} are in use, and the rest is kept for others. Free some",
-            client_usage()
-        ))
-    };
-    let check_claim = |claim: Claim, holder: &str, tasks: u32| match leases.held_by(&claim, holder) {
-        _ if !access.may_hold(client, &claim) => Err("this client may not hold the resource".into()),
-        Some(id) => check_lease_owner(id),
-        None => {
-            check_quota(client, Quota::Leases, &|| leases.leases_by_owner.get(client) + 1)?;
-            check_fair_share(
-                "leases",
-                Some(Quota::Leases),
-                &|| leases.leases_by_owner.get(client),
-                1,
-                [leases.lease_count, LEASES_MAX],
-            )?;
-            let (additional, quota) = (
-                leases.additional_resources(&claim, tasks),
-                matches!(claim, Claim::Resource(_)).then_some(Quota::Leases),
-            );
-            check_fair_share(
-                "resources and tasks",
-                quota,
-                &|| leases.held_resources.by_owner.get(client),
-                additional,
-                [leases.held_resources.count, RESOURCES_MAX],
-            )
-        }
-    };
-    let logs_of = |owner| map.logs().filter(move |log| log.owner == owner);
-    let check_new_partitions = |owner, additional: u32| {
-        let client_usage = || logs_of(owner).map(|log| u64::from(log.partitions.len())).sum();
-        check_quota(owner, Quota::Partitions, &|| client_usage() + u64::from(additional))?;
-        if access.limit(owner, Quota::Partitions).is_none()
-            && client_usage() + u64::from(additional) > PARTITIONS_WITHOUT_QUOTA
-        {
-            return Err(format!(
-                "a client without a quota of partitions may have {PARTITIONS_WITHOUT_QUOTA}. An admin can give it more with `tidelog quota set`"
-            ));
-        }
-        check_fair_share(
-            "partitions",
-            Some(Quota::Partitions),
-            &client_usage,
-            additional.into(),
-            [map.partition_count() as u64, PARTITIONS_MAX],
-        )
-    };
-    match command {
-        Command::Put { key, value, lease, .. } => {
-            check_lease_owner(*lease)?;
-            let previous = keys.values.get(key);
-            if previous.is_none_or(|it| it.owner != client) {
-                check_quota(client, Quota::Keys, &|| keys.keys_by_owner.get(client) + 1)?;
-            }
-            let additional =
-                entry_size(key, value).saturating_sub(previous.map_or(0, |it| entry_size(key, &it.bytes)));
-            check_fair_share(
-                "bytes of keys and values",
-                None,
-                &|| keys.bytes_by_owner.get(client),
-                additional,
-                [keys.bytes(), KEY_SPACE_BYTES_MAX],
-            )
-        }
-        Command::Grant { resource, holder, .. } => check_claim(Claim::Resource(resource.clone()), holder, 1),
-        Command::Join { group, holder, tasks, .. } => {
-            check_claim(Claim::Group(group.clone()), holder, *tasks)
-        }
-        Command::Renew(ids) => ids.iter().take(crate::ITEMS_MAX).try_for_each(|id| check_lease_owner(*id)),
-        Command::Revoke(id) => check_lease_owner(*id),
-        Command::ReleaseTask { group, task, token } => {
-            let task = leases.groups.get(group.as_bytes()).and_then(|group| group.tasks.get(*task as usize));
-            task.filter(|task| task.token == *token).map_or(Ok(()), |task| check_lease_owner(task.lease))
-        }
-        Command::CreateLog { name, spec, .. } | Command::CreateTopic { name, spec, .. }
-            if map.log_named(name).is_none() =>
-        {
-            check_quota(client, Quota::Logs, &|| logs_of(client).count() as u64 + 1)
-                .and(check_new_partitions(client, spec.partitions))
-        }
-        Command::AlterLog { log, .. }
-        | Command::GrowLog { log, .. }
-        | Command::AlterTopic { log, .. }
-        | Command::DeleteLog { log, .. }
-        | Command::SealLog { log } => {
-            let Some(log) = map.log(*log) else { return Ok(()) };
-            // Check the permission again, because the node that received the command may not have known the log's name
-            // yet.
-            if !access
-                .accounts
-                .get(&client)
-                .is_some_and(|it| it.has_permission(PermissionKind::OwnLogs, Some(log.name.as_bytes())))
-            {
-                return Err("this client does not own the log".into());
-            }
-            match command {
-                Command::AlterLog { spec, .. } | Command::GrowLog { spec, .. }
-                    if spec.partitions > log.partitions.len() =>
-                {
-                    // Growing another client's log transfers its ownership, so all its partitions count against this
-                    // client.
-                    check_new_partitions(
-                        client,
-                        spec.partitions - if log.owner == client { log.partitions.len() } else { 0 },
-                    )
-                }
-                _ => Ok(()),
-            }
-        }
-        _ => Ok(()),
     }
 }

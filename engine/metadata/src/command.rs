@@ -1,19 +1,19 @@
-//! The commands in the consistent core's log, and their outcomes.
+//! The commands in the consistent core's log.
 //!
 //! The order of the variants is part of the serialization format, so new variants must be added at the end.
 
 use crate::access::AccountChange;
-use crate::catalog::{DesiredState, InitialCursors, LogRejection, LogSpec, OrphanPartition, Properties};
+use crate::catalog::{DesiredState, InitialCursors, LogSpec, OrphanPartition, Properties};
 use crate::disks::DiskReport;
 use crate::groups::Assignment;
-use crate::map::{Members, PartitionMap};
-use crate::plan::{PlacementNode, PlannedChange};
-use crate::query::LogView;
+use crate::members::Members;
+use crate::move_request::PlannedChange;
+use crate::nodes::PlacementNode;
 use crate::registry::DirectoryRegistration;
 use crate::state_machines::StateMachineReport;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tidelog_types::{Incarnation, Index, LogId, NodeId, PartitionId, PrincipalId, ResourceId};
+use tidelog_types::{Incarnation, Index, LogId, NodeId, PartitionId, PrincipalId};
 
 /// The maximum number of items that are applied from a list in a command. A longer [`Command::Renew`] is rejected.
 /// Commands that nodes send are truncated instead, because their senders check the state and resend the missing items.
@@ -390,32 +390,6 @@ impl Command {
         )
     }
 
-    /// Returns the part of a report that the node `sender` is allowed to make: the items about itself, and about
-    /// partitions that it can lead. The map may predate the sender's leadership, so a membership report is also
-    /// accepted if the reported voters include the sender.
-    pub fn restrict_to_sender(mut self, sender: NodeId, map: &PartitionMap) -> Option<Command> {
-        let has_replica = |partition: PartitionId| {
-            map.entry(partition).is_some_and(|entry| entry.members.contains(sender))
-                || map.move_request(partition).is_some_and(|request| request.has_desired_member(sender))
-        };
-        fn retain_any<T>(items: &mut Vec<T>, predicate: impl Fn(&T) -> bool) -> bool {
-            items.retain(predicate);
-            !items.is_empty()
-        }
-        let is_accepted = match &mut self {
-            Command::ReportDisk { node, .. } | Command::ReportStateMachines { node, .. } => *node == sender,
-            Command::ReportMembers(items) => {
-                retain_any(items, |(id, members)| members.voters.contains(&sender) || has_replica(*id))
-            }
-            Command::ConfirmMoves(items) => retain_any(items, |(id, _)| has_replica(*id)),
-            Command::ReportCommittedState(items) => retain_any(items, |(id, _)| has_replica(*id)),
-            Command::ReportSizes(items) => retain_any(items, |(id, _)| has_replica(*id)),
-            Command::RejectMove { partition, .. } => has_replica(*partition),
-            _ => false,
-        };
-        is_accepted.then_some(self)
-    }
-
     /// Returns the entry that a payload skips, if it is a [`Command::Skip`].
     pub fn skipped_by(payload: &[u8]) -> Option<Index> {
         // A skip's two numbers take at most 20 bytes, so longer commands need not be decoded.
@@ -494,65 +468,6 @@ impl Command {
             (_, [0, 0, 0, 0]) => None,
             (command, author) => Some((command, PrincipalId(u32::from_le_bytes(author.try_into().ok()?)))),
         }
-    }
-}
-
-/// The result of a command.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Outcome {
-    /// The command was applied.
-    Done {
-        /// The version of the partition map afterwards, or the version of the key space if the command changed keys.
-        version: u64,
-    },
-    /// The command was rejected, and nothing has changed. The string is a human-readable reason.
-    Rejected(String),
-    /// Nothing has changed, because the key's version differs from the expected one.
-    Conflict {
-        /// The key's version, or 0 if it does not exist.
-        version: u64,
-    },
-    /// The application holds the lease.
-    Granted {
-        /// The lease's id, which is also its fencing token.
-        lease: u64,
-        /// The id that identifies the resource in fences. A task group's id is unused, because each of its tasks has
-        /// its own.
-        resource: ResourceId,
-    },
-    /// Nothing has changed, because another application holds the resource.
-    AlreadyHeld {
-        /// The name of the current holder.
-        holder: String,
-    },
-    /// The leases were renewed, except for the listed ones, which had ended.
-    LostLeases(Vec<u64>),
-    /// Nothing has changed, but the same command may succeed a moment later. The string is a human-readable reason.
-    NotYet(String),
-    /// A log was created or altered, or its deletion has begun. A deletion is already complete if no partition is
-    /// pending.
-    Log(LogView),
-    /// Nothing has changed, because the command for a log was rejected.
-    LogRejected(LogRejection),
-    /// Nothing has changed, because the command exceeds a quota of its author, or uses something that belongs to
-    /// another principal. The client receives this outcome as an error.
-    Denied(String),
-}
-
-impl Outcome {
-    /// Appends the encoded outcome to `out`.
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        let logs = if let Outcome::Log(log) = self { std::slice::from_ref(log) } else { &[] };
-        out.extend(crate::query::encode_with_tail(self, logs));
-    }
-
-    /// Decodes the result of an append. Returns `None` if the bytes are not an outcome.
-    pub fn decode(result: &[u8]) -> Option<Outcome> {
-        let (mut outcome, tail) = postcard::take_from_bytes(result).ok()?;
-        if let Outcome::Log(log) = &mut outcome {
-            crate::query::decode_tail(tail, std::slice::from_mut(log));
-        }
-        Some(outcome)
     }
 }
 

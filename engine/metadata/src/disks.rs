@@ -1,4 +1,4 @@
-//! The disk usage that nodes report, and the space that remains for new replicas.
+//! The disk usage that nodes report, and the watermarks that it is compared with.
 //!
 //! A disk's *size* is the space that the node's WALs occupy plus the free space, so the files of other programs make a
 //! disk smaller, not fuller. Its *used* part is the data that the node must retain: garbage and the logs of removed
@@ -8,10 +8,7 @@
 //! and remove from it, and each report states the totals that it already includes. A node that has never reported is
 //! treated as having no space.
 
-use crate::map::PartitionMap;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use tidelog_types::NodeId;
 
 /// The smallest change in a partition's size that its leader reports.
 const RESIZE_BYTES_MIN: u64 = 1 << 20;
@@ -47,7 +44,7 @@ impl DiskUsage {
     }
 
     /// Returns `percent` of the disk's size, in bytes.
-    fn percent_to_bytes(&self, percent: u8) -> u64 {
+    pub(crate) fn percent_to_bytes(&self, percent: u8) -> u64 {
         (self.size_bytes / 100).saturating_mul(percent.into())
     }
 }
@@ -140,69 +137,6 @@ impl DiskWatermark {
     /// The watermark in percent, given that `disk-high` is `high_percent`.
     pub fn percent(self, high_percent: u8) -> u8 {
         high_percent.saturating_sub(self as u8)
-    }
-}
-
-/// The projected usage of all disks, including the moves that are in progress or planned.
-#[derive(Debug)]
-pub(crate) struct DiskForecast<'a> {
-    map: &'a PartitionMap,
-    in_progress: BTreeMap<NodeId, MovedBytes>,
-}
-
-impl<'a> DiskForecast<'a> {
-    pub(crate) fn new(map: &'a PartitionMap) -> DiskForecast<'a> {
-        let mut forecast = DiskForecast { map, in_progress: BTreeMap::new() };
-        for (partition, request) in map.move_requests() {
-            let (targets, sources) = request.targets_and_sources();
-            forecast.record_move(&targets, &sources, map.entry(partition).map_or(0, |entry| entry.bytes));
-        }
-        forecast
-    }
-
-    /// Accounts for a move that adds a replica of `bytes` to each of `targets`, and removes one from each of `sources`.
-    pub(crate) fn record_move(&mut self, targets: &[NodeId], sources: &[NodeId], bytes: u64) {
-        for node in targets {
-            let added = &mut self.in_progress.entry(*node).or_default().added;
-            *added = added.saturating_add(bytes);
-        }
-        for node in sources {
-            let removed = &mut self.in_progress.entry(*node).or_default().removed;
-            *removed = removed.saturating_add(bytes);
-        }
-    }
-
-    /// Returns a node's disk, and the moves that its last report does not include.
-    fn unreported_moves(&self, node: NodeId) -> Option<(&Disk, MovedBytes)> {
-        let (disk, in_progress) =
-            (self.map.nodes().disk(node)?, self.in_progress.get(&node).copied().unwrap_or_default());
-        let unreported = |field: fn(MovedBytes) -> u64| {
-            field(disk.moved)
-                .saturating_sub(field(disk.report.included_moves))
-                .saturating_add(field(in_progress))
-        };
-        Some((disk, MovedBytes { added: unreported(|it| it.added), removed: unreported(|it| it.removed) }))
-    }
-
-    /// The bytes that a node can accept before it reaches `watermark`, or `None` if it cannot accept any replica.
-    /// Replicas that move off the node free no space until the node has reported it.
-    pub(crate) fn available_bytes(&self, node: NodeId, watermark: DiskWatermark) -> Option<u64> {
-        let (disk, moved) = self.unreported_moves(node)?;
-        let is_exempt = watermark == DiskWatermark::Balance && disk.pressure == DiskPressure::Relieved;
-        let usage = Some(disk.report.usage).filter(|usage| !usage.is_full && !is_exempt)?;
-        let headroom_percent =
-            watermark.percent(self.map.settings().disk_high_percent).checked_sub(usage.used_percent)?;
-        usage.percent_to_bytes(headroom_percent).checked_sub(moved.added)
-    }
-
-    /// Whether more replicas must be moved off a node to relieve its disk.
-    pub(crate) fn must_shed(&self, node: NodeId) -> bool {
-        let target_percent = DiskWatermark::Relieved.percent(self.map.settings().disk_high_percent);
-        self.unreported_moves(node).is_some_and(|(disk, moved)| {
-            let usage = disk.report.usage;
-            disk.is_under_pressure()
-                && usage.percent_to_bytes(usage.used_percent.saturating_sub(target_percent)) > moved.removed
-        })
     }
 }
 

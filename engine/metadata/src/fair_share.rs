@@ -4,6 +4,9 @@
 //! resource, but never all of it. These are the dynamic thresholds of Choudhury and Hahne, "Dynamic Queue Length
 //! Thresholds for Shared-Memory Packet Switches" (1998).
 
+use std::collections::BTreeMap;
+use tidelog_types::PrincipalId;
+
 /// The usage of a resource if a request were granted, in any unit.
 #[derive(Clone, Copy, Debug)]
 pub struct FairShare {
@@ -31,5 +34,22 @@ impl FairShare {
     /// half.
     pub const fn allows_permanent_use(self) -> bool {
         self.client_usage <= self.capacity.saturating_sub(self.total_usage)
+    }
+}
+
+/// The amount of something (keys, bytes, leases) that each client owns.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct OwnershipCounts(BTreeMap<PrincipalId, u64>);
+
+impl OwnershipCounts {
+    pub(crate) fn adjust(&mut self, owner: PrincipalId, delta: i64) {
+        match self.get(owner).saturating_add_signed(delta) {
+            0 => self.0.remove(&owner),
+            count => self.0.insert(owner, count),
+        };
+    }
+
+    pub(crate) fn get(&self, owner: PrincipalId) -> u64 {
+        self.0.get(&owner).copied().unwrap_or(0)
     }
 }

@@ -5,12 +5,17 @@
 //! planner may choose differently among equally good partitions. The forecast does not account for nodes that fail or
 //! return in the meantime.
 
-use crate::command::{Command, Outcome};
-use crate::disks::{DiskForecast, DiskWatermark};
-use crate::map::{Members, PartitionMap};
-use crate::plan::{PlacementNode, plan};
+use crate::command::Command;
+use crate::disks::DiskWatermark;
+use crate::map::PartitionMap;
+use crate::members::Members;
+use crate::move_request::MoveRequest;
+use crate::nodes::{NodeEntry, PlacementNode};
+use crate::outcome::Outcome;
+use crate::plan::plan;
 use crate::query::{NodeView, PartitionView};
 use crate::rereplication::ClusterSettings;
+use crate::table::PartitionEntry;
 use std::collections::BTreeMap;
 use tidelog_types::{NodeId, PartitionId, Position};
 
@@ -49,7 +54,7 @@ impl Forecast {
         &self,
         commands: impl IntoIterator<Item = Command>,
     ) -> Result<Vec<Relocation>, String> {
-        let mut map = PartitionMap::from_forecast(self);
+        let mut map = self.to_map();
         let before = map.clone();
         for command in commands {
             if let Outcome::Rejected(reason) | Outcome::NotYet(reason) = map.apply(command) {
@@ -85,8 +90,8 @@ impl Forecast {
     /// the bytes that would not fit. Only partitions that have a replica on every host are counted, because only the
     /// other nodes of the same host can take those replicas.
     pub fn space_shortfalls(&self) -> Vec<(NodeId, u64)> {
-        let map = PartitionMap::from_forecast(self);
-        let (disks, nodes) = (DiskForecast::new(&map), || {
+        let map = self.to_map();
+        let (disks, nodes) = (map.disk_forecast(), || {
             self.placement_nodes.keys().copied().filter(|it| map.accepts_replicas(*it))
         });
         let (hosts, mut host_bound_bytes) =
@@ -106,6 +111,40 @@ impl Forecast {
                 .then(|| (node, bytes - available))
         };
         host_bound_bytes.into_iter().filter_map(shortfall).collect()
+    }
+
+    /// Builds a map from the query responses. In the result, every node is on its original data directory.
+    fn to_map(&self) -> PartitionMap {
+        let without_directories = |members: &Members| Members { directories: Vec::new(), ..members.clone() };
+        let nodes = self.nodes.iter().map(|view| {
+            let &NodeView { node, ref topology, drained, leaving, rereplication, disk } = view;
+            let topology = topology.clone();
+            (node, NodeEntry { topology, drained, leaving, forced: false, rereplication, disk })
+        });
+        let partitions = self.partitions.iter().map(|view| {
+            let entry = PartitionEntry {
+                members: without_directories(&view.members),
+                reported: view.reported,
+                replicas: view.replicas,
+                state_machines: view.state_machines.clone(),
+                preferred_leader: view.preferred_leader,
+                bytes: view.bytes,
+                ..PartitionEntry::default()
+            };
+            (view.partition, entry)
+        });
+        let requests = self.partitions.iter().filter_map(|view| {
+            let request = view.move_request.as_ref()?;
+            let (from, to) = (without_directories(&request.from), without_directories(&request.to));
+            Some((view.partition, MoveRequest { from, to, ..*request }))
+        });
+        PartitionMap::for_planning(
+            nodes.collect(),
+            partitions,
+            requests.collect(),
+            self.settings,
+            self.frozen,
+        )
     }
 }
 

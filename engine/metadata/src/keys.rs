@@ -5,9 +5,9 @@
 //! higher version was written later. A change may name the version that the key must have, and is rejected otherwise
 //! (compare-and-swap), so two applications that change the same key detect the conflict.
 
-use crate::access::OwnershipCounts;
-use crate::command::Outcome;
+use crate::fair_share::OwnershipCounts;
 use crate::history::{Change, ChangeHistory};
+use crate::outcome::Outcome;
 use crate::pages::{Page, PagedMap};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

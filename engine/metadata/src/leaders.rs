@@ -5,9 +5,8 @@
 //! never decides an election.
 
 use crate::command::ITEMS_MAX;
-use crate::loads::Loads;
 use crate::map::PartitionMap;
-use crate::plan::PlacementNode;
+use crate::nodes::PlacementNode;
 use std::collections::BTreeMap;
 use tidelog_types::{NodeId, PartitionId};
 
@@ -22,8 +21,7 @@ pub fn plan_leaders(
             && map.accepts_replicas(node)
             && !map.nodes().is_full(node)
     };
-    let mut loads =
-        Loads::new(map, placement_nodes.keys().copied(), |node| map.preferred_leader_counts(node));
+    let mut loads = map.loads(placement_nodes.keys().copied(), |node| map.preferred_leader_counts(node));
     let mut changes = BTreeMap::new();
     let mut is_balanced = false;
     while !std::mem::replace(&mut is_balanced, true) {

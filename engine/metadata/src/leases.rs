@@ -12,12 +12,16 @@
 //! partition rejects a token below the highest one in its log ([`tidelog_types::Fence`]). So a holder that does not
 //! know that its lease has ended cannot write after the next holder has.
 
-use crate::access::OwnershipCounts;
-use crate::command::{ITEMS_MAX, Outcome};
+mod tasks;
+
+use crate::claim::{Claim, NAME_BYTES_MAX, check_name, resource_id, task_id};
+use crate::command::ITEMS_MAX;
+use crate::epoch::token_at;
+use crate::fair_share::OwnershipCounts;
 use crate::groups::TaskGroup;
+use crate::outcome::Outcome;
 use crate::pages::PagedMap;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidelog_types::{Generation, Position, PrincipalId, ResourceId};
@@ -26,8 +30,6 @@ use tidelog_types::{Generation, Position, PrincipalId, ResourceId};
 pub const LEASE_TTL_MS: core::ops::RangeInclusive<u32> = 1000..=3_600_000;
 /// The maximum number of concurrent leases.
 pub const LEASES_MAX: u64 = 65_536;
-/// The maximum length in bytes of the name of a resource, a task group or a holder.
-pub const NAME_BYTES_MAX: usize = 256;
 /// The maximum number of keys that are attached to a lease. Their number and total size are limited because they are
 /// all deleted in one change when the lease ends.
 pub const ATTACHED_KEYS_MAX: usize = 1024;
@@ -36,15 +38,6 @@ pub const ATTACHED_BYTES_MAX: usize = 16 << 10;
 /// The maximum number of resources, including the tasks of groups. To make room, the resources that have been free the
 /// longest are evicted.
 pub const RESOURCES_MAX: u64 = 64 << 10;
-
-/// The resource or task group that a lease is for.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum Claim {
-    /// The resource with this name.
-    Resource(String),
-    /// Membership of the task group with this name.
-    Group(String),
-}
 
 /// An active lease. Its id is also its fencing token.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -196,24 +189,8 @@ impl HeldResources {
     }
 }
 
-/// Returns the id that identifies a resource in fences: the first 16 bytes of the SHA-256 of its name, with the highest
-/// bit set.
-///
-/// A resource that is created again after the core has lost the tail of its log gets its old id, so partitions still
-/// reject its earlier holders. It is infeasible to find a name whose id collides with that of another name.
-pub fn resource_id(name: &str) -> ResourceId {
-    let hash = Sha256::digest(name);
-    ResourceId::named(hash.iter().take(16).fold(0, |number, byte| number << 8 | u128::from(*byte)))
-}
-
-/// Returns the id that identifies a task in fences, which is the id of the task's name, such as `jobs#3`. No other name
-/// contains a `#`.
-pub fn task_id(group: &str, task: u32) -> ResourceId {
-    resource_id(&format!("{group}#{task}"))
-}
-
 /// Returns a key that orders resources and groups by the token of the log entry that freed them.
-pub(crate) fn free_key(free_since: u64, claim: &Claim) -> Vec<u8> {
+fn free_key(free_since: u64, claim: &Claim) -> Vec<u8> {
     let (kind, name) = match claim {
         Claim::Resource(name) => (0, name),
         Claim::Group(name) => (1, name),
@@ -222,7 +199,7 @@ pub(crate) fn free_key(free_since: u64, claim: &Claim) -> Vec<u8> {
 }
 
 /// Returns the key of a group's member. The separator is safe, because names have no control characters.
-pub(crate) fn member_key(group: &str, holder: &str) -> Vec<u8> {
+fn member_key(group: &str, holder: &str) -> Vec<u8> {
     format!("{group}\n{holder}").into_bytes()
 }
 
@@ -231,52 +208,16 @@ pub(crate) fn lease_key(id: u64) -> Vec<u8> {
     id.to_be_bytes().to_vec()
 }
 
-pub(crate) fn lease_id_from_key(key: &[u8]) -> u64 {
+fn lease_id_from_key(key: &[u8]) -> u64 {
     key.try_into().map_or(0, u64::from_be_bytes)
 }
 
-const INDEX_BITS: u32 = 48;
-
-/// Returns the lower bound of all tokens and versions from `generation` on. When the core is recovered without the tail
-/// of its log, it skips 65,536 generations (one recovery epoch), so the bound rises above all numbers issued in the
-/// lost part.
-pub(crate) fn epoch_floor(generation: Generation) -> u64 {
-    (generation.0 >> 16).min(u16::MAX.into()) << INDEX_BITS
-}
-
-/// Returns the core's recovery epoch in which a token or a version was issued.
-pub(crate) fn recovery_epoch_of(number: u64) -> tidelog_types::RecoveryEpoch {
-    tidelog_types::RecoveryEpoch(number >> INDEX_BITS)
-}
-
-/// Returns the fencing token that the log entry at `position` grants. Tokens increase along the log.
-pub(crate) fn token_at(position: Position) -> u64 {
-    epoch_floor(position.generation) | position.index.0 & ((1 << INDEX_BITS) - 1)
-}
-
-pub(crate) fn reject_bad_ttl(ttl_ms: u32) -> Option<Outcome> {
+fn reject_bad_ttl(ttl_ms: u32) -> Option<Outcome> {
     let reason = "a lease has a time from 1 second to 1 hour";
     (!LEASE_TTL_MS.contains(&ttl_ms)).then(|| Outcome::Rejected(reason.into()))
 }
 
-/// Checks the name of a resource, a group or a holder. Numeric names are reserved for resource ids, and names with a
-/// `#` for tasks such as `jobs#3`.
-///
-/// # Errors
-/// A description of valid names.
-pub fn check_name(name: &str) -> Result<(), String> {
-    let is_number = name.trim_start_matches('+').bytes().all(|byte| byte.is_ascii_digit());
-    let is_valid =
-        name.len() <= NAME_BYTES_MAX && !is_number && !name.contains(|c: char| c.is_control() || c == '#');
-    let reason = || {
-        format!(
-            "a name has 1 to {NAME_BYTES_MAX} bytes, is no number, and has neither # nor control characters"
-        )
-    };
-    if is_valid { Ok(()) } else { Err(reason()) }
-}
-
-pub(crate) fn reject_bad_name(kind: &str, name: &str) -> Option<Outcome> {
+fn reject_bad_name(kind: &str, name: &str) -> Option<Outcome> {
     let reason = check_name(name).err()?;
     // Truncate the name, because the outcome must fit into the size limit of a result.
     let name = &name[..name.floor_char_boundary(NAME_BYTES_MAX)];
@@ -423,7 +364,7 @@ impl Leases {
     }
 
     /// Creates a lease, and returns its id. `new_resources` is the number of resources that are created with it.
-    pub(crate) fn add(
+    fn add(
         &mut self,
         position: Position,
         claim: Claim,
@@ -582,25 +523,5 @@ impl Leases {
     pub(crate) fn iter_after(&self, id: u64) -> impl Iterator<Item = (u64, &Lease)> {
         let first = id.saturating_add(1).to_be_bytes();
         self.leases.iter_from(first).map(|(id, lease)| (lease_id_from_key(id), lease))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The ids are part of the format. `printf printer | sha256sum` gives the first id, except for its highest bit.
-    #[test]
-    fn resource_ids_are_hashes_of_names() {
-        assert_eq!(resource_id("printer").get(), 0xba70_e1da_cc17_e1a7_7072_ce97_05bc_be3b);
-        assert_eq!(task_id("jobs", 3).get(), 0xa936_987b_3b20_7ce2_7d3c_5abe_c5a4_a703);
-    }
-
-    /// Regression: the recovery epoch overflowed its 16 bits, and tokens started again at 0.
-    #[test]
-    fn tokens_do_not_wrap_after_last_recovery_epoch() {
-        let floors = [0, 1 << 16, (1 << 32) - 1, 1 << 32, u64::MAX]
-            .map(|generation| epoch_floor(Generation(generation)));
-        assert!(floors.is_sorted() && floors[0] < floors[1], "{floors:?}");
     }
 }

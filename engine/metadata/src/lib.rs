@@ -4,25 +4,42 @@
 //! The core is one more replicated partition of the cluster. Its log holds [`Command`]s, and [`Core`] is its state
 //! machine, so the same commands lead to the same state on every node.
 //!
+//! The modules form three layers. A module uses only its own layer and the layers that are listed before it.
+//!
+//! **The vocabulary** consists of the values that commands, responses and the state are made of.
+//!
 //! | Module | Content |
 //! |---|---|
+//! | `command`, `outcome` | the commands in the core's log, and their results |
 //! | `access`, `fair_share` | the permissions and quotas of clients, and fair shares for clients without a quota |
-//! | `catalog` | the logs: names, settings and partitions |
-//! | `ids` | the allocation of partition ids, and what it means if an id is absent |
-//! | `map`, `table` | the partition map: the current and the desired members of each partition |
-//! | `registry` | the admitted data directory of each node, and the address that the node has registered |
-//! | `move_request` | move requests: the steps by which a partition's leader carries out a change of the map |
-//! | `plan`, `leaders` | the placement planner, which considers hosts, departing nodes, missing replicas, zones, disks and load; preferred leaders |
-//! | `targets`, `loads`, `disks` | the candidate nodes for a replica, the load on their shards, and their free disk space |
-//! | `rereplication` | how long nodes have been offline, and the holds that suspend re-replication |
+//! | `catalog`, `log_view` | the logs: names, settings and partitions |
+//! | `epoch`, `ids` | the recovery epoch in tokens and versions; the allocation of partition ids, and what it means if an id is absent |
+//! | `members`, `move_request` | the members of a partition, and the steps by which its leader changes them |
+//! | `nodes`, `registry` | the state of each node, its admitted data directory, and the address that it has registered |
+//! | `disks`, `rereplication`, `state_machines` | the disk usage of nodes, how long they have been offline, and which of them run a partition's state machine |
+//! | `claim`, `groups` | the names of leased resources, and task groups that are spread over application instances |
 //! | `key_hash`, `ring` | the partition for a record's key, and the hash ring of virtual nodes. Every version computes the same results |
-//! | `stalls` | membership changes that wait for an operator |
-//! | `stray_learners` | learners left over from abandoned moves |
+//! | `pages` | the copy-on-write map that makes snapshots cheap |
+//!
+//! **The state** has three independent parts, each of which applies its own commands.
+//!
+//! | Module | Content |
+//! |---|---|
+//! | `map`, `table` | the partition map: the current and the desired members of each partition |
+//! | `loads`, `disk_forecast` | the load on shards and the free disk space, by which the map and the planner place replicas |
+//! | `keys`, `history` | the key-value store, and its recent changes |
+//! | `leases` | leases on resources and tasks, with their fencing tokens |
+//!
+//! **The readers** compute answers and decisions from the state, and never change it.
+//!
+//! | Module | Content |
+//! |---|---|
+//! | `query`, `watches` | the queries of the state, and the index of those that wait for a change |
+//! | `authorization` | whether a client or a node may send a command |
+//! | `plan`, `targets`, `leaders` | the placement planner, which considers hosts, departing nodes, missing replicas, zones, disks and load; the candidate nodes for a replica; preferred leaders |
+//! | `stalls`, `stray_learners` | membership changes that wait for an operator, and learners left over from abandoned moves |
 //! | `forecast` | the final placement of partitions after a command, for dry runs |
-//! | `next_core_members` | the membership of the core itself |
-//! | `keys`, `history`, `pages` | the key-value store, and its recent changes |
-//! | `leases`, `groups` | leases on resources with their fencing tokens, and task groups that are spread over application instances |
-//! | `command`, `query` | the commands in the core's log, and the queries of its state |
+//! | `voters` | the membership of the core itself |
 //!
 //! - **Guarantees.** Applying a command never fails, whatever its bytes are. An invalid command changes nothing, and
 //!   its outcome gives the reason. The work per command is bounded, however large the state is. Only the core's leader
@@ -37,9 +54,13 @@
 )]
 
 mod access;
+mod authorization;
 mod catalog;
+mod claim;
 mod command;
+mod disk_forecast;
 mod disks;
+mod epoch;
 mod fair_share;
 mod forecast;
 mod groups;
@@ -50,9 +71,12 @@ mod keys;
 mod leaders;
 mod leases;
 mod loads;
+mod log_view;
 mod map;
+mod members;
 mod move_request;
 mod nodes;
+mod outcome;
 mod pages;
 mod plan;
 mod query;
@@ -72,7 +96,8 @@ pub use catalog::{
     DesiredState, InitialCursors, LogInfo, LogRejection, LogSpec, LogState, OrphanPartition, Properties,
     check_log_name,
 };
-pub use command::{Command, ITEMS_MAX, Outcome};
+pub use claim::{Claim, NAME_BYTES_MAX, check_name, resource_id, task_id};
+pub use command::{Command, ITEMS_MAX};
 pub use disks::{Disk, DiskPressure, DiskReport, DiskUsage, DiskWatermark, MovedBytes, should_report_size};
 pub use fair_share::FairShare;
 pub use forecast::{Forecast, Relocation};
@@ -83,20 +108,23 @@ pub use key_hash::{KEY_HASH_VERSION, key_hash, partition_of, partition_of_hash};
 pub use keys::{KEY_BYTES_MAX, KEY_SPACE_BYTES_MAX, VALUE_BYTES_MAX};
 pub use leaders::plan_leaders;
 pub use leases::{
-    ATTACHED_BYTES_MAX, ATTACHED_KEYS_MAX, Claim, GrantedTokens, LEASE_TTL_MS, LEASES_MAX, NAME_BYTES_MAX,
-    RESOURCES_MAX, check_name, resource_id, task_id,
+    ATTACHED_BYTES_MAX, ATTACHED_KEYS_MAX, GrantedTokens, LEASE_TTL_MS, LEASES_MAX, RESOURCES_MAX,
 };
 pub use loads::channels_per_shard;
-pub use map::{Members, PartitionMap, directory_tag};
-pub use move_request::{MoveReason, MoveRequest};
-pub use nodes::{NodeEntry, NodeTable};
-pub use plan::{MOVES_PER_NODE, PlacementNode, PlannedChange, plan};
+pub use log_view::LogView;
+pub use map::PartitionMap;
+pub use map::absences::rereplication_states_after;
+pub use members::{Members, directory_tag};
+pub use move_request::{MoveReason, MoveRequest, PlannedChange};
+pub use nodes::{NodeEntry, NodeTable, PlacementNode};
+pub use outcome::Outcome;
+pub use plan::{MOVES_PER_NODE, plan};
 pub use query::{
-    GroupView, KeyView, LeaseView, LogView, NodeProgress, NodeView, PartitionView, Query, QueryResponse,
+    GroupView, KeyView, LeaseView, NodeProgress, NodeView, PartitionView, Query, QueryResponse,
     RESPONSE_BYTES_MAX,
 };
 pub use registry::{DirectoryRegistration, NodeRegistry, RegisteredNode, Registration, Topology};
-pub use rereplication::{ClusterSettings, RereplicationHold, RereplicationState, rereplication_states_after};
+pub use rereplication::{ClusterSettings, RereplicationHold, RereplicationState};
 pub use ring::HashRing;
 pub use stalls::{Stall, stalls};
 pub use state_machines::{StateMachineInfo, StateMachineReport};
@@ -186,14 +214,14 @@ impl Core {
 
     /// Applies the command of the entry at `position` in the core's log, and returns its outcome.
     pub fn apply(&mut self, position: Position, command: &[u8]) -> Outcome {
-        let lower_bound = leases::epoch_floor(position.generation);
+        let lower_bound = epoch::epoch_floor(position.generation);
         self.map.raise_floor(lower_bound);
         self.keys.raise_floor(lower_bound);
         self.leases.raise_floor(lower_bound);
         let Some((command, principal)) = Command::decode_with_author(command) else {
             return Outcome::Rejected("this program does not know the command".into());
         };
-        if let Err(reason) = access::check(self, principal, &command) {
+        if let Err(reason) = authorization::check(&self.map, &self.keys, &self.leases, principal, &command) {
             return Outcome::Denied(reason);
         }
         match command.truncated() {

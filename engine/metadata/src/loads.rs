@@ -7,7 +7,7 @@
 //! most 1, because a shard with a large disk still has only one CPU core. A *load* is a count divided by the weight.
 //! All arithmetic uses integers, because creating a log must give the same result on every node.
 
-use crate::map::PartitionMap;
+use crate::nodes::NodeTable;
 use std::collections::BTreeMap;
 use tidelog_types::{NodeId, PartitionId};
 
@@ -63,16 +63,17 @@ impl ShardCounts {
 pub(crate) struct Loads(BTreeMap<NodeId, (u64, ShardCounts)>);
 
 impl Loads {
-    /// Returns the loads of `nodes`. A node for which `counts` returns `None` starts empty.
+    /// Returns the loads of `nodes`. A node for which `counts` returns `None` starts empty. Nodes that are leaving
+    /// do not count towards the median share.
     pub(crate) fn new<'a>(
-        map: &PartitionMap,
+        table: &NodeTable,
+        is_leaving: impl Fn(NodeId) -> bool,
         nodes: impl IntoIterator<Item = NodeId>,
         counts: impl Fn(NodeId) -> Option<&'a ShardCounts>,
     ) -> Loads {
-        let share = |node| {
-            Some(map.nodes().disk(node)?.report.usage.total_bytes / u64::from(map.nodes().shard_count(node)))
-        };
-        let staying = map.nodes().iter().map(|(node, _)| node).filter(|node| !map.is_leaving(*node));
+        let share =
+            |node| Some(table.disk(node)?.report.usage.total_bytes / u64::from(table.shard_count(node)));
+        let staying = table.iter().map(|(node, _)| node).filter(|node| !is_leaving(*node));
         let mut shares: Vec<u64> = staying.filter_map(share).collect();
         shares.sort_unstable();
         let median = shares.get(shares.len() / 2).copied().unwrap_or(0);
@@ -82,7 +83,7 @@ impl Loads {
             None => WEIGHT_MAX,
         };
         let counts =
-            |node| counts(node).cloned().unwrap_or_else(|| ShardCounts::new(map.nodes().shard_count(node)));
+            |node| counts(node).cloned().unwrap_or_else(|| ShardCounts::new(table.shard_count(node)));
         Loads(nodes.into_iter().map(|node| (node, (weight(node), counts(node)))).collect())
     }
 

@@ -6,104 +6,34 @@
 //!
 //! Reports are ordered by the log position of their configuration entry, so a stale report changes nothing.
 
+pub(crate) mod absences;
 mod logs;
 mod nodes;
 mod recovered;
 
 use crate::access::Access;
 use crate::catalog::{Catalog, DesiredState, LogInfo, LogState};
-use crate::command::{Command, Outcome};
-use crate::disks::{DiskForecast, DiskWatermark};
-use crate::forecast::Forecast;
+use crate::command::Command;
+use crate::disks::DiskWatermark;
+use crate::epoch::{epoch_floor, recovery_epoch_of};
 use crate::ids::{IdAllocator, PartitionIds, PartitionLifecycle};
 use crate::loads::ShardCounts;
-use crate::move_request::{MoveReason, MoveRequest};
-use crate::nodes::{NodeEntry, NodeTable};
+use crate::members::{Members, directory_tag};
+use crate::move_request::{MoveReason, MoveRequest, PlannedChange};
+use crate::nodes::NodeTable;
+use crate::outcome::Outcome;
 use crate::pages::PagedMap;
-use crate::plan::PlannedChange;
-use crate::query::{NodeView, PartitionView};
 use crate::registry::{DirectoryRegistration, NodeRegistry};
 use crate::rereplication::ClusterSettings;
 use crate::state_machines::{StateMachineInfo, StateMachineReport};
 use crate::table::{PartitionEntry, PartitionTable};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use tidelog_types::limits::{LEARNERS_MAX, PARTITIONS_MAX, VOTERS_MAX};
-use tidelog_types::{Incarnation, LogId, LogName, NodeId, PartitionId, Position, PrincipalId};
+use tidelog_types::limits::PARTITIONS_MAX;
+use tidelog_types::{Incarnation, LogId, LogName, NodeId, PartitionId, PrincipalId};
 
 /// The number of versions and partition ids that are left unused after entries of the core's log were skipped.
 const SKIPPED_GAP: u64 = 1 << 32;
-
-/// The members of a partition.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Members {
-    /// The position of the configuration entry that set these members, or [`Position::ZERO`] for the initial members.
-    pub position: Position,
-    /// The voters, in ascending order.
-    pub voters: Vec<NodeId>,
-    /// The learners, in ascending order.
-    pub learners: Vec<NodeId>,
-    /// The members whose data directories were admitted after bootstrap, in ascending order, each with the
-    /// [`tag`](directory_tag) of its directory.
-    pub directories: Vec<(NodeId, u32)>,
-}
-
-/// Returns a number that distinguishes the data directories of a node, or 0 for the directory that it had at bootstrap.
-/// The tag is only part of the incarnation (the directory's random id), because clients can see it.
-pub fn directory_tag(directory: Option<Incarnation>) -> u32 {
-    // The truncation is intended.
-    directory.map_or(0, |directory| (directory.0 as u32).max(1))
-}
-
-impl Members {
-    /// Returns members without a position, from lists in any order. `directory` returns the tag of each member's data
-    /// directory.
-    pub fn new(
-        mut voters: Vec<NodeId>,
-        mut learners: Vec<NodeId>,
-        directory: impl Fn(NodeId) -> u32,
-    ) -> Members {
-        voters.sort_unstable();
-        learners.sort_unstable();
-        let tagged = voters.iter().chain(&learners).map(|node| (*node, directory(*node)));
-        let mut directories: Vec<(NodeId, u32)> = tagged.filter(|(_, tag)| *tag != 0).collect();
-        directories.sort_unstable();
-        Members { position: Position::ZERO, voters, learners, directories }
-    }
-
-    /// The voters, and then the learners.
-    pub fn all(&self) -> impl Iterator<Item = NodeId> {
-        self.voters.iter().chain(&self.learners).copied()
-    }
-
-    /// The tag of a member's data directory.
-    pub fn directory(&self, node: NodeId) -> u32 {
-        self.directories.iter().find(|(member, _)| *member == node).map_or(0, |(_, tag)| *tag)
-    }
-
-    /// Whether the members are the same, regardless of the position of their configuration entry.
-    pub fn eq_ignoring_position(&self, other: &Members) -> bool {
-        (&self.voters, &self.learners, &self.directories)
-            == (&other.voters, &other.learners, &other.directories)
-    }
-
-    /// Whether the node is a voter or a learner.
-    pub fn contains(&self, node: NodeId) -> bool {
-        self.voters.contains(&node) || self.learners.contains(&node)
-    }
-
-    /// Whether these are valid members of a partition.
-    fn is_valid(&self) -> bool {
-        let sorted = |nodes: &[NodeId]| nodes.is_sorted_by(|a, b| a < b) && !nodes.contains(&NodeId(0));
-        (1..=VOTERS_MAX).contains(&self.voters.len())
-            && self.learners.len() <= LEARNERS_MAX
-            && sorted(&self.voters)
-            && sorted(&self.learners)
-            && !self.learners.iter().any(|node| self.voters.contains(node))
-            && self.directories.is_sorted_by(|a, b| a.0 < b.0)
-            && self.directories.iter().all(|(node, tag)| self.contains(*node) && *tag != 0)
-    }
-}
 
 /// The cluster metadata: the partitions and their members, the catalog of logs, and the state and registry of the
 /// nodes. Cloning is cheap, because a clone shares the logs and the partitions with the original.
@@ -189,54 +119,18 @@ impl PartitionMap {
         );
     }
 
-    /// Builds a map from the query responses in `forecast`. In the result, every node is on its original data
-    /// directory.
-    pub(crate) fn from_forecast(forecast: &Forecast) -> PartitionMap {
-        let without_directories = |members: &Members| Members { directories: Vec::new(), ..members.clone() };
-        let request = |request: &MoveRequest| MoveRequest {
-            from: without_directories(&request.from),
-            to: without_directories(&request.to),
-            ..*request
-        };
-        let entry = |&NodeView { node, ref topology, drained, leaving, rereplication, disk }: &NodeView| {
-            (
-                node,
-                NodeEntry {
-                    topology: topology.clone(),
-                    drained,
-                    leaving,
-                    forced: false,
-                    rereplication,
-                    disk,
-                },
-            )
-        };
-        let views = || forecast.partitions.iter();
-        let mut map = PartitionMap {
-            move_requests: views()
-                .filter_map(|view| Some((view.partition, request(view.move_request.as_ref()?))))
-                .collect(),
-            nodes: forecast.nodes.iter().map(entry).collect(),
-            frozen: forecast.frozen,
-            settings: forecast.settings,
-            ..PartitionMap::default()
-        };
+    /// Builds a map without a catalog or a registry. It is sufficient for planning moves in a dry run.
+    pub(crate) fn for_planning(
+        nodes: NodeTable,
+        partitions: impl IntoIterator<Item = (PartitionId, PartitionEntry)>,
+        move_requests: BTreeMap<PartitionId, MoveRequest>,
+        settings: ClusterSettings,
+        frozen: bool,
+    ) -> PartitionMap {
+        let mut map = PartitionMap { move_requests, nodes, frozen, settings, ..PartitionMap::default() };
         map.rebuild_table(PagedMap::default());
-        for view @ &PartitionView { partition, reported, replicas, preferred_leader, bytes, .. } in views() {
-            let (members, state_machines) = (without_directories(&view.members), view.state_machines.clone());
-            let defaults = PartitionEntry::default();
-            map.table.insert(
-                partition,
-                PartitionEntry {
-                    members,
-                    reported,
-                    replicas,
-                    state_machines,
-                    preferred_leader,
-                    bytes,
-                    ..defaults
-                },
-            );
+        for (partition, entry) in partitions {
+            map.table.insert(partition, entry);
         }
         map
     }
@@ -249,7 +143,7 @@ impl PartitionMap {
     /// The core's recovery epoch at this version of the map. The epoch advances whenever the core may have lost the
     /// tail of its log.
     pub fn recovery_epoch(&self) -> tidelog_types::RecoveryEpoch {
-        crate::leases::recovery_epoch_of(self.version)
+        recovery_epoch_of(self.version)
     }
 
     /// Raises the version and the next partition id to `floor`, because lower values may have been used in a lost part
@@ -261,7 +155,7 @@ impl PartitionMap {
 
     /// Whether a leader of this generation must append a [`Command::SeedPartitionIds`] before partitions can be placed.
     pub fn needs_random_start(&self, generation: tidelog_types::Generation) -> bool {
-        self.ids.needs_random_start(crate::leases::epoch_floor(generation))
+        self.ids.needs_random_start(epoch_floor(generation))
     }
 
     /// Jumps over the versions and partition ids that a node may have used by applying entries that were later skipped.
@@ -705,7 +599,7 @@ impl PartitionMap {
             return rejected(format!("the disk of node {to} is full: free space there first"));
         }
         let is_short_of_space = self.nodes.disk(to).is_some()
-            && DiskForecast::new(self).available_bytes(to, DiskWatermark::High) < Some(entry.bytes);
+            && self.disk_forecast().available_bytes(to, DiskWatermark::High) < Some(entry.bytes);
         if is_short_of_space && !entry.members.contains(to) {
             return rejected(format!(
                 "partition {partition} would fill the disk of node {to} above {} %: free space there, or raise the mark with `tidelog cluster set --disk-high`",
@@ -731,7 +625,7 @@ fn apply_each<T>(items: Vec<T>, mut apply: impl FnMut(T) -> bool) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog_types::{Generation, Index};
+    use tidelog_types::{Generation, Index, Position};
 
     const P: PartitionId = PartitionId(1);
 

@@ -10,9 +10,9 @@
 //! new voters have caught up, the leader asks the core for confirmation ([`MoveRequest::confirmed`]). A request that
 //! was cancelled in the meantime is not confirmed.
 
-use crate::map::Members;
+use crate::members::Members;
 use serde::{Deserialize, Serialize};
-use tidelog_types::NodeId;
+use tidelog_types::{NodeId, PartitionId, Position};
 
 /// A membership change of one partition, requested by the core.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -27,6 +27,23 @@ pub struct MoveRequest {
     pub reason: MoveReason,
     /// Whether the leader has reported that the new voters have caught up, while the request was still current.
     pub confirmed: bool,
+}
+
+/// A membership change that the core's leader has planned.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PlannedChange {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The position of the partition's configuration that the plan is based on.
+    pub based_on: Position,
+    /// The number of the move request that this change replaces, or `None` if no change is in progress.
+    pub replaces: Option<u64>,
+    /// The desired voters, in ascending order.
+    pub voters: Vec<NodeId>,
+    /// The desired learners, in ascending order.
+    pub learners: Vec<NodeId>,
+    /// The reason for the change.
+    pub reason: MoveReason,
 }
 
 /// The reason why a partition's members must change.

@@ -1,8 +1,8 @@
 //! The table of nodes: their topology, disk usage, absence counters, and the flags that operators set.
 
-use crate::command::Outcome;
 use crate::disks::Disk;
-use crate::map::Members;
+use crate::members::Members;
+use crate::outcome::Outcome;
 use crate::registry::Topology;
 use crate::rereplication::RereplicationState;
 use serde::{Deserialize, Serialize};
@@ -28,6 +28,13 @@ pub struct NodeEntry {
     pub rereplication: RereplicationState,
     /// The node's disk, once the node has reported it.
     pub disk: Option<Disk>,
+}
+
+/// A node of the cluster, as the core's leader sees it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PlacementNode {
+    /// Whether the node is connected, or was a moment ago, and its disk has not been stalled for long.
+    pub is_up: bool,
 }
 
 /// The entries of the nodes. A node about which nothing is known has no entry.

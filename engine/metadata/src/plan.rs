@@ -31,15 +31,16 @@
 
 use crate::disks::DiskWatermark;
 use crate::loads::{Loads, NodeShard};
-use crate::map::{Members, PartitionMap};
-use crate::move_request::{MoveReason, MoveRequest};
+use crate::map::PartitionMap;
+use crate::members::Members;
+use crate::move_request::{MoveReason, MoveRequest, PlannedChange};
+use crate::nodes::PlacementNode;
 use crate::ring::HashRing;
 use crate::table::PartitionEntry;
 use crate::targets::{PlacementTargets, UnplacedReplica};
-use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
-use tidelog_types::{NodeId, PartitionId, Position};
+use tidelog_types::{NodeId, PartitionId};
 
 /// The maximum number of concurrent changes that a node takes part in. The limit is high because moving a small
 /// partition mostly waits for fsyncs, which many moves share.
@@ -53,30 +54,6 @@ const ASSUMED_STATE_BYTES: u64 = COPY_BYTES_MAX / 4;
 const PLANNED_MAX: usize = 128;
 /// The number of candidate partitions among which the hash ring chooses one to move.
 const CANDIDATES_MAX: usize = 16;
-
-/// A membership change that the core's leader has planned.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct PlannedChange {
-    /// The partition.
-    pub partition: PartitionId,
-    /// The position of the partition's configuration that the plan is based on.
-    pub based_on: Position,
-    /// The number of the move request that this change replaces, or `None` if no change is in progress.
-    pub replaces: Option<u64>,
-    /// The desired voters, in ascending order.
-    pub voters: Vec<NodeId>,
-    /// The desired learners, in ascending order.
-    pub learners: Vec<NodeId>,
-    /// The reason for the change.
-    pub reason: MoveReason,
-}
-
-/// A node of the cluster, as the core's leader sees it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct PlacementNode {
-    /// Whether the node is connected, or was a moment ago, and its disk has not been stalled for long.
-    pub is_up: bool,
-}
 
 /// Returns the next changes. The list is empty if nothing needs to change, or if changes in progress must finish first.
 ///
@@ -146,7 +123,7 @@ impl<'a> Planner<'a> {
             disconnected,
             ring: HashRing::new(placement.eligible.iter().copied()),
             placement,
-            loads: Loads::new(map, placement_nodes.keys().copied(), |_| None),
+            loads: map.loads(placement_nodes.keys().copied(), |_| None),
             moves_by_node: BTreeMap::new(),
             copy_bytes_by_shard: BTreeMap::new(),
             loads_will_change: false,

@@ -2,14 +2,17 @@
 
 use crate::access::Account;
 use crate::catalog::LogInfo;
+use crate::claim::Claim;
 use crate::command::ITEMS_MAX;
 use crate::disks::Disk;
 use crate::groups::Task;
 use crate::history::{self, Change};
 use crate::ids::PartitionLifecycle;
 use crate::keys::{Keys, Value};
-use crate::leases::{Claim, Lease, Leases};
-use crate::map::{Members, PartitionMap};
+use crate::leases::{Lease, Leases};
+use crate::log_view::{LogView, decode_tail, encode_with_tail};
+use crate::map::PartitionMap;
+use crate::members::Members;
 use crate::move_request::{MoveReason, MoveRequest};
 use crate::registry::Topology;
 use crate::rereplication::{ClusterSettings, RereplicationState};
@@ -20,8 +23,6 @@ use tidelog_types::{LogId, NodeId, PartitionId, PrincipalId, ResourceId};
 
 /// The maximum size of an encoded response, in bytes.
 pub const RESPONSE_BYTES_MAX: usize = RESULT_BYTES_MAX;
-/// The maximum number of pending partitions that the description of a log lists.
-const PENDING_LISTED_MAX: usize = 64;
 
 /// A query of the core's state. The order of the variants is part of the wire format, so new variants must be added at
 /// the end.
@@ -169,27 +170,6 @@ pub enum QueryResponse {
     },
     /// The version of the partition map that last added partitions to an existing log, or 0.
     LastGrowthVersion(u64),
-}
-
-/// A log in a response.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct LogView {
-    /// The log's entry in the catalog.
-    pub info: LogInfo,
-    /// The numbers of the log's first 64 pending partitions. Omitted when logs are listed.
-    pub pending_numbers: Vec<u32>,
-}
-
-impl LogView {
-    fn new(log: &LogInfo) -> LogView {
-        LogView { info: log.clone(), pending_numbers: Vec::new() }
-    }
-
-    pub(crate) fn with_pending(map: &PartitionMap, log: &LogInfo) -> LogView {
-        let pending = log.partitions.iter().filter_map(|id| map.entry(id)).filter(|entry| entry.pending);
-        let numbers = pending.take(PENDING_LISTED_MAX.min(log.pending as usize)).map(|entry| entry.number);
-        LogView { info: log.clone(), pending_numbers: numbers.collect() }
-    }
 }
 
 /// Counts of a node's replicas, for a caller that waits until the node is drained, removed or replaced.
@@ -344,23 +324,6 @@ impl QueryResponse {
     }
 }
 
-/// Encodes a message, followed by an extension tail with the properties of its logs.
-pub(crate) fn encode_with_tail(message: &impl Serialize, logs: &[LogView]) -> Vec<u8> {
-    let tail = Vec::from_iter(logs.iter().map(|log| &log.info.properties));
-    let bytes = if logs.is_empty() {
-        postcard::to_allocvec(message)
-    } else {
-        postcard::to_allocvec(&(message, tail))
-    };
-    bytes.expect("responses and outcomes always serialize")
-}
-
-pub(crate) fn decode_tail(tail: &[u8], logs: &mut [LogView]) {
-    for (log, properties) in logs.iter_mut().zip(postcard::from_bytes::<Vec<_>>(tail).unwrap_or_default()) {
-        log.info.properties = properties;
-    }
-}
-
 /// Returns as many of the views as fit into one response, and the first view that does not fit.
 fn fill_page<T: Serialize>(views: impl Iterator<Item = T>) -> (Vec<T>, Option<T>) {
     let (mut page, mut bytes) = (Vec::new(), 64);
@@ -422,7 +385,7 @@ pub(crate) fn evaluate(
         let (id, lease) = leases.resource(name).unzip();
         QueryResponse::Resource { id, lease: lease.unwrap_or(0) }
     };
-    let describe = |log: Option<&LogInfo>| QueryResponse::Log(log.map(|log| LogView::with_pending(map, log)));
+    let describe = |log: Option<&LogInfo>| QueryResponse::Log(log.map(|log| map.log_view(log)));
     Some(match query {
         Query::Changes { prefix, from } => return changes(key_space, prefix, *from),
         &Query::Leases(after) => {

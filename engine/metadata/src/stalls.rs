@@ -3,7 +3,7 @@
 use crate::disks::DiskWatermark;
 use crate::map::PartitionMap;
 use crate::move_request::MoveReason;
-use crate::plan::PlacementNode;
+use crate::nodes::PlacementNode;
 use crate::rereplication::RereplicationHold;
 use crate::table::PartitionEntry;
 use crate::targets::{PlacementTargets, UnplacedReplica};

@@ -6,8 +6,7 @@
 //! tracked in memory, so a stray learner stays if the leader's process started after the move had ended.
 
 use crate::map::PartitionMap;
-use crate::move_request::MoveReason;
-use crate::plan::PlannedChange;
+use crate::move_request::{MoveReason, PlannedChange};
 use std::collections::BTreeSet;
 use tidelog_types::{NodeId, PartitionId};
 

@@ -1,8 +1,8 @@
 //! The table of live partitions, and the load that they put on each node.
 
-use crate::leases::recovery_epoch_of;
+use crate::epoch::recovery_epoch_of;
 use crate::loads::ShardCounts;
-use crate::map::{Members, directory_tag};
+use crate::members::{Members, directory_tag};
 use crate::pages::PagedMap;
 use crate::state_machines::{StateMachineInfo, StateMachineReport};
 use serde::{Deserialize, Serialize};

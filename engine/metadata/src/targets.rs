@@ -1,9 +1,10 @@
 //! Finds the nodes that could take a replica. The planner chooses among them, and a stall is reported when there are
 //! none.
 
-use crate::disks::{DiskForecast, DiskWatermark};
+use crate::disk_forecast::DiskForecast;
+use crate::disks::DiskWatermark;
 use crate::map::PartitionMap;
-use crate::plan::PlacementNode;
+use crate::nodes::PlacementNode;
 use crate::table::PartitionEntry;
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::NodeId;
@@ -47,7 +48,7 @@ impl<'a> PlacementTargets<'a> {
         PlacementTargets {
             map,
             eligible: eligible.map(|(node, _)| *node).collect(),
-            disks: DiskForecast::new(map),
+            disks: map.disk_forecast(),
         }
     }
 

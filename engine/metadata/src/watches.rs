@@ -8,7 +8,8 @@
 //! Nothing here is replicated or stored. If the index cannot tell what has changed, for example after a snapshot was
 //! installed, it returns every query, because a needless evaluation only costs time.
 
-use crate::leases::{self, Claim};
+use crate::claim::{Claim, NAME_BYTES_MAX};
+use crate::leases;
 use crate::{Command, Core, ITEMS_MAX, Query, QueryResponse};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_types::{Index, LogId};
@@ -50,8 +51,7 @@ impl ClaimHistory {
             Some(Command::Expire(items)) => items.into_iter().filter_map(|(id, _)| claim_of(id)).collect(),
             _ => return,
         };
-        let is_valid =
-            |(Claim::Resource(name) | Claim::Group(name)): &Claim| name.len() <= leases::NAME_BYTES_MAX;
+        let is_valid = |(Claim::Resource(name) | Claim::Group(name)): &Claim| name.len() <= NAME_BYTES_MAX;
         self.claims.extend(claims.into_iter().filter(is_valid).map(|claim| (index, claim)));
         while self.claims.len() > CLAIMS_MAX
             && let Some((dropped, _)) = self.claims.pop_front()

@@ -8,11 +8,12 @@ use super::PartitionMap;
 use crate::catalog::{
     DesiredState, InitialCursors, LogInfo, LogRejection, LogSpec, LogState, Properties, check_log_name,
 };
-use crate::command::{ITEMS_MAX, Outcome};
+use crate::command::ITEMS_MAX;
 use crate::disks::DiskWatermark;
 use crate::loads::Loads;
-use crate::plan::PlacementNode;
-use crate::query::LogView;
+use crate::log_view::LogView;
+use crate::nodes::PlacementNode;
+use crate::outcome::Outcome;
 use crate::table::PartitionEntry;
 use std::collections::BTreeMap;
 use tidelog_types::limits::{CURSORS_MAX, PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
@@ -21,14 +22,23 @@ use tidelog_types::{Incarnation, LogId, LogName, LogSettings, NodeId, PartitionI
 /// The number of replicas of a log whose creator specifies none, unless the cluster was bootstrapped with more.
 const REPLICAS_DEFAULT: u32 = 3;
 const PROPERTY_BYTES_MAX: usize = 2 << 10;
+/// The maximum number of pending partitions that the description of a log lists.
+const PENDING_LISTED_MAX: usize = 64;
 
 /// The nodes of the cluster, as the core's leader saw them.
 type PlacementNodes = BTreeMap<NodeId, PlacementNode>;
 
 impl PartitionMap {
+    /// Describes a log, with the numbers of its first pending partitions.
+    pub(crate) fn log_view(&self, log: &LogInfo) -> LogView {
+        let pending = log.partitions.iter().filter_map(|id| self.entry(id)).filter(|entry| entry.pending);
+        let numbers = pending.take(PENDING_LISTED_MAX.min(log.pending as usize)).map(|entry| entry.number);
+        LogView { info: log.clone(), pending_numbers: numbers.collect() }
+    }
+
     /// Returns the outcome of a command for a log. A log that the command has already removed is described as it was.
     pub(super) fn log_outcome(&self, result: Result<LogInfo, LogRejection>) -> Outcome {
-        result.map_or_else(Outcome::LogRejected, |log| Outcome::Log(LogView::with_pending(self, &log)))
+        result.map_or_else(Outcome::LogRejected, |log| Outcome::Log(self.log_view(&log)))
     }
 
     /// Creates the log `default`, once in the lifetime of a cluster. Returns whether the map changed.
@@ -163,8 +173,8 @@ impl PartitionMap {
         );
         let added = self.check_spec(&log, spec, self.candidate_host_count(placement_nodes))?;
         let ids = || nodes.iter().map(|(node, _)| *node);
-        let mut loads = Loads::new(self, ids(), |node| self.table.replica_counts(node));
-        let mut leaders = Loads::new(self, ids(), |node| self.table.preferred_leader_counts(node));
+        let mut loads = self.loads(ids(), |node| self.table.replica_counts(node));
+        let mut leaders = self.loads(ids(), |node| self.table.preferred_leader_counts(node));
         // The skipped ids count as deleted.
         let skipped = loads.ids_to_skip(self.ids.next(), added);
         let exhausted = || LogRejection::TooManyPartitions { requested: added.into(), free: 0 };

@@ -1,12 +1,14 @@
 //! The commands that change the nodes in the partition map, and the predicates that say which roles a node may take.
 
 use super::PartitionMap;
-use crate::command::Outcome;
+use crate::disk_forecast::DiskForecast;
 use crate::disks::DiskReport;
+use crate::loads::{Loads, ShardCounts};
 use crate::move_request::MoveReason;
 use crate::nodes::{NODES_MAX, NodeEntry, NodeTable};
+use crate::outcome::Outcome;
 use crate::registry::{DirectoryRegistration, NodeRegistry, RegisteredNode, Registration};
-use crate::rereplication::{ClusterSettings, STATE_MACHINE_BACKOFF, millis, rereplication_states_after};
+use crate::rereplication::{ClusterSettings, STATE_MACHINE_BACKOFF, millis};
 use tidelog_types::limits::{SHARDS_MAX, ZONE_BYTES_MAX};
 use tidelog_types::{Incarnation, NodeId, PartitionId};
 
@@ -55,6 +57,25 @@ impl PartitionMap {
     /// Nodes that were admitted, but are not yet members of the core.
     pub fn joining(&self) -> impl Iterator<Item = NodeId> {
         self.joining.iter().copied()
+    }
+
+    /// Returns the loads of `nodes`, given their per-shard `counts`. See [`Loads::new`].
+    pub(crate) fn loads<'a>(
+        &self,
+        nodes: impl IntoIterator<Item = NodeId>,
+        counts: impl Fn(NodeId) -> Option<&'a ShardCounts>,
+    ) -> Loads {
+        Loads::new(&self.nodes, |node| self.is_leaving(node), nodes, counts)
+    }
+
+    /// Returns the projected usage of all disks, including the moves that are in progress.
+    pub(crate) fn disk_forecast(&self) -> DiskForecast<'_> {
+        let mut forecast = DiskForecast::new(&self.nodes, self.settings.disk_high_percent);
+        for (partition, request) in self.move_requests() {
+            let (targets, sources) = request.targets_and_sources();
+            forecast.record_move(&targets, &sources, self.entry(partition).map_or(0, |entry| entry.bytes));
+        }
+        forecast
     }
 
     // --- registrations -------------------------------------------------------------------------------------
@@ -137,12 +158,6 @@ impl PartitionMap {
             Ok(changed
                 | self
                     .update_node(*node, |entry| entry.rereplication.set_maintenance(duration_ms, interval))?)
-        })
-    }
-
-    pub(super) fn count_absences(&mut self, absent: &[NodeId]) -> bool {
-        super::apply_each(rereplication_states_after(self, absent), |(node, state)| {
-            self.update_node(node, |entry| entry.rereplication = state) == Ok(true)
         })
     }
 

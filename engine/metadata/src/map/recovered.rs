@@ -1,10 +1,11 @@
 //! The catalog after a recovery in which logs have lost their tails: settings that may be stale, and orphans, which are
 //! partitions whose creation the core has lost.
 
-use super::{PartitionMap, directory_tag};
+use super::PartitionMap;
 use crate::catalog::{LogInfo, LogRejection, LogState, OrphanPartition, check_log_name};
 use crate::command::ITEMS_MAX;
 use crate::ids::PartitionLifecycle;
+use crate::members::directory_tag;
 use crate::table::{PartitionEntry, RecoveryEpochs};
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{Incarnation, LogId, NodeId, PartitionId, PrincipalId, RecoveryEpoch, Suspended};

@@ -2,7 +2,7 @@ use super::*;
 use crate::registry::tests::set_zone;
 use crate::{Command, DiskReport, DiskUsage, Stall, stalls};
 use proptest::prelude::*;
-use tidelog_types::{Generation, Index};
+use tidelog_types::{Generation, Index, Position};
 
 mod fleet;
 
