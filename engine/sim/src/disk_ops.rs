@@ -1,14 +1,15 @@
 //! Executes operations on a node's disk: draws their durations and faults, and applies their effects.
 
+use crate::completion::{cancelled_completion, failed_completion};
 use crate::disk::DiskError;
 use crate::fault::{self, DiskFault};
 use crate::file::{FileAccess, SyncFailure, total_len};
-use crate::node::{DiskOp, DiskRequest, InFlight, Node, OpenFile, failed_completion};
+use crate::node::{DiskOp, DiskRequest, InFlight, Node, OpenFile};
 use crate::page::SECTOR_BYTES;
 use crate::random::Random;
 use crate::state::WorldState;
 use bytes::Bytes;
-use tidelog_io::{Completion, FileId, IoErrorKind, OpenMode, Output};
+use tidelog_io::{Completion, FileId, IoErrorKind, IoTag, Op, OpenMode, Output};
 use tidelog_types::limits::PAGE_BYTES;
 
 const PAGE: u64 = PAGE_BYTES as u64;
@@ -87,6 +88,139 @@ fn prefix(data: &[Bytes], mut bytes: usize) -> Vec<Bytes> {
 }
 
 impl WorldState {
+    /// Converts a disk operation into a `DiskRequest` and the path for error messages, or returns its immediate
+    /// failure.
+    pub(crate) fn build_disk_request(
+        &mut self,
+        id: u64,
+        tag: IoTag,
+        op: Op,
+    ) -> Result<(String, DiskRequest), Completion> {
+        let Some(node) = self.nodes.get_mut(&id) else {
+            return Err(cancelled_completion(tag, "no such node"));
+        };
+        let up_to_seq = node.disk.seq();
+        let files = node.process.as_ref().map(|process| &process.files);
+        let open_file = |file: FileId, operation: &'static str| -> Result<OpenFile, Completion> {
+            let found = files.and_then(|files| files.get(&file)).cloned();
+            found.ok_or_else(|| failed_completion(tag, IoErrorKind::Other, operation, "", "no such file"))
+        };
+        let misuse = |operation, subject: &str, message| {
+            Err(failed_completion(tag, IoErrorKind::Other, operation, subject, message))
+        };
+        let display = |path: &std::path::Path| path.display().to_string();
+        let unaligned = "offset, length or memory is not a multiple of a page, or too many pieces";
+        let durable = matches!(op, Op::WriteDurable { .. });
+        Ok(match op {
+            Op::Write { file, offset, data } | Op::WriteDurable { file, offset, data } => {
+                let OpenFile { inode, path, writable } = open_file(file, "write")?;
+                if !crate::disk::is_aligned(offset, &data) {
+                    return misuse("write", &path, unaligned);
+                }
+                if !writable {
+                    return Err(failed_completion(
+                        tag,
+                        IoErrorKind::Denied,
+                        "write",
+                        &path,
+                        "opened for reading",
+                    ));
+                }
+                (path, DiskRequest::Write { inode, offset, data, durable })
+            }
+            Op::Sync { file } => {
+                let OpenFile { inode, path, .. } = open_file(file, "sync")?;
+                (path, DiskRequest::Sync { inode, up_to_seq })
+            }
+            Op::Allocate { file, bytes, zeroed } => {
+                let OpenFile { inode, path, writable } = open_file(file, "allocate")?;
+                if !writable {
+                    return Err(failed_completion(
+                        tag,
+                        IoErrorKind::Denied,
+                        "allocate",
+                        &path,
+                        "opened for reading",
+                    ));
+                }
+                // The model has no extents, so a success would not differ from an ordinary allocation.
+                if zeroed {
+                    return Err(failed_completion(
+                        tag,
+                        IoErrorKind::Unsupported,
+                        "allocate",
+                        &path,
+                        "not supported",
+                    ));
+                }
+                (path, DiskRequest::Allocate { inode, bytes })
+            }
+            Op::Read { file, offset, buffer } => {
+                let OpenFile { inode, path, .. } = open_file(file, "read")?;
+                let page = tidelog_types::limits::PAGE_BYTES;
+                if !offset.is_multiple_of(page as u64)
+                    || buffer.is_empty()
+                    || !buffer.len().is_multiple_of(page)
+                {
+                    return misuse("read", &path, unaligned);
+                }
+                (path, DiskRequest::Read { inode, offset, buffer })
+            }
+            Op::Open { path, mode } => (display(&path), DiskRequest::Open { path, mode }),
+            Op::Identify { file } => {
+                let OpenFile { inode, path, .. } = open_file(file, "locate")?;
+                (path, DiskRequest::Locate { inode })
+            }
+            Op::Rename { from, to } => (display(&from), DiskRequest::Rename { from, to }),
+            Op::Remove { path } => (display(&path), DiskRequest::Remove { path }),
+            Op::CreateDir { path } => (display(&path), DiskRequest::CreateDir { path }),
+            Op::SyncDir { path } => (display(&path), DiskRequest::SyncDir { path, up_to_seq }),
+            Op::List { path } => (display(&path), DiskRequest::List { path }),
+            Op::Space { path } => (display(&path), DiskRequest::Space { path }),
+            _ => return misuse("submit", "", "not an operation on the disk"),
+        })
+    }
+
+    /// Starts an operation, which takes effect when it completes after a random latency.
+    pub(crate) fn start_disk_op(
+        &mut self,
+        at: u64,
+        id: u64,
+        tag: IoTag,
+        subject: String,
+        request: DiskRequest,
+    ) {
+        let latency_ns = self.draw_disk_latency(id, &request);
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        if let DiskRequest::Write { inode, offset, .. } = request {
+            node.record_overwrite(inode, offset, request.bytes());
+        }
+        let Some(process) = &mut node.process else { return };
+        let number = request.changes_disk().then(|| {
+            process.disk_ops += 1;
+            process.disk_ops - 1
+        });
+        self.add_in_flight(id, at + latency_ns, InFlight::Disk(DiskOp { tag, number, subject, request }));
+    }
+
+    /// Resumes the operations of a hung disk.
+    pub(crate) fn resume_disk(&mut self, id: u64) {
+        let now = self.now;
+        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let hung_until = std::mem::take(&mut node.hung_until);
+        if hung_until <= now {
+            return;
+        }
+        let waiting: Vec<(u64, u64)> =
+            node.queue.range((hung_until, 0)..=(hung_until, u64::MAX)).map(|(key, _)| *key).collect();
+        for key in waiting {
+            if let Some(event) = self.nodes.get_mut(&id).and_then(|node| node.queue.remove(&key)) {
+                self.schedule(id, now, event);
+            }
+        }
+        self.trace.note(now, id, "thaw", &[]);
+    }
+
     /// Draws the duration of an operation, in nanoseconds.
     pub(crate) fn draw_disk_latency(&mut self, id: u64, request: &DiskRequest) -> u64 {
         let WorldState { config, nodes, random, fault_counts, .. } = self;
@@ -364,5 +498,39 @@ fn race_with_writes(node: &Node, inode: u64, offset: u64, out: &mut [u8], random
             }
             at += SECTOR_BYTES as u64;
         }
+    }
+}
+
+/// Applies a random part of an operation that was in progress when its process ended.
+pub(crate) fn apply_interrupted_op(node: &mut Node, op: &DiskOp, random: &mut Random) {
+    let disk = &mut node.disk;
+    match &op.request {
+        DiskRequest::Write { inode, offset, data, .. } => {
+            let is_complete = random.coin();
+            disk.write(
+                *inode,
+                *offset,
+                data,
+                false,
+                |_| if is_complete { 0xFF } else { random.bits() as u8 },
+            );
+        }
+        _ if random.coin() => {}
+        DiskRequest::Locate { .. } => {}
+        DiskRequest::Allocate { inode, bytes } => drop(disk.allocate(*inode, *bytes)),
+        // Errors are ignored, because the process is gone.
+        DiskRequest::Open { path, mode: OpenMode::Create } => drop(disk.create(path)),
+        DiskRequest::Rename { from, to } => drop(disk.rename(from, to)),
+        DiskRequest::Remove { path } => drop(disk.remove(path)),
+        DiskRequest::CreateDir { path } => drop(disk.create_directory(path)),
+        DiskRequest::SyncDir { path, up_to_seq } => drop(disk.sync_directory(path, *up_to_seq)),
+        DiskRequest::Sync { inode, up_to_seq } => {
+            if let Some(file) = disk.file_mut(*inode) {
+                let ranges = file.sync(*up_to_seq);
+                node.record_durable(*inode, ranges);
+            }
+        }
+        DiskRequest::Open { .. } | DiskRequest::Read { .. } => {}
+        DiskRequest::List { .. } | DiskRequest::Space { .. } => {}
     }
 }

@@ -46,25 +46,44 @@
 //! # What clocks may do
 //! A node's monotonic clock starts at an arbitrary value and drifts. It never goes backwards until the next power loss,
 //! even across process restarts. Wall clocks can jump. A pause stops a process, but not its disk, kernel or clocks.
+//!
+//! # Modules
+//! A module uses only the modules in its own row and in the rows below it.
+//!
+//! | Modules | Content |
+//! |---|---|
+//! | `world`, `sim_io` | the interfaces for the driver and for a simulated process |
+//! | `event_loop` | submissions, polls, and the order of events and ticks |
+//! | `nemesis`, `lifecycle` | random faults of entire nodes; the start and the end of processes |
+//! | `network`, `disk_ops` | the execution of operations on sockets and on disks |
+//! | `state`, `node` | the state of the world and of each node |
+//! | `disk`, `file`, `page`, `socket`, `clock` | the parts of a node |
+//! | `event`, `completion`, `fault`, `config`, `random`, `trace` | the types that all layers share |
 
 mod clock;
+mod completion;
 mod config;
 pub mod conformance;
 mod disk;
 mod disk_ops;
+mod event;
+mod event_loop;
 mod fault;
 mod file;
+mod lifecycle;
 mod nemesis;
 mod network;
 mod node;
 mod page;
 mod random;
 mod sim_io;
+mod socket;
 mod state;
 mod trace;
 mod world;
 
 pub use config::WorldConfig;
+pub use event::SimEvent;
 pub use fault::{DiskFault, DiskFaults, FAULT_NAMES, FaultPlan, Nemesis, NetFaults};
 pub use file::FileAccess;
 pub use node::{CrashPoint, WriteShape};
@@ -72,4 +91,4 @@ pub use page::{SECTOR_BYTES, UNCERTAIN};
 pub use random::{Random, Rate};
 pub use sim_io::SimIo;
 pub use state::FrameLength;
-pub use world::{DiskImage, DurableRange, SimEvent, World};
+pub use world::{DiskImage, DurableRange, World};

@@ -1,41 +1,13 @@
 //! The nemesis, which injects the faults of entire nodes at the rates of the fault plan: crashes, partitions, pauses,
 //! clock jumps, and slow or full disks.
 
+use crate::event::{NodeFault, SimEvent, WorldEvent};
 use crate::fault;
 use crate::state::WorldState;
-use crate::world::SimEvent;
 use std::time::Duration;
 
 /// One year, in milliseconds.
 const YEAR_MS: i64 = 365 * 24 * 3_600_000;
-
-/// A scheduled event that concerns the entire world rather than one node. Events with a `plan_number` are ignored once
-/// another fault plan has been set.
-#[derive(Clone, Debug)]
-pub(crate) enum WorldEvent {
-    /// An alarm that the driver (the test that steps the world) has set.
-    Alarm { tag: u64 },
-    /// The nemesis injects a node fault.
-    InjectFault { plan_number: u64, kind: NodeFault },
-    /// A partition ends, so its blocked links are restored.
-    Heal { plan_number: u64, links: Vec<(u64, u64)> },
-    /// Wall clocks that jumped a year ahead together are corrected.
-    UndoYearJump { nodes: Vec<u64> },
-    /// A full disk gets its capacity back.
-    RestoreCapacity { plan_number: u64, node: u64, capacity: Option<u64> },
-}
-
-/// A kind of node fault.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum NodeFault {
-    Crash,
-    Kill,
-    Partition,
-    Pause,
-    ClockJump,
-    SlowDisk,
-    FullDisk,
-}
 
 const NODE_FAULTS: [NodeFault; 7] = [
     NodeFault::Crash,
@@ -48,11 +20,6 @@ const NODE_FAULTS: [NodeFault; 7] = [
 ];
 
 impl WorldState {
-    pub(crate) fn schedule_world_event(&mut self, at: u64, event: WorldEvent) {
-        let key = (at.max(self.now), self.next_seq());
-        self.world_queue.insert(key, event);
-    }
-
     const fn mean_interval_ns(&self, kind: NodeFault) -> u64 {
         let nemesis = &self.plan.nemesis;
         match kind {
@@ -79,17 +46,6 @@ impl WorldState {
         if mean > 0 {
             let at = self.now + self.random.between((mean / 2, mean + mean / 2));
             self.schedule_world_event(at, WorldEvent::InjectFault { plan_number: self.plan_number, kind });
-        }
-    }
-
-    pub(crate) fn draw_drift(&mut self, id: u64) {
-        let max = self.plan.drift_ppm_max;
-        if max > 0 {
-            let ppm =
-                i64::try_from(self.random.below(2 * max + 1)).unwrap_or(0) - i64::try_from(max).unwrap_or(0);
-            let now = self.node_now(id);
-            self.node_mut(id).clock.set_drift(now, ppm);
-            self.fault_counts.add(fault::DRIFT, 1);
         }
     }
 

@@ -1,18 +1,17 @@
 //! A simulated node: a machine with a disk and a clock, which runs at most one process at a time.
 
 use crate::clock::NodeClock;
+use crate::completion::cancelled_completion;
 use crate::disk::{Disk, Inode};
 use crate::fault::{DiskFault, DiskFaults};
 use crate::file::PageRange;
-use crate::network::{Endpoint, Listener, Packet};
 use crate::random::Random;
+use crate::socket::{Endpoint, Listener, Packet};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use tidelog_io::{
-    AlignedBuf, Completion, ConnId, FileId, IoError, IoErrorKind, IoTag, ListenerId, OpenMode, QuietSends,
-};
+use tidelog_io::{AlignedBuf, Completion, ConnId, FileId, IoTag, ListenerId, OpenMode, QuietSends};
 
 /// When a crash happens, relative to the effect of a disk operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -319,21 +318,4 @@ impl Node {
         self.faults_at.clear();
         self.next_faults.clear();
     }
-}
-
-pub(crate) fn failed_completion(
-    tag: IoTag,
-    kind: IoErrorKind,
-    operation: &'static str,
-    subject: &str,
-    message: &str,
-) -> Completion {
-    Completion {
-        tag,
-        result: Err(IoError { kind, operation, subject: subject.to_owned(), message: message.to_owned() }),
-    }
-}
-
-pub(crate) fn cancelled_completion(tag: IoTag, reason: &str) -> Completion {
-    failed_completion(tag, IoErrorKind::Cancelled, "wait", "", reason)
 }

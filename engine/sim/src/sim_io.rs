@@ -17,12 +17,25 @@ pub struct SimIo {
     pool: BufferPool,
 }
 
-impl SimIo {
-    pub(crate) fn new(world: World, node: u64, process_id: u64, pool_idle_bytes: usize) -> SimIo {
-        let clock = world.clock(node);
-        SimIo { world, node, process_id, clock, pool: BufferPool::new(pool_idle_bytes) }
+impl World {
+    /// Boots a node, which starts a new process on the disk that the previous process left behind. Node IDs range from
+    /// 1 to 2^24 - 1.
+    ///
+    /// # Panics
+    /// If the node's previous process is still running.
+    pub fn boot(&self, id: u64) -> SimIo {
+        let (process_id, pool_bytes) = self.with_state(|s| (s.boot(id), s.config.pool_idle_bytes));
+        SimIo {
+            world: self.clone(),
+            node: id,
+            process_id,
+            clock: self.clock(id),
+            pool: BufferPool::new(pool_bytes),
+        }
     }
+}
 
+impl SimIo {
     /// Returns the id of the node.
     pub const fn node(&self) -> u64 {
         self.node

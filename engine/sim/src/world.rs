@@ -2,12 +2,11 @@
 
 use crate::config::WorldConfig;
 use crate::disk::Inode;
+use crate::event::{SimEvent, WorldEvent};
 use crate::fault::{self, DiskFault, DiskFaults, FaultPlan, NetFaults};
 use crate::file::PageRange;
-use crate::nemesis::WorldEvent;
 use crate::network::ip;
 use crate::node::{CrashPoint, WriteShape};
-use crate::sim_io::SimIo;
 use crate::state::{FrameLength, WorldState};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -17,20 +16,6 @@ use std::rc::Rc;
 use std::time::Duration;
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Clock, Monotonic};
-
-/// The next event for the driver to handle. The driver is the test code that steps the world and runs the nodes.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum SimEvent {
-    /// This node is due for a tick (one iteration of its event loop), because it has completions or its deadline has
-    /// passed. The driver runs the node's code, which polls and acts, and then sets the next deadline with
-    /// [`World::sleep_until`].
-    Tick(u64),
-    /// This node's process was ended by [`World::crash_at`] or by the nemesis of the fault plan. The driver should drop
-    /// the node's state, and may restart it with [`World::boot`] at any time.
-    Down(u64),
-    /// An alarm that was set with [`World::set_alarm`] has fired.
-    Alarm(u64),
-}
 
 /// A snapshot of a disk.
 #[derive(Clone, Debug)]
@@ -94,7 +79,7 @@ impl World {
         World { state: Rc::new(RefCell::new(WorldState::new(seed, config))) }
     }
 
-    fn with_state<T>(&self, f: impl FnOnce(&mut WorldState) -> T) -> T {
+    pub(crate) fn with_state<T>(&self, f: impl FnOnce(&mut WorldState) -> T) -> T {
         f(&mut self.state.borrow_mut())
     }
 
@@ -109,16 +94,6 @@ impl World {
     }
 
     // Nodes.
-
-    /// Boots a node, which starts a new process on the disk that the previous process left behind. Node IDs range from
-    /// 1 to 2^24 - 1.
-    ///
-    /// # Panics
-    /// If the node's previous process is still running.
-    pub fn boot(&self, id: u64) -> SimIo {
-        let (process_id, pool_bytes) = self.with_state(|s| (s.boot(id), s.config.pool_idle_bytes));
-        SimIo::new(self.clone(), id, process_id, pool_bytes)
-    }
 
     /// Whether the node's process is running.
     pub fn is_up(&self, id: u64) -> bool {

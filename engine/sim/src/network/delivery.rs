@@ -1,8 +1,8 @@
 //! The arrival of packets at a node, and the faults of connections.
 
-use super::{Packet, PacketBody};
+use crate::completion::failed_completion;
 use crate::fault;
-use crate::node::failed_completion;
+use crate::socket::{Packet, PacketBody};
 use crate::state::WorldState;
 use std::net::SocketAddr;
 use tidelog_io::{Completion, ConnId, IoErrorKind, Output};

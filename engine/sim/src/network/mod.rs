@@ -6,8 +6,10 @@
 
 mod delivery;
 
+use crate::completion::{cancelled_completion, failed_completion};
 use crate::fault;
-use crate::node::{NodeEvent, Process, cancelled_completion, failed_completion};
+use crate::node::{NodeEvent, Process};
+use crate::socket::{Endpoint, Listener, Packet, PacketBody, PendingReceive, SendAction};
 use crate::state::WorldState;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -21,92 +23,6 @@ use tidelog_types::Address;
 const FRAME_BYTES_MAX: usize = 16 << 20;
 /// The largest payload of a packet.
 const PACKET_BYTES_MAX: u64 = 64 << 10;
-
-#[derive(Debug)]
-pub(crate) struct Packet {
-    pub(crate) from: u64,
-    pub(crate) from_conn: ConnId,
-    pub(crate) to_conn: ConnId,
-    pub(crate) body: PacketBody,
-}
-
-#[derive(Debug)]
-pub(crate) enum PacketBody {
-    Syn {
-        port: u16,
-        from: SocketAddr,
-    },
-    SynAck,
-    Refused,
-    Data(Bytes),
-    /// Flow control: the receiving process has read this many bytes, so the sender's window opens by as much.
-    Credit(usize),
-    Fin,
-    Reset,
-}
-
-/// An item in the send queue of an endpoint: data, or a fault that takes effect at that point of the stream.
-#[derive(Debug)]
-enum SendAction {
-    Bytes(Bytes),
-    Delay(u64),
-    Break,
-}
-
-#[derive(Debug)]
-struct PendingReceive {
-    tag: IoTag,
-    buffer: RecvBuffer,
-}
-
-#[derive(Debug)]
-pub(crate) struct Listener {
-    pub(crate) port: u16,
-    /// Connections that are established but not yet accepted.
-    backlog: VecDeque<ConnId>,
-    /// The tags of the `Accept` operations that wait for a connection.
-    pub(crate) accepting: VecDeque<IoTag>,
-}
-
-/// One end of a connection.
-#[derive(Debug)]
-pub(crate) struct Endpoint {
-    peer_node: u64,
-    peer_conn: ConnId,
-    peer_address: SocketAddr,
-    sending: Option<(IoTag, QuietPoll)>,
-    outbox: VecDeque<SendAction>,
-    /// The bytes of a frame that has only been sent in part so far.
-    partial_frame: Vec<u8>,
-    framed: bool,
-    /// The number of sent bytes that the peer's process has not read yet.
-    unacked: usize,
-    /// The time at which the last packet arrives at the peer, so that the next packet does not overtake it.
-    last_arrival: u64,
-    inbox: VecDeque<Bytes>,
-    receiving: Option<PendingReceive>,
-    fin: bool,
-    broken: bool,
-}
-
-impl Endpoint {
-    pub(crate) fn tags(&self) -> Vec<IoTag> {
-        self.sending.iter().map(|(tag, _)| *tag).chain(self.receiving.iter().map(|r| r.tag)).collect()
-    }
-
-    /// Marks the connection as broken and fails its pending operations.
-    fn abort(&mut self, kind: IoErrorKind, message: &str) -> Vec<Completion> {
-        self.broken = true;
-        self.inbox.clear();
-        self.outbox.clear();
-        self.partial_frame = Vec::new();
-        let subject = self.peer_address.to_string();
-        let send = self.sending.take().map(|(t, _)| failed_completion(t, kind, "send", &subject, message));
-        let recv =
-            self.receiving.take().map(|r| failed_completion(r.tag, kind, "receive", &subject, message));
-        send.into_iter().chain(recv).collect()
-    }
-}
 
 /// Returns the IP address of a node.
 pub(crate) fn ip(node: u64) -> IpAddr {

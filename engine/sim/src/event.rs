@@ -1,0 +1,43 @@
+//! The events of the entire world: those that it reports to its driver, and those that it schedules for itself.
+
+/// The next event for the driver to handle. The driver is the test code that steps the world and runs the nodes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum SimEvent {
+    /// This node is due for a tick (one iteration of its event loop), because it has completions or its deadline has
+    /// passed. The driver runs the node's code, which polls and acts, and then sets the next deadline with
+    /// [`crate::World::sleep_until`].
+    Tick(u64),
+    /// This node's process was ended by [`crate::World::crash_at`] or by the nemesis of the fault plan. The driver
+    /// should drop the node's state, and may restart it with [`crate::World::boot`] at any time.
+    Down(u64),
+    /// An alarm that was set with [`crate::World::set_alarm`] has fired.
+    Alarm(u64),
+}
+
+/// A scheduled event that concerns the entire world rather than one node. Events with a `plan_number` are ignored once
+/// another fault plan has been set.
+#[derive(Clone, Debug)]
+pub(crate) enum WorldEvent {
+    /// An alarm that the driver (the test that steps the world) has set.
+    Alarm { tag: u64 },
+    /// The nemesis injects a node fault.
+    InjectFault { plan_number: u64, kind: NodeFault },
+    /// A partition ends, so its blocked links are restored.
+    Heal { plan_number: u64, links: Vec<(u64, u64)> },
+    /// Wall clocks that jumped a year ahead together are corrected.
+    UndoYearJump { nodes: Vec<u64> },
+    /// A full disk gets its capacity back.
+    RestoreCapacity { plan_number: u64, node: u64, capacity: Option<u64> },
+}
+
+/// A kind of node fault.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum NodeFault {
+    Crash,
+    Kill,
+    Partition,
+    Pause,
+    ClockJump,
+    SlowDisk,
+    FullDisk,
+}

@@ -1,0 +1,93 @@
+//! The sockets of a simulated process, and the packets that they exchange. The `network` module operates on them.
+
+use crate::completion::failed_completion;
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use tidelog_io::{Completion, ConnId, IoErrorKind, IoTag, QuietPoll, RecvBuffer};
+
+#[derive(Debug)]
+pub(crate) struct Packet {
+    pub(crate) from: u64,
+    pub(crate) from_conn: ConnId,
+    pub(crate) to_conn: ConnId,
+    pub(crate) body: PacketBody,
+}
+
+#[derive(Debug)]
+pub(crate) enum PacketBody {
+    Syn {
+        port: u16,
+        from: SocketAddr,
+    },
+    SynAck,
+    Refused,
+    Data(Bytes),
+    /// Flow control: the receiving process has read this many bytes, so the sender's window opens by as much.
+    Credit(usize),
+    Fin,
+    Reset,
+}
+
+/// An item in the send queue of an endpoint: data, or a fault that takes effect at that point of the stream.
+#[derive(Debug)]
+pub(crate) enum SendAction {
+    Bytes(Bytes),
+    Delay(u64),
+    Break,
+}
+
+#[derive(Debug)]
+pub(crate) struct PendingReceive {
+    pub(crate) tag: IoTag,
+    pub(crate) buffer: RecvBuffer,
+}
+
+#[derive(Debug)]
+pub(crate) struct Listener {
+    pub(crate) port: u16,
+    /// Connections that are established but not yet accepted.
+    pub(crate) backlog: VecDeque<ConnId>,
+    /// The tags of the `Accept` operations that wait for a connection.
+    pub(crate) accepting: VecDeque<IoTag>,
+}
+
+/// One end of a connection.
+#[derive(Debug)]
+pub(crate) struct Endpoint {
+    pub(crate) peer_node: u64,
+    pub(crate) peer_conn: ConnId,
+    pub(crate) peer_address: SocketAddr,
+    pub(crate) sending: Option<(IoTag, QuietPoll)>,
+    pub(crate) outbox: VecDeque<SendAction>,
+    /// The bytes of a frame that has only been sent in part so far.
+    pub(crate) partial_frame: Vec<u8>,
+    pub(crate) framed: bool,
+    /// The number of sent bytes that the peer's process has not read yet.
+    pub(crate) unacked: usize,
+    /// The time at which the last packet arrives at the peer, so that the next packet does not overtake it.
+    pub(crate) last_arrival: u64,
+    pub(crate) inbox: VecDeque<Bytes>,
+    pub(crate) receiving: Option<PendingReceive>,
+    pub(crate) fin: bool,
+    pub(crate) broken: bool,
+}
+
+impl Endpoint {
+    pub(crate) fn tags(&self) -> Vec<IoTag> {
+        self.sending.iter().map(|(tag, _)| *tag).chain(self.receiving.iter().map(|r| r.tag)).collect()
+    }
+
+    /// Marks the connection as broken and fails its pending operations.
+    pub(crate) fn abort(&mut self, kind: IoErrorKind, message: &str) -> Vec<Completion> {
+        self.broken = true;
+        self.inbox.clear();
+        self.outbox.clear();
+        self.partial_frame = Vec::new();
+        let subject = self.peer_address.to_string();
+        let send = self.sending.take().map(|(t, _)| failed_completion(t, kind, "send", &subject, message));
+        let recv =
+            self.receiving.take().map(|r| failed_completion(r.tag, kind, "receive", &subject, message));
+        send.into_iter().chain(recv).collect()
+    }
+}
