@@ -4,7 +4,7 @@
 //! for both.
 
 use super::key::{Key, ValueKind};
-use super::{Config, ConfigError, Environment, document};
+use super::{Config, ConfigError, Environment, load};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 use std::net::SocketAddr;
@@ -87,7 +87,7 @@ impl ConfigBuilder {
     /// Lists every problem. Positions refer to the generated text, which has one key per line.
     pub fn build(&self) -> Result<Config, ConfigError> {
         let source_name = "the builder's configuration";
-        document::parse(&self.to_toml(), source_name, Path::new(""), None, &Environment::from_process())
+        load::parse(&self.to_toml(), source_name, Path::new(""), None, &Environment::from_process())
     }
 
     fn to_toml(&self) -> String {

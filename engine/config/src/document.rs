@@ -1,48 +1,16 @@
-//! Parses and validates a configuration document. The steps are, in this order: apply the profiles, the keys and the
-//! environment variables, then check for missing keys, and finally check the constraints between keys. Diagnostics
-//! carry their position in the document.
+//! The parser of TOML documents, which are configurations or profile files. It sets the keys of a document, and
+//! collects a diagnostic for every problem, with its position in the document.
 
 use super::constraint::CONSTRAINTS;
 use super::error::{ConfigError, Diagnostic, TextPosition};
-use super::{Config, Environment, Origin, keys, profile, table};
+use super::{Config, Environment, Origin, keys, table};
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::path::Path;
-use tidelog_types::Address;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 /// Maximum number of characters of an invalid value that a diagnostic quotes.
 const VALUE_CHARS_MAX: usize = 60;
-
-/// Parses and validates `text`. The paths of profile files are relative to `dir`, and `listen` overrides `node.listen`.
-pub(super) fn parse(
-    text: &str,
-    source_name: &str,
-    dir: &Path,
-    listen: Option<Address>,
-    environment: &Environment,
-) -> Result<Config, ConfigError> {
-    let mut parser = DocumentParser::new(text, source_name, DocumentKind::Configuration);
-    let Some(root) = parser.parse_toml() else { return Err(parser.into_error()) };
-    let mut config = Config::defaults();
-    parser.apply_profiles(&mut config, root.get_ref(), dir);
-    for (name, value) in root.get_ref() {
-        if name.get_ref() != "profile" {
-            parser.apply_section(&mut config, name.get_ref(), name.span(), value);
-        }
-    }
-    for (key, diagnostic) in environment.apply(&mut config) {
-        parser.invalid_keys.extend(key);
-        parser.diagnostics.push(diagnostic);
-    }
-    parser.check_required_keys(&config, root.get_ref());
-    config.derive_defaults();
-    config.node.listen = listen.or(config.node.listen);
-    parser.check_constraints(&mut config);
-    profile::update_conflict_warnings(&mut config);
-    if parser.diagnostics.is_empty() { Ok(config) } else { Err(parser.into_error()) }
-}
 
 /// Parses the profile file `text` and sets its keys in `config`. `name` is the file's name as written in the
 /// configuration.
@@ -56,18 +24,18 @@ pub(super) fn parse_profile(config: &mut Config, text: &str, name: &str) -> Resu
             parser.apply_section(config, section.get_ref(), section.span(), value);
         }
     }
-    if parser.diagnostics.is_empty() { Ok(()) } else { Err(parser.into_error()) }
+    parser.finish()
 }
 
 /// Whether a document is a configuration or a profile file.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum DocumentKind {
+pub(super) enum DocumentKind {
     Configuration,
     Profile,
 }
 
 /// Parses one TOML document and collects its diagnostics.
-struct DocumentParser<'t> {
+pub(super) struct DocumentParser<'t> {
     text: &'t str,
     source_name: &'t str,
     kind: DocumentKind,
@@ -77,13 +45,13 @@ struct DocumentParser<'t> {
 }
 
 impl<'t> DocumentParser<'t> {
-    fn new(text: &'t str, source_name: &'t str, kind: DocumentKind) -> DocumentParser<'t> {
+    pub(super) fn new(text: &'t str, source_name: &'t str, kind: DocumentKind) -> DocumentParser<'t> {
         DocumentParser { text, source_name, kind, diagnostics: Vec::new(), invalid_keys: BTreeSet::new() }
     }
 
     /// Parses the text as TOML. Returns `None` after a syntax error, because the meaning of the document would be a
     /// guess.
-    fn parse_toml(&mut self) -> Option<Spanned<DeTable<'t>>> {
+    pub(super) fn parse_toml(&mut self) -> Option<Spanned<DeTable<'t>>> {
         let (root, errors) = DeTable::parse_recoverable(self.text);
         for error in &errors {
             self.diagnostics.push(Diagnostic {
@@ -96,7 +64,12 @@ impl<'t> DocumentParser<'t> {
         errors.is_empty().then_some(root)
     }
 
-    fn into_error(mut self) -> ConfigError {
+    /// Returns the diagnostics as an error, if there are any.
+    pub(super) fn finish(self) -> Result<(), ConfigError> {
+        if self.diagnostics.is_empty() { Ok(()) } else { Err(self.into_error()) }
+    }
+
+    pub(super) fn into_error(mut self) -> ConfigError {
         self.diagnostics.sort();
         ConfigError::Invalid { source_name: self.source_name.into(), diagnostics: self.diagnostics }
     }
@@ -110,7 +83,7 @@ impl<'t> DocumentParser<'t> {
         }
     }
 
-    fn add_diagnostic(
+    pub(super) fn add_diagnostic(
         &mut self,
         key: impl Into<String>,
         span: Range<usize>,
@@ -127,27 +100,15 @@ impl<'t> DocumentParser<'t> {
         self.diagnostics.push(Diagnostic { at, key: key.into(), value: excerpt, problem });
     }
 
-    /// Applies the profiles that the document names.
-    fn apply_profiles(&mut self, config: &mut Config, root: &DeTable<'_>, dir: &Path) {
-        let Some(value) = root.get("profile") else { return };
-        let names: Vec<(&str, Range<usize>)> = match value.get_ref() {
-            DeValue::String(name) => vec![(name, value.span())],
-            DeValue::Array(list) if list.iter().all(|v| v.get_ref().is_str()) => {
-                list.iter().map(|v| (v.get_ref().as_str().unwrap_or(""), v.span())).collect()
-            }
-            _ => {
-                let problem = "must be a list of names such as [\"nvme\", \"tuned.toml\"]".into();
-                return self.add_diagnostic("profile", value.span(), true, problem);
-            }
-        };
-        for (name, span) in names {
-            for problem in profile::apply(config, name, dir).err().unwrap_or_default() {
-                self.add_diagnostic("profile", span.clone(), true, problem);
-            }
+    /// Sets the keys that environment variables override.
+    pub(super) fn apply_environment(&mut self, config: &mut Config, environment: &Environment) {
+        for (key, diagnostic) in environment.apply(config) {
+            self.invalid_keys.extend(key);
+            self.diagnostics.push(diagnostic);
         }
     }
 
-    fn apply_section(
+    pub(super) fn apply_section(
         &mut self,
         config: &mut Config,
         section: &str,
@@ -223,7 +184,7 @@ impl<'t> DocumentParser<'t> {
     }
 
     /// Reports each missing required key, at the position of its section.
-    fn check_required_keys(&mut self, config: &Config, root: &DeTable<'_>) {
+    pub(super) fn check_required_keys(&mut self, config: &Config, root: &DeTable<'_>) {
         for key in keys().iter().filter(|k| k.is_required()) {
             if self.invalid_keys.contains(key.name) || config.origins.contains_key(key.name) {
                 continue;
@@ -245,7 +206,7 @@ impl<'t> DocumentParser<'t> {
         }
     }
 
-    fn check_constraints(&mut self, config: &mut Config) {
+    pub(super) fn check_constraints(&mut self, config: &mut Config) {
         for constraint in CONSTRAINTS {
             if constraint.keys.iter().any(|key| self.invalid_keys.contains(key)) {
                 continue;

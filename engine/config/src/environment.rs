@@ -87,7 +87,7 @@ pub(super) fn set(key: &Key, config: &mut Config, text: &str) -> Result<(), Stri
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ConfigError, document};
+    use crate::{ConfigError, load};
 
     const FILE: &str = "profile = \"laptop\"\n[node]\ndata_dir = \"d\"\n[cluster]\nname = \"c\"\npartitions = 1\n\
                         nodes = [{ id = 1, address = \"127.0.0.1:1\" }]\n";
@@ -95,7 +95,7 @@ mod tests {
     fn parse_with_env(variables: &[(&str, &str)]) -> Result<Config, ConfigError> {
         let environment =
             Environment::from_vars(variables.iter().map(|(name, value)| ((*name).into(), (*value).into())));
-        document::parse(FILE, "node.toml", "".as_ref(), None, &environment)
+        load::parse(FILE, "node.toml", "".as_ref(), None, &environment)
     }
 
     #[test]

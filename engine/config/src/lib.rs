@@ -26,6 +26,7 @@ mod document;
 mod environment;
 mod error;
 mod key;
+mod load;
 mod profile;
 mod render;
 mod table;
@@ -254,7 +255,7 @@ impl Config {
 
     fn load_file(path: &Path, listen: Option<Address>) -> Result<Config, ConfigError> {
         let (source_name, dir) = (path.display().to_string(), path.parent().unwrap_or(path));
-        document::parse(&Config::read_text(path)?, &source_name, dir, listen, &Environment::from_process())
+        load::parse(&Config::read_text(path)?, &source_name, dir, listen, &Environment::from_process())
     }
 
     fn read_text(path: &Path) -> Result<String, ConfigError> {
@@ -294,7 +295,7 @@ impl Config {
     /// # Errors
     /// If the text is invalid. The error lists every problem.
     pub fn parse(text: &str, source_name: &str) -> Result<Config, ConfigError> {
-        document::parse(text, source_name, Path::new(""), None, &Environment::default())
+        load::parse(text, source_name, Path::new(""), None, &Environment::default())
     }
 
     /// Returns the configuration of a single-node cluster with one partition, for development. The node listens on a
@@ -391,7 +392,7 @@ impl Config {
     /// # Errors
     /// As [`Config::validated`].
     pub fn with_env_overrides(&self) -> Result<Config, ConfigError> {
-        document::parse(&self.to_toml(), "configuration", Path::new(""), None, &Environment::from_process())
+        load::parse(&self.to_toml(), "configuration", Path::new(""), None, &Environment::from_process())
     }
 
     /// Validates the configuration with `node.shards = "auto"` resolved to `shards`.
