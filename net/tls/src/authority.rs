@@ -1,7 +1,7 @@
 //! A minimal certificate authority (CA) that is stored in one directory. Its keys are ECDSA on P-256, because a
 //! handshake with P-384 takes many times as long.
 
-use crate::credentials::{Files, TlsError, read, read_secret, replace_file};
+use crate::files::{Files, TlsError, read, read_secret, replace_file};
 use crate::name::CertificateName;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,

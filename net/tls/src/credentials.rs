@@ -1,46 +1,15 @@
 //! Loads the certificate, key and CA files of a node or client, and reloads them when they change.
 
 use crate::directory_secret::DirectorySecret;
+use crate::files::{Files, Pems, TlsError};
 use crate::session::TlsEndpoint;
-use std::fs::File;
-use std::io::{Read, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use tidelog_connection::{ByteLayer, LayerFactory};
 use tidelog_types::{DirectoryKey, NodeId, Principal, WallMs};
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
-const FILE_BYTES_MAX: u64 = 1 << 20;
-
-/// The paths of three PEM files.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Files {
-    /// The certificates of the trusted certificate authorities (CAs).
-    pub ca: PathBuf,
-    /// This end's certificate, followed by those of any intermediate CAs.
-    pub certificate: PathBuf,
-    /// The certificate's private key. Only the file's owner and group may have access to it.
-    pub key: PathBuf,
-}
-
-/// An error that makes a certificate, key or CA file unusable.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("cannot use {}: {reason}", .path.display())]
-#[non_exhaustive]
-pub struct TlsError {
-    /// The file.
-    pub path: PathBuf,
-    /// The cause of the error, with advice on fixing it.
-    pub reason: String,
-}
-
-impl TlsError {
-    pub(crate) fn for_file<E: ToString>(path: &Path) -> impl Fn(E) -> TlsError {
-        move |reason| TlsError { path: path.to_owned(), reason: reason.to_string() }
-    }
-}
 
 /// A certificate with its private key, and the trusted CAs.
 ///
@@ -61,9 +30,6 @@ pub struct Credentials {
     endpoint: Mutex<Arc<TlsEndpoint>>,
     directory_secret: OnceLock<Result<Arc<DirectorySecret>, TlsError>>,
 }
-
-/// The contents of [`Files`]: the CA certificates, the certificate chain and the private key.
-type Pems = [Vec<u8>; 3];
 
 impl Credentials {
     /// Loads the files of a client. The certificate's validity is not checked here, but by the nodes.
@@ -88,7 +54,7 @@ impl Credentials {
     }
 
     fn start(files: Files, node: Option<NodeId>) -> Result<Arc<Credentials>, TlsError> {
-        let pems = read_all(&files)?;
+        let pems = files.read()?;
         let endpoint = Mutex::new(Arc::new(TlsEndpoint::new(&files, &pems, node)?));
         let credentials = Arc::new(Credentials { files, node, endpoint, directory_secret: OnceLock::new() });
         let weak = Arc::downgrade(&credentials);
@@ -108,7 +74,7 @@ impl Credentials {
 
     /// Rereads the files, and switches to them if their contents differ from `in_use`.
     fn reload(&self, in_use: &mut Pems) -> Result<(), TlsError> {
-        let pems = read_all(&self.files)?;
+        let pems = self.files.read()?;
         if pems != *in_use {
             let (new, old) = (TlsEndpoint::new(&self.files, &pems, self.node)?, self.endpoint());
             if new.name != old.name {
@@ -161,43 +127,4 @@ fn reload_loop(credentials: &Weak<Credentials>, mut in_use: Pems) {
         }
         last_failure = failure;
     }
-}
-
-fn read_all(files: &Files) -> Result<Pems, TlsError> {
-    Ok([read(&files.ca)?, read(&files.certificate)?, read_secret(&files.key)?])
-}
-
-pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
-    let mut bytes = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
-        .map_err(TlsError::for_file(path))?;
-    Ok(bytes)
-}
-
-/// Reads a private key. The file may be group-readable, because a service often gets its key from root in that way.
-pub(crate) fn read_secret(path: &Path) -> Result<Vec<u8>, TlsError> {
-    let mode = path.metadata().map_err(TlsError::for_file(path))?.permissions().mode() & 0o777;
-    if mode & 0o007 != 0 {
-        let reason = format!(
-            "it is a private key, and others have access to it (mode {mode:04o}). Run chmod 600 on it"
-        );
-        return Err(TlsError::for_file(path)(reason));
-    }
-    read(path)
-}
-
-/// Writes a file atomically and durably.
-pub(crate) fn replace_file(path: &Path, content: &[u8], mode: u32) -> Result<(), TlsError> {
-    let temp_path = path.with_added_extension("new");
-    let write = || {
-        // If a stale temporary file cannot be removed, the `create_new` below reports the error.
-        drop(std::fs::remove_file(&temp_path));
-        let mut file = File::options().write(true).create_new(true).mode(mode).open(&temp_path)?;
-        file.write_all(content)?;
-        file.sync_all()?;
-        std::fs::rename(&temp_path, path)?;
-        File::open(path.with_file_name("."))?.sync_all()
-    };
-    write().map_err(TlsError::for_file(path))
 }

@@ -5,7 +5,7 @@
 //! 7.5). This binds the certificate in use to the data directory, so rotating a certificate needs no further step, and
 //! a certificate is worthless without the directory.
 
-use crate::credentials::{TlsError, read_secret, replace_file};
+use crate::files::{TlsError, read_secret, replace_file};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use std::path::Path;
 use tidelog_types::DirectoryKey;

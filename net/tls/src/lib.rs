@@ -14,6 +14,7 @@
 mod authority;
 mod credentials;
 mod directory_secret;
+mod files;
 mod name;
 mod roots;
 mod session;
@@ -21,4 +22,5 @@ mod uri_constraints;
 
 #[cfg(feature = "authority")]
 pub use authority::Authority;
-pub use credentials::{Credentials, Files, TlsError};
+pub use credentials::Credentials;
+pub use files::{Files, TlsError};

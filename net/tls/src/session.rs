@@ -3,8 +3,8 @@
 //! The session uses the buffered API of rustls. It copies a payload twice on the way out (into a TLS record, and into
 //! the send buffer), and at least three times on the way in (into the record, out of it, and into the frame buffer).
 
-use crate::credentials::{Files, TlsError};
 use crate::directory_secret::{self, DirectorySecret, PROOF_BYTES};
+use crate::files::{Files, Pems, TlsError};
 use crate::name::CertificateName;
 use crate::roots::TrustedRoots;
 use bytes::Bytes;
@@ -60,7 +60,7 @@ impl TlsEndpoint {
     /// node, and must currently be valid for both client and server authentication.
     pub(crate) fn new(
         files: &Files,
-        [ca, chain, key]: &[Vec<u8>; 3],
+        [ca, chain, key]: &Pems,
         node: Option<NodeId>,
     ) -> Result<TlsEndpoint, TlsError> {
         let provider = Arc::new(provider());
