@@ -3,7 +3,7 @@
 //! Applications that embed the engine use the crate's root instead. Nothing in this module is stable: any of it may
 //! change or be removed in any version.
 
-pub use crate::mailbox::inbox::InboxReceiver;
+pub use crate::mailbox::inbox_receiver::InboxReceiver;
 pub use crate::model::data_dir::DataDir;
 pub use crate::model::options::Options;
 pub use crate::node::Node;
@@ -24,6 +24,7 @@ pub mod adoption {
 /// The data directory.
 pub mod directory {
     pub use crate::model::data_dir::CorruptFile;
+    pub use crate::node::copy_detection::{describe_file_identity, is_same_file};
     pub use crate::node::directory_checks::*;
     pub use crate::node::dry_run::DryRun;
 }

@@ -11,11 +11,10 @@
 
 use crate::api::backend::{BackendState, Connect, EmbeddedBackend, Forwarder};
 use crate::api::local_replica::LocalReplica;
-use crate::api::opening::{OpenHook, Opening};
 use crate::api::waits::{Ended, WaitServing};
-use crate::config::Config;
 use crate::mailbox::events::Events;
-use crate::mailbox::inbox::{Inbox, InboxReceiver, inbox};
+use crate::mailbox::inbox::Inbox;
+use crate::mailbox::inbox_receiver::{InboxReceiver, inbox};
 use crate::mailbox::inboxes::Inboxes;
 use crate::mailbox::lifecycle::CatalogView;
 use crate::mailbox::node_thread;
@@ -23,9 +22,8 @@ use crate::mailbox::shared_view::SharedView;
 use crate::model::error::Error;
 use crate::model::partition_name::PartitionName;
 use crate::model::state_machine::StateMachine;
-use crate::model::transport::NoTransport;
 use crate::request::{Metrics, NodeStatus, Read, Reply, Request, ShardReport};
-use crate::runtime::{self, MakeTransport, OpenedNode, UnstartedShard};
+use crate::runtime::OpenedNode;
 use crate::shard::MachineFactory;
 use std::sync::Arc;
 use tidelog_api::backend::{Clock, SendOptions, send};
@@ -49,91 +47,6 @@ struct NodeOwner {
 }
 
 impl Engine {
-    /// Opens a single node without a network, so the configuration must list only one node. The data directory is
-    /// created if it does not exist.
-    ///
-    /// # Errors
-    /// If the configuration lists several nodes, the directory cannot be used, or the log cannot be recovered.
-    ///
-    /// # Examples
-    /// ```
-    /// # let dir = tempfile::tempdir()?;
-    /// use tidelog::{Engine, config::Config};
-    /// let engine = Engine::open(Config::single(dir.path()))?;
-    /// engine.cluster().open_log("default").wait()?.partition(0).append("two apples").wait()?;
-    /// engine.close()?;
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn open(config: Config) -> Result<Engine, Error> {
-        Engine::open_with(config, no_machines())
-    }
-
-    /// Like [`Self::open`], with a state machine on each partition for which `machines` returns one.
-    ///
-    /// # Errors
-    /// As [`Self::open`].
-    ///
-    /// # Examples
-    /// ```
-    /// # mod doc { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/doc/counter.rs")); }
-    /// # use doc::Counter;
-    /// # let dir = tempfile::tempdir()?;
-    /// use tidelog::{Engine, config::Config, machines};
-    /// let engine = Engine::open_with(Config::single(dir.path()), machines(|_| Some(Counter(0))))?;
-    /// let at = engine.cluster().open_log("default").wait()?.partition(0).append("two apples").wait()?;
-    /// assert_eq!(at.result?, "1");
-    /// # Ok::<(), Box<dyn std::error::Error>>(())
-    /// ```
-    pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Error> {
-        Engine::run_on_threads(Engine::hosted(config, machines)?)
-    }
-
-    /// Prepares a single node like [`Self::open_with`], but the application runs the shards on its own threads. Returns
-    /// a future of the engine, and the shards in order. [`Shard`](crate::hosting::Shard) has an example.
-    ///
-    /// This call blocks while it checks the configuration, and creates and locks the data directory. The shards do
-    /// everything else in their event loops. `node.cores`, `io.spin` and `io.polled` have no effect on them.
-    ///
-    /// # Errors
-    /// If the configuration lists several nodes, or the directory cannot be used. Errors during recovery are returned
-    /// by the [`Opening`].
-    pub fn hosted(
-        mut config: Config,
-        machines: MachineFactory,
-    ) -> Result<(Opening, Vec<UnstartedShard>), Error> {
-        if config.cluster.nodes.len() > 1 {
-            let reason = "[cluster] nodes lists several nodes, which need the network: open this node with tidelog_net::open";
-            return Err(Error::Config { reason: reason.into() });
-        }
-        config.node.create = true;
-        Engine::prepare(&config, Box::new(|_| Ok(Box::new(NoTransport))), machines, Box::new(|_| {}))
-    }
-
-    /// Prepares a node over a transport. The network crate calls this.
-    ///
-    /// # Errors
-    /// As [`Self::hosted`], plus the errors of the transport.
-    #[doc(hidden)]
-    pub fn prepare(
-        config: &Config,
-        transport: MakeTransport,
-        machines: MachineFactory,
-        on_open: OpenHook,
-    ) -> Result<(Opening, Vec<UnstartedShard>), Error> {
-        let (rendezvous, shards) = runtime::prepare(config, transport, machines)?;
-        Ok((Opening::new(rendezvous, on_open), shards))
-    }
-
-    /// Runs each shard of a prepared node on its own thread, and waits until the node is open.
-    ///
-    /// # Errors
-    /// The reason why the node stopped before it was open.
-    #[doc(hidden)]
-    pub fn run_on_threads((opening, shards): (Opening, Vec<UnstartedShard>)) -> Result<Engine, Error> {
-        let spawned = runtime::spawn(shards);
-        spawned.and(opening.wait_for_threads())
-    }
-
     pub(super) fn new(inboxes: Inboxes, opened: OpenedNode) -> Engine {
         Engine { owner: Arc::new(NodeOwner { shared: BackendState::new(inboxes, Clock::default()), opened }) }
     }

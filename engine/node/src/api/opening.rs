@@ -1,13 +1,103 @@
-//! [`Opening`]: a future that completes when all shards of a node are open.
+//! The constructors of [`Engine`], and [`Opening`]: a future that completes when all shards of a node are open.
 
-use crate::api::engine::Engine;
+use crate::api::engine::{Engine, no_machines};
+use crate::config::Config;
 use crate::mailbox::node_thread::assert_may_block;
 use crate::model::error::Error;
-use crate::runtime::Rendezvous;
+use crate::model::transport::NoTransport;
+use crate::runtime::{self, MakeTransport, Rendezvous, UnstartedShard};
+use crate::shard::MachineFactory;
 use atomic_waker::AtomicWaker;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
+
+impl Engine {
+    /// Opens a single node without a network, so the configuration must list only one node. The data directory is
+    /// created if it does not exist.
+    ///
+    /// # Errors
+    /// If the configuration lists several nodes, the directory cannot be used, or the log cannot be recovered.
+    ///
+    /// # Examples
+    /// ```
+    /// # let dir = tempfile::tempdir()?;
+    /// use tidelog::{Engine, config::Config};
+    /// let engine = Engine::open(Config::single(dir.path()))?;
+    /// engine.cluster().open_log("default").wait()?.partition(0).append("two apples").wait()?;
+    /// engine.close()?;
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn open(config: Config) -> Result<Engine, Error> {
+        Engine::open_with(config, no_machines())
+    }
+
+    /// Like [`Self::open`], with a state machine on each partition for which `machines` returns one.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    ///
+    /// # Examples
+    /// ```
+    /// # mod doc { include!(concat!(env!("CARGO_MANIFEST_DIR"), "/examples/doc/counter.rs")); }
+    /// # use doc::Counter;
+    /// # let dir = tempfile::tempdir()?;
+    /// use tidelog::{Engine, config::Config, machines};
+    /// let engine = Engine::open_with(Config::single(dir.path()), machines(|_| Some(Counter(0))))?;
+    /// let at = engine.cluster().open_log("default").wait()?.partition(0).append("two apples").wait()?;
+    /// assert_eq!(at.result?, "1");
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Error> {
+        Engine::run_on_threads(Engine::hosted(config, machines)?)
+    }
+
+    /// Prepares a single node like [`Self::open_with`], but the application runs the shards on its own threads. Returns
+    /// a future of the engine, and the shards in order. [`Shard`](crate::hosting::Shard) has an example.
+    ///
+    /// This call blocks while it checks the configuration, and creates and locks the data directory. The shards do
+    /// everything else in their event loops. `node.cores`, `io.spin` and `io.polled` have no effect on them.
+    ///
+    /// # Errors
+    /// If the configuration lists several nodes, or the directory cannot be used. Errors during recovery are returned
+    /// by the [`Opening`].
+    pub fn hosted(
+        mut config: Config,
+        machines: MachineFactory,
+    ) -> Result<(Opening, Vec<UnstartedShard>), Error> {
+        if config.cluster.nodes.len() > 1 {
+            let reason = "[cluster] nodes lists several nodes, which need the network: open this node with tidelog_net::open";
+            return Err(Error::Config { reason: reason.into() });
+        }
+        config.node.create = true;
+        Engine::prepare(&config, Box::new(|_| Ok(Box::new(NoTransport))), machines, Box::new(|_| {}))
+    }
+
+    /// Prepares a node over a transport. The network crate calls this.
+    ///
+    /// # Errors
+    /// As [`Self::hosted`], plus the errors of the transport.
+    #[doc(hidden)]
+    pub fn prepare(
+        config: &Config,
+        transport: MakeTransport,
+        machines: MachineFactory,
+        on_open: OpenHook,
+    ) -> Result<(Opening, Vec<UnstartedShard>), Error> {
+        let (rendezvous, shards) = runtime::prepare(config, transport, machines)?;
+        Ok((Opening::new(rendezvous, on_open), shards))
+    }
+
+    /// Runs each shard of a prepared node on its own thread, and waits until the node is open.
+    ///
+    /// # Errors
+    /// The reason why the node stopped before it was open.
+    #[doc(hidden)]
+    pub fn run_on_threads((opening, shards): (Opening, Vec<UnstartedShard>)) -> Result<Engine, Error> {
+        let spawned = runtime::spawn(shards);
+        spawned.and(opening.wait_for_threads())
+    }
+}
 
 /// A hook that finishes setting up an engine before the application receives it.
 pub type OpenHook = Box<dyn Fn(&Engine) + Send + Sync>;
@@ -29,7 +119,7 @@ struct OpeningState {
 }
 
 impl Opening {
-    pub(super) fn new(rendezvous: Arc<Rendezvous>, on_open: OpenHook) -> Opening {
+    fn new(rendezvous: Arc<Rendezvous>, on_open: OpenHook) -> Opening {
         Opening {
             shared: Arc::new(OpeningState { rendezvous, on_open, engine: OnceLock::new() }),
             waker: Arc::default(),
@@ -49,7 +139,7 @@ impl Opening {
     }
 
     /// Waits for a node whose shards run on their own threads, so any other thread may block here.
-    pub(super) fn wait_for_threads(mut self) -> Result<Engine, Error> {
+    fn wait_for_threads(mut self) -> Result<Engine, Error> {
         tidelog_io::wait_on_this_thread(None, |cx| Pin::new(&mut self).poll(cx))
             .expect("a wait without a timeout returns a value")
     }

@@ -147,7 +147,7 @@ impl Future for Ended {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mailbox::inbox::inbox;
+    use crate::mailbox::inbox_receiver::inbox;
     use std::sync::Mutex;
     use std::task::Waker;
     use tidelog_io::{BackEnd, IoOptions, open_back_end};

@@ -13,8 +13,7 @@ mod file;
 
 pub use tidelog_metadata::{DirectoryRegistration, Registration, Topology};
 
-use crate::model::bootstrap::Hello;
-use crate::model::peer_allowlist::PeerAllowlist;
+use crate::model::peer_allowlist::{KNOWN_NODES_MAX, PeerAllowlist};
 use crate::model::router;
 use std::collections::BTreeMap;
 use tidelog_consensus::JoinedNode;
@@ -22,8 +21,6 @@ use tidelog_metadata::{NodeRegistry, PartitionMap};
 use tidelog_types::limits::NODES_MAX;
 use tidelog_types::{Address, DirectoryKey, Incarnation, NodeId, PartitionId, ShardId};
 
-/// The maximum number of nodes with a registration in the address book, and of nodes that a hello lists.
-pub const KNOWN_NODES_MAX: usize = 160;
 /// The maximum number of address hints for one node. A new hint replaces the oldest.
 const HINTS_MAX: usize = 3;
 
@@ -37,8 +34,8 @@ pub struct NodeShards {
 }
 
 impl NodeShards {
-    pub(crate) fn from_hello(hello: &Hello) -> NodeShards {
-        NodeShards { shards: hello.shard_count.max(1), ports: hello.ports.clone() }
+    pub(crate) fn new(shard_count: u32, ports: Vec<u16>) -> NodeShards {
+        NodeShards { shards: shard_count.max(1), ports }
     }
 
     /// The ports of its shards; empty while they are not known.
@@ -184,11 +181,8 @@ impl AddressBook {
 
     /// Records a node's shard count and ports from its hello. A first report of a single shard does not count as a
     /// change.
-    pub fn record_shards(&mut self, hello: &Hello) -> bool {
-        let shards = NodeShards::from_hello(hello);
-        self.node_shards
-            .insert(hello.node, shards.clone())
-            .map_or(shards.shards > 1, |previous| previous != shards)
+    pub fn record_shards(&mut self, node: NodeId, shards: NodeShards) -> bool {
+        self.node_shards.insert(node, shards.clone()).map_or(shards.shards > 1, |previous| previous != shards)
     }
 
     // --- Queries -----------------------------------------------------------------------------------------
@@ -366,11 +360,9 @@ mod tests {
     fn first_hello_with_one_shard_is_not_a_change() {
         let mut addresses = AddressBook::default();
         for (node, shard_count) in [(2, 4), (3, 6), (4, 1)] {
-            let hello = Hello { node: NodeId(node), shard_count, ..Hello::default() };
-            assert_eq!(
-                (addresses.record_shards(&hello), addresses.record_shards(&hello)),
-                (shard_count > 1, false)
-            );
+            let mut record =
+                || addresses.record_shards(NodeId(node), NodeShards::new(shard_count, Vec::new()));
+            assert_eq!((record(), record()), (shard_count > 1, false));
         }
     }
 

@@ -18,7 +18,7 @@
 //! bootstrapped never campaigns against the others, and a node with a wiped directory is recognised by its new
 //! incarnation.
 
-use crate::model::address_book::{AddressBook, DirectoryRegistration, Registration};
+use crate::model::address_book::{AddressBook, DirectoryRegistration, NodeShards, Registration};
 use crate::model::wal_epochs::{Contradiction, WalEpoch};
 use tidelog_metadata::channels_per_shard;
 use tidelog_types::limits::{CHANNELS_MAX, NODES_MAX};
@@ -303,6 +303,11 @@ fn check_compatible(local: &Hello, peer: &Hello) -> Result<(), HelloRejected> {
 }
 
 impl Hello {
+    /// The node's shard count and ports, for the address book.
+    pub fn shards(&self) -> NodeShards {
+        NodeShards::new(self.shard_count, self.ports.clone())
+    }
+
     /// The host that the node has registered, or an empty string.
     pub(crate) fn host(&self) -> &str {
         self.registration.as_ref().map_or("", |registration| &registration.topology.host)

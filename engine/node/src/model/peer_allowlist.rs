@@ -5,11 +5,12 @@
 //! the core's latest state, so it persists the list, and accepts a newer list from the hello of any node that is on its
 //! current list.
 
-use super::address_book::KNOWN_NODES_MAX;
-use super::bootstrap::BootstrapRecord;
 use std::collections::BTreeMap;
 use tidelog_metadata::PartitionMap;
 use tidelog_types::{DirectoryKey, Incarnation, NodeId};
+
+/// The maximum number of nodes in the allowlist, in the address book, and in the list that a hello carries.
+pub const KNOWN_NODES_MAX: usize = 160;
 
 type Members = BTreeMap<NodeId, (Incarnation, Option<DirectoryKey>)>;
 
@@ -27,8 +28,11 @@ pub struct PeerAllowlist {
 }
 
 impl PeerAllowlist {
-    pub(crate) fn from_map(map: &PartitionMap, cluster: &BootstrapRecord) -> PeerAllowlist {
-        let initial = cluster.members.iter().map(|member| (member.node, (member.incarnation, None)));
+    pub(crate) fn from_map(
+        map: &PartitionMap,
+        initial_members: impl Iterator<Item = (NodeId, Incarnation)>,
+    ) -> PeerAllowlist {
+        let initial = initial_members.map(|(node, incarnation)| (node, (incarnation, None)));
         let registered = map.registry().iter().map(|(node, it)| (node, (it.incarnation, it.key)));
         let members = initial.chain(registered).filter(|(node, _)| !map.has_left(*node)).collect();
         PeerAllowlist { version: map.version(), access_version: map.access().version(), members }

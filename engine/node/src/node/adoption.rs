@@ -9,7 +9,7 @@
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::identity::{Identity, LoadedIdentity};
-use crate::node::directory_checks::is_same_file;
+use crate::node::copy_detection::is_same_file;
 use std::path::Path;
 use tidelog_io::{FileIdentity, Foreground, Io};
 use tidelog_types::ShardId;

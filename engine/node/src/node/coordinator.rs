@@ -6,7 +6,7 @@
 
 use super::directory_checks;
 use super::shard_identity::ShardIdentity;
-use crate::mailbox::inbox::InboxReceiver;
+use crate::mailbox::inbox_receiver::InboxReceiver;
 use crate::mailbox::lifecycle::{Lifecycle, ServingStatus};
 use crate::mailbox::shared_view::SharedView;
 use crate::model::address_book::AddressBook;
@@ -160,7 +160,7 @@ impl Coordinator {
             ShardEvent::Hello { hello, dialled, admitted } => {
                 // The other shards connect to a node only once its shards are known.
                 let is_new = self.shared_view.is_some() && self.addresses.shards(hello.node).is_none();
-                if self.addresses.record_shards(&hello) || is_new {
+                if self.addresses.record_shards(hello.node, hello.shards()) || is_new {
                     self.publish_addresses(io, shard);
                 }
                 self.on_hello(io, shard, hello, dialled, admitted)?;
@@ -198,8 +198,10 @@ impl Coordinator {
                 let cluster =
                     shard.network.directory_key().and(self.shard_identity.identity.bootstrapped.as_ref());
                 let changed = self.addresses.update_from_map(&map)
-                    | cluster
-                        .is_some_and(|it| self.addresses.update_allowlist(PeerAllowlist::from_map(&map, it)));
+                    | cluster.is_some_and(|cluster| {
+                        let members = cluster.members.iter().map(|member| (member.node, member.incarnation));
+                        self.addresses.update_allowlist(PeerAllowlist::from_map(&map, members))
+                    });
                 self.publish(shard, |view| view.map = Some(map));
                 if changed {
                     self.publish_addresses(io, shard);

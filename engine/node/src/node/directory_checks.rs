@@ -1,15 +1,15 @@
 //! Creating and opening the [`DataDir`] of a node.
 //!
-//! Opening the directory checks that it belongs to this node and is not a copy, which is detected by comparing the
-//! inode and creation time of the identity file with the values recorded in it. A directory that fails a check is
+//! Opening the directory checks that it belongs to this node and is not a copy. A directory that fails a check is
 //! rejected and left unchanged.
 
+use super::copy_detection::check_not_copied;
 use super::shard_identity::ShardIdentity;
 use crate::config::Config;
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::feature_level::INITIAL_LEVEL;
-use crate::model::identity::{CopyCorruption, Identity, IdentityFile, LoadedIdentity, file_name};
+use crate::model::identity::{CopyCorruption, Identity, IdentityFile, LoadedIdentity};
 use crate::model::options::Options;
 use std::path::Path;
 use tidelog_io::{BackEnd, FileIdentity, Foreground, Io, IoErrorKind, IoOptions, Op, Output, open_back_end};
@@ -194,28 +194,6 @@ fn reject<T>(options: &Options, reason: String) -> Result<T, Error> {
     Err(options.data_dir.rejection(reason))
 }
 
-/// Whether a recorded file identity and the current one may refer to the same file. If either has no creation time,
-/// only the inodes are compared.
-pub fn is_same_file(recorded: FileIdentity, current: FileIdentity) -> bool {
-    recorded.inode == current.inode
-        && recorded.created_ns.zip(current.created_ns).is_none_or(|(recorded, current)| recorded == current)
-}
-
-/// Formats an inode and creation time for a message.
-pub fn describe_file_identity(file_identity: FileIdentity) -> String {
-    match file_identity.created_ns {
-        Some(created_ns) => {
-            format!(
-                "inode {}, made at {}.{:09}",
-                file_identity.inode,
-                created_ns / 1_000_000_000,
-                created_ns % 1_000_000_000
-            )
-        }
-        None => format!("inode {}", file_identity.inode),
-    }
-}
-
 /// Checks that the identity file is the original. A copy has a different inode or creation time, and is missing
 /// whatever the original has acknowledged since the copy was made.
 fn check_file_identity(
@@ -231,30 +209,6 @@ fn check_file_identity(
         return Ok(());
     }
     check_not_copied(identity, file_identity, options, ShardId(0))
-}
-
-/// Checks that one shard's identity file is not a copy. Unlike `check_file_identity`, it logs no warning if the check
-/// is disabled.
-pub(super) fn check_not_copied(
-    identity: &Identity,
-    file_identity: FileIdentity,
-    options: &Options,
-    shard: ShardId,
-) -> Result<(), Error> {
-    match identity.file_identity {
-        Some(recorded) if options.reject_copied_dir && !is_same_file(recorded, file_identity) => reject(
-            options,
-            format!(
-                "it was copied or restored: its file `{}` was written at {}, and is at {} now. A copy lacks the records that node {} has confirmed since the copy was made, so the node does not start on it: use the original. If the directory was moved and the original is gone for good, run `tidelog node adopt {}`",
-                file_name(shard),
-                describe_file_identity(recorded),
-                describe_file_identity(file_identity),
-                identity.node,
-                options.data_dir.path().display()
-            ),
-        ),
-        _ => Ok(()),
-    }
 }
 
 /// Rewrites the identity file with two intact copies and its new inode, in the same way as for any other change.

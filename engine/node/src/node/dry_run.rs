@@ -4,7 +4,8 @@
 //! the same functions that startup calls. It omits the checks that need more than the directory: whether the
 //! configuration matches, and whether the application's state machines accept their states.
 
-use super::directory_checks::{check_feature_level, check_not_copied};
+use super::copy_detection::check_not_copied;
+use super::directory_checks::check_feature_level;
 use super::shard_identity::ShardIdentity;
 use crate::config::Config;
 use crate::model::data_dir::{CorruptFile, DataDir};

@@ -9,12 +9,13 @@
 
 pub(crate) mod adoption;
 mod coordinator;
+pub(crate) mod copy_detection;
 pub(crate) mod directory_checks;
 pub(crate) mod dry_run;
 mod shard_identity;
 mod subscriber;
 
-use crate::mailbox::inbox::InboxReceiver;
+use crate::mailbox::inbox_receiver::InboxReceiver;
 use crate::model::bootstrap::Hello;
 use crate::model::error::Error;
 use crate::model::identity::Identity;

@@ -8,7 +8,7 @@ use crate::model::error::Error;
 use crate::model::identity::{Identity, LoadedIdentity, file_name};
 use crate::model::options::Options;
 use crate::model::wal_epochs;
-use crate::node::directory_checks::check_not_copied;
+use crate::node::copy_detection::check_not_copied;
 use crate::shard::Shard;
 use tidelog_io::{Foreground, Io, IoErrorKind};
 use tidelog_types::ShardId;

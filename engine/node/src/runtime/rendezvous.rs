@@ -4,7 +4,8 @@
 //! No shard starts or joins another shard, so their hosts may run them in any order. The last shard to exit releases
 //! the data directory and then publishes the node's outcome.
 
-use crate::mailbox::inbox::{Inbox, InboxReceiver, inbox};
+use crate::mailbox::inbox::Inbox;
+use crate::mailbox::inbox_receiver::{InboxReceiver, inbox};
 use crate::mailbox::inboxes::Inboxes;
 use crate::mailbox::lifecycle::Lifecycle;
 use crate::mailbox::shared_view::SharedView;

@@ -6,7 +6,7 @@ use crate::mailbox::lifecycle::panic_message;
 use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::node::Node;
-use crate::shard::lifecycle::recovery;
+use crate::shard::recovery;
 use crate::shard::{MachineFactory, TickOutcome};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

@@ -2,11 +2,11 @@
 //! and executes the control plane's decisions. It never calls back into the shard. Commands for the consistent core are
 //! left in [`ControlPlane::commands`], from where the shard routes them.
 
-use super::lifecycle::open_wal::split;
-use super::lifecycle::state::WalState;
-use super::lifecycle::stop::StopState;
 use super::network::Network;
 use super::replicas::Replicas;
+use super::stop::StopState;
+use super::wal_state::WalState;
+use super::wal_state::split;
 use crate::control::{
     AdmissionAction, BalancerView, ClusterNodes, ControlActions, ControlPlane, CoreView, MemberChange,
     ReplicaSet, ReplicaSizes, ReplicaView, check_members, placement_nodes,

@@ -3,8 +3,8 @@
 //! It feeds the disk monitor and the space monitor, and passes their findings on to the [`WalState`], the replicas and
 //! the event subscribers.
 
-use super::lifecycle::open_wal::OpenWal;
-use super::lifecycle::state::WalState;
+use super::open_wal::OpenWal;
+use super::wal_state::WalState;
 use crate::mailbox::events::EventHub;
 use crate::model::options::Options;
 use crate::model::space::SpaceRequirement;

@@ -7,11 +7,11 @@
 //! `Shard::unfinished_work`, and then runs in every tick.
 
 use super::disk_watch::SPACE_QUERY_ID;
-use super::lifecycle::open_wal::split;
-use super::lifecycle::state::WalState;
-use super::lifecycle::stop::StopState;
 use super::requests::siblings::Siblings;
 use super::status::monitor::AlarmInputs;
+use super::stop::StopState;
+use super::wal_state::WalState;
+use super::wal_state::split;
 use super::{Shard, newest_timestamp};
 use crate::model::error::Error;
 use crate::model::transport::{ClientRef, TransportEvent};

@@ -9,10 +9,15 @@
 //! |---|---|
 //! | `housekeeping` | the steps of a tick that appends do not need |
 //! | `scheduler` | decides which ticks run the housekeeping |
-//! | `requests` | the path of a request to its replica: routing, rejections, admin requests, the `WriteQueue` |
-//! | `replicas` | the replicas and their pending work; buffered messages; removed replicas |
-//! | `replica_manager` | starts and removes replicas: the catalog of logs, creation metadata, state machines |
-//! | `lifecycle` | the states of the WAL: open, recovery and failure; graceful shutdown |
+//! | `requests` | the path of a request to its replica: routing, rejections, admin requests |
+//! | `replicas` | the replicas and their pending work: the `WriteQueue`, buffered messages, removed replicas |
+//! | `replica_manager` | starts and removes replicas and their state machines |
+//! | `catalog` | the shard's progress through the catalog of logs |
+//! | `open_wal` | an open WAL, and everything that exists only with it |
+//! | `wal_state` | the states of the WAL |
+//! | `lifecycle` | the transitions between these states |
+//! | `recovery` | builds the state of each partition from the records of the WAL |
+//! | `stop` | the phases of a graceful shutdown |
 //! | `status` | reports for operators: the status, counters, alarms |
 //! | `network` | the transport, the connected peers and their addresses |
 //! | `disk_watch` | disk stalls and free space |
@@ -25,38 +30,44 @@
 //! the node reopens the WAL from disk. The replicas then restart as followers (R12). The third failure within ten
 //! minutes stops the node. Running out of space does not count as a failure.
 
+mod catalog;
 mod control;
 mod disk_watch;
 pub(crate) mod files;
 mod housekeeping;
-pub(crate) mod lifecycle;
+mod lifecycle;
 mod network;
+mod open_wal;
+pub(crate) mod recovery;
 pub(crate) mod replica_manager;
 mod replicas;
 mod requests;
 mod scheduler;
 mod status;
+mod stop;
 #[cfg(test)]
 mod testing;
 #[cfg(test)]
 mod tests;
+mod wal_state;
 
 use control::ControlHost;
 use disk_watch::DiskWatch;
-use lifecycle::open_wal::{OpenWal, split};
-use lifecycle::state::WalState;
-use lifecycle::stop::StopState;
 use network::Network;
+use open_wal::OpenWal;
 use replica_manager::ReplicaManager;
 use replica_manager::state_machines::StateMachines;
 use replicas::{ReplicaChange, Replicas};
 use requests::siblings::{NodeRequest, Siblings};
 use scheduler::Scheduler;
 use status::StatusView;
+use stop::StopState;
+use wal_state::WalState;
+use wal_state::split;
 
 use crate::config::Switch;
 use crate::control::ControlPlane;
-use crate::mailbox::inbox::InboxReceiver;
+use crate::mailbox::inbox_receiver::InboxReceiver;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::mailbox::watermarks::Leadership;
 use crate::model::address_book::AddressBook;

@@ -6,7 +6,8 @@ mod results;
 
 use super::files;
 use crate::config::Config;
-use crate::mailbox::inbox::{Inbox, inbox};
+use crate::mailbox::inbox::Inbox;
+use crate::mailbox::inbox_receiver::inbox;
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::options::Options;

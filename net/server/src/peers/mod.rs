@@ -334,7 +334,7 @@ impl PeerNetwork {
                 .hello
                 .iter()
                 .filter(|_| channel.is_live)
-                .for_each(|hello| _ = self.addresses.record_shards(hello));
+                .for_each(|hello| _ = self.addresses.record_shards(hello.node, hello.shards()));
         }
         let now = io.clock().now;
         let mut desired_peers: BTreeMap<PeerEndpoint, Vec<Address>> =
@@ -421,7 +421,7 @@ impl PeerNetwork {
 
     /// Records a peer node's shard count and ports from its hello.
     fn record_host(&mut self, cx: &mut NetContext<'_>, hello: &Hello) {
-        if self.addresses.record_shards(hello) {
+        if self.addresses.record_shards(hello.node, hello.shards()) {
             let addresses = self.addresses.clone();
             self.set_addresses(cx.io, cx.connections, &addresses);
         }

@@ -1,8 +1,8 @@
 //! The hello, which is the first frame between peers. It carries a node's identity, process nonce and settings.
 
 use tidelog::config::SHARDS_MAX;
-use tidelog::internal::address_book::KNOWN_NODES_MAX;
 use tidelog::internal::bootstrap::{BootstrapRecord, Hello};
+use tidelog::internal::peer_allowlist::KNOWN_NODES_MAX;
 use tidelog::internal::peer_allowlist::PeerAllowlist;
 use tidelog::internal::wal_epochs::EPOCH_HISTORY_MAX;
 use tidelog_protocol::frame::{FrameHeader, FrameKind, WireError, put_frame};

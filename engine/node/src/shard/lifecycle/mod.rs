@@ -1,23 +1,17 @@
 //! The lifecycle of a shard's WAL: opening it, starting the replicas, draining it after a failure, and closing it.
 
-pub(super) mod open_wal;
-pub(crate) mod recovery;
-pub(super) mod state;
-pub(super) mod stop;
 mod teardown;
 
+use super::recovery::{self, OpenedWal};
+use super::wal_state::WalState;
 use super::{CLOSE_TIMEOUT, Shard};
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::identity::Identity;
-use crate::model::options::Options;
 use crate::request::UnavailableReason;
-use crate::shard::lifecycle::recovery::{InitialPlacement, ReplayCollector};
-use state::WalState;
 use std::sync::Arc;
 use teardown::Teardown;
 use tidelog_io::{Completion, Io, IoClass, IoErrorKind, Wait};
-use tidelog_types::Incarnation;
-use tidelog_wal::{OpenError, RecoveryReport, Wal, WalEvent};
+use tidelog_wal::{OpenError, WalEvent};
 
 /// Whether opening the WAL failed for lack of space.
 fn is_out_of_space(error: &OpenError) -> bool {
@@ -25,60 +19,6 @@ fn is_out_of_space(error: &OpenError) -> bool {
         OpenError::NoSpace { .. } => true,
         OpenError::Io(error) => error.kind == IoErrorKind::NoSpace,
         _ => false,
-    }
-}
-
-/// An open WAL whose replicas have not started yet.
-pub(crate) struct OpenedWal {
-    pub(super) wal: Wal,
-    pub(super) replayed: ReplayCollector,
-    pub(super) initial_placement: InitialPlacement,
-    pub(super) cluster_tag: u32,
-    epoch: u64,
-    last_recovered_batch: (u64, u64),
-    /// The incarnation of the data directory if the node joined after the bootstrap, otherwise 0.
-    pub(super) incarnation: Incarnation,
-}
-
-impl OpenedWal {
-    /// Opens and replays the WAL. Unrelated I/O completions that arrive meanwhile are added to `other_completions`.
-    pub(super) fn open(
-        io: &mut dyn Io,
-        options: &Options,
-        identity: &Identity,
-        other_completions: &mut Vec<Completion>,
-    ) -> Result<(OpenedWal, RecoveryReport), OpenError> {
-        let bootstrapped =
-            identity.bootstrapped.as_ref().expect("the WAL is opened once the cluster is bootstrapped");
-        let initial_placement = InitialPlacement::new(bootstrapped);
-        let mut replayed = ReplayCollector::new(options.node);
-        let options = recovery::wal_options(options, identity, bootstrapped);
-        let (wal, report) = Wal::open_collecting_completions(io, options, &mut replayed, other_completions)?;
-        let (cluster_tag, epoch, last_recovered_batch) =
-            (bootstrapped.cluster.tag(), report.epoch, report.last_recovered_batch);
-        let incarnation = if identity.joined { identity.incarnation } else { Incarnation(0) };
-        Ok((
-            OpenedWal {
-                wal,
-                replayed,
-                initial_placement,
-                cluster_tag,
-                epoch,
-                last_recovered_batch,
-                incarnation,
-            },
-            report,
-        ))
-    }
-
-    /// The WAL epoch that began when the WAL was opened.
-    pub(crate) fn epoch(&self) -> u32 {
-        u32::try_from(self.epoch).unwrap_or(u32::MAX)
-    }
-
-    /// The previous WAL epoch, and the last batch that was recovered from it.
-    pub(crate) fn last_recovered_batch(&self) -> (u64, u64) {
-        self.last_recovered_batch
     }
 }
 

@@ -3,16 +3,17 @@
 //! Every waiting request gets a response, and the state machines are retained. Nothing in this module waits for the
 //! disk.
 
-use super::open_wal::{OpenWal, split};
-use super::state::{Draining, WalState};
 use crate::mailbox::events::{Event, EventHub};
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::request::{RequestError, UnavailableReason};
 use crate::shard::disk_watch::DiskWatch;
 use crate::shard::network::Network;
+use crate::shard::open_wal::OpenWal;
 use crate::shard::replica_manager::state_machines::StateMachines;
 use crate::shard::status::meter::Meter;
+use crate::shard::wal_state::split;
+use crate::shard::wal_state::{Draining, WalState};
 use crate::snapshot::Snapshots;
 use std::path::Path;
 use tidelog_io::{Io, IoErrorKind};

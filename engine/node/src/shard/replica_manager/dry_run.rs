@@ -1,6 +1,5 @@
 //! The part of a [dry run](crate::internal::directory::DryRun) that rebuilds a shard's replicas from its WAL and snapshots.
 
-use super::origins::PartitionOrigin;
 use super::replica_builder::apply_snapshot_meta;
 use crate::model::data_dir::CorruptFile;
 use crate::model::error::Error;
@@ -8,7 +7,8 @@ use crate::model::identity::Identity;
 use crate::model::options::Options;
 use crate::model::snapshot_format::SnapshotHeader;
 use crate::replica::snapshot_files as files;
-use crate::shard::lifecycle::recovery::{InitialPlacement, ReplayCollector, replica_config, wal_options};
+use crate::shard::recovery::origins::{InitialPlacement, PartitionOrigin};
+use crate::shard::recovery::{ReplayCollector, replica_config, wal_options};
 use tidelog_consensus::Replica;
 use tidelog_io::{Foreground, Io};
 use tidelog_types::Index;

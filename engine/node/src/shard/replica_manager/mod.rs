@@ -1,26 +1,24 @@
 //! [`ReplicaManager`] starts and removes a shard's replicas: when the WAL is opened, when the catalog of logs changes
-//! ([`self::catalog`]), and when the membership of a partition changes ([`super::replicas::members`]).
+//! ([`super::catalog`]), and when the membership of a partition changes ([`super::replicas::members`]).
 //!
 //! A replica can only start if the shard has the partition's *origin*, which is its creation metadata: its name and its
 //! initial replicas. A replica whose origin the WAL has lost is *dormant* until the catalog supplies the origin again.
 
-pub(super) mod catalog;
 pub(crate) mod dry_run;
-pub(super) mod origins;
 pub(super) mod replica_builder;
 pub(super) mod state_machines;
 
-use super::lifecycle::OpenedWal;
-use super::lifecycle::open_wal::OpenWal;
+use super::catalog::{CatalogFollower, CatalogMark, CatalogStep, Presence};
 use super::network::Network;
+use super::open_wal::OpenWal;
+use super::recovery::OpenedWal;
+use super::recovery::origins::PartitionOrigin;
 use super::replicas::Replicas;
 use crate::mailbox::lifecycle::Lifecycle;
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::replica::PartitionReplica;
-use catalog::{CatalogFollower, CatalogMark, CatalogStep, Presence};
-use origins::PartitionOrigin;
 use replica_builder::ReplicaBuilder;
 use state_machines::StateMachines;
 use std::collections::BTreeSet;
@@ -405,7 +403,7 @@ mod tests {
         let (clock, mut network) = (io.clock(), Network::new(&options, Box::new(NoTransport)));
         let mut open = manager.start(&mut io, clock, opened, false, &mut Vec::new()).unwrap();
         assert!(open.replicas.partitions.get(PartitionId::CORE).is_some());
-        let (id, [_, live, after]) = catalog::tests::history();
+        let (id, [_, live, after]) = crate::shard::catalog::tests::history();
         for (map, is_stopping, has_replica) in
             [(&live, true, false), (&live, false, true), (&after, false, false)]
         {

@@ -1,14 +1,14 @@
 //! Builds a replica from its partition's origin (creation metadata), its recovered state, its state machine and its
 //! snapshot.
 
-use super::origins::PartitionOrigin;
 use super::state_machines::StateMachines;
 use crate::mailbox::replica_table::ReplicaTable;
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::options::Options;
 use crate::model::snapshot_format::SnapshotHeader;
 use crate::replica::{Machine, PartitionReplica, snapshot_files as files};
-use crate::shard::lifecycle::recovery::{describe_corruption, is_suspect, replica_config};
+use crate::shard::recovery::origins::PartitionOrigin;
+use crate::shard::recovery::{describe_corruption, is_suspect, replica_config};
 use std::path::Path;
 use tidelog_consensus::{Observation, Replica, RestoredState, SnapshotMeta};
 use tidelog_io::{Completion, Foreground, Io};

@@ -11,11 +11,11 @@ pub(super) mod early_messages;
 pub(super) mod members;
 pub(super) mod peer_backlog;
 pub(super) mod retained_logs;
+pub(super) mod write_queue;
 
 use super::DISK_FULL;
-use super::replica_manager::catalog::Presence;
-use super::replica_manager::origins::{Origins, PartitionOrigin};
-use super::requests::write_queue::{HoldReason, WriteQueue};
+use super::catalog::Presence;
+use super::recovery::origins::{Origins, PartitionOrigin};
 use crate::mailbox::events::{Event, EventHub};
 use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::mailbox::watermarks::Leadership;
@@ -42,6 +42,7 @@ use tidelog_types::{
     AppendOptions, Clock, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, Ticket,
 };
 use tidelog_wal::{ReadError, ReadId, RecordRange, Wal, WalError, WalEvent};
+use write_queue::{HoldReason, WriteQueue};
 
 /// The maximum number of a shard's replicas that campaign at once. Without this limit, thousands of simultaneous
 /// elections would exceed their timeouts and start over.

@@ -10,8 +10,8 @@ use crate::request::{
 };
 use crate::shard::control::ControlHost;
 use crate::shard::files::steady_clock::SteadyClock;
-use crate::shard::lifecycle::open_wal::split;
 use crate::shard::scheduler::Scheduler;
+use crate::shard::wal_state::split;
 use bytes::Bytes;
 use std::sync::Arc;
 use tidelog_io::Io;
@@ -198,8 +198,8 @@ impl AdminHandler<'_> {
 mod tests {
     use super::*;
     use crate::model::transport::NoTransport;
-    use crate::shard::lifecycle::{state::WalState, stop::StopState};
     use crate::shard::{network::Network, testing::sim_node};
+    use crate::shard::{stop::StopState, wal_state::WalState};
 
     #[test]
     fn status_is_delegated_and_admin_request_needs_all_shards() {

@@ -3,7 +3,7 @@
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::transport::{ClientRef, ClientTransport};
 use crate::request::{RequestError, UnavailableReason};
-use crate::shard::lifecycle::open_wal::OpenWal;
+use crate::shard::open_wal::OpenWal;
 use std::cell::RefCell;
 
 impl OpenWal {

@@ -5,7 +5,6 @@ pub(super) mod cancel;
 pub(super) mod rejections;
 mod router;
 pub(super) mod siblings;
-pub(super) mod write_queue;
 
 use super::Shard;
 use super::replicas::Replicas;

@@ -1,6 +1,5 @@
 //! [`Rejections`] decides why a request cannot be passed to a replica, and which node the sender should try instead.
 
-use super::write_queue::HoldReason;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::address_book::AddressBook;
 use crate::model::transport::PeerShard;
@@ -10,8 +9,9 @@ use crate::request::{
     Admin, ConsistencyLevel, InvalidReason, Operation, Read, Request, RequestError, UnavailableReason, Write,
 };
 use crate::shard::DISK_FULL;
-use crate::shard::lifecycle::open_wal::OpenWal;
-use crate::shard::lifecycle::state::WalState;
+use crate::shard::open_wal::OpenWal;
+use crate::shard::replicas::write_queue::HoldReason;
+use crate::shard::wal_state::WalState;
 use std::collections::BTreeSet;
 use tidelog_metadata::{Command, PartitionLifecycle};
 use tidelog_types::{NodeId, PartitionId};

@@ -10,10 +10,10 @@ use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
 use crate::model::options::Options;
 use crate::model::view::NodeView;
 use crate::request::{Request, RequestError};
-use crate::shard::lifecycle::open_wal::split;
-use crate::shard::lifecycle::state::WalState;
-use crate::shard::lifecycle::stop::StopState;
 use crate::shard::network::Network;
+use crate::shard::stop::StopState;
+use crate::shard::wal_state::WalState;
+use crate::shard::wal_state::split;
 use tidelog_io::Io;
 use tidelog_types::{Clock, PartitionId, ShardId};
 

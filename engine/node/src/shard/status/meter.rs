@@ -3,7 +3,7 @@
 use crate::replica::ReplicaMetrics;
 use crate::request::{Histogram, Metrics, ShardReport, Storage};
 use crate::shard::disk_watch::DiskWatch;
-use crate::shard::lifecycle::open_wal::OpenWal;
+use crate::shard::open_wal::OpenWal;
 use std::time::Duration;
 use tidelog_consensus::Role;
 use tidelog_types::{Monotonic, filled};

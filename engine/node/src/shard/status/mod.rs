@@ -6,9 +6,9 @@ pub(super) mod replica_scan;
 
 use super::disk_watch::DiskWatch;
 use super::files::steady_clock::SteadyClock;
-use super::lifecycle::state::WalState;
 use super::network::Network;
 use super::requests::siblings::Siblings;
+use super::wal_state::WalState;
 use crate::control::ControlPlane;
 use crate::model::options::Options;
 use crate::model::space::SpaceRequirement;

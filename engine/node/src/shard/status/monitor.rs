@@ -12,7 +12,7 @@ use crate::model::options::Options;
 use crate::model::space::format_rounded_size;
 use crate::request::{Alarm, AlarmKind, ShardReport, WaitStatus};
 use crate::shard::files::steady_clock::SteadyClock;
-use crate::shard::lifecycle::open_wal::OpenWal;
+use crate::shard::open_wal::OpenWal;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;

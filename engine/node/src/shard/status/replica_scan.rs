@@ -7,7 +7,7 @@ use crate::control::ReplicaSizes;
 use crate::replica::{PartitionReplica, waits};
 use crate::request::{PeerReport, ReplicaCounts};
 use crate::services::Liveness;
-use crate::shard::lifecycle::open_wal::OpenWal;
+use crate::shard::open_wal::OpenWal;
 use std::time::Duration;
 use tidelog_consensus::{DiskHealth, Peer, Replica};
 use tidelog_metadata::{ITEMS_MAX, PartitionMap, should_report_size};

@@ -4,7 +4,7 @@ use super::logs::create;
 use super::{MIB, append_request};
 use crate::request::{Reply, Request, Start};
 use crate::shard::TickOutcome;
-use crate::shard::lifecycle::recovery::ReplayCollector;
+use crate::shard::recovery::ReplayCollector;
 use crate::shard::replicas::Replicas;
 use crate::snapshot::tests::{P, Process, default_retention, options, read};
 use std::time::Duration;

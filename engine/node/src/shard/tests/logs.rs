@@ -142,7 +142,7 @@ fn deleted_bootstrap_log_is_not_recreated() {
     delete(&mut process, P).unwrap();
     process.crash(&world);
     let mut io = world.boot(1);
-    let (_inbox, commands) = crate::mailbox::inbox::inbox(1, io.waker(), Default::default());
+    let (_inbox, commands) = crate::mailbox::inbox_receiver::inbox(1, io.waker(), Default::default());
     let transport = Box::new(crate::model::transport::NoTransport);
     let node = crate::node::Node::open(
         &mut io,

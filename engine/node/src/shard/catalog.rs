@@ -20,9 +20,9 @@ use tidelog_types::{Generation, Incarnation, Index, NodeId, PartitionId, Positio
 
 /// The durable part of a shard's progress.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(in crate::shard) struct CatalogMark {
+pub(super) struct CatalogMark {
     /// The version of the catalog.
-    pub(in crate::shard) version: u64,
+    pub(super) version: u64,
 }
 
 impl From<Position> for CatalogMark {
@@ -39,7 +39,7 @@ impl From<CatalogMark> for Position {
 
 /// The next action that the shard must take to catch up with the catalog.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::shard) enum CatalogStep {
+pub(super) enum CatalogStep {
     /// Starts an initial replica.
     Start(PartitionId),
     /// Stores a partition's origin (creation metadata) that the WAL has lost or that has changed, and starts the
@@ -53,7 +53,7 @@ pub(in crate::shard) enum CatalogStep {
 
 /// What a shard holds of a partition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::shard) enum Presence {
+pub(super) enum Presence {
     /// The partition belongs to another shard of the node.
     OtherShard,
     Absent,
@@ -64,7 +64,7 @@ pub(in crate::shard) enum Presence {
 
 /// Tracks how far one open WAL has followed the catalog.
 #[derive(Debug)]
-pub(in crate::shard) struct CatalogFollower {
+pub(super) struct CatalogFollower {
     local_node: (NodeId, Incarnation),
     /// The newest mark that was appended to the WAL.
     mark: CatalogMark,
@@ -78,7 +78,7 @@ pub(in crate::shard) struct CatalogFollower {
 impl CatalogFollower {
     /// `local_node` is this node and the incarnation of its data directory. `found_partitions` holds the partitions for
     /// which the shard has any state.
-    pub(in crate::shard) fn new(
+    pub(super) fn new(
         local_node: (NodeId, Incarnation),
         mark: CatalogMark,
         found_partitions: BTreeSet<PartitionId>,
@@ -87,23 +87,23 @@ impl CatalogFollower {
     }
 
     /// The catalog that the shard follows.
-    pub(in crate::shard) fn map(&self) -> Option<&PartitionMap> {
+    pub(super) fn map(&self) -> Option<&PartitionMap> {
         self.map.as_deref()
     }
 
     /// Whether all steps for the node's newest catalog are done.
-    pub(in crate::shard) fn is_caught_up(&self, newest: Option<&Arc<PartitionMap>>) -> bool {
+    pub(super) fn is_caught_up(&self, newest: Option<&Arc<PartitionMap>>) -> bool {
         self.steps.is_empty() && newest.map(Arc::as_ptr) == self.map.as_ref().map(Arc::as_ptr)
     }
 
     /// Returns the catalog if it is current enough to start, on a leader's message, a replica of a partition that is
     /// not in the WAL.
-    pub(in crate::shard) fn trusted_map(&self) -> Option<&PartitionMap> {
+    pub(super) fn trusted_map(&self) -> Option<&PartitionMap> {
         self.map().filter(|map| self.steps.is_empty() && map.version() >= self.mark.version)
     }
 
     /// Whether the shard has yet to learn of a partition, or to start its initial replica.
-    pub(in crate::shard) fn awaits_partition(&self, id: PartitionId) -> bool {
+    pub(super) fn awaits_partition(&self, id: PartitionId) -> bool {
         self.map().is_none_or(|map| match map.entry(id) {
             Some(entry) => self.should_start(entry),
             None => map.lifecycle(id) == PartitionLifecycle::Unknown,
@@ -115,11 +115,7 @@ impl CatalogFollower {
     }
 
     /// Derives the steps for a newer catalog, once all steps for the previous catalog are done.
-    pub(in crate::shard) fn follow(
-        &mut self,
-        map: &Arc<PartitionMap>,
-        presence: impl Fn(PartitionId) -> Presence,
-    ) {
+    pub(super) fn follow(&mut self, map: &Arc<PartitionMap>, presence: impl Fn(PartitionId) -> Presence) {
         if !self.steps.is_empty() || self.is_caught_up(Some(map)) {
             return;
         }
@@ -149,18 +145,18 @@ impl CatalogFollower {
     }
 
     /// Records that a leader's message has started a replica of this partition on the shard.
-    pub(in crate::shard) fn record_joined(&mut self, id: PartitionId) {
+    pub(super) fn record_joined(&mut self, id: PartitionId) {
         if self.map().is_none_or(|map| map.lifecycle(id) != PartitionLifecycle::Live) {
             self.unlisted.insert(id);
         }
     }
 
     /// The next step, which stays the same until [`Self::complete_step`] is called.
-    pub(in crate::shard) fn next_step(&self) -> Option<CatalogStep> {
+    pub(super) fn next_step(&self) -> Option<CatalogStep> {
         self.steps.front().copied()
     }
 
-    pub(in crate::shard) fn complete_step(&mut self) {
+    pub(super) fn complete_step(&mut self) {
         if let Some(CatalogStep::WriteMark(mark)) = self.steps.pop_front() {
             self.mark = mark;
         }

@@ -1,16 +1,72 @@
 //! Connects the WAL, the placement and the consensus protocol when a WAL is opened. It builds the options for each of
 //! them, and collects the state of each partition from the replayed records.
 
+pub(super) mod origins;
+
 use crate::model::bootstrap::BootstrapRecord;
 use crate::model::error::{Error, RecoveryReason};
 use crate::model::identity::Identity;
 use crate::model::options::Options;
-use crate::shard::replica_manager::origins::{Origins, PartitionOrigin};
+use origins::{InitialPlacement, Origins, PartitionOrigin};
 use std::collections::BTreeMap;
 use tidelog_consensus::{Configuration, CorruptRange, RestoredState};
-use tidelog_metadata::initial_voters;
-use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position, RecordKind};
-use tidelog_wal::{LostEntries, RecoveryReport, Replay};
+use tidelog_io::{Completion, Io};
+use tidelog_types::{EntryMeta, Generation, Incarnation, Index, NodeId, PartitionId, Position, RecordKind};
+use tidelog_wal::{LostEntries, OpenError, RecoveryReport, Replay, Wal};
+
+/// An open WAL whose replicas have not started yet.
+pub(crate) struct OpenedWal {
+    pub(super) wal: Wal,
+    pub(super) replayed: ReplayCollector,
+    pub(super) initial_placement: InitialPlacement,
+    pub(super) cluster_tag: u32,
+    epoch: u64,
+    last_recovered_batch: (u64, u64),
+    /// The incarnation of the data directory if the node joined after the bootstrap, otherwise 0.
+    pub(super) incarnation: Incarnation,
+}
+
+impl OpenedWal {
+    /// Opens and replays the WAL. Unrelated I/O completions that arrive meanwhile are added to `other_completions`.
+    pub(super) fn open(
+        io: &mut dyn Io,
+        options: &Options,
+        identity: &Identity,
+        other_completions: &mut Vec<Completion>,
+    ) -> Result<(OpenedWal, RecoveryReport), OpenError> {
+        let bootstrapped =
+            identity.bootstrapped.as_ref().expect("the WAL is opened once the cluster is bootstrapped");
+        let initial_placement = InitialPlacement::new(bootstrapped);
+        let mut replayed = ReplayCollector::new(options.node);
+        let options = wal_options(options, identity, bootstrapped);
+        let (wal, report) = Wal::open_collecting_completions(io, options, &mut replayed, other_completions)?;
+        let (cluster_tag, epoch, last_recovered_batch) =
+            (bootstrapped.cluster.tag(), report.epoch, report.last_recovered_batch);
+        let incarnation = if identity.joined { identity.incarnation } else { Incarnation(0) };
+        Ok((
+            OpenedWal {
+                wal,
+                replayed,
+                initial_placement,
+                cluster_tag,
+                epoch,
+                last_recovered_batch,
+                incarnation,
+            },
+            report,
+        ))
+    }
+
+    /// The WAL epoch that began when the WAL was opened.
+    pub(crate) fn epoch(&self) -> u32 {
+        u32::try_from(self.epoch).unwrap_or(u32::MAX)
+    }
+
+    /// The previous WAL epoch, and the last batch that was recovered from it.
+    pub(crate) fn last_recovered_batch(&self) -> (u64, u64) {
+        self.last_recovered_batch
+    }
+}
 
 /// Collects the records that WAL recovery replays into the state from which each partition's replica starts.
 pub(crate) struct ReplayCollector {
@@ -165,31 +221,6 @@ impl Replay for ReplayCollector {
     }
     fn snapshot_mark(&mut self, partition: PartitionId, covered: Position) {
         self.state_unless_removed(partition).into_iter().for_each(|restored| restored.snapshot_mark(covered));
-    }
-}
-
-/// The initial replicas of the consistent core. Every node computes the same placement from the list of initial
-/// members.
-#[derive(Debug)]
-pub(crate) struct InitialPlacement {
-    initial_members: Vec<NodeId>,
-    core_voters: Vec<NodeId>,
-}
-
-impl InitialPlacement {
-    pub(crate) fn new(bootstrapped: &BootstrapRecord) -> InitialPlacement {
-        let initial_members: Vec<NodeId> = bootstrapped.members.iter().map(|member| member.node).collect();
-        InitialPlacement { core_voters: initial_voters(&initial_members), initial_members }
-    }
-
-    /// The initial members of the cluster.
-    pub(crate) fn initial_members(&self) -> &[NodeId] {
-        &self.initial_members
-    }
-
-    /// Returns the initial voters of the consistent core, or `None` for any other partition.
-    pub(crate) fn replicas(&self, partition: PartitionId) -> Option<&[NodeId]> {
-        (partition == PartitionId::CORE).then_some(&self.core_voters)
     }
 }
 

@@ -4,17 +4,42 @@
 //! gets its origin from the identity file ([`InitialPlacement`]). For every other partition, the shard copies the
 //! origin from the catalog into its WAL before the replica writes anything.
 
+use crate::model::bootstrap::BootstrapRecord;
 use crate::model::partition_name::PartitionName;
-use crate::shard::lifecycle::recovery::InitialPlacement;
 use std::collections::BTreeMap;
 use tidelog_consensus::{Configuration, JoinedNode};
-use tidelog_metadata::{PartitionMap, directory_tag};
+use tidelog_metadata::{PartitionMap, directory_tag, initial_voters};
 use tidelog_protocol::frame::Reader;
 use tidelog_types::limits::VOTERS_MAX;
 use tidelog_types::{Incarnation, LogName, NodeId, PartitionId};
 
 /// The bit for [`PartitionOrigin::has_state_machine`] in the first byte of the encoding.
 const STATE_MACHINE_FLAG: u8 = 0x80;
+
+/// The initial replicas of the consistent core. Every node computes the same placement from the list of initial
+/// members.
+#[derive(Debug)]
+pub(crate) struct InitialPlacement {
+    initial_members: Vec<NodeId>,
+    core_voters: Vec<NodeId>,
+}
+
+impl InitialPlacement {
+    pub(crate) fn new(bootstrapped: &BootstrapRecord) -> InitialPlacement {
+        let initial_members: Vec<NodeId> = bootstrapped.members.iter().map(|member| member.node).collect();
+        InitialPlacement { core_voters: initial_voters(&initial_members), initial_members }
+    }
+
+    /// The initial members of the cluster.
+    pub(crate) fn initial_members(&self) -> &[NodeId] {
+        &self.initial_members
+    }
+
+    /// Returns the initial voters of the consistent core, or `None` for any other partition.
+    pub(crate) fn replicas(&self, partition: PartitionId) -> Option<&[NodeId]> {
+        (partition == PartitionId::CORE).then_some(&self.core_voters)
+    }
+}
 
 /// The name and the initial replicas of a partition.
 #[derive(Clone, PartialEq, Eq, Debug)]

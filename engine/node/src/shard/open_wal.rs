@@ -1,8 +1,7 @@
 //! A shard's open WAL and everything that depends on it. All of this lives for one WAL epoch, until the WAL is closed
 //! or reopened.
 
-use super::recovery::InitialPlacement;
-use super::state::WalState;
+use super::recovery::origins::InitialPlacement;
 use crate::mailbox::reply_to::QueuedRequest;
 use crate::model::options::Options;
 use crate::model::transport::{PeerShard, PeerTransport};
@@ -10,8 +9,8 @@ use crate::replica::{
     ApplyBudget, BATCH_BYTES_TARGET, Blocked, ClusterView, Context, Messaging, Outbox, Scratch, Storage,
 };
 use crate::services::{BatchDelay, LeaseSettings, Liveness, ReadScheduler, WalLoad};
+use crate::shard::catalog::{CatalogFollower, Presence};
 use crate::shard::network::Network;
-use crate::shard::replica_manager::catalog::{CatalogFollower, Presence};
 use crate::shard::replicas::Replicas;
 use crate::snapshot::Snapshots;
 use std::collections::{BTreeSet, VecDeque};
@@ -23,44 +22,44 @@ use tidelog_types::{Clock, Monotonic, PartitionId};
 use tidelog_wal::{Wal, WalError};
 
 /// The open WAL and everything that depends on it. They are dropped and reopened together.
-pub(in crate::shard) struct OpenWal {
-    pub(in crate::shard) cluster_tag: u32,
-    pub(in crate::shard) initial_placement: InitialPlacement,
-    pub(in crate::shard) catalog: CatalogFollower,
+pub(super) struct OpenWal {
+    pub(super) cluster_tag: u32,
+    pub(super) initial_placement: InitialPlacement,
+    pub(super) catalog: CatalogFollower,
     /// The dropped partitions, each with the WAL batch that makes the drop durable, and with its state machine.
-    pub(in crate::shard) pending_drops: VecDeque<(u64, PartitionId, Option<crate::replica::Machine>)>,
+    pub(super) pending_drops: VecDeque<(u64, PartitionId, Option<crate::replica::Machine>)>,
     /// Whether the node is excluded.
-    pub(in crate::shard) is_excluded: bool,
-    pub(in crate::shard) wal: Wal,
-    pub(in crate::shard) reads: ReadScheduler,
-    pub(in crate::shard) batch_delay: BatchDelay,
-    pub(in crate::shard) liveness: Liveness,
+    pub(super) is_excluded: bool,
+    pub(super) wal: Wal,
+    pub(super) reads: ReadScheduler,
+    pub(super) batch_delay: BatchDelay,
+    pub(super) liveness: Liveness,
     /// How long an input waits for a partition that has not started here yet. This leaves a client enough time to try
     /// another node.
     new_partition_timeout: std::time::Duration,
     load: WalLoad,
-    pub(in crate::shard) apply_budget: ApplyBudget,
+    pub(super) apply_budget: ApplyBudget,
     full_disk_budget: crate::services::FullDiskBudget,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
-    pub(in crate::shard) granted_tokens: Arc<GrantedTokens>,
-    pub(in crate::shard) outbox: Outbox,
+    pub(super) granted_tokens: Arc<GrantedTokens>,
+    pub(super) outbox: Outbox,
     scratch: Scratch,
-    pub(in crate::shard) replicas: Replicas,
-    pub(in crate::shard) snapshots: Snapshots,
+    pub(super) replicas: Replicas,
+    pub(super) snapshots: Snapshots,
     /// The health of the disk, as of the last housekeeping.
-    pub(in crate::shard) disk: DiskState,
+    pub(super) disk: DiskState,
     /// The time since which log operations have been waiting for room in the WAL, while no write is in flight that
     /// would make room.
     blocked_since: Option<Monotonic>,
     /// The WAL's failure, stored until this tick has passed all completions to the WAL.
-    pub(in crate::shard) failure: Option<WalError>,
+    pub(super) failure: Option<WalError>,
 }
 
 /// The replicas, the snapshots, and the context for a call into one of them.
-pub(in crate::shard) type BorrowedParts<'a> = (&'a mut Replicas, &'a mut Snapshots, Context<'a>);
+pub(super) type BorrowedParts<'a> = (&'a mut Replicas, &'a mut Snapshots, Context<'a>);
 
 impl OpenWal {
-    pub(in crate::shard) fn new(
+    pub(super) fn new(
         options: &Options,
         cluster_tag: u32,
         (initial_placement, catalog): (InitialPlacement, CatalogFollower),
@@ -107,7 +106,7 @@ impl OpenWal {
     }
 
     /// Registers the channels that were established before the WAL was opened.
-    pub(in crate::shard) fn register_channels(&mut self, peers: &BTreeSet<PeerShard>, clock: Clock) {
+    pub(super) fn register_channels(&mut self, peers: &BTreeSet<PeerShard>, clock: Clock) {
         for peer in peers {
             self.liveness.on_connected(*peer);
             self.replicas
@@ -119,7 +118,7 @@ impl OpenWal {
 
     /// Borrows the replicas, the snapshots and the context separately.
     #[inline]
-    pub(in crate::shard) fn split<'a>(
+    pub(super) fn split<'a>(
         &'a mut self,
         io: &'a mut dyn Io,
         network: &'a mut Network,
@@ -155,7 +154,7 @@ impl OpenWal {
 
     /// Updates the write load, and returns the start time of the oldest write that is not yet durable. Log operations
     /// that wait for room in an idle WAL count as such a write.
-    pub(in crate::shard) fn observe_writes(&mut self, now: Monotonic) -> Option<Monotonic> {
+    pub(super) fn observe_writes(&mut self, now: Monotonic) -> Option<Monotonic> {
         self.load.observe(now, self.wal.written_bytes());
         let writing_since = self.wal.writing_since();
         let needs_room = self.replicas.waits_for_room() || self.outbox.has_blocked();
@@ -166,18 +165,18 @@ impl OpenWal {
 
     /// The start time of the oldest write that is not durable.
     #[inline]
-    pub(in crate::shard) fn oldest_write(&self) -> Option<Monotonic> {
+    pub(super) fn oldest_write(&self) -> Option<Monotonic> {
         self.wal.writing_since().or(self.blocked_since)
     }
 
     /// Whether log operations were waiting for room in an idle WAL at the last [`Self::observe_writes`].
-    pub(in crate::shard) fn is_blocked(&self) -> bool {
+    pub(super) fn is_blocked(&self) -> bool {
         self.blocked_since.is_some()
     }
 
     /// Whether the replicas have left work that the housekeeping must do before this tick's batch is submitted.
     #[inline]
-    pub(in crate::shard) fn has_urgent_work(&self) -> bool {
+    pub(super) fn has_urgent_work(&self) -> bool {
         self.outbox.has_pending_events()
             || !self.replicas.unrouted_messages.is_empty()
             || self.replicas.writes.has_holds()
@@ -186,7 +185,7 @@ impl OpenWal {
     /// Whether the replicas have left any work for the housekeeping. This must cover every service to which a
     /// [`Context`] can give work.
     #[inline]
-    pub(in crate::shard) fn has_backlog(&self) -> bool {
+    pub(super) fn has_backlog(&self) -> bool {
         self.has_urgent_work()
             || self.outbox.has_blocked()
             || self.liveness.is_send_requested()
@@ -198,7 +197,7 @@ impl OpenWal {
     }
 
     /// Queues the shard heartbeats that are due, and the acks for the heartbeats that arrived in this tick.
-    pub(in crate::shard) fn send_heartbeats(&mut self, transport: &mut dyn PeerTransport, clock: Clock) {
+    pub(super) fn send_heartbeats(&mut self, transport: &mut dyn PeerTransport, clock: Clock) {
         let wal_epoch = self.wal.epoch();
         if !self.liveness.may_send(clock.now) {
             return;
@@ -211,20 +210,20 @@ impl OpenWal {
     }
 
     /// Whether a partition that has no replica on this shard may soon get one, or soon appear in the catalog.
-    pub(in crate::shard) fn awaits_partition(&self, id: PartitionId) -> bool {
+    pub(super) fn awaits_partition(&self, id: PartitionId) -> bool {
         id != PartitionId::CORE
             && self.replicas.presence(id) == Presence::Absent
             && self.catalog.awaits_partition(id)
     }
 
     /// The deadline of a wait for a new partition that begins now.
-    pub(in crate::shard) fn new_partition_deadline(&self, now: Monotonic) -> Monotonic {
+    pub(super) fn new_partition_deadline(&self, now: Monotonic) -> Monotonic {
         now.after(self.new_partition_timeout)
     }
 
     /// Buffers this tick's messages for partitions that may start soon. Returns the held requests that need not wait
     /// any longer.
-    pub(in crate::shard) fn release_held_requests(&mut self, now: Monotonic) -> Vec<QueuedRequest> {
+    pub(super) fn release_held_requests(&mut self, now: Monotonic) -> Vec<QueuedRequest> {
         for (from, message) in std::mem::take(&mut self.replicas.unrouted_messages) {
             if self.awaits_partition(message.partition) {
                 self.replicas.early_messages.push(from, message, self.new_partition_deadline(now));
@@ -240,12 +239,12 @@ impl OpenWal {
     }
 
     /// Whether no request or message is in progress.
-    pub(in crate::shard) fn is_idle(&self) -> bool {
+    pub(super) fn is_idle(&self) -> bool {
         self.reads.queued_count() == 0 && self.replicas.is_idle()
     }
 
     /// The earliest time at which a component needs the housekeeping even without any input.
-    pub(in crate::shard) fn housekeeping_deadline(&self, now: Monotonic) -> Option<Monotonic> {
+    pub(super) fn housekeeping_deadline(&self, now: Monotonic) -> Option<Monotonic> {
         Monotonic::earliest([
             self.snapshots.deadline(),
             self.replicas.housekeeping_deadline(&self.snapshots, now),
@@ -254,16 +253,4 @@ impl OpenWal {
             self.apply_budget.has_waiting().then_some(now),
         ])
     }
-}
-
-/// Splits an open WAL's state into the replicas and the context for a call into one of them.
-#[inline]
-pub(in crate::shard) fn split<'a>(
-    state: &'a mut WalState,
-    io: &'a mut dyn Io,
-    network: &'a mut Network,
-    clock: Clock,
-) -> Option<(&'a mut Replicas, Context<'a>)> {
-    let (replicas, _, cx) = state.as_open_mut()?.split(io, network, clock);
-    Some((replicas, cx))
 }

@@ -17,7 +17,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The progress of a graceful stop. Each phase ends at its `deadline` at the latest.
 #[derive(Debug)]
-pub(in crate::shard) enum StopState {
+pub(super) enum StopState {
     NotRequested,
     /// Leaderships are being transferred. `remaining` holds the partitions that have no other leader yet, and is `None`
     /// before the first check.
@@ -36,16 +36,16 @@ pub(in crate::shard) enum StopState {
 }
 
 impl StopState {
-    pub(in crate::shard) fn has_begun(&self) -> bool {
+    pub(super) fn has_begun(&self) -> bool {
         !matches!(self, StopState::NotRequested)
     }
 
-    pub(in crate::shard) fn rejects_work(&self) -> bool {
+    pub(super) fn rejects_work(&self) -> bool {
         matches!(self, StopState::Finishing { .. })
     }
 
     /// The time at which the stop proceeds even without any input.
-    pub(in crate::shard) fn deadline(&self) -> Option<Monotonic> {
+    pub(super) fn deadline(&self) -> Option<Monotonic> {
         match self {
             StopState::NotRequested => None,
             StopState::Transferring { deadline, .. }
@@ -55,7 +55,7 @@ impl StopState {
     }
 
     /// Begins the stop, unless it has already begun.
-    pub(in crate::shard) fn begin(&mut self, now: Monotonic, election_timeout: Duration) {
+    pub(super) fn begin(&mut self, now: Monotonic, election_timeout: Duration) {
         if !self.has_begun() {
             *self = StopState::Transferring {
                 deadline: now.after(election_timeout * TRANSFER_ELECTION_TIMEOUTS),
@@ -66,7 +66,7 @@ impl StopState {
 
     /// Moves to the next phase if that is due. `transfer` is `Some` while the WAL is open. It is called with its
     /// previous result, and returns the partitions that have no other leader yet.
-    pub(in crate::shard) fn advance(
+    pub(super) fn advance(
         &mut self,
         now: Monotonic,
         heartbeat: Duration,
