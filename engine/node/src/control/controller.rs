@@ -115,6 +115,21 @@ impl Controller {
         self.reconciler = Reconciler::default();
     }
 
+    /// Skips the checks that are due, because the WAL is not open and the shard has no replicas. After the WAL is
+    /// reopened, each new leader registers its partition again.
+    pub(crate) fn skip_checks(&mut self, now: Monotonic, has_map: bool) {
+        if self.is_core_check_due(now) {
+            self.resign(now);
+        }
+        if !has_map {
+            return self.postpone_until_map(now);
+        }
+        if self.is_reconcile_due(now) {
+            self.reconciler = Reconciler::default();
+        }
+        self.state_machine_reporter.begin_check(now);
+    }
+
     /// The time of the next check.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
         let report_at = if self.member_reporter.is_idle() { NEVER } else { self.report_at };
@@ -176,9 +191,7 @@ impl Controller {
         core: Option<CoreView<'_, impl ReplicaView>>,
     ) -> ControlActions {
         let Some(core) = core else {
-            self.planner.resign();
-            self.moves.track_core_change(now, None);
-            self.core_check_at = NEVER; // A change of the leader or of the map schedules the next check.
+            self.resign(now);
             return ControlActions::default();
         };
         let is_new_cluster = self.published_map.as_ref().is_some_and(|map| !map.is_bootstrapped());
@@ -194,6 +207,14 @@ impl Controller {
         self.core_check_at = self.core_check_at.min(self.planner.postponed_until());
         self.moves.track_core_change(now, actions.changes.first().map(|_| members.position));
         actions
+    }
+
+    /// Abandons the duties of the core's leader.
+    fn resign(&mut self, now: Monotonic) {
+        self.planner.resign();
+        self.moves.track_core_change(now, None);
+        self.leases = LeaseManager::default();
+        self.core_check_at = NEVER; // A change of the leader or of the map schedules the next check.
     }
 
     /// Expires leases and assigns tasks. `leadership` holds the core's generation and state if this node leads the
@@ -220,18 +241,13 @@ impl Controller {
         self.state_machine_reporter = StateMachineReporter::default();
     }
 
-    /// Returns the proposals and the report that reconcile the logs with the catalog. `replicas` is `None` while the
-    /// WAL is closed; after it is reopened, each new leader registers its partition again.
+    /// Returns the proposals and the report that reconcile the logs with the catalog.
     pub(crate) fn reconcile(
         &mut self,
         now: Monotonic,
         map: &PartitionMap,
-        replicas: Option<&impl ReplicaSet>,
+        replicas: &impl ReplicaSet,
     ) -> ReconcileActions {
-        let Some(replicas) = replicas else {
-            self.reconciler = Reconciler::default();
-            return ReconcileActions::default();
-        };
         self.reconciler.check(now, map, replicas)
     }
 
@@ -341,13 +357,13 @@ mod tests {
         let mut controller = Controller::new(NodeId(1), false);
         controller.on_partition_change(at(100), P);
         controller.check_moves(clock(100), cluster.map(), &replicas, cluster.nodes());
-        controller.reconcile(at(100), cluster.map(), Some(&replicas));
+        controller.reconcile(at(100), cluster.map(), &replicas);
         assert_eq!(controller.deadline(), Some(at(120)));
         assert_eq!(controller.report_members(at(119), cluster.map(), &replicas), None);
         cluster.apply(controller.report_members(at(120), cluster.map(), &replicas));
         assert_eq!(controller.report_members(at(620), cluster.map(), &replicas), None);
         assert_eq!(
-            controller.state_machine_reporter.check(at(620), NodeId(1), cluster.map(), Some(&replicas)),
+            controller.state_machine_reporter.check(at(620), NodeId(1), cluster.map(), &replicas),
             None
         );
         assert_eq!(controller.deadline(), None);

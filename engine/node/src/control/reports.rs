@@ -84,17 +84,27 @@ impl StateMachineReporter {
         self.check_at.unwrap_or(NEVER)
     }
 
-    /// Returns the report that is due. `replicas` is `None` while the WAL is closed.
+    /// Returns whether a check is due, and if so schedules the next check.
+    pub(super) fn begin_check(&mut self, now: Monotonic) -> bool {
+        let is_due = now >= self.deadline();
+        if is_due {
+            self.check_at = Some(now.after(RETRY_INTERVAL));
+        }
+        is_due
+    }
+
+    /// Returns the report that is due.
     pub(crate) fn check(
         &mut self,
         now: Monotonic,
         node: NodeId,
         map: &PartitionMap,
-        replicas: Option<&impl ReplicaSet>,
+        replicas: &impl ReplicaSet,
     ) -> Option<Command> {
-        self.check_at.filter(|at| now >= *at)?;
-        self.check_at = Some(now.after(RETRY_INTERVAL));
-        let (replicas, mut reports) = (replicas?, Vec::new());
+        if !self.begin_check(now) {
+            return None;
+        }
+        let mut reports = Vec::new();
         self.log_only.retain(|partition| map.entry(*partition).is_some());
         self.pending.retain(|&partition, (attempts, repeat_at)| {
             let Some(entry) = map.entry(partition) else { return false };

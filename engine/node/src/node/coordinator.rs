@@ -196,7 +196,7 @@ impl Coordinator {
             ShardEvent::AddressUpdate(update) => self.apply_address_update(io, shard, update),
             ShardEvent::Map(map) => {
                 let cluster =
-                    shard.network.directory_key().and(self.shard_identity.identity.bootstrapped.as_ref());
+                    shard.network().directory_key().and(self.shard_identity.identity.bootstrapped.as_ref());
                 let changed = self.addresses.update_from_map(&map)
                     | cluster.is_some_and(|cluster| {
                         let members = cluster.members.iter().map(|member| (member.node, member.incarnation));
@@ -236,7 +236,7 @@ impl Coordinator {
                 (incarnation, joined),
                 address,
                 self.options.topology(),
-                shard.network.directory_key(),
+                shard.network().directory_key(),
             );
             self.publish_addresses(io, shard);
         }
@@ -268,10 +268,10 @@ impl Coordinator {
         let file = self.addresses.encode();
         // A node without peers and without a peer allowlist (no TLS) does not need the file.
         let is_needed = self.shard_identity.identity.bootstrapped.is_some()
-            && (self.addresses.peers().next().is_some() || shard.network.directory_key().is_some());
+            && (self.addresses.peers().next().is_some() || shard.network().directory_key().is_some());
         if is_needed && file != self.stored_addresses {
             self.stored_addresses.clone_from(&file);
-            shard.network.store_address_book(io, file);
+            shard.store_address_book(io, file);
         }
     }
 
@@ -424,7 +424,7 @@ impl Coordinator {
         if shard.is_bootstrapped() {
             // One connected peer is enough, even if the others have rejected this node. The node also serves its log if
             // its peers are merely down.
-            let is_connected = shard.network.is_connected() || self.shard_identity.is_sole_initial_member();
+            let is_connected = shard.network().is_connected() || self.shard_identity.is_sole_initial_member();
             let just_started =
                 || shard.clock().now.since(self.listening_since) < self.options.replication.election_timeout;
             if let Some((_, wal_reason)) = self.closed_wal_reasons.first_key_value() {

@@ -149,7 +149,7 @@ impl Node {
 
     /// The shard's hello, once it knows the identity.
     pub fn hello(&self) -> Option<Hello> {
-        self.identity().map(|identity| self.shard.node.hello(&self.shard.options, identity))
+        self.identity().map(|identity| self.shard.hello(identity))
     }
 
     /// The state of the node and of this shard's replicas.

@@ -3,24 +3,22 @@
 //! left in [`ControlPlane::commands`], from where the shard routes them.
 
 use super::network::Network;
-use super::replicas::Replicas;
+use super::open_wal::OpenWal;
 use super::stop::StopState;
-use super::wal_state::WalState;
-use super::wal_state::split;
 use crate::control::{
     AdmissionAction, BalancerView, ClusterNodes, ControlActions, ControlPlane, CoreView, MemberChange,
     ReplicaSet, ReplicaSizes, ReplicaView, check_members, placement_nodes,
 };
 use crate::mailbox::reply_to::ReplyTo;
+use crate::model::identity::ExclusionReason;
 use crate::model::options::Options;
 use crate::model::space::{ShardSpace, SpaceRequirement};
 use crate::model::transport::ReportedExclusion;
 use crate::model::view::{NodeView, ShardEvent};
 use crate::replica::schedule::Partitions;
-use crate::replica::{CatalogProgress, Context, PartitionReplica};
+use crate::replica::{CatalogProgress, PartitionReplica};
 use crate::request::{Admin, Request, RequestError, Response};
 use bytes::Bytes;
-use std::sync::Arc;
 use std::time::Duration;
 use tidelog_consensus::{ChangeRejected, Configuration, DiskHealth};
 use tidelog_io::{Io, Space};
@@ -32,7 +30,6 @@ const CORE: PartitionId = PartitionId::CORE;
 /// Borrows the control plane of a shard, together with the components that are needed to execute its decisions.
 pub(super) struct ControlHost<'a> {
     pub(super) control: &'a mut ControlPlane,
-    pub(super) state: &'a mut WalState,
     pub(super) network: &'a mut Network,
     pub(super) options: &'a Options,
     pub(super) node: &'a NodeView,
@@ -41,11 +38,8 @@ pub(super) struct ControlHost<'a> {
 }
 
 impl ControlHost<'_> {
-    /// Reacts to changes of the granted fencing tokens and of the partition map in a new view of the node.
-    pub(super) fn on_view_changed(&mut self, previous_view: &NodeView) {
-        if let Some(open) = self.state.as_open_mut() {
-            open.granted_tokens = Arc::clone(&self.node.granted_tokens);
-        }
+    /// Reacts to a change of the partition map in a new view of the node.
+    pub(super) fn on_view_changed(&mut self, replicas: Option<&Partitions>, previous_view: &NodeView) {
         let version = |view: &NodeView| view.map.as_ref().map(|map| map.version());
         if version(previous_view) == version(self.node) {
             return;
@@ -59,7 +53,7 @@ impl ControlHost<'_> {
             for id in
                 map.changes_since(previous_map).into_iter().filter(|id| self.options.owns_partition(*id))
             {
-                let local = self.state.as_open().and_then(|open| open.replicas.partitions.get(id));
+                let local = replicas.and_then(|replicas| replicas.get(id));
                 if local.is_some_and(ReplicaView::is_leader) {
                     self.control.controller.on_map_entry_change(id);
                 }
@@ -78,10 +72,11 @@ impl ControlHost<'_> {
     }
 
     /// Transfers the leadership of partitions that other nodes should lead.
-    pub(super) fn balance_leaders(&mut self, io: &mut dyn Io) {
+    pub(super) fn balance_leaders(&mut self, io: &mut dyn Io, open: &mut OpenWal) {
         let clock = self.clock;
-        let is_due = self.control.balancer.deadline().is_some_and(|at| clock.now >= at);
-        let Some(open) = self.state.as_open_mut().filter(|_| is_due) else { return };
+        if self.control.balancer.deadline().is_none_or(|at| clock.now < at) {
+            return;
+        }
         open.replicas
             .partitions
             .iter_mut()
@@ -105,25 +100,45 @@ impl ControlHost<'_> {
     }
 
     /// Runs the controller's checks that are due. Each check sees the effects of the previous check on the replicas.
-    pub(super) fn run_controller(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
+    pub(super) fn run_controller(
+        &mut self,
+        io: &mut dyn Io,
+        open: &mut OpenWal,
+        shard_events: &mut Vec<ShardEvent>,
+    ) {
         if self.stop.rejects_work() {
             return self.control.controller.suspend();
         }
         let now = self.clock.now;
         if self.options.owns_partition(CORE)
-            && let Some(state) =
-                self.state.as_open().and_then(|open| open.replicas.partitions.get(CORE)?.core())
+            && let Some(state) = open.core().and_then(PartitionReplica::core)
         {
             self.control.controller.publish(state, shard_events);
         }
         if self.control.controller.is_core_check_due(now) {
-            self.run_core_leader(io);
+            self.run_core_leader(io, open);
         }
         let Some(map) = &self.node.map else { return self.control.controller.postpone_until_map(now) };
         if self.control.controller.is_partition_check_due(now) {
-            self.check_led_partitions(io, map);
+            self.check_led_partitions(io, open, map);
         }
-        let usage = self.node.disk.filter(|_| self.has_peers(map));
+        self.report_disk(map);
+    }
+
+    /// Runs the controller while the WAL is not open.
+    pub(super) fn run_controller_offline(&mut self) {
+        if self.stop.rejects_work() {
+            return self.control.controller.suspend();
+        }
+        self.control.controller.skip_checks(self.clock.now, self.node.map.is_some());
+        if let Some(map) = &self.node.map {
+            self.report_disk(map);
+        }
+    }
+
+    /// Reports the node's disk usage to the core, if that is due.
+    fn report_disk(&mut self, map: &PartitionMap) {
+        let (now, usage) = (self.clock.now, self.node.disk.filter(|_| self.has_peers(map)));
         self.control
             .commands
             .extend(usage.and_then(|usage| self.control.controller.report_disk(now, map, usage)));
@@ -140,11 +155,12 @@ impl ControlHost<'_> {
         &mut self,
         sizes: ReplicaSizes,
         disk: Space,
+        wal_file_bytes: u64,
         shard_events: &mut Vec<ShardEvent>,
     ) {
         let space = ShardSpace {
             disk,
-            wal_file_bytes: self.state.wal_bytes(),
+            wal_file_bytes,
             used_bytes: sizes.bytes.saturating_add(SpaceRequirement::for_shard(self.options).min_bytes),
             is_full: self.control.balancer.debounced_disk_full(self.clock.now),
         };
@@ -155,37 +171,34 @@ impl ControlHost<'_> {
     }
 
     /// Runs the checks for the partitions that this shard leads.
-    fn check_led_partitions(&mut self, io: &mut dyn Io, map: &PartitionMap) {
+    fn check_led_partitions(&mut self, io: &mut dyn Io, open: &mut OpenWal, map: &PartitionMap) {
         let now = self.clock.now;
-        self.reconcile_desired_state(io, map);
-        let replicas = self.state.as_open().map(|open| &open.replicas.partitions);
+        self.reconcile_desired_state(io, open, map);
+        let replicas = &open.replicas.partitions;
         if let Some(report) =
             self.control.controller.state_machine_reporter.check(now, self.options.node, map, replicas)
         {
             self.control.commands.push(report);
         }
         if self.control.controller.is_moves_check_due(now) {
-            self.advance_moves(io, map);
+            self.advance_moves(io, open, map);
         }
-        if let Some(open) = self.state.as_open()
-            && let Some(report) = self.control.controller.report_members(now, map, &open.replicas.partitions)
-        {
+        if let Some(report) = self.control.controller.report_members(now, map, &open.replicas.partitions) {
             self.control.commands.push(report);
         }
     }
 
     /// Performs the duties of the consistent core's leader, or abandons them if another node leads.
-    fn run_core_leader(&mut self, io: &mut dyn Io) {
-        let (clock, open) = (self.clock, self.state.as_open());
+    fn run_core_leader(&mut self, io: &mut dyn Io, open: &mut OpenWal) {
+        let clock = self.clock;
         let disk_delay = |node: NodeId| {
-            let heartbeat = open.and_then(|open| open.liveness.last_acked(node, CORE));
+            let heartbeat = open.liveness.last_acked(node, CORE);
             Duration::from_millis(heartbeat.map_or(0, |heartbeat| heartbeat.disk.oldest_write_age_ms))
         };
-        let view = open.and_then(|open| {
-            let replica = open.replicas.partitions.find_leader(CORE)?;
+        let view = open.replicas.partitions.find_leader(CORE).map(|replica| {
             let watermarks = replica.watermarks();
             let is_fresh = replica.replica().fresh_since(clock).is_some();
-            Some(CoreView {
+            CoreView {
                 replica,
                 wall: clock.wall,
                 is_current: is_fresh
@@ -199,7 +212,7 @@ impl ControlHost<'_> {
                 ),
                 initial_members: open.initial_placement.initial_members(),
                 disk_delay: &disk_delay,
-            })
+            }
         });
         let needs_bootstrap = |view: &&CoreView<'_, PartitionReplica>| {
             view.is_current && view.replica.core().is_some_and(|core| !core.map().is_bootstrapped())
@@ -212,9 +225,9 @@ impl ControlHost<'_> {
         let mut actions = self.control.controller.check_core(clock.now, view);
         // The bootstrap command comes after the nodes' registrations, so that the placement knows their zones.
         actions.commands.extend(bootstrap);
-        self.execute_actions(io, actions);
+        self.execute_actions(io, open, actions);
 
-        let core_leader = self.state.as_open().and_then(|open| open.replicas.partitions.find_leader(CORE));
+        let core_leader = open.replicas.partitions.find_leader(CORE);
         let core_leader = core_leader.and_then(|core| Some((core.replica().generation(), core.core()?)));
         for command in self.control.controller.check_leases(clock.now, core_leader) {
             self.control.commands.push(command);
@@ -223,20 +236,18 @@ impl ControlHost<'_> {
 
     /// Makes the leaders on this shard write the settings and deletions that the catalog specifies, and reports their
     /// progress.
-    fn reconcile_desired_state(&mut self, io: &mut dyn Io, map: &PartitionMap) {
+    fn reconcile_desired_state(&mut self, io: &mut dyn Io, open: &mut OpenWal, map: &PartitionMap) {
         if !self.control.controller.is_reconcile_due(self.clock.now) {
             return;
         }
-        let partitions = self.state.as_open().map(|open| &open.replicas.partitions);
-        let due = self.control.controller.reconcile(self.clock.now, map, partitions);
+        let due = self.control.controller.reconcile(self.clock.now, map, &open.replicas.partitions);
+        let (replicas, _, mut cx) = open.split(io, self.network, self.clock);
         for (id, desired) in due.to_propose {
-            self.with_replicas(io, |replicas, cx| {
-                let Some(leader) = replicas.touch(id) else { return };
-                leader.propose_desired_state(cx, &desired, map.initial_cursors(id));
-            });
+            let Some(leader) = replicas.touch(id) else { continue };
+            leader.propose_desired_state(&mut cx, &desired, map.initial_cursors(id));
         }
         // The writes that were waiting for the settings go into the same batch, after the settings.
-        self.with_replicas(io, |replicas, cx| replicas.resume_writes(cx));
+        replicas.resume_writes(&mut cx);
         if let Some(report) = due.report {
             self.control.commands.push(report);
         }
@@ -244,9 +255,8 @@ impl ControlHost<'_> {
 
     /// Adds the cluster's nodes to a client's command that may place partitions. In a new recovery epoch, the leader
     /// first picks a random start for the partition ids.
-    pub(super) fn add_placement_nodes(&mut self, io: &mut dyn Io, command: Bytes) -> Bytes {
-        let (Some(core), Some((mut decoded, author))) =
-            (self.state.core(), Command::decode_with_author(&command))
+    pub(super) fn add_placement_nodes(&mut self, io: &mut dyn Io, open: &OpenWal, command: Bytes) -> Bytes {
+        let (Some(core), Some((mut decoded, author))) = (open.core(), Command::decode_with_author(&command))
         else {
             return command;
         };
@@ -268,8 +278,8 @@ impl ControlHost<'_> {
     }
 
     /// Advances each move request for a partition that this shard leads.
-    fn advance_moves(&mut self, io: &mut dyn Io, map: &PartitionMap) {
-        let (clock, Some(open)) = (self.clock, self.state.as_open_mut()) else { return };
+    fn advance_moves(&mut self, io: &mut dyn Io, open: &mut OpenWal, map: &PartitionMap) {
+        let clock = self.clock;
         for (partition, _) in map.move_requests() {
             // A quiesced partition hears from its peers only through shard heartbeats.
             let leader =
@@ -283,28 +293,28 @@ impl ControlHost<'_> {
             &self.control.directories,
         );
         let actions = self.control.controller.check_moves(clock, map, &open.replicas.partitions, nodes);
-        self.execute_actions(io, actions);
+        self.execute_actions(io, open, actions);
     }
 
     fn execute_actions(
         &mut self,
         io: &mut dyn Io,
+        open: &mut OpenWal,
         ControlActions { changes, commands, copy_checks }: ControlActions,
     ) {
+        let (replicas, _, mut cx) = open.split(io, self.network, self.clock);
         for id in copy_checks {
-            self.with_replicas(io, |replicas, cx| {
-                replicas.partitions.get_mut(id).into_iter().for_each(|leader| leader.probe_state_copies(cx));
-            });
+            if let Some(leader) = replicas.partitions.get_mut(id) {
+                leader.probe_state_copies(&mut cx);
+            }
         }
-        changes.into_iter().for_each(|change| self.propose_members(io, change));
+        changes.into_iter().for_each(|change| self.propose_members(io, open, change));
         self.control.commands.extend(commands);
     }
 
     /// Proposes new members for a partition that this shard leads, or transfers its leadership first.
-    fn propose_members(&mut self, io: &mut dyn Io, change: MemberChange) {
-        let Some((replicas, mut cx)) = split(self.state, io, self.network, self.clock) else {
-            return;
-        };
+    fn propose_members(&mut self, io: &mut dyn Io, open: &mut OpenWal, change: MemberChange) {
+        let (replicas, _, mut cx) = open.split(io, self.network, self.clock);
         let partition = change.partition();
         let Some(replica) = replicas.touch(partition) else { return };
         replica.heartbeats().refresh(cx.network.liveness, cx.clock);
@@ -323,10 +333,11 @@ impl ControlHost<'_> {
     /// rejects it, because a follower may not have the entries that register the nodes yet.
     pub(super) fn membership_change_rejection(
         &self,
+        open: &OpenWal,
         partition: PartitionId,
         request: &Request,
     ) -> Option<RequestError> {
-        let leader = self.state.as_open()?.replicas.partitions.find_leader(partition)?;
+        let leader = open.replicas.partitions.find_leader(partition)?;
         match request {
             Request::Admin(Admin::Reconfigure { voters, learners, force, .. }) => {
                 let nodes = ClusterNodes::new(
@@ -343,9 +354,13 @@ impl ControlHost<'_> {
     }
 
     /// Handles a request to admit a node to the cluster.
-    pub(super) fn admit_node(&mut self, io: &mut dyn Io, request: (NodeId, &Address, bool)) -> Response {
-        let core = self.state.as_open().and_then(|open| open.replicas.partitions.get(PartitionId::CORE));
-        let core = core.ok_or(RequestError::NoSuchPartition(PartitionId::CORE))?;
+    pub(super) fn admit_node(
+        &mut self,
+        io: &mut dyn Io,
+        open: &OpenWal,
+        request: (NodeId, &Address, bool),
+    ) -> Response {
+        let core = open.core().ok_or(RequestError::NoSuchPartition(PartitionId::CORE))?;
         let nodes = ClusterNodes::new(
             self.options.node,
             self.node,
@@ -363,21 +378,20 @@ impl ControlHost<'_> {
     }
 
     /// Drains or undrains this node. Returns how many partitions it leads now.
-    pub(super) fn set_drained(&mut self, drained: bool) -> u64 {
+    pub(super) fn set_drained(&mut self, replicas: Option<&Partitions>, drained: bool) -> u64 {
         self.control.balancer.set_drained(self.clock.now, drained);
-        let partitions = self.state.as_open().into_iter().flat_map(|open| open.replicas.partitions.iter());
+        let partitions = replicas.into_iter().flat_map(Partitions::iter);
         partitions.filter(|(_, replica)| replica.replica().is_leader()).count() as u64
     }
 
     /// Requests that the node raise the feature level to the level that this binary supports. Returns the level in use.
-    pub(super) fn raise_feature_level(&mut self) -> Result<u32, RequestError> {
+    pub(super) fn raise_feature_level(&mut self, replicas: Option<&Partitions>) -> Result<u32, RequestError> {
         let nodes = ClusterNodes::new(
             self.options.node,
             self.node,
             &self.network.addresses,
             &self.control.directories,
         );
-        let replicas = self.state.as_open().map(|open| &open.replicas.partitions);
         self.control.feature_upgrade.request(
             (self.node.feature_level, self.options.feature_level),
             replicas,
@@ -387,27 +401,28 @@ impl ControlHost<'_> {
     }
 
     /// Handles a peer's report that this node's data directory must be excluded.
-    pub(super) fn on_exclusion_report(&mut self, reporter: NodeId, exclusion_reason: ReportedExclusion) {
-        let exclusion = match exclusion_reason {
-            ReportedExclusion::Replaced => {
-                let peer_count =
-                    self.network.addresses.iter().filter(|(node, _)| *node != self.options.node).count();
-                self.control.directories.on_replaced_report(reporter, peer_count)
+    pub(super) fn on_exclusion_report(
+        &mut self,
+        open: &mut OpenWal,
+        reporter: NodeId,
+        report: ReportedExclusion,
+    ) {
+        let exclusion = match report {
+            ReportedExclusion::Replaced => self.on_replaced_report(reporter),
+            ReportedExclusion::RolledBack => {
+                self.control.directories.on_rollback_report(reporter, open.wal.epoch())
             }
-            ReportedExclusion::RolledBack => self
-                .state
-                .as_open()
-                .and_then(|open| self.control.directories.on_rollback_report(reporter, open.wal.epoch())),
         };
-        if let (Some(reason), Some(open)) = (exclusion, self.state.as_open_mut()) {
+        if let Some(reason) = exclusion {
             open.outbox.exclude(reason);
         }
     }
 
-    fn with_replicas(&mut self, io: &mut dyn Io, step: impl FnOnce(&mut Replicas, &mut Context<'_>)) {
-        if let Some((replicas, mut cx)) = split(self.state, io, self.network, self.clock) {
-            step(replicas, &mut cx);
-        }
+    /// Counts a peer's report that another data directory has replaced this node's. Returns the reason for excluding
+    /// this node if enough peers have reported that.
+    pub(super) fn on_replaced_report(&mut self, reporter: NodeId) -> Option<ExclusionReason> {
+        let peer_count = self.network.addresses.iter().filter(|(node, _)| *node != self.options.node).count();
+        self.control.directories.on_replaced_report(reporter, peer_count)
     }
 }
 
@@ -503,14 +518,16 @@ mod tests {
         let mut control = ControlPlane::new(&options);
         let mut host = ControlHost {
             control: &mut control,
-            state: &mut WalState::Unopened,
             network: &mut Network::new(&options, Box::new(NoTransport)),
             options: &options,
             node: &node,
             stop: &StopState::NotRequested,
             clock: Clock::default(),
         };
-        assert_eq!((host.raise_feature_level(), host.set_drained(true)), (Ok(node.feature_level), 0));
+        assert_eq!(
+            (host.raise_feature_level(None), host.set_drained(None, true)),
+            (Ok(node.feature_level), 0)
+        );
         assert_eq!(control.feature_upgrade.take_accepted(), Some(options.feature_level));
         assert!(control.balancer.is_drained());
     }

@@ -1,15 +1,15 @@
 //! [`DiskWatch`]: tracks the health and the free space of a shard's disk. It persists when the WAL is reopened.
 //!
-//! It feeds the disk monitor and the space monitor, and passes their findings on to the [`WalState`], the replicas and
+//! It feeds the disk monitor and the space monitor, and passes their findings on to the WAL, the replicas and
 //! the event subscribers.
 
 use super::open_wal::OpenWal;
-use super::wal_state::WalState;
+use super::wal_state::OfflineWal;
 use crate::mailbox::events::EventHub;
 use crate::model::options::Options;
 use crate::model::space::SpaceRequirement;
 use crate::services::{DiskChange, DiskMonitor, SpaceMonitor};
-use tidelog_io::{Completion, Io, IoTag, Output};
+use tidelog_io::{Completion, Io, IoTag, Output, Space};
 use tidelog_types::Monotonic;
 use tidelog_wal::Wal;
 
@@ -56,61 +56,80 @@ impl DiskWatch {
         open.disk = self.health.disk_state();
     }
 
-    /// Queries the free space, and reports when it is low. If the WAL is waiting for space, it may be opened once there
-    /// is some.
+    /// Queries the free space when that is due, and reports when it is low.
     #[inline]
-    pub(super) fn check_space(
-        &mut self,
-        io: &mut dyn Io,
-        now: Monotonic,
-        state: &mut WalState,
-        events: &EventHub,
-    ) {
-        let wal = state.as_open().map(|open| &open.wal);
-        let needs_space = || state.out_of_space_reason().is_some() || wal.is_some_and(Wal::is_full);
-        if self.space.begin_query(now, needs_space) {
-            io.submit(IoTag::engine(SPACE_QUERY_ID), self.options.data_dir.free_space());
-            state.as_open_mut().into_iter().for_each(|open| open.wal.check_segment(io));
+    pub(super) fn check_space(&mut self, io: &mut dyn Io, now: Monotonic, wal: &mut Wal, events: &EventHub) {
+        if self.query_space(io, now, || wal.is_full()) {
+            wal.check_segment(io);
         }
-        if let Some(OpenWal { wal, .. }) = state.as_open()
-            && let Some(free_bytes) = wal.free_bytes()
+        if let Some(free_bytes) = wal.free_bytes()
             && let Some(event) =
                 self.space.observe(free_bytes, wal.needed_bytes(), self.options.wal.segment_size)
         {
             events.publish(event);
         }
-        state.tick(now);
+    }
+
+    /// Queries the free space when that is due. If the WAL is waiting for space, it may be opened once there is some.
+    pub(super) fn check_space_offline(&mut self, io: &mut dyn Io, now: Monotonic, wal: &mut OfflineWal) {
+        self.query_space(io, now, || wal.space_wait().is_some());
+        wal.tick(now);
+    }
+
+    /// Asks the file system for its free space if that is due, and returns whether it was.
+    fn query_space(&mut self, io: &mut dyn Io, now: Monotonic, needs_space: impl FnOnce() -> bool) -> bool {
+        let is_due = self.space.begin_query(now, needs_space);
+        if is_due {
+            io.submit(IoTag::engine(SPACE_QUERY_ID), self.options.data_dir.free_space());
+        }
+        is_due
     }
 
     /// Handles the file system's response to the free-space query.
-    pub(super) fn on_space_report(&mut self, now: Monotonic, state: &mut WalState, completion: &Completion) {
+    pub(super) fn on_space_report(&mut self, now: Monotonic, wal: &mut Wal, completion: &Completion) {
+        self.space.end_query();
+        let Ok(Output::Space(space)) = completion.result else { return };
+        wal.record_space(space);
+        if self.space.record_report(now, space, wal.is_full()) {
+            self.log_space(space, wal.disk_bytes());
+        }
+    }
+
+    /// Like [`Self::on_space_report`], while the WAL is not open.
+    pub(super) fn on_space_report_offline(
+        &mut self,
+        now: Monotonic,
+        wal: &mut OfflineWal,
+        completion: &Completion,
+    ) {
         self.space.end_query();
         let Ok(Output::Space(space)) = completion.result else { return };
         // Opening the WAL needs one segment.
         if space.free_bytes > self.options.wal.segment_size {
-            state.on_space_available();
+            wal.on_space_available();
         }
-        if let Some(open) = state.as_open_mut() {
-            open.wal.record_space(space);
+        if self.space.record_report(now, space, false) {
+            self.log_space(space, 0);
         }
-        if self.space.record_report(now, space, state.as_open().is_some_and(|open| open.wal.is_full())) {
-            let requirement = SpaceRequirement::for_shard(&self.options);
-            match requirement.describe_shortfall(space, state.wal_bytes()) {
-                None => tracing::info!("disk space: {}", requirement.summary(space)),
-                Some(shortfall) => {
-                    tracing::warn!("disk space: {}. It is {shortfall}", requirement.summary(space))
-                }
+    }
+
+    fn log_space(&self, space: Space, wal_bytes: u64) {
+        let requirement = SpaceRequirement::for_shard(&self.options);
+        match requirement.describe_shortfall(space, wal_bytes) {
+            None => tracing::info!("disk space: {}", requirement.summary(space)),
+            Some(shortfall) => {
+                tracing::warn!("disk space: {}. It is {shortfall}", requirement.summary(space))
             }
         }
     }
 
     /// Leaves the WAL closed until there is space.
-    pub(super) fn wait_for_space(&mut self, now: Monotonic, state: &mut WalState, reason: String) {
-        if state.out_of_space_reason().is_none() {
+    pub(super) fn wait_for_space(&mut self, now: Monotonic, wal: &mut OfflineWal, reason: String) {
+        if wal.space_wait().is_none() {
             tracing::warn!(%reason, "the WAL cannot be opened for lack of disk space. It is opened when there is space");
         }
         self.space.query_soon(now);
-        state.wait_for_space(now, reason);
+        wal.wait_for_space(now, reason);
     }
 }
 
@@ -122,15 +141,17 @@ mod tests {
     #[test]
     fn wal_waiting_for_space_opens_only_when_segment_fits() {
         let (world, mut io, options) = sim_node();
-        let (mut disk, mut state) = (DiskWatch::new(&options, io.clock().now), WalState::Unopened);
+        let (mut disk, mut state) = (DiskWatch::new(&options, io.clock().now), OfflineWal::Unopened);
         disk.wait_for_space(io.clock().now, &mut state, "full".into());
         for (capacity, opens) in [(options.wal.segment_size / 2, false), (options.wal.segment_size * 2, true)]
         {
             world.set_capacity(1, Some(capacity));
             for _ in 0..3 {
                 let now = io.clock().now;
-                disk.check_space(&mut io, now, &mut state, &EventHub::default());
-                poll_for(&mut io, 1, |_, completion| disk.on_space_report(now, &mut state, &completion));
+                disk.check_space_offline(&mut io, now, &mut state);
+                poll_for(&mut io, 1, |_, completion| {
+                    disk.on_space_report_offline(now, &mut state, &completion)
+                });
             }
             assert_eq!((disk.space.last_report().is_some(), state.should_reopen()), (true, opens));
         }

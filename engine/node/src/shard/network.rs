@@ -11,7 +11,7 @@ use crate::request::Response;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tidelog_io::{Completion, Io, IoTag};
-use tidelog_types::Monotonic;
+use tidelog_types::{Monotonic, NodeId};
 
 /// The transport, the connected peers, and the files that persist what is known about the peers.
 pub(crate) struct Network {
@@ -47,6 +47,11 @@ impl Network {
     /// Starts writing the file `addresses`.
     pub(crate) fn store_address_book(&mut self, io: &mut dyn Io, content: Vec<u8>) {
         self.address_file.store(io, content);
+    }
+
+    /// Whether the address book lists `node` as a peer.
+    pub(super) fn is_peer(&self, node: NodeId) -> bool {
+        self.addresses.peers().any(|peer| peer == node)
     }
 
     /// Whether a channel to any peer is established.

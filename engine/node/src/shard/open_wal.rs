@@ -2,11 +2,14 @@
 //! or reopened.
 
 use super::recovery::origins::InitialPlacement;
+use crate::control::Controller;
 use crate::mailbox::reply_to::QueuedRequest;
+use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::model::transport::{PeerShard, PeerTransport};
 use crate::replica::{
-    ApplyBudget, BATCH_BYTES_TARGET, Blocked, ClusterView, Context, Messaging, Outbox, Scratch, Storage,
+    ApplyBudget, BATCH_BYTES_TARGET, Blocked, ClusterView, Context, Messaging, Outbox, PartitionReplica,
+    Scratch, Storage,
 };
 use crate::services::{BatchDelay, LeaseSettings, Liveness, ReadScheduler, WalLoad};
 use crate::shard::catalog::{CatalogFollower, Presence};
@@ -18,7 +21,7 @@ use std::sync::Arc;
 use tidelog_consensus::{DiskState, Observation};
 use tidelog_io::Io;
 use tidelog_metadata::GrantedTokens;
-use tidelog_types::{Clock, Monotonic, PartitionId};
+use tidelog_types::{Clock, Monotonic, PartitionId, ReplicatedMs};
 use tidelog_wal::{Wal, WalError};
 
 /// The open WAL and everything that depends on it. They are dropped and reopened together.
@@ -236,6 +239,31 @@ impl OpenWal {
         });
         self.replicas.writes = writes;
         released
+    }
+
+    /// The consistent core's replica, if this shard hosts it.
+    pub(super) fn core(&self) -> Option<&PartitionReplica> {
+        self.replicas.partitions.get(PartitionId::CORE)
+    }
+
+    /// Whether the consistent core's replica has a partition map or fencing tokens that are not published to the node
+    /// yet.
+    pub(super) fn has_unpublished_core_state(&self, controller: &Controller) -> bool {
+        self.core().and_then(PartitionReplica::core).is_some_and(|core| !controller.has_published(core))
+    }
+
+    /// Returns the error of a failed state machine, which shuts the node down. The replicas and the WAL are not
+    /// notified, so the effect is that of a killed process, and the outcome of waiting requests is *unknown*.
+    pub(super) fn check_state_machines(&mut self) -> Result<(), Error> {
+        self.outbox.take_failure().map_or(Ok(()), Err)
+    }
+
+    /// The newest timestamp in the logs of the replicas. Logs that are being restored are ignored, because their
+    /// timestamps are still in the past.
+    pub(super) fn newest_timestamp(&self) -> ReplicatedMs {
+        let logs = self.replicas.partitions.iter().map(|(_, replica)| replica.replica().log());
+        let logs = logs.filter(|log| !log.newest_state().is_restoring());
+        logs.map(|log| log.newest_timestamp()).max().unwrap_or_default()
     }
 
     /// Whether no request or message is in progress.

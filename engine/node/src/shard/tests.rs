@@ -143,7 +143,7 @@ fn start_and_wal_reopen_are_not_reported_as_pauses() {
             process.run_for(Duration::from_secs(5)).unwrap();
             assert_eq!(process.failures(), 1, "the WAL was reopened");
         }
-        assert_eq!(process.node.shard().inbox.metrics.load().pauses, 0, "start {start}");
+        assert_eq!(process.node.shard().base.inbox.metrics.load().pauses, 0, "start {start}");
     }
 }
 
@@ -225,8 +225,8 @@ fn most_appends_skip_housekeeping_and_missed_work_is_detected() {
         }
     }
     let shard = process.node.shard_mut();
-    shard.control.controller.schedule_checks_soon(shard.clock.now);
+    shard.base.control.controller.schedule_checks_soon(shard.base.clock.now);
     assert_eq!(shard.missed_work(), Some("a deadline"));
-    shard.state.as_open_mut().unwrap().snapshots.schedule(P);
+    shard.running().unwrap().open.snapshots.schedule(P);
     assert_eq!(shard.missed_work(), Some("the snapshots"));
 }

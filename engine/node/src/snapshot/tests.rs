@@ -240,7 +240,7 @@ impl Process {
 
     /// The number of WAL failures that are attributed to the disk.
     pub(crate) fn failures(&self) -> usize {
-        self.node.shard().disk.health.failures()
+        self.node.shard().failures()
     }
 
     fn marked_file(&self) -> String {

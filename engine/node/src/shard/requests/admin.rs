@@ -1,6 +1,7 @@
 //! [`AdminHandler`] handles routing-table requests, commands for the consistent core, and admin requests to the node or
 //! to a replica. Appends and reads go through `router` instead.
 
+use super::rejections::check_core_request;
 use super::router::RequestRouter;
 use crate::control::{ControlPlane, RouteTarget};
 use crate::mailbox::reply_to::{QueuedRequest, ReplyTo};
@@ -10,8 +11,9 @@ use crate::request::{
 };
 use crate::shard::control::ControlHost;
 use crate::shard::files::steady_clock::SteadyClock;
+use crate::shard::open_wal::OpenWal;
 use crate::shard::scheduler::Scheduler;
-use crate::shard::wal_state::split;
+use crate::shard::wal_state::OfflineWal;
 use bytes::Bytes;
 use std::sync::Arc;
 use tidelog_io::Io;
@@ -20,68 +22,85 @@ use tidelog_types::{AppendOptions, PartitionId};
 
 /// The parts of a shard that admin requests can change.
 pub(in crate::shard) struct AdminHandler<'a> {
-    pub(super) router: RequestRouter<'a>,
-    pub(super) control: &'a mut ControlPlane,
-    pub(super) steady_clock: &'a mut SteadyClock,
-    pub(super) scheduler: &'a mut Scheduler,
-}
-
-/// A request for a page of this shard's status. The shard itself responds, because the status covers all of its parts.
-pub(super) struct StatusRequest {
-    pub(super) reply_to: ReplyTo,
-    pub(super) first_partition: PartitionId,
-    pub(super) partitions_max: u32,
+    pub(in crate::shard) router: RequestRouter<'a>,
+    pub(in crate::shard) control: &'a mut ControlPlane,
+    pub(in crate::shard) steady_clock: &'a mut SteadyClock,
+    pub(in crate::shard) scheduler: &'a mut Scheduler,
 }
 
 impl AdminHandler<'_> {
-    /// Handles a request that is neither an append to a partition nor a read.
-    pub(super) fn handle(
+    /// Handles a request that is neither an append to a partition nor a read, as far as that is possible in any state
+    /// of the WAL. Returns a request that needs a replica of this shard, which is for [`Self::execute`], or a request
+    /// for the status, which covers all parts of the shard.
+    pub(in crate::shard) fn handle(
         &mut self,
-        io: &mut dyn Io,
+        open: Option<&OpenWal>,
         reply_to: ReplyTo,
         request: Request,
-    ) -> Option<StatusRequest> {
+    ) -> Option<(ReplyTo, Request)> {
         self.scheduler.request_housekeeping();
-        if let Some(error) = self.router.rejections().check_core_request(&reply_to, &request) {
+        if let Some(error) = check_core_request(open.and_then(OpenWal::core), &reply_to, &request) {
             self.router.network.respond(reply_to, Err(error));
             return None;
         }
         if let Request::Read(Read::Routes { around }) = request {
-            let routes = self.routes(around);
+            let routes = self.routes(open, around);
             self.router.network.respond(reply_to, Ok(Reply::Routes(routes)));
             return None;
         }
         let (reply_to, request) = self.router.route_to_shard(reply_to, request)?;
-        match request {
-            Request::Read(Read::Status { first, partitions_max }) => {
-                return Some(StatusRequest { reply_to, first_partition: first, partitions_max });
-            }
-            Request::Admin(ref admin) if request.partition().is_none() => {
-                let response = self.administer_node(admin, &[]);
+        match &request {
+            Request::Admin(admin) if request.partition().is_none() => {
+                let response = self.administer_node(open, admin, &[]);
                 self.router.network.respond(reply_to, response);
+                None
             }
-            Request::Write(Write::Command { command }) => self.submit_command(io, reply_to, command),
-            request => self.administer_replica(io, reply_to, request),
+            _ => Some((reply_to, request)),
         }
-        None
     }
 
-    fn submit_command(&mut self, io: &mut dyn Io, reply_to: ReplyTo, command: Bytes) {
-        if Command::decode_with_author(&command).is_some_and(|(command, _)| command.is_for_clients()) {
-            let command = self.control_host().add_placement_nodes(io, command);
-            self.send_commands(io);
+    /// Executes a request that needs a replica of this shard.
+    pub(in crate::shard) fn execute(
+        &mut self,
+        io: &mut dyn Io,
+        open: &mut OpenWal,
+        reply_to: ReplyTo,
+        request: Request,
+    ) {
+        let Request::Write(Write::Command { command }) = request else {
+            return self.administer_replica(io, open, reply_to, request);
+        };
+        if is_client_command(&command) {
+            let command = self.control_host().add_placement_nodes(io, open, command);
+            self.send_commands(io, open);
             let append = Request::append(PartitionId::CORE, AppendOptions::new(), command.into());
-            self.administer_replica(io, reply_to, append);
-        } else if let Some((replicas, mut cx)) =
-            split(self.router.state, io, self.router.network, self.router.clock)
-        {
+            self.administer_replica(io, open, reply_to, append);
+        } else {
+            let (replicas, _, mut cx) = open.split(io, self.router.network, self.router.clock);
             replicas.submit_core_command(&mut cx, command);
+        }
+    }
+
+    /// Rejects a request that needs a replica of this shard. A node's command gets no response, and is dropped.
+    pub(in crate::shard) fn reject_offline(
+        &mut self,
+        wal: &OfflineWal,
+        reply_to: ReplyTo,
+        request: &Request,
+    ) {
+        let expects_response = match request {
+            Request::Write(Write::Command { command }) => is_client_command(command),
+            _ => request.partition().is_some(),
+        };
+        if expects_response {
+            self.router.reject_offline(wal, reply_to, request);
         }
     }
 
     /// Combines the responses of the other shards and of this shard into the response for the whole node.
     pub(in crate::shard) fn merge_replies(
         &mut self,
+        open: Option<&OpenWal>,
         request: &Request,
         responses: Vec<Response>,
         missing: usize,
@@ -92,14 +111,20 @@ impl AdminHandler<'_> {
         }
         let other_replies = responses.into_iter().collect::<Result<Vec<_>, _>>()?;
         match request {
-            Request::Admin(admin) => self.administer_node(admin, &other_replies),
+            Request::Admin(admin) => self.administer_node(open, admin, &other_replies),
             _ => Err(RequestError::Unknown),
         }
     }
 
     /// Executes this shard's part of an admin request to the node. Shard 0 goes last, and gets the other shards'
     /// replies.
-    fn administer_node(&mut self, admin: &Admin, other_replies: &[Reply]) -> Response {
+    fn administer_node(
+        &mut self,
+        open: Option<&OpenWal>,
+        admin: &Admin,
+        other_replies: &[Reply],
+    ) -> Response {
+        let replicas = open.map(|open| &open.replicas.partitions);
         Ok(Reply::Admin(match *admin {
             Admin::AcceptTime => AdminReply::TimeAccepted { step_ms: self.steady_clock.accept_wall_clock() },
             Admin::Drain { drained } => {
@@ -108,11 +133,12 @@ impl AdminHandler<'_> {
                     _ => 0,
                 });
                 AdminReply::Drained {
-                    partitions_led: led_counts.sum::<u64>() + self.control_host().set_drained(drained),
+                    partitions_led: led_counts.sum::<u64>()
+                        + self.control_host().set_drained(replicas, drained),
                 }
             }
             Admin::RaiseFeatureLevel => {
-                AdminReply::FeatureLevelRaised { level: self.control_host().raise_feature_level()? }
+                AdminReply::FeatureLevelRaised { level: self.control_host().raise_feature_level(replicas)? }
             }
             Admin::Snapshot { .. }
             | Admin::Reconfigure { .. }
@@ -127,22 +153,27 @@ impl AdminHandler<'_> {
     }
 
     /// Handles a request that needs the replica of its partition.
-    fn administer_replica(&mut self, io: &mut dyn Io, reply_to: ReplyTo, request: Request) {
+    fn administer_replica(
+        &mut self,
+        io: &mut dyn Io,
+        open: &mut OpenWal,
+        reply_to: ReplyTo,
+        request: Request,
+    ) {
         let Some(partition) = request.partition() else { return };
         if let Some(error) = self
             .router
             .rejections()
-            .check(partition, &request)
-            .or_else(|| self.control_host().membership_change_rejection(partition, &request))
+            .check(open, partition, &request)
+            .or_else(|| self.control_host().membership_change_rejection(open, partition, &request))
         {
             return self.router.network.respond(reply_to, Err(error));
         }
         if let Request::Admin(Admin::Admit { node, address, replace }) = &request {
-            let response = self.control_host().admit_node(io, (*node, address, *replace));
-            self.send_commands(io);
+            let response = self.control_host().admit_node(io, open, (*node, address, *replace));
+            self.send_commands(io, open);
             return self.router.network.respond(reply_to, response);
         }
-        let Some(open) = self.router.state.as_open_mut() else { return };
         let (replicas, snapshots, mut cx) = open.split(io, self.router.network, self.router.clock);
         match request {
             Request::Admin(Admin::Snapshot { .. }) => snapshots.handle_request(&mut cx, partition, reply_to),
@@ -160,23 +191,30 @@ impl AdminHandler<'_> {
     /// Appends the control plane's commands to the core's log, or forwards them to the core's leader. Any command may
     /// be lost.
     #[inline]
-    pub(in crate::shard) fn send_commands(&mut self, io: &mut dyn Io) {
-        if self.control.commands.is_empty() {
-            return;
+    pub(in crate::shard) fn send_commands(&mut self, io: &mut dyn Io, open: &mut OpenWal) {
+        for request in self.take_commands() {
+            if let Some((reply_to, request)) = self.handle(Some(open), ReplyTo::Node, request) {
+                self.execute(io, open, reply_to, request);
+            }
         }
-        for command in std::mem::take(&mut self.control.commands) {
-            let command = command.encode().into();
-            self.handle(io, ReplyTo::Node, Request::Write(Write::Command { command }));
-        }
+    }
+
+    /// Forwards the control plane's commands if another shard hosts the core, and otherwise drops them.
+    pub(in crate::shard) fn send_commands_offline(&mut self) {
+        self.take_commands().for_each(|request| _ = self.handle(None, ReplyTo::Node, request));
+    }
+
+    fn take_commands(&mut self) -> impl Iterator<Item = Request> + use<> {
+        let commands = std::mem::take(&mut self.control.commands).into_iter();
+        commands.map(|command| Request::Write(Write::Command { command: command.encode().into() }))
     }
 
     /// Returns a page of the routing table. It has the leader for each of this shard's replicas, and a node from the
     /// partition map for each of the shard's partitions that has no replica on this node. Partitions of other shards
     /// are omitted.
-    fn routes(&mut self, around: PartitionId) -> Arc<Routes> {
+    fn routes(&mut self, open: Option<&OpenWal>, around: PartitionId) -> Arc<Routes> {
         let target = |partition| {
-            let open =
-                self.router.state.as_open().filter(|_| self.router.options.owns_partition(partition))?;
+            let open = open.filter(|_| self.router.options.owns_partition(partition))?;
             match open.replicas.partitions.get(partition) {
                 Some(local) => local.replica().leader().map(RouteTarget::Leader),
                 None => {
@@ -189,27 +227,31 @@ impl AdminHandler<'_> {
     }
 
     fn control_host(&mut self) -> ControlHost<'_> {
-        let RequestRouter { options, node, stop, state, network, clock, .. } = &mut self.router;
-        ControlHost { control: self.control, state, network, options, node, stop, clock: *clock }
+        let RequestRouter { options, node, stop, network, clock, .. } = &mut self.router;
+        ControlHost { control: self.control, network, options, node, stop, clock: *clock }
     }
+}
+
+/// Whether clients may send this command to the consistent core.
+fn is_client_command(command: &Bytes) -> bool {
+    Command::decode_with_author(command).is_some_and(|(command, _)| command.is_for_clients())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::model::transport::NoTransport;
+    use crate::shard::stop::StopState;
     use crate::shard::{network::Network, testing::sim_node};
-    use crate::shard::{stop::StopState, wal_state::WalState};
 
     #[test]
     fn status_is_delegated_and_admin_request_needs_all_shards() {
-        let (_world, mut io, options) = sim_node();
+        let (_world, io, options) = sim_node();
         let mut admin = AdminHandler {
             router: RequestRouter {
                 options: &options,
                 node: &Default::default(),
                 stop: &StopState::NotRequested,
-                state: &mut WalState::Unopened,
                 network: &mut Network::new(&options, Box::new(NoTransport)),
                 siblings: &mut None,
                 clock: io.clock(),
@@ -219,14 +261,14 @@ mod tests {
             scheduler: &mut Scheduler::default(),
         };
         let status = Request::Read(Read::Status { first: PartitionId(3), partitions_max: 1 });
-        assert_eq!(
-            admin.handle(&mut io, ReplyTo::Node, status).map(|it| it.first_partition),
-            Some(PartitionId(3))
-        );
+        assert!(matches!(
+            admin.handle(None, ReplyTo::Node, status),
+            Some((_, Request::Read(Read::Status { first: PartitionId(3), .. })))
+        ));
         assert!(admin.scheduler.is_housekeeping_requested());
         let admin_request = Request::Admin(Admin::AcceptTime);
         assert_eq!(
-            [0, 1].map(|missing| admin.merge_replies(&admin_request, Vec::new(), missing).is_ok()),
+            [0, 1].map(|missing| admin.merge_replies(None, &admin_request, Vec::new(), missing).is_ok()),
             [true, false]
         );
     }

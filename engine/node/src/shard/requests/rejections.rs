@@ -4,14 +4,14 @@ use crate::mailbox::reply_to::ReplyTo;
 use crate::model::address_book::AddressBook;
 use crate::model::transport::PeerShard;
 use crate::model::view::NodeView;
-use crate::replica::deletion_bytes;
+use crate::replica::{PartitionReplica, deletion_bytes};
 use crate::request::{
     Admin, ConsistencyLevel, InvalidReason, Operation, Read, Request, RequestError, UnavailableReason, Write,
 };
 use crate::shard::DISK_FULL;
 use crate::shard::open_wal::OpenWal;
 use crate::shard::replicas::write_queue::HoldReason;
-use crate::shard::wal_state::WalState;
+use crate::shard::wal_state::OfflineWal;
 use std::collections::BTreeSet;
 use tidelog_metadata::{Command, PartitionLifecycle};
 use tidelog_types::{NodeId, PartitionId};
@@ -22,7 +22,6 @@ pub(in crate::shard) struct Rejections<'a> {
     pub(in crate::shard) node: &'a NodeView,
     pub(in crate::shard) addresses: &'a AddressBook,
     pub(in crate::shard) connected: &'a BTreeSet<PeerShard>,
-    pub(in crate::shard) state: &'a WalState,
     /// Whether a graceful shutdown has reached the stage at which it rejects requests.
     pub(in crate::shard) is_stopping: bool,
 }
@@ -30,11 +29,15 @@ pub(in crate::shard) struct Rejections<'a> {
 impl Rejections<'_> {
     /// Returns the reason why the replica of a partition cannot accept a request now, if there is one.
     #[inline]
-    pub(in crate::shard) fn check(&self, partition: PartitionId, request: &Request) -> Option<RequestError> {
+    pub(in crate::shard) fn check(
+        &self,
+        open: &OpenWal,
+        partition: PartitionId,
+        request: &Request,
+    ) -> Option<RequestError> {
         if self.is_stopping {
-            return Some(self.stopping_error(partition, request));
+            return Some(self.stopping_error(open, partition, request));
         }
-        let Some(open) = self.state.as_open() else { return Some(self.wal_unavailable_error(request)) };
         let Some(local) = open.replicas.partitions.get(partition) else {
             return Some(match request {
                 _ if open.is_deleted(partition) => RequestError::LogDeleted,
@@ -63,10 +66,9 @@ impl Rejections<'_> {
     }
 
     /// Whether a request must wait for its newly created partition, instead of being served or rejected.
-    pub(super) fn must_await_partition(&self, partition: PartitionId) -> bool {
-        let Some(open) = self.state.as_open() else { return false };
+    pub(super) fn must_await_partition(&self, open: &OpenWal, partition: PartitionId) -> bool {
         // A client cannot know of a partition before the core's leader does.
-        let core = self.state.core().filter(|core| core.replica().is_leader()).and_then(|core| core.core());
+        let core = open.core().filter(|core| core.replica().is_leader()).and_then(|core| core.core());
         let is_unknown = core.is_some_and(|core| {
             core.map().is_bootstrapped() && core.map().lifecycle(partition) == PartitionLifecycle::Unknown
         });
@@ -139,8 +141,8 @@ impl Rejections<'_> {
 
     /// The error for a request while the node is stopping. Requests that need the leader are redirected to the new
     /// leader.
-    fn stopping_error(&self, partition: PartitionId, request: &Request) -> RequestError {
-        let replica = self.state.as_open().and_then(|open| open.replicas.partitions.get(partition));
+    fn stopping_error(&self, open: &OpenWal, partition: PartitionId, request: &Request) -> RequestError {
+        let replica = open.replicas.partitions.get(partition);
         let leader = replica.and_then(|p| p.replica().leader()).filter(|node| *node != self.local_node);
         match request {
             Request::Read(Read::Records {
@@ -156,11 +158,15 @@ impl Rejections<'_> {
             }
             _ => {}
         }
-        RequestError::unavailable(UnavailableReason::Stopped, "the node is stopping")
+        stopped_error()
     }
 
-    fn wal_unavailable_error(&self, request: &Request) -> RequestError {
-        let (reason, detail) = match (self.state.out_of_space_reason(), request) {
+    /// The error for a request to a partition while the WAL is not open.
+    pub(in crate::shard) fn offline_error(&self, wal: &OfflineWal, request: &Request) -> RequestError {
+        if self.is_stopping {
+            return stopped_error();
+        }
+        let (reason, detail) = match (wal.space_wait(), request) {
             (Some(_), Request::Read(Read::Records { .. })) => {
                 (UnavailableReason::Recovering, "the WAL is not open: there is no space for its next segment")
             }
@@ -175,39 +181,43 @@ impl Rejections<'_> {
         };
         RequestError::unavailable(reason, detail)
     }
+}
 
-    /// Returns the error for a request that must not reach the core's log. The shard that first receives the request
-    /// must decide this, because the core's shard cannot distinguish a forwarded client request from a node's request.
-    pub(in crate::shard) fn check_core_request(
-        &self,
-        reply_to: &ReplyTo,
-        request: &Request,
-    ) -> Option<RequestError> {
-        let reason = match request {
-            Request::Write(Write::Operate { operation: Operation::BeginRecoveryEpoch(_), .. }) => {
-                return None;
-            }
-            Request::Write(
-                Write::Append { partition: PartitionId::CORE, .. }
-                | Write::Import { partition: PartitionId::CORE, .. }
-                | Write::OpenSession { partition: PartitionId::CORE, .. }
-                | Write::Operate { partition: PartitionId::CORE, .. },
-            ) => {
-                "the consistent core takes no records and no sessions: use its own commands, such as `tidelog core put`"
-            }
-            Request::Write(Write::Command { command }) => {
-                match Command::decode_with_author(command).map(|(command, _)| command) {
-                    None => "not a command that the consistent core of this version knows",
-                    Some(command) if !command.is_for_clients() && matches!(reply_to, ReplyTo::Client(_)) => {
-                        "only nodes send this command"
-                    }
-                    Some(command) => return self.state.core()?.machine().command_rejection(&command),
+fn stopped_error() -> RequestError {
+    RequestError::unavailable(UnavailableReason::Stopped, "the node is stopping")
+}
+
+/// Returns the error for a request that must not reach the core's log. The shard that first receives the request
+/// must decide this, because the core's shard cannot distinguish a forwarded client request from a node's request.
+pub(super) fn check_core_request(
+    core: Option<&PartitionReplica>,
+    reply_to: &ReplyTo,
+    request: &Request,
+) -> Option<RequestError> {
+    let reason = match request {
+        Request::Write(Write::Operate { operation: Operation::BeginRecoveryEpoch(_), .. }) => {
+            return None;
+        }
+        Request::Write(
+            Write::Append { partition: PartitionId::CORE, .. }
+            | Write::Import { partition: PartitionId::CORE, .. }
+            | Write::OpenSession { partition: PartitionId::CORE, .. }
+            | Write::Operate { partition: PartitionId::CORE, .. },
+        ) => {
+            "the consistent core takes no records and no sessions: use its own commands, such as `tidelog core put`"
+        }
+        Request::Write(Write::Command { command }) => {
+            match Command::decode_with_author(command).map(|(command, _)| command) {
+                None => "not a command that the consistent core of this version knows",
+                Some(command) if !command.is_for_clients() && matches!(reply_to, ReplyTo::Client(_)) => {
+                    "only nodes send this command"
                 }
+                Some(command) => return core?.machine().command_rejection(&command),
             }
-            _ => return None,
-        };
-        Some(RequestError::invalid(InvalidReason::NotPermitted, reason))
-    }
+        }
+        _ => return None,
+    };
+    Some(RequestError::invalid(InvalidReason::NotPermitted, reason))
 }
 
 #[cfg(test)]
@@ -217,27 +227,25 @@ mod tests {
 
     #[test]
     fn rejects_appends_without_wal_and_appends_to_core() {
-        let (node, connected, mut disk_full) = (NodeView::default(), BTreeSet::new(), WalState::Unopened);
+        let (node, connected, mut disk_full) = (NodeView::default(), BTreeSet::new(), OfflineWal::Unopened);
         disk_full.wait_for_space(Monotonic(1), "full".into());
-        let rejections = |state, is_stopping| Rejections {
+        let rejections = |is_stopping| Rejections {
             local_node: NodeId(1),
             node: &node,
             addresses: &node.addresses,
             connected: &connected,
-            state,
             is_stopping,
         };
         let append = |id| Request::append(id, AppendOptions::new(), vec![0].into());
         let id = PartitionId(0);
-        assert_eq!(rejections(&disk_full, false).check(id, &append(id)), Some(DISK_FULL));
+        assert_eq!(rejections(false).offline_error(&disk_full, &append(id)), DISK_FULL);
         for (is_stopping, expected) in
             [(false, UnavailableReason::NotBootstrapped), (true, UnavailableReason::Stopped)]
         {
-            let error = rejections(&WalState::Unopened, is_stopping).check(id, &append(id));
-            assert!(matches!(error, Some(RequestError::Unavailable { reason, .. }) if reason == expected));
+            let error = rejections(is_stopping).offline_error(&OfflineWal::Unopened, &append(id));
+            assert!(matches!(error, RequestError::Unavailable { reason, .. } if reason == expected));
         }
-        let is_rejected =
-            |id| rejections(&disk_full, false).check_core_request(&ReplyTo::Node, &append(id)).is_some();
+        let is_rejected = |id| check_core_request(None, &ReplyTo::Node, &append(id)).is_some();
         assert_eq!([id, PartitionId::CORE].map(is_rejected), [false, true]);
     }
 }

@@ -11,29 +11,29 @@ use crate::model::options::Options;
 use crate::model::view::NodeView;
 use crate::request::{Request, RequestError};
 use crate::shard::network::Network;
+use crate::shard::open_wal::OpenWal;
 use crate::shard::stop::StopState;
-use crate::shard::wal_state::WalState;
-use crate::shard::wal_state::split;
+use crate::shard::wal_state::OfflineWal;
 use tidelog_io::Io;
 use tidelog_types::{Clock, PartitionId, ShardId};
 
 /// The parts of a shard that determine how a request is routed.
 pub(in crate::shard) struct RequestRouter<'a> {
-    pub(super) options: &'a Options,
-    pub(super) node: &'a NodeView,
-    pub(super) stop: &'a StopState,
-    pub(super) state: &'a mut WalState,
-    pub(super) network: &'a mut Network,
-    pub(super) siblings: &'a mut Option<Siblings>,
-    pub(super) clock: Clock,
+    pub(in crate::shard) options: &'a Options,
+    pub(in crate::shard) node: &'a NodeView,
+    pub(in crate::shard) stop: &'a StopState,
+    pub(in crate::shard) network: &'a mut Network,
+    pub(in crate::shard) siblings: &'a mut Option<Siblings>,
+    pub(in crate::shard) clock: Clock,
 }
 
 impl RequestRouter<'_> {
     /// Routes a read or a write.
     #[inline]
-    pub(super) fn route(
+    pub(in crate::shard) fn route(
         &mut self,
         io: &mut dyn Io,
+        open: &mut OpenWal,
         reply_to: ReplyTo,
         partition: PartitionId,
         request: Request,
@@ -41,14 +41,10 @@ impl RequestRouter<'_> {
         if self.siblings.is_some() && !self.options.owns_partition(partition) {
             return drop(self.route_to_shard(reply_to, request));
         }
-        let rejection = self.rejections().check(partition, &request);
+        let rejection = self.rejections().check(open, partition, &request);
         let queued = QueuedRequest::new(reply_to, partition, request);
-        let is_fast_path =
-            rejection.is_none() && self.state.as_open().is_some_and(|open| !open.replicas.writes.has_holds());
-        if !is_fast_path
-            && self.rejections().must_await_partition(partition)
-            && let Some(open) = self.state.as_open_mut()
-        {
+        let is_fast_path = rejection.is_none() && !open.replicas.writes.has_holds();
+        if !is_fast_path && self.rejections().must_await_partition(open, partition) {
             let reject = |reply_to, error| self.network.respond(reply_to, Err(error));
             return open.replicas.writes.await_leader(
                 queued,
@@ -56,7 +52,32 @@ impl RequestRouter<'_> {
                 reject,
             );
         }
-        self.submit_or_reject(io, rejection, queued);
+        self.submit_or_reject(io, open, rejection, queued);
+    }
+
+    /// Routes a read or a write while the WAL is not open. Only a request for another shard can succeed.
+    pub(in crate::shard) fn route_offline(
+        &mut self,
+        wal: &OfflineWal,
+        reply_to: ReplyTo,
+        partition: PartitionId,
+        request: Request,
+    ) {
+        if self.siblings.is_some() && !self.options.owns_partition(partition) {
+            return drop(self.route_to_shard(reply_to, request));
+        }
+        self.reject_offline(wal, reply_to, &request);
+    }
+
+    /// Rejects a request that needs a replica, because the WAL is not open.
+    pub(in crate::shard) fn reject_offline(
+        &mut self,
+        wal: &OfflineWal,
+        reply_to: ReplyTo,
+        request: &Request,
+    ) {
+        let error = self.rejections().offline_error(wal, request);
+        self.network.respond(reply_to, Err(error));
     }
 
     /// Returns the request if this shard must handle it itself, and otherwise forwards it to the responsible shard.
@@ -82,12 +103,11 @@ impl RequestRouter<'_> {
 
     /// Releases the requests that no longer need to wait for their new partitions.
     #[inline]
-    pub(in crate::shard) fn poll_new_partitions(&mut self, io: &mut dyn Io) {
-        if let Some(open) = self.state.as_open_mut()
-            && (open.replicas.writes.has_holds() || !open.replicas.unrouted_messages.is_empty())
-        {
+    pub(in crate::shard) fn poll_new_partitions(&mut self, io: &mut dyn Io, open: &mut OpenWal) {
+        if open.replicas.writes.has_holds() || !open.replicas.unrouted_messages.is_empty() {
             for queued in open.release_held_requests(self.clock.now) {
-                self.submit_or_reject(io, self.rejections().check(queued.partition, &queued.request), queued);
+                let rejection = self.rejections().check(open, queued.partition, &queued.request);
+                self.submit_or_reject(io, open, rejection, queued);
             }
         }
     }
@@ -99,23 +119,24 @@ impl RequestRouter<'_> {
             node: self.node,
             addresses: &self.network.addresses,
             connected: &self.network.connected,
-            state: self.state,
             is_stopping: self.stop.rejects_work(),
         }
     }
 
     #[inline]
-    fn submit_or_reject(&mut self, io: &mut dyn Io, rejection: Option<RequestError>, queued: QueuedRequest) {
+    fn submit_or_reject(
+        &mut self,
+        io: &mut dyn Io,
+        open: &mut OpenWal,
+        rejection: Option<RequestError>,
+        queued: QueuedRequest,
+    ) {
         match rejection {
             Some(error) => self.network.respond(queued.reply_to, Err(error)),
-            None => self.submit(io, queued),
-        }
-    }
-
-    /// Passes a request to its replica.
-    fn submit(&mut self, io: &mut dyn Io, queued: QueuedRequest) {
-        if let Some((replicas, mut cx)) = split(self.state, io, self.network, self.clock) {
-            replicas.submit_request(&mut cx, queued);
+            None => {
+                let (replicas, _, mut cx) = open.split(io, self.network, self.clock);
+                replicas.submit_request(&mut cx, queued);
+            }
         }
     }
 }

@@ -7,8 +7,9 @@ pub(super) mod replica_scan;
 use super::disk_watch::DiskWatch;
 use super::files::steady_clock::SteadyClock;
 use super::network::Network;
+use super::open_wal::OpenWal;
 use super::requests::siblings::Siblings;
-use super::wal_state::WalState;
+use super::wal_state::WalView;
 use crate::control::ControlPlane;
 use crate::model::options::Options;
 use crate::model::space::SpaceRequirement;
@@ -31,7 +32,7 @@ use tidelog_wal::{ScrubStats, SlowBatchStats, SlowCause};
 pub(crate) struct StatusView<'a> {
     pub(super) options: &'a Options,
     pub(super) node: &'a NodeView,
-    pub(super) state: &'a WalState,
+    pub(super) state: WalView<'a>,
     pub(super) network: &'a Network,
     pub(super) steady_clock: &'a SteadyClock,
     pub(super) disk: &'a DiskWatch,
@@ -239,7 +240,7 @@ impl<'a> StatusView<'a> {
         waits.extend(
             self.node.map.iter().flat_map(|map| self.control.controller.wait_statuses(self.clock.now, map)),
         );
-        let full_ms = self.state.out_of_space_since().or(self.disk.space.full_since());
+        let full_ms = self.state.space_wait().map(|wait| wait.since).or(self.disk.space.full_since());
         let full_ms =
             full_ms.map(|since| u64::try_from(self.clock.now.since(since).as_millis()).unwrap_or(u64::MAX));
         let stalled_ms = Some(status.stalled_ms).filter(|ms| *ms > 0);
@@ -261,7 +262,8 @@ impl<'a> StatusView<'a> {
         }
         waits.extend(
             self.state
-                .core()
+                .as_open()
+                .and_then(OpenWal::core)
                 .and_then(|core| core.machine().stall())
                 .map(|stall| stall.wait_status(self.clock.now)),
         );
@@ -518,13 +520,13 @@ mod tests {
     #[test]
     fn shard_without_space_reports_wait_and_inbox() {
         let options = Options::from(&crate::config::Config::single("/data"));
-        let (started, mut state) = (Monotonic(0), WalState::Unopened);
+        let (started, mut state) = (Monotonic(0), crate::shard::wal_state::OfflineWal::Unopened);
         let clock = Clock { now: started.after(std::time::Duration::from_secs(2)), ..Clock::default() };
         state.wait_for_space(started, "no segment".into());
         let view = StatusView {
             options: &options,
             node: &NodeView::default(),
-            state: &state,
+            state: WalView::Offline(&state),
             steady_clock: &SteadyClock::new(&options, clock),
             disk: &DiskWatch::new(&options, started),
             monitor: &Monitor::new(&options, &Default::default()),

@@ -1,0 +1,412 @@
+//! [`ShardBase`]: the parts of a shard that outlive its WAL, and the steps of a tick that are the same in every state
+//! of the WAL.
+
+use super::MachineFactory;
+use super::control::ControlHost;
+use super::disk_watch::DiskWatch;
+use super::files::steady_clock::SteadyClock;
+use super::network::Network;
+use super::open_wal::OpenWal;
+use super::replica_manager::ReplicaManager;
+use super::replica_manager::state_machines::StateMachines;
+use super::requests::admin::AdminHandler;
+use super::requests::router::RequestRouter;
+use super::requests::siblings::{NodeRequest, Siblings};
+use super::scheduler::Scheduler;
+use super::status::meter::Meter;
+use super::status::monitor::{AlarmInputs, Monitor};
+use super::status::{self, StatusView};
+use super::stop::StopState;
+use super::wal_state::WalView;
+use crate::control::ControlPlane;
+use crate::mailbox::inbox_receiver::InboxReceiver;
+use crate::mailbox::reply_to::ReplyTo;
+use crate::model::options::Options;
+use crate::model::transport::{Transport, TransportEvent};
+use crate::model::view::{NodeView, ShardEvent};
+use crate::request::{AlarmKind, Read, Reply, Request, ShardReport};
+use crate::services::ApplyThreads;
+use std::sync::Arc;
+use tidelog_io::{Completion, Io, IoClass, IoTag, Wait};
+use tidelog_types::{Clock, Monotonic, ShardId, filled};
+use tidelog_wal::WalEvent;
+
+/// The maximum number of requests taken from the inbox in one tick.
+const INBOX_REQUESTS_PER_TICK: usize = 4096;
+
+/// The parts of a shard that exist in every state of its WAL.
+pub(super) struct ShardBase {
+    pub(super) options: Options,
+    pub(super) network: Network,
+    pub(super) inbox: InboxReceiver,
+    /// The latest view that the node has published.
+    pub(super) node: Arc<NodeView>,
+    pub(super) started_at: Monotonic,
+    pub(super) replica_manager: ReplicaManager,
+    pub(super) stop: StopState,
+    pub(super) disk: DiskWatch,
+    pub(super) meter: Meter,
+    pub(super) monitor: Monitor,
+    pub(super) control: ControlPlane,
+    pub(super) scheduler: Scheduler,
+    /// The time at which the last tick asked to run again.
+    pub(super) next_tick_at: Monotonic,
+    /// The clock readings for this tick, with the steady clock in place of the wall clock.
+    pub(super) clock: Clock,
+    pub(super) steady_clock: SteadyClock,
+    pub(super) completions: Vec<Completion>,
+    pub(super) wal_events: Vec<WalEvent>,
+    /// The other shards of this node, or `None` if the node has only one shard.
+    pub(super) siblings: Option<Siblings>,
+}
+
+impl ShardBase {
+    pub(super) fn new(
+        io: &mut dyn Io,
+        options: Options,
+        transport: Box<dyn Transport>,
+        inbox: InboxReceiver,
+        machine_factory: MachineFactory,
+    ) -> ShardBase {
+        let clock = io.clock();
+        let threads = ApplyThreads::new(inbox.has_threads.then(|| io.waker()), options.call_delay_max());
+        let siblings = inbox.shared_view.clone().map(|shared_view| Siblings::new(shared_view, io.waker()));
+        ShardBase {
+            network: Network::new(&options, transport),
+            replica_manager: ReplicaManager::new(
+                &options,
+                StateMachines::new(machine_factory, threads),
+                Arc::clone(&inbox.lifecycle),
+            ),
+            control: ControlPlane::new(&options),
+            steady_clock: SteadyClock::new(&options, clock),
+            disk: DiskWatch::new(&options, clock.now),
+            monitor: Monitor::new(&options, &inbox.metrics),
+            options,
+            inbox,
+            node: Arc::default(),
+            started_at: clock.now,
+            stop: StopState::NotRequested,
+            meter: Meter::default(),
+            scheduler: Scheduler::default(),
+            next_tick_at: clock.now,
+            clock,
+            completions: Vec::new(),
+            wal_events: Vec::new(),
+            siblings,
+        }
+    }
+
+    /// Begins a graceful stop, unless it has already begun.
+    pub(super) fn begin_stop(&mut self) {
+        self.scheduler.request_housekeeping();
+        self.stop.begin(self.clock.now, self.options.replication.election_timeout);
+    }
+
+    /// Whether a stop of the node has been requested.
+    pub(super) fn is_stop_requested(&self) -> bool {
+        self.stop.has_begun() || self.inbox.lifecycle.is_stopping()
+    }
+
+    // --- time and I/O ------------------------------------------------------------------------------------
+
+    /// Begins a tick: waits for completions, and reads the clock.
+    #[inline]
+    pub(super) fn poll(&mut self, io: &mut dyn Io, wait: Wait) {
+        io.poll(wait, &mut self.completions);
+        self.clock = self.steady_clock.read(io.clock());
+        self.scheduler.begin_tick(self.clock.now);
+    }
+
+    /// Reads the clock after the shard has blocked on an operation of its own, so that the wait does not count as a
+    /// pause of the process.
+    pub(super) fn resume_after_blocking(&mut self, io: &mut dyn Io) {
+        self.clock = self.steady_clock.read(io.clock());
+        self.next_tick_at = self.next_tick_at.max(self.clock.now);
+        self.scheduler.request_housekeeping();
+    }
+
+    /// Whether a timer may have expired. Timers that were set on the append path, outside of the housekeeping, are all
+    /// covered by `next_tick_at`.
+    pub(super) fn may_have_expired_timers(&self) -> bool {
+        self.scheduler.is_housekeeping_due() || self.clock.now >= self.next_tick_at
+    }
+
+    /// Detects a pause of this process, so that the lack of messages during the pause does not count against its peers
+    /// (R7). Returns whether there was a pause.
+    pub(super) fn detect_process_pause(&mut self) -> bool {
+        let lateness = self.clock.now.since(self.next_tick_at);
+        self.meter.on_tick_start(lateness);
+        let is_paused = lateness > self.options.replication.election_timeout / 2;
+        if is_paused {
+            self.scheduler.request_housekeeping();
+            self.meter.on_pause();
+            if !self.monitor.has_alarm(AlarmKind::NodeSlow) {
+                tracing::warn!(
+                    late_ms = lateness.as_millis() as u64,
+                    "this process was paused; one round of failure detection is skipped"
+                );
+            }
+            self.disk.health.on_process_pause(self.clock.now);
+        }
+        is_paused
+    }
+
+    /// Handles a completion of the transport or of a small file, and ignores any other.
+    pub(super) fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
+        match completion.tag.class {
+            IoClass::Net => self.network.transport.complete(io, completion, &mut self.network.events),
+            _ if completion.tag == IoTag::time() => self.steady_clock.complete(io, completion.result),
+            IoClass::Peers => self.network.complete(io, completion),
+            _ => {}
+        }
+    }
+
+    /// Handles the completions that arrived while the shard was opening or closing a WAL, except those of that WAL.
+    pub(super) fn handle_non_wal_completions(&mut self, io: &mut dyn Io, completions: Vec<Completion>) {
+        self.resume_after_blocking(io);
+        for completion in completions {
+            if matches!(completion.tag.class, IoClass::Net | IoClass::Peers) {
+                self.complete(io, completion);
+            }
+        }
+    }
+
+    // --- inputs ------------------------------------------------------------------------------------------
+
+    /// Handles the effects of a transport's event that do not depend on the WAL.
+    pub(super) fn handle_event(
+        &mut self,
+        io: &mut dyn Io,
+        event: TransportEvent,
+        shard_events: &mut Vec<ShardEvent>,
+    ) {
+        match event {
+            TransportEvent::Hello { hello, dialled, admitted } => {
+                self.control.directories.on_connected(hello.node, hello.incarnation, hello.feature_level);
+                // Shard 0 of a node represents the whole node.
+                if hello.shard == 0 {
+                    shard_events.push(ShardEvent::Hello { hello: *hello, dialled, admitted });
+                }
+            }
+            TransportEvent::PeerEpochsChanged(peer_epochs) => {
+                self.network.peers_file.store(io, peer_epochs.encode())
+            }
+            TransportEvent::AddressUpdate(update) => shard_events.push(ShardEvent::AddressUpdate(update)),
+            TransportEvent::Probed { node, result } => self.control.admission.on_lookup_result(node, result),
+            TransportEvent::Up(peer) => {
+                self.network.connected.insert(peer);
+                shard_events.push(ShardEvent::Up(peer.node));
+            }
+            TransportEvent::Down(peer) => {
+                self.network.connected.remove(&peer);
+                if !self.network.connected.iter().any(|other| other.node == peer.node) {
+                    self.control.directories.on_disconnected(peer.node);
+                }
+                if peer.shard == ShardId(0) {
+                    shard_events.push(ShardEvent::Down(peer.node));
+                }
+            }
+            TransportEvent::Rejected { node, reason, .. } => {
+                if self.network.is_peer(node) {
+                    shard_events.push(ShardEvent::Rejected(node, reason));
+                }
+            }
+            TransportEvent::ClientDisconnected { connection } => {
+                self.siblings.iter_mut().for_each(|siblings| siblings.forget(connection));
+            }
+            TransportEvent::Peer { .. }
+            | TransportEvent::ShardHeartbeat { .. }
+            | TransportEvent::ProcessExited(_)
+            | TransportEvent::Cancelled { .. } => {} // these concern only the replicas
+            TransportEvent::Request { .. } => unreachable!("the caller dispatches the requests"),
+        }
+    }
+
+    /// Whether the inbox has requests, or the node has been asked to stop.
+    #[inline]
+    pub(super) fn has_inbox_work(&self) -> bool {
+        !self.inbox.is_empty() || self.inbox.lifecycle.is_stopping()
+    }
+
+    /// Begins a stop if the node has been asked to stop, and returns how many requests this tick takes from the inbox.
+    /// Requests that arrive in the meantime are left for the next tick, so that the shard does not contend with their
+    /// senders.
+    #[inline]
+    pub(super) fn begin_inbox(&mut self) -> usize {
+        if self.inbox.lifecycle.is_stopping() {
+            self.begin_stop();
+        }
+        self.inbox.len().max(self.inbox.oldest().len()).min(INBOX_REQUESTS_PER_TICK)
+    }
+
+    /// Handles an administrative request, or returns it if it needs a replica of this shard.
+    pub(super) fn handle_admin(
+        &mut self,
+        wal: WalView<'_>,
+        reply_to: ReplyTo,
+        request: Request,
+    ) -> Option<(ReplyTo, Request)> {
+        let (reply_to, request) = self.admin().handle(wal.as_open(), reply_to, request)?;
+        let Request::Read(Read::Status { first, partitions_max }) = request else {
+            return Some((reply_to, request));
+        };
+        let status = Box::new(self.status(wal).page(first, partitions_max));
+        self.network.respond(reply_to, Ok(Reply::Status(status)));
+        None
+    }
+
+    /// Whether any request is waiting for the node's other shards.
+    #[inline]
+    pub(super) fn awaits_siblings(&self) -> bool {
+        self.siblings.as_ref().is_some_and(|siblings| siblings.queue_level().used > 0)
+    }
+
+    /// Forwards the responses of the node's other shards, and completes the node-wide requests that have all their
+    /// responses.
+    pub(super) fn poll_siblings(&mut self, wal: WalView<'_>) {
+        let Some(siblings) = &mut self.siblings else { return };
+        let completed =
+            siblings.poll(self.clock.now, |reply_to, response| self.network.respond(reply_to, response));
+        for NodeRequest { reply_to, request, responses, missing, .. } in completed {
+            self.scheduler.request_housekeeping();
+            let response = match request {
+                Request::Read(Read::Status { first, partitions_max }) => {
+                    let mut status = self.status(wal).page(first, partitions_max);
+                    status::merge(&mut status, responses, missing, (first, partitions_max));
+                    Ok(Reply::Status(Box::new(status)))
+                }
+                _ => self.admin().merge_replies(wal.as_open(), &request, responses, missing),
+            };
+            self.network.respond(reply_to, response);
+        }
+    }
+
+    // --- reports -----------------------------------------------------------------------------------------
+
+    /// Reports the sizes of the replicas to the control plane, if a scan has measured them.
+    pub(super) fn report_sizes(&mut self, wal: WalView<'_>, shard_events: &mut Vec<ShardEvent>) {
+        if let Some(disk) = self.disk.space.last_report()
+            && let Some(sizes) = self.monitor.take_sizes()
+        {
+            self.control_host().report_sizes(sizes, disk, wal.wal_bytes(), shard_events);
+        }
+    }
+
+    /// Asks the node to persist a feature level that an admin request has raised.
+    pub(super) fn report_feature_level(&mut self, shard_events: &mut Vec<ShardEvent>) {
+        shard_events.extend(self.control.feature_upgrade.take_accepted().map(ShardEvent::RaiseFeatureLevel));
+    }
+
+    /// Publishes the counters and the gauges.
+    pub(super) fn publish_metrics(&mut self, open: Option<&OpenWal>) {
+        let waiting = self.inbox.len() + open.map_or(0, |open| open.replicas.writes.paced_count());
+        let metrics = self.meter.update(open, waiting);
+        self.inbox.metrics.publish(metrics);
+        // A queue may drain without any I/O, so the metrics are published again while requests are waiting.
+        self.scheduler.on_metrics_published(metrics.requests_waiting | metrics.reads_waiting > 0);
+        // The free space has changed because a new segment was allocated.
+        if open.and_then(|open| open.wal.free_bytes()).is_some_and(|free| free != metrics.free_bytes) {
+            self.scheduler.request_housekeeping();
+        }
+    }
+
+    /// Lets the monitor scan some more replicas, and gives it the figures for a report if a report is due.
+    pub(super) fn run_monitor(&mut self, wal: WalView<'_>) {
+        let (now, open, map) = (self.clock.now, wal.as_open(), self.node.map.as_deref());
+        if !self.monitor.step_scan(self.clock, open, map) {
+            return;
+        }
+        let node = self.options.node;
+        let last_backup_ms = map.and_then(|map| map.last_backup_ms());
+        let report = filled!(ShardReport {
+            shard: self.options.shard.get(),
+            uptime_ms: u64::try_from(now.since(self.started_at).as_millis()).unwrap_or(u64::MAX),
+            is_leaving: self.is_stop_requested()
+                || map.is_some_and(|map| map.is_leaving(node) || map.has_left(node)),
+            metrics: self.inbox.metrics.load(),
+            traffic: self.network.transport.traffic(),
+            queues: self.status(wal).shard_queue_statuses(),
+            backup_age_ms: last_backup_ms.map(|backup_ms| self
+                .steady_clock
+                .wall()
+                .get()
+                .saturating_sub(backup_ms)),
+            ..self.meter.report(open)
+        });
+        let alarm_inputs = AlarmInputs {
+            now,
+            open,
+            steady_clock: &self.steady_clock,
+            delays: std::mem::take(&mut self.meter.delays),
+            is_disk_full: wal.out_of_space_reason().is_some() || open.is_some_and(|open| open.wal.is_full()),
+            is_space_low: self.disk.space.is_low() || self.node.is_above_disk_high(),
+            moves: map.into_iter().flat_map(|map| self.control.controller.wait_statuses(now, map)).collect(),
+        };
+        self.inbox.metrics.publish_report(self.monitor.complete_report(report, &alarm_inputs));
+    }
+
+    /// The time at which a part of the base needs the next tick.
+    #[inline]
+    pub(super) fn deadline(&self) -> Monotonic {
+        let mut earliest = self.scheduler.deadline();
+        let mut wake_by = |at: Option<Monotonic>| earliest = at.map_or(earliest, |at| earliest.min(at));
+        wake_by(self.network.transport.deadline());
+        wake_by(self.replica_manager.state_machines.threads.deadline(self.clock.now));
+        earliest
+    }
+
+    // --- borrowed parts ----------------------------------------------------------------------------------
+
+    #[inline]
+    pub(super) fn router(&mut self) -> RequestRouter<'_> {
+        self.admin().router
+    }
+
+    #[inline]
+    pub(super) fn admin(&mut self) -> AdminHandler<'_> {
+        AdminHandler {
+            router: RequestRouter {
+                options: &self.options,
+                node: &self.node,
+                stop: &self.stop,
+                network: &mut self.network,
+                siblings: &mut self.siblings,
+                clock: self.clock,
+            },
+            control: &mut self.control,
+            steady_clock: &mut self.steady_clock,
+            scheduler: &mut self.scheduler,
+        }
+    }
+
+    #[inline]
+    pub(super) fn control_host(&mut self) -> ControlHost<'_> {
+        ControlHost {
+            control: &mut self.control,
+            network: &mut self.network,
+            options: &self.options,
+            node: &self.node,
+            stop: &self.stop,
+            clock: self.clock,
+        }
+    }
+
+    pub(super) fn status<'a>(&'a self, state: WalView<'a>) -> StatusView<'a> {
+        StatusView {
+            options: &self.options,
+            node: &self.node,
+            state,
+            network: &self.network,
+            steady_clock: &self.steady_clock,
+            disk: &self.disk,
+            monitor: &self.monitor,
+            control: &self.control,
+            apply_threads: &self.replica_manager.state_machines.threads,
+            siblings: self.siblings.as_ref(),
+            inbox_requests: self.inbox.len(),
+            started_at: self.started_at,
+            clock: self.clock,
+        }
+    }
+}

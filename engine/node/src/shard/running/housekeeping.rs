@@ -1,0 +1,137 @@
+//! The steps of a running shard's tick that appends do not need.
+
+use super::RunningShard;
+use crate::model::transport::{ClientRef, TransportEvent};
+use crate::model::view::ShardEvent;
+use crate::shard::disk_watch::SPACE_QUERY_ID;
+use crate::shard::wal_state::WalView;
+use tidelog_consensus::{DiskHealth, Observation};
+use tidelog_io::{Completion, Io, IoClass, IoTag};
+
+impl RunningShard<'_> {
+    /// Handles a completion that belongs neither to the transport nor to the WAL.
+    pub(super) fn handle_rare_completion(&mut self, io: &mut dyn Io, completion: Completion) {
+        let RunningShard { base, open } = self;
+        base.scheduler.request_housekeeping();
+        if completion.tag == IoTag::engine(SPACE_QUERY_ID) {
+            base.disk.on_space_report(base.clock.now, &mut open.wal, &completion);
+        } else if completion.tag.class == IoClass::Engine {
+            open.snapshots.complete(completion, base.clock.now);
+        } else {
+            base.complete(io, completion);
+        }
+    }
+
+    /// Pops and handles the last event in the transport's list, which must be neither a replica's message nor a
+    /// request.
+    pub(super) fn handle_rare_event(
+        &mut self,
+        io: &mut dyn Io,
+        cancelled: &mut Vec<ClientRef>,
+        shard_events: &mut Vec<ShardEvent>,
+    ) {
+        let RunningShard { base, open } = self;
+        let Some(event) = base.network.events.pop() else { return };
+        let (clock, election_timeout) = (base.clock, base.options.replication.election_timeout);
+        base.scheduler.request_housekeeping();
+        match event {
+            TransportEvent::ShardHeartbeat { from, heartbeat } => {
+                return open.replicas.receive_heartbeat(from, heartbeat);
+            }
+            TransportEvent::Up(peer) => {
+                base.control.directories.record_accepted_epoch(peer.node, open.wal.epoch());
+                open.replicas.on_peer_connected(&mut open.liveness, clock, peer, election_timeout);
+            }
+            TransportEvent::Down(peer) => open.replicas.on_peer_disconnected(&mut open.liveness, clock, peer),
+            TransportEvent::ProcessExited(peer) => {
+                open.replicas.on_peer_exited(clock, peer, election_timeout)
+            }
+            TransportEvent::Rejected { node, exclusion: Some(exclusion), .. }
+                if base.network.is_peer(node) =>
+            {
+                base.control_host().on_exclusion_report(open, node, exclusion);
+            }
+            TransportEvent::Cancelled { client } => cancelled.push(client),
+            TransportEvent::ClientDisconnected { connection } => {
+                open.cancel_reads(&mut *base.network.transport, &|client| client.connection == connection);
+            }
+            _ => {}
+        }
+        base.handle_event(io, event, shard_events);
+    }
+
+    /// Checks whether the disk has stalled or is full, and updates the health that the replicas report for it.
+    pub(in crate::shard) fn check_disk(&mut self) {
+        let RunningShard { base, open } = self;
+        base.disk.check_stall(base.clock.now, open, &base.inbox.lifecycle.events);
+        base.control.balancer.record_disk_full(base.clock.now, open.wal.is_full());
+        if base.control.balancer.yields_leadership() && open.disk.health == DiskHealth::Steady {
+            open.disk.health = DiskHealth::Deprioritized; // so that other nodes are preferred as leaders
+        }
+    }
+
+    /// Releases the messages and requests that were waiting for their partitions to start.
+    pub(in crate::shard) fn release_early_inputs(&mut self, io: &mut dyn Io) {
+        if !self.open.replicas.early_messages.is_empty() {
+            self.open.replicas.receive_early(self.base.clock.now);
+        }
+        self.base.router().poll_new_partitions(io, self.open);
+    }
+
+    /// Processes the shard heartbeats, and starts or removes the replicas that peer messages have added or removed.
+    pub(super) fn process_peer_updates(&mut self, io: &mut dyn Io) {
+        self.with_replicas(io, |replicas, cx| {
+            replicas.process_heartbeats(cx);
+            replicas.deletion_probe.run(cx, &replicas.partitions, &mut replicas.unrouted_messages);
+        });
+        let RunningShard { base, open } = self;
+        let is_disk_nearly_full = open.wal.free_bytes().is_some_and(|free| base.node.is_disk_space_low(free));
+        open.replicas.delete_expired_logs(&mut open.wal, base.clock.now, is_disk_nearly_full);
+        base.replica_manager.apply_membership_changes(io, open, &mut base.network, base.clock);
+        base.router().poll_new_partitions(io, open);
+    }
+
+    /// Advances a graceful stop, the control plane and the snapshots.
+    pub(super) fn run_services(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
+        let RunningShard { base, open } = self;
+        if base.stop.has_begun() {
+            let (replicas, _, mut cx) = open.split(io, &mut base.network, base.clock);
+            let transfer = |remaining| replicas.transfer_leaderships(&mut cx, remaining);
+            base.stop.advance(base.clock.now, base.options.replication.heartbeat, Some(transfer));
+        }
+        base.report_sizes(WalView::Open(open), shard_events);
+        let mut host = base.control_host();
+        host.balance_leaders(io, open);
+        host.run_controller(io, open, shard_events);
+        base.admin().send_commands(io, open);
+        if open.snapshots.has_work()
+            || open.replicas.has_snapshot_requests()
+            || open.outbox.has_pending_events()
+        {
+            let (replicas, snapshots, mut cx) = open.split(io, &mut base.network, base.clock);
+            replicas.run_snapshots(&mut cx, snapshots);
+        }
+    }
+
+    /// Acts on the protocol violations, and on an exclusion of this node, that this tick's messages have revealed.
+    pub(super) fn handle_violations(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
+        let RunningShard { base, open } = self;
+        base.report_feature_level(shard_events);
+        if !open.outbox.has_pending_events() {
+            return;
+        }
+        for (peer, partition, reason) in open.outbox.take_violations() {
+            base.network.transport.report_violation(io, peer, partition, reason);
+        }
+        let Some(exclusion) = open.outbox.take_exclusion() else { return };
+        // Close the channels before anything else is sent, which discards the messages that this tick has queued. The
+        // node then makes the exclusion durable.
+        base.network.transport.on_excluded(io);
+        open.is_excluded = true;
+        for replica in open.replicas.partitions.iter_mut() {
+            replica.observe(base.clock.now, Observation::Excluded);
+        }
+        open.replicas.touch_all();
+        shard_events.push(ShardEvent::Excluded(exclusion));
+    }
+}
