@@ -19,6 +19,20 @@ pub enum DecodeError {
     Contradiction(&'static str),
 }
 
+/// An error in loading a replica's saved state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum LoadError {
+    /// The state was written in another format version.
+    #[error("a saved replica of version {0} is not known to this version")]
+    Version(u64),
+    /// A field contradicts another, or is out of its range.
+    #[error("the {0} of a saved replica contradict it")]
+    Contradiction(&'static str),
+    /// An error in a section that snapshots also contain.
+    #[error(transparent)]
+    Part(#[from] DecodeError),
+}
+
 /// Reads consecutive little-endian `u64` values.
 pub(crate) struct NumberReader<'a> {
     rest: &'a [u8],

@@ -10,66 +10,64 @@
 //! # Start reading here
 //! | Method | Input |
 //! |---|---|
-//! | [`Replica::step`] | a [`Message`] from a peer |
+//! | [`step`](raft::Raft::step) | a [`Message`] from a peer |
 //! | [`Replica::propose`], [`Replica::propose_batch`] | a client's [`Proposal`]; several consecutive proposals |
-//! | [`Replica::request_round`] | a read or a rejection that needs the leadership confirmed: a [`RoundKind`] |
-//! | [`Replica::on_durable`], [`Replica::tick`] | a ticket that the WAL has made durable; the passage of time |
-//! | [`Replica::handle`] | any other [`Input`] that has effects but no result |
-//! | [`Replica::observe`] | an [`Observation`], which has neither effects nor a result |
+//! | [`request_round`](raft::Raft::request_round) | a read or a rejection that needs the leadership confirmed: a [`RoundKind`] |
+//! | [`on_durable`](raft::Raft::on_durable), [`tick`](raft::Raft::tick) | a ticket that the WAL has made durable; the passage of time |
+//! | [`handle`](raft::Raft::handle) | any other [`Input`] that has effects but no result |
+//! | [`observe`](raft::Raft::observe) | an [`Observation`], which has neither effects nor a result |
 //!
-//! A request with a result type of its own, such as [`Replica::transfer`], has its own method. [`Replica::status`]
+//! A request with a result type of its own, such as [`transfer`](raft::Raft::transfer), has its own method. [`status`](raft::Raft::status)
 //! reports the state.
 //!
-//! `replica/mod.rs` defines the state of a replica, and `effects.rs` defines all of its outputs. Beyond those:
+//! The crate has two layers:
 //!
-//! - `replica/` holds the protocol rules, with one file for each part: `election`, `leader`, `admission`, `follower`,
-//!   `shard_heartbeats`, `transfer`, `reconfigure`, `catch_up`, `retention`, `repair` and `lost_quorum`. Each of its
-//!   other files holds one self-contained part of the state, such as the `ElectionTimer` or the `LeaderContact`.
-//! - `state/` holds the [`Log`]: all state that is derived from the entries. It rebuilds that state during WAL
-//!   recovery.
-//! - `membership/` computes majorities, using the arithmetic in `quorum.rs`.
+//! - [`raft`] is the consensus protocol. It orders entries without knowing what they mean, and is tested alone.
+//! - `partition/` gives the entries their meaning: record offsets, client sessions, fencing tokens, cursors, quotas and
+//!   retention. Its [`Replica`] wraps a [`raft::Raft`], and decides which requests become entries. Its [`PartitionLog`]
+//!   is the state that follows from the entries, which Raft keeps in step with its log.
 //!
 //! **A proposal**
-//! 1. `replica/admission.rs` checks the proposal against the sessions at the end of the log (`state/sessions/`), and
-//!    `replica/rules.rs` checks it against the partition's state there (`state/partition.rs`). The proposal is either
+//! 1. `partition/admission.rs` checks the proposal against the sessions at the end of the log (`partition/log/sessions/`), and
+//!    `partition/rules.rs` checks it against the partition's state there (`partition/log/state.rs`). The proposal is either
 //!    rejected or assigned the next index and the next offsets.
-//! 2. `replica/leader.rs` timestamps the entry (`replica/replicated_time.rs`). The shard writes the entry, and asks
-//!    which appends it may send to each peer (`replica/progress.rs`).
-//! 3. The local disk's ticket (`replica/tickets.rs`) and the peers' replies arrive. `membership/configuration.rs`
+//! 2. `raft/proposals.rs` timestamps the entry (`raft/replicated_time.rs`). The shard writes the entry, and asks
+//!    which appends it may send to each peer (`raft/progress.rs`).
+//! 3. The local disk's ticket (`raft/tickets.rs`) and the peers' replies arrive. `raft/membership/configuration.rs`
 //!    computes the highest index that a majority has.
-//! 4. `replica/leader.rs` raises the high-water mark, and the shard responds to the client.
+//! 4. `raft/leader.rs` raises the high-water mark, and the shard responds to the client.
 //!
 //! **An append at a follower**
-//! 1. `replica/follower.rs` compares the preceding entry with the local log (`state/log.rs`). On a mismatch it rejects
+//! 1. `raft/follower.rs` compares the preceding entry with the local log (`raft/log/mod.rs`). On a mismatch it rejects
 //!    the append, with a hint about where to continue.
 //! 2. It truncates conflicting entries, and emits the log operation that appends the new ones.
-//! 3. The reply waits for the ticket of that operation (`replica/tickets.rs`). [`Replica::release`] checks that the
+//! 3. The reply waits for the ticket of that operation (`raft/tickets.rs`). [`release`](raft::Raft::release) checks that the
 //!    reply is still valid.
 //!
 //! **An election**
-//! 1. `replica/election.rs` requests pre-votes after an election timeout without a leader. It then persists a new
+//! 1. `raft/election.rs` requests pre-votes after an election timeout without a leader. It then persists a new
 //!    generation and requests votes.
-//! 2. The candidate's own vote counts once the hard state is durable. `membership/configuration.rs` decides whether a
+//! 2. The candidate's own vote counts once the hard state is durable. `raft/membership/configuration.rs` decides whether a
 //!    majority has voted for the candidate.
-//! 3. `replica/leader.rs` starts the generation with a no-op entry. A candidate with corrupt entries goes through
-//!    `replica/repair.rs` first.
+//! 3. `raft/leader.rs` starts the generation with a no-op entry. A candidate with corrupt entries goes through
+//!    `raft/repair.rs` first.
 //!
 //! **A membership change**
-//! 1. `replica/reconfigure.rs` checks the request, and creates an entry with the next configuration.
-//! 2. Each replica uses that configuration as soon as the entry is in its log (`state/configurations.rs`).
+//! 1. `raft/reconfigure.rs` checks the request, and creates an entry with the next configuration.
+//! 2. Each replica uses that configuration as soon as the entry is in its log (`raft/log/configurations.rs`).
 //! 3. When a joint configuration is committed, the leader appends the entry that leaves it.
 //!
 //! **A replica that is too far behind**
-//! 1. `replica/progress.rs` notices that a peer needs entries which the leader has removed, and `replica/catch_up.rs`
-//!    builds a snapshot point for the peer (`state/snapshot_point.rs`).
+//! 1. `raft/progress.rs` notices that a peer needs entries which the leader has removed, and `raft/catch_up.rs`
+//!    builds a snapshot point for the peer (`raft/log/snapshot_point.rs`).
 //! 2. The peer restarts its log after the snapshot point. It replies once that is durable, and appends resume.
 //!
 //! **A candidate with corrupt entries**
 //! 1. An elected candidate has corrupt entries, so its shard requests them from the other voters
-//!    ([`Replica::next_range_to_repair`]).
-//! 2. A voter either returns the bytes, which are then rewritten (`replica/repair.rs`), or denies having the entry
-//!    ([`Log::denies`]).
-//! 3. `replica/repair.rs` collects the denials. Once no majority can have the entry, the entry is truncated and the
+//!    ([`next_range_to_repair`](raft::Raft::next_range_to_repair)).
+//! 2. A voter either returns the bytes, which are then rewritten (`raft/repair.rs`), or denies having the entry
+//!    ([`raft::RaftLog::denies`]).
+//! 3. `raft/repair.rs` collects the denials. Once no majority can have the entry, the entry is truncated and the
 //!    candidate becomes leader.
 //!
 //! # Terminology
@@ -79,7 +77,7 @@
 //! | *suspect* | corrupt, and it is impossible to tell whether the entry was ever durable here (it may be a torn write) |
 //! | *unknown* | corrupted before this replica had read the entry, so its offsets and effects are not known |
 //! | *missing* | a peer's response that it cannot supply an entry. If the entry is not in its log, the response is a *denial* |
-//! | *lost* (of a peer) | it is missing entries that it had acknowledged, so it counts for no quorum (`replica/leader.rs`) |
+//! | *lost* (of a peer) | it is missing entries that it had acknowledged, so it counts for no quorum (`raft/leader.rs`) |
 //! | *snapshot point* | the last entry before the retained log, with the state that a replica needs to continue after it |
 //!
 //! # Example
@@ -125,39 +123,20 @@
 //! assert_eq!(replica.end_offset(), Offset(3));
 //! ```
 mod codec;
-pub mod config;
-mod disk;
-pub mod effects;
-#[cfg(test)]
-mod fixtures;
-mod membership;
-pub mod message;
-mod proposal;
-pub mod quorum;
-mod replica;
-mod state;
-mod transfer_error;
+mod partition;
+pub mod raft;
 
-pub use codec::DecodeError;
-pub use config::Config;
-pub use disk::{DiskHealth, DiskState};
-pub use effects::{Anomaly, Effects, LogOp, LogOpKind, Outgoing, ReadOutcome};
-pub use membership::{ChangeRejected, Configuration, JoinedNode, Member, MembershipChange, Reconfiguration};
-pub use message::{Append, AssertingMessage, Entries, ImmediateMessage, Message, RepairMessage};
-pub use proposal::{Admitted, Proposal, Receipt, Rejection};
-pub use replica::{
-    AckedHeartbeat, Environment, Input, LEASE_PROMISE_MAX, Lease, Observation, Peer, ProposalBatch,
-    READS_MAX, RECLAIM_RATIO_MIN, RECOVERY_GENERATION_GAP, RESERVED_ENTRIES, RecoveryRejected, Replica, Role,
-    RoundKind, SessionIds, SharedValues, Status, Watermarks,
+pub use codec::{DecodeError, LoadError};
+pub use partition::{
+    Admitted, Config, Cursor, Entries, FENCES_MAX, ImportedState, Input, Lineage, Log, NUMBERED_FENCES_MAX,
+    PartitionLog, PartitionSnapshot, PartitionState, Proposal, ProposalBatch, RECLAIM_RATIO_MIN,
+    RESERVED_ENTRIES, RETRY_WINDOW, Receipt, Rejection, Replica, RestoreFault, RestoredState,
+    SEQUENCE_RANGES_MAX, SESSIONS_MAX, SessionFault, SessionIds, SnapshotMeta, SnapshotPoint,
 };
-pub use state::checkpoint::LoadError;
-pub use state::corruption::CorruptRange;
-pub use state::log::Log;
-pub use state::partition::{Cursor, ImportedState, Lineage, PartitionState};
-pub use state::restored::{RestoreFault, RestoredState};
-pub use state::sessions::{
-    FENCES_MAX, NUMBERED_FENCES_MAX, RETRY_WINDOW, SEQUENCE_RANGES_MAX, SESSIONS_MAX, SessionFault,
+pub use raft::{
+    AckedHeartbeat, Anomaly, Append, AssertingMessage, ChangeRejected, Configuration, CorruptRange,
+    DiskHealth, DiskState, Effects, Environment, ImmediateMessage, JoinedNode, LEASE_PROMISE_MAX, Lease,
+    LogOp, LogOpKind, Member, MembershipChange, Message, Observation, Outgoing, Peer, READS_MAX,
+    RECOVERY_GENERATION_GAP, ReadOutcome, Reconfiguration, RecoveryRejected, RepairMessage, Role, RoundKind,
+    SharedValues, Status, TransferError, Unavailable, Watermarks,
 };
-pub use state::snapshot_meta::SnapshotMeta;
-pub use state::snapshot_point::SnapshotPoint;
-pub use transfer_error::TransferError;

@@ -447,7 +447,7 @@ impl Interpreter {
                 range,
                 format!("{}..{}", node.replica().state().start(), node.replica().end_offset()),
             ),
-            ["log-start", n] => expect_eq("log-start", n, node.replica().status().log_start),
+            ["log-start", n] => expect_eq("log-start", n, node.replica().log_start()),
             ["snapshot", n] => expect_eq("snapshot", n, node.replica().log().snapshot().index),
             [property @ ("short" | "lost"), peers @ ..] => {
                 let followers = node.replica().followers();

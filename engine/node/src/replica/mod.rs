@@ -629,7 +629,7 @@ impl PartitionReplica {
         if may_write
             && retainer.begin_check(view, now)
             && !CatalogProgress::of(&self.replica).lags_catalog(cx.cluster.catalog, cx.storage.wal.is_full())
-            && self.replica.handle(cx.clock, Input::ApplyRetention, &mut cx.scratch.effects)
+            && self.replica.apply_retention(cx.clock, &mut cx.scratch.effects).is_some()
         {
             let start = self.replica.log().newest_state().start();
             tracing::info!(partition = %id, %start, "proposing to advance the log start");

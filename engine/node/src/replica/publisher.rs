@@ -38,7 +38,7 @@ impl Publisher {
             watermarks.low_water.prev() <= watermarks.applied
                 && watermarks.applied <= watermarks.high_water.min(watermarks.durable),
             "partition {}: inconsistent watermarks: {watermarks:?}",
-            replica.status().partition
+            replica.partition()
         );
         self.shared.publish(watermarks);
         let leadership = Leadership {

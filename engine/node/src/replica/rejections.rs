@@ -28,14 +28,14 @@ pub(super) fn request_error(
     requested_offset: Option<Offset>,
 ) -> RequestError {
     match rejection {
-        Rejection::NotLeader { hint } => repairer
-            .rejection(replica)
-            .unwrap_or_else(|| clients.not_leader(replica.status().partition, hint)),
+        Rejection::NotLeader { hint } => {
+            repairer.rejection(replica).unwrap_or_else(|| clients.not_leader(replica.partition(), hint))
+        }
         Rejection::Busy => RequestError::busy(RETRY_AFTER),
         Rejection::Transferring => TRANSFERRING,
         Rejection::SessionsFull { until_ms } => RequestError::SessionsFull {
             scope: SessionScope::Partition,
-            limit: SESSIONS_MAX as u64 >> u32::from(replica.status().environment.limits_session_share),
+            limit: SESSIONS_MAX as u64 >> u32::from(replica.limits_session_share()),
             retry_after: Duration::from_millis(until_ms),
         },
         Rejection::FencesFull => RequestError::FencesFull { limit: NUMBERED_FENCES_MAX as u64 },

@@ -35,7 +35,7 @@ impl PartitionReplica {
 
     /// Whether this is the leader of a new partition whose log has no settings yet. It must not accept writes.
     pub(crate) fn awaits_settings(&self) -> bool {
-        self.replica.status().awaits_settings && self.replica.is_leader()
+        self.replica.awaits_settings() && self.replica.is_leader()
     }
 
     /// The number of appends that are guaranteed to get the same admission decision here. A client's coalesced appends
@@ -162,7 +162,7 @@ impl PartitionReplica {
 
     /// Rejects a request that only the leader can handle.
     fn redirect_to_leader(&self, cx: &mut Context<'_>, reply_to: ReplyTo) {
-        let (mut clients, rejection) = (cx.network.clients(), self.replica.status().redirect);
+        let (mut clients, rejection) = (cx.network.clients(), self.replica.redirect().into());
         let error = request_error(&self.replica, &self.repairer, &clients, rejection, None);
         clients.respond(reply_to, Err(error));
     }
@@ -271,7 +271,7 @@ impl PartitionReplica {
         let proposal = CatalogProgress::of(&self.replica).next_proposal(desired);
         let Some(proposal) = proposal.filter(|_| !self.writer.is_blocked()) else { return };
         self.heartbeats().refresh(cx.network.liveness, cx.clock);
-        let cursors = cursors.filter(|_| self.replica.status().awaits_settings && !desired.deleted);
+        let cursors = cursors.filter(|_| self.replica.awaits_settings() && !desired.deleted);
         for (&name, &expiry_ms) in cursors.into_iter().flatten() {
             let cursor = Proposal::Cursor {
                 name,

@@ -284,7 +284,7 @@ impl Shard {
                                     && watermarks.applied == watermarks.high_water
                                     && !partition.machine().is_restoring()
                                     && partition.core().is_none_or(|core| is_map_published(core.map()))
-                                    && !(replica.status().awaits_settings
+                                    && !(replica.awaits_settings()
                                         && open
                                             .catalog
                                             .map()

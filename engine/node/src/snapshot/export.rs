@@ -216,7 +216,7 @@ fn check_leader(
 
 /// The offset after the last record that the replica's state machine has applied.
 fn applied_end(replica: &PartitionReplica) -> Result<Offset, RequestError> {
-    if replica.replica().status().environment.is_log_only {
+    if replica.replica().environment().is_log_only {
         let reason =
             "the leader runs no state machine for the partition, and no voter with the state has taken over";
         return Err(RequestError::unavailable(UnavailableReason::NoSnapshot, reason));

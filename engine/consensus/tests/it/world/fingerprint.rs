@@ -11,7 +11,7 @@ use core::hash::{Hash, Hasher};
 const RELEVANT_TIME_FIELDS: [&str; 3] = ["last_heard", "no_votes_until", "grace_start"];
 /// The fields with random values, which only decide when a node needs a tick. These names must also match the `Debug`
 /// output.
-const RANDOM_FIELDS: [&str; 3] = [" random:", " wait:", " run_id:"];
+const RANDOM_FIELDS: [&str; 3] = [" random:", " wait_ns:", " run_id:"];
 
 /// Appends the `Debug` output `text` to `out`, without its irrelevant parts.
 fn append_canonical(out: &mut String, text: &str, now: u64, durable_ticket: u64) {

@@ -200,7 +200,8 @@ impl World {
 
     /// The leader of the highest generation, if any.
     pub fn leader(&self) -> Option<u64> {
-        let leaders = self.nodes.iter().filter(|(_, n)| n.replica.as_ref().is_some_and(Replica::is_leader));
+        let leaders =
+            self.nodes.iter().filter(|(_, n)| n.replica.as_ref().is_some_and(|replica| replica.is_leader()));
         leaders.max_by_key(|(_, n)| n.replica().generation()).map(|(id, _)| *id)
     }
 
@@ -586,7 +587,7 @@ impl World {
     }
 
     pub fn tick(&mut self, id: u64) {
-        self.input(id, &[], Replica::tick);
+        self.input(id, &[], |replica, clock, effects| replica.tick(clock, effects));
     }
 
     pub fn report_pause(&mut self, id: u64) {

@@ -7,7 +7,7 @@ use super::{ELECTION_TIMEOUT, World};
 use core::num::NonZeroU64;
 use tidelog_consensus::{
     Admitted, ChangeRejected, Effects, Input, MembershipChange, Proposal, Receipt, RecoveryRejected,
-    Rejection, Replica, RoundKind, TransferError,
+    Rejection, RoundKind, TransferError,
 };
 use tidelog_types::{BatchHead, Index, LogSettings, NodeId, Position, SessionKey, SessionRef};
 
@@ -164,7 +164,7 @@ impl World {
                 let outcome = match replica.request_round(clock, RoundKind::LogEnd, request_id, &mut effects)
                 {
                     Ok(()) => Outcome::Waiting,
-                    Err(rejected) => Outcome::Rejected(rejected),
+                    Err(reason) => Outcome::Rejected(reason.into()),
                 };
                 if outcome == Outcome::Waiting {
                     let (name, payload) = (name.into(), payload.into());
@@ -224,7 +224,7 @@ impl World {
 
     /// Applies the log's retention limits on node `id`.
     pub fn apply_retention(&mut self, id: u64) -> bool {
-        self.input(id, &[], |replica, clock, effects| replica.handle(clock, Input::ApplyRetention, effects))
+        self.input(id, &[], |replica, clock, effects| replica.apply_retention(clock, effects).is_some())
             .unwrap_or(false)
     }
 
@@ -245,7 +245,7 @@ impl World {
         let result = self
             .input(id, &[], |replica, clock, effects| {
                 replica.environment_mut().next_shard_heartbeat = clock.now.0 + 1;
-                replica.request_round(clock, RoundKind::LeaderRead, request, effects)
+                replica.request_round(clock, RoundKind::LeaderRead, request, effects).map_err(Rejection::from)
             })
             .unwrap_or(Err(Rejection::Busy));
         if result.is_err() {
@@ -256,12 +256,12 @@ impl World {
 
     /// Starts a linearizable read at node `id`, whether it is the leader or not.
     pub fn read_anywhere(&mut self, id: u64, request: u64) -> Option<Result<(), Rejection>> {
-        if self.node(id).replica.as_ref().is_none_or(Replica::is_leader) {
+        if self.node(id).replica.as_ref().is_none_or(|replica| replica.is_leader()) {
             return self.read(id, request);
         }
         self.reads.insert(request, (self.checker.acked_index(), None));
         let result = self.input(id, &[], |replica, clock, effects| {
-            replica.request_round(clock, RoundKind::FollowerRead, request, effects)
+            replica.request_round(clock, RoundKind::FollowerRead, request, effects).map_err(Rejection::from)
         });
         if !matches!(result, Some(Ok(()))) {
             self.reads.remove(&request);

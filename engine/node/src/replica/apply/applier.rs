@@ -164,7 +164,7 @@ impl Applier {
     pub(crate) fn watermarks(&self, replica: &Replica) -> Watermarks {
         let (log_marks, applied) = (replica.watermarks(), self.applied(replica));
         // A committed log start takes effect for readers even if entries below it are still retained.
-        let first_readable = replica.status().log_start.max(log_marks.low_water);
+        let first_readable = replica.log_start().max(log_marks.low_water);
         let (low_water, flushed) = (log_marks.low_water, self.flushed(replica));
         Watermarks {
             low_water,
@@ -254,7 +254,7 @@ impl Applier {
             }
             None => committed,
         };
-        if self.machine.is_none() && !replica.status().environment.is_log_only {
+        if self.machine.is_none() && !replica.environment().is_log_only {
             self.waiting.take_up_to(last, |position, waiter| {
                 host.acknowledge(position, waiter, Err(NoResult::NoStateMachine))
             });

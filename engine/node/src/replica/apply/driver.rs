@@ -43,7 +43,7 @@ impl MachineDriver<'_> {
     }
 
     fn apply_up_to(&mut self, ports: &mut ApplyPorts<'_>, limit: Index, may_read: bool) {
-        let id = self.replica.status().partition;
+        let id = self.replica.partition();
         while let Some((first, last, bytes_max)) = self.applier.next_range(limit)
             && ports.budget.may_apply(id, ports.precise_now())
         {
@@ -159,7 +159,7 @@ mod tests {
         replica.environment_mut().has_state_machine = true;
         MachineDriver { replica: &mut replica, applier: &mut Applier::new(None, Index::ZERO) }
             .report_status();
-        assert!(!replica.status().environment.has_state_machine);
+        assert!(!replica.environment().has_state_machine);
     }
 
     #[test]

@@ -18,7 +18,7 @@ impl<'a> MachineView<'a> {
     /// Whether a state machine produces a result for each entry, on this node or on another.
     #[inline]
     pub(crate) fn runs_on_any_node(self) -> bool {
-        self.applier.machine().is_some() || self.replica.status().environment.is_log_only
+        self.applier.machine().is_some() || self.replica.environment().is_log_only
     }
 
     /// The applied index of the state machine, if there is one.
@@ -55,15 +55,15 @@ impl<'a> MachineView<'a> {
     /// The replica cannot rebuild the state in the meantime, so the commit of a new append must not depend on it (see
     /// `truncate_to_committed` in `replication`). It also does not stand for election.
     pub(crate) fn is_missing_state(self) -> bool {
-        self.replica.status().environment.missing_state
+        self.replica.environment().missing_state
     }
 
     /// Whether the partition has a state machine, but this replica could not provide its state even after a restart.
     pub(crate) fn cannot_provide_state(self) -> bool {
-        let (log, status) = (self.replica.log(), self.replica.status());
+        let log = self.replica.log();
         let needs_peer = self.is_missing_state()
             || self.applier.is_stopped() && log.snapshot().index < log.snapshot_point().index;
-        status.environment.is_log_only || status.partition != PartitionId::CORE && needs_peer
+        self.replica.environment().is_log_only || self.replica.partition() != PartitionId::CORE && needs_peer
     }
 
     /// See [`Applier::stall`].

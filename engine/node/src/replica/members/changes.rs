@@ -30,7 +30,7 @@ pub(crate) fn change_error(
     rejected: &ChangeRejected,
 ) -> RequestError {
     match *rejected {
-        ChangeRejected::NotLeader { hint } => clients.not_leader(replica.status().partition, hint),
+        ChangeRejected::NotLeader { hint } => clients.not_leader(replica.partition(), hint),
         _ => RequestError::MembersUnchanged {
             current: replica.log().configured_at().index,
             retryable: rejected.is_retryable(),
@@ -49,7 +49,7 @@ pub(crate) fn removal_witnesses(
     addresses: &AddressBook,
     map: Option<&PartitionMap>,
 ) -> Vec<NodeId> {
-    let (id, local_node) = (replica.status().partition, replica.member().node);
+    let (id, local_node) = (replica.partition(), replica.member().node);
     let is_reachable = |node| node == local_node || liveness.is_connected(node, id);
     let removal_reported = replica.removal_reporters().next().is_some();
     let mut targets = BTreeSet::new();

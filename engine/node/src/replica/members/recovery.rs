@@ -18,7 +18,7 @@ pub(crate) struct RecoveryHandler<'a> {
 
 impl<'a> RecoveryHandler<'a> {
     pub(crate) fn new(replica: &'a mut Replica, clock: Clock, effects: &'a mut Effects) -> Self {
-        RecoveryHandler { id: replica.status().partition, replica, clock, effects }
+        RecoveryHandler { id: replica.partition(), replica, clock, effects }
     }
 
     /// Handles an operator's confirmation that this replica no longer belongs to the partition.

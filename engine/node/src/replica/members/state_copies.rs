@@ -63,8 +63,7 @@ impl StateCopies {
     /// Whether a log-only replica needs a response to a probe, either to transfer its leadership or to remove entries.
     pub(crate) fn needs_probe(&self, replica: &Replica) -> bool {
         let first_retained = || self.first_needed().max(replica.watermarks().low_water);
-        replica.status().environment.is_log_only
-            && (replica.is_leader() || first_retained() < replica.status().log_start)
+        replica.environment().is_log_only && (replica.is_leader() || first_retained() < replica.log_start())
     }
 
     /// Probes the other members, unless the last probe was very recent.
@@ -104,7 +103,7 @@ impl StateCopies {
         copy: StateCopy,
         clock: Clock,
     ) -> bool {
-        replica.status().environment.is_log_only
+        replica.environment().is_log_only
             && matches!(copy, StateCopy::Usable(_))
             && clock.now >= self.next_transfer_at
             && replica.steady_transfer_target(clock, &|candidate| candidate == node).is_some()
@@ -125,7 +124,7 @@ impl StateCopies {
         map: Option<&PartitionMap>,
         is_connected: &dyn Fn(NodeId) -> bool,
     ) -> Result<(), ChangeRejected> {
-        let (replica, id) = (leader.replica, leader.replica.status().partition);
+        let (replica, id) = (leader.replica, leader.replica.partition());
         let entry = map.and_then(|map| map.entry(id));
         let has_state_machine =
             leader.runs_on_any_node() || entry.is_some_and(|entry| entry.state_machines.has_state_machine);
@@ -268,7 +267,7 @@ fn validate_transitions(members: &[MemberTransition], replicas: usize) -> Result
 
 /// Whether this replica may have the last copy of the state, because the catalog lists all other members as log-only.
 pub(crate) fn is_last_copy(local: MachineView<'_>, map: Option<&PartitionMap>) -> bool {
-    let Some(entry) = map.and_then(|map| map.entry(local.replica.status().partition)) else { return false };
+    let Some(entry) = map.and_then(|map| map.entry(local.replica.partition())) else { return false };
     !local.cannot_provide_state() && entry.members.all().all(|node| entry.state_machines.is_log_only(node))
 }
 

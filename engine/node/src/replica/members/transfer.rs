@@ -40,7 +40,7 @@ impl Transfers {
         now: Monotonic,
     ) {
         self.fail(clients, TransferReason::ChangeInProgress, "another transfer has begun");
-        tracing::info!(partition = %replica.status().partition, %target, "leadership transfer started");
+        tracing::info!(partition = %replica.partition(), %target, "leadership transfer started");
         // Allows for both stages of the transfer, plus an election if the target fails.
         let deadline = now.after(replica.status().election_timeout * 5);
         self.0 = Some(Box::new(PendingTransfer {
@@ -74,7 +74,7 @@ impl Transfers {
             return;
         };
         if let Ok(Reply::Admin(AdminReply::Transferred { leader, generation })) = &outcome {
-            tracing::info!(partition = %replica.status().partition, %leader, %generation, "leadership transfer completed");
+            tracing::info!(partition = %replica.partition(), %leader, %generation, "leadership transfer completed");
         }
         self.finish(clients, || outcome.clone());
     }

@@ -37,7 +37,7 @@ impl<'a> Peers<'a> {
         let joined_node = if to.added_at == Position::ZERO { None } else { joined_node() };
         let directory = joined_node.map_or(Incarnation(0), |joined_node| joined_node.incarnation);
         let replicas = ReplicaPair { from: replica.member().added_at, to: to.added_at, directory };
-        let message = PeerMessage { partition: replica.status().partition, replicas, message, records };
+        let message = PeerMessage { partition: replica.partition(), replicas, message, records };
         self.transport.send(to.node, message)
     }
 

@@ -31,7 +31,7 @@ pub(super) enum ReadLocation {
 /// and the WAL has the exact value.
 pub(crate) fn committed_bounds(replica: &Replica) -> Bounds {
     let (state, low_water) = (replica.state(), replica.watermarks().low_water);
-    let first_retained = if low_water > replica.status().log_start {
+    let first_retained = if low_water > replica.log_start() {
         replica.log().end_at_least(low_water.prev())
     } else {
         Offset::ZERO

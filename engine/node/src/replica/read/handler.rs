@@ -28,7 +28,7 @@ use crate::request::{
 use crate::services::{CALL_STALL_THRESHOLD, PendingRead, SearchRange};
 use bytes::Bytes;
 use std::time::Duration;
-use tidelog_consensus::{Effects, Observation, ReadOutcome, Rejection, Replica, RoundKind};
+use tidelog_consensus::{Effects, Observation, ReadOutcome, Replica, RoundKind, Unavailable};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Clock, Index, Offset, OffsetAndEpoch, Offsets, PartitionId, Position, filled};
 use tidelog_wal::{ReadError, RecordRange, Seek};
@@ -211,7 +211,7 @@ impl ReadHandler<'_> {
         let round = self.queue.next_round();
         self.replica.environment_mut().next_shard_heartbeat = self.next_heartbeat;
         let mut result = self.replica.request_round(self.clock, RoundKind::LeaderRead, round, self.effects);
-        if matches!(result, Err(Rejection::NotLeader { .. })) {
+        if matches!(result, Err(Unavailable::NotLeader { .. })) {
             let high_water = self.replica.watermarks().high_water;
             if self.repairer.rejection(self.replica).is_some()
                 && self.replica.log().corrupt_from(high_water.next()).is_none()
@@ -229,19 +229,19 @@ impl ReadHandler<'_> {
                 self.queue.await_round(round, RoundWaiter::Read(read));
                 self.began_round = true;
             }
-            Err(Rejection::NotLeader { .. }) if matches!(read.consistency, ConsistencyLevel::Stale(_)) => {
+            Err(Unavailable::NotLeader { .. }) if matches!(read.consistency, ConsistencyLevel::Stale(_)) => {
                 let reason = "this node does not know how old its state is: it does not lead, and the read may not wait. Let it wait, or read from the leader";
                 self.clients.respond_to_readers(
                     read,
                     Err(RequestError::unavailable(UnavailableReason::TimedOut, reason)),
                 );
             }
-            Err(Rejection::NotLeader { hint }) => {
+            Err(Unavailable::NotLeader { hint }) => {
                 let error = self.clients.not_leader(self.id, hint);
                 self.clients.respond_to_readers(read, Err(error));
             }
-            Err(Rejection::Transferring) => self.clients.respond_to_readers(read, Err(TRANSFERRING)),
-            Err(_) => {
+            Err(Unavailable::Transferring) => self.clients.respond_to_readers(read, Err(TRANSFERRING)),
+            Err(Unavailable::Busy) => {
                 let busy = RequestError::busy(RETRY_AFTER);
                 self.clients.respond_to_readers(read, Err(busy));
             }
@@ -255,8 +255,8 @@ impl ReadHandler<'_> {
         self.replica.environment_mut().next_shard_heartbeat = self.next_heartbeat;
         match self.replica.request_round(self.clock, RoundKind::LogEnd, round, self.effects) {
             Ok(()) => self.queue.await_round(round, request),
-            Err(rejection) => {
-                let error = request_error(self.replica, self.repairer, &self.clients, rejection, None);
+            Err(reason) => {
+                let error = request_error(self.replica, self.repairer, &self.clients, reason.into(), None);
                 request.fail(&mut self.clients, error);
             }
         }

@@ -118,7 +118,7 @@ impl Repairer {
         self.record_location(location);
         self.not_before = now;
         tracing::error!(
-            partition = %replica.status().partition,
+            partition = %replica.partition(),
             corrupt = replica.log().corrupt_entries(),
             suspect = replica.log().suspect_entries(),
             first = ?replica.log().corrupt_from(Index(1)),
@@ -159,7 +159,7 @@ impl Repairer {
         let first = replica
             .first_blocking_entry()
             .filter(|_| replica.is_sole_member() && replica.log().is_corrupt())?;
-        Some(self.corruption_error(replica.status().partition, replica, first))
+        Some(self.corruption_error(replica.partition(), replica, first))
     }
 
     /// The first entry that keeps this replica from leading, for the status.

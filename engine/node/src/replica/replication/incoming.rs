@@ -37,7 +37,7 @@ impl Headers {
         records: &mut Bytes,
     ) -> Option<Entries<'_>> {
         let replica = machine.replica;
-        if !self.parse((cluster_tag, replica.status().partition), from, records) {
+        if !self.parse((cluster_tag, replica.partition()), from, records) {
             return None;
         }
         if machine.is_missing_state() {
@@ -159,7 +159,7 @@ pub(crate) fn count_for_full_disk(
     let reserved = metas.iter().take(RESERVED_ENTRIES_MAX).take_while(|meta| meta.kind.has_reserved_space());
     let to_log_start = retainer.count_up_to_log_start(view, metas, append.frees_space, room);
     let to_deletion =
-        count_up_to_deletion(view.replica.status().partition, records, metas, append.frees_space, room);
+        count_up_to_deletion(view.replica.partition(), records, metas, append.frees_space, room);
     reserved.count().max(to_log_start).max(to_deletion)
 }
 

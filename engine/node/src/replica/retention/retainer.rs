@@ -113,7 +113,7 @@ impl Retainer {
             return Some(next_maintenance);
         }
         let Some(machine) = view.machine() else {
-            if view.replica.status().environment.is_log_only && view.replica.is_leader() {
+            if view.replica.environment().is_log_only && view.replica.is_leader() {
                 return Some(next_maintenance);
             }
             return view
@@ -136,7 +136,7 @@ impl Retainer {
         }
         // An on-disk state must be flushed before entries below a new log start are removed, and a periodic snapshot is
         // due after its interval.
-        let may_remove_entries = view.may_expire() || view.replica.status().log_start > low_water;
+        let may_remove_entries = view.may_expire() || view.replica.log_start() > low_water;
         let interval = self
             .options
             .snapshot_interval
@@ -169,7 +169,7 @@ impl Retainer {
         let is_overdue =
             self.options.snapshot_interval.is_some_and(|max| now.since(self.last_snapshot_at) >= max);
         let blocks_removal = machine.is_on_disk()
-            && view.replica.status().log_start > snapshot_mark.next()
+            && view.replica.log_start() > snapshot_mark.next()
             && now.since(self.last_snapshot_at) >= RAISE_INTERVAL;
         has_new_entries
             && (machine.bytes_since_snapshot() >= self.options.snapshot_every
@@ -290,7 +290,7 @@ impl Retainer {
         if let Some(index) = first_being_read {
             hold(index, RetentionBlocker::Reader);
         }
-        if view.replica.status().environment.is_log_only {
+        if view.replica.environment().is_log_only {
             hold(view.copies.first_needed(), RetentionBlocker::State);
         }
         if view.replica.is_sole_member() {
@@ -340,10 +340,10 @@ impl Retainer {
         for peer in view.replica.followers().filter(|peer| !peer.needs_snapshot) {
             let next = peer.matched.next();
             let bytes_max = self.lag_bytes_max(now.since(peer.last_progress_at) < ACTIVE_FOR);
-            if peer.stuck && next < view.replica.status().log_start {
+            if peer.stuck && next < view.replica.log_start() {
                 // A peer with a full disk cannot accept the entries up to the log start. Sending it a snapshot point
                 // frees its space instead.
-                hold(view.replica.status().log_start, RetentionBlocker::Follower(peer.node));
+                hold(view.replica.log_start(), RetentionBlocker::Follower(peer.node));
             } else if peer.matched == Index::ZERO {
                 // The peer has not acknowledged anything yet.
                 if !shortage.is_short || now.since(peer.last_progress_at) < FULL_DISK_LAG_TIMEOUT {
@@ -660,7 +660,7 @@ mod tests {
     #[test]
     fn snapshot_removes_nothing_while_log_awaits_settings() {
         let mut replica = follower(|log| log.snapshot_mark(Position::new(Index(8), Generation(1))));
-        replica.environment_mut().expects_settings = true;
+        replica.set_expects_settings(true);
         assert_eq!(removable_below(&replica, &Repairer::default()), Index(1));
     }
 

@@ -206,7 +206,7 @@ impl RetentionView<'_> {
         let Some(lost) = lost.filter(|_| meta.state().retains_entries()) else { return false };
         let is_committed = lost.first <= self.replica.watermarks().high_water
             || self.replica.accepts_snapshot(meta.position());
-        !is_committed || lost.last < self.replica.status().log_start.max(meta.log_start())
+        !is_committed || lost.last < self.replica.log_start().max(meta.log_start())
     }
 
     /// Returns the replicas from which to request a snapshot, with the leader first.
@@ -226,7 +226,7 @@ impl RetentionView<'_> {
     }
 
     fn is_missing_state(&self) -> bool {
-        self.replica.status().environment.missing_state
+        self.replica.environment().missing_state
     }
 }
 

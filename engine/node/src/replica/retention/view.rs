@@ -38,7 +38,7 @@ impl RetentionView<'_> {
     /// Returns the index below which the durable snapshot or the committed log start allows entries to be removed.
     #[inline]
     pub(super) fn removable_below(&self) -> Index {
-        self.removable_below_with(self.replica.status().log_start)
+        self.removable_below_with(self.replica.log_start())
     }
 
     /// Returns the index below which entries could be removed if the log start were `log_start`.
@@ -51,8 +51,7 @@ impl RetentionView<'_> {
     }
 
     fn keeps_entries(&self) -> bool {
-        self.replica.status().environment.expects_settings
-            || self.replica.log().newest_state().retains_entries()
+        self.replica.expects_settings() || self.replica.log().newest_state().retains_entries()
     }
 
     /// Returns the first entry that a cursor may need. A cursor counts from its proposal until its removal is

@@ -18,7 +18,7 @@ impl<'a> CatalogProgress<'a> {
     /// Whether the settings in the log may be outdated. A recovery can lose an acknowledged change of the settings, and
     /// the older retention must not remove records that the newer retention keeps.
     pub(crate) fn lags_catalog(&self, catalog: Option<&PartitionMap>, is_disk_full: bool) -> bool {
-        let (id, state) = (self.replica.status().partition, self.replica.log().newest_state());
+        let (id, state) = (self.replica.partition(), self.replica.log().newest_state());
         let listed =
             catalog.and_then(|map| Some((map.recovery_epoch(), map.entry(id)?, map.desired_state(id)?)));
         let Some((core_epoch, entry, desired)) = listed else { return state.recovery_epoch().get() > 0 };

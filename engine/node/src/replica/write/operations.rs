@@ -42,11 +42,12 @@ impl OperationHandler<'_> {
             return WriteOutcome::Failed(error);
         }
         let owner = PrincipalId::of_session(key);
-        self.replica.environment_mut().limits_session_share = self
-            .cluster
-            .catalog
-            .map(|map| map.access())
-            .is_some_and(|it| it.has_account(owner) && it.limit(owner, Quota::Sessions).is_none());
+        self.replica.limit_session_share(
+            self.cluster
+                .catalog
+                .map(|map| map.access())
+                .is_some_and(|it| it.has_account(owner) && it.limit(owner, Quota::Sessions).is_none()),
+        );
         let admitted =
             match self.replica.propose(self.clock, Proposal::OpenSession { key, terms }, self.effects) {
                 Ok(admitted) => admitted,

@@ -86,7 +86,7 @@ impl ReplicaBuilder<'_> {
         mut replica: Replica,
         machine: Option<Machine>,
     ) -> PartitionReplica {
-        replica.environment_mut().expects_settings = id != PartitionId::CORE;
+        replica.set_expects_settings(id != PartitionId::CORE);
         let watermarks = self.replica_table.register(id);
         watermarks.set_cluster(self.cluster_tag);
         let mut partition =

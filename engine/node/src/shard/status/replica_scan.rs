@@ -127,7 +127,7 @@ impl ScanResult {
         self.at_quota = self.at_quota.or(reached_quota.map(|quota| (id, quota)));
         let is_full_voter =
             |node| members.is_voter(node) && !map.is_some_and(|map| map.is_log_only(id, node));
-        let mut in_sync = usize::from(!replica.status().environment.is_log_only);
+        let mut in_sync = usize::from(!replica.environment().is_log_only);
         for follower in replica.followers() {
             in_sync +=
                 usize::from(is_full_voter(follower.node) && is_in_sync(id, replica, &follower, liveness));

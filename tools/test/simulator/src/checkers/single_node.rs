@@ -92,7 +92,7 @@ impl SingleNodeChecker {
                 violated(10, format!("{}: its snapshot of {snapshot:?}: {reason}", context()))
             })?;
         }
-        observed.log_start = observed.log_start.max(replica.status().log_start);
+        observed.log_start = observed.log_start.max(replica.log_start());
         let covered = snapshot.index.next().max(observed.log_start);
         ensure(10, watermarks.low_water <= covered, || {
             format!(

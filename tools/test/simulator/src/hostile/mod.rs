@@ -22,7 +22,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::internal::bootstrap::{BootstrapRecord, Hello};
 use tidelog::internal::transport::PeerBody;
-use tidelog_consensus::Replica;
 use tidelog_io::{Io, IoTag, ListenerId, Op, Output, Wait};
 use tidelog_net::internal::wire::{FrameHeader, FrameKind, PeerHello};
 use tidelog_sim::{Random, SimIo, World};
@@ -316,7 +315,7 @@ impl HostileMember {
         if self.behaviours.claims_leadership && self.random.below(6) == 0 {
             self.pretend_to_lead(partition, cluster);
         }
-        let is_leader = replica.is_some_and(Replica::is_leader);
+        let is_leader = replica.is_some_and(|replica| replica.is_leader());
         self.counters.to_leaders += u64::from(is_leader);
         self.counters.to_followers += u64::from(!is_leader);
         let claimed_generation = self.claimed_generations.get(&partition.0).copied();

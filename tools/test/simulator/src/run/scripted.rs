@@ -651,8 +651,7 @@ fn lagging_replica_with_full_disk_receives_log_start() {
         script.run.boot(id).unwrap();
     }
     let caught_up = script.run_until(60_000, |script| {
-        let watermarks =
-            |id| script.run.cluster.replica(id, PARTITION).map(tidelog_consensus::Replica::watermarks);
+        let watermarks = |id| script.run.cluster.replica(id, PARTITION).map(|replica| replica.watermarks());
         let (Some(follower_marks), Some(leader_marks)) = (watermarks(full_node), watermarks(leader)) else {
             return false;
         };

@@ -132,7 +132,7 @@ fn move_waits_for_state_machine_that_cannot_open() {
 fn leader_with_stopped_state_machine_yields_to_deprioritized_disk() {
     scenario_with(log_only_from(4), |s| {
         let (id, client) = (create_log(s, "kv"), s.client());
-        let health = |node| s.replica(node, id).unwrap().status().environment.disk.health;
+        let health = |node| s.replica(node, id).unwrap().environment().disk.health;
         let load = s.start_appending(ms(20));
         // Each repeated stall doubles the time for which a disk is deprioritized in elections.
         for node in [2, 3].repeat(4) {
@@ -207,9 +207,6 @@ fn log_only_snapshot_point_precedes_all_retained_entries() {
         append_and_trim(s, id);
         let leader = s.replica(s.leader(id), id).unwrap();
         let snapshot_index = leader.snapshot_point(Default::default()).unwrap().start().index;
-        assert!(
-            snapshot_index < leader.watermarks().low_water
-                && snapshot_index.next() < leader.status().log_start
-        );
+        assert!(snapshot_index < leader.watermarks().low_water && snapshot_index.next() < leader.log_start());
     });
 }

@@ -64,8 +64,7 @@ fn read_of_dropped_entries_is_not_retried_every_tick() {
         script.replica(leader).followers().find(|peer| peer.node == NodeId(lagging)).unwrap().next
     };
     let log_start_is_past_follower = |script: &ScriptedRun| {
-        script.replica(leader).status().low_water_pending
-            && script.replica(leader).status().log_start > next(script)
+        script.replica(leader).status().low_water_pending && script.replica(leader).log_start() > next(script)
     };
     assert!(script.run_until(3_000, log_start_is_past_follower), "{:?}", script.run.cluster.describe());
     script.run.world.hang_disk(leader, Duration::from_secs(60));

@@ -1,0 +1,149 @@
+//! The queries about a partition's log that concern its records, sessions and fences, rather than Raft.
+
+use super::Log;
+use super::log_size::LogSize;
+use super::sessions::Sessions;
+use super::state::PartitionState;
+use core::time::Duration;
+use tidelog_types::{Fence, Index, Offset, ReplicatedMs, ResourceId, SessionKey, SessionRef};
+
+impl Log {
+    /// The partition's state after the last entry, which may still be truncated.
+    #[inline]
+    pub fn newest_state(&self) -> &PartitionState {
+        self.derived().history.newest()
+    }
+
+    pub(crate) fn committed_state(&self) -> &PartitionState {
+        self.derived().history.committed()
+    }
+
+    /// Returns the offset of the next record. It is not known after an unknown entry, or directly after a snapshot
+    /// point.
+    #[inline]
+    pub fn next_offset(&self) -> Option<Offset> {
+        self.derived().end_offsets.end_of(self.last().index)
+    }
+
+    /// Returns the offset after the entry `index`, if it is remembered. It always is from the high-water mark on,
+    /// unless the entry is unknown or is a snapshot point.
+    pub fn end_after(&self, index: Index) -> Option<Offset> {
+        self.derived().end_after(index)
+    }
+
+    /// Like `end_after`, but returns a lower bound if the offset is not remembered.
+    #[inline]
+    pub fn end_at_least(&self, index: Index) -> Offset {
+        self.derived()
+            .end_offsets
+            .end_of(index)
+            .unwrap_or_else(|| self.derived().boundary_up_to(Index(index.0.saturating_add(1))).1)
+    }
+
+    /// Returns an entry at or before the one that holds `offset`, such that no earlier entry has a record at or after
+    /// `offset`. For the end of the log, it is the index after the last entry.
+    pub fn index_at_or_before(&self, offset: Offset) -> Index {
+        self.derived()
+            .end_offsets
+            .last_below(offset)
+            .next()
+            .max(self.derived().size.sampled_below(offset).unwrap_or_default())
+    }
+
+    /// The size in bytes of the log from the record at `offset` to its end. The result may be slightly too high.
+    pub fn bytes_from_offset(&self, offset: Offset) -> u64 {
+        self.bytes_from(
+            self.index_at_or_before(offset)
+                .max(self.log_starts().committed())
+                .max(self.snapshot_point().index.next()),
+        )
+    }
+
+    /// Estimates the stored bytes of the records from `offset` on. Entries without records do not count.
+    pub fn record_bytes_from(&self, offset: Offset) -> u64 {
+        self.derived().size.estimate_data_bytes(offset, self.end_at_least(self.last().index))
+    }
+
+    /// Whether a request is the next one of its session, and so is not in the log yet.
+    pub fn is_next_in_session(&self, request: SessionRef) -> bool {
+        self.derived().sessions.is_next(request)
+    }
+
+    /// The client that opened a session, if the log has that session.
+    pub fn session_owner(&self, session: tidelog_types::SessionId) -> Option<tidelog_types::PrincipalId> {
+        self.derived().sessions.owner(session)
+    }
+
+    /// Whether opening a session under `key` at `now` would give the key's owner more than `limit` sessions.
+    pub fn exceeds_sessions(&self, key: SessionKey, now: ReplicatedMs, limit: u64) -> bool {
+        self.sessions().find_by_key(key, now).is_none()
+            && self.sessions().count_for_owner(key, now) as u64 >= limit
+    }
+
+    /// Returns the highest fencing token of a resource in the log, or 0 if there is none.
+    pub fn newest_token(&self, resource: ResourceId) -> u64 {
+        self.derived().sessions.newest_token(resource)
+    }
+
+    /// The highest fencing token of each resource that the application numbers itself.
+    pub fn application_tokens(&self) -> impl Iterator<Item = Fence> {
+        self.derived().sessions.application_tokens()
+    }
+
+    /// Returns the highest evicted fencing token of any resource of the consistent core, or 0 if there is none. If a
+    /// resource has no [newest token](Self::newest_token) here, a token up to this value may be proposed only after the
+    /// core has confirmed that it is the resource's newest.
+    pub fn token_floor(&self) -> u64 {
+        self.derived().sessions.token_floor()
+    }
+
+    /// The size in bytes of the log from `first` to its end. The result may be slightly too high.
+    pub fn bytes_from(&self, first: Index) -> u64 {
+        self.derived().size.bytes_from(first)
+    }
+
+    /// A counter that grows by the size of each appended entry. A truncation or a snapshot point may lower it.
+    #[inline]
+    pub fn appended_bytes(&self) -> u64 {
+        self.derived().size.appended_bytes()
+    }
+
+    /// The replicated time in milliseconds from the entry `first` to the last entry. The result may be slightly too
+    /// high.
+    pub fn ms_from(&self, first: Index) -> u64 {
+        self.derived().size.ms_from(first)
+    }
+
+    /// Returns the first index from which the log is at most `bytes` long, as far as the size samples show.
+    pub fn first_within_bytes(&self, bytes: u64) -> Index {
+        self.derived().size.first_within_bytes(bytes)
+    }
+
+    /// Returns the first index that is younger than `age` at the time `now`, as far as the size samples show.
+    pub fn first_younger_at(&self, now: ReplicatedMs, age: Duration) -> Index {
+        let age = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+        now.0
+            .checked_sub(age)
+            .map_or(Index::ZERO, |time| self.derived().size.first_newer_than(ReplicatedMs(time)))
+    }
+
+    /// Returns an unknown entry that may have removed the records of the entry `from`. A trim removes only records
+    /// before itself, and a later trim supersedes it.
+    pub fn unknown_trim_from(&self, mut from: Index) -> Option<Index> {
+        loop {
+            let trim = self.corruption().trim_from(self.unknown_from(from)?, self.high_water())?;
+            if !self.is_known(trim) && !self.derived().history.is_trimmed_after(trim) {
+                return Some(trim);
+            }
+            from = trim.next();
+        }
+    }
+
+    pub(crate) fn sessions(&self) -> &Sessions {
+        &self.derived().sessions
+    }
+
+    pub(crate) fn size(&self) -> &LogSize {
+        &self.derived().size
+    }
+}

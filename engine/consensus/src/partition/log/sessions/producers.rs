@@ -1,0 +1,63 @@
+//! The sessions of idempotent Kafka producers. A producer numbers its records rather than its batches, and has one
+//! session for each producer epoch.
+
+use super::Sessions;
+use crate::partition::proposal::Rejection;
+use tidelog_types::{ProducerSequence, ReplicatedMs, Sequence, SessionId, SessionKey, SessionRef};
+
+/// The minimum time for which an idle producer is remembered. librdkafka retries for five minutes.
+pub(crate) const PRODUCER_RETENTION_MS: u64 = 15 * 60_000;
+/// The bits of a producer's session key that hold its epoch.
+const EPOCH_MASK: u128 = 0xffff;
+
+impl Sessions {
+    /// Returns the producer's open session of an earlier epoch, which a session with `key` replaces.
+    ///
+    /// # Errors
+    /// If the producer has an open session of a later epoch.
+    pub(crate) fn earlier_epoch(
+        &self,
+        key: SessionKey,
+        now: ReplicatedMs,
+    ) -> Result<Option<SessionId>, Rejection> {
+        let epochs = self.keys.newest.range(SessionKey(key.0 & !EPOCH_MASK)..=SessionKey(key.0 | EPOCH_MASK));
+        match epochs
+            .rev()
+            .find(|(_, id)| self.sessions.get(id).is_some_and(|it| it.is_producer() && it.is_open(now)))
+        {
+            Some((later, _)) if *later > key => {
+                Err(Rejection::TokenTooOld { newest: (later.0 & EPOCH_MASK) as u64 })
+            }
+            earlier => Ok(earlier.map(|(_, id)| *id)),
+        }
+    }
+
+    /// Maps a producer's batch of `count` records to a sequence number of its session: the next number, or for a retry
+    /// the number of the first attempt. Any other batch gets 0, which is rejected as a gap.
+    pub(crate) fn sequence_for_batch(
+        &self,
+        id: SessionId,
+        producer_sequence: ProducerSequence,
+        count: u32,
+    ) -> SessionRef {
+        let sequence = self.sessions.get(&id).and_then(|session| {
+            let is_next = match session.digests.back() {
+                Some(Some(last)) => {
+                    last.tag.wrapping_add(last.count.get()) % (1 << 31) == producer_sequence.first
+                }
+                _ => producer_sequence.may_start_session && session.next_sequence() == 1,
+            };
+            let is_first_attempt = |sequence: &u64| {
+                session
+                    .digest(*sequence)
+                    .is_some_and(|it| (it.tag, it.count.get()) == (producer_sequence.first, count))
+            };
+            if is_next {
+                Some(session.next_sequence())
+            } else {
+                (session.first_digest_sequence()..session.next_sequence()).rfind(is_first_attempt)
+            }
+        });
+        SessionRef { session: id, sequence: Sequence(sequence.unwrap_or(0)) }
+    }
+}

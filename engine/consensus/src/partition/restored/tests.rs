@@ -1,0 +1,186 @@
+use super::*;
+use crate::partition::fixtures::{entry, log_start, position, two_entries, with_control};
+use tidelog_types::{RecordKind, ReplicatedMs, Sequence, SessionId, SessionRef};
+
+#[test]
+fn replay_restores_log_and_hard_state() {
+    let mut state = two_entries();
+    state.high_water(Index(1));
+    state.hard_state(Generation(4), None);
+    state.truncate(position(1, 1));
+    state.entry(&entry(2, 4, 1));
+    assert_eq!(state.check(), Ok(()));
+    assert_eq!(state.last(), position(2, 4));
+    assert_eq!((state.generation, state.vote, state.log.high_water()), (Generation(4), None, Index(1)));
+    assert_eq!(state.log.newest_timestamp(), ReplicatedMs(20));
+}
+
+#[test]
+fn high_water_mark_may_precede_entries_but_requires_them() {
+    let mut state = two_entries();
+    state.high_water(Index(3));
+    let last = state.last();
+    assert_eq!(state.check(), Err(RestoreFault::HighWater { last, found: Index(3) }));
+    state.entry(&entry(3, 1, 1));
+    assert_eq!((state.check(), state.log.high_water()), (Ok(()), Index(3)));
+}
+
+/// The entry that was committed at the same index is a different one, which sets no log start.
+#[test]
+fn truncated_log_start_entry_has_no_effect() {
+    for truncated in [false, true] {
+        let mut state = two_entries();
+        state.entry(&with_control(log_start(2), entry(3, 1, 1)));
+        if truncated {
+            state.truncate(position(2, 1));
+            state.hard_state(Generation(2), None);
+            state.entry(&entry(3, 2, 1));
+        }
+        state.high_water(Index(3));
+        assert_eq!(state.check(), Ok(()));
+        assert_eq!(state.log.log_starts().committed(), if truncated { Index::ZERO } else { Index(2) });
+    }
+}
+
+fn range(first: u64, last: u64, generation: u64) -> CorruptRange {
+    CorruptRange { first: Index(first), last: Index(last), generation: Generation(generation) }
+}
+
+#[test]
+fn corrupt_entries_keep_indexes_until_truncated_or_repaired() {
+    let mut state = two_entries();
+    state.high_water(Index(4));
+    state.corrupt_range(range(3, 4, 1));
+    assert_eq!(
+        (state.check(), state.log.high_water()),
+        (Ok(()), Index(4)),
+        "the mark covers corrupt entries too"
+    );
+    state.entry(&entry(5, 1, 1));
+    state.hard_state(Generation(2), None);
+    state.suspect_range(range(6, 6, 2));
+    state.truncate(position(5, 1));
+    assert!(state.log.corruption().contains(Index(4)) && !state.log.corruption().contains(Index(6)));
+    state.rewritten_entry(&entry(4, 1, 1), &[]);
+    state.rewritten_entry(&entry(5, 1, 1), &[]); // not corrupt
+    assert_eq!(state.log.corrupt_from(Index(1)), Some(Index(3)));
+    state.rewritten_entry(&entry(3, 1, 1), &[]);
+    assert!(state.check().is_ok() && !state.log.is_corrupt());
+    let mut intact = two_entries();
+    (3..=5).for_each(|i| intact.entry(&entry(i, 1, 1)));
+    assert_eq!(
+        (state.log.sessions(), state.log.newest_timestamp()),
+        (intact.log.sessions(), intact.log.newest_timestamp())
+    );
+}
+
+#[test]
+fn corrupt_range_inconsistent_with_log_is_rejected() {
+    for invalid_range in [range(4, 5, 1), range(3, 2, 1), range(3, 3, 0), range(3, 3, 2)] {
+        let mut state = two_entries();
+        state.corrupt_range(invalid_range);
+        assert!(state.check().is_err(), "{invalid_range:?}");
+    }
+    let mut state = two_entries();
+    state.corrupt_range(range(3, 3, 1));
+    state.rewritten_entry(&entry(3, 1, 0), &[]);
+    assert!(matches!(state.check(), Err(RestoreFault::Entry { .. })));
+}
+
+#[test]
+fn each_inconsistency_reports_its_fault() {
+    let fault_after = |replay: &dyn Fn(&mut RestoredState)| {
+        let mut state = two_entries();
+        replay(&mut state);
+        let fault = state.check().unwrap_err();
+        state.entry(&entry(3, 1, 1)); // records after a fault are ignored
+        assert_eq!(state.last().index, Index(2));
+        fault
+    };
+    assert!(matches!(fault_after(&|state| state.entry(&entry(4, 1, 1))), RestoreFault::Entry { .. }));
+    assert!(matches!(fault_after(&|state| state.entry(&entry(3, 1, 0))), RestoreFault::Entry { .. }));
+    assert!(matches!(
+        fault_after(&|state| state.entry(&entry(3, 2, 1))),
+        RestoreFault::AboveHardState { .. }
+    ));
+    let session = SessionRef { session: SessionId(1), sequence: Sequence(1) };
+    let orphaned = EntryMeta { session: Some(session), ..entry(3, 1, 1) };
+    assert!(matches!(fault_after(&|state| state.entry(&orphaned)), RestoreFault::Session { .. }));
+    assert!(matches!(
+        fault_after(&|state| state.hard_state(Generation(0), None)),
+        RestoreFault::HardState { .. }
+    ));
+    assert!(matches!(
+        fault_after(&|state| state.hard_state(Generation(1), None)),
+        RestoreFault::HardState { .. }
+    ));
+    assert!(matches!(
+        fault_after(&|state| state.hard_state(Generation(1), Some(NodeId(2)))),
+        RestoreFault::HardState { .. }
+    ));
+    assert!(matches!(fault_after(&|state| state.truncate(position(3, 1))), RestoreFault::Truncate { .. }));
+    assert!(matches!(fault_after(&|state| state.truncate(position(1, 2))), RestoreFault::Truncate { .. }));
+    let truncate_committed = |state: &mut RestoredState| {
+        state.high_water(Index(2));
+        state.truncate(position(1, 1));
+    };
+    assert!(matches!(fault_after(&truncate_committed), RestoreFault::Truncate { .. }));
+}
+
+#[test]
+fn low_water_mark_advances_snapshot_point() {
+    let mut state = two_entries();
+    state.snapshot_mark(position(2, 1));
+    assert_eq!((state.log.high_water(), state.snapshot()), (Index(2), position(2, 1)));
+    state.low_water(Index(3));
+    state.entry(&entry(3, 1, 1));
+    state.low_water(Index(3));
+    assert_eq!(
+        (state.check(), state.log.snapshot_point().index, state.last().index),
+        (Ok(()), Index(2), Index(3))
+    );
+}
+
+#[test]
+fn low_water_mark_requires_snapshot_or_log_start() {
+    let fault_after = |replay: &dyn Fn(&mut RestoredState)| {
+        let mut state = two_entries();
+        replay(&mut state);
+        state.check().unwrap_err()
+    };
+    assert!(matches!(fault_after(&|state| state.low_water(Index(2))), RestoreFault::LowWater { .. }));
+    assert!(matches!(
+        fault_after(&|state| state.snapshot_mark(position(3, 1))),
+        RestoreFault::Snapshot { .. }
+    ));
+    assert!(matches!(
+        fault_after(&|state| state.snapshot_mark(position(2, 2))),
+        RestoreFault::Snapshot { .. }
+    ));
+    let move_backwards = |state: &mut RestoredState| {
+        state.snapshot_mark(position(2, 1));
+        state.low_water(Index(3));
+        state.low_water(Index(2));
+    };
+    assert!(matches!(fault_after(&move_backwards), RestoreFault::LowWater { .. }));
+    let log_start_entry =
+        |first: u64| EntryMeta { kind: RecordKind::LogStart, control: log_start(first), ..entry(3, 1, 1) };
+    assert!(matches!(fault_after(&|state| state.entry(&log_start_entry(4))), RestoreFault::LogStart { .. }));
+    let mut state = two_entries();
+    state.entry(&log_start_entry(2));
+    state.low_water(Index(2));
+    assert_eq!((state.check(), state.log.snapshot_point().index), (Ok(()), Index(1)));
+    state.low_water(Index(3));
+    assert!(matches!(state.check(), Err(RestoreFault::LowWater { .. })));
+}
+
+/// Earlier versions could write a snapshot mark while the write of a higher low-water mark was still in flight.
+#[test]
+fn snapshot_mark_may_follow_higher_low_water_mark() {
+    let mut state = two_entries();
+    state.entry(&with_control(log_start(3), entry(3, 1, 1)));
+    state.high_water(Index(3));
+    state.low_water(Index(3));
+    state.snapshot_mark(position(1, 1));
+    assert_eq!(state.check(), Ok(()));
+}

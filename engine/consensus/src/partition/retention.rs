@@ -1,0 +1,113 @@
+//! Retention: the leader removes old records by proposing a *log start*, the entry that tells all replicas where the log
+//! now begins.
+//!
+//! Retention removes records only as the settings stored in the log itself require, and it stops at the lowest cursor
+//! (a named offset that protects the records at and after it).
+//!
+//! Ages are measured in replicated time, on which a majority of the voters' clocks agrees, so a single wrong clock
+//! neither expires entries early nor holds them back. A log without client entries is never trimmed by age, because
+//! each log start entry would eventually expire and cause the next one.
+
+use super::Replica;
+use super::log::control_entry;
+use super::overhead::Overhead;
+use crate::raft::{Append, Effects};
+use core::time::Duration;
+use tidelog_types::{Clock, Control, EntryMeta, Index, NodeId, Suspended};
+
+/// A replica with a full disk accepts the entries that lead up to a log start only if that log start frees at least
+/// this multiple of their bytes.
+pub const RECLAIM_RATIO_MIN: u64 = 2;
+
+impl Replica {
+    /// Proposes a later log start if the log's settings require one, and adds its log operation to `effects`. Only a
+    /// leader proposes, one log start at a time, only over committed entries, and only if the log has client entries.
+    pub fn apply_retention(&mut self, clock: Clock, effects: &mut Effects) -> Option<EntryMeta> {
+        let now = self.raft.replicated_time(clock)?;
+        if self.raft.log().log_starts().is_pending() || self.raft.check_capacity(0).is_err() {
+            return None;
+        }
+        let state = self.raft.log().newest_state();
+        let settings = state.settings();
+        let by_bytes =
+            settings.retention_bytes.map(|bytes| self.raft.log().size().first_to_retain(bytes.get()));
+        let by_age = settings
+            .retention_age_ms
+            .map(|ms| self.raft.log().first_younger_at(now, Duration::from_millis(ms.get())));
+        let first_uncommitted = self.raft.log().high_water().next();
+        let target = if Overhead(self.raft.log()).is_releasable() {
+            first_uncommitted
+        } else {
+            by_bytes.max(by_age)?.min(first_uncommitted)
+        };
+        let (mut index, mut offset) = self.raft.log().derived().boundary_up_to(target);
+        let current_start = self.raft.log_start().max(self.raft.watermarks().low_water);
+        if index <= current_start || !self.may_expire() {
+            return None;
+        }
+        if let Some(cursor) = state.lowest_cursor(now).filter(|cursor| cursor.offset < offset) {
+            offset = cursor.offset;
+            index = self.raft.log().index_at_or_before(offset).max(self.raft.log_start());
+            if offset <= state.start() && index <= current_start {
+                return None;
+            }
+        }
+        // A trim may have moved the start offset into a later entry than the one that its log start names.
+        let offset = offset.max(state.start());
+        Some(self.raft.append_control_entry(
+            clock,
+            control_entry(Control::LogStart { index, offset }),
+            effects,
+        ))
+    }
+
+    /// Whether [`Self::apply_retention`] may find entries to remove.
+    #[inline]
+    pub fn may_expire(&self) -> bool {
+        self.has_active_retention() || Overhead(self.raft.log()).is_releasable()
+    }
+
+    /// Whether the settings limit the log's age or size, and the log has client entries that a later log start could
+    /// remove.
+    #[inline]
+    fn has_active_retention(&self) -> bool {
+        let state = self.raft.log().newest_state();
+        let is_bounded = state.settings().has_retention();
+        is_bounded
+            && state.settings().suspended == Suspended::Nothing
+            && !state.is_deleted()
+            && self.raft.log().size().has_client_entries_from(
+                self.raft.log_start().max(self.raft.log().snapshot_point().index.next()),
+            )
+    }
+
+    /// Returns Raft's [next append](crate::raft::Raft::next_append) for `peer`, and marks it if the peer should accept
+    /// it even on a full disk. Without that, a full follower could never receive the log start that frees its space.
+    #[inline]
+    pub fn take_append(
+        &mut self,
+        clock: Clock,
+        peer: NodeId,
+        fit: &mut impl FnMut(Index, Index, u64) -> Option<(Index, u64)>,
+    ) -> Option<Append> {
+        let append = self.raft.next_append(clock, peer, fit)?;
+        let frees_space = append.count > 0 && self.leads_to_log_start(append.prev.index.next());
+        Some(Append { frees_space, ..append })
+    }
+
+    /// Whether this leader's entries from `first` on lead up to an uncommitted log start that frees
+    /// [`RECLAIM_RATIO_MIN`] times their bytes.
+    fn leads_to_log_start(&self, first: Index) -> bool {
+        let log = self.raft.log();
+        let Some((entry_index, start)) = log.log_starts().newest_pending() else { return false };
+        let bytes_between = |from, to| log.bytes_from(from).saturating_sub(log.bytes_from(to));
+        let mut bytes = bytes_between(first, entry_index.next());
+        // The size samples of a long log are far apart, but the leader knows the exact size of its own uncommitted
+        // entries.
+        if self.raft.is_own_uncommitted(first) {
+            bytes = bytes.min(self.raft.uncommitted().bytes);
+        }
+        first <= entry_index
+            && bytes_between(self.raft.log_start(), start) >= bytes.saturating_mul(RECLAIM_RATIO_MIN)
+    }
+}

@@ -1,0 +1,120 @@
+//! Tests of replicas that start from a restored log with snapshots or corrupt entries.
+
+use super::fixtures::{self, entry, session, two_entries, with_control};
+use super::*;
+use crate::raft::{Configuration, CorruptRange, Effects};
+use tidelog_types::{
+    EntryMeta, Generation, Index, NodeId, Position, RecoveryEpoch, ReplicatedMs, Sequence, SessionId,
+    SessionRef,
+};
+
+fn config(node: u64) -> Config {
+    Config { node: NodeId(node), configuration: Configuration::new(vec![NodeId(3)]), ..fixtures::config() }
+}
+
+/// Returns a log in which entry 2 opens a session, entry 3 is its first request, and a snapshot covers both.
+fn log_with_session(is_corrupt: bool) -> RestoredState {
+    let mut restored = RestoredState::new();
+    restored.hard_state(Generation(1), Some(NodeId(3)));
+    restored.entry(&entry(1, 1, 0));
+    let open = with_control(session(7), entry(2, 1, 1));
+    if is_corrupt {
+        restored.corrupt_range(CorruptRange { first: Index(2), last: Index(2), generation: Generation(1) })
+    } else {
+        restored.entry(&open)
+    }
+    for index in 3..=5 {
+        let session = SessionRef { session: SessionId(2), sequence: Sequence(index - 2) };
+        restored.entry(&EntryMeta { session: Some(session), ..entry(index, 1, 1) });
+    }
+    restored.snapshot_mark(Position::new(Index(3), Generation(1)));
+    restored
+}
+
+#[test]
+fn snapshot_resolves_unknown_entry_below_low_water_mark() {
+    let start_replica = |restored: RestoredState| Replica::new(config(3), restored, Clock::default());
+    let meta = start_replica(log_with_session(false)).snapshot_meta_at(Index(3)).unwrap();
+    let other = {
+        let mut restored = two_entries();
+        restored.entry(&entry(3, 1, 1));
+        restored.high_water(Index(3));
+        start_replica(restored).snapshot_meta_at(Index(3)).unwrap()
+    };
+    let mut restored = log_with_session(true);
+    restored.low_water(Index(4));
+    assert!(restored.check().is_ok());
+    let mut replica = start_replica(restored);
+    assert_eq!((replica.log().corrupt_entries(), replica.log().unknown_from(Index(1))), (0, Some(Index(2))));
+    assert!(!replica.is_electable(), "it does not know its sessions");
+    assert!(!replica.resolve_from_snapshot(&other), "the snapshot belongs to another log");
+    assert!(replica.resolve_from_snapshot(&meta) && replica.is_electable());
+    assert_eq!(replica.log().unknown_from(Index(1)), None);
+    assert_eq!(
+        *replica.log().sessions(),
+        log_with_session(false).log.sessions().clone().pruned(Index(3), Index::ZERO)
+    );
+}
+
+#[test]
+fn snapshot_point_exists_when_log_start_commit_is_lost() {
+    let mut restored = two_entries();
+    restored.entry(&with_control(fixtures::log_start(3), entry(3, 1, 1)));
+    restored.low_water(Index(3));
+    let replica = Replica::new(config(1), restored, Clock::default());
+    assert_eq!(replica.log_start(), Index(1));
+    assert_eq!(replica.snapshot_point(Index::ZERO).map(|point| point.start().index), Some(Index(2)));
+}
+
+#[test]
+fn log_restored_from_snapshot_rejects_truncation_below_it() {
+    let mut restored = two_entries();
+    restored.high_water(Index(2));
+    let replica = Replica::new(config(3), restored, Clock::default());
+    let meta = replica.snapshot_meta_at(Index(2)).unwrap();
+    let mut from_snapshot =
+        RestoredState::after_snapshot(SnapshotMeta::decode(&meta.encode()).unwrap(), Position::ZERO);
+    assert_eq!(
+        (from_snapshot.last(), from_snapshot.log.high_water(), from_snapshot.log.newest_timestamp()),
+        (meta.position(), Index(2), ReplicatedMs(20))
+    );
+    from_snapshot.entry(&entry(3, 1, 1));
+    from_snapshot.truncate(meta.position());
+    assert_eq!(from_snapshot.check(), Ok(()));
+    from_snapshot.truncate(Position::new(Index(1), Generation(1)));
+    assert!(matches!(from_snapshot.check(), Err(RestoreFault::Truncate { .. })));
+}
+
+/// Returns a single voter with entries up to `last`, whose entry 2 was found suspect by an earlier process.
+fn reopened(last: u64, is_configuration: bool) -> Replica {
+    let mut restored = RestoredState::new();
+    restored.hard_state(Generation(1), Some(NodeId(1)));
+    restored.entry(&entry(1, 1, 0));
+    restored.suspect_range(CorruptRange { first: Index(2), last: Index(2), generation: Generation(1) });
+    if is_configuration {
+        restored.mark_unknown_configuration(Index(2));
+    }
+    (3..=last).for_each(|index| restored.entry(&entry(index, 1, 1)));
+    Replica::new(fixtures::config(), restored, Clock::default())
+}
+
+#[test]
+fn single_voter_truncates_suspect_tail_after_second_crash() {
+    let (clock, mut effects) = (Clock::default(), Effects::default());
+    let has_truncated = reopened(3, false).handle(clock, Input::Unrepairable, &mut effects);
+    assert!(!has_truncated, "an intact entry follows the suspect one");
+    for is_configuration in [false, true] {
+        let mut replica = reopened(2, is_configuration);
+        assert_eq!(replica.log().next_offset(), None);
+        assert!(replica.handle(clock, Input::Unrepairable, &mut effects));
+        assert_eq!(replica.log().last().index, Index(1));
+        replica.tick(clock, &mut effects);
+        while let Some(op) = core::mem::take(&mut effects.log_ops).pop() {
+            replica.on_durable(clock, op.ticket, &mut effects);
+        }
+        assert_eq!(
+            (replica.is_leader(), replica.end_offset(), replica.state().recovery_epoch()),
+            (true, Offset(1), RecoveryEpoch(1))
+        );
+    }
+}

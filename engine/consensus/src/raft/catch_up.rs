@@ -1,0 +1,345 @@
+//! Catch-up: a replica that needs entries which no peer retains restarts its log after a snapshot point.
+//!
+//! **From its leader.** If the leader's log no longer has the entries that a peer needs, the peer gets that log's
+//! snapshot point ([`crate::raft::SnapshotPoint`]): the position before the log start, and the derived state there. The
+//! peer restarts its log after that entry in one durable log operation, and replies as it would to an append. So the
+//! reply is sent only once the operation is durable, a late or duplicate snapshot point is acknowledged but changes
+//! nothing, and ordinary appends follow. The leader resends an unacknowledged snapshot point with increasing backoff
+//! ([`super::progress`]).
+//!
+//! **From any peer.** A replica that has lost entries which no peer retains also requests a snapshot point. It accepts
+//! one from a non-leader only if its own log contains the snapshot point's entry, in which case only the start of its
+//! log changes.
+//!
+//! **After a snapshot.** A snapshot point carries no state machine data, so a state machine would miss the entries
+//! before it. A leader with a state machine therefore only reports that the peer is too far behind. The peer's shard
+//! then fetches a snapshot from any replica that has one. The log restarts after the snapshot
+//! ([`crate::raft::Input::Snapshot`]), in the same durable operation that commits the snapshot.
+//!
+//! **With both.** A log may have readers that need its entries from the log start on, regardless of what a snapshot
+//! covers ([`DerivedState::retains_entries`]). Its peer therefore gets a snapshot point even if it has a state machine,
+//! including when it repairs corruption. The shard commits a fetched snapshot once the log has reached it.
+//!
+//! Everything up to a snapshot point is committed. An entry at or below the local high-water mark is never replaced, so
+//! a snapshot point that contradicts such an entry is rejected.
+
+use super::pending_marks::ReplacedLog;
+use super::{DerivedState, Raft, RoleState, SnapshotData, Watermarks};
+use crate::raft::effects::{Effects, LogOpKind};
+use crate::raft::log::snapshot_meta::SnapshotMeta;
+use crate::raft::log::snapshot_point::SnapshotPoint;
+use crate::raft::membership::Member;
+use crate::raft::message::{Append, Entries, ImmediateMessage};
+use tidelog_types::{Clock, Generation, Index, NodeId, Position};
+
+impl<S: DerivedState> Raft<S> {
+    /// Whether this replica can supply a snapshot point in place of the entries that it has removed.
+    pub(super) fn can_supply_snapshot_point(&self) -> bool {
+        let start = self.snapshot_point_index();
+        !self.restarts_at_snapshot(self.log.derived().retains_entries())
+            && start > Index::ZERO
+            && start >= self.log.snapshot_point().index
+    }
+
+    /// Returns the index of the entry before the log start. A restart may have lost the knowledge that the log start
+    /// was committed, and committing it again may need the very peer that is catching up. But removed entries that no
+    /// snapshot covers prove that the log start is after them (invariant 10).
+    fn snapshot_point_index(&self) -> Index {
+        let (before_log_start, removed) =
+            (self.log.log_starts().committed().prev(), self.log.snapshot_point().index);
+        if removed > self.log.snapshot().index { before_log_start.max(removed) } else { before_log_start }
+    }
+
+    /// Whether a log catches up from a snapshot alone, without the entries that the snapshot covers.
+    fn restarts_at_snapshot(&self, retains_entries: bool) -> bool {
+        self.environment.has_state_machine && !retains_entries
+    }
+
+    /// Returns this log's snapshot point, or `None` if none is available now. The snapshot point is at the entry before
+    /// the log start, or at `removed` (the last entry that the requester has removed) if that is higher.
+    pub fn snapshot_point(&self, removed: Index) -> Option<SnapshotPoint<S::Snapshot>> {
+        let (mut start, covered) = (self.snapshot_point_index(), self.log.snapshot().index);
+        if self.environment.has_state_machine && covered >= self.log.snapshot_point().index {
+            // Go no further than the existing snapshot, so that the peer can use it.
+            start = start.min(covered);
+        } else if self.environment.is_log_only {
+            start = start.min(self.log.snapshot_point().index);
+        }
+        let start = start.max(removed);
+        // The requester knows that its removed entries were committed. This replica may not know that yet.
+        let end = self.log.high_water().max(removed).min(self.counted_index());
+        if self.restarts_at_snapshot(self.log.derived().retains_entries())
+            || start == Index::ZERO
+            || start > end
+            || self.pending_marks.has_snapshot_point()
+        {
+            return None;
+        }
+        let start = Position::new(start, self.log.generation_at(start)?);
+        let configuration = self.configuration_at(start.index)?;
+        let snapshot_meta = self.log.snapshot_meta_at(end, self.membership.initial())?;
+        let log_start = self.log.log_starts().committed().min(start.index.next());
+        // Only entries from a faulty leader can make the encoding exceed the size limit.
+        Some(SnapshotPoint::new(start, log_start, configuration, snapshot_meta))
+            .filter(|it| it.encode().len() <= SnapshotPoint::<S::Snapshot>::BYTES_MAX)
+    }
+
+    /// Returns the message for a `peer` that needs removed entries, unless one was sent recently. Call this before
+    /// [`Self::next_append`]. If no snapshot point is returned with the message, the peer needs a snapshot. `has_room`
+    /// says whether the channel can accept a message now.
+    #[inline]
+    pub fn take_snapshot_point(
+        &mut self,
+        clock: Clock,
+        peer: NodeId,
+        has_room: impl FnOnce() -> bool,
+    ) -> Option<(ImmediateMessage, Option<SnapshotPoint<S::Snapshot>>)> {
+        let RoleState::Leader(leader) = &self.state else { return None };
+        let progress = leader.progress.get(peer)?;
+        let needs_removed_entries =
+            progress.next() <= self.log.snapshot_point().index || progress.needs_snapshot_point();
+        if needs_removed_entries && has_room() { self.offer_snapshot_point(clock, peer) } else { None }
+    }
+
+    fn offer_snapshot_point(
+        &mut self,
+        clock: Clock,
+        peer: NodeId,
+    ) -> Option<(ImmediateMessage, Option<SnapshotPoint<S::Snapshot>>)> {
+        let last_removed = self.log.snapshot_point().index;
+        let RoleState::Leader(leader) = &mut self.state else { return None };
+        let round = leader.round;
+        let progress = leader.progress.get_mut(peer)?;
+        progress.clamp_next_above(last_removed, clock.now);
+        if !progress.needs_snapshot_point() {
+            return None;
+        }
+        let point = self.snapshot_point(Index::ZERO);
+        // A snapshot would drop records that the peer must retain, and a snapshot point will be available once the
+        // local disk has caught up.
+        if point.is_none() && self.can_supply_snapshot_point() && self.counted_index() < self.log.high_water()
+        {
+            return None;
+        }
+        let RoleState::Leader(leader) = &mut self.state else { return None };
+        leader.progress.get_mut(peer)?.on_snapshot_point_sent(clock.now);
+        Some((ImmediateMessage::SnapshotPoint { generation: self.generation, round }, point))
+    }
+
+    /// Handles a snapshot point from a leader.
+    pub(super) fn on_snapshot_point(
+        &mut self,
+        clock: Clock,
+        from: Member,
+        generation: Generation,
+        round: u64,
+        point: Option<&SnapshotPoint<S::Snapshot>>,
+        effects: &mut Effects,
+    ) {
+        let Some(point) = point else { return self.on_snapshot_needed(clock, from, generation, effects) };
+        if point.snapshot_meta.position.generation > generation {
+            return self
+                .incidents
+                .record_malformed("a snapshot point with a later generation than its sender's");
+        }
+        let start = point.start;
+        let has_entry = start.index <= self.log.snapshot_point().index || self.log.contains(start);
+        if !has_entry && generation >= self.generation && !self.excluded {
+            if self.restarts_at_snapshot(point.snapshot_meta.data.retains_entries()) {
+                return self.on_snapshot_needed(clock, from, generation, effects);
+            }
+            if let Some(index) = self.log.contradicted_by_snapshot_point(point) {
+                return self.report_contradiction(from.node, generation, index, effects);
+            }
+            if !self.accept_leader(clock, from.node, generation, effects) {
+                return;
+            }
+            self.restart_after(clock, point, false, effects);
+            tidelog_types::Branch::SnapshotPointInstalled.mark();
+        }
+        // The rest is handled like an empty append after the snapshot point.
+        let append =
+            Append { generation, prev: start, count: 0, high_water: start.index, round, frees_space: false };
+        self.on_append(clock, from, &append, Entries::from_metas(&[]), effects);
+    }
+
+    /// Handles a leader's report that it has removed the entries needed next, and that a snapshot point is not enough.
+    fn on_snapshot_needed(
+        &mut self,
+        clock: Clock,
+        from: Member,
+        generation: Generation,
+        effects: &mut Effects,
+    ) {
+        if !self.excluded
+            && generation >= self.generation
+            && self.accept_leader(clock, from.node, generation, effects)
+        {
+            self.incidents.needs_snapshot = Some(from);
+        }
+    }
+
+    /// Handles a report by `from` that `entry` is committed. A single leader created all entries of that generation, so
+    /// the local entries of that generation up to `entry` are committed too, along with all earlier entries (invariant
+    /// 3).
+    ///
+    /// This is needed because a restart may lower the high-water mark, and a snapshot covers no entry above it. Peers
+    /// without the state may need that snapshot before a leader can be elected. A leader ignores the report, because it
+    /// commits only by counting acknowledgements (R15).
+    pub(super) fn learn_commit(&mut self, from: Member, entry: Position, effects: &mut Effects) {
+        // A candidate may be about to truncate entries that it has lost.
+        let is_intact = self.log.first_unusable().is_none();
+        let last_common =
+            self.log.generations().last_within(entry).filter(|it| it.generation == entry.generation);
+        if let Some(last_common) =
+            last_common.filter(|_| is_intact && !self.is_leader() && self.repair_sources().contains(&from))
+        {
+            self.commit(last_common.index, effects);
+        }
+    }
+
+    /// Restarts the log after a snapshot from `from`, which must be complete and durable on this node's disk. A
+    /// snapshot that this replica cannot use is ignored.
+    pub(super) fn install_snapshot(
+        &mut self,
+        clock: Clock,
+        meta: &SnapshotMeta<S::Snapshot>,
+        from: NodeId,
+        effects: &mut Effects,
+    ) {
+        let covered = meta.position();
+        let is_newer = covered.index > self.log.snapshot().index.max(self.log.snapshot_point().index);
+        if !is_newer
+            || self.is_leader()
+            || self.excluded
+            || self.status().low_water_pending
+            || self.status().snapshot_mark_pending
+        {
+            return;
+        }
+        let point = SnapshotPoint::from_snapshot(meta);
+        if self.log.contradicted_by_snapshot_point(&point).is_some() {
+            return;
+        }
+        if self.log.contains(covered) {
+            return self.compact_to_snapshot_point(clock, &point, true, effects);
+        }
+        if covered.index <= self.log.high_water() {
+            return;
+        }
+        // A log never holds an entry of a generation above its hard state.
+        if covered.generation > self.generation {
+            self.save_hard_state(clock, covered.generation, None, effects);
+        }
+        // The leader's snapshot matches the leader's log. Another replica's snapshot was not compared with that log.
+        let verified = if self.contact.leader() == Some(from) { covered.index } else { self.verified };
+        self.restart_after(clock, &point, true, effects);
+        self.verified = verified;
+        tidelog_types::Branch::SnapshotInstalled.mark();
+    }
+
+    /// Restarts the log after a snapshot point. Each dropped entry is either covered by the snapshot point or will
+    /// never be committed.
+    fn restart_after(
+        &mut self,
+        clock: Clock,
+        point: &SnapshotPoint<S::Snapshot>,
+        has_snapshot: bool,
+        effects: &mut Effects,
+    ) {
+        let start = point.start;
+        // Invariant 8: the caller has already compared the snapshot point with the committed entries.
+        assert!(
+            start.index > self.log.high_water(),
+            "a snapshot point must not replace committed entries: {start:?}"
+        );
+        let before = self.watermarks();
+        let watermarks = Watermarks { durable: before.durable.min(before.high_water), ..before };
+        let log_start = self.log_start();
+        self.log.reset_to(point);
+        self.verified = start.index;
+        self.tickets.truncate(Index::ZERO);
+
+        self.refresh_configuration(clock.now);
+        self.clear_needs_snapshot();
+        let ticket = self.emit_log_op(
+            LogOpKind::SnapshotPoint { start, retains_suffix: false, has_snapshot, encoded: point.encode() },
+            effects,
+        );
+        self.pending_marks.set_snapshot_point(
+            ticket,
+            has_snapshot.then_some(start),
+            ReplacedLog { watermarks, log_start },
+        );
+    }
+
+    /// Returns the last removed index if a snapshot point would restore lost state or allow corrupt entries to be
+    /// dropped, and `None` otherwise. Corruption may hide that the log retains its entries, so a replica with a state machine
+    /// requests one too.
+    #[inline]
+    pub fn needed_snapshot_point(&self) -> Option<Index> {
+        let removed = self.log.snapshot_point().index;
+        let is_needed = self.log.has_removed_unknown_entries() && !self.environment.has_state_machine
+            || self.log.is_corrupt();
+        (is_needed && !self.excluded).then_some(removed)
+    }
+
+    /// Handles a snapshot point that was requested from a peer. It is accepted if it is at an entry of this log, and if
+    /// it restores lost state or allows corrupt entries to be dropped.
+    pub(super) fn on_fetched_snapshot_point(
+        &mut self,
+        clock: Clock,
+        point: &SnapshotPoint<S::Snapshot>,
+        effects: &mut Effects,
+    ) {
+        let (start, removed) = (point.start, self.log.snapshot_point().index);
+        let has_entry = self.log.contains(start);
+        // Never drop an entry that is visible to readers.
+        let is_allowed = (start.index <= removed || start.index < point.snapshot_meta.log_start)
+            && !self.restarts_at_snapshot(point.snapshot_meta.data.retains_entries());
+        let is_useful = self.log.has_removed_unknown_entries()
+            || self.log.corrupt_from(Index(1)).is_some_and(|first_corrupt| first_corrupt <= start.index);
+        let is_needed =
+            self.needed_snapshot_point().is_some() && is_useful && !self.status().low_water_pending;
+        if !has_entry || !is_allowed || !is_needed || self.log.contradicted_by_snapshot_point(point).is_some()
+        {
+            return;
+        }
+        self.compact_to_snapshot_point(clock, point, false, effects);
+    }
+
+    /// Drops all entries up to a snapshot point whose entry is in this log, and takes their effects from the snapshot
+    /// point. Does nothing if the snapshot point contradicts the log.
+    fn compact_to_snapshot_point(
+        &mut self,
+        clock: Clock,
+        point: &SnapshotPoint<S::Snapshot>,
+        has_snapshot: bool,
+        effects: &mut Effects,
+    ) {
+        let start = point.start;
+        if !self.log.resolve_from_snapshot_point(point) {
+            return;
+        }
+        self.commit(self.log.committed_by(point), effects);
+        self.refresh_configuration(clock.now);
+        let first = start.index.next();
+        self.clear_needs_snapshot();
+        let ticket = self.emit_log_op(
+            LogOpKind::SnapshotPoint { start, retains_suffix: true, has_snapshot, encoded: point.encode() },
+            effects,
+        );
+        if has_snapshot {
+            self.pending_marks.set_snapshot(ticket, start);
+        }
+        self.pending_marks.set_low_water(ticket, first);
+        tidelog_types::Branch::LogRetainedAfterSnapshotPoint.mark();
+    }
+
+    /// Records that the log can continue without a peer's snapshot.
+    pub(super) fn clear_needs_snapshot(&mut self) {
+        if let Some(incidents) = self.incidents.allocated_mut() {
+            incidents.needs_snapshot = None;
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Log compaction: the log start that all replicas agree on, and this node's snapshot and low-water marks.
+//!
+//! The *log start* is replicated as an entry, and takes effect when that entry is committed. Readers see nothing below
+//! it on any replica. The *low-water mark* is local to a node: it is the first index whose bytes the node retains. It
+//! advances only over entries that a durable snapshot or the committed log start covers (invariant 10), and never
+//! decreases (invariant 2). Each advance is a log operation, and takes effect only when the WAL reports its ticket as
+//! durable. The shard decides when to advance the mark, because only the shard knows about readers, backups and the
+//! state machine. This module checks the limits.
+//! The layer above decides when to propose a log start.
+
+use super::{DerivedState, Raft};
+use crate::raft::effects::{Effects, LogOpKind};
+use crate::raft::log::snapshot_meta::SnapshotMeta;
+use tidelog_types::{Index, Monotonic, Position};
+
+impl<S: DerivedState> Raft<S> {
+    /// The first entry that readers may need: the committed log start, or 1 if there is none. The low-water mark may be
+    /// higher (a snapshot covers the rest) or lower (something still needs the bytes).
+    #[inline]
+    pub fn log_start(&self) -> Index {
+        let start =
+            self.replaced_log().map_or(self.log.log_starts().committed(), |replaced| replaced.log_start);
+        start.max(Index(1))
+    }
+
+    /// Returns the protocol's metadata for a snapshot up to `covered`. Returns `None` if the derived state or the
+    /// membership as of that entry are no longer known; the caller then retries with a later entry.
+    ///
+    /// # Panics
+    /// If `covered` is not an entry that may be applied here.
+    pub fn snapshot_meta_at(&self, covered: Index) -> Option<SnapshotMeta<S::Snapshot>> {
+        let applicable = self.log.high_water().min(self.counted_index());
+        assert!(covered <= applicable, "a snapshot may cover only applicable entries: {covered}");
+        self.log.snapshot_meta_at(covered, self.membership.initial())
+    }
+
+    /// Restores the effects of unknown entries (those that were corrupt before they were read) from this node's durable
+    /// snapshot, which covers them. Call this before the first input. Returns false, and changes nothing, if the
+    /// snapshot belongs to another log.
+    pub fn resolve_from_snapshot(&mut self, meta: &SnapshotMeta<S::Snapshot>) -> bool {
+        let is_same_log = self.log.resolve_from_snapshot(meta);
+        if is_same_log {
+            self.refresh_configuration(Monotonic(0)); // only a leader needs the time
+        }
+        is_same_log
+    }
+
+    /// Whether a snapshot up to `covered` can be marked: this log has that entry and will retain it. A pending
+    /// low-water mark counts, because it reaches the WAL before the snapshot mark.
+    pub fn accepts_snapshot(&self, covered: Position) -> bool {
+        let is_retained = self.pending_marks.low_water().is_none_or(|first| covered.index >= first.prev());
+        is_retained && self.log.contains(covered)
+    }
+
+    /// Emits the mark for a snapshot up to `covered`, which the shard has made durable and read back. The snapshot is
+    /// valid once the mark is durable.
+    ///
+    /// # Panics
+    /// If the snapshot covers no more than the previous one or more than is committed, if another mark is pending, or
+    /// if [`Self::accepts_snapshot`] returns false.
+    pub(super) fn on_snapshot_taken(&mut self, covered: Position, effects: &mut Effects) {
+        assert!(self.pending_marks.snapshot().is_none(), "only one snapshot mark may be pending");
+        assert!(
+            covered.index > self.log.snapshot().index,
+            "a snapshot must cover more than the previous one"
+        );
+        // The snapshot covers applied entries, so it does not matter if they have become corrupt since.
+        assert!(covered.index <= self.log.high_water(), "a snapshot may cover only committed entries");
+        assert!(self.accepts_snapshot(covered), "a snapshot must belong to this log: {covered:?}");
+        let ticket = self.emit_log_op(LogOpKind::SnapshotMark { covered }, effects);
+        self.pending_marks.set_snapshot(ticket, covered);
+    }
+
+    /// Raises the low-water mark, because entries below `first` are no longer needed here. The mark takes effect when
+    /// it is durable.
+    ///
+    /// # Panics
+    /// If the mark does not rise, another one is pending, or neither the durable snapshot nor the committed log start
+    /// covers the removed entries (invariants 2, 10).
+    pub(super) fn raise_low_water(&mut self, first: Index, effects: &mut Effects) {
+        assert!(self.pending_marks.low_water().is_none(), "only one low-water mark may be pending");
+        let watermarks = self.watermarks();
+        assert!(first > watermarks.low_water, "the low-water mark must increase (invariant 2)");
+        let covered = self.log.snapshot().index.next().max(self.log.log_starts().committed());
+        assert!(first <= covered, "entries below {first} are not covered: {covered} (invariant 10)");
+        assert!(first.prev() <= watermarks.high_water, "uncommitted entries must be retained");
+        let ticket = self.emit_log_op(LogOpKind::LowWater { first }, effects);
+        self.pending_marks.set_low_water(ticket, first);
+    }
+}

@@ -1,0 +1,121 @@
+//! The inputs of a replica whose outcome appears in [`Effects`], other than messages, tickets and time.
+
+use super::{DerivedState, Raft};
+use crate::raft::effects::Effects;
+use crate::raft::log::corruption::CorruptRange;
+use crate::raft::log::snapshot_meta::SnapshotMeta;
+use crate::raft::log::snapshot_point::SnapshotPoint;
+use crate::raft::membership::Member;
+use crate::raft::message::Entries;
+use crate::raft::unavailable::Unavailable;
+use tidelog_types::{Clock, Generation, Index, NodeId, Position};
+
+/// An input for [`Raft::handle`].
+#[derive(Debug)]
+pub enum Input<'a, D> {
+    /// Campaign without waiting for an election timeout, if the partition has never had an election.
+    FirstCampaign,
+    /// Ask those of these nodes that are outside the replica's configuration whether the replica is still a member.
+    QueryNonMembers(&'a [NodeId]),
+    /// The member has sent a message to an earlier replica on this node.
+    Misaddressed(Member),
+    /// The member, which need not be the leader, reports that this entry is committed.
+    Committed(Member, Position),
+    /// A shard heartbeat carried the high-water mark of the node that leads this generation.
+    HighWater(NodeId, Generation, Index),
+    /// The node no longer follows or leads in this generation. `None` ends all of its leaderships.
+    RoleEnded(NodeId, Option<Generation>),
+    /// All [acknowledgements](crate::Observation::HeartbeatAcked) of shard heartbeats have been reported, and may now
+    /// confirm reads.
+    HeartbeatsAcked,
+    /// The local bytes of these entries are corrupt.
+    Corrupt(CorruptRange),
+    /// The member [denies](crate::raft::RaftLog::denies) having this entry, and has this durable generation.
+    Denied(Member, Position, Generation),
+    /// A peer has sent these verified entries. Those that are corrupt locally become [`crate::raft::LogOpKind::Repair`]
+    /// operations, for which the caller has the bytes.
+    Repair(Entries<'a, D>),
+    /// A peer has sent the [requested](Raft::needed_snapshot_point) snapshot point.
+    SnapshotPoint(&'a SnapshotPoint<D>),
+    /// No peer has the first corrupt entry. A sole voter then truncates a torn last write and begins a new recovery
+    /// epoch.
+    Unrepairable,
+    /// A snapshot from the given peer is complete and durable here. If the replica can use it, the log restarts after
+    /// it. The snapshot is valid once that log operation is durable.
+    Snapshot(NodeId, &'a SnapshotMeta<D>),
+    /// A snapshot up to this committed entry is durable and has been read back. It must cover more than the previous
+    /// snapshot, and must [fit the log](Raft::accepts_snapshot). No other snapshot mark may be pending.
+    SnapshotTaken(Position),
+    /// The entries below this index are no longer needed here. The mark must rise, and the durable snapshot or the
+    /// committed log start must cover them. No other low-water mark may be pending.
+    RaiseLowWater(Index),
+}
+
+/// The purpose of a leadership confirmation round; see [`Raft::request_round`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RoundKind {
+    /// A linearizable read on the leader.
+    LeaderRead,
+    /// A linearizable read on any other replica. Its request ID must be higher than all earlier ones. If this replica
+    /// becomes leader meanwhile, the result is [`crate::ReadOutcome::NotLeader`].
+    FollowerRead,
+    /// A response that the leader has based on the current end of its log. The round completes once the log is
+    /// committed up to there. A rejected request is then not in the log, and no earlier message can add it.
+    LogEnd,
+}
+
+impl<S: DerivedState> Raft<S> {
+    /// Requests confirmation that the leader still held its leadership after this call. The result appears in
+    /// [`Effects::reads`] under `request_id`.
+    ///
+    /// # Errors
+    /// If the kind requires a leader and this replica is not the leader, or if too many requests are pending.
+    ///
+    /// # Panics
+    /// If a leader is given [`RoundKind::FollowerRead`].
+    #[inline]
+    pub fn request_round(
+        &mut self,
+        clock: Clock,
+        kind: RoundKind,
+        request_id: u64,
+        effects: &mut Effects,
+    ) -> Result<(), Unavailable> {
+        match kind {
+            RoundKind::LeaderRead => self.read_index(clock, request_id, effects),
+            RoundKind::FollowerRead => self.start_follower_read(request_id),
+            RoundKind::LogEnd => self.confirm_log_end(clock, request_id, effects),
+        }
+    }
+
+    /// Handles an input. Returns whether it emitted a log operation.
+    ///
+    /// # Panics
+    /// If the conditions of [`Input::SnapshotTaken`] or [`Input::RaiseLowWater`] do not hold.
+    #[inline]
+    pub fn handle(&mut self, clock: Clock, input: Input<'_, S::Snapshot>, effects: &mut Effects) -> bool {
+        let ops_before = effects.log_ops.len();
+        match input {
+            Input::FirstCampaign => self.campaign_now(clock, effects),
+            Input::QueryNonMembers(nodes) => self.query_non_members(nodes.iter().copied(), effects),
+            Input::Misaddressed(from) => self.on_misaddressed(from, effects),
+            Input::Committed(from, entry) => self.learn_commit(from, entry, effects),
+            Input::HighWater(leader, generation, mark) => {
+                self.on_leader_high_water(leader, generation, mark, effects)
+            }
+            Input::RoleEnded(node, generation) => self.on_role_ended(clock, node, generation, effects),
+            Input::HeartbeatsAcked => self.serve_reads(clock, effects),
+            Input::Corrupt(range) => self.on_corruption(clock, range, effects),
+            Input::Denied(from, entry, durable_generation) => {
+                self.on_denial(clock, from, entry, durable_generation, effects)
+            }
+            Input::Repair(entries) => self.repair(clock, entries, effects),
+            Input::SnapshotPoint(point) => self.on_fetched_snapshot_point(clock, point, effects),
+            Input::Unrepairable => _ = self.truncate_torn_write(clock, effects),
+            Input::Snapshot(from, meta) => self.install_snapshot(clock, meta, from, effects),
+            Input::SnapshotTaken(covered) => self.on_snapshot_taken(covered, effects),
+            Input::RaiseLowWater(first) => self.raise_low_water(first, effects),
+        }
+        effects.log_ops.len() > ops_before
+    }
+}

@@ -1,0 +1,330 @@
+//! Repair: restoring the bytes of corrupt entries from peers.
+//!
+//! The shard detects and reports the corruption, and fetches the bytes. A repair is a log operation with a ticket (a
+//! write sequence number) like any other. The entries count as intact once the repair is durable, and entries that were
+//! truncated in the meantime stay truncated.
+//!
+//! # Which corruption prevents a replica from leading
+//! A leader needs the effects of all its entries on the derived state, but not the bytes of committed
+//! entries. So a corrupt entry that is committed, has a known effect and was applied fails only the reads that reach
+//! it. The replica can still lead, and a later log start can remove the entry. [`Raft::first_blocking_entry`]
+//! implements this rule.
+//!
+//! # Denials: how a candidate with corrupt entries becomes leader
+//! A blocking entry at or below the high-water mark is committed, so the replica waits for its bytes. Corrupt entries
+//! above the mark may be in no other log. In that case no peer can supply them, and a replica with a shorter log does
+//! not get this replica's vote. So a replica with corrupt entries campaigns too, one election timeout later than the
+//! others. Once elected, it leads only when no entry blocks it. Either the bytes are repaired, or so many voters *deny*
+//! the entry (report that it is not in their log) that no majority can ever have held it, and it is truncated
+//! ([`Raft::on_denial`]). If neither happens, the replica waits and campaigns again.
+//!
+//! No entry that was or can be committed is truncated. A denial counts only from a voter whose durable hard state has
+//! the candidate's generation, because that voter accepts no more entries from earlier leaders. The shard queries the
+//! voters, and this module counts their denials. (The rule is that of Alagappan et al., "Protocol-Aware Recovery for
+//! Consensus-Based Storage", FAST 2018.)
+
+use super::{DerivedState, Raft, RoleState};
+use crate::raft::effects::{Effects, LogOpKind};
+use crate::raft::log::corruption::CorruptRange;
+use crate::raft::membership::Member;
+use crate::raft::message::Entries;
+use tidelog_types::{Clock, EntryMeta, Generation, Index, NodeId, Position, RecordKind, Ticket};
+
+/// The denials that an elected candidate with corrupt entries has collected.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct DenialTally {
+    /// The corrupt entry that was denied.
+    index: Index,
+    /// The voters that denied it.
+    voters: Vec<NodeId>,
+}
+
+impl<S: DerivedState> Raft<S> {
+    /// Returns the first entry that prevents this replica from leading: either the protocol
+    /// [needs](crate::raft::RaftLog::first_unusable) it, or it is corrupt and the state machine has yet to apply it.
+    pub fn first_blocking_entry(&self) -> Option<Index> {
+        let unapplied = self.log.corrupt_from(self.log.corruption().applied.next());
+        let unapplied = unapplied.filter(|_| self.environment.has_state_machine);
+        self.log.first_unusable().into_iter().chain(unapplied).min()
+    }
+
+    /// Records the last entry that the state machine has applied. Call this before [`crate::raft::Input::Corrupt`], and while
+    /// the log has corrupt entries. Otherwise the state machine is assumed to need every entry.
+    pub fn record_applied(&mut self, applied: Index) {
+        self.log.record_applied(applied);
+    }
+
+    /// Returns the last entry that a recovery from a lost quorum would retain, or `None` if a committed entry blocks
+    /// this replica.
+    pub fn recoverable_end(&self) -> Option<Position> {
+        let blocking = self.first_blocking_entry();
+        self.log.recoverable_end().filter(|end| blocking.is_none_or(|first| first > end.index))
+    }
+
+    /// Marks entries as corrupt. Entries that are not in the log are ignored.
+    pub(super) fn on_corruption(&mut self, clock: Clock, range: CorruptRange, effects: &mut Effects) {
+        let CorruptRange { first, last, generation } = range;
+        // Entries that are no longer retained cannot be corrupt.
+        let first = first.max(self.log.snapshot_point().index.next());
+        let Some(last) = self.log.generations().last_within(Position::new(last, generation)) else { return };
+        let last = last.index;
+        let is_in_log = self.log.generation_at(first) == Some(generation);
+        if !is_in_log || first > last {
+            return;
+        }
+        self.log.mark_corrupt(first, last);
+        tidelog_types::Branch::LeaderLogCorrupt.mark_if(self.is_leader());
+        // A leader keeps leading: it does not count itself for the corrupt entries, and fetches them from peers. A sole
+        // member has no peer to fetch from.
+        if self.is_leader() && !(self.is_sole_member() && self.first_blocking_entry().is_some()) {
+            return;
+        }
+        self.step_down(clock, effects);
+        if self.is_sole_member() {
+            self.commit(self.sole_member_high_water(), effects);
+        }
+    }
+
+    /// Returns the high-water mark of a sole member that cannot lead because of corruption. Its durable entries are
+    /// committed, although no peer can tell it so. Suspect entries are excluded, because they may never have been
+    /// durable.
+    pub(super) fn sole_member_high_water(&self) -> Index {
+        let suspect = self.log.corruption().suspect_from(self.log.high_water().next());
+        suspect.map_or(self.tickets.durable_index(), Index::prev).max(self.log.high_water())
+    }
+
+    /// Accepts verified entries from a peer. Those that are corrupt here become [`LogOpKind::Repair`] operations, for
+    /// which the caller has the bytes.
+    pub(super) fn repair(&mut self, clock: Clock, fetched: Entries<'_, S::Snapshot>, effects: &mut Effects) {
+        let mut remaining = fetched.metas;
+        while let Some((first, _)) = remaining.split_first() {
+            // One operation repairs one range of consecutive corrupt entries.
+            let range_len = remaining
+                .iter()
+                .zip(first.position.index.0..)
+                .take_while(|(entry, i)| entry.position.index.0 == *i && self.is_needed_for_repair(entry));
+            let range_len = range_len.count();
+            let (range, after_range) = remaining.split_at(range_len.max(1));
+            remaining = after_range;
+            if range_len == 0 {
+                continue;
+            }
+            let valid_count =
+                range.iter().take_while(|entry| self.apply_repaired_meta(entry, fetched)).count();
+            let Some(last) = valid_count.checked_sub(1).and_then(|i| range.get(i)) else {
+                self.incidents.record_malformed("an entry that contradicts the log around it");
+                continue;
+            };
+            if valid_count < range.len() {
+                self.incidents.record_malformed("an entry that contradicts the log around it");
+            }
+            let (first, last) = (first.position.index, last.position.index);
+            let ticket = self.emit_log_op(LogOpKind::Repair { first, last }, effects);
+            self.log.begin_repair(ticket, first, last);
+            tidelog_types::Branch::EntriesRepaired.mark();
+        }
+        self.refresh_configuration(clock.now);
+    }
+
+    /// Whether `entry` is a copy of a retained corrupt entry for which no repair is pending.
+    fn is_needed_for_repair(&self, entry: &EntryMeta) -> bool {
+        let Position { index, generation } = entry.position;
+        index >= self.first_repairable()
+            && self.log.corruption().needs_repair(index)
+            && self.log.generation_at(index) == Some(generation)
+            && self.log.generation_at(index.prev()) == Some(entry.prev_generation)
+    }
+
+    /// Applies the metadata of a repaired entry. Returns false if it contradicts the surrounding log.
+    fn apply_repaired_meta(&mut self, entry: &EntryMeta, fetched: Entries<'_, S::Snapshot>) -> bool {
+        let change = fetched.change_at(entry.position.index);
+        if (entry.kind == RecordKind::Configuration) != change.is_some() || !S::is_valid_entry(entry) {
+            return false;
+        }
+        let index = entry.position.index;
+        let was_unknown = !self.log.is_known(index) || self.log.configurations().is_unknown(index);
+        let is_valid = self.log.patch(entry).is_ok();
+        if let Some(change) = change.filter(|_| is_valid && was_unknown) {
+            self.log.patch_configuration(entry.position, change.configuration.clone());
+        }
+        is_valid
+    }
+
+    /// Returns the first index that is retained once the pending low-water mark is durable. Entries below it would be
+    /// removed by the time a new repair is written.
+    fn first_repairable(&self) -> Index {
+        self.pending_marks.low_water().unwrap_or(Index(1))
+    }
+
+    /// Returns the first corrupt range at or after `from` for which no repair is in progress.
+    pub fn next_range_to_repair(&self, from: Index) -> Option<CorruptRange> {
+        let (first, last) = self.log.corruption().unrepaired_range_from(from.max(self.first_repairable()))?;
+        let generation = self.log.generation_at(first)?;
+        // A request names only one generation.
+        let last = self.log.generations().last_within(Position::new(last, generation))?.index;
+        Some(CorruptRange { first, last, generation })
+    }
+
+    /// Returns the corrupt range that is most urgent to resolve: the first one, unless only uncommitted entries block
+    /// this replica. Old corruption that no peer can repair must not hide a torn log tail, on which an election
+    /// depends.
+    pub fn most_urgent_repair(&self) -> Option<CorruptRange> {
+        let uncommitted = self.first_blocking_entry().filter(|first| *first > self.log.high_water());
+        self.next_range_to_repair(uncommitted.unwrap_or(Index(1)))
+    }
+
+    /// Returns the replicas from which to request the [most urgent](Self::most_urgent_repair) entry: the current
+    /// members, then the voters as of that entry, whose denials count. Some of them may no longer exist and never
+    /// respond.
+    pub fn repair_sources(&self) -> Vec<Member> {
+        let mut sources: Vec<Member> = self.membership.peer_members().collect();
+        sources.sort_unstable();
+        let configuration = self.most_urgent_repair().and_then(|range| self.configuration_at(range.first));
+        for earlier in configuration
+            .iter()
+            .flat_map(|(_, earlier)| earlier.voters().iter().filter_map(|node| earlier.member(*node)))
+        {
+            if earlier.node != self.settings.node && !sources.contains(&earlier) {
+                sources.push(earlier);
+            }
+        }
+        // The configuration that names these replicas may be corrupt here, or may not be in this log yet.
+        let informant =
+            self.incidents.possible_repair_source.filter(|_| self.log.configurations().is_newest_unknown());
+        for other in informant.into_iter().chain(self.incidents.needs_snapshot) {
+            sources.retain(|member| member.node != other.node);
+            sources.push(other);
+        }
+        sources
+    }
+
+    /// Returns the last entry that a state machine at `applied` may apply: it is committed and durable here, with no
+    /// corrupt entry in between. Corruption of entries that are already applied does not matter.
+    #[inline]
+    pub fn applicable_after(&self, applied: Index) -> Index {
+        let end = self.log.high_water().min(self.counted_index());
+        self.log.corrupt_from(applied.next()).map_or(end, |corrupt| end.min(corrupt.prev()))
+    }
+
+    /// Returns the last index up to which this replica can supply the requested entries, which must be durable, intact
+    /// and of `generation`. Returns `None` if it cannot supply `first`.
+    fn suppliable_up_to(&self, first: Index, last: Index, generation: Generation) -> Option<Index> {
+        if self.log.generation_at(first) != Some(generation) || first <= self.log.snapshot_point().index {
+            return None;
+        }
+        let last_intact = self.log.corrupt_from(first).map_or(Index(u64::MAX), Index::prev);
+        let last = self.log.generations().last_within(Position::new(last, generation))?.index;
+        let last = last.min(last_intact).min(self.tickets.durable_index());
+        (first <= last).then_some(last)
+    }
+
+    /// Returns the first range of the requested entries that this replica can supply: durable, intact and of
+    /// `generation`. Entries at the start that are removed or corrupt here are skipped, because the peer needs the
+    /// later entries too.
+    pub fn intact_range(&self, first: Index, last: Index, generation: Generation) -> Option<(Index, Index)> {
+        let mut from = first.max(self.log.snapshot_point().index.next());
+        if let Some((_, end)) = self.log.corruption().range_from(from).filter(|(corrupt, _)| *corrupt == from)
+        {
+            from = end.next();
+        }
+        self.suppliable_up_to(from, last, generation).map(|last| (from, last))
+    }
+
+    /// Returns the last index that this replica may count as locally durable. It stops before the first corrupt entry
+    /// above the high-water mark.
+    #[inline]
+    pub(super) fn counted_index(&self) -> Index {
+        let first_corrupt = self.log.corrupt_from(self.log.high_water().next());
+        first_corrupt
+            .map_or(self.tickets.durable_index(), |first| self.tickets.durable_index().min(first.prev()))
+    }
+
+    /// Returns the last entry up to `end` that may be confirmed to the leader, and the ticket that must be durable
+    /// first.
+    #[inline]
+    pub(super) fn confirmable(&self, end: Index) -> (Index, Ticket) {
+        if !self.log.has_had_corruption() {
+            return (end, self.tickets.covering(end));
+        }
+        let first_uncommitted = self.log.high_water().next();
+        let end = self
+            .log
+            .corruption()
+            .unrepaired_range_from(first_uncommitted)
+            .map_or(end, |(first, _)| end.min(first.prev()));
+        (end, self.tickets.covering(end).max(self.log.corruption().repair_ticket(first_uncommitted, end)))
+    }
+
+    /// Whether a leader has had unrepaired corruption above its high-water mark for an election timeout. Nothing after
+    /// the corruption can be sent or committed, so another replica should lead, with or without these entries.
+    pub(super) fn is_blocked_by_corruption(&mut self, clock: Clock) -> bool {
+        let since = self.log.blocked_since(clock.now);
+        since.is_some_and(|since| clock.now.since(since) >= self.settings.election_timeout)
+    }
+
+    /// Handles a denial of `entry` ([`crate::raft::RaftLog::denies`]) by `from`, whose hard state has `durable_generation`.
+    pub(super) fn on_denial(
+        &mut self,
+        clock: Clock,
+        from: Member,
+        entry: Position,
+        durable_generation: Generation,
+        effects: &mut Effects,
+    ) {
+        let is_unresolved = entry.index > self.log.high_water()
+            && self.log.corruption().needs_repair(entry.index)
+            && self.log.contains(entry);
+        if !is_unresolved
+            || durable_generation != self.generation
+            || self.log.configurations().is_newest_unknown()
+        {
+            return;
+        }
+        // Only the members as of that entry count, not those that were added later.
+        let Some((_, configuration)) = self.configuration_at(entry.index) else { return };
+        if !configuration.contains(from) {
+            return;
+        }
+        let RoleState::Candidate { denials: Some(tally), .. } = &mut self.state else { return };
+        if tally.index != entry.index {
+            **tally = DenialTally { index: entry.index, voters: Vec::new() };
+        }
+        if !tally.voters.contains(&from.node) {
+            tally.voters.push(from.node);
+        }
+        if configuration.is_denied(|node| tally.voters.contains(&node)) {
+            self.truncate(clock, entry.index.prev(), effects);
+            self.on_elected(clock, effects);
+            tidelog_types::Branch::TruncatedByDenials.mark();
+        }
+    }
+
+    /// Truncates a write that was torn when the previous process ended, if this replica is the only voter. No other
+    /// voter can have the entries, and the caller knows that no learner has them. Returns the first truncated index.
+    ///
+    /// The write may have been complete and become corrupt later, in which case committed records are lost. So a new
+    /// recovery epoch begins.
+    pub(super) fn truncate_torn_write(&mut self, clock: Clock, effects: &mut Effects) -> Option<Index> {
+        let (corruption, first_uncommitted) = (self.log.corruption(), self.log.high_water().next());
+        // An earlier process may have found the write torn, and exited before its truncation was durable.
+        let first = corruption
+            .torn_write_start
+            .or_else(|| corruption.suspect_tail(first_uncommitted, self.log.last().index));
+        let first = first.filter(|first| *first >= first_uncommitted && corruption.needs_repair(*first))?;
+        let current = self.configuration();
+        let is_only_voter = self.membership.is_voting() && current.voters().len() == 1 && !current.is_joint();
+        // A configuration within the torn write has had no effect, because it needs a learner that has the entries.
+        let configured = self.log.configured_at().index;
+        let first_unknown = self.log.configurations().unknown_from(configured.next());
+        if !is_only_voter
+            || first_unknown.is_some_and(|first_unknown| first_unknown < first)
+            || configured >= first
+        {
+            return None;
+        }
+        self.save_hard_state(clock, self.generation.plus_recovery_epochs(1), None, effects);
+        self.truncate(clock, first.prev(), effects);
+        self.timer.expire_at(clock.now);
+        Some(first)
+    }
+}

@@ -1,0 +1,148 @@
+//! A read-only view of a replica and its peers, for the shard, for reports and for test checkers.
+
+use super::{DerivedState, Raft, Role, RoleState};
+use core::time::Duration;
+use tidelog_types::{Generation, Index, Monotonic, NodeId};
+
+/// A partition with a working majority has a leader within this many election timeouts (invariant 18).
+const LEADERLESS_TIMEOUTS: u32 = 10;
+
+/// The state of a replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Status {
+    /// The replica's current role.
+    pub role: Role,
+    /// The time from which a tick starts a campaign, if the replica is waiting for a leader.
+    pub campaign_at: Option<Monotonic>,
+    /// Whether a snapshot mark or a snapshot point is not durable yet.
+    pub snapshot_mark_pending: bool,
+    /// Whether a low-water mark or a snapshot point is not durable yet.
+    pub low_water_pending: bool,
+    /// Whether the leader has removed the entries that this replica needs next, and a snapshot point (metadata only) is
+    /// not enough.
+    pub needs_snapshot: bool,
+    /// The configured election timeout.
+    pub election_timeout: Duration,
+    /// The newest generation whose hard state is durable here.
+    pub durable_generation: Generation,
+    /// Whether the replica is elected, but cannot lead until its corrupt entries are repaired or denied. The shard must
+    /// request them from all other voters at once ([`Raft::next_range_to_repair`]).
+    pub resolving_corruption: bool,
+    /// Whether reads or deferred rejections are waiting for a quorum to confirm this replica's leadership.
+    pub awaits_leadership_confirmation: bool,
+    /// The target of the leadership transfer in progress.
+    pub transferring_to: Option<NodeId>,
+    /// The follower that this leader is requesting to campaign, because the local disk has stalled.
+    pub stall_transfer_target: Option<NodeId>,
+    /// The vote cast in the current generation.
+    pub vote: Option<NodeId>,
+    /// Whether the replica is a quiesced follower, which expects no messages from its leader.
+    pub quiesced: bool,
+    /// Whether the replica is the leader, or has at some time since its start had all entries that a leader had
+    /// committed.
+    pub has_been_up_to_date: bool,
+    /// Whether the replica is excluded, because it lost entries that it had confirmed.
+    pub excluded: bool,
+    /// Whether the replica was removed from its partition. It is then inactive, and its data may be deleted.
+    pub removed: bool,
+    /// Whether the leader of the current generation contradicts the entries committed here.
+    pub contradicted: bool,
+    /// Whether the replica is prepared for another replica's recovery, and has no entry from after that recovery yet.
+    pub awaits_recovery: bool,
+    /// The number of received messages that no correct peer would send.
+    pub malformed_messages: u64,
+    /// A description of what was wrong with the last such message.
+    pub malformed_reason: &'static str,
+    /// The number of received messages with a generation too high to be explained by elections.
+    pub generation_jumps: u64,
+    leaderless_since: Monotonic,
+}
+
+impl Status {
+    /// Returns how long the replica has been without a leader, at most since its start.
+    #[inline]
+    pub fn leaderless_for(&self, now: Monotonic) -> Duration {
+        now.since(self.leaderless_since.min(now))
+    }
+
+    /// Whether the replica has had no leader for longer than elections normally take.
+    #[inline]
+    pub fn is_long_leaderless(&self, now: Monotonic) -> bool {
+        self.leaderless_for(now) >= self.election_timeout * LEADERLESS_TIMEOUTS
+    }
+}
+
+/// One peer, as its leader sees it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Peer {
+    /// The peer.
+    pub node: NodeId,
+    /// The last index that the peer has confirmed.
+    pub matched: Index,
+    /// The next index to send to the peer.
+    pub next: Index,
+    /// The time at which the peer last confirmed new entries, or at which sending to it began.
+    pub last_progress_at: Monotonic,
+    /// Whether the peer responds, but has accepted no entries for a long time. Its disk may be full.
+    pub stuck: bool,
+    /// Whether the peer needs a snapshot to catch up: this log no longer has the entries that it needs, and cannot
+    /// supply a snapshot point instead.
+    pub needs_snapshot: bool,
+    /// Whether the peer has lost entries that it had confirmed, and is no longer counted towards quorums.
+    pub lost_entries: bool,
+}
+
+impl<S: DerivedState> Raft<S> {
+    /// Returns the replica's status.
+    #[inline]
+    pub fn status(&self) -> Status {
+        let leader = if let RoleState::Leader(leader) = &self.state { Some(leader) } else { None };
+        Status {
+            role: match self.state {
+                RoleState::Follower => Role::Follower,
+                RoleState::PreCandidate(_) | RoleState::Candidate { .. } | RoleState::Recovering(..) => {
+                    Role::Candidate
+                }
+                RoleState::Leader(_) => Role::Leader,
+            },
+            campaign_at: (leader.is_none() && !self.removed && !self.contact.is_quiesced())
+                .then_some(self.timer.deadline()),
+            snapshot_mark_pending: self.pending_marks.snapshot().is_some()
+                || self.pending_marks.has_snapshot_point(),
+            low_water_pending: self.pending_marks.low_water().is_some()
+                || self.pending_marks.has_snapshot_point(),
+            needs_snapshot: self.incidents.needs_snapshot.is_some(),
+            election_timeout: self.settings.election_timeout,
+            durable_generation: self.tickets.durable_generation(),
+            resolving_corruption: matches!(self.state, RoleState::Candidate { denials: Some(_), .. }),
+            awaits_leadership_confirmation: self.awaits_leadership_confirmation(),
+            transferring_to: leader.and_then(|leader| leader.transfers.target()),
+            stall_transfer_target: leader.and_then(|leader| leader.stall_transfer.target()),
+            vote: self.vote,
+            quiesced: self.contact.is_quiesced(),
+            has_been_up_to_date: self.has_caught_up || leader.is_some(),
+            excluded: self.excluded,
+            removed: self.removed,
+            contradicted: self.incidents.contradicted.is_some_and(|generation| generation >= self.generation),
+            awaits_recovery: self.awaits_recovery(),
+            malformed_messages: self.incidents.malformed(),
+            malformed_reason: self.incidents.malformed_reason(),
+            generation_jumps: self.incidents.generation_jumps,
+            leaderless_since: self.contact.leaderless_since(),
+        }
+    }
+
+    /// Returns the peers as this leader sees them, or nothing if this replica is not the leader.
+    pub fn followers(&self) -> impl Iterator<Item = Peer> {
+        self.progress().iter().map(|(peer, progress)| Peer {
+            node: peer.node,
+            matched: progress.matched(),
+            next: progress.next(),
+            last_progress_at: progress.last_progress_at(),
+            stuck: progress.is_stuck(),
+            needs_snapshot: progress.needs_removed_entries() && !self.can_supply_snapshot_point(),
+            lost_entries: progress.lost_entry.is_some(),
+        })
+    }
+}

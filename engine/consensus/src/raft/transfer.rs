@@ -1,0 +1,385 @@
+//! Planned leadership transfers: a leader brings a chosen voter up to date and requests it to campaign.
+//!
+//! | Stage | Appends | Ends when |
+//! |---|---|---|
+//! | catching up | are admitted | the target has confirmed everything that the log held at the start of a catch-up round, within the election timeout divided by [`CATCH_UP_DIVISOR`] |
+//! | final stage | are rejected as busy | everything is committed and durable at the target, which is then requested to campaign ([`ImmediateMessage::TransferLeadership`]); its vote request ends the leadership |
+//!
+//! Each stage takes at most an election timeout. A transfer is aborted if a stage takes longer, or if the target
+//! rejects it, loses its channel or stops responding. The leader then admits appends again. In the final stage a leader
+//! creates no entry of any kind, because the target could not be elected without that entry.
+//!
+//! Safety does not depend on any of this: the target needs its votes like any candidate, and the old leader
+//! leads until the vote request arrives.
+//!
+//! # Transfers on a stalled disk
+//! A hung disk reports no error. A leader on such a disk acknowledges nothing, but keeps sending heartbeats. So the
+//! shard watches the age of the oldest write that is not durable, and reports it to the replica
+//! ([`crate::Environment::disk`]). A replica with a stalled disk grants no pre-vote and does not campaign. If it is the
+//! leader, and the other voters with healthy disks form a majority, it requests the most up-to-date of them to
+//! campaign, and remains leader until that voter's vote request arrives. The transfer writes nothing. Without such a
+//! majority the replica remains leader, because no other replica would do better.
+
+use super::progress::Progress;
+use super::{DerivedState, Raft, RoleState};
+use crate::codec::NUMBER_MAX;
+use crate::raft::disk::DiskHealth;
+use crate::raft::effects::{Effects, Outgoing};
+use crate::raft::membership::Member;
+use crate::raft::message::ImmediateMessage;
+use crate::raft::transfer_error::TransferError;
+use core::cmp::Reverse;
+use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId};
+
+/// The final stage begins once the target finishes a catch-up round within the election timeout divided by this.
+const CATCH_UP_DIVISOR: u32 = 4;
+/// A peer's disk counts as healthy while its oldest pending write is younger than the stall timeout divided by this.
+/// Without the margin, leadership would rotate among nodes whose disks are shared or equally slow.
+const HEALTHY_DISK_DIVISOR: u32 = 2;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum TransferStage {
+    /// The target must confirm the log up to `end`, which was the last index at `since`.
+    CatchingUp { since: Monotonic, end: Index },
+    /// The final stage, in which the leader creates no entries. `request_sent` is set once the target was requested to
+    /// campaign.
+    Final { request_sent: bool },
+}
+
+/// A transfer in progress.
+#[derive(Clone, Debug)]
+pub(super) struct Transfer {
+    /// The transfer's number within this leadership, so that a late rejection of an earlier transfer does not abort it.
+    number: u64,
+    to: NodeId,
+    stage: TransferStage,
+    /// The time at which the current stage began.
+    stage_started_at: Monotonic,
+    /// Whether the channel to the target broke.
+    channel_broken: bool,
+}
+
+/// The transfers of one leadership.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Transfers {
+    active: Option<Transfer>,
+    /// The number of transfers begun.
+    count: u64,
+}
+
+impl Transfers {
+    /// Records that the channel to `node` broke.
+    pub(super) fn peer_down(&mut self, node: NodeId) {
+        if let Some(transfer) = self.active.as_mut().filter(|transfer| transfer.to == node) {
+            transfer.channel_broken = true;
+        }
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        self.active.is_some()
+    }
+
+    /// Returns the target of the transfer in progress.
+    #[inline]
+    pub(super) fn target(&self) -> Option<NodeId> {
+        self.active.as_ref().map(|transfer| transfer.to)
+    }
+}
+
+/// A leader's attempt to transfer leadership because its disk has stalled.
+#[derive(Clone, Debug, Default)]
+pub(super) struct StallTransfer {
+    /// The follower that is requested to campaign, and the time of the first request.
+    to: Option<(NodeId, Monotonic)>,
+    /// The followers that were requested earlier and did not campaign.
+    tried: Vec<NodeId>,
+}
+
+impl StallTransfer {
+    #[inline]
+    pub(super) fn target(&self) -> Option<NodeId> {
+        self.to.map(|(node, _)| node)
+    }
+}
+
+impl<S: DerivedState> Raft<S> {
+    /// Transfers leadership to `to`, or to the best suited voter if that is `None`, and returns the target. If the same
+    /// transfer is already in progress, it continues. This replica leads until the target's vote request arrives. If
+    /// the transfer is aborted instead, [`Effects::transfer_aborted`] has the reason.
+    ///
+    /// # Errors
+    /// If the transfer cannot be started.
+    pub fn transfer(
+        &mut self,
+        clock: Clock,
+        to: Option<NodeId>,
+        effects: &mut Effects,
+    ) -> Result<NodeId, TransferError> {
+        let RoleState::Leader(leader) = &self.state else {
+            return Err(TransferError::NotLeader { hint: self.contact.leader() });
+        };
+        if let Some(running) = &leader.transfers.active {
+            let same = to.is_none_or(|to| to == running.to);
+            return if same { Ok(running.to) } else { Err(TransferError::InProgress { to: running.to }) };
+        }
+        let to = match to {
+            Some(to) => to,
+            None => self.best_transfer_target(clock)?,
+        };
+        self.check_transfer_target(clock, to)?;
+        let end = self.log.last().index;
+        let RoleState::Leader(leader) = &mut self.state else { return Err(TransferError::NoCandidate) };
+        leader.transfer_started = true;
+        leader.transfers.count += 1;
+        leader.transfers.active = Some(Transfer {
+            number: leader.transfers.count,
+            to,
+            stage: TransferStage::CatchingUp { since: clock.now, end },
+            stage_started_at: clock.now,
+            channel_broken: false,
+        });
+        self.advance_transfer(clock, effects);
+        Ok(to)
+    }
+
+    /// Whether a peer responds, and its disk completes writes.
+    fn is_peer_healthy(&self, clock: Clock, peer: &Progress) -> bool {
+        let write_age_max = self.settings.stall_timeout / HEALTHY_DISK_DIVISOR;
+        !peer.is_down() && peer.is_healthy(clock.now, self.settings.election_timeout, write_age_max)
+    }
+
+    /// Returns the number of entries that a peer has not confirmed.
+    fn lag(&self, peer: &Progress) -> u64 {
+        self.log.last().index.0.saturating_sub(peer.counted_index().0)
+    }
+
+    /// Checks that a transfer to `node` may begin.
+    fn check_transfer_target(&self, clock: Clock, node: NodeId) -> Result<(), TransferError> {
+        let configuration = self.membership.configuration();
+        if configuration.is_joint() || self.log.configured_at().index > self.log.high_water() {
+            return Err(TransferError::MembershipChanging);
+        }
+        let progress = |node: NodeId| {
+            self.progress().iter().find(|(peer, _)| peer.node == node).map(|(_, progress)| progress)
+        };
+        let peer =
+            progress(node).filter(|_| configuration.is_voter(node)).ok_or(TransferError::NotVoter(node))?;
+        if !self.is_peer_healthy(clock, peer) {
+            return Err(TransferError::Unsteady(node));
+        }
+        let entries = self.lag(peer);
+        if peer.needs_removed_entries() || entries > self.settings.uncommitted_entries_max {
+            return Err(TransferError::Behind { node, entries });
+        }
+        let can_vote = |voter: NodeId| match progress(voter) {
+            Some(peer) => self.is_peer_healthy(clock, peer),
+            None => voter == self.settings.node && self.environment.disk.health != DiskHealth::Stalled,
+        };
+        if configuration.has_majority(can_vote) { Ok(()) } else { Err(TransferError::NoQuorum) }
+    }
+
+    /// Returns the voter that is likely to become leader soonest, preferring disks that did not stall recently. The
+    /// partition id breaks ties, so that one node's leaderships are spread over all other nodes.
+    fn best_transfer_target(&self, clock: Clock) -> Result<NodeId, TransferError> {
+        self.best_target_among(clock, &|_, _| true).ok_or(TransferError::NoCandidate)
+    }
+
+    fn best_target_among(&self, clock: Clock, accepts: &dyn Fn(NodeId, &Progress) -> bool) -> Option<NodeId> {
+        let count = self.progress().len() as u64;
+        let tie_breaker = |slot: usize| (slot as u64 + self.partition.0 % count.max(1)) % count.max(1);
+        let eligible = self.progress().iter().enumerate().filter(|(_, (peer, progress))| {
+            accepts(peer.node, progress) && self.check_transfer_target(clock, peer.node).is_ok()
+        });
+        let rank = |(slot, (_, peer)): &(usize, &(Member, Progress))| {
+            let health = peer.disk.map_or(DiskHealth::Deprioritized, |disk| disk.health);
+            (Reverse(health), tie_breaker(*slot))
+        };
+        eligible.max_by_key(rank).map(|(_, (peer, _))| peer.node)
+    }
+
+    /// Returns the target for a transfer that is not urgent, among the voters for which `accepts` returns true. Only
+    /// voters that report a steady disk qualify.
+    pub fn steady_transfer_target(&self, clock: Clock, accepts: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
+        self.best_target_among(clock, &|node, peer| {
+            accepts(node) && peer.disk.is_some_and(|disk| disk.health == DiskHealth::Steady)
+        })
+    }
+
+    /// Whether a transfer is in its final stage, in which the leader creates no entries.
+    #[inline]
+    pub(super) fn is_in_final_transfer_stage(&self) -> bool {
+        let RoleState::Leader(leader) = &self.state else { return false };
+        let is_final = |transfer: &Transfer| matches!(transfer.stage, TransferStage::Final { .. });
+        leader.transfers.active.as_ref().is_some_and(is_final)
+    }
+
+    /// Aborts a transfer that has timed out, so that appends are rejected for at most an election timeout even if the
+    /// next tick is late.
+    #[inline]
+    pub(super) fn abort_expired_transfer(&mut self, clock: Clock, effects: &mut Effects) {
+        if clock.now >= self.transfer_deadline() {
+            self.advance_transfer(clock, effects);
+        }
+    }
+
+    /// Returns the time at which the transfer must be checked even without input.
+    #[inline]
+    pub(super) fn transfer_deadline(&self) -> Monotonic {
+        let RoleState::Leader(leader) = &self.state else { return Monotonic(u64::MAX) };
+        match &leader.transfers.active {
+            Some(transfer) if transfer.channel_broken => Monotonic(0),
+            Some(transfer) => transfer.stage_started_at.after(self.settings.election_timeout),
+            None => Monotonic(u64::MAX),
+        }
+    }
+
+    /// Advances or aborts the transfer, after input or at its deadline.
+    #[inline]
+    pub(super) fn advance_transfer(&mut self, clock: Clock, effects: &mut Effects) {
+        if matches!(&self.state, RoleState::Leader(leader) if leader.transfers.is_active()) {
+            self.step_transfer(clock, effects);
+        }
+    }
+
+    fn step_transfer(&mut self, clock: Clock, effects: &mut Effects) {
+        let (last, committed) = (self.log.last().index, self.log.high_water());
+        let (now, timeout, generation) = (clock.now, self.settings.election_timeout, self.generation);
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        let Some(transfer) = &mut leader.transfers.active else { return };
+        let to = transfer.to;
+        let timed_out = now.since(transfer.stage_started_at) >= timeout;
+        let matched = leader.progress.get(to).map_or(Index::ZERO, Progress::counted_index);
+        let failure = match &mut transfer.stage {
+            _ if transfer.channel_broken => Some(TransferError::Disconnected(to)),
+            TransferStage::CatchingUp { .. } if timed_out => Some(TransferError::TooSlow(to)),
+            TransferStage::Final { .. } if timed_out => Some(TransferError::TimedOut(to)),
+            TransferStage::CatchingUp { since, end } if matched >= *end => {
+                if now.since(*since) <= timeout / CATCH_UP_DIVISOR {
+                    (transfer.stage, transfer.stage_started_at) =
+                        (TransferStage::Final { request_sent: false }, now);
+                } else {
+                    (*since, *end) = (now, last);
+                }
+                None
+            }
+            _ => None,
+        };
+        if let Some(reason) = failure {
+            tidelog_types::Branch::TransferAborted.mark();
+            leader.transfers.active = None;
+            effects.transfer_aborted = Some(reason);
+            return;
+        }
+        // Once everything is committed, no client of this leader is left without a response.
+        if let TransferStage::Final { request_sent: request_sent @ false } = &mut transfer.stage
+            && matched >= last
+            && committed >= last
+            && let Some(to) = self.membership.configuration().member(to)
+        {
+            *request_sent = true;
+            let message = ImmediateMessage::TransferLeadership { generation, transfer: transfer.number };
+            effects.send_now.push(Outgoing { to, message });
+        }
+    }
+
+    /// Repeats the request to campaign with each heartbeat, because it may have been lost.
+    pub(super) fn resend_transfer_request(&mut self, clock: Clock, effects: &mut Effects) {
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        if let Some(Transfer { stage: TransferStage::Final { request_sent }, .. }) =
+            &mut leader.transfers.active
+        {
+            *request_sent = false;
+        }
+        self.advance_transfer(clock, effects);
+    }
+
+    /// Handles the target's rejection of the request to campaign.
+    pub(super) fn on_transfer_rejected(
+        &mut self,
+        from: NodeId,
+        generation: Generation,
+        number: u64,
+        effects: &mut Effects,
+    ) {
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        let is_rejected_transfer = |transfer: &mut Transfer| transfer.to == from && transfer.number == number;
+        if generation == self.generation && leader.transfers.active.take_if(is_rejected_transfer).is_some() {
+            effects.transfer_aborted = Some(TransferError::Rejected(from));
+            tidelog_types::Branch::TransferRejected.mark();
+        }
+    }
+
+    /// Transfers leadership if the local disk has stalled and a transfer would help. This is called at each heartbeat,
+    /// which repeats the request. The target has one election timeout to send its vote request; after that, another
+    /// follower is tried.
+    pub(super) fn transfer_if_disk_stalled(&mut self, clock: Clock, effects: &mut Effects) {
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        if leader.transfers.is_active() {
+            return; // the planned transfer ends soon, and two targets would split the votes
+        }
+        let timeout = self.settings.election_timeout;
+        let write_age_max = self.settings.stall_timeout / HEALTHY_DISK_DIVISOR;
+        let stalled = self.environment.disk.health == DiskHealth::Stalled;
+        let healthy = leader
+            .progress
+            .iter()
+            .filter(|(_, peer)| stalled && peer.is_healthy(clock.now, timeout, write_age_max))
+            .filter(|(to, _)| self.membership.configuration().is_voter(to.node));
+        // Prefer peers that did not stall recently, and among those the most up-to-date.
+        let health = |peer: &Progress| peer.disk.map_or(DiskHealth::Deprioritized, |disk| disk.health);
+        let mut healthy: Vec<_> =
+            healthy.map(|(node, peer)| (health(peer), Reverse(peer.matched()), node.node)).collect();
+        healthy.sort_unstable();
+        let is_healthy = |node: NodeId| healthy.iter().any(|(_, _, peer)| *peer == node);
+        if !self.membership.configuration().has_majority(is_healthy) {
+            leader.stall_transfer = StallTransfer::default();
+            return;
+        }
+        let StallTransfer { to, mut tried } = core::mem::take(&mut leader.stall_transfer);
+        let is_still_pending =
+            |(node, since): &(NodeId, Monotonic)| clock.now.since(*since) < timeout && is_healthy(*node);
+        let to = to.filter(is_still_pending).or_else(|| {
+            tried.extend(to.map(|(node, _)| node));
+            if healthy.iter().all(|(_, _, node)| tried.contains(node)) {
+                tried.clear();
+            }
+            let next = healthy.iter().find(|(_, _, node)| !tried.contains(node));
+            next.map(|(_, _, node)| (*node, clock.now))
+        });
+        if let Some(to) = to.and_then(|(to, _)| self.membership.configuration().member(to)) {
+            leader.transfer_started = true;
+            let message = ImmediateMessage::TransferLeadership { generation: self.generation, transfer: 0 };
+            effects.send_now.push(Outgoing { to, message });
+            tidelog_types::Branch::StalledTransfer.mark();
+        }
+        leader.stall_transfer = StallTransfer { to, tried };
+    }
+
+    /// Handles the leader's request to campaign. `transfer` is the number of a planned transfer, or 0 if the leader's
+    /// disk has stalled. A late or duplicate request has an outdated generation.
+    pub(super) fn on_transfer_leadership(
+        &mut self,
+        clock: Clock,
+        from: Member,
+        generation: Generation,
+        transfer: u64,
+        effects: &mut Effects,
+    ) {
+        let is_following = generation == self.generation
+            && self.contact.leader() == Some(from.node)
+            && matches!(self.state, RoleState::Follower);
+        let can_campaign = self.may_campaign()
+            && !self.log.is_corrupt()
+            && self.environment.disk.health != DiskHealth::Stalled
+            && self.is_electable()
+            && !self.excluded
+            && generation.0 < NUMBER_MAX;
+        if is_following && can_campaign {
+            self.become_candidate(clock, true, effects);
+        } else if is_following && transfer > 0 {
+            // Notify the leader at once, because it accepts no appends in the meantime.
+            let message = ImmediateMessage::TransferRejected { generation, transfer };
+            effects.send_now.push(Outgoing { to: from, message });
+        }
+    }
+}
