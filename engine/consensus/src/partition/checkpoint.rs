@@ -199,6 +199,23 @@ mod tests {
         }
     }
 
+    /// Regression test: a log without sessions was saved with more old timestamps than a log with a session. So if its
+    /// only session was truncated, a loaded replica differed from one that had never been saved.
+    #[test]
+    fn truncated_session_leaves_no_trace_in_checkpoint() {
+        let entry = |index| crate::partition::fixtures::entry(index, 1, u64::from(index > 1));
+        let mut running = RestoredState::new();
+        running.hard_state(Generation(1), None);
+        (1..=8).for_each(|index| running.entry(&entry(index)));
+        running.high_water(Index(8));
+        running.entry(&with_control(session(7), entry(9)));
+        let mut loaded = RestoredState::load(&save(&running)).unwrap();
+        for restored in [&mut running, &mut loaded] {
+            restored.truncate(entry(8).position);
+        }
+        assert_eq!(save(&loaded), save(&running));
+    }
+
     #[test]
     fn retry_corrupt_clears_only_committed_known_entries() {
         let range =

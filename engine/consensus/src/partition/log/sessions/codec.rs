@@ -35,9 +35,9 @@ fn put_ranges(out: &mut Vec<u8>, session: &Session) {
     ranges.into_iter().flatten().for_each(|number| put_u64(out, number));
 }
 
-fn put_timestamps(out: &mut Vec<u8>, timestamps: &TimestampIndex) {
-    put_u64(out, timestamps.iter().len() as u64);
-    for (index, timestamp) in timestamps.iter() {
+fn put_timestamps(out: &mut Vec<u8>, timestamps: impl ExactSizeIterator<Item = (Index, ReplicatedMs)>) {
+    put_u64(out, timestamps.len() as u64);
+    for (index, timestamp) in timestamps {
         put_u64(out, index.0);
         put_u64(out, timestamp.0);
     }
@@ -66,10 +66,15 @@ fn take_timestamps(
 impl Sessions {
     /// Appends the encoded table to `out`. The set of unknown entries is not included.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        self.encode_after(0, out);
+    }
+
+    /// Like `encode`, but leaves out the oldest `skipped_timestamps` timestamps of the log.
+    pub(super) fn encode_after(&self, skipped_timestamps: usize, out: &mut Vec<u8>) {
         let mut ids: Vec<SessionId> = self.sessions.keys().copied().collect();
         ids.sort_unstable();
         put_u64(out, self.pruned_to.0);
-        put_timestamps(out, &self.timestamps);
+        put_timestamps(out, self.timestamps.iter().skip(skipped_timestamps));
         put_u64(out, ids.len() as u64);
         for id in ids {
             let Some(session) = self.sessions.get(&id) else { continue };
@@ -86,7 +91,7 @@ impl Sessions {
                 put_u64(out, end.0);
             }
             session.ended_by.iter().for_each(|ending| put_u64(out, ending.index.0));
-            put_timestamps(out, &session.uses);
+            put_timestamps(out, session.uses.iter());
             put_u64(out, session.last_pruned);
             put_ranges(out, session);
             put_u64(out, session.digests.len() as u64);

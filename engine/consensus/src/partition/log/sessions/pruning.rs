@@ -85,11 +85,10 @@ impl Sessions {
     /// Appends the encoding of the [pruned](Self::pruned) table. An unused table is encoded without cloning it, because
     /// each checkpoint contains the tables of all partitions.
     pub(crate) fn encode_pruned(&self, high_water: Index, removed_to: Index, out: &mut Vec<u8>) {
-        let committed_timestamps =
-            self.timestamps.iter().take_while(|(index, _)| *index <= high_water).count();
         let is_unused = self.sessions.is_empty() && self.fences.is_empty() && !self.keys.has_retired();
-        if is_unused && committed_timestamps <= 4 * HISTORY_ENTRIES_UNUSED as usize {
-            self.encode(out);
+        if is_unused {
+            // Only the log's timestamps can be pruned, which needs no copy of the table.
+            self.encode_after(self.timestamps.prunable_count(high_water, HISTORY_ENTRIES_UNUSED), out);
         } else {
             self.clone().pruned(high_water, removed_to).encode(out);
         }

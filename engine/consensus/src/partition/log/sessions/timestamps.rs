@@ -86,10 +86,16 @@ impl TimestampIndex {
     /// element.
     #[inline]
     pub(super) fn prune_retaining(&mut self, high_water: Index, retained_entries: u64) {
-        let prune_to = Index(high_water.0.saturating_sub(retained_entries));
-        while self.0.get(1).is_some_and(|(entry_index, _)| *entry_index <= prune_to) {
+        for _ in 0..self.prunable_count(high_water, retained_entries) {
             self.0.pop_front();
         }
+    }
+
+    /// Returns the number of elements that [`Self::prune_retaining`] would remove.
+    #[inline]
+    pub(super) fn prunable_count(&self, high_water: Index, retained_entries: u64) -> usize {
+        let prune_to = Index(high_water.0.saturating_sub(retained_entries));
+        (1..).take_while(|slot| self.0.get(*slot).is_some_and(|(index, _)| *index <= prune_to)).count()
     }
 }
 
