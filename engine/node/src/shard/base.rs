@@ -3,30 +3,24 @@
 
 use super::MachineFactory;
 use super::control::ControlHost;
-use super::disk_watch::DiskWatch;
-use super::files::steady_clock::SteadyClock;
 use super::network::Network;
 use super::open_wal::OpenWal;
-use super::replica_manager::ReplicaManager;
-use super::replica_manager::state_machines::StateMachines;
 use super::requests::admin::AdminHandler;
 use super::requests::router::RequestRouter;
 use super::requests::siblings::{NodeRequest, Siblings};
-use super::scheduler::Scheduler;
+use super::scheduler::Scheduled;
+use super::shard_services::ShardServices;
 use super::status::meter::Meter;
-use super::status::monitor::{AlarmInputs, Monitor};
+use super::status::monitor::AlarmInputs;
 use super::status::{self, StatusView};
-use super::stop::StopState;
 use super::wal_state::WalView;
-use crate::control::ControlPlane;
 use crate::mailbox::inbox_receiver::InboxReceiver;
 use crate::mailbox::reply_to::ReplyTo;
 use crate::model::options::Options;
 use crate::model::transport::{Transport, TransportEvent};
-use crate::model::view::{NodeView, ShardEvent};
+use crate::model::view::ShardEvent;
 use crate::request::{AlarmKind, Read, Reply, Request, ShardReport};
 use crate::services::ApplyThreads;
-use std::sync::Arc;
 use tidelog_io::{Completion, Io, IoClass, IoTag, Wait};
 use tidelog_types::{Clock, Monotonic, ShardId, filled};
 use tidelog_wal::WalEvent;
@@ -39,21 +33,13 @@ pub(super) struct ShardBase {
     pub(super) options: Options,
     pub(super) network: Network,
     pub(super) inbox: InboxReceiver,
-    /// The latest view that the node has published.
-    pub(super) node: Arc<NodeView>,
+    pub(super) services: Scheduled<ShardServices>,
     pub(super) started_at: Monotonic,
-    pub(super) replica_manager: ReplicaManager,
-    pub(super) stop: StopState,
-    pub(super) disk: DiskWatch,
     pub(super) meter: Meter,
-    pub(super) monitor: Monitor,
-    pub(super) control: ControlPlane,
-    pub(super) scheduler: Scheduler,
     /// The time at which the last tick asked to run again.
     pub(super) next_tick_at: Monotonic,
     /// The clock readings for this tick, with the steady clock in place of the wall clock.
     pub(super) clock: Clock,
-    pub(super) steady_clock: SteadyClock,
     pub(super) completions: Vec<Completion>,
     pub(super) wal_events: Vec<WalEvent>,
     /// The other shards of this node, or `None` if the node has only one shard.
@@ -73,22 +59,11 @@ impl ShardBase {
         let siblings = inbox.shared_view.clone().map(|shared_view| Siblings::new(shared_view, io.waker()));
         ShardBase {
             network: Network::new(&options, transport),
-            replica_manager: ReplicaManager::new(
-                &options,
-                StateMachines::new(machine_factory, threads),
-                Arc::clone(&inbox.lifecycle),
-            ),
-            control: ControlPlane::new(&options),
-            steady_clock: SteadyClock::new(&options, clock),
-            disk: DiskWatch::new(&options, clock.now),
-            monitor: Monitor::new(&options, &inbox.metrics),
+            services: Scheduled::new(ShardServices::new(&options, clock, &inbox, machine_factory, threads)),
             options,
             inbox,
-            node: Arc::default(),
             started_at: clock.now,
-            stop: StopState::NotRequested,
             meter: Meter::default(),
-            scheduler: Scheduler::default(),
             next_tick_at: clock.now,
             clock,
             completions: Vec::new(),
@@ -99,13 +74,12 @@ impl ShardBase {
 
     /// Begins a graceful stop, unless it has already begun.
     pub(super) fn begin_stop(&mut self) {
-        self.scheduler.request_housekeeping();
-        self.stop.begin(self.clock.now, self.options.replication.election_timeout);
+        self.services.modify().stop.begin(self.clock.now, self.options.replication.election_timeout);
     }
 
     /// Whether a stop of the node has been requested.
     pub(super) fn is_stop_requested(&self) -> bool {
-        self.stop.has_begun() || self.inbox.lifecycle.is_stopping()
+        self.services.stop.has_begun() || self.inbox.lifecycle.is_stopping()
     }
 
     // --- time and I/O ------------------------------------------------------------------------------------
@@ -114,22 +88,26 @@ impl ShardBase {
     #[inline]
     pub(super) fn poll(&mut self, io: &mut dyn Io, wait: Wait) {
         io.poll(wait, &mut self.completions);
-        self.clock = self.steady_clock.read(io.clock());
-        self.scheduler.begin_tick(self.clock.now);
+        self.clock = self.services.modify_unscheduled().steady_clock.read(io.clock());
     }
 
     /// Reads the clock after the shard has blocked on an operation of its own, so that the wait does not count as a
     /// pause of the process.
     pub(super) fn resume_after_blocking(&mut self, io: &mut dyn Io) {
-        self.clock = self.steady_clock.read(io.clock());
+        self.clock = self.services.modify().steady_clock.read(io.clock());
         self.next_tick_at = self.next_tick_at.max(self.clock.now);
-        self.scheduler.request_housekeeping();
+    }
+
+    /// Whether this tick runs the housekeeping.
+    #[inline]
+    pub(super) fn is_housekeeping_due(&self) -> bool {
+        self.services.is_due(self.clock.now)
     }
 
     /// Whether a timer may have expired. Timers that were set on the append path, outside of the housekeeping, are all
     /// covered by `next_tick_at`.
     pub(super) fn may_have_expired_timers(&self) -> bool {
-        self.scheduler.is_housekeeping_due() || self.clock.now >= self.next_tick_at
+        self.is_housekeeping_due() || self.clock.now >= self.next_tick_at
     }
 
     /// Detects a pause of this process, so that the lack of messages during the pause does not count against its peers
@@ -139,15 +117,14 @@ impl ShardBase {
         self.meter.on_tick_start(lateness);
         let is_paused = lateness > self.options.replication.election_timeout / 2;
         if is_paused {
-            self.scheduler.request_housekeeping();
             self.meter.on_pause();
-            if !self.monitor.has_alarm(AlarmKind::NodeSlow) {
+            if !self.services.monitor.has_alarm(AlarmKind::NodeSlow) {
                 tracing::warn!(
                     late_ms = lateness.as_millis() as u64,
                     "this process was paused; one round of failure detection is skipped"
                 );
             }
-            self.disk.health.on_process_pause(self.clock.now);
+            self.services.modify().disk.health.on_process_pause(self.clock.now);
         }
         is_paused
     }
@@ -156,8 +133,10 @@ impl ShardBase {
     pub(super) fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
         match completion.tag.class {
             IoClass::Net => self.network.transport.complete(io, completion, &mut self.network.events),
-            _ if completion.tag == IoTag::time() => self.steady_clock.complete(io, completion.result),
-            IoClass::Peers => self.network.complete(io, completion),
+            _ if completion.tag == IoTag::time() => {
+                self.services.modify().steady_clock.complete(io, completion.result)
+            }
+            IoClass::Peers => self.services.modify().peer_files.complete(io, completion),
             _ => {}
         }
     }
@@ -183,17 +162,23 @@ impl ShardBase {
     ) {
         match event {
             TransportEvent::Hello { hello, dialled, admitted } => {
-                self.control.directories.on_connected(hello.node, hello.incarnation, hello.feature_level);
+                self.services.modify().control.directories.on_connected(
+                    hello.node,
+                    hello.incarnation,
+                    hello.feature_level,
+                );
                 // Shard 0 of a node represents the whole node.
                 if hello.shard == 0 {
                     shard_events.push(ShardEvent::Hello { hello: *hello, dialled, admitted });
                 }
             }
             TransportEvent::PeerEpochsChanged(peer_epochs) => {
-                self.network.peers_file.store(io, peer_epochs.encode())
+                self.services.modify().peer_files.peers.store(io, peer_epochs.encode())
             }
             TransportEvent::AddressUpdate(update) => shard_events.push(ShardEvent::AddressUpdate(update)),
-            TransportEvent::Probed { node, result } => self.control.admission.on_lookup_result(node, result),
+            TransportEvent::Probed { node, result } => {
+                self.services.modify().control.admission.on_lookup_result(node, result)
+            }
             TransportEvent::Up(peer) => {
                 self.network.connected.insert(peer);
                 shard_events.push(ShardEvent::Up(peer.node));
@@ -201,7 +186,7 @@ impl ShardBase {
             TransportEvent::Down(peer) => {
                 self.network.connected.remove(&peer);
                 if !self.network.connected.iter().any(|other| other.node == peer.node) {
-                    self.control.directories.on_disconnected(peer.node);
+                    self.services.modify().control.directories.on_disconnected(peer.node);
                 }
                 if peer.shard == ShardId(0) {
                     shard_events.push(ShardEvent::Down(peer.node));
@@ -269,7 +254,6 @@ impl ShardBase {
         let completed =
             siblings.poll(self.clock.now, |reply_to, response| self.network.respond(reply_to, response));
         for NodeRequest { reply_to, request, responses, missing, .. } in completed {
-            self.scheduler.request_housekeeping();
             let response = match request {
                 Request::Read(Read::Status { first, partitions_max }) => {
                     let mut status = self.status(wal).page(first, partitions_max);
@@ -286,8 +270,8 @@ impl ShardBase {
 
     /// Reports the sizes of the replicas to the control plane, if a scan has measured them.
     pub(super) fn report_sizes(&mut self, wal: WalView<'_>, shard_events: &mut Vec<ShardEvent>) {
-        if let Some(disk) = self.disk.space.last_report()
-            && let Some(sizes) = self.monitor.take_sizes()
+        if let Some(disk) = self.services.disk.space.last_report()
+            && let Some(sizes) = self.services.modify().monitor.take_sizes()
         {
             self.control_host().report_sizes(sizes, disk, wal.wal_bytes(), shard_events);
         }
@@ -295,7 +279,9 @@ impl ShardBase {
 
     /// Asks the node to persist a feature level that an admin request has raised.
     pub(super) fn report_feature_level(&mut self, shard_events: &mut Vec<ShardEvent>) {
-        shard_events.extend(self.control.feature_upgrade.take_accepted().map(ShardEvent::RaiseFeatureLevel));
+        shard_events.extend(
+            self.services.modify().control.feature_upgrade.take_accepted().map(ShardEvent::RaiseFeatureLevel),
+        );
     }
 
     /// Publishes the counters and the gauges.
@@ -303,20 +289,20 @@ impl ShardBase {
         let waiting = self.inbox.len() + open.map_or(0, |open| open.replicas.writes.paced_count());
         let metrics = self.meter.update(open, waiting);
         self.inbox.metrics.publish(metrics);
-        // A queue may drain without any I/O, so the metrics are published again while requests are waiting.
-        self.scheduler.on_metrics_published(metrics.requests_waiting | metrics.reads_waiting > 0);
+
         // The free space has changed because a new segment was allocated.
         if open.and_then(|open| open.wal.free_bytes()).is_some_and(|free| free != metrics.free_bytes) {
-            self.scheduler.request_housekeeping();
+            self.services.expire();
         }
     }
 
     /// Lets the monitor scan some more replicas, and gives it the figures for a report if a report is due.
     pub(super) fn run_monitor(&mut self, wal: WalView<'_>) {
-        let (now, open, map) = (self.clock.now, wal.as_open(), self.node.map.as_deref());
-        if !self.monitor.step_scan(self.clock, open, map) {
+        let (now, open, services) = (self.clock.now, wal.as_open(), self.services.modify());
+        if !services.monitor.step_scan(self.clock, open, services.node.map.as_deref()) {
             return;
         }
+        let map = self.services.node.map.as_deref();
         let node = self.options.node;
         let last_backup_ms = map.and_then(|map| map.last_backup_ms());
         let report = filled!(ShardReport {
@@ -328,31 +314,38 @@ impl ShardBase {
             traffic: self.network.transport.traffic(),
             queues: self.status(wal).shard_queue_statuses(),
             backup_age_ms: last_backup_ms.map(|backup_ms| self
+                .services
                 .steady_clock
                 .wall()
                 .get()
                 .saturating_sub(backup_ms)),
             ..self.meter.report(open)
         });
+        let services = self.services.modify();
+        let map = services.node.map.as_deref();
         let alarm_inputs = AlarmInputs {
             now,
             open,
-            steady_clock: &self.steady_clock,
+            steady_clock: &services.steady_clock,
             delays: std::mem::take(&mut self.meter.delays),
             is_disk_full: wal.out_of_space_reason().is_some() || open.is_some_and(|open| open.wal.is_full()),
-            is_space_low: self.disk.space.is_low() || self.node.is_above_disk_high(),
-            moves: map.into_iter().flat_map(|map| self.control.controller.wait_statuses(now, map)).collect(),
+            is_space_low: services.disk.space.is_low() || services.node.is_above_disk_high(),
+            moves: map
+                .into_iter()
+                .flat_map(|map| services.control.controller.wait_statuses(now, map))
+                .collect(),
         };
-        self.inbox.metrics.publish_report(self.monitor.complete_report(report, &alarm_inputs));
+        self.inbox.metrics.publish_report(services.monitor.complete_report(report, &alarm_inputs));
     }
 
     /// The time at which a part of the base needs the next tick.
     #[inline]
     pub(super) fn deadline(&self) -> Monotonic {
-        let mut earliest = self.scheduler.deadline();
+        let mut earliest = self.services.deadline();
         let mut wake_by = |at: Option<Monotonic>| earliest = at.map_or(earliest, |at| earliest.min(at));
         wake_by(self.network.transport.deadline());
-        wake_by(self.replica_manager.state_machines.threads.deadline(self.clock.now));
+        wake_by(self.siblings.as_ref().and_then(Siblings::deadline));
+        wake_by(self.services.replica_manager.state_machines.threads.deadline(self.clock.now));
         earliest
     }
 
@@ -360,34 +353,36 @@ impl ShardBase {
 
     #[inline]
     pub(super) fn router(&mut self) -> RequestRouter<'_> {
-        self.admin().router
+        RequestRouter {
+            options: &self.options,
+            node: &self.services.node,
+            stop: &self.services.stop,
+            network: &mut self.network,
+            siblings: &mut self.siblings,
+            clock: self.clock,
+        }
     }
 
     #[inline]
     pub(super) fn admin(&mut self) -> AdminHandler<'_> {
+        let ShardBase { options, network, siblings, services, .. } = self;
+        let ShardServices { node, stop, control, steady_clock, .. } = services.modify();
         AdminHandler {
-            router: RequestRouter {
-                options: &self.options,
-                node: &self.node,
-                stop: &self.stop,
-                network: &mut self.network,
-                siblings: &mut self.siblings,
-                clock: self.clock,
-            },
-            control: &mut self.control,
-            steady_clock: &mut self.steady_clock,
-            scheduler: &mut self.scheduler,
+            router: RequestRouter { options, node, stop, network, siblings, clock: self.clock },
+            control,
+            steady_clock,
         }
     }
 
     #[inline]
     pub(super) fn control_host(&mut self) -> ControlHost<'_> {
+        let ShardServices { node, stop, control, .. } = self.services.modify();
         ControlHost {
-            control: &mut self.control,
+            control,
             network: &mut self.network,
             options: &self.options,
-            node: &self.node,
-            stop: &self.stop,
+            node,
+            stop,
             clock: self.clock,
         }
     }
@@ -395,14 +390,14 @@ impl ShardBase {
     pub(super) fn status<'a>(&'a self, state: WalView<'a>) -> StatusView<'a> {
         StatusView {
             options: &self.options,
-            node: &self.node,
+            node: &self.services.node,
             state,
             network: &self.network,
-            steady_clock: &self.steady_clock,
-            disk: &self.disk,
-            monitor: &self.monitor,
-            control: &self.control,
-            apply_threads: &self.replica_manager.state_machines.threads,
+            steady_clock: &self.services.steady_clock,
+            disk: &self.services.disk,
+            monitor: &self.services.monitor,
+            control: &self.services.control,
+            apply_threads: &self.services.replica_manager.state_machines.threads,
             siblings: self.siblings.as_ref(),
             inbox_requests: self.inbox.len(),
             started_at: self.started_at,

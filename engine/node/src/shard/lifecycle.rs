@@ -38,7 +38,7 @@ impl Shard {
         match opened {
             Ok((opened, report)) => {
                 tracing::info!(found = recovery::describe(&report), "WAL opened");
-                self.base.replica_manager.recovery_report = Some(report);
+                self.base.services.modify().replica_manager.recovery_report = Some(report);
                 Ok(Some(opened))
             }
             Err(error) if is_out_of_space(&error) => {
@@ -73,7 +73,7 @@ impl Shard {
     /// Leaves the WAL, which could not be opened, closed until there is space.
     fn wait_for_space(&mut self, reason: String) {
         let WalState::Offline(wal) = &mut self.state else { unreachable!("an open WAL is not opened again") };
-        self.base.disk.wait_for_space(self.base.clock.now, wal, reason);
+        self.base.services.modify().disk.wait_for_space(self.base.clock.now, wal, reason);
     }
 
     /// Starts the replicas of an opened WAL, and begins to serve them.
@@ -88,16 +88,21 @@ impl Shard {
     ) -> Result<(), Error> {
         let mut other_completions = Vec::new();
         let clock = io.clock();
-        if let Some(space) = self.base.disk.space.last_report() {
+        if let Some(space) = self.base.services.disk.space.last_report() {
             opened.wal.record_space(space);
         }
-        if let Some(until) = self.base.disk.space.backoff_until(clock.now) {
+        if let Some(until) = self.base.services.disk.space.backoff_until(clock.now) {
             opened.wal.reject_entries_until(until);
         }
-        let mut open =
-            self.base.replica_manager.start(io, clock, opened, is_excluded, &mut other_completions)?;
-        open.disk = self.base.disk.health.disk_state();
-        open.granted_tokens = Arc::clone(&self.base.node.granted_tokens);
+        let mut open = self.base.services.modify().replica_manager.start(
+            io,
+            clock,
+            opened,
+            is_excluded,
+            &mut other_completions,
+        )?;
+        open.disk = self.base.services.disk.health.disk_state();
+        open.granted_tokens = Arc::clone(&self.base.services.node.granted_tokens);
         open.register_channels(&self.base.network.connected, clock);
         let (is_first_open, out_of_space_since) = (
             matches!(self.state, WalState::Offline(OfflineWal::Unopened)),
@@ -152,7 +157,7 @@ impl Shard {
         let open = self.state.take_open()?;
         self.base.meter.on_wal_close(&open);
         let OpenWal { replicas, wal, snapshots, .. } = open;
-        self.base.replica_manager.state_machines.retain(
+        self.base.services.modify().replica_manager.state_machines.retain(
             replicas.partitions.into_iter().map(|(id, replica)| (id, replica.into_machine())).collect(),
         );
         Some((wal, snapshots))

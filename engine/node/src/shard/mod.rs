@@ -14,6 +14,7 @@
 //! | `offline` | the tick of a shard whose WAL is not open |
 //! | `base` | the parts of a shard that outlive its WAL |
 //! | `housekeeping` | the steps of a tick that appends do not need, and that may change the state of the WAL |
+//! | `shard_services` | the components that only the housekeeping and rare inputs change, and the list of their tasks |
 //! | `scheduler` | decides which ticks run the housekeeping |
 //! | `requests` | the path of a request to its replica: routing, rejections, admin requests |
 //! | `replicas` | the replicas and their pending work: the `WriteQueue`, buffered messages, removed replicas |
@@ -52,6 +53,7 @@ mod replicas;
 mod requests;
 mod running;
 mod scheduler;
+mod shard_services;
 mod status;
 mod stop;
 #[cfg(test)]
@@ -115,6 +117,7 @@ pub struct Shard {
     /// Declared after `state`, so that it is dropped after the replicas and can wait for the last calls of their state
     /// machines.
     base: ShardBase,
+    ran_housekeeping: bool,
 }
 
 impl Shard {
@@ -127,7 +130,7 @@ impl Shard {
         machine_factory: MachineFactory,
     ) -> Shard {
         let base = ShardBase::new(io, options, transport, inbox, machine_factory);
-        Shard { state: WalState::Offline(OfflineWal::Unopened), base }
+        Shard { state: WalState::Offline(OfflineWal::Unopened), base, ran_housekeeping: false }
     }
 
     /// Loads the time of day that the shard saved last. This must be called before the WAL is opened.
@@ -135,7 +138,7 @@ impl Shard {
     /// # Errors
     /// If the directory cannot be used.
     pub(crate) fn load_saved_time(&mut self, io: &mut dyn Io) -> Result<(), Error> {
-        self.base.steady_clock.load(io, &self.base.options)
+        self.base.services.modify().steady_clock.load(io, &self.base.options)
     }
 
     /// Starts listening and connecting to peers. Returns the listen address.
@@ -153,17 +156,19 @@ impl Shard {
         self.base.network.transport.restore_peer_epochs(peer_epochs);
         let address = self.base.network.transport.start(io, hello)?;
         self.base
+            .services
+            .modify()
             .steady_clock
             .start(io.clock(), self.state.as_open().map(OpenWal::newest_timestamp).unwrap_or_default());
         // The time spent on WAL recovery must not count as a process pause, or against the peers' timeouts.
-        self.base.clock = self.base.steady_clock.read(io.clock());
+        self.base.clock = self.base.services.modify().steady_clock.read(io.clock());
         self.base.next_tick_at = self.base.clock.now;
         Ok(address)
     }
 
     /// The node's current hello.
     pub(crate) fn hello(&self, identity: &Identity) -> Hello {
-        self.base.node.hello(&self.base.options, identity)
+        self.base.services.node.hello(&self.base.options, identity)
     }
 
     /// Sends the node's current hello to the peers.
@@ -174,17 +179,16 @@ impl Shard {
 
     /// Applies a new view of the node.
     pub(crate) fn apply_view(&mut self, node: Arc<NodeView>) {
-        self.base.scheduler.request_housekeeping();
         if self.base.options.owns_partition(PartitionId::CORE)
             && let Ok(mut catalog) = self.base.inbox.lifecycle.catalog.lock()
         {
             (catalog.map, catalog.access_version) =
                 (node.map.clone(), node.addresses.allowlist().access_version);
         }
-        let previous_view = std::mem::replace(&mut self.base.node, node);
+        let previous_view = std::mem::replace(&mut self.base.services.modify().node, node);
         let replicas = match &mut self.state {
             WalState::Open(open) => {
-                open.granted_tokens = Arc::clone(&self.base.node.granted_tokens);
+                open.granted_tokens = Arc::clone(&self.base.services.node.granted_tokens);
                 Some(&open.replicas.partitions)
             }
             WalState::Offline(_) => None,
@@ -203,25 +207,25 @@ impl Shard {
 
     /// Starts writing the file `addresses`.
     pub(crate) fn store_address_book(&mut self, io: &mut dyn Io, content: Vec<u8>) {
-        self.base.network.store_address_book(io, content);
+        self.base.services.modify().peer_files.addresses.store(io, content);
     }
 
     /// Applies the node's address book, if it has changed.
     pub(crate) fn apply_addresses(&mut self, io: &mut dyn Io) {
-        if Arc::ptr_eq(&self.base.network.addresses, &self.base.node.addresses) {
+        if Arc::ptr_eq(&self.base.network.addresses, &self.base.services.node.addresses) {
             return;
         }
-        self.base
+        let services = self.base.services.modify();
+        services
             .control
             .admission
-            .on_address_book_change(&self.base.network.addresses, &self.base.node.addresses);
-        self.base.network.addresses = Arc::clone(&self.base.node.addresses);
+            .on_address_book_change(&self.base.network.addresses, &services.node.addresses);
+        self.base.network.addresses = Arc::clone(&self.base.services.node.addresses);
         self.base.network.transport.set_address_book(io, &self.base.network.addresses);
     }
 
     /// Marks the node as excluded from the cluster. The next tick closes the shard's channels.
     pub(crate) fn exclude(&mut self, reason: ExclusionReason) {
-        self.base.scheduler.request_housekeeping();
         if let WalState::Open(open) = &mut self.state {
             open.outbox.exclude(reason);
         }
@@ -229,19 +233,19 @@ impl Shard {
 
     /// Records why the node could not make a raised feature level durable.
     pub(crate) fn on_feature_level_raise_failed(&mut self, reason: String) {
-        self.base.control.feature_upgrade.record_failure(reason);
+        self.base.services.modify().control.feature_upgrade.record_failure(reason);
     }
 
     /// Whether the node should open this shard's WAL now.
     pub(crate) fn should_open_wal(&self) -> bool {
-        matches!(&self.state, WalState::Offline(wal) if wal.should_reopen()) && !self.base.stop.rejects_work()
+        matches!(&self.state, WalState::Offline(wal) if wal.should_reopen())
+            && !self.base.services.stop.rejects_work()
     }
 
-    /// Requests an immediate tick after the node has changed this shard. That tick polls all replicas.
+    /// Requests an immediate tick after the node has changed this shard. That tick runs the housekeeping.
     pub(crate) fn request_tick(&mut self, io: &mut dyn Io) -> Monotonic {
-        self.base.clock = self.base.steady_clock.read(io.clock());
+        self.base.clock = self.base.services.modify().steady_clock.read(io.clock());
         self.base.next_tick_at = self.base.clock.now;
-        self.base.scheduler.request_housekeeping();
         self.base.next_tick_at
     }
 
@@ -251,7 +255,7 @@ impl Shard {
 
     /// The report of the last WAL recovery, or `None` before the cluster is bootstrapped.
     pub fn recovery(&self) -> Option<&RecoveryReport> {
-        self.base.replica_manager.recovery_report.as_ref()
+        self.base.services.replica_manager.recovery_report.as_ref()
     }
 
     /// Whether the cluster is bootstrapped and the WAL is open.
@@ -265,12 +269,18 @@ impl Shard {
     pub fn is_settled(&self) -> bool {
         let is_map_published = |map: &tidelog_metadata::PartitionMap| {
             map.is_bootstrapped()
-                && self.base.node.map.as_ref().is_some_and(|published| published.version() == map.version())
+                && self
+                    .base
+                    .services
+                    .node
+                    .map
+                    .as_ref()
+                    .is_some_and(|published| published.version() == map.version())
         };
         self.state.view().space_wait().is_some()
             || self.state.as_open().is_some_and(|open| {
                 open.replicas.is_disk_full
-                    || open.catalog.is_caught_up(self.base.node.map.as_ref())
+                    || open.catalog.is_caught_up(self.base.services.node.map.as_ref())
                         && open.replicas.partitions.iter().all(|(_, partition)| {
                             let (replica, watermarks) = (partition.replica(), partition.watermarks());
                             // Corruption may prevent the only voter from becoming leader, and waiting would not repair
@@ -331,7 +341,7 @@ impl Shard {
     /// The number of WAL failures since the start.
     #[cfg(test)]
     pub(crate) fn failures(&self) -> usize {
-        self.base.disk.health.failures()
+        self.base.services.disk.health.failures()
     }
 
     /// Begins a graceful stop: leaderships are transferred, new work is rejected, in-flight work drains, and the WAL is
@@ -348,8 +358,8 @@ impl Shard {
         if let WalState::Open(open) = &mut self.state {
             open.replicas.partitions = Default::default();
         }
-        self.base.replica_manager.state_machines.retain(Default::default());
-        self.base.replica_manager.state_machines.threads.shutdown(io)
+        self.base.services.modify().replica_manager.state_machines.retain(Default::default());
+        self.base.services.modify().replica_manager.state_machines.threads.shutdown(io)
     }
 
     /// Whether a stop of the node has been requested.
@@ -379,25 +389,24 @@ impl Shard {
             WalState::Open(open) => RunningShard { base, open }.begin_tick(io, wait),
             WalState::Offline(wal) => OfflineShard { base, wal }.begin_tick(io, wait),
         }
-        // Each of the next three steps may find that the WAL has failed, and then drops it before any further input
-        // can reach its replicas.
-        if self.base.scheduler.is_housekeeping_due() {
+        // Each of the next steps may find that the WAL has failed, and then drops it before any further input can reach
+        // its replicas. New partitions are started before their inputs are processed.
+        if base.is_housekeeping_due() {
             self.run_maintenance(io)?;
+            self.follow_catalog(io)?;
         }
         let now = self.base.clock.now;
-        if self.base.replica_manager.state_machines.threads.deadline(now).is_some_and(|at| at <= now) {
+        if self.base.services.replica_manager.state_machines.threads.deadline(now).is_some_and(|at| at <= now)
+        {
             self.resume_state_machines(io)?;
-        }
-        // New partitions are started before their inputs are processed.
-        if self.base.scheduler.is_housekeeping_due() {
-            self.follow_catalog(io)?;
         }
         let base = &mut self.base;
         match &mut self.state {
             WalState::Open(open) => RunningShard { base, open }.serve(io, shard_events),
             WalState::Offline(wal) => OfflineShard { base, wal }.serve(io, shard_events),
         }
-        if self.base.scheduler.is_housekeeping_due() && self.finish_housekeeping(io)? {
+        self.ran_housekeeping = base.is_housekeeping_due();
+        if self.ran_housekeeping && self.finish_housekeeping(io)? {
             return Ok(TickOutcome::Stopped);
         }
         let base = &mut self.base;
@@ -412,7 +421,7 @@ impl Shard {
 
     /// Whether the last tick ran the housekeeping. Only such a tick can change anything that concerns the node.
     pub(crate) fn ran_housekeeping(&self) -> bool {
-        self.base.scheduler.is_housekeeping_due()
+        self.ran_housekeeping
     }
 
     /// Resumes the replicas whose state machines have finished a call.
@@ -421,8 +430,14 @@ impl Shard {
     /// If a call has panicked.
     fn resume_state_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let mut other_completions = Vec::new();
-        let finished =
-            self.base.replica_manager.state_machines.threads.take_finished(io, &mut other_completions)?;
+        let finished = self
+            .base
+            .services
+            .modify_unscheduled()
+            .replica_manager
+            .state_machines
+            .threads
+            .take_finished(io, &mut other_completions)?;
         if !other_completions.is_empty() || io.clock().now != self.base.clock.now {
             self.handle_completions(io, other_completions);
         }

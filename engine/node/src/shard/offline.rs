@@ -35,9 +35,12 @@ impl OfflineShard<'_> {
     /// Passes a completion to its owner.
     pub(super) fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
         match (completion.tag.class, &mut *self.wal) {
-            (_, wal) if completion.tag == IoTag::engine(SPACE_QUERY_ID) => {
-                self.base.disk.on_space_report_offline(self.base.clock.now, wal, &completion)
-            }
+            (_, wal) if completion.tag == IoTag::engine(SPACE_QUERY_ID) => self
+                .base
+                .services
+                .modify()
+                .disk
+                .on_space_report_offline(self.base.clock.now, wal, &completion),
             (IoClass::Wal | IoClass::Engine, OfflineWal::Draining(draining)) => {
                 draining.complete(io, completion)
             }
@@ -89,7 +92,11 @@ impl OfflineShard<'_> {
         if base.awaits_siblings() {
             base.poll_siblings(wal);
         }
-        base.stop.advance(base.clock.now, base.options.replication.heartbeat, None::<fn(_) -> _>);
+        base.services.modify().stop.advance(
+            base.clock.now,
+            base.options.replication.heartbeat,
+            None::<fn(_) -> _>,
+        );
         base.report_sizes(wal, shard_events);
         base.control_host().run_controller_offline();
         base.admin().send_commands_offline();

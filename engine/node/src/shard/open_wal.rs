@@ -2,7 +2,7 @@
 //! or reopened.
 
 use super::recovery::origins::InitialPlacement;
-use crate::control::Controller;
+use super::scheduler::Task;
 use crate::mailbox::reply_to::QueuedRequest;
 use crate::model::error::Error;
 use crate::model::options::Options;
@@ -246,12 +246,6 @@ impl OpenWal {
         self.replicas.partitions.get(PartitionId::CORE)
     }
 
-    /// Whether the consistent core's replica has a partition map or fencing tokens that are not published to the node
-    /// yet.
-    pub(super) fn has_unpublished_core_state(&self, controller: &Controller) -> bool {
-        self.core().and_then(PartitionReplica::core).is_some_and(|core| !controller.has_published(core))
-    }
-
     /// Returns the error of a failed state machine, which shuts the node down. The replicas and the WAL are not
     /// notified, so the effect is that of a killed process, and the outcome of waiting requests is *unknown*.
     pub(super) fn check_state_machines(&mut self) -> Result<(), Error> {
@@ -271,14 +265,30 @@ impl OpenWal {
         self.reads.queued_count() == 0 && self.replicas.is_idle()
     }
 
-    /// The earliest time at which a component needs the housekeeping even without any input.
-    pub(super) fn housekeeping_deadline(&self, now: Monotonic) -> Option<Monotonic> {
-        Monotonic::earliest([
-            self.snapshots.deadline(),
-            self.replicas.housekeeping_deadline(&self.snapshots, now),
-            self.liveness.deadline(),
-            self.reads.deadline(&self.load, now),
-            self.apply_budget.has_waiting().then_some(now),
-        ])
+    /// The tasks of the housekeeping that belong to this WAL.
+    pub(super) fn tasks(&self, now: Monotonic) -> [Task; 5] {
+        [
+            Task::polled("a failure of the WAL", self.failure.is_some()),
+            Task {
+                name: "the snapshots",
+                deadline: self.snapshots.deadline(),
+                has_work: self.snapshots.has_work(),
+            },
+            Task {
+                name: "shard heartbeats",
+                deadline: self.liveness.deadline(),
+                has_work: self.replicas.has_heartbeats() || self.liveness.has_pending_message(),
+            },
+            Task::polled("early messages", !self.replicas.early_messages.is_empty()),
+            Task {
+                name: "the work that replicas have left",
+                deadline: Monotonic::earliest([
+                    self.replicas.housekeeping_deadline(&self.snapshots, now),
+                    self.reads.deadline(&self.load, now),
+                    self.apply_budget.has_waiting().then_some(now),
+                ]),
+                has_work: self.has_backlog(),
+            },
+        ]
     }
 }

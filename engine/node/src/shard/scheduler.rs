@@ -1,6 +1,10 @@
-//! [`Scheduler`]: decides in which ticks a shard runs its housekeeping (all work that appends do not need) and
-//! publishes its metrics.
+//! [`Scheduled`]: decides in which ticks a shard runs its housekeeping, which is all work that appends do not need.
+//!
+//! The schedule is derived from the state of the services: after each housekeeping, every [`Task`] says when it is due.
+//! Asking them all would cost more than an append, so the result is cached, and the cache owns the services. They can be
+//! read freely, but the only way to change them expires the cache. A change therefore cannot be left unscheduled.
 
+use std::ops::Deref;
 use std::time::Duration;
 use tidelog_types::Monotonic;
 
@@ -10,74 +14,100 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(10);
 /// The maximum time for which the shard sleeps after the housekeeping.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
-const THIS_TICK: u8 = 1;
-const NEXT_TICK: u8 = 2;
-const METRICS: u8 = 4;
+/// A part of the housekeeping, and when it is due according to the state of its owner.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Task {
+    pub(super) name: &'static str,
+    /// The time at which the shard must wake for this task, even without any input.
+    pub(super) deadline: Option<Monotonic>,
+    /// Whether the task may make progress in any tick. This does not wake the shard.
+    pub(super) has_work: bool,
+}
 
-/// Tracks the work outside of the append path that is due now, and when more will be due. A new scheduler is due
-/// immediately.
-#[derive(Debug, Default)]
-pub(super) struct Scheduler {
-    due_flags: u8,
+impl Task {
+    /// A task that is due only at its deadline.
+    pub(super) fn timer(name: &'static str, deadline: Option<Monotonic>) -> Task {
+        Task { name, deadline, has_work: false }
+    }
+
+    /// A task that has no deadline, and is due in every tick while it has work.
+    pub(super) fn polled(name: &'static str, has_work: bool) -> Task {
+        Task { name, deadline: None, has_work }
+    }
+}
+
+/// Services, together with the time at which their housekeeping is due. New services are due immediately.
+#[derive(Debug)]
+pub(super) struct Scheduled<T> {
+    services: T,
     /// Any tick from this time on runs the housekeeping.
     due_at: Monotonic,
     deadline: Monotonic,
 }
 
-impl Scheduler {
-    #[inline]
-    pub(super) fn begin_tick(&mut self, now: Monotonic) {
-        let is_due = self.is_housekeeping_requested() || now >= self.due_at;
-        self.due_flags = self.due_flags & METRICS | if is_due { THIS_TICK } else { 0 };
+impl<T> Scheduled<T> {
+    pub(super) fn new(services: T) -> Scheduled<T> {
+        Scheduled { services, due_at: Monotonic(0), deadline: Monotonic(0) }
     }
 
-    /// Makes the housekeeping due for the rest of this tick, and also for the next tick, which covers the phases that
-    /// this tick has already passed. This does not wake the shard.
+    /// Borrows the services in order to change them, which expires the schedule.
     #[inline]
-    pub(super) fn request_housekeeping(&mut self) {
-        self.due_flags |= THIS_TICK | NEXT_TICK;
+    pub(super) fn modify(&mut self) -> &mut T {
+        self.expire();
+        &mut self.services
     }
 
-    /// Whether this tick runs the housekeeping.
+    /// Borrows the services for a change that cannot make any task due earlier.
     #[inline]
-    pub(super) fn is_housekeeping_due(&self) -> bool {
-        self.due_flags & THIS_TICK != 0
+    pub(super) fn modify_unscheduled(&mut self) -> &mut T {
+        &mut self.services
     }
 
-    /// Whether the next tick runs the housekeeping, however soon it comes.
+    /// Makes the housekeeping due until the next [`Self::reschedule`]. This does not wake the shard.
     #[inline]
-    pub(super) fn is_housekeeping_requested(&self) -> bool {
-        self.due_flags & NEXT_TICK != 0
+    pub(super) fn expire(&mut self) {
+        self.due_at = Monotonic(0);
     }
 
-    /// Records that the published metrics may be out of date.
+    /// Whether a tick at this time runs the housekeeping.
     #[inline]
-    pub(super) fn mark_metrics_stale(&mut self) {
-        self.due_flags |= METRICS;
-    }
-
-    #[inline]
-    pub(super) fn are_metrics_stale(&self) -> bool {
-        self.due_flags & METRICS != 0
-    }
-
-    /// Records that the metrics were published. With `repeat`, the next tick publishes them again.
-    #[inline]
-    pub(super) fn on_metrics_published(&mut self, repeat: bool) {
-        self.due_flags = self.due_flags & !METRICS | if repeat { METRICS } else { 0 };
-    }
-
-    /// Stores the earliest deadline of the services, at the end of the housekeeping.
-    pub(super) fn schedule_next(&mut self, now: Monotonic, deadline: Option<Monotonic>) {
-        let latest = now.after(IDLE_INTERVAL);
-        self.deadline = deadline.map_or(latest, |at| at.min(latest));
-        self.due_at = self.deadline.min(now.after(BUSY_INTERVAL));
+    pub(super) fn is_due(&self, now: Monotonic) -> bool {
+        now >= self.due_at
     }
 
     /// The time at which the shard must wake for its housekeeping.
     #[inline]
     pub(super) fn deadline(&self) -> Monotonic {
         self.deadline
+    }
+
+    /// Derives the schedule from all tasks, at the end of the housekeeping.
+    pub(super) fn reschedule(&mut self, now: Monotonic, tasks: impl IntoIterator<Item = Task>) {
+        let (mut deadline, mut due_at) = (now.after(IDLE_INTERVAL), now.after(BUSY_INTERVAL));
+        for task in tasks {
+            deadline = task.deadline.map_or(deadline, |at| at.min(deadline));
+            due_at = if task.has_work { now } else { due_at };
+        }
+        (self.deadline, self.due_at) = (deadline, due_at.min(deadline));
+    }
+
+    /// Returns the name of a task that is due earlier than the schedule says.
+    pub(super) fn missed_task(
+        &self,
+        now: Monotonic,
+        tasks: impl IntoIterator<Item = Task>,
+    ) -> Option<&'static str> {
+        let is_missed = |task: &Task| task.has_work || task.deadline.is_some_and(|at| at < self.deadline);
+        tasks.into_iter().find(is_missed).filter(|_| !self.is_due(now)).map(|task| task.name)
+    }
+}
+
+impl<T> Deref for Scheduled<T> {
+    type Target = T;
+
+    #[inline]
+    fn deref(&self) -> &T {
+        &self.services
     }
 }
 
@@ -89,41 +119,54 @@ mod tests {
         Monotonic(ms * 1_000_000)
     }
 
-    fn is_due_at(scheduler: &mut Scheduler, ms: u64) -> bool {
-        scheduler.begin_tick(at(ms));
-        scheduler.is_housekeeping_due()
+    fn scheduled(tasks: &[Task]) -> Scheduled<u32> {
+        let mut scheduled = Scheduled::new(0);
+        assert!(scheduled.is_due(at(0)));
+        scheduled.reschedule(at(0), tasks.iter().copied());
+        scheduled
     }
 
     #[test]
-    fn request_lasts_one_full_tick_and_does_not_wake_shard() {
-        let mut scheduler = Scheduler::default();
-        scheduler.schedule_next(at(0), None);
-        assert!(!is_due_at(&mut scheduler, 1));
-        scheduler.request_housekeeping();
-        assert_eq!((scheduler.is_housekeeping_due(), scheduler.deadline()), (true, at(1000)));
-        assert_eq!([2, 3].map(|ms| is_due_at(&mut scheduler, ms)), [true, false]);
+    fn change_is_due_until_rescheduled_and_does_not_wake_shard() {
+        let mut services = scheduled(&[]);
+        *services.modify_unscheduled() += 1;
+        assert_eq!((*services, services.is_due(at(1))), (1, false));
+        *services.modify() += 1;
+        assert_eq!((services.is_due(at(1)), services.deadline()), (true, at(1000)));
+        assert!(services.is_due(at(2)));
+        services.reschedule(at(2), []);
+        assert!(!services.is_due(at(3)));
     }
 
     #[test]
-    fn housekeeping_is_due_at_its_deadline_or_after_a_period() {
+    fn housekeeping_is_due_at_earliest_deadline_or_after_a_period() {
         for (deadline, due) in [(5, 5), (500, 10)] {
-            let mut scheduler = Scheduler::default();
-            scheduler.schedule_next(at(0), Some(at(deadline)));
-            assert_eq!(scheduler.deadline(), at(deadline));
-            assert_eq!([due - 1, due].map(|ms| is_due_at(&mut scheduler, ms)), [false, true]);
+            let services =
+                scheduled(&[None, Some(at(deadline)), Some(at(700))].map(|at| Task::timer("timer", at)));
+            assert_eq!(services.deadline(), at(deadline));
+            assert_eq!([due - 1, due].map(|ms| services.is_due(at(ms))), [false, true]);
         }
     }
 
     #[test]
-    fn metrics_stay_due_until_they_are_published() {
-        let mut scheduler = Scheduler::default();
-        scheduler.schedule_next(at(0), None);
-        scheduler.mark_metrics_stale();
-        assert!(!is_due_at(&mut scheduler, 1));
-        for repeat in [true, false] {
-            assert!(scheduler.are_metrics_stale());
-            scheduler.on_metrics_published(repeat);
-        }
-        assert!(!scheduler.are_metrics_stale());
+    fn task_with_work_is_due_in_every_tick_and_does_not_wake_shard() {
+        let services = scheduled(&[Task::polled("busy", true), Task::polled("idle", false)]);
+        assert_eq!((services.is_due(at(0)), services.deadline()), (true, at(1000)));
+    }
+
+    #[test]
+    fn task_that_became_due_earlier_is_missed_unless_schedule_has_expired() {
+        let mut services = scheduled(&[Task::timer("timer", Some(at(500)))]);
+        let tasks = [
+            Task::timer("timer", Some(at(500))),
+            Task::timer("early", Some(at(499))),
+            Task::polled("busy", true),
+        ];
+        assert_eq!(
+            tasks.map(|task| services.missed_task(at(1), [task])),
+            [None, Some("early"), Some("busy")]
+        );
+        services.expire();
+        assert_eq!(services.missed_task(at(1), tasks), None);
     }
 }

@@ -4,8 +4,9 @@ mod batches;
 mod checkpoints;
 mod logs;
 
+use crate::mailbox::reply_to::ReplyTo;
 use crate::model::options::Options;
-use crate::request::{Batch, Reply, Request, RequestError, Start, Write};
+use crate::request::{Batch, Read, Reply, Request, RequestError, Start, Write};
 use crate::services::TICK_BYTES_MAX;
 use crate::snapshot::tests::{P, Process, default_retention, options, read};
 use bytes::Bytes;
@@ -225,8 +226,22 @@ fn most_appends_skip_housekeeping_and_missed_work_is_detected() {
         }
     }
     let shard = process.node.shard_mut();
-    shard.base.control.controller.schedule_checks_soon(shard.base.clock.now);
-    assert_eq!(shard.missed_work(), Some("a deadline"));
+    let now = shard.clock().now;
+    shard.base.services.modify_unscheduled().control.controller.schedule_checks_soon(now);
+    assert_eq!(shard.missed_work(), Some("the controller"));
     shard.running().unwrap().open.snapshots.schedule(P);
     assert_eq!(shard.missed_work(), Some("the snapshots"));
+}
+
+#[test]
+fn admin_request_makes_housekeeping_due_but_routing_does_not() {
+    let world = World::new(1);
+    let mut process = Process::open_with(&world, options(default_retention()), false).unwrap().unwrap();
+    process.run_for(Duration::from_secs(5)).unwrap();
+    let super::Shard { state, base, .. } = process.node.shard_mut();
+    base.services.reschedule(base.clock.now, []);
+    base.router();
+    assert!(!base.is_housekeeping_due());
+    let status = Request::Read(Read::Status { first: P, partitions_max: 1 });
+    assert!(base.handle_admin(state.view(), ReplyTo::Node, status).is_none() && base.is_housekeeping_due());
 }

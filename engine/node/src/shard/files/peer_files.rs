@@ -2,18 +2,53 @@
 //! ([`crate::model::wal_epochs`]), and each shard has its own because it has its own channels to the peers. `addresses`
 //! holds their registrations ([`crate::model::address_book`]).
 
-use super::small_file;
+use super::small_file::{self, SmallFile};
 use crate::model::address_book::AddressBook;
 use crate::model::data_dir::DataDir;
 use crate::model::error::Error;
 use crate::model::options::Options;
 use crate::model::wal_epochs::PeerEpochs;
-use tidelog_io::{Foreground, Io, IoErrorKind, Op};
-use tidelog_types::ShardId;
+use tidelog_io::{Completion, Foreground, Io, IoErrorKind, IoTag, Op};
+use tidelog_types::{Monotonic, ShardId};
 
 /// The names of the files.
 pub(in crate::shard) const PEERS_FILE: &str = "peers";
 pub(in crate::shard) const ADDRESSES_FILE: &str = "addresses";
+
+/// Writes the two files in the background.
+pub(in crate::shard) struct PeerFiles {
+    pub(in crate::shard) peers: SmallFile,
+    /// Only shard 0 writes this file.
+    pub(in crate::shard) addresses: SmallFile,
+}
+
+impl PeerFiles {
+    pub(in crate::shard) fn new(options: &Options) -> PeerFiles {
+        PeerFiles {
+            peers: SmallFile::new(options, PEERS_FILE, IoTag::peers()),
+            addresses: SmallFile::new(options, ADDRESSES_FILE, IoTag::addresses()),
+        }
+    }
+
+    /// Handles a completed operation on one of the two files.
+    pub(in crate::shard) fn complete(&mut self, io: &mut dyn Io, completion: Completion) {
+        match completion.tag {
+            tag if tag == IoTag::addresses() => self.addresses.complete(io, completion.result),
+            _ => self.peers.complete(io, completion.result),
+        }
+    }
+
+    /// Retries failed writes.
+    pub(in crate::shard) fn retry(&mut self, io: &mut dyn Io) {
+        self.peers.tick(io);
+        self.addresses.tick(io);
+    }
+
+    /// The time at which [`Self::retry`] has work.
+    pub(in crate::shard) fn deadline(&self) -> Option<Monotonic> {
+        Monotonic::earliest([self.peers.deadline(), self.addresses.deadline()])
+    }
+}
 
 /// Reads the file `peers`. If it is missing or corrupt, nothing is known about the peers.
 ///
@@ -78,4 +113,21 @@ fn remove(foreground: &mut Foreground<'_>, data_dir: &DataDir, stem: &str, shard
     }
     foreground.run(data_dir.sync())?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::testing::{poll_for, sim_node};
+
+    #[test]
+    fn peers_and_addresses_files_are_written_concurrently() {
+        let (world, mut io, options) = sim_node();
+        let mut peer_files = PeerFiles::new(&options);
+        peer_files.addresses.store(&mut io, vec![1; 4096]);
+        peer_files.peers.store(&mut io, vec![2; 4096]);
+        poll_for(&mut io, 2, |io, completion| peer_files.complete(io, completion));
+        let files = ["/data/addresses", "/data/peers"].map(|path| world.durable_contents(1, path));
+        assert_eq!((files, peer_files.deadline()), ([1, 2].map(|byte| Some(vec![byte; 4096])), None));
+    }
 }

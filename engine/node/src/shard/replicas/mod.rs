@@ -36,7 +36,7 @@ use std::time::Duration;
 use tidelog_consensus::{
     CorruptRange, DiskState, ImmediateMessage, Input, Member, Message, Observation, RestoredState, Role,
 };
-use tidelog_metadata::PartitionMap;
+use tidelog_metadata::{Core, PartitionMap};
 use tidelog_types::memory::RETAINED_QUEUE_CAPACITY;
 use tidelog_types::{
     AppendOptions, Clock, Incarnation, Index, Monotonic, NodeId, PartitionId, Position, Ticket,
@@ -105,9 +105,11 @@ pub(super) struct Replicas {
 }
 
 /// A change to a replica, detected when the replica is polled at the end of a tick.
-pub(super) enum ReplicaChange {
+pub(super) enum ReplicaChange<'a> {
     Leadership(Leadership),
     Members,
+    /// The state of the consistent core may have changed.
+    Core(&'a Core),
 }
 
 impl Replicas {
@@ -844,7 +846,7 @@ impl Replicas {
         &mut self,
         cx: &mut Context<'_>,
         leader_first: bool,
-        mut on_change: impl FnMut(PartitionId, ReplicaChange),
+        mut on_change: impl FnMut(PartitionId, ReplicaChange<'_>),
     ) -> bool {
         let now = cx.clock.now;
         cx.storage.reads.sweep(cx.storage.load, now, |id| _ = self.touch(id));
@@ -864,6 +866,11 @@ impl Replicas {
             }
             if p.take_members_changed() {
                 on_change(id, ReplicaChange::Members);
+            }
+            if id == PartitionId::CORE
+                && let Some(core) = p.core()
+            {
+                on_change(id, ReplicaChange::Core(core));
             }
             p.heartbeats().quiesce_if_leader_alive(cx.network.liveness, now);
             if p.heartbeats().leads_peers() {

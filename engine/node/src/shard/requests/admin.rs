@@ -12,7 +12,6 @@ use crate::request::{
 use crate::shard::control::ControlHost;
 use crate::shard::files::steady_clock::SteadyClock;
 use crate::shard::open_wal::OpenWal;
-use crate::shard::scheduler::Scheduler;
 use crate::shard::wal_state::OfflineWal;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -25,7 +24,6 @@ pub(in crate::shard) struct AdminHandler<'a> {
     pub(in crate::shard) router: RequestRouter<'a>,
     pub(in crate::shard) control: &'a mut ControlPlane,
     pub(in crate::shard) steady_clock: &'a mut SteadyClock,
-    pub(in crate::shard) scheduler: &'a mut Scheduler,
 }
 
 impl AdminHandler<'_> {
@@ -38,7 +36,6 @@ impl AdminHandler<'_> {
         reply_to: ReplyTo,
         request: Request,
     ) -> Option<(ReplyTo, Request)> {
-        self.scheduler.request_housekeeping();
         if let Some(error) = check_core_request(open.and_then(OpenWal::core), &reply_to, &request) {
             self.router.network.respond(reply_to, Err(error));
             return None;
@@ -258,14 +255,12 @@ mod tests {
             },
             control: &mut ControlPlane::new(&options),
             steady_clock: &mut SteadyClock::new(&options, io.clock()),
-            scheduler: &mut Scheduler::default(),
         };
         let status = Request::Read(Read::Status { first: PartitionId(3), partitions_max: 1 });
         assert!(matches!(
             admin.handle(None, ReplyTo::Node, status),
             Some((_, Request::Read(Read::Status { first: PartitionId(3), .. })))
         ));
-        assert!(admin.scheduler.is_housekeeping_requested());
         let admin_request = Request::Admin(Admin::AcceptTime);
         assert_eq!(
             [0, 1].map(|missing| admin.merge_replies(None, &admin_request, Vec::new(), missing).is_ok()),

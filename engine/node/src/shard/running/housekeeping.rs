@@ -5,16 +5,16 @@ use crate::model::transport::{ClientRef, TransportEvent};
 use crate::model::view::ShardEvent;
 use crate::shard::disk_watch::SPACE_QUERY_ID;
 use crate::shard::wal_state::WalView;
-use tidelog_consensus::{DiskHealth, Observation};
+use tidelog_consensus::Observation;
 use tidelog_io::{Completion, Io, IoClass, IoTag};
 
 impl RunningShard<'_> {
     /// Handles a completion that belongs neither to the transport nor to the WAL.
     pub(super) fn handle_rare_completion(&mut self, io: &mut dyn Io, completion: Completion) {
         let RunningShard { base, open } = self;
-        base.scheduler.request_housekeeping();
+        base.services.expire();
         if completion.tag == IoTag::engine(SPACE_QUERY_ID) {
-            base.disk.on_space_report(base.clock.now, &mut open.wal, &completion);
+            base.services.modify().disk.on_space_report(base.clock.now, &mut open.wal, &completion);
         } else if completion.tag.class == IoClass::Engine {
             open.snapshots.complete(completion, base.clock.now);
         } else {
@@ -33,13 +33,13 @@ impl RunningShard<'_> {
         let RunningShard { base, open } = self;
         let Some(event) = base.network.events.pop() else { return };
         let (clock, election_timeout) = (base.clock, base.options.replication.election_timeout);
-        base.scheduler.request_housekeeping();
+        base.services.expire();
         match event {
             TransportEvent::ShardHeartbeat { from, heartbeat } => {
                 return open.replicas.receive_heartbeat(from, heartbeat);
             }
             TransportEvent::Up(peer) => {
-                base.control.directories.record_accepted_epoch(peer.node, open.wal.epoch());
+                base.services.modify().control.directories.record_accepted_epoch(peer.node, open.wal.epoch());
                 open.replicas.on_peer_connected(&mut open.liveness, clock, peer, election_timeout);
             }
             TransportEvent::Down(peer) => open.replicas.on_peer_disconnected(&mut open.liveness, clock, peer),
@@ -63,11 +63,10 @@ impl RunningShard<'_> {
     /// Checks whether the disk has stalled or is full, and updates the health that the replicas report for it.
     pub(in crate::shard) fn check_disk(&mut self) {
         let RunningShard { base, open } = self;
-        base.disk.check_stall(base.clock.now, open, &base.inbox.lifecycle.events);
-        base.control.balancer.record_disk_full(base.clock.now, open.wal.is_full());
-        if base.control.balancer.yields_leadership() && open.disk.health == DiskHealth::Steady {
-            open.disk.health = DiskHealth::Deprioritized; // so that other nodes are preferred as leaders
-        }
+        let services = base.services.modify();
+        services.disk.check_stall(base.clock.now, open, &base.inbox.lifecycle.events);
+        services.control.balancer.record_disk_full(base.clock.now, open.wal.is_full());
+        open.disk.health = services.reported_disk_health();
     }
 
     /// Releases the messages and requests that were waiting for their partitions to start.
@@ -85,19 +84,29 @@ impl RunningShard<'_> {
             replicas.deletion_probe.run(cx, &replicas.partitions, &mut replicas.unrouted_messages);
         });
         let RunningShard { base, open } = self;
-        let is_disk_nearly_full = open.wal.free_bytes().is_some_and(|free| base.node.is_disk_space_low(free));
+        let is_disk_nearly_full =
+            open.wal.free_bytes().is_some_and(|free| base.services.node.is_disk_space_low(free));
         open.replicas.delete_expired_logs(&mut open.wal, base.clock.now, is_disk_nearly_full);
-        base.replica_manager.apply_membership_changes(io, open, &mut base.network, base.clock);
+        base.services.modify().replica_manager.apply_membership_changes(
+            io,
+            open,
+            &mut base.network,
+            base.clock,
+        );
         base.router().poll_new_partitions(io, open);
     }
 
     /// Advances a graceful stop, the control plane and the snapshots.
     pub(super) fn run_services(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         let RunningShard { base, open } = self;
-        if base.stop.has_begun() {
+        if base.services.stop.has_begun() {
             let (replicas, _, mut cx) = open.split(io, &mut base.network, base.clock);
             let transfer = |remaining| replicas.transfer_leaderships(&mut cx, remaining);
-            base.stop.advance(base.clock.now, base.options.replication.heartbeat, Some(transfer));
+            base.services.modify().stop.advance(
+                base.clock.now,
+                base.options.replication.heartbeat,
+                Some(transfer),
+            );
         }
         base.report_sizes(WalView::Open(open), shard_events);
         let mut host = base.control_host();

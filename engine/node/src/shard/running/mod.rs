@@ -67,24 +67,22 @@ impl RunningShard<'_> {
         if self.base.may_have_expired_timers() {
             self.tick_replicas(io);
         }
-        if self.base.scheduler.is_housekeeping_due() {
+        if self.needs_housekeeping() {
             self.run_services(io, shard_events);
-        }
-        if self.base.scheduler.is_housekeeping_due() || self.open.reads.queued_count() > 0 {
-            self.serve_reads(io);
-        }
-        // An exclusion must close the channels before this tick's messages can be sent.
-        if self.base.scheduler.is_housekeeping_due() {
+            // An exclusion must close the channels before this tick's messages can be sent.
             self.handle_violations(io, shard_events);
         }
-        self.write_and_send(io);
+        if self.open.reads.queued_count() > 0 || self.open.reads.has_work() {
+            self.serve_reads(io);
+        }
+        self.write_and_send(io, shard_events);
     }
 
     /// Ends the tick, and returns the time of the next tick.
     #[inline]
     pub(super) fn end_tick(&mut self, io: &mut dyn Io) -> Monotonic {
         let RunningShard { base, open } = self;
-        if base.scheduler.are_metrics_stale() {
+        if base.meter.is_stale(open.wal.written_bytes()) {
             base.publish_metrics(Some(open));
         }
         open.batch_delay.wake();
@@ -92,15 +90,15 @@ impl RunningShard<'_> {
         // Appends may accumulate without waking the shard, because the end of the write or of the batch delay triggers
         // a tick anyway. That is turned off while housekeeping is pending, so that a stalled disk cannot delay
         // redirects.
-        base.inbox.set_wake_threshold(match base.scheduler.is_housekeeping_requested() {
+        base.inbox.set_wake_threshold(match base.is_housekeeping_due() {
             true => 0,
             false => open.batch_delay.accumulation_limit(open.wal.may_submit()),
         });
         self.deadline()
     }
 
-    /// The time of the next tick. Only the components that an append can change are queried, because the scheduler's
-    /// deadline covers the others.
+    /// The time of the next tick. Only the components that an append can change are queried, because the schedule of
+    /// the housekeeping covers the others.
     fn deadline(&self) -> Monotonic {
         let RunningShard { base, open } = self;
         let (now, mut earliest) = (base.clock.now, base.deadline());
@@ -108,7 +106,7 @@ impl RunningShard<'_> {
         wake_by(open.wal.deadline());
         wake_by(open.batch_delay.deadline());
         wake_by(open.replicas.deadline(&open.wal, now));
-        wake_by(base.disk.health.deadline());
+        wake_by(base.services.disk.health.deadline());
         // Requests remain in the inbox when a tick reaches its limit, or when the write queue blocked them, which may
         // have advanced since.
         if base.inbox.needs_tick() && !open.replicas.writes.blocks_inbox() { now } else { earliest }
@@ -119,8 +117,8 @@ impl RunningShard<'_> {
     /// Handles the time that has elapsed since the last tick, before any completion is processed.
     fn handle_elapsed_time(&mut self, io: &mut dyn Io) {
         let now = self.base.clock.now;
-        if self.base.disk.health.deadline().is_some_and(|at| now >= at) {
-            self.base.scheduler.request_housekeeping();
+        if self.base.services.disk.health.deadline().is_some_and(|at| now >= at) {
+            self.base.services.expire();
         }
         if self.base.detect_process_pause() {
             self.open.liveness.on_process_pause(now);
@@ -156,7 +154,6 @@ impl RunningShard<'_> {
                 }
                 self.open.wal.complete(io, completion, &mut base.wal_events);
                 base.meter.on_wal_completion(self.open, base.options.admin.slow_write);
-                base.scheduler.mark_metrics_stale();
                 self.handle_wal_events(io);
             }
             _ => {
@@ -175,22 +172,19 @@ impl RunningShard<'_> {
 
     fn dispatch_wal_events(&mut self, io: &mut dyn Io) {
         let RunningShard { base, open } = self;
-        let is_append = |event: &WalEvent| matches!(event, WalEvent::Durable { partition, .. } if *partition != PartitionId::CORE);
-        if !base.wal_events.iter().all(is_append) {
-            base.scheduler.request_housekeeping();
+        if !base.wal_events.iter().all(|event| matches!(event, WalEvent::Durable { .. })) {
+            base.services.expire();
         }
         let (replicas, _, mut cx) = open.split(io, &mut base.network, base.clock);
         let events = &base.inbox.lifecycle.events;
         if let Some(failure) = replicas.handle_wal_events(&mut cx, &mut base.wal_events, events) {
             open.failure = Some(failure);
         }
-        self.check_urgent_work();
     }
 
     /// Resumes the replicas whose state machines have finished a call.
     pub(super) fn resume_replicas(&mut self, io: &mut dyn Io, ids: impl IntoIterator<Item = PartitionId>) {
         self.with_replicas(io, |replicas, cx| replicas.apply(cx, ids));
-        self.check_urgent_work_and_core();
     }
 
     // --- inputs ------------------------------------------------------------------------------------------
@@ -199,22 +193,19 @@ impl RunningShard<'_> {
     fn process_inputs(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         if !self.base.network.events.is_empty() {
             self.handle_transport_events(io, shard_events);
-            self.check_urgent_work();
         }
         if self.base.inbox.take_cancelled_read() {
             self.open.cancel_reads(&mut *self.base.network.transport, &|_| false);
         }
         if self.open.replicas.has_deliveries() {
             self.with_replicas(io, Replicas::deliver);
-            self.check_urgent_work();
         }
-        if self.base.scheduler.is_housekeeping_due() {
+        if self.needs_housekeeping() {
             self.process_peer_updates(io);
         }
         self.open.batch_delay.wake();
         if self.base.has_inbox_work() {
             self.process_inbox(io);
-            self.check_urgent_work();
         }
         if self.base.awaits_siblings() {
             self.base.poll_siblings(WalView::Open(self.open));
@@ -228,9 +219,6 @@ impl RunningShard<'_> {
         while let Some(event) = self.base.network.events.last() {
             match event {
                 TransportEvent::Peer { message, .. } => {
-                    if message.partition == PartitionId::CORE {
-                        self.base.scheduler.request_housekeeping();
-                    }
                     // A peer that assumes the wrong number of shards for this node sends its messages to the wrong
                     // shard.
                     let is_owned = self.base.options.owns_partition(message.partition);
@@ -262,7 +250,7 @@ impl RunningShard<'_> {
         let mut remaining = self.base.begin_inbox();
         while remaining > 0 && !self.open.replicas.writes.blocks_inbox() {
             let requests = self.base.inbox.oldest();
-            if !self.base.stop.rejects_work()
+            if !self.base.services.stop.rejects_work()
                 && let enqueued @ 1.. = self.open.replicas.enqueue_writes(requests, remaining)
             {
                 remaining -= enqueued;
@@ -282,7 +270,7 @@ impl RunningShard<'_> {
     #[inline]
     fn handle_request(&mut self, io: &mut dyn Io, reply_to: ReplyTo, request: Request) {
         if let Request::Write(write) = &request
-            && !self.base.stop.rejects_work()
+            && !self.base.services.stop.rejects_work()
             && self.open.replicas.can_enqueue(write.partition())
         {
             if self.open.replicas.writes.push(reply_to, write.partition(), request) {
@@ -318,53 +306,50 @@ impl RunningShard<'_> {
 
     fn tick_replicas(&mut self, io: &mut dyn Io) {
         let (replicas, _, mut cx) = self.open.split(io, &mut self.base.network, self.base.clock);
-        replicas.tick(&mut cx, self.base.node.map.as_deref());
-        self.check_urgent_work_and_core();
+        replicas.tick(&mut cx, self.base.services.node.map.as_deref());
     }
 
     fn serve_reads(&mut self, io: &mut dyn Io) {
         self.open.reads.begin_tick();
         if self.open.reads.queued_count() > 0 {
             self.with_replicas(io, Replicas::serve_reads);
-            self.check_urgent_work();
-            self.base.scheduler.mark_metrics_stale();
+            self.base.meter.on_reads_served();
         }
     }
 
     /// Submits the WAL batch, replicates to the peers, publishes the watermarks, and flushes the sockets. The shard
     /// heartbeats are sent last, so that no other message of this tick arrives after them.
-    fn write_and_send(&mut self, io: &mut dyn Io) {
+    fn write_and_send(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         if self.open.outbox.has_blocked() {
             self.with_replicas(io, Replicas::write_blocked);
         }
         let (replicas, _, mut cx) = self.open.split(io, &mut self.base.network, self.base.clock);
-        replicas.write_batch(&mut cx, !self.base.stop.rejects_work());
-        if replicas.needs_poll() || self.base.scheduler.is_housekeeping_due() {
-            self.poll_touched(io);
+        replicas.write_batch(&mut cx, !self.base.services.stop.rejects_work());
+        if replicas.needs_poll() || self.base.is_housekeeping_due() {
+            self.poll_touched(io, shard_events);
         }
         let RunningShard { base, open } = self;
         base.network.transport.record_durable(open.wal.epoch(), open.wal.reported_batch());
-        base.disk.health.set_oldest_write(open.oldest_write());
-        if base.meter.has_new_batches(open) {
-            base.scheduler.mark_metrics_stale();
-        }
+        // `Self::deadline` covers the time at which this write would count as a stall.
+        base.services.modify_unscheduled().disk.health.set_oldest_write(open.oldest_write());
+
         if open.has_backlog() {
-            base.scheduler.request_housekeeping();
+            base.services.expire();
         }
-        if base.scheduler.is_housekeeping_due() {
+        if base.is_housekeeping_due() {
             open.send_heartbeats(&mut *base.network.transport, base.clock);
         }
         base.network.transport.flush(io);
     }
 
     /// Polls the replicas that were touched (marked as having work) in this tick, and reports their changes.
-    fn poll_touched(&mut self, io: &mut dyn Io) {
+    fn poll_touched(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         let base = &mut *self.base;
         let (replicas, _, mut cx) = self.open.split(io, &mut base.network, base.clock);
         let (now, mut leadership_changed) = (base.clock.now, false);
         let leader_first = base.options.replication.leader_first == Switch::On;
-        let period_ended = replicas.poll_touched(&mut cx, leader_first, |id, change| {
-            if let ReplicaChange::Leadership(Leadership { generation, leader, role }) = change {
+        let period_ended = replicas.poll_touched(&mut cx, leader_first, |id, change| match change {
+            ReplicaChange::Leadership(Leadership { generation, leader, role }) => {
                 // Events and metrics only cover partitions to which applications can have handles, which excludes the
                 // core.
                 if id != PartitionId::CORE {
@@ -373,16 +358,22 @@ impl RunningShard<'_> {
                     base.meter.on_leadership_change(role);
                 }
                 leadership_changed = true;
+                base.services.modify().control.controller.on_partition_change(now, id);
             }
-            base.control.controller.on_partition_change(now, id);
-            base.scheduler.request_housekeeping();
+            ReplicaChange::Members => base.services.modify().control.controller.on_partition_change(now, id),
+            ReplicaChange::Core(core) => {
+                if !base.services.control.controller.has_published(core) && !base.services.stop.rejects_work()
+                {
+                    base.services.modify().control.controller.publish(core, shard_events);
+                }
+            }
         });
         if period_ended {
             base.network.events.shrink_to(RETAINED_QUEUE_CAPACITY);
             base.wal_events.shrink_to(RETAINED_QUEUE_CAPACITY);
         }
         if leadership_changed {
-            base.control.balancer.on_leader_change(now);
+            base.services.modify().control.balancer.on_leader_change(now);
             base.inbox.lifecycle.wake_tasks();
         }
     }
@@ -393,20 +384,12 @@ impl RunningShard<'_> {
         step(replicas, &mut cx);
     }
 
-    /// Enables the housekeeping for the rest of this tick if a call into the replicas has left urgent work for it.
+    /// Whether the housekeeping is due, or the replicas have left urgent work for it, which makes it due.
     #[inline]
-    fn check_urgent_work(&mut self) {
+    fn needs_housekeeping(&mut self) -> bool {
         if self.open.has_urgent_work() {
-            self.base.scheduler.request_housekeeping();
+            self.base.services.expire();
         }
-    }
-
-    /// Like [`Self::check_urgent_work`], after a call that may have changed the consistent core even though it received
-    /// no input.
-    fn check_urgent_work_and_core(&mut self) {
-        self.check_urgent_work();
-        if self.open.has_unpublished_core_state(&self.base.control.controller) {
-            self.base.scheduler.request_housekeeping();
-        }
+        self.base.is_housekeeping_due()
     }
 }

@@ -20,11 +20,11 @@ impl RunningShard<'_> {
         let is_out_of_space = error.error.kind == IoErrorKind::NoSpace;
         if is_out_of_space {
             tracing::warn!(%reason, "no space: nothing is acknowledged until the WAL is open again");
-            base.disk.space.start_backoff(base.clock.now);
+            base.services.modify().disk.space.start_backoff(base.clock.now);
         } else {
             tracing::error!(%reason, "the shard has failed: nothing is acknowledged until its WAL is open again");
         }
-        let is_fatal = base.disk.health.record_failure(base.clock.now, is_out_of_space);
+        let is_fatal = base.services.modify().disk.health.record_failure(base.clock.now, is_out_of_space);
         self.abandon_requests(io, UnavailableReason::Recovering, "the shard is being recovered");
         let RunningShard { base, open } = self;
         let transport = &mut base.network.transport;

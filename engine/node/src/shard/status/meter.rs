@@ -27,6 +27,8 @@ pub(in crate::shard) struct Delays {
 pub(in crate::shard) struct Meter {
     /// The metrics as of the last update. Counters that do not come from the WAL are always up to date.
     current: Metrics,
+    /// Whether the metrics may have changed since the last update, even if the WAL has submitted no batch.
+    is_stale: bool,
     /// The metrics at the time when the WAL was last closed.
     at_last_close: Metrics,
     /// The number of durable writes since the WAL was opened that have been added to the histogram.
@@ -57,6 +59,7 @@ impl Meter {
     /// Records the duration of a durable write, if the WAL's last I/O completion finished one.
     #[inline]
     pub(in crate::shard) fn on_wal_completion(&mut self, open: &OpenWal, slow_threshold: Duration) {
+        self.is_stale = true;
         let writes = open.wal.write_count();
         if writes != self.writes_seen {
             self.writes_seen = writes;
@@ -72,6 +75,11 @@ impl Meter {
 
     pub(in crate::shard) fn on_wal_read(&mut self, bytes: usize) {
         self.current.read_bytes += bytes as u64;
+    }
+
+    /// Records that queued reads were served.
+    pub(in crate::shard) fn on_reads_served(&mut self) {
+        self.is_stale = true;
     }
 
     /// Records how late a tick starts. A long tick makes the next one late, and that delay is counted only once.
@@ -150,10 +158,10 @@ impl Meter {
         self.current.pauses += 1;
     }
 
-    /// Whether the WAL has submitted a batch since the last update.
+    /// Whether the metrics must be updated. `written_bytes` is the total that the open WAL has submitted.
     #[inline]
-    pub(in crate::shard) fn has_new_batches(&self, open: &OpenWal) -> bool {
-        open.wal.written_bytes() != self.bytes_seen
+    pub(in crate::shard) fn is_stale(&self, written_bytes: u64) -> bool {
+        self.is_stale || written_bytes != self.bytes_seen
     }
 
     /// Whether `published` includes all of the WAL's I/O and everything that this meter has counted.
@@ -179,6 +187,8 @@ impl Meter {
     pub(in crate::shard) fn update(&mut self, open: Option<&OpenWal>, requests_waiting: usize) -> &Metrics {
         let (metrics, baseline) = (&mut self.current, &self.at_last_close);
         metrics.requests_waiting = requests_waiting as u64;
+        // A queue may drain without any I/O, so the metrics stay stale while requests or reads are waiting.
+        self.is_stale = requests_waiting > 0;
         let Some(open) = open else {
             (metrics.batches_in_flight, metrics.reads_waiting) = (0, 0);
             return metrics;
@@ -199,6 +209,23 @@ impl Meter {
         metrics.syncs = baseline.syncs + stats.syncs;
         metrics.batches_in_flight = stats.in_flight as u64;
         metrics.reads_waiting = (open.reads.queued_count() + stats.reads) as u64;
+        self.is_stale |= metrics.reads_waiting > 0;
         metrics
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metrics_stay_stale_until_they_are_updated_with_empty_queues() {
+        let mut meter = Meter::default();
+        meter.on_reads_served();
+        for requests_waiting in [1, 0] {
+            assert!(meter.is_stale(0));
+            meter.update(None, requests_waiting);
+        }
+        assert_eq!([0, 4096].map(|written_bytes| meter.is_stale(written_bytes)), [false, true]);
     }
 }

@@ -1,0 +1,115 @@
+//! [`ShardServices`]: the components of a shard that only its housekeeping and its rare inputs change.
+
+use super::MachineFactory;
+use super::disk_watch::DiskWatch;
+use super::files::peer_files::PeerFiles;
+use super::files::steady_clock::SteadyClock;
+use super::open_wal::OpenWal;
+use super::replica_manager::ReplicaManager;
+use super::replica_manager::state_machines::StateMachines;
+use super::scheduler::Task;
+use super::status::monitor::Monitor;
+use super::stop::StopState;
+use super::wal_state::WalView;
+use crate::control::ControlPlane;
+use crate::mailbox::inbox_receiver::InboxReceiver;
+use crate::model::options::Options;
+use crate::model::view::NodeView;
+use crate::replica::PartitionReplica;
+use crate::services::ApplyThreads;
+use std::sync::Arc;
+use tidelog_consensus::DiskHealth;
+use tidelog_types::{Clock, Monotonic};
+
+/// The components that outlive the WAL, and that an append at most reads.
+pub(super) struct ShardServices {
+    /// The latest view that the node has published.
+    pub(super) node: Arc<NodeView>,
+    pub(super) replica_manager: ReplicaManager,
+    pub(super) stop: StopState,
+    pub(super) disk: DiskWatch,
+    pub(super) monitor: Monitor,
+    pub(super) control: ControlPlane,
+    pub(super) steady_clock: SteadyClock,
+    pub(super) peer_files: PeerFiles,
+}
+
+impl ShardServices {
+    pub(super) fn new(
+        options: &Options,
+        clock: Clock,
+        inbox: &InboxReceiver,
+        machine_factory: MachineFactory,
+        threads: ApplyThreads,
+    ) -> ShardServices {
+        let state_machines = StateMachines::new(machine_factory, threads);
+        ShardServices {
+            node: Arc::default(),
+            replica_manager: ReplicaManager::new(options, state_machines, Arc::clone(&inbox.lifecycle)),
+            stop: StopState::NotRequested,
+            disk: DiskWatch::new(options, clock.now),
+            monitor: Monitor::new(options, &inbox.metrics),
+            control: ControlPlane::new(options),
+            steady_clock: SteadyClock::new(options, clock),
+            peer_files: PeerFiles::new(options),
+        }
+    }
+
+    /// The health that the replicas report for the disk. A node that gives up its leaderships reports a healthy disk as
+    /// deprioritized, so that other nodes are preferred as leaders.
+    pub(super) fn reported_disk_health(&self) -> DiskHealth {
+        match self.disk.health.disk_state().health {
+            DiskHealth::Steady if self.control.balancer.yields_leadership() => DiskHealth::Deprioritized,
+            health => health,
+        }
+    }
+
+    /// Lists all tasks of the housekeeping. A service that is not listed runs only when the others do, which is at
+    /// least once a second.
+    pub(super) fn tasks(&self, wal: WalView<'_>, now: Monotonic) -> impl Iterator<Item = Task> + use<> {
+        let (running, offline) = match wal {
+            WalView::Open(open) => {
+                (Some(open.tasks(now).into_iter().chain(self.running_tasks(open, now))), None)
+            }
+            WalView::Offline(wal) => (
+                None,
+                Some(Task { name: "the opening of the WAL", deadline: wal.deadline(now), has_work: true }),
+            ),
+        };
+        let common = [
+            Task { name: "the stop", deadline: self.stop.deadline(), has_work: self.stop.has_begun() },
+            Task::timer("the files about peers", self.peer_files.deadline()),
+            Task::timer("the query of the free space", self.disk.space.deadline()),
+        ];
+        running.into_iter().flatten().chain(offline).chain(common)
+    }
+
+    /// The tasks of these services that need an open WAL.
+    fn running_tasks(&self, open: &OpenWal, now: Monotonic) -> [Task; 4] {
+        let (control, has_catalog_steps) = (&self.control, self.replica_manager.has_pending_steps);
+        let is_disk_slow = open.is_blocked() || self.disk.health.stalled_ms() > 0;
+        let core = open.core().and_then(PartitionReplica::core);
+        [
+            Task::polled(
+                "the health of the disk",
+                is_disk_slow || open.disk.health != self.reported_disk_health(),
+            ),
+            Task {
+                name: "the catalog",
+                deadline: has_catalog_steps.then_some(now),
+                has_work: !open.catalog.is_caught_up(self.node.map.as_ref())
+                    || !open.pending_drops.is_empty(),
+            },
+            Task {
+                name: "the controller",
+                deadline: control.controller.deadline(),
+                has_work: !control.commands.is_empty()
+                    || core.is_some_and(|core| !control.controller.has_published(core)),
+            },
+            Task::timer(
+                "the balancing of leaders",
+                control.balancer.deadline().filter(|_| !self.stop.has_begun()),
+            ),
+        ]
+    }
+}
