@@ -4,6 +4,8 @@
 //! Each record gets a checksum, and only a small record from the same process is copied. A batch is one direct,
 //! synchronous write to a preallocated file. There is no index, no segment rollover, no election and no recovery, and a
 //! batch may be as small as one page.
+//!
+//! Each *writer* has one record in flight, and sends its next record when that one is acknowledged.
 
 use crate::batch::{Batch, HEADER_BYTES, PAGE_BYTES, RingFile, alloc_aligned};
 use crate::connections::ConnectionSet;
@@ -21,9 +23,11 @@ use std::time::Instant;
 
 /// A leader closes a batch at this size, so that the followers and its own disk can work while it fills the next batch.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// The number of acknowledged batches by which the slowest of the three nodes may lag.
+/// The number of acknowledged batches by which the slowest of the three nodes may lag. Beyond that, the leader has no
+/// free batch buffer left, and waits.
 const LAG_MAX: usize = 4;
-/// The number of followers. The leader's first connections go to them.
+/// The number of followers. The leader's connections 0 and 1 go to them, and its other connections are those of
+/// writers.
 const FOLLOWERS: usize = 2;
 
 /// Returns the size in bytes of a batch with one record from every writer.
@@ -47,27 +51,28 @@ pub fn embedded(args: &Args) -> Result<()> {
 }
 
 /// Runs one of three nodes. The node that is given `followers` is the leader. With `inside=true`, the writers run in
-/// the leader's process, which then prints the results of the round.
+/// the leader's process, which then measures the benchmark and prints the results. Otherwise the leader prints its
+/// address, and the writers connect to it.
 pub fn node(args: &Args) -> Result<()> {
     let (capacity, followers) = (capacity(args)?, args.list("followers")?);
     let ring = RingFile::create(&args.get::<PathBuf>("dir")?.join("ring"), (LAG_MAX + 2) * capacity)?;
     if followers.is_empty() {
         return run_follower(ring, capacity);
     }
-    let (mut network, count, payload) =
+    let (mut network, writer_count, payload_bytes) =
         (ConnectionSet::new(&followers)?, args.get("writers")?, args.get("payload")?);
     if args.get("inside")? {
-        let (payloads, meter) = (Payloads::new(payload)?, Meter::start(args)?);
-        let sent_at = repeat_n(Instant::now(), count).collect();
+        let (payloads, meter) = (Payloads::new(payload_bytes)?, Meter::start(args)?);
+        let sent_at = repeat_n(Instant::now(), writer_count).collect();
         let mut writers = LocalWriters { payloads, samples: meter.samples(), sent_at };
         run_leader(args, &mut network, ring, &mut writers)?;
         return meter.finish(vec![writers.samples]);
     }
     println!("{}", network.address()?);
     let mut writers = RemoteWriters {
-        payload_bytes: payload,
+        payload_bytes,
         connections: VecDeque::new(),
-        is_queued: vec![false; FOLLOWERS + count],
+        is_queued: vec![false; FOLLOWERS + writer_count],
     };
     run_leader(args, &mut network, ring, &mut writers)
 }
@@ -90,6 +95,7 @@ trait Writers {
 /// Remote writers, each with its own connection. A record stays in its socket until it is read into a batch.
 struct RemoteWriters {
     payload_bytes: usize,
+    /// The connections on which an unacknowledged record has begun to arrive, oldest first.
     connections: VecDeque<usize>,
     /// Whether each connection is already in `connections`. This prevents duplicates, because a large record arrives in
     /// several parts.
@@ -119,6 +125,7 @@ impl Writers for RemoteWriters {
     fn acknowledge(&mut self, records: usize, network: &mut ConnectionSet) -> Result<bool> {
         for connection in self.connections.drain(..records) {
             self.is_queued[connection] = false;
+            // An empty frame is the acknowledgement.
             network.send(connection, &[])?;
         }
         Ok(true)
@@ -129,6 +136,7 @@ impl Writers for RemoteWriters {
 struct LocalWriters {
     payloads: Payloads,
     samples: Samples,
+    /// When each unacknowledged record was submitted, oldest first.
     sent_at: VecDeque<Instant>,
 }
 
@@ -152,40 +160,45 @@ impl Writers for LocalWriters {
 
 /// Replicates until the benchmark ends. The followers respond with the number of batches that they have made durable.
 ///
-/// The writers are divided among `depth` batches in flight, or more if those are full. With a depth of 1, the leader
-/// writes inline instead of on a second thread.
+/// The records of the writers are divided among `depth` batches in flight, or among more if the batches would exceed
+/// `BATCH_BYTES_MAX`. With a depth of 1, the leader writes to its disk inline instead of on a second thread.
 fn run_leader(
     args: &Args,
     network: &mut ConnectionSet,
     mut ring: RingFile,
     writers: &mut impl Writers,
 ) -> Result<()> {
-    let (count, depth): (usize, usize) = (args.get("writers")?, args.get("depth")?);
+    let (writer_count, depth): (usize, usize) = (args.get("writers")?, args.get("depth")?);
     let record_bytes = HEADER_BYTES + args.get::<usize>("payload")?;
-    let records_max = count.div_ceil(depth).min(BATCH_BYTES_MAX.div_ceil(record_bytes));
+    let records_max = writer_count.div_ceil(depth).min(BATCH_BYTES_MAX.div_ceil(record_bytes));
     let write = move |batches: &[Arc<Batch>]| ring.write(batches.iter().flat_map(|batch| batch.pages()));
     let mut disk = Disk::new((depth > 1).then(|| network.waker()).transpose()?, Box::new(write));
-    // A batch is free when neither the disk nor a connection holds it.
+    // A pool of batch buffers. A batch is free for reuse when neither the disk nor a connection holds a reference to
+    // it.
     let new_batch = |_| Batch::new(records_max * record_bytes).map(Arc::new);
     let mut batches =
-        (0..count.div_ceil(records_max) + LAG_MAX).map(new_batch).collect::<Result<Vec<_>>>()?;
-    // The record count of each unacknowledged batch, the number of acknowledged batches, and the number of durable
-    // batches on each node.
-    let (mut in_flight, mut acknowledged, mut durable) = (VecDeque::new(), 0, [0; 3]);
+        (0..writer_count.div_ceil(records_max) + LAG_MAX).map(new_batch).collect::<Result<Vec<_>>>()?;
+    // The record count of each unacknowledged batch, oldest first.
+    let mut in_flight = VecDeque::new();
+    let mut acknowledged_batches = 0;
+    // The number of durable batches on each follower and, in the last slot, on the leader.
+    let mut durable_batches = [0; FOLLOWERS + 1];
     loop {
-        durable[FOLLOWERS] += disk.take_durable()?.len() as u64;
-        while durable.iter().filter(|count| **count > acknowledged).count() >= 2 {
-            acknowledged += 1;
-            if !writers
-                .acknowledge(in_flight.pop_front().ok_or("a follower has counted too many")?, network)?
-            {
+        durable_batches[FOLLOWERS] += disk.take_durable()?.len() as u64;
+        // Acknowledge each batch that is durable on a majority: two of the three nodes.
+        while durable_batches.iter().filter(|count| **count > acknowledged_batches).count() >= 2 {
+            acknowledged_batches += 1;
+            if !writers.acknowledge(
+                in_flight.pop_front().ok_or("more batches are durable than were sent")?,
+                network,
+            )? {
                 return Ok(());
             }
         }
         let batched_records: usize = in_flight.iter().sum();
         let records = records_max.min(writers.len() - batched_records);
-        let is_due = records == records_max || (records > 0 && in_flight.len() < depth);
-        if is_due && let Some(batch) = batches.iter_mut().find(|batch| Arc::strong_count(batch) == 1) {
+        let should_send = records == records_max || (records > 0 && in_flight.len() < depth);
+        if should_send && let Some(batch) = batches.iter_mut().find(|batch| Arc::strong_count(batch) == 1) {
             let batch_mut = Arc::get_mut(batch).expect("the batch has no other reference");
             batch_mut.clear();
             (batched_records..batched_records + records)
@@ -205,7 +218,7 @@ fn run_leader(
         }
         for follower in (0..FOLLOWERS).filter(|follower| have_responded[*follower]) {
             network.receive(follower, |frame| {
-                durable[follower] = u64::from_le_bytes(frame.try_into()?);
+                durable_batches[follower] = u64::from_le_bytes(frame.try_into()?);
                 Ok(())
             })?;
         }
@@ -219,24 +232,30 @@ fn run_follower(mut ring: RingFile, capacity: usize) -> Result<()> {
     println!("{}", listener.local_addr()?);
     let (mut leader, _) = listener.accept()?;
     leader.set_nodelay(true)?;
-    let (mut memory, mut count) = (alloc_aligned(4 * capacity)?, 0u64);
+    let (mut buffer, mut batches_received) = (alloc_aligned(4 * capacity)?, 0u64);
     loop {
         // Read only into the first half of the buffer, so that the second half has room for the rest of a frame that
         // begins in the first.
-        let (mut filled, mut bytes) = (leader.read(&mut memory[..2 * capacity])?, 0);
-        while bytes < filled.max(1) {
-            let mut fill = |memory: &mut [u8], end: usize| {
-                leader.read_exact(&mut memory[filled.min(end)..end]).map(|()| filled = filled.max(end))
+        let (mut bytes_read, mut frames_end) = (leader.read(&mut buffer[..2 * capacity])?, 0);
+        // Walk the frames (a 4-byte length, then one batch), and read the rest of the last frame if it is incomplete.
+        // With `max(1)`, a closed connection enters the loop too, where `read_exact` fails.
+        while frames_end < bytes_read.max(1) {
+            let mut read_up_to = |buffer: &mut [u8], end: usize| {
+                leader
+                    .read_exact(&mut buffer[bytes_read.min(end)..end])
+                    .map(|()| bytes_read = bytes_read.max(end))
             };
-            let start = bytes + 4;
-            fill(&mut memory, start)?;
-            bytes = start + u32::from_le_bytes(memory[start - 4..start].try_into()?) as usize;
-            fill(&mut memory, bytes)?;
-            count += 1;
+            let body_start = frames_end + 4;
+            read_up_to(&mut buffer, body_start)?;
+            frames_end =
+                body_start + u32::from_le_bytes(buffer[body_start - 4..body_start].try_into()?) as usize;
+            read_up_to(&mut buffer, frames_end)?;
+            batches_received += 1;
         }
         // A real follower must verify the checksum of the data that it stores.
-        std::hint::black_box(crc_fast::crc32_iscsi(&memory[..bytes]));
-        ring.write([&memory[..bytes.next_multiple_of(PAGE_BYTES)]])?;
-        leader.write_all(&[&8u32.to_le_bytes()[..], &count.to_le_bytes()].concat())?;
+        std::hint::black_box(crc_fast::crc32_iscsi(&buffer[..frames_end]));
+        ring.write([&buffer[..frames_end.next_multiple_of(PAGE_BYTES)]])?;
+        // Respond with a frame of 8 bytes: the number of batches that are now durable.
+        leader.write_all(&[&8u32.to_le_bytes()[..], &batches_received.to_le_bytes()].concat())?;
     }
 }

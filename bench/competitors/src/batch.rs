@@ -13,12 +13,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub const PAGE_BYTES: usize = 4096;
-/// The size of a record header, which ends with the checksum and the length. It fills a cache line, because some CPUs
-/// copy slowly to an address that is not aligned to one.
+/// The size of a record header. Its last 8 bytes are the checksum and the length of the payload, 4 bytes each, and the
+/// rest is padding. The header fills a cache line, because some CPUs copy slowly to an address that is not aligned to a
+/// cache line.
 pub const HEADER_BYTES: usize = 64;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// A page-aligned payload of at least this size is written from its own memory, without a copy.
 const ZERO_COPY_BYTES_MIN: usize = 16 << 10;
+/// The minimum size of a `RingFile`.
 const FILE_BYTES_MIN: usize = 64 << 20;
 
 /// Allocates zeroed memory that is aligned for direct I/O.
@@ -29,11 +31,11 @@ pub fn alloc_aligned(bytes: usize) -> Result<MmapMut> {
     Ok(memory)
 }
 
-/// A batch of records. The headers and the copied payloads are in the batch's own buffer, and the zero-copy payloads
-/// follow it.
+/// A batch of records. The headers and the copied payloads are in the batch's own buffer. The zero-copy payloads stay
+/// in their own memory, and are written and sent after that buffer.
 pub struct Batch {
     buffer: MmapMut,
-    bytes: usize,
+    used_bytes: usize,
     zero_copy: Vec<&'static [u8]>,
 }
 
@@ -42,53 +44,57 @@ struct SharedBatch(Arc<Batch>);
 
 impl AsRef<[u8]> for SharedBatch {
     fn as_ref(&self) -> &[u8] {
-        &self.0.buffer[..self.0.bytes]
+        &self.0.buffer[..self.0.used_bytes]
     }
 }
 
 impl Batch {
     pub fn new(capacity: usize) -> Result<Batch> {
-        Ok(Batch { buffer: alloc_aligned(capacity)?, bytes: 0, zero_copy: Vec::new() })
+        Ok(Batch { buffer: alloc_aligned(capacity)?, used_bytes: 0, zero_copy: Vec::new() })
     }
 
     pub fn clear(&mut self) {
-        self.bytes = 0;
+        self.used_bytes = 0;
         self.zero_copy.clear();
     }
 
     pub fn push(&mut self, payload: &'static [u8]) {
         let is_aligned =
             payload.len().is_multiple_of(PAGE_BYTES) && payload.as_ptr().addr().is_multiple_of(PAGE_BYTES);
-        let (header, body) = self.buffer[self.bytes..].split_at_mut(HEADER_BYTES);
+        let (header, body) = self.buffer[self.used_bytes..].split_at_mut(HEADER_BYTES);
         header[HEADER_BYTES - 8..HEADER_BYTES - 4]
             .copy_from_slice(&crc_fast::crc32_iscsi(payload).to_le_bytes());
         header[HEADER_BYTES - 4..].copy_from_slice(&(payload.len() as u32).to_le_bytes());
-        self.bytes += HEADER_BYTES;
+        self.used_bytes += HEADER_BYTES;
         if is_aligned && payload.len() >= ZERO_COPY_BYTES_MIN {
             self.zero_copy.push(payload);
         } else {
             body[..payload.len()].copy_from_slice(payload);
-            self.bytes += payload.len();
+            self.used_bytes += payload.len();
         }
     }
 
-    /// Adds a record with a payload of `bytes`. `read` must fill its slice with the 4-byte length followed by the
+    /// Adds a record with a payload of `payload_bytes`. `read` must fill its slice with the 4-byte length followed by the
     /// payload.
-    pub fn receive(&mut self, bytes: usize, read: impl FnOnce(&mut [u8]) -> Result<()>) -> Result<()> {
+    pub fn receive(
+        &mut self,
+        payload_bytes: usize,
+        read: impl FnOnce(&mut [u8]) -> Result<()>,
+    ) -> Result<()> {
         let (header, frame) =
-            self.buffer[self.bytes..][..HEADER_BYTES + bytes].split_at_mut(HEADER_BYTES - 4);
+            self.buffer[self.used_bytes..][..HEADER_BYTES + payload_bytes].split_at_mut(HEADER_BYTES - 4);
         read(frame)?;
-        if frame[..4] != (bytes as u32).to_le_bytes() {
-            return Err("a record has another length".into());
+        if frame[..4] != (payload_bytes as u32).to_le_bytes() {
+            return Err("the length of a record differs from the `payload` argument".into());
         }
         header[HEADER_BYTES - 8..].copy_from_slice(&crc_fast::crc32_iscsi(&frame[4..]).to_le_bytes());
-        self.bytes += HEADER_BYTES + bytes;
+        self.used_bytes += HEADER_BYTES + payload_bytes;
         Ok(())
     }
 
     /// Returns the page-aligned buffers to write to disk.
     pub fn pages(&self) -> impl Iterator<Item = &[u8]> {
-        std::iter::once(&self.buffer[..self.bytes.next_multiple_of(PAGE_BYTES)])
+        std::iter::once(&self.buffer[..self.used_bytes.next_multiple_of(PAGE_BYTES)])
             .chain(self.zero_copy.iter().copied())
     }
 
@@ -102,7 +108,8 @@ impl Batch {
 /// A preallocated file that is overwritten circularly, with direct, synchronous writes.
 pub struct RingFile {
     file: File,
-    bytes: usize,
+    file_bytes: usize,
+    /// The position of the next write.
     offset: usize,
 }
 
@@ -115,17 +122,17 @@ impl RingFile {
         let zeros = alloc_aligned(write_bytes_max.max(FILE_BYTES_MIN))?;
         file.write_all(&zeros)?;
         file.sync_all()?;
-        Ok(RingFile { file, bytes: zeros.len(), offset: 0 })
+        Ok(RingFile { file, file_bytes: zeros.len(), offset: 0 })
     }
 
     /// Writes the pages, and returns when they are durable.
     pub fn write<'a>(&mut self, pages: impl IntoIterator<Item = &'a [u8]>) -> Result<()> {
-        for pages in pages.into_iter().map(IoSlice::new).collect::<Vec<_>>().chunks(BUFFERS_MAX) {
-            let bytes: usize = pages.iter().map(|pages| pages.len()).sum();
-            if self.offset + bytes > self.bytes {
+        for slices in pages.into_iter().map(IoSlice::new).collect::<Vec<_>>().chunks(BUFFERS_MAX) {
+            let bytes: usize = slices.iter().map(|slice| slice.len()).sum();
+            if self.offset + bytes > self.file_bytes {
                 self.offset = 0;
             }
-            if nix::sys::uio::pwritev(self.file.as_raw_fd(), pages, self.offset.try_into()?)? != bytes {
+            if nix::sys::uio::pwritev(self.file.as_raw_fd(), slices, self.offset.try_into()?)? != bytes {
                 return Err("a write was short".into());
             }
             self.offset += bytes;
@@ -141,14 +148,16 @@ mod tests {
 
     #[test]
     fn batch_contains_every_payload_and_does_not_copy_large_ones() -> Result<()> {
+        // The first payload is too small for zero-copy, and the third is not a whole number of pages.
         for (bytes, is_zero_copy) in
             [(PAGE_BYTES, false), (ZERO_COPY_BYTES_MIN, true), (ZERO_COPY_BYTES_MIN + 1, false)]
         {
             let (mut batch, payload) = (Batch::new(HEADER_BYTES + bytes)?, Payloads::new(bytes)?.next());
             batch.push(payload);
             assert_eq!(batch.pages().any(|pages| std::ptr::eq(pages, payload)), is_zero_copy);
-            let start = if is_zero_copy { PAGE_BYTES } else { HEADER_BYTES };
-            assert!(batch.pages().collect::<Vec<_>>().concat()[start..][..bytes] == *payload);
+            // On disk, a zero-copy payload follows the batch's buffer, which is padded to a page.
+            let payload_start = if is_zero_copy { PAGE_BYTES } else { HEADER_BYTES };
+            assert!(batch.pages().collect::<Vec<_>>().concat()[payload_start..][..bytes] == *payload);
             assert!(Arc::new(batch).buffers().concat()[HEADER_BYTES..] == *payload);
         }
         Ok(())

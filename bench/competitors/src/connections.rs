@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// The maximum number of buffers in one vectored system call (`IOV_MAX`).
 pub const BUFFERS_MAX: usize = 1024;
-const CONNECTION_CLOSED: &str = "a connection has ended";
+const CONNECTION_CLOSED: &str = "the peer closed a connection";
 const LISTENER: Token = Token(usize::MAX);
 const WAKER: Token = Token(usize::MAX - 1);
 
@@ -25,6 +25,7 @@ pub struct ConnectionSet {
     events: Events,
     listener: TcpListener,
     connections: Vec<Connection>,
+    /// The connections that the last `wait` found readable.
     readable: Vec<usize>,
 }
 
@@ -33,6 +34,7 @@ struct Connection {
     /// The receive buffer. Its first `filled` bytes are an incomplete frame.
     input: Vec<u8>,
     filled: usize,
+    /// The bytes that the socket has not accepted yet.
     unsent: VecDeque<Bytes>,
 }
 
@@ -42,18 +44,17 @@ impl ConnectionSet {
         let (poll, mut listener) = (Poll::new()?, TcpListener::bind(([127, 0, 0, 1], 0).into())?);
         poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
         let events = Events::with_capacity(1024);
-        let mut network =
-            ConnectionSet { poll, events, listener, connections: Vec::new(), readable: Vec::new() };
+        let mut set = ConnectionSet { poll, events, listener, connections: Vec::new(), readable: Vec::new() };
         for peer in peers {
             let stream = std::net::TcpStream::connect(peer)?;
             stream.set_nonblocking(true)?;
-            network.connections.push(Connection::new(
+            set.connections.push(Connection::new(
                 TcpStream::from_std(stream),
-                &network.poll,
-                network.connections.len(),
+                &set.poll,
+                set.connections.len(),
             )?);
         }
-        Ok(network)
+        Ok(set)
     }
 
     pub fn address(&self) -> io::Result<SocketAddr> {
@@ -68,18 +69,18 @@ impl ConnectionSet {
     /// Sends the concatenation of `buffers` as one frame. The buffers are queued until the socket has accepted them.
     pub fn send(&mut self, connection: usize, buffers: &[Bytes]) -> Result<()> {
         let length = u32::try_from(buffers.iter().map(Bytes::len).sum::<usize>())?.to_le_bytes();
-        let (connection, mut sent) = (&mut self.connections[connection], 0);
+        let (connection, mut sent_bytes) = (&mut self.connections[connection], 0);
         // Most frames are one small buffer, which can be sent without an allocation.
         if connection.unsent.is_empty() && buffers.len() <= 1 {
             let slices = [&length[..], buffers.first().map_or(&[], |buffer| buffer)].map(IoSlice::new);
-            sent = unless_would_block(connection.stream.write_vectored(&slices))?.unwrap_or(0);
-            if sent == slices.iter().map(|slice| slice.len()).sum::<usize>() {
+            sent_bytes = unless_would_block(connection.stream.write_vectored(&slices))?.unwrap_or(0);
+            if sent_bytes == slices.iter().map(|slice| slice.len()).sum::<usize>() {
                 return Ok(());
             }
         }
         connection.unsent.push_back(Bytes::copy_from_slice(&length));
         connection.unsent.extend(buffers.iter().cloned());
-        connection.discard_sent(sent);
+        connection.discard_sent(sent_bytes);
         // Readiness is edge-triggered, so only a write that would have blocked guarantees an event when there is room
         // again.
         connection.flush()
@@ -111,6 +112,7 @@ impl ConnectionSet {
             match unless_would_block(stream.read(buffer))? {
                 Some(0) => return Err(CONNECTION_CLOSED.into()),
                 Some(bytes) => buffer = &mut buffer[bytes..],
+                // A timeout of -1 waits without a limit.
                 None => _ = nix::poll::poll(&mut [PollFd::new(stream.as_raw_fd(), PollFlags::POLLIN)], -1)?,
             }
         }
@@ -153,18 +155,19 @@ impl Connection {
         while !self.unsent.is_empty() {
             let slices: Vec<_> =
                 self.unsent.iter().take(BUFFERS_MAX).map(|buffer| IoSlice::new(buffer)).collect();
-            let Some(sent) = unless_would_block(self.stream.write_vectored(&slices))? else { break };
-            self.discard_sent(sent);
+            let Some(sent_bytes) = unless_would_block(self.stream.write_vectored(&slices))? else { break };
+            self.discard_sent(sent_bytes);
         }
         Ok(())
     }
 
-    fn discard_sent(&mut self, mut sent: usize) {
+    /// Removes the first `sent_bytes` from the queue of unsent buffers.
+    fn discard_sent(&mut self, mut sent_bytes: usize) {
         while let Some(buffer) = self.unsent.front_mut() {
-            if sent < buffer.len() {
-                return buffer.advance(sent);
+            if sent_bytes < buffer.len() {
+                return buffer.advance(sent_bytes);
             }
-            sent -= buffer.len();
+            sent_bytes -= buffer.len();
             self.unsent.pop_front();
         }
     }
@@ -176,18 +179,21 @@ impl Connection {
             }
             let end = self.filled + bytes;
             let mut rest = &self.input[..end];
-            while let Some((length, after)) = rest.split_first_chunk()
-                && let Some((frame, after)) = after.split_at_checked(u32::from_le_bytes(*length) as usize)
+            while let Some((length, after_length)) = rest.split_first_chunk()
+                && let Some((frame, after_frame)) =
+                    after_length.split_at_checked(u32::from_le_bytes(*length) as usize)
             {
                 on_frame(frame)?;
-                rest = after;
+                rest = after_frame;
             }
+            // Move the incomplete frame, if any, to the front of the buffer.
             self.filled = rest.len();
             self.input.copy_within(end - self.filled..end, 0);
             // A short read means that the socket is empty, so skip the extra call that would only return `WouldBlock`.
             if end < self.input.len() {
                 break;
             }
+            // The read filled the buffer. Double it if a single frame does not fit, or while it is smaller than 1 MiB.
             if self.filled == end || end < 1 << 20 {
                 self.input.resize(2 * end, 0);
             }
@@ -212,8 +218,10 @@ mod tests {
     fn frames_arrive_intact_and_in_order_when_socket_is_full() -> Result<()> {
         let mut server = ConnectionSet::new(&[])?;
         let mut client = ConnectionSet::new(&[server.address()?])?;
+        // With its length prefix, the frame of 4092 bytes is as large as the initial receive buffer. The frame of 16
+        // MiB fills the socket. The contents repeat with a prime period, so that misplaced bytes are detected.
         let frames =
-            [0, 4092, 1, 16 << 20, 5].map(|bytes| (0..bytes).map(|at| (at % 251) as u8).collect::<Vec<_>>());
+            [0, 4092, 1, 16 << 20, 5].map(|bytes| (0..bytes).map(|i| (i % 251) as u8).collect::<Vec<_>>());
         for frame in frames.clone().map(Bytes::from) {
             // Frames of odd length are sent as two buffers.
             let middle = frame.len() / 2;

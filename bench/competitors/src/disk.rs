@@ -5,9 +5,11 @@ use crate::Result;
 use mio::Waker;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
+/// Writes the jobs, and returns when they are durable.
 type WriteFn<Job> = Box<dyn FnMut(&[Job]) -> Result<()> + Send>;
 
-/// Writes jobs in order, and hands them back when they are durable.
+/// Writes jobs in order, and hands them back when they are durable. A job is whatever the caller's `WriteFn` can write,
+/// for example a batch of records.
 pub enum Disk<Job> {
     Inline { write: WriteFn<Job>, jobs: Vec<Job> },
     Thread { jobs: Sender<Job>, completions: Receiver<Result<Vec<Job>>> },
@@ -32,7 +34,9 @@ impl<Job: Send + 'static> Disk<Job> {
     pub fn submit(&mut self, job: Job) {
         match self {
             Disk::Inline { jobs, .. } => jobs.push(job),
-            Disk::Thread { jobs, .. } => jobs.send(job).expect("the thread lives as long as the disk"),
+            Disk::Thread { jobs, .. } => {
+                jobs.send(job).expect("the writer thread runs until the `Disk` is dropped")
+            }
         }
     }
 

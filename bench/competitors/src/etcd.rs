@@ -4,7 +4,8 @@
 //! - `put` sets the writer's own key. etcd retains every revision, so this is an append.
 //! - `linearizable` and `stale` read one key. etcd calls the latter serializable.
 //! - `grant` alternately grants and revokes a lease, and `keep` renews one.
-//! - `watch` sets keys as `put` does. It measures the time from sending one more change until a watcher receives it.
+//! - `watch` sets keys as `put` does, as background load. It measures the time from a put of a separate key until a
+//!   watcher of that key receives the event.
 
 use crate::load::Payloads;
 use crate::meter::{Meter, Samples};
@@ -20,8 +21,12 @@ use std::time::{Duration, Instant};
 /// The writers share connections, as gRPC intends.
 const CONNECTIONS_MAX: usize = 8;
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval between puts of the watched key.
 const WATCHED_PUT_INTERVAL: Duration = Duration::from_millis(5);
 const LEASE_SECONDS: u64 = 60;
+// The values of HTTP/2's `end_of_stream` flag.
+const END_STREAM: bool = true;
+const KEEP_OPEN: bool = false;
 
 pub fn load(args: &Args) -> Result<()> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -32,6 +37,7 @@ pub fn load(args: &Args) -> Result<()> {
         for _ in 0..writers.min(CONNECTIONS_MAX) {
             clients.push(Client::connect(leader).await?);
         }
+        // Create the key that the read operations read.
         clients[0].put("read", payloads.next()).await?;
         let meter = Meter::start(args)?;
         let spawn = |(writer, client): (usize, &Client)| {
@@ -52,6 +58,7 @@ pub fn load(args: &Args) -> Result<()> {
         for task in tasks {
             samples.push(task.await??);
         }
+        // For `watch`, the writers are only background load, so their latencies are not reported.
         meter.finish(watch_samples.map_or(samples, |watch_samples| vec![watch_samples]))
     })
 }
@@ -63,25 +70,29 @@ async fn run_writer(
     mut payloads: Payloads,
     mut samples: Samples,
 ) -> Result<Samples> {
-    let (key, mut lease, mut renewals) = (format!("load/{writer}"), None, None);
+    let (key, mut lease, mut keep_alive) = (format!("load/{writer}"), None, None);
     if operation == "keep" {
+        // `LeaseKeepAliveRequest`: 1 is the lease ID.
         let renewal = Fields::default().varint(1, client.grant().await?);
-        renewals = Some((client.open("Lease/LeaseKeepAlive").await?, renewal));
+        keep_alive = Some((client.open("Lease/LeaseKeepAlive").await?, renewal));
     }
     loop {
         let sent_at = Instant::now();
-        match (operation.as_str(), &mut renewals) {
+        match (operation.as_str(), &mut keep_alive) {
             ("put" | "watch", _) => client.put(&key, payloads.next()).await?,
             ("linearizable" | "stale", _) => {
+                // `RangeRequest`: 1 is the key, and 7 is `serializable`. `RangeResponse`: 2 is `kvs`.
                 let range = Fields::default().bytes(1, b"read").varint(7, u64::from(operation == "stale"));
                 client.call("KV/Range", &range).await?.message_at(2).ok_or("the key is missing")?;
             }
             ("grant", _) => match lease.take() {
                 None => lease = Some(client.grant().await?),
+                // `LeaseRevokeRequest`: 1 is the lease ID.
                 Some(id) => drop(client.call("Lease/LeaseRevoke", &Fields::default().varint(1, id)).await?),
             },
             ("keep", Some((call, renewal))) => {
-                call.send(renewal, false)?;
+                call.send(renewal, KEEP_OPEN)?;
+                // `LeaseKeepAliveResponse`: 3 is the TTL, which is zero for an expired lease.
                 call.receive().await?.varint_at(3).ok_or("the lease has ended")?;
             }
             _ => return Err(format!("there is no operation {operation:?}").into()),
@@ -92,10 +103,13 @@ async fn run_writer(
     }
 }
 
+/// Repeatedly puts one key, and measures the time until a watch on that key reports the change.
 async fn watch(client: Client, mut samples: Samples) -> Result<Samples> {
     let mut events = client.open("Watch/Watch").await?;
+    // `WatchCreateRequest`: 1 is the key. `WatchRequest`: 1 is `create_request`.
     let create = Fields::default().bytes(1, b"watched").0.write_to_bytes()?;
-    events.send(&Fields::default().bytes(1, &create), false)?;
+    events.send(&Fields::default().bytes(1, &create), KEEP_OPEN)?;
+    // `WatchResponse`: 3 is `created`, and 11 is `events`.
     events.receive().await?.varint_at(3).ok_or("the watch was not created")?;
     loop {
         let (sent_at, client) = (Instant::now(), client.clone());
@@ -115,16 +129,17 @@ async fn find_leader(nodes: &[SocketAddr]) -> Result<SocketAddr> {
         let mut leader = None;
         for node in nodes {
             let status = Client::connect(*node).await?.call("Maintenance/Status", &Fields::default()).await?;
+            // `StatusResponse`: 1 is the header, in which 2 is the node's member ID, and 4 is the leader's member ID.
             let member_id = status.message_at(1).and_then(|header| header.varint_at(2));
             leader = leader.or((member_id.is_some() && member_id == status.varint_at(4)).then_some(*node));
         }
-        leader.ok_or("no node leads".into())
+        leader.ok_or("no node is the leader".into())
     };
     let deadline = Instant::now() + ELECTION_TIMEOUT;
     loop {
         match find().await {
             Err(_) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(20)).await,
-            found => return found.map_err(|error| format!("etcd has not started: {error}").into()),
+            result => return result.map_err(|error| format!("etcd has not started: {error}").into()),
         }
     }
 }
@@ -145,17 +160,21 @@ impl Client {
     }
 
     async fn put(&self, key: &str, value: &[u8]) -> Result<()> {
+        // `PutRequest`: 1 is the key, and 2 is the value.
         self.call("KV/Put", &Fields::default().bytes(1, key.as_bytes()).bytes(2, value)).await.map(drop)
     }
 
+    /// Grants a lease, and returns its ID.
     async fn grant(&self) -> Result<u64> {
+        // `LeaseGrantRequest`: 1 is the TTL. `LeaseGrantResponse`: 2 is the lease ID.
         let response = self.call("Lease/LeaseGrant", &Fields::default().varint(1, LEASE_SECONDS)).await?;
         response.varint_at(2).ok_or("no lease was granted".into())
     }
 
+    /// Makes a unary call: one request and one response.
     async fn call(&self, method: &str, request: &Fields) -> Result<Fields> {
         let mut call = self.open(method).await?;
-        call.send(request, true)?;
+        call.send(request, END_STREAM)?;
         let response = call.receive().await?;
         match call.body().await?.trailers().await? {
             Some(trailers) if trailers.get("grpc-status").is_some_and(|status| status == "0") => Ok(response),
@@ -163,27 +182,30 @@ impl Client {
         }
     }
 
+    /// Starts a call, without sending a message yet.
     async fn open(&self, method: &str) -> Result<Call> {
         let request = http::Request::post(format!("http://localhost/etcdserverpb.{method}"));
         let request = request.header("content-type", "application/grpc").header("te", "trailers").body(())?;
-        let (response, requests) = self.0.clone().ready().await?.send_request(request, false)?;
+        let (response, requests) = self.0.clone().ready().await?.send_request(request, KEEP_OPEN)?;
         Ok(Call { requests, response, body: None, input: BytesMut::new() })
     }
 }
 
-/// A gRPC call. Each message is prefixed by a zero byte and its length as a big-endian `u32`.
+/// A gRPC call. Each message has a prefix of 5 bytes: a zero byte (not compressed), and its length as a big-endian
+/// `u32`.
 struct Call {
     requests: SendStream<Bytes>,
     response: ResponseFuture,
     body: Option<RecvStream>,
+    /// Received bytes that do not form a complete message yet.
     input: BytesMut,
 }
 
 impl Call {
-    fn send(&mut self, message: &Fields, last: bool) -> Result<()> {
+    fn send(&mut self, message: &Fields, end_of_stream: bool) -> Result<()> {
         let mut data = [&[0][..], &message.0.compute_size().to_be_bytes()].concat();
         message.0.write_to_vec(&mut data)?;
-        Ok(self.requests.send_data(data.into(), last)?)
+        Ok(self.requests.send_data(data.into(), end_of_stream)?)
     }
 
     async fn receive(&mut self) -> Result<Fields> {
@@ -194,17 +216,18 @@ impl Call {
                 return Ok(Fields(Empty::parse_from_bytes(&self.input.split_to(end)[5..])?));
             }
             let body = self.body().await?;
-            let data = body.data().await.ok_or("etcd has ended a call without an answer")??;
+            let data = body.data().await.ok_or("etcd ended a call without a response")??;
             body.flow_control().release_capacity(data.len())?;
             self.input.extend_from_slice(&data);
         }
     }
 
+    /// Returns the body of the response. The first call waits for the response headers.
     async fn body(&mut self) -> Result<&mut RecvStream> {
         if self.body.is_none() {
             let (head, body) = (&mut self.response).await?.into_parts();
             if let Some(reason) = head.headers.get("grpc-message") {
-                return Err(format!("etcd has refused a call: {reason:?}").into());
+                return Err(format!("etcd rejected a call: {reason:?}").into());
             }
             self.body = Some(body);
         }
@@ -212,7 +235,8 @@ impl Call {
     }
 }
 
-/// A protobuf message without a schema. As usual in protobuf, an integer field that is zero is absent.
+/// A protobuf message without a schema: all its fields are stored as the unknown fields of an `Empty`. As usual in
+/// protobuf, an integer field that is zero is absent.
 #[derive(Default)]
 struct Fields(Empty);
 

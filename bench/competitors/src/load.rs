@@ -14,7 +14,8 @@ use std::time::Instant;
 #[derive(Clone)]
 pub struct Payloads {
     random_bytes: &'static [u8],
-    bytes: usize,
+    payload_bytes: usize,
+    /// The distance between the starts of consecutive payloads.
     step: usize,
     offset: usize,
 }
@@ -24,25 +25,27 @@ impl Payloads {
     /// cache, as they do in Tidelog's own benchmark.
     const START_OFFSETS: usize = 256 << 10;
 
-    pub fn new(bytes: usize) -> Result<Payloads> {
-        let (random_bytes, random) =
-            (Box::leak(Box::new(batch::alloc_aligned(Self::START_OFFSETS + bytes)?)), RandomState::new());
-        (0..Self::START_OFFSETS + bytes).for_each(|at| random_bytes[at] = random.hash_one(at) as u8);
-        let step = bytes + if bytes.is_multiple_of(PAGE_BYTES) { PAGE_BYTES } else { 1 };
-        Ok(Payloads { random_bytes, bytes, step, offset: 0 })
+    pub fn new(payload_bytes: usize) -> Result<Payloads> {
+        let (random_bytes, random) = (
+            Box::leak(Box::new(batch::alloc_aligned(Self::START_OFFSETS + payload_bytes)?)),
+            RandomState::new(),
+        );
+        (0..Self::START_OFFSETS + payload_bytes).for_each(|i| random_bytes[i] = random.hash_one(i) as u8);
+        let step = payload_bytes + if payload_bytes.is_multiple_of(PAGE_BYTES) { PAGE_BYTES } else { 1 };
+        Ok(Payloads { random_bytes, payload_bytes, step, offset: 0 })
     }
 
     pub fn next(&mut self) -> &'static [u8] {
         self.offset = (self.offset + self.step) % Self::START_OFFSETS;
-        &self.random_bytes[self.offset..][..self.bytes]
+        &self.random_bytes[self.offset..][..self.payload_bytes]
     }
 }
 
 /// The Raft groups of one thread, which receive its records round-robin. Groups and indexes begin at 1.
 pub struct Groups {
-    first: u64,
-    count: u64,
-    records: u64,
+    first_group: u64,
+    group_count: u64,
+    assigned_records: u64,
 }
 
 impl Groups {
@@ -51,18 +54,28 @@ impl Groups {
     pub fn for_thread(args: &Args, thread: usize) -> Result<Groups> {
         let groups = args.list::<u64>("groups")?.pop().unwrap_or(1);
         let threads = args.get::<u64>("threads")?.min(args.get("writers")?);
-        let count = (groups + thread as u64) / threads;
-        Ok(Groups { first: 1 + thread as u64 * groups, count: count.max(1), records: 0 })
+        // Adding `thread` before the division spreads the remainder over the threads.
+        let group_count = (groups + thread as u64) / threads;
+        Ok(Groups {
+            first_group: 1 + thread as u64 * groups,
+            group_count: group_count.max(1),
+            assigned_records: 0,
+        })
     }
 
     /// Assigns the next `records` records to groups, and returns each group with its range of indexes.
     pub fn take(&mut self, records: usize) -> impl Iterator<Item = (u64, Range<u64>)> + use<> {
-        let Groups { first, count, records: start } = *self;
-        self.records += records as u64;
-        let end = self.records;
-        (start..end.min(start + count)).map(move |record| {
-            let index = 1 + record / count;
-            (first + record % count, index..index + (end - record).div_ceil(count))
+        let Groups { first_group, group_count, assigned_records: start } = *self;
+        self.assigned_records += records as u64;
+        let end = self.assigned_records;
+        // The first `group_count` records each begin the range of a different group, which then gets every
+        // `group_count`-th record.
+        (start..end.min(start + group_count)).map(move |record| {
+            let first_index = 1 + record / group_count;
+            (
+                first_group + record % group_count,
+                first_index..first_index + (end - record).div_ceil(group_count),
+            )
         })
     }
 }
@@ -75,13 +88,14 @@ fn fill_writes(args: &Args) -> Result<usize> {
     Ok((args.get::<usize>("mib")? << 20).div_ceil(FILL_RECORDS * args.get::<usize>("payload")?))
 }
 
-/// Fills a log. `write` must make the given number of records durable.
+/// Fills a log with `mib` MiB of payload. `write` must make the given number of records durable.
 pub fn fill(
     args: &Args,
     mut write: impl FnMut(&mut Groups, &mut Payloads, usize) -> Result<()>,
 ) -> Result<()> {
     let (mut groups, mut payloads) = (Groups::for_thread(args, 0)?, Payloads::new(args.get("payload")?)?);
     (0..fill_writes(args)?).try_for_each(|_| write(&mut groups, &mut payloads, FILL_RECORDS))?;
+    // The calling script expects a JSON result, but there is nothing to report.
     println!("{{}}");
     Ok(())
 }
@@ -112,45 +126,47 @@ where
 {
     let (writers, payloads): (usize, _) = (args.get("writers")?, Payloads::new(args.get("payload")?)?);
     let threads = writers.min(args.get("threads")?);
-    let shares = (0..threads).map(|thread| (thread, (writers + thread) / threads));
-    let writes: Vec<_> =
-        shares.map(|(thread, share)| Ok((open(thread, share)?, share))).collect::<Result<_>>()?;
+    // Adding `thread` before the division spreads the remainder over the threads.
+    let writers_per_thread = (0..threads).map(|thread| (thread, (writers + thread) / threads));
+    let write_fns: Vec<_> = writers_per_thread
+        .map(|(thread, writer_count)| Ok((open(thread, writer_count)?, writer_count)))
+        .collect::<Result<_>>()?;
     let meter = Meter::start(args)?;
     let samples = std::thread::scope(|scope| {
-        let spawn = |(mut write, share): (W, usize)| {
+        let spawn = |(mut write, writer_count): (W, usize)| {
             let (mut samples, mut payloads) = (meter.samples(), payloads.clone());
             scope.spawn(move || {
                 loop {
                     let sent_at = Instant::now();
                     write(&mut payloads)?;
-                    if !samples.record_ack(sent_at, share) {
+                    if !samples.record_ack(sent_at, writer_count) {
                         return Ok(samples);
                     }
                 }
             })
         };
-        let running: Vec<_> = writes.into_iter().map(spawn).collect();
-        running.into_iter().map(|thread| thread.join().expect("a writer has panicked")).collect::<Result<_>>()
+        let handles: Vec<_> = write_fns.into_iter().map(spawn).collect();
+        handles.into_iter().map(|thread| thread.join().expect("a writer has panicked")).collect::<Result<_>>()
     })?;
     meter.finish(samples)
 }
 
-/// Benchmarks the `leader` of the baseline or of raft-rs, with one connection per writer. Each frame is a record, and
-/// an empty frame acknowledges it.
+/// Benchmarks a cluster of the baseline (a minimal log without recovery) or of raft-rs, with one connection per writer
+/// to the `leader`. Each frame is a record, and an empty frame acknowledges it.
 pub fn run_clients(args: &Args) -> Result<()> {
     let (writers, mut payloads): (usize, _) = (args.get("writers")?, Payloads::new(args.get("payload")?)?);
     let mut network = ConnectionSet::new(&vec![args.get("leader")?; writers])?;
     let meter = Meter::start(args)?;
     let (mut samples, mut sent_at) = (meter.samples(), vec![Instant::now(); writers]);
-    let (mut idle, mut running): (Vec<usize>, _) = ((0..writers).collect(), true);
-    while running {
-        for writer in idle.drain(..) {
+    let (mut idle_writers, mut is_running): (Vec<usize>, _) = ((0..writers).collect(), true);
+    while is_running {
+        for writer in idle_writers.drain(..) {
             sent_at[writer] = Instant::now();
             network.send(writer, &[Bytes::from_static(payloads.next())])?;
         }
         network.poll(None, |writer, _| {
-            running = samples.record_ack(sent_at[writer], 1);
-            idle.push(writer);
+            is_running = samples.record_ack(sent_at[writer], 1);
+            idle_writers.push(writer);
             Ok(())
         })?;
     }

@@ -1,4 +1,5 @@
-//! Drivers for Tidelog's `LocalLog`, with its default settings and under the same loads as raft-engine.
+//! Drivers for Tidelog's `LocalLog` (its WAL as a library, which stores the logs of many Raft groups on one node), with
+//! its default settings and under the same loads as raft-engine.
 
 use crate::load::{self, Groups, Payloads};
 use crate::meter::Meter;
@@ -17,23 +18,24 @@ fn open(args: &Args) -> Result<LocalLog> {
 
 /// Opens a log, and starts a thread that purges it in the same way as the raft-engine driver does.
 fn open_with_purging(args: &Args) -> Result<LocalLog> {
-    let (log, payload) = (open(args)?, args.get("payload")?);
-    let shared = log.clone();
+    let (log, payload_bytes) = (open(args)?, args.get("payload")?);
+    let purged_log = log.clone();
     std::thread::spawn(move || {
-        let Err(error) = purge(&shared, payload);
+        let Err(error) = purge(&purged_log, payload_bytes);
         eprintln!("error: the local log cannot be purged: {error}");
         std::process::exit(1)
     });
     Ok(log)
 }
 
-fn purge(log: &LocalLog, payload: u64) -> Result<Infallible> {
+/// Periodically purges all records of every group, whenever the payloads in the log exceed `RETAIN_MIB`.
+fn purge(log: &LocalLog, payload_bytes: u64) -> Result<Infallible> {
     loop {
         std::thread::sleep(PURGE_INTERVAL);
-        let (mut batch, mut bytes) = (Batch::new(), 0);
+        let (mut batch, mut retained_bytes) = (Batch::new(), 0);
         for group in log.groups()? {
             let bounds = log.bounds(group)?;
-            bytes += (bounds.end - bounds.start) * payload;
+            retained_bytes += (bounds.end - bounds.start) * payload_bytes;
             batch.purge_to(group, bounds.end);
         }
         if bytes > RETAIN_MIB << 20 {
@@ -43,7 +45,7 @@ fn purge(log: &LocalLog, payload: u64) -> Result<Infallible> {
 }
 
 /// Builds a batch of `count` records. Each payload is copied, because the raft-engine driver copies them too.
-fn batch(groups: &mut Groups, payloads: &mut Payloads, count: usize) -> Batch {
+fn build_batch(groups: &mut Groups, payloads: &mut Payloads, count: usize) -> Batch {
     let mut batch = Batch::new();
     for (group, indexes) in groups.take(count) {
         batch.append(group, indexes.start, indexes.map(|_| Bytes::copy_from_slice(payloads.next())));
@@ -56,35 +58,40 @@ pub fn threads(args: &Args) -> Result<()> {
     let log = &open_with_purging(args)?;
     load::run_threads(args, |thread, writers| {
         let mut groups = Groups::for_thread(args, thread)?;
-        Ok(move |payloads: &mut Payloads| Ok(log.write(batch(&mut groups, payloads, writers))?.wait()?))
+        Ok(move |payloads: &mut Payloads| {
+            Ok(log.write(build_batch(&mut groups, payloads, writers))?.wait()?)
+        })
     })
 }
 
 /// Benchmarks writers that are async tasks on one thread. Each write has one record.
 pub fn futures(args: &Args) -> Result<()> {
     let (log, writers) = (open_with_purging(args)?, args.get::<usize>("writers")?);
-    let source = Rc::new(RefCell::new((Groups::for_thread(args, 0)?, Payloads::new(args.get("payload")?)?)));
+    let groups_and_payloads =
+        Rc::new(RefCell::new((Groups::for_thread(args, 0)?, Payloads::new(args.get("payload")?)?)));
     let (tasks, meter) = (tokio::task::LocalSet::new(), Meter::start(args)?);
     let spawn = |_| {
-        let (log, source, mut samples) = (log.clone(), Rc::clone(&source), meter.samples());
+        let (log, groups_and_payloads, mut samples) =
+            (log.clone(), Rc::clone(&groups_and_payloads), meter.samples());
         tasks.spawn_local(async move {
             loop {
                 let sent_at = Instant::now();
-                // Writers of one group must write in the order of their indexes, so nothing is awaited in between.
-                let durable = {
-                    let (groups, payloads) = &mut *source.borrow_mut();
-                    log.write(batch(groups, payloads, 1))?
+                // Writers of one group must write in the order of their indexes, so nothing is awaited between
+                // assigning an index and submitting the write.
+                let pending_write = {
+                    let (groups, payloads) = &mut *groups_and_payloads.borrow_mut();
+                    log.write(build_batch(groups, payloads, 1))?
                 };
-                durable.await?;
+                pending_write.await?;
                 if !samples.record_ack(sent_at, 1) {
                     return Result::Ok(samples);
                 }
             }
         })
     };
-    let (running, mut samples) = ((0..writers).map(spawn).collect::<Vec<_>>(), Vec::new());
+    let (handles, mut samples) = ((0..writers).map(spawn).collect::<Vec<_>>(), Vec::new());
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
-    for task in running {
+    for task in handles {
         samples.push(tasks.block_on(&runtime, task)??);
     }
     meter.finish(samples)
@@ -93,10 +100,11 @@ pub fn futures(args: &Args) -> Result<()> {
 /// Writes a large log.
 pub fn fill(args: &Args) -> Result<()> {
     let log = open(args)?;
-    load::fill(args, |groups, payloads, count| Ok(log.write(batch(groups, payloads, count))?.wait()?))
+    load::fill(args, |groups, payloads, count| Ok(log.write(build_batch(groups, payloads, count))?.wait()?))
 }
 
 /// Measures how long it takes to open the log that `fill` wrote.
 pub fn reopen(args: &Args) -> Result<()> {
+    // Indexes begin at 1 and `end` is exclusive, so the last index is also the number of records.
     load::measure_open(args, open, |log, group| Ok(log.bounds(group)?.end.saturating_sub(1)))
 }

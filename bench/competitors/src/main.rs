@@ -1,7 +1,7 @@
 //! Benchmark drivers for the systems that Tidelog is compared with. `compare.py` starts them, and passes all arguments
 //! as `NAME=VALUE`.
 //!
-//! A load generator prints the results of one benchmark round as JSON. A node prints its address when it is ready, and
+//! A load generator prints the results of one measurement as JSON. A node prints its address when it is ready, and
 //! runs until it is killed. Every system acknowledges a record only after an fsync: on one node, or on two of three.
 
 mod baseline;
@@ -39,12 +39,13 @@ impl Args {
 }
 
 fn parse<T: FromStr>(name: &str, text: &str) -> Result<T> {
-    text.parse().map_err(|_| format!("{text:?} is no value for {name}").into())
+    text.parse().map_err(|_| format!("{text:?} is not a valid value for {name}").into())
 }
 
 fn main() -> ExitCode {
     let args = Args(std::env::args().skip(1).collect());
     let result = match args.0.first().map(String::as_str) {
+        // `floor` is the baseline: a minimal log that shows what the hardware allows.
         Some("floor") => baseline::embedded(&args),
         Some("floor-node") => baseline::node(&args),
         Some("raft-engine") => raft_log::embedded(&args),

@@ -12,7 +12,11 @@ use std::time::Duration;
 const FILE_MIB: u64 = 64;
 /// Above this size, the engine recycles its files. `tidelog bench append` retains the same amount by default.
 pub const RETAIN_MIB: u64 = 128;
+/// How often a background thread checks whether the log has grown beyond `RETAIN_MIB`.
 pub const PURGE_INTERVAL: Duration = Duration::from_millis(20);
+// The values of the `sync` argument of `Engine::write`.
+pub const FSYNC: bool = true;
+const NO_FSYNC: bool = false;
 
 /// Tells raft-engine the type of the entries.
 #[derive(Clone)]
@@ -40,25 +44,28 @@ pub fn open(args: &Args) -> Result<Arc<Engine>> {
         prefill_limit: Some(ReadableSize::mb(2 * FILE_MIB)),
         ..Config::default()
     })?;
-    // The first file is never prefilled, so use it up before the measurement.
+    // The first file is never prefilled, so use it up before the measurement: write 1 MiB at a time to group 0, which
+    // the loads do not use, and then delete that group.
     for _ in 0..=FILE_MIB {
         let mut batch = LogBatch::default();
         batch.put(0, b"filler".to_vec(), vec![0; 1 << 20])?;
-        engine.write(&mut batch, false)?;
+        engine.write(&mut batch, NO_FSYNC)?;
     }
     let mut batch = LogBatch::default();
     batch.add_command(0, Command::Clean);
-    engine.write(&mut batch, true)?;
+    engine.write(&mut batch, FSYNC)?;
     let engine = Arc::new(engine);
-    let shared = engine.clone();
+    let purged_engine = engine.clone();
     std::thread::spawn(move || {
-        let Err(error) = purge(&shared);
-        eprintln!("error: raft-engine cannot reuse its files: {error}");
+        let Err(error) = purge(&purged_engine);
+        eprintln!("error: raft-engine cannot purge its files: {error}");
         std::process::exit(1)
     });
     Ok(engine)
 }
 
+/// Periodically compacts every group up to its last entry and frees the old files, whenever the engine exceeds
+/// `RETAIN_MIB`.
 fn purge(engine: &Engine) -> Result<Infallible> {
     loop {
         std::thread::sleep(PURGE_INTERVAL);
@@ -67,7 +74,7 @@ fn purge(engine: &Engine) -> Result<Infallible> {
             for group in engine.raft_groups() {
                 batch.add_command(group, Command::Compact { index: engine.last_index(group).unwrap_or(0) });
             }
-            engine.write(&mut batch, false)?;
+            engine.write(&mut batch, NO_FSYNC)?;
             engine.purge_expired_files()?;
         }
     }
@@ -80,7 +87,7 @@ pub fn embedded(args: &Args) -> Result<()> {
         let (mut batch, mut groups) = (LogBatch::default(), load::Groups::for_thread(args, thread)?);
         Ok(move |payloads: &mut load::Payloads| {
             add_entries(&mut batch, &mut groups, payloads, writers)?;
-            engine.write(&mut batch, true)?;
+            engine.write(&mut batch, FSYNC)?;
             Ok(())
         })
     })
@@ -114,7 +121,7 @@ pub fn fill(args: &Args) -> Result<()> {
     let (engine, mut batch) = (open_with_defaults(args)?, LogBatch::default());
     load::fill(args, |groups, payloads, count| {
         add_entries(&mut batch, groups, payloads, count)?;
-        engine.write(&mut batch, true)?;
+        engine.write(&mut batch, FSYNC)?;
         Ok(())
     })
 }

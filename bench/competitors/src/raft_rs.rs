@@ -1,11 +1,11 @@
 //! raft-rs over raft-engine, as in TiKV: one group of three nodes, with as little around it as possible.
 //!
-//! The leader proposes all records that have arrived in one message, and sends them to the followers before it writes
-//! them. Only the node that is given `followers` ticks its Raft clock, so it stays the leader.
+//! The leader proposes all records that have arrived as one `MsgPropose`, and sends them to the followers before it
+//! writes them. Only node 1 campaigns and ticks its Raft clock, so it stays the leader.
 
 use crate::connections::ConnectionSet;
 use crate::disk::Disk;
-use crate::raft_log::{Entries, open};
+use crate::raft_log::{Entries, FSYNC, open};
 use crate::{Args, Result};
 use bytes::Bytes;
 use protobuf::Message as _;
@@ -22,7 +22,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The part of a `Ready` that concerns the disk.
 struct Job {
-    number: u64,
+    ready_number: u64,
     entries: Vec<Entry>,
     /// The hard state to write, or `None` if nothing needs an fsync.
     hard_state: Option<HardState>,
@@ -35,7 +35,7 @@ struct Node {
     network: ConnectionSet,
     disk: Disk<Job>,
     /// The connection of each record that is proposed but not yet committed, in log order.
-    writers: VecDeque<usize>,
+    waiting_writers: VecDeque<usize>,
 }
 
 /// Runs the node `id`. Node 1 has connections 0 and 1 to nodes 2 and 3, and each of those has connection 0 to node 1.
@@ -44,12 +44,14 @@ pub fn node(args: &Args) -> Result<()> {
     let config = Config { id, max_size_per_msg: 4 << 20, skip_bcast_commit: true, ..Config::default() };
     let store = MemStorage::new_with_conf_state((vec![1, 2, 3], vec![]));
     let raft = RawNode::new(&config, store, &slog::Logger::root(slog::Discard, slog::o!()))?;
+    // With more than one thread, the leader writes to its disk on a second thread.
     let waker = (id == LEADER && args.get::<usize>("threads")? > 1).then(|| network.waker()).transpose()?;
     let mut batch = LogBatch::default();
     let disk = Disk::new(waker, Box::new(move |jobs| write(&engine, &mut batch, jobs)));
-    let mut node = Node { raft, network, disk, writers: VecDeque::new() };
+    let mut node = Node { raft, network, disk, waiting_writers: VecDeque::new() };
     if id == LEADER {
         node.raft.campaign()?;
+        // Wait until the empty entry of the new leader is committed and applied.
         while node.raft.raft.raft_log.applied == 0 {
             node.poll()?;
         }
@@ -67,15 +69,17 @@ pub fn node(args: &Args) -> Result<()> {
 
 impl Node {
     fn poll(&mut self) -> Result<()> {
-        let peers = if self.raft.raft.id == LEADER { 2 } else { 1 };
+        // The first connections go to other nodes and carry Raft messages. The rest come from writers and carry
+        // records.
+        let peer_connections = if self.raft.raft.id == LEADER { 2 } else { 1 };
         let mut entries = Vec::new();
         self.network.poll(Some(TICK_INTERVAL), |connection, frame| {
             let data = Bytes::copy_from_slice(frame);
-            if connection < peers {
+            if connection < peer_connections {
                 return Ok(self.raft.step(Message::parse_from_carllerche_bytes(&data)?)?);
             }
             entries.push(Entry { data, ..Entry::default() });
-            self.writers.push_back(connection);
+            self.waiting_writers.push_back(connection);
             Ok(())
         })?;
         if !entries.is_empty() {
@@ -84,7 +88,7 @@ impl Node {
         }
         loop {
             for job in self.disk.take_durable()? {
-                self.raft.on_persist_ready(job.number);
+                self.raft.on_persist_ready(job.ready_number);
                 self.send(job.messages)?;
             }
             if !self.raft.has_ready() {
@@ -99,11 +103,12 @@ impl Node {
         self.send(ready.take_messages())?;
         let records = ready.committed_entries().iter().filter(|entry| !entry.data.is_empty()).count();
         if self.raft.raft.id == LEADER {
-            self.writers.drain(..records).try_for_each(|writer| self.network.send(writer, &[]))?;
+            // An empty frame acknowledges a record.
+            self.waiting_writers.drain(..records).try_for_each(|writer| self.network.send(writer, &[]))?;
         }
         self.raft.store().wl().append(ready.entries())?;
         let job = Job {
-            number: ready.number(),
+            ready_number: ready.number(),
             entries: ready.take_entries(),
             hard_state: ready.must_sync().then(|| self.raft.raft.hard_state()),
             messages: ready.take_persisted_messages(),
@@ -118,22 +123,26 @@ impl Node {
 
     fn send(&mut self, messages: Vec<Message>) -> Result<()> {
         messages.iter().try_for_each(|message| {
-            self.network.send(usize::from(message.to == 3), &[message.write_to_bytes()?.into()])
+            // Only the leader's messages to node 3 use connection 1; see `node`.
+            let connection = usize::from(message.to == 3);
+            self.network.send(connection, &[message.write_to_bytes()?.into()])
         })
     }
 
     /// Frees the memory of the entries that no node needs any more.
     fn compact_log(&mut self) -> Result<()> {
         let raft = &self.raft.raft;
-        let needed = raft.prs().iter().filter(|_| raft.id == LEADER).map(|(_, progress)| progress.matched);
-        Ok(self.raft.store().wl().compact(needed.fold(raft.raft_log.applied, u64::min))?)
+        let matched_indexes =
+            raft.prs().iter().filter(|_| raft.id == LEADER).map(|(_, progress)| progress.matched);
+        Ok(self.raft.store().wl().compact(matched_indexes.fold(raft.raft_log.applied, u64::min))?)
     }
 }
 
+/// Writes the entries of `jobs` and their latest hard state with one fsync. Does nothing if no job needs an fsync.
 fn write(engine: &Engine, batch: &mut LogBatch, jobs: &[Job]) -> Result<()> {
     let Some(state) = jobs.iter().rev().find_map(|job| job.hard_state.as_ref()) else { return Ok(()) };
     jobs.iter().try_for_each(|job| batch.add_entries::<Entries>(GROUP, &job.entries))?;
     batch.put_message(GROUP, b"state".to_vec(), state)?;
-    engine.write(batch, true)?;
+    engine.write(batch, FSYNC)?;
     Ok(())
 }

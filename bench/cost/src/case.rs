@@ -1,4 +1,5 @@
-//! A benchmark case (a *cell* in the output): a cluster and a workload.
+//! A case of the benchmark that counts the cost of one record: a cluster and a workload. The output calls a case a
+//! *cell*.
 
 use crate::state_machine::RecordCounter;
 use std::fmt;
@@ -13,14 +14,16 @@ use tidelog_types::limits::LARGE_PAYLOAD_BYTES;
 /// The number of writers, and so of records per round, in the larger workload.
 const MANY_WRITERS: u64 = 256;
 
-/// The log to which the records are appended. Its partitions have large ids, like those of every log except `default`.
+/// The log to which the records are appended. The benchmark avoids the cluster's initial log, `default`, because only
+/// that log has small partition ids, which is not typical.
 pub(crate) const LOG: &str = "cost";
 
 /// The optional feature that a case's appends use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AppendFeature {
+    /// No optional feature.
     Basic,
-    /// Each writer has its own session.
+    /// Each writer has its own session, which makes its appends idempotent.
     Session,
     /// All writers use the same fencing token.
     Fence,
@@ -29,8 +32,8 @@ pub(crate) enum AppendFeature {
 }
 
 /// One benchmark case. The workload runs in rounds: each writer appends one record, and the next round begins when all
-/// records are acknowledged. Records go to the partitions round-robin. Without writers, a round is one idle tick of one
-/// node.
+/// records are acknowledged. Records go to the partitions round-robin. Without writers, a round is one idle tick
+/// (event-loop iteration) of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct CostCase {
     pub(crate) nodes: u64,
@@ -43,7 +46,7 @@ pub(crate) struct CostCase {
 }
 
 impl CostCase {
-    /// The payload sizes, in bytes.
+    /// The usual payload sizes, in bytes.
     pub(crate) const SMALL: usize = 128;
     pub(crate) const LARGE: usize = 1024;
     /// The smallest payload size that no node copies.
@@ -83,21 +86,24 @@ impl CostCase {
         CostCase::all().into_iter().find(|case| case.to_string() == name)
     }
 
-    /// Returns the number of records in each warm-up round. The warm-up reaches every partition and fills the log's
-    /// cache.
+    /// Returns the number of records in each warm-up round. The warm-up fills the WAL's cache of recent batches. It
+    /// begins with four rounds of many writers, so that it also reaches each of 1,000 partitions.
     pub(crate) fn warm_up(self) -> impl Iterator<Item = u64> {
-        let case_rounds = match (self.writers, self.payload_bytes) {
-            (0, _) => 1000, // until the last messages and writes have completed
+        // After those, the warm-up continues with the case's own number of writers. Smaller rounds fill the cache more
+        // slowly, so they are repeated more often.
+        let normal_rounds = match (self.writers, self.payload_bytes) {
+            (0, _) => 1000, // idle ticks, until the last messages and writes have completed
             (1, _) => 130,  // the cache holds 128 small batches
             (_, CostCase::SMALL) => 20,
             _ => 4,
         };
         let initial_writers =
             if self.payload_bytes == CostCase::ZERO_COPY { self.writers } else { MANY_WRITERS };
-        std::iter::repeat_n(initial_writers, 4).chain(std::iter::repeat_n(self.writers, case_rounds))
+        std::iter::repeat_n(initial_writers, 4).chain(std::iter::repeat_n(self.writers, normal_rounds))
     }
 
-    /// The number of measured rounds. Together with the warm-up, they fit into one segment.
+    /// The number of measured rounds. They are few enough that their records and those of the warm-up fit into one WAL
+    /// segment.
     pub(crate) fn rounds(self) -> u64 {
         if self.writers <= 1 { 200 } else { 8 }
     }
@@ -111,6 +117,7 @@ impl CostCase {
         LogOptions::until_trimmed().partitions(self.partitions as u32)
     }
 
+    /// Returns the factory that gives the log's partitions a state machine, if the case uses that feature.
     pub(crate) fn state_machines(self) -> MachineFactory {
         tidelog::machines(move |name| {
             (self.feature == AppendFeature::StateMachine && name.log.as_str() == LOG)
@@ -135,14 +142,17 @@ impl CostCase {
     }
 }
 
-/// Returns the options of a node whose event loop the benchmark drives itself. Buffers return to their pool only when
-/// the cache is full, so the cache is small enough for the warm-up to fill it.
+/// Returns the options of a node whose event loop the benchmark drives itself. The WAL's buffers return to their pool
+/// only when its cache is full, and until then each batch allocates. The cache is therefore small enough for the
+/// warm-up to fill it.
 pub(crate) fn options(config: &Config) -> Options {
     let mut options = Options::from(config);
     options.wal.cache = 1 << 20;
     options
 }
 
+/// Formats the name of the case. For example, `n3-p1000-w256-128B` has 3 nodes, 1,000 partitions, 256 writers and
+/// payloads of 128 bytes.
 impl fmt::Display for CostCase {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "n{}-p{}-w{}-", self.nodes, self.partitions, self.writers)?;

@@ -1,4 +1,9 @@
-//! Runs a benchmark case in its own process under valgrind or strace, and parses the counts from the tool's output.
+//! Runs a benchmark case (a cluster and a workload; a *cell* in the output) in its own process under valgrind or
+//! strace, and parses the counts from the tool's output.
+//!
+//! A case runs in rounds, in each of which every writer appends one record. Valgrind's results include only the work
+//! that has the marker function `COUNTED` on its stack, and not the marker function `UNCOUNTED`. That excludes the
+//! setup and the simulated I/O.
 
 use crate::Result;
 use crate::case::{AppendFeature, CostCase};
@@ -15,7 +20,7 @@ use std::process::Command;
 const GLIBC_TUNABLES: &str =
     "glibc.cpu.x86_rep_movsb_threshold=0x40000000:glibc.cpu.x86_rep_stosb_threshold=0x40000000";
 
-const MISSING_MARKER_SYMBOLS: &str = "valgrind has counted nothing, or the simulated world too. It needs the symbols of \
+const MISSING_MARKER_SYMBOLS: &str = "valgrind counted nothing, or also counted the simulator. It needs the symbols of \
                         `counted` and `uncounted`: build without stripping them";
 
 /// One measured quantity, per record.
@@ -39,7 +44,7 @@ pub(crate) enum Tool {
 impl Tool {
     pub(crate) const ALL: [Tool; 4] = [Tool::Dhat, Tool::Callgrind, Tool::Strace, Tool::Allocator];
 
-    /// Whether the tool runs for a case. A run takes seconds, so it must show something that no other run does.
+    /// Whether the tool runs for a case. A run takes seconds, so the runs that would add no information are skipped.
     pub(crate) fn applies_to(self, case: CostCase) -> bool {
         let is_typical = case.payload_bytes == CostCase::LARGE && case.connections == 1;
         match self {
@@ -66,7 +71,7 @@ impl Tool {
                     dir,
                 )?;
                 let (allocations, disk_bytes) =
-                    stdout.trim().split_once(' ').ok_or("the cell printed no counts")?;
+                    stdout.trim().split_once(' ').ok_or("the subprocess printed no counts")?;
                 Ok(vec![
                     per_record("instructions", instructions(&fs::read_to_string(dir.join(file))?)?),
                     per_record("allocations", allocations.parse()?),
@@ -74,8 +79,9 @@ impl Tool {
                 ])
             }
             Tool::Allocator => {
+                // This run needs no external tool, and `env` just executes the program.
                 let stdout = run(&mut Command::new("env"), &["steady", &case.to_string()], dir)?;
-                let (allocations, _) = stdout.split_once(' ').ok_or("the cell printed no counts")?;
+                let (allocations, _) = stdout.split_once(' ').ok_or("the subprocess printed no counts")?;
                 let value = allocations.parse::<f64>()? / (STEADY_ROUNDS * case.writers) as f64;
                 Ok(vec![Count { name: "allocs-steady", value, is_stable: true }])
             }
@@ -103,9 +109,9 @@ impl Tool {
                         format!("the trace has {} rounds, not {}", rounds.len(), case.rounds()).into()
                     );
                 }
-                // Timers add calls to some rounds, and to more rounds on a busy machine. The median excludes those. A
-                // cluster's nodes run on separate threads, whose timing decides which events share a call, so only the
-                // counts of a single node are stable.
+                // Timers add system calls to some rounds, and to more rounds on a busy machine, so the median round is
+                // used. A cluster's nodes run on separate threads, whose timing decides which events share a system
+                // call, so only the counts of a single node are stable.
                 let median = |name, field: fn(&Round) -> u64| {
                     let mut counts: Vec<u64> = rounds.iter().map(field).collect();
                     counts.sort_unstable();
@@ -157,7 +163,8 @@ pub(crate) fn callgrind_total(valgrind: &mut Command, arguments: &[&str], dir: &
 
 /// Returns the instruction total of a case's callgrind profile, after checking that only Tidelog's code was counted.
 fn instructions(profile: &str) -> Result<u64> {
-    // The profile names only functions with counted instructions.
+    // The profile names only functions with counted instructions, so the marker must appear in it, and the simulator
+    // must not.
     if !profile.contains(COUNTED) || profile.contains("tidelog_sim::state::") {
         return Err(MISSING_MARKER_SYMBOLS.into());
     }
@@ -171,6 +178,9 @@ fn parse_total(profile: &str) -> Result<u64> {
 }
 
 /// Returns the counted bytes of a DHAT profile, which lists each stack that called `memcpy` or a similar function.
+///
+/// In DHAT's JSON, `ftbl` is the table of frames, and `pps` lists the call sites. Each site has its stack as indexes
+/// into that table (`fs`), and its total bytes (`tb`).
 fn copied_bytes(profile: &str) -> Result<u64> {
     let profile: Value = serde_json::from_str(profile)?;
     let frames = profile["ftbl"].as_array().ok_or("the profile has no frames")?;
@@ -185,7 +195,7 @@ fn copied_bytes(profile: &str) -> Result<u64> {
         let contains = |name| {
             stack
                 .iter()
-                .filter_map(|at| frames.get(at.as_u64()? as usize))
+                .filter_map(|index| frames.get(index.as_u64()? as usize))
                 .any(|frame| is_function(frame, name))
         };
         if contains(COUNTED) && !contains(UNCOUNTED) {
@@ -195,17 +205,19 @@ fn copied_bytes(profile: &str) -> Result<u64> {
     Ok(bytes)
 }
 
+/// The counts of one round in the output of strace.
 #[derive(PartialEq, Debug, Default)]
 struct Round {
     system_calls: u64,
+    /// The submission queue entries that `io_uring_enter` was asked to submit (its second argument).
     ring_entries: u64,
 }
 
-/// Splits strace output into rounds. The first thread prints the round markers. Its other calls count only if
-/// `first_thread_counts`, that is, if it runs the node.
-fn parse_rounds(trace: &str, first_thread_counts: bool) -> Result<Vec<Round>> {
+/// Splits strace output into rounds. The main thread, which comes first in the trace, prints the round markers. Its
+/// other calls count only if `main_thread_runs_node`, because otherwise it runs the client.
+fn parse_rounds(trace: &str, main_thread_runs_node: bool) -> Result<Vec<Round>> {
     let marker = format!("write(1, \"{ROUND_MARKER}\\n\"");
-    let first_thread = trace.split(' ').next();
+    let main_thread = trace.split(' ').next();
     let mut rounds: Vec<Round> = Vec::new();
     for (thread, call) in trace.lines().filter_map(|line| line.split_once(' ')) {
         let call = call.trim_start();
@@ -214,7 +226,7 @@ fn parse_rounds(trace: &str, first_thread_counts: bool) -> Result<Vec<Round>> {
         } else if let Some(round) = rounds.last_mut()
             && !call.starts_with("<...") // the resumption of a call that was already counted
             && !call.starts_with("brk(") // depends on the gaps that the setup left in the heap
-            && (first_thread_counts || Some(thread) != first_thread)
+            && (main_thread_runs_node || Some(thread) != main_thread)
         {
             round.system_calls += 1;
             if let Some(arguments) = call.strip_prefix("io_uring_enter(") {
@@ -222,7 +234,7 @@ fn parse_rounds(trace: &str, first_thread_counts: bool) -> Result<Vec<Round>> {
             }
         }
     }
-    rounds.pop(); // The last round is only the exit of the process.
+    rounds.pop(); // After the last marker, the process only exits.
     Ok(rounds)
 }
 
@@ -234,16 +246,20 @@ mod tests {
     fn copies_in_setup_and_io_backend_are_excluded() {
         let profile = |last_frame: &str| {
             let frames = ["[root]", "0x1: memcpy (in a)", &format!("0x2: {COUNTED} (in b)"), last_frame];
+            // Each site is its bytes and its stack. Frame 2 is `COUNTED`, and frame 3 is `last_frame`. The first site
+            // is outside `COUNTED`, like the setup, and the third is inside `UNCOUNTED`, like the I/O backend.
             let sites = [(1, vec![1]), (20, vec![1, 2]), (300, vec![1, 3, 2]), (4000, vec![2])];
             let sites = sites.map(|(bytes, stack)| serde_json::json!({ "tb": bytes, "fs": stack }));
             serde_json::json!({ "ftbl": frames, "pps": sites }).to_string()
         };
-        assert_eq!(copied_bytes(&profile(&format!("0x3: {UNCOUNTED} (in b)"))).unwrap(), 4020);
+        assert_eq!(copied_bytes(&profile(&format!("0x3: {UNCOUNTED} (in b)"))).unwrap(), 20 + 4000);
+        // Without the symbol of `UNCOUNTED`, the profile is rejected.
         assert!(copied_bytes(&profile("0x3: ??? (in b)")).is_err());
     }
 
     #[test]
     fn calls_between_round_markers_are_counted_once() {
+        // Thread 7 is the main thread. Between the markers, only its `poll` and the `io_uring_enter` of thread 8 count.
         let trace = r#"7     io_uring_enter(3, 9, 0, 0, NULL, 8) = 9
 7     write(1, "round\n", 6) = 6
 8     io_uring_enter(4, 2, 1, IORING_ENTER_GETEVENTS, 0x7f, 24 <unfinished ...>
@@ -253,7 +269,8 @@ mod tests {
 7     write(1, "round\n", 6) = 6
 7     exit_group(0) = ?
 "#;
-        assert_eq!(parse_rounds(trace, true).unwrap(), [Round { system_calls: 2, ring_entries: 2 }]);
-        assert_eq!(parse_rounds(trace, false).unwrap(), [Round { system_calls: 1, ring_entries: 2 }]);
+        let rounds = |main_thread_runs_node| parse_rounds(trace, main_thread_runs_node);
+        assert_eq!(rounds(true).unwrap(), [Round { system_calls: 2, ring_entries: 2 }]);
+        assert_eq!(rounds(false).unwrap(), [Round { system_calls: 1, ring_entries: 2 }]);
     }
 }

@@ -1,5 +1,7 @@
-//! The lowest counts ever recorded, which are checked in as `figures.txt`, and the rules for comparing new counts with
-//! them.
+//! The reference figures of the cost benchmark, and the rules for comparing new counts with them.
+//!
+//! A *count* is a quantity that was measured per record, such as instructions or allocations, for one benchmark case (a
+//! *cell* in the file). Its *figure* is the lowest value ever recorded, and is checked in as a line of `figures.txt`.
 
 use crate::Result;
 use std::collections::BTreeMap;
@@ -17,7 +19,7 @@ const FILE_HEADER: &str = "\
 # Cells: n nodes, p partitions, w writers, bytes of payload.
 ";
 
-/// The name of a count and the name of its case.
+/// The name of a count, such as `instructions`, and the name of its benchmark case.
 pub(crate) type Key = (String, String);
 pub(crate) type Counts = BTreeMap<Key, f64>;
 
@@ -33,7 +35,9 @@ pub(crate) struct Figures(Counts);
 /// The result of a comparison, with one message for each figure that needs attention.
 #[derive(Debug, Default)]
 pub(crate) struct Comparison {
+    /// Counts that exceed their figure by more than `TOLERANCE`, and counts or figures without a counterpart.
     pub(crate) failures: Vec<String>,
+    /// Counts that are below their figure by more than `GAIN_MIN`.
     pub(crate) gains: Vec<String>,
 }
 
@@ -94,6 +98,7 @@ impl fmt::Display for Figures {
 mod tests {
     use super::*;
 
+    /// Returns a single count with the given value.
     fn counts(value: f64) -> Counts {
         Counts::from([(("instructions".to_owned(), "a".to_owned()), value)])
     }
@@ -109,15 +114,18 @@ mod tests {
         let figures = Figures::default().updated(&counts(1000.0));
         let comparisons =
             [949.0, 951.0, 1149.0, 1151.0].map(|count| failures_and_gains(&figures, &counts(count)));
+        // As (failures, gains): just over 5 % lower is a gain, and just over 15 % higher is a failure.
         assert_eq!(comparisons, [(0, 1), (0, 0), (0, 0), (1, 0)]);
     }
 
     #[test]
     fn small_rises_fail_once_fifteen_percent_above_lowest() {
         let mut figures = Figures::default();
+        // The figures are rewritten after every step, as with `--write`. They stay at 1000, so the last count fails
+        // although it is barely above the previous count.
         let failures = [2000.0, 1000.0, 1080.0, 1149.0, 1151.0].map(|count| {
             figures = Figures::parse(&figures.updated(&counts(count)).to_string()).unwrap();
-            failures_and_gains(&figures, &counts(count)).0
+            figures.compare(&counts(count)).failures.len()
         });
         assert_eq!(failures, [0, 0, 0, 0, 1]);
     }

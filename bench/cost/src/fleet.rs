@@ -1,5 +1,6 @@
-//! The cost of scale (`--fleet`): many shards in one node, and many nodes in one cluster. These counts are compared
-//! with fixed targets instead of reference figures.
+//! Counts the instructions that scale costs (`--fleet`): many shards (threads, each with its own WAL) in one node, and
+//! many nodes in one cluster. These counts are compared with fixed targets instead of the reference figures in
+//! `figures.txt`.
 //!
 //! The setup would take minutes under full instrumentation, so valgrind starts to count only when the program enables
 //! it.
@@ -22,8 +23,9 @@ use tidelog_types::limits::NODES_MAX;
 const SHARDS: u32 = 32;
 /// The target for the instructions per record with [`SHARDS`] shards, as a multiple of the instructions with one shard.
 const SHARDS_RATIO_MAX: f64 = 1.15;
-/// The records per batch, and the number of measured batches across all shards.
+/// The number of records that are submitted together.
 const BATCH_RECORDS: u64 = 256;
+/// The number of measured batches, across all shards.
 const BATCHES: u64 = 512;
 
 /// The target for the instructions that an idle shard executes per second.
@@ -38,31 +40,35 @@ const IDLE_NODES: [f64; 2] = [16.0, 40.0];
 
 /// Measures and prints both costs, and returns whether they meet their targets.
 pub(crate) fn check(dir: &Path) -> Result<bool> {
-    let count = |toggles: &[&str], arguments: &[&str]| {
+    // Runs this program under callgrind. Counting toggles on entry to and exit from each of `marker_functions`.
+    let count_instructions = |marker_functions: &[&str], arguments: &[&str]| {
         let mut valgrind = Command::new("valgrind");
         valgrind.args(["-q", "--tool=callgrind", "--instr-atstart=no"]);
-        valgrind.args(toggles.iter().map(|name| format!("--toggle-collect={name}")));
+        valgrind.args(marker_functions.iter().map(|name| format!("--toggle-collect={name}")));
         callgrind_total(&mut valgrind, arguments, dir).map(|instructions| instructions as f64)
     };
-    let per_record =
-        |shards: u32| Ok(count(&[], &["shards", &shards.to_string()])? / (BATCHES * BATCH_RECORDS) as f64);
+    let per_record = |shards: u32| {
+        Ok(count_instructions(&[], &["shards", &shards.to_string()])? / (BATCHES * BATCH_RECORDS) as f64)
+    };
     let (one_shard, many_shards): (Result<f64>, Result<f64>) = (per_record(1), per_record(SHARDS));
     let (one_shard, many_shards) = (one_shard?, many_shards?);
     println!(
         "instructions for a record: {one_shard:.0} with 1 shard, {many_shards:.0} with {SHARDS}; ratio {:.2}, goal {SHARDS_RATIO_MAX}",
         many_shards / one_shard
     );
-    let mut points = Vec::new();
+    let mut cost_by_cluster_size = Vec::new();
     for nodes in IDLE_NODES {
-        let per_shard = count(&[COUNTED, UNCOUNTED], &["idle", &nodes.to_string()])? / nodes
+        let per_shard_per_second = count_instructions(&[COUNTED, UNCOUNTED], &["idle", &nodes.to_string()])?
+            / nodes
             * (SECOND_NS / IDLE_NS) as f64;
         println!(
             "million instructions a second of an idle shard among {nodes} nodes: {:.1}",
-            per_shard / 1e6
+            per_shard_per_second / 1e6
         );
-        points.push((nodes, per_shard));
+        cost_by_cluster_size.push((nodes, per_shard_per_second));
     }
-    let ((small_nodes, small_cost), (large_nodes, large_cost)) = (points[0], points[1]);
+    let ((small_nodes, small_cost), (large_nodes, large_cost)) =
+        (cost_by_cluster_size[0], cost_by_cluster_size[1]);
     let extrapolated = large_cost
         + (large_cost - small_cost) / (large_nodes - small_nodes) * (NODES_MAX as f64 - large_nodes);
     println!(
@@ -78,8 +84,8 @@ pub(crate) fn check(dir: &Path) -> Result<bool> {
 fn set_instrumentation(state: &str) {
     let mut vgdb = Command::new("vgdb");
     vgdb.args([&format!("--pid={}", std::process::id()), "instrumentation", state]).stderr(Stdio::null());
-    let mut vgdb = vgdb.spawn().expect("vgdb comes with valgrind");
-    while vgdb.try_wait().expect("vgdb is a child").is_none() {
+    let mut vgdb = vgdb.spawn().expect("vgdb, which is part of valgrind, is installed");
+    while vgdb.try_wait().expect("the status of the vgdb process can be read").is_none() {
         (0..10_000).for_each(|step| _ = std::hint::black_box(step));
     }
 }
@@ -103,10 +109,11 @@ pub(crate) fn run_shards(shards: u32) -> Result<()> {
             while queue.in_flight() > 0 {
                 queue.wait(None, &mut completions);
             }
-            completions.drain(..).try_for_each(|completions| completions.outcome.map(drop))?;
+            completions.drain(..).try_for_each(|completion| completion.outcome.map(drop))?;
         }
         Ok::<(), tidelog::Error>(())
     };
+    // Warm up before the counting starts.
     append_batches(4 * u64::from(SHARDS))?;
     set_instrumentation("on");
     append_batches(BATCHES)?;
@@ -115,16 +122,20 @@ pub(crate) fn run_shards(shards: u32) -> Result<()> {
     Ok(std::fs::remove_dir_all(dir)?)
 }
 
-/// Forms a cluster in the simulator, and lets it idle. Only the ticks of the nodes are counted.
-pub(crate) fn run_idle(count: u64) {
-    let world = World::with_config(1, crate::simulated::fixed_latencies());
+/// Forms a cluster of `node_count` nodes in the simulator, and lets it idle. Only the ticks (event-loop iterations) of
+/// the nodes are counted.
+pub(crate) fn run_idle(node_count: u64) {
+    const SEED: u64 = 1;
+    const PORT: u16 = 7100;
+    let world = World::with_config(SEED, crate::simulated::fixed_latencies());
     let mut nodes = SimNodes::new(&world);
     let run_for = |nodes: &mut SimNodes, time_ns: u64| {
         let limit_ns = world.now() + time_ns;
         while nodes.step(limit_ns, &mut |_| None).expect("the nodes run without faults") {}
     };
-    let members = Vec::from_iter((1..=count).map(|id| (NodeId(id), world.address(id, 7100).into())));
-    let addresses = [1, 2, 3].map(|id| world.address(id, 7100));
+    let members = Vec::from_iter((1..=node_count).map(|id| (NodeId(id), world.address(id, PORT).into())));
+    // Any benchmark case gives suitable options. Its node id and its member list are replaced below.
+    let addresses = [1, 2, 3].map(|id| world.address(id, PORT));
     let template = Options::from(&CostCase::all()[0].config(1, Path::new("/data/node"), &addresses));
     for (node, _) in &members {
         let options = Options { node: *node, nodes: members.clone(), ..template.clone() };
@@ -135,19 +146,20 @@ pub(crate) fn run_idle(count: u64) {
             .open_shard(io, options, transport, InboxReceiver::detached(), tidelog::embedded::no_machines())
             .expect("the node opens in an empty directory");
     }
+    // Let the cluster form, and check that it has.
     run_for(&mut nodes, 2 * SECOND_NS);
     for (id, process) in &nodes.running {
         assert!(process.node().shard().partition_map().is_some(), "node {id} has the partition map");
         assert_eq!(
             process.node().status().connected.len(),
             members.len() - 1,
-            "the connections of node {id}"
+            "node {id} is connected to all other nodes"
         );
     }
     meter::start();
     set_instrumentation("on");
     run_for(&mut nodes, IDLE_NS);
     set_instrumentation("off");
-    // Dropping the world would only cost time.
+    // The process is about to exit, so dropping the nodes would only cost time.
     std::mem::forget(nodes);
 }

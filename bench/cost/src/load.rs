@@ -1,4 +1,7 @@
-//! The writers: futures in the process of a single embedded node, or a client of a cluster.
+//! The writers of a benchmark case: futures in the process of a single embedded node, or a client of a cluster.
+//!
+//! The load runs in rounds, in each of which every writer appends one record and waits for it. Only the work inside
+//! `measure` counts towards the cost. A *tick* is one iteration of a node's event loop.
 
 use crate::case::{AppendFeature, CostCase, LOG};
 use crate::meter::measure;
@@ -42,12 +45,16 @@ fn run_to_completion<T>(node: &mut Node, io: &mut dyn Io, handles: &Handles, mut
         if let Poll::Ready(result) = Pin::new(&mut call).poll(&mut Context::from_waker(Waker::noop())) {
             return result.expect("the setup succeeds");
         }
-        let next = tick(node, io, wait);
-        wait = Wait::Until(handles.set_time(io.clock().now).map_or(next, |timer| timer.min(next)));
+        let next_tick = tick(node, io, wait);
+        // The API handles have timers of their own, which fire only when they are given the time.
+        wait = Wait::Until(
+            handles.set_time(io.clock().now).map_or(next_tick, |next_timer| next_timer.min(next_tick)),
+        );
     }
 }
 
-/// Returns the keys of the sessions that a case needs in its first partition.
+/// Returns the keys of the sessions (for idempotent appends) that a case needs in its first partition: one key per
+/// writer, or none.
 fn session_keys(case: CostCase) -> impl Iterator<Item = SessionKey> {
     let sessions = if case.feature == AppendFeature::Session { case.writers } else { 0 };
     (1..=sessions).map(|writer| SessionKey(writer.into()))
@@ -55,15 +62,18 @@ fn session_keys(case: CostCase) -> impl Iterator<Item = SessionKey> {
 
 /// An endless source of a case's records.
 struct Records {
+    /// The indexes of the log's partitions, round-robin.
     partitions: Cycle<Range<usize>>,
     payload: Bytes,
     /// The session and the last sequence number of each writer, if the writers have sessions.
     sessions: Vec<SessionRef>,
+    /// The fencing token that every append carries, if the case uses one.
     fence: Option<Fence>,
 }
 
 impl Records {
     fn new(case: CostCase, sessions: impl Iterator<Item = SessionId>) -> Records {
+        // The payload is page-aligned, so that the node can write a large payload without copying it.
         let buffer: &'static AlignedBuf =
             Box::leak(BufferPool::new(0).take_zeroed(case.payload_bytes).into());
         Records {
@@ -79,9 +89,9 @@ impl Records {
     fn next(&mut self, writer: u64) -> (usize, AppendOptions, Batch) {
         let mut options = AppendOptions::new();
         options.fence = self.fence;
-        if let Some(last) = self.sessions.get_mut(writer as usize) {
-            last.sequence.0 += 1;
-            options.session = Some(*last);
+        if let Some(session) = self.sessions.get_mut(writer as usize) {
+            session.sequence.0 += 1;
+            options.session = Some(*session);
         }
         let partition_index = self.partitions.next().expect("a case has partitions");
         (partition_index, options, Batch::from(self.payload.clone()).in_place())
@@ -105,8 +115,9 @@ impl<I: Io> EmbeddedLoad<I> {
             .expect("the node opens in an empty directory");
         let handles = handle_factory.handles();
         let (mut wait, deadline) = (Wait::No, io.clock().now.after(TIMEOUT));
+        // Tick until the node leads all of its partitions, and has committed and applied their logs.
         while !node.shard().is_settled() {
-            assert!(io.clock().now < deadline, "the node leads within {TIMEOUT:?}");
+            assert!(io.clock().now < deadline, "the node becomes the leader within {TIMEOUT:?}");
             wait = Wait::Until(tick(&mut node, &mut io, wait));
         }
         handles.set_time(io.clock().now);
@@ -125,8 +136,10 @@ impl<I: Io> EmbeddedLoad<I> {
         EmbeddedLoad { node, io, partitions, records, pending: VecDeque::new() }
     }
 
-    /// Appends `records` records and waits for their acknowledgements. Like an executor, which polls a future when it
-    /// starts and when it is woken, this polls each future once, and then the oldest one after each tick.
+    /// Appends `records` records and waits for their acknowledgements. With 0 records, it runs one idle tick instead.
+    ///
+    /// An executor polls a future when it starts and when it is woken. To cost the same, this function polls each
+    /// future once, and then the oldest pending futures after each tick.
     pub(crate) fn round(&mut self, records: u64) {
         if records == 0 {
             tick(&mut self.node, &mut self.io, Wait::No);
@@ -156,7 +169,7 @@ impl<I: Io> EmbeddedLoad<I> {
     }
 }
 
-/// The nodes that a [`RemoteLoad`] reaches.
+/// The nodes to which a [`RemoteLoad`] connects. They are either simulated, or run on threads of their own.
 pub(crate) trait RemoteNodes {
     /// Runs until the client has no request in flight.
     fn complete_requests(&mut self, client: &mut BareClient);
@@ -185,10 +198,13 @@ impl RemoteLoad {
         let mut client = BareClient::new(io, options);
         let spec = LogSpec { partitions: case.partitions as u32, ..LogSpec::default() };
         let create = Command::create_log(LogId(1), LOG, spec);
+        // Retry until the cluster is ready to create the log.
         let log = loop {
             nodes.wait_for_elections(&mut client);
             let replies = exchange(&mut client, nodes, [ClientRequest::command(&create)]);
-            let [Reply::Appended { result, .. }] = &replies[..] else { panic!("a command got {replies:?}") };
+            let [Reply::Appended { result, .. }] = &replies[..] else {
+                panic!("unexpected replies to the creation of the log: {replies:?}")
+            };
             match result.as_deref().ok().and_then(Outcome::decode) {
                 Some(Outcome::Log(view)) => break view.info,
                 Some(Outcome::NotYet(_)) | None => {}
@@ -212,6 +228,7 @@ impl RemoteLoad {
 
     /// Appends `records` records and waits for their acknowledgements.
     pub(crate) fn round(&mut self, records: u64, nodes: &mut dyn RemoteNodes) {
+        // A lane is one of the client's connections to a node.
         let appends = (0..records).map(|writer| {
             let (partition_index, options, payload) = self.records.next(writer);
             ClientRequest::append_with(self.partitions[partition_index], options, payload)
@@ -228,8 +245,8 @@ fn exchange(
     requests: impl IntoIterator<Item = ClientRequest>,
 ) -> Vec<Reply> {
     for (tag, request) in (0..).zip(requests) {
-        assert!(client.submit(request, tag), "the client has room for a round");
+        assert!(client.submit(request, tag), "the client's queue has room for all requests of a round");
     }
     nodes.complete_requests(client);
-    client.finished.drain(..).map(|done| done.result.expect("every request succeeds")).collect()
+    client.finished.drain(..).map(|completion| completion.result.expect("every request succeeds")).collect()
 }

@@ -2,8 +2,11 @@
 //! with the reference figures that are checked in as `figures.txt`.
 //!
 //! The program measures no time, so it does not need an idle machine. It runs itself as a subprocess once for each
-//! benchmark case and tool: [`simulated`] runs under valgrind, and [`ring`] under strace. "Cost, counted" in
-//! `docs/benchmarks.md` defines the cases (*cells* in the output) and the counts.
+//! benchmark case (a cluster and a workload) and tool: [`simulated`] runs under valgrind, and [`ring`] (real io_uring)
+//! under strace. "Cost, counted" in `docs/benchmarks.md` defines the cases (*cells* in the output) and the counts.
+//!
+//! Users pass no argument, `--write` to update the figures, or `--fleet` to count the cost of many shards and many
+//! nodes. The other arguments are for the subprocesses.
 
 mod case;
 mod count;
@@ -40,17 +43,19 @@ fn main() -> ExitCode {
         _ if tidelog_io::IS_DEV_BUILD => {
             Err(format!("the figures are for an optimised build: run `{COMMAND}`").into())
         }
-        ([], _) => check(false),
-        (["--write"], _) => check(true),
+        ([] | ["--write"], _) => {
+            let update_figures = arguments == ["--write"];
+            check(update_figures)
+        }
         ([mode @ ("simulated" | "steady"), _], Some(case)) => {
             simulated::run(case, if *mode == "steady" { RunLength::Steady } else { RunLength::Short });
             Ok(true)
         }
         (["--fleet"], _) => reset_profile_dir().and_then(|dir| fleet::check(&dir)),
-        (["shards", count], _) => {
-            count.parse().map_err(Into::into).and_then(fleet::run_shards).map(|()| true)
+        (["shards", shards], _) => {
+            shards.parse().map_err(Into::into).and_then(fleet::run_shards).map(|()| true)
         }
-        (["idle", count], _) => count.parse().map(fleet::run_idle).map(|()| true).map_err(Into::into),
+        (["idle", nodes], _) => nodes.parse().map(fleet::run_idle).map(|()| true).map_err(Into::into),
         (["ring", name], Some(case)) => {
             ring::run(case, Path::new(name));
             Ok(true)
@@ -77,9 +82,9 @@ fn reset_profile_dir() -> Result<PathBuf> {
     Ok(dir)
 }
 
-/// Measures all cases and compares the counts with the reference figures. With `write`, the figures are first lowered
-/// to the counts. Returns whether the comparison passed.
-fn check(write: bool) -> Result<bool> {
+/// Measures all cases and compares the counts with the reference figures. With `update_figures`, the figures are first
+/// lowered to the counts. Returns whether the comparison passed.
+fn check(update_figures: bool) -> Result<bool> {
     let mut figures = match fs::read_to_string(FIGURES_PATH) {
         Err(error) if error.kind() == ErrorKind::NotFound => Figures::default(),
         text => Figures::parse(&text?).map_err(|error| format!("{FIGURES_PATH}: {error}"))?,
@@ -93,7 +98,7 @@ fn check(write: bool) -> Result<bool> {
         .filter(|(_, count)| count.is_stable)
         .map(|(case, count)| ((count.name.to_owned(), case.to_string()), rounded(count.value)))
         .collect();
-    if write {
+    if update_figures {
         figures = figures.updated(&counts);
         fs::write(FIGURES_PATH, figures.to_string())?;
         println!("{FIGURES_PATH} is written.");
@@ -113,15 +118,16 @@ fn check(write: bool) -> Result<bool> {
     Ok(comparison.failures.is_empty())
 }
 
-/// Runs the cases on all cores, the largest first.
+/// Runs every tool on the cases to which it applies, on all cores. Jobs are taken from the end of the list, where the
+/// largest cases are.
 fn count_all(dir: &Path) -> Result<Vec<(CostCase, Count)>> {
-    let runs =
+    let jobs_of_case =
         |case| Tool::ALL.into_iter().filter(move |tool| tool.applies_to(case)).map(move |tool| (case, tool));
-    let jobs = Mutex::new(Vec::from_iter(CostCase::all().into_iter().flat_map(runs)));
-    let next = || jobs.lock().expect("no worker panics with the lock").pop();
+    let jobs = Mutex::new(Vec::from_iter(CostCase::all().into_iter().flat_map(jobs_of_case)));
+    let next_job = || jobs.lock().expect("no worker panics while it holds the lock").pop();
     let worker_loop = || -> Result<Vec<(CostCase, Count)>> {
         let mut measurements = Vec::new();
-        while let Some((case, tool)) = next() {
+        while let Some((case, tool)) = next_job() {
             let counts = tool.count(case, dir).map_err(|error| format!("{case} under {tool:?}: {error}"))?;
             measurements.extend(counts.into_iter().map(|count| (case, count)));
         }
@@ -139,9 +145,9 @@ fn count_all(dir: &Path) -> Result<Vec<(CostCase, Count)>> {
 }
 
 /// Estimates how often each payload byte is copied, from the increase in copied bytes between a small payload and a
-/// larger one. A difference of two counts varies more than the counts do, so it is reported but not compared.
+/// larger payload. A difference of two counts varies more than the counts do, so it is reported but not compared.
 fn payload_copies(measurements: &[(CostCase, Count)]) -> Vec<(CostCase, Count)> {
-    let copied = |case| {
+    let copied_bytes_of = |case| {
         measurements
             .iter()
             .find(|(counted_case, count)| *counted_case == case && count.name == "copied-bytes")
@@ -149,9 +155,12 @@ fn payload_copies(measurements: &[(CostCase, Count)]) -> Vec<(CostCase, Count)> 
     let copies_of = |large: CostCase| {
         // A case without a small-payload counterpart is charged with all of its copies, including those of headers and
         // of in-memory values.
-        let small = copied(CostCase { payload_bytes: CostCase::SMALL, ..large })
-            .map_or((0.0, 0), |(_, count)| (count.value, CostCase::SMALL));
-        let value = (copied(large)?.1.value - small.0) / (large.payload_bytes - small.1) as f64;
+        let (small_copied_bytes, small_payload_bytes) =
+            copied_bytes_of(CostCase { payload_bytes: CostCase::SMALL, ..large })
+                .map_or((0.0, 0), |(_, count)| (count.value, CostCase::SMALL));
+        let (_, large_count) = copied_bytes_of(large)?;
+        let value =
+            (large_count.value - small_copied_bytes) / (large.payload_bytes - small_payload_bytes) as f64;
         Some((large, Count { name: "payload-copies", value, is_stable: false }))
     };
     CostCase::all()

@@ -15,6 +15,7 @@ pub(crate) const UNCOUNTED: &str = "tidelog_cost::meter::uncounted";
 thread_local! {
     static COUNTING: Cell<bool> = const { Cell::new(false) };
     static NEW_SEGMENTS_ALLOWED: Cell<bool> = const { Cell::new(false) };
+    /// All allocations inside `counted`, including those of the nested calls of `uncounted`.
     static COUNTED_ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
     static UNCOUNTED_ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
     static WRITTEN_BYTES: Cell<usize> = const { Cell::new(0) };
@@ -26,7 +27,8 @@ pub(crate) fn start() {
     WRITTEN_BYTES.set(0);
 }
 
-/// Allows new segments during the measurement. They are forbidden by default, because they would distort a short run.
+/// Allows the WAL to open new segment files during the measurement. By default that fails an assertion, because its
+/// one-off cost would distort a short run.
 pub(crate) fn allow_new_segments() {
     NEW_SEGMENTS_ALLOWED.set(true);
 }
@@ -46,30 +48,32 @@ pub(crate) fn measure<T>(work: impl FnOnce() -> T) -> T {
     call_via(counted, work)
 }
 
+/// Runs `work` with the function `marker` on the stack. Before `start`, it runs `work` directly.
 fn call_via<T>(marker: fn(&mut dyn FnMut()), work: impl FnOnce() -> T) -> T {
     if !COUNTING.get() {
         return work();
     }
     let (mut work, mut result) = (Some(work), None);
     marker(&mut || result = work.take().map(|work| work()));
-    result.expect("the work has run")
+    result.expect("the marker function calls its closure")
 }
 
 #[inline(never)]
 fn counted(work: &mut dyn FnMut()) {
-    let before = allocations();
+    let allocations_before = allocations();
     work();
-    COUNTED_ALLOCATIONS.set(COUNTED_ALLOCATIONS.get() + (allocations() - before));
+    COUNTED_ALLOCATIONS.set(COUNTED_ALLOCATIONS.get() + (allocations() - allocations_before));
 }
 
 #[inline(never)]
 fn uncounted(work: &mut dyn FnMut()) {
-    let before = allocations();
+    let allocations_before = allocations();
     work();
-    UNCOUNTED_ALLOCATIONS.set(UNCOUNTED_ALLOCATIONS.get() + (allocations() - before));
+    UNCOUNTED_ALLOCATIONS.set(UNCOUNTED_ALLOCATIONS.get() + (allocations() - allocations_before));
 }
 
-/// An I/O backend whose work is not counted. After [`start`], it must only be called inside [`measure`].
+/// An I/O backend whose work is not counted. After [`start`], it must only be called inside [`measure`], because
+/// valgrind toggles counting at both marker functions, and would otherwise turn it on here.
 pub(crate) struct UncountedIo<I>(pub(crate) I);
 
 impl<I: Io> Io for UncountedIo<I> {

@@ -1,5 +1,5 @@
 //! Runs a benchmark case on real io_uring, a real disk and the loopback interface. This is the process that strace
-//! traces.
+//! traces. The load runs in rounds, in each of which every writer appends one record.
 
 use crate::case::{CostCase, options};
 use crate::load::{EmbeddedLoad, RemoteLoad, RemoteNodes};
@@ -9,16 +9,18 @@ use std::time::Duration;
 use tidelog_io::{BlockingIo, IoOptions, UringIo, Wait};
 use tidelog_testing::internal::BareClient;
 
-/// The process prints this line before and after each counted round.
+/// The process prints this line before and after each counted round, so that the rounds can be told apart in the output
+/// of strace.
 pub(crate) const ROUND_MARKER: &str = "round";
 
 /// Runs the case with its data in `dir`.
 pub(crate) fn run(case: CostCase, dir: &Path) {
-    // Each process has a loopback address of its own, so the ports are free.
-    let [_, a, b, c] = std::process::id().to_be_bytes();
+    // The loopback address is derived from the process id, so that concurrent runs do not compete for the ports.
+    // Setting bit 64 keeps it away from 127.0.0.1.
+    let [_, pid_high, pid_middle, pid_low] = std::process::id().to_be_bytes();
     let addresses: Vec<SocketAddr> = (7101..)
         .take(case.nodes as usize)
-        .map(|port| (Ipv4Addr::new(127, a | 64, b, c), port).into())
+        .map(|port| (Ipv4Addr::new(127, pid_high | 64, pid_middle, pid_low), port).into())
         .collect();
     let config = |id| case.config(id, &dir.join(format!("node-{id}")), &addresses);
     if case.nodes == 1 {
@@ -51,13 +53,14 @@ impl RemoteNodes for ThreadedNodes {
     }
 
     fn wait_for_elections(&mut self, client: &mut BareClient) {
-        let until = client.io.clock().now.after(Duration::from_millis(200));
-        while client.io.clock().now < until {
-            client.tick(Wait::Until(until));
+        let deadline = client.io.clock().now.after(Duration::from_millis(200));
+        while client.io.clock().now < deadline {
+            client.tick(Wait::Until(deadline));
         }
     }
 }
 
+/// Runs the warm-up, and then the counted rounds between markers. `round` appends the given number of records.
 fn run_marked_rounds(case: CostCase, mut round: impl FnMut(u64)) {
     case.warm_up().for_each(&mut round);
     println!("{ROUND_MARKER}");

@@ -1,4 +1,8 @@
-//! Runs a benchmark case in the simulator. This is the process that valgrind profiles.
+//! Runs a benchmark case in the simulator, whose `World` provides disks, a network and clocks. This is the process that
+//! valgrind profiles.
+//!
+//! The load runs in rounds, in each of which every writer appends one record. A *tick* is one iteration of a node's
+//! event loop.
 
 use crate::case::{CostCase, options};
 use crate::load::{EmbeddedLoad, RemoteLoad, RemoteNodes};
@@ -13,6 +17,8 @@ use tidelog_sim::{SimIo, World, WorldConfig};
 use tidelog_testing::internal::{BareClient, ShardIo, SimNodes, SimProcess, net_options};
 
 const SEED: u64 = 1;
+/// The port of every node. Each node has its own simulated host.
+const PORT: u16 = 7100;
 /// The id of the client's simulated host. The nodes are numbered from 1.
 const CLIENT: u64 = 100;
 /// The time that a cluster gets to form and create its first segments, and again to elect the leaders of the log.
@@ -34,8 +40,8 @@ pub(crate) enum RunLength {
 /// Runs the case, and prints the total allocations and the total bytes written to disk for all measured records.
 pub(crate) fn run(case: CostCase, length: RunLength) {
     let world = World::with_config(SEED, fixed_latencies());
-    let addresses: Vec<SocketAddr> = (1..=case.nodes).map(|id| world.address(id, 7100)).collect();
-    let options = |id| {
+    let addresses: Vec<SocketAddr> = (1..=case.nodes).map(|id| world.address(id, PORT)).collect();
+    let node_options = |id| {
         let mut config = case.config(id, Path::new("/data/node"), &addresses);
         if length == RunLength::Short {
             return options(&config);
@@ -43,28 +49,30 @@ pub(crate) fn run(case: CostCase, length: RunLength) {
         config.wal.segment_size = 64 << 20;
         Options::from(&config)
     };
+    // Runs one round with the given number of records. A round of 0 records is one idle tick of one node.
     let mut round: Box<dyn FnMut(u64)> = if case.nodes == 1 {
-        let mut node = EmbeddedLoad::open(case, UncountedIo(world.boot(1)), options(1));
+        let mut node = EmbeddedLoad::open(case, UncountedIo(world.boot(1)), node_options(1));
         Box::new(move |records| node.round(records))
     } else {
-        let client = Box::new(world.boot(CLIENT));
+        let client_io = Box::new(world.boot(CLIENT));
         let mut cluster = CountedNodes { world: world.clone(), nodes: SimNodes::new(&world) };
         for id in 1..=case.nodes {
-            let (io, options) = (Box::new(UncountedIo(world.boot(id))), options(id));
+            let (io, options) = (Box::new(UncountedIo(world.boot(id))), node_options(id));
             let transport = Box::new(NetTransport::new(net_options(&options)));
             let process: &mut SimProcess = cluster.nodes.running.entry(id).or_default();
             process
                 .open_shard(io, options, transport, InboxReceiver::detached(), case.state_machines())
                 .expect("the node opens in an empty directory");
         }
-        // With slow disks, a thousand elections share a few WAL batches, which saves most of the setup time under
-        // valgrind.
-        (1..=case.nodes).for_each(|id| world.slow_disk(id, if length == RunLength::Short { 25 } else { 1 }));
-        let mut client = RemoteLoad::open(case, client, addresses.clone(), &mut cluster);
+        // Slow the disks down during the setup. The elections of a thousand partitions then share a few WAL batches,
+        // which saves most of the setup time under valgrind. A factor of 1 is the normal speed.
+        let slowdown_factor = if length == RunLength::Short { 25 } else { 1 };
+        (1..=case.nodes).for_each(|id| world.slow_disk(id, slowdown_factor));
+        let mut client = RemoteLoad::open(case, client_io, addresses.clone(), &mut cluster);
         (1..=case.nodes).for_each(|id| world.slow_disk(id, 1));
-        let mut ids = (1..=case.nodes).cycle();
+        let mut idle_tick_nodes = (1..=case.nodes).cycle();
         Box::new(move |records| match records {
-            0 => cluster.tick(ids.next().expect("a case has nodes")),
+            0 => cluster.tick(idle_tick_nodes.next().expect("a case has nodes")),
             _ => client.round(records, &mut cluster),
         })
     };
@@ -78,7 +86,7 @@ pub(crate) fn run(case: CostCase, length: RunLength) {
     meter::start();
     (0..measured_rounds).for_each(|_| round(case.writers));
     println!("{} {}", meter::counted_allocations(), meter::disk_bytes());
-    // Dropping the world would only cost time.
+    // The process is about to exit, so dropping the nodes, which `round` owns, would only cost time.
     std::mem::forget(round);
 }
 
@@ -99,6 +107,7 @@ impl CountedNodes {
             .expect("the node runs without faults");
     }
 
+    /// Runs the next tick of a node or of the client. Returns `false` if the simulated time reached `limit_ns` instead.
     fn step(&mut self, limit_ns: u64, client: &mut BareClient) -> bool {
         self.nodes.step(limit_ns, &mut |_| client.tick(Wait::No)).expect("the nodes run without faults")
     }
@@ -108,7 +117,10 @@ impl RemoteNodes for CountedNodes {
     fn complete_requests(&mut self, client: &mut BareClient) {
         self.world.wake(CLIENT);
         while client.core.in_flight() > 0 {
-            assert!(self.step(u64::MAX, client), "the nodes have timers");
+            assert!(
+                self.step(u64::MAX, client),
+                "the simulation always has a next event, because the nodes have timers"
+            );
         }
     }
 
@@ -120,6 +132,7 @@ impl RemoteNodes for CountedNodes {
 
 /// Returns fixed latencies and a uniform network, so that the seed has little influence on which events share a tick.
 pub(crate) fn fixed_latencies() -> WorldConfig {
+    // Each latency is a (minimum, maximum) range.
     WorldConfig {
         read_ns: (80_000, 80_000),
         write_ns: (30_000, 30_000),

@@ -1,10 +1,12 @@
-//! A state machine with almost no work of its own.
+//! A replicated state machine with almost no work of its own, so that the benchmark counts only Tidelog's cost of
+//! calling it.
 
 use std::io::{self, Cursor, Read};
 use tidelog::StateMachine;
 use tidelog::state_machine::{Applied, Entry, Result, Results, Snapshot};
 
-/// Returns the number of records so far as the result of each entry.
+/// Counts the applied records, and returns the count so far as the result of each entry. An entry can hold several
+/// records.
 pub(crate) struct RecordCounter(pub(crate) u64);
 
 impl StateMachine for RecordCounter {

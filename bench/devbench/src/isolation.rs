@@ -1,8 +1,8 @@
 //! Tenant isolation: the latency of a well-behaved client while a hostile client floods the cluster with requests.
 //!
 //! Two identical clusters run on this host, each with a well-behaved client, and only one is flooded. For the other
-//! cluster, the flood and the flooded nodes are unrelated processes that load the host just as much. The ratio of the
-//! two latencies therefore excludes contention on the host itself.
+//! (*unrelated*) cluster, the flood and the flooded nodes are just processes that load the host, as much as they do for
+//! the flooded cluster. The ratio of the two latencies therefore excludes contention on the host itself.
 
 mod floods;
 
@@ -32,6 +32,8 @@ The run starts two clusters of three nodes with TLS and without quotas. A client
 another client floods one of them. The ratio of the two p99 shows what the flood costs beyond the load on the host.";
 
 const NODES: u64 = 3;
+/// The name of the well-behaved client and of its log.
+const WELL_BEHAVED_NAME: &str = "modest";
 const APPEND_INTERVAL: Duration = Duration::from_millis(2);
 const WARM_UP: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,11 +65,14 @@ pub(crate) struct Args {
 #[derive(serde::Serialize)]
 struct FloodResult {
     flood: String,
+    /// The rate at which the hostile client got responses.
     answered_per_second: f64,
+    /// The well-behaved client's p99 latency in the flooded cluster.
     p99_us: f64,
     unrelated_p99_us: f64,
     ratio: f64,
-    /// The elections in the consistent core and in the well-behaved client's log, over all rounds.
+    /// The number of elections over all rounds, in the well-behaved client's log and in the consistent core (the Raft
+    /// group that stores the cluster's metadata).
     elections: u64,
 }
 
@@ -99,7 +104,7 @@ fn adjust_node_command(command: &mut Command) {
 impl TenantCluster {
     fn start(program: &Path, dir: &Path) -> Result<TenantCluster, BoxError> {
         let addresses = Vec::from_iter((0..NODES).map(|_| free_address()));
-        let log_options = ClusterSpec {
+        let spec = ClusterSpec {
             program: program.into(),
             customize_command: adjust_node_command,
             name: "isolation".into(),
@@ -111,7 +116,7 @@ impl TenantCluster {
                 "partitions = 1\nreplication = {NODES}\n[replication]\nbalance_after = \"0s\"\n"
             ),
         };
-        let mut nodes = LocalCluster::prepare(dir, log_options)?;
+        let mut nodes = LocalCluster::prepare(dir, spec)?;
         let (authority, now) = (Authority::create(&dir.join("pki"), "tidelog")?, clock::wall());
         let issue =
             |principal| authority.issue(&principal, &[], now.saturating_sub(VALIDITY)..now + VALIDITY);
@@ -127,57 +132,73 @@ impl TenantCluster {
             Ok::<_, BoxError>((Client::connect(options.clone())?, options))
         };
         let (admin, _) = connect("admin")?;
+        // No node has run yet, so this starts all of them.
         nodes.start_stopped()?;
+        // Creates a client with a log of the same name. It has permissions on everything with that name as a prefix,
+        // and may observe the whole cluster.
         let tenant = |name: &str| {
             use PermissionKind::*;
             let grants = [ReadLogs, AppendLogs, OwnLogs, ReadKeys, WriteKeys, WriteResources]
-                .map(|it| Grant::prefix(it, name));
+                .map(|permission| Grant::prefix(permission, name));
             let grants = AccountChange::Grant([&grants[..], &[Grant::prefix(Observe, "")]].concat());
             admin.consistent_core().change_account(name, grants).wait()?;
-            // Each node leads one partition, so the creation completes only when all nodes have the grants.
+            // Each node leads one partition of the log, so its creation completes only when all nodes have also learned
+            // the grants.
             let log_options = LogOptions::until_trimmed().retention_bytes(32 << 20).partitions(NODES as u32);
             admin.cluster().create_log(name, log_options).wait()?;
             let (client, options) = connect(name)?;
             let log = client.cluster().open_log(name).wait()?;
             Ok::<_, BoxError>(Tenant { options, client, log })
         };
-        Ok(TenantCluster { well_behaved: tenant("modest")?, hostile: tenant(floods::NAME)?, admin, nodes })
+        Ok(TenantCluster {
+            well_behaved: tenant(WELL_BEHAVED_NAME)?,
+            hostile: tenant(floods::NAME)?,
+            admin,
+            nodes,
+        })
     }
 
     /// Appends at a fixed rate for `duration`, and returns the p99 latency in microseconds. Latency is measured from
     /// each append's scheduled time, which avoids coordinated omission.
-    fn p99(&self, duration: Duration) -> Result<f64, BoxError> {
+    fn measure_p99_us(&self, duration: Duration) -> Result<f64, BoxError> {
         let Tenant { client, log, .. } = &self.well_behaved;
         let (mut queue, mut completions, mut latencies) =
             (client.request_queue(1 << 14), Vec::new(), Latencies::new(duration));
-        let (start, mut sent) = (clock::now(), 0);
+        let (start, mut sent_appends) = (clock::now(), 0);
         let (scheduled_at, measure_from) =
             (|n: u64| start.after(APPEND_INTERVAL * n as u32), start.after(WARM_UP));
         latencies.begin(measure_from, clock::wall());
         loop {
-            let next = Some(scheduled_at(sent)).filter(|at| *at < measure_from.after(duration));
-            if next.is_some_and(|at| at <= clock::now()) {
-                queue.append(&log.partition((sent % NODES) as u32), sent, vec![7; 1024])?;
-                sent += 1;
+            let next_send_at =
+                Some(scheduled_at(sent_appends)).filter(|time| *time < measure_from.after(duration));
+            if next_send_at.is_some_and(|time| time <= clock::now()) {
+                // The number of the append is its tag, from which its scheduled time is recomputed on completion.
+                queue.append(&log.partition((sent_appends % NODES) as u32), sent_appends, vec![7; 1024])?;
+                sent_appends += 1;
                 continue;
             }
-            match (queue.in_flight(), next.map(|at| at.since(clock::now()))) {
+            match (queue.in_flight(), next_send_at.map(|time| time.since(clock::now()))) {
                 (0, None) => return Ok(latencies.summary().p99),
                 (0, Some(remaining)) => std::thread::park_timeout(remaining),
                 (_, remaining) => queue.wait(remaining, &mut completions),
             }
             for append in completions.drain(..).filter(|append| scheduled_at(append.tag) >= measure_from) {
-                append.outcome.map_err(|error| format!("the modest client was not served: {error}"))?;
+                append
+                    .outcome
+                    .map_err(|error| format!("an append of the well-behaved client failed: {error}"))?;
                 latencies.record(clock::now(), clock::now().nanos_since(scheduled_at(append.tag)), 1);
             }
         }
     }
 
-    /// Returns the sum of the generations of the core and of the well-behaved client's log. Each election increases it.
+    /// Returns the sum of the generations (Raft terms) of the consistent core and of the partitions of the well-behaved
+    /// client's log. Each election increases it.
     fn generation_sum(&self) -> Result<u64, BoxError> {
         let status = self.admin.status(Target::Node(NodeId(1))).wait()?;
-        let partitions =
-            status.partitions.iter().filter(|it| it.partition == PartitionId::CORE || it.log == "modest");
+        let partitions = status
+            .partitions
+            .iter()
+            .filter(|it| it.partition == PartitionId::CORE || it.log == WELL_BEHAVED_NAME);
         Ok(partitions.map(|it| it.generation.get()).sum())
     }
 
@@ -188,11 +209,11 @@ impl TenantCluster {
             (Duration::from_secs(args.seconds), AtomicBool::new(false), self.generation_sum()?);
         let started_at = clock::now();
         let (rounds, responses_per_second) = std::thread::scope(|scope| {
-            let flooding = scope.spawn(|| flood.run(&self.hostile, &stop));
+            let flood_thread = scope.spawn(|| flood.run(&self.hostile, &stop));
             let round = |_| {
                 let [flooded_p99, unrelated_p99] = [self, unrelated]
-                    .map(|it| scope.spawn(move || it.p99(duration)))
-                    .map(|it| it.join().expect("the measuring thread does not panic"));
+                    .map(|cluster| scope.spawn(move || cluster.measure_p99_us(duration)))
+                    .map(|thread| thread.join().expect("the measuring thread does not panic"));
                 Ok((flooded_p99?, unrelated_p99?))
             };
             let rounds: Result<Vec<_>, BoxError> = (0..args.rounds).map(round).collect();
@@ -200,14 +221,22 @@ impl TenantCluster {
             let seconds = clock::now().since(started_at).as_secs_f64();
             (
                 rounds,
-                flooding.join().expect("the flood thread does not panic").map(|count| count as f64 / seconds),
+                flood_thread
+                    .join()
+                    .expect("the flood thread does not panic")
+                    .map(|count| count as f64 / seconds),
             )
         });
         let mut rounds = rounds?;
-        rounds.sort_by(|a, b| (a.0 / a.1).total_cmp(&(b.0 / b.1)));
+        let ratio = |&(flooded_p99, unrelated_p99): &(f64, f64)| flooded_p99 / unrelated_p99;
+        rounds.sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
         let (p99_us, unrelated_p99_us) = rounds[rounds.len() / 2];
         Ok(FloodResult {
-            flood: flood.to_possible_value().expect("no flood is hidden").get_name().into(),
+            flood: flood
+                .to_possible_value()
+                .expect("every flood has a name on the command line")
+                .get_name()
+                .into(),
             answered_per_second: responses_per_second?,
             p99_us,
             unrelated_p99_us,
@@ -231,18 +260,20 @@ fn measure_all(dir: &Path, args: &Args) -> Result<Vec<FloodResult>, BoxError> {
         Ok(result)
     };
     let results = floods.iter().zip(1..).map(measure).collect();
+    // If a flooded node has exited, report that instead of the results.
     flooded.nodes.take_exited().map_or(results, |(_, error)| Err(error.into()))
 }
 
 pub(crate) fn run(args: &Args) -> Result<(), BoxError> {
     crate::clean_up_on_interrupt(&args.dir)?;
-    let work_dir = WorkDir::new(&std::path::absolute(&args.dir)?, 0)?;
+    let free_bytes_needed = 0;
+    let work_dir = WorkDir::new(&std::path::absolute(&args.dir)?, free_bytes_needed)?;
     let results = measure_all(work_dir.path(), args)?;
-    let row = |it: &FloodResult| {
-        let [flooded, unrelated, ratio] =
-            [it.p99_us / 1e3, it.unrelated_p99_us / 1e3, it.ratio].map(|it| format!("{it:.2}"));
-        let responses = format!("{:.0}", it.answered_per_second);
-        [it.flood.clone(), responses, flooded, unrelated, ratio, it.elections.to_string()]
+    let row = |result: &FloodResult| {
+        let [flooded, unrelated, ratio] = [result.p99_us / 1e3, result.unrelated_p99_us / 1e3, result.ratio]
+            .map(|number| format!("{number:.2}"));
+        let responses = format!("{:.0}", result.answered_per_second);
+        [result.flood.clone(), responses, flooded, unrelated, ratio, result.elections.to_string()]
     };
     let header = ["FLOOD", "ANSWERS/S", "P99 MS", "UNRELATED MS", "RATIO", "ELECTIONS"];
     Ok(args.output.print(&results, header, row)?)

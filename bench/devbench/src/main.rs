@@ -34,13 +34,16 @@ fn main() -> ExitCode {
     };
     let Err(error) = result else { return ExitCode::SUCCESS };
     eprintln!("error: {error}");
+    // Invalid options exit with code 2, like clap's own usage errors.
     ExitCode::from(if matches!(error.downcast_ref(), Some(BenchError::Options(_))) { 2 } else { 1 })
 }
 
 /// On SIGINT, SIGTERM or SIGHUP, kills the nodes, removes the [`WorkDir`] below `dir` and exits with code 1.
 fn clean_up_on_interrupt(dir: &Path) -> Result<(), BoxError> {
-    // The first attempt can fail because a killed node completes one more file operation.
-    const REMOVE: &str = r#"trap '' INT; rm -rf -- "$1" 2>/dev/null || { sleep 1; rm -rf -- "$1"; }; exit 1"#;
+    // A shell script that removes its argument. It tries twice, because a killed node may still complete one more file
+    // operation, which makes the first attempt fail.
+    const REMOVE_SCRIPT: &str =
+        r#"trap '' INT; rm -rf -- "$1" 2>/dev/null || { sleep 1; rm -rf -- "$1"; }; exit 1"#;
     let work_dir = WorkDir::path_below(dir);
     Ok(tidelog_io::signals::on_termination(move |_| {
         // While this lock is held, the main thread cannot report the killed nodes as an error.
@@ -48,7 +51,7 @@ fn clean_up_on_interrupt(dir: &Path) -> Result<(), BoxError> {
         let _ = writeln!(stderr, "error: interrupted before the end");
         tidelog_launcher::kill_all();
         // Replacing the process ends the benchmark's threads, which would otherwise create files during the removal.
-        let error = Command::new("/bin/sh").args(["-c", REMOVE, "sh"]).arg(&work_dir).exec();
+        let error = Command::new("/bin/sh").args(["-c", REMOVE_SCRIPT, "sh"]).arg(&work_dir).exec();
         let _ = writeln!(stderr, "error: cannot remove {}: {error}", work_dir.display());
         std::process::exit(1);
     })?)

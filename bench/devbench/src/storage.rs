@@ -1,10 +1,15 @@
 //! Counts the cost of retaining data: read and write amplification, and the index memory and startup reads of a large
 //! WAL.
 //!
-//! Each [`Workload`] runs against its own WAL on a real disk, without a node around it. Nothing is timed. `scale`
-//! divides the segment size, the batch size and the budget (`wal.budget`: the bytes of segments with interleaved
-//! partitions that the WAL keeps before it rewrites them into sorted segments), so that a small WAL has as many files
-//! and index entries as a large one. The page size does not scale, so read amplification is counted only at scale 1.
+//! Each [`Workload`] runs against its own WAL on a real disk, without a node around it. Nothing is timed.
+//!
+//! The WAL first writes the entries of all partitions interleaved into its segments. Once those exceed the *budget*
+//! (`wal.budget`), a background *segment rewrite* copies the retained entries into *sorted segments*, where each
+//! partition's entries are contiguous. The WAL also writes a *summary* (an on-disk index) for its segments, and
+//! *checkpoints* of its in-memory state, from which recovery starts.
+//!
+//! `scale` divides the segment size, the batch size and the budget, so that a small WAL has as many files and index
+//! entries as a large WAL. The page size does not scale, so read amplification is counted only at scale 1.
 
 mod driver;
 
@@ -73,7 +78,7 @@ enum Workload {
     Retained,
     /// Like `Retained`, but records are trimmed once another quarter of the budget has been written.
     Trimmed,
-    /// 32 partitions retain entries of 16 KiB.
+    /// 32 partitions retain large entries of 16 KiB, as if their clients batched records.
     Batches,
     /// A single writer waits until each record is durable, and all records are retained. It writes three times the
     /// budget at [`SCALE_MAX`].
@@ -124,28 +129,33 @@ struct Measurement {
 #[derive(Clone, Copy)]
 struct Sample {
     stats: Stats,
-    /// The number of entries appended so far, and their bytes including headers.
+    /// The number of entries appended so far.
     entries: u64,
-    bytes: u64,
+    /// The bytes of those entries, including their headers.
+    entry_bytes: u64,
 }
 
 impl Sample {
     fn capture(driver: &Driver) -> Sample {
-        Sample { stats: driver.wal.stats(), entries: driver.entries, bytes: driver.bytes }
+        Sample {
+            stats: driver.wal.stats(),
+            entries: driver.appended_entries,
+            entry_bytes: driver.appended_bytes,
+        }
     }
 
-    /// The increase of a counter since `before`.
-    fn since(&self, before: &Sample, counter: impl Fn(&Stats) -> u64) -> f64 {
-        (counter(&self.stats) - counter(&before.stats)) as f64
+    /// The increase of a counter since `earlier`.
+    fn since(&self, earlier: &Sample, counter: impl Fn(&Stats) -> u64) -> f64 {
+        (counter(&self.stats) - counter(&earlier.stats)) as f64
     }
 
-    /// Background write amplification since `before`: the bytes of sorted segments, summaries and checkpoints written
+    /// Background write amplification since `earlier`: the bytes of sorted segments, summaries and checkpoints written
     /// per byte of entries.
-    fn background_write_amplification(&self, before: &Sample) -> f64 {
+    fn background_write_amplification(&self, earlier: &Sample) -> f64 {
         let written = |stats: &Stats| {
             stats.rewrite_written_bytes + stats.summary_bytes + stats.checkpoint_written_bytes
         };
-        self.since(before, written) / (self.bytes - before.bytes) as f64
+        self.since(earlier, written) / (self.entry_bytes - earlier.entry_bytes) as f64
     }
 }
 
@@ -158,7 +168,8 @@ impl StorageRun {
             checkpoint_every: defaults.checkpoint_every / scale,
             interleaved_budget: defaults.interleaved_budget / scale,
             cache_bytes_max: defaults.cache_bytes_max / scale as usize,
-            // Zero-filling the new segments of a growing WAL is not a cost of retaining data.
+            // Always allocate new segments instead of filling them with zeros, because zero-filling the segments of a
+            // growing WAL is not a cost of retaining data.
             allocate_from: 0,
             ..defaults
         }
@@ -169,10 +180,11 @@ impl StorageRun {
         if !self.scale.is_power_of_two() || self.scale > SCALE_MAX || self.partitions == 0 || self.budgets < 3
         {
             let message = format!(
-                "the scale is a power of two up to {SCALE_MAX}, with a partition and three budgets at least"
+                "the scale must be a power of two up to {SCALE_MAX}, with at least one partition and three budgets"
             );
             return Err(BenchError::Options(message));
         }
+        // Some workloads have a fixed size. At scale 4, segments are 16 MiB.
         let (scale, budgets) = match workload {
             Workload::SingleWriterRetained | Workload::SingleWriterTrimmed => (SCALE_MAX, 3),
             Workload::Quiet => (4, 3),
@@ -186,6 +198,7 @@ impl StorageRun {
         (name, workload): (&str, Workload),
     ) -> Result<Vec<Measurement>, BenchError> {
         let budget = Self::options(PathBuf::new(), self.scale).interleaved_budget;
+        // The free space that the workload needs, in multiples of the budget.
         let budgets_on_disk = match workload {
             Workload::Retained | Workload::Batches | Workload::SingleWriterRetained => {
                 self.budgets.saturating_add(2)
@@ -195,28 +208,23 @@ impl StorageRun {
         let work_dir = WorkDir::new(&self.dir, budgets_on_disk.saturating_mul(budget))?;
         let mut driver = Driver::open(Self::options(work_dir.path().join("wal"), self.scale))?;
         eprintln!("{name}");
+        // Each figure is a name, the measured value and the design target.
         let figures = match workload {
             Workload::Retained => self.measure_retained(&mut driver)?,
             Workload::Trimmed => {
-                let (before, after) =
-                    self.fill(&mut driver, (self.partitions, self.payload_bytes()), true)?;
-                vec![(
-                    "trimmed_background_writes_per_byte",
-                    after.background_write_amplification(&before),
-                    0.2,
-                )]
+                let (start, end) =
+                    self.fill(&mut driver, self.partitions, self.payload_bytes(), Retention::Trim)?;
+                vec![("trimmed_background_writes_per_byte", end.background_write_amplification(&start), 0.2)]
             }
             Workload::Batches => {
-                let (before, after) = self.fill(&mut driver, (32, 16 << 10), false)?;
-                vec![(
-                    "batches_background_writes_per_byte",
-                    after.background_write_amplification(&before),
-                    0.1,
-                )]
+                let (partitions, payload_bytes) = (32, 16 << 10);
+                let (start, end) = self.fill(&mut driver, partitions, payload_bytes, Retention::RetainAll)?;
+                vec![("batches_background_writes_per_byte", end.background_write_amplification(&start), 0.1)]
             }
-            Workload::SingleWriterRetained | Workload::SingleWriterTrimmed => {
-                self.measure_single_writer(&mut driver, workload == Workload::SingleWriterTrimmed)?
+            Workload::SingleWriterRetained => {
+                self.measure_single_writer(&mut driver, Retention::RetainAll)?
             }
+            Workload::SingleWriterTrimmed => self.measure_single_writer(&mut driver, Retention::Trim)?,
             Workload::Quiet => measure_quiet(&mut driver)?,
         };
         driver.close();
@@ -235,20 +243,26 @@ impl StorageRun {
     fn fill(
         &self,
         driver: &mut Driver,
-        (partitions, payload_bytes): (u64, usize),
-        trims: bool,
+        partitions: u64,
+        payload_bytes: usize,
+        retention: Retention,
     ) -> Result<(Sample, Sample), BenchError> {
-        let (budget, mut before) = (driver.budget(), None);
+        let (budget, mut start) = (driver.budget(), None);
+        // Each trim point is the bytes that the WAL had written, and the last index of the partitions at that time.
         let mut trim_points = std::collections::VecDeque::new();
         let (mut rewrites, mut reported_budgets) = (0, 0);
-        for round in 1.. {
+        for last_index in 1.. {
             (0..partitions).try_for_each(|partition| driver.append(partition, payload_bytes))?;
             if partitions == 1 {
                 driver.sync()?;
             }
             let stats = driver.wal.stats();
-            if trims && trim_points.back().is_none_or(|(bytes, _)| stats.bytes >= bytes + budget / 16) {
-                trim_points.push_back((stats.bytes, round));
+            // After every sixteenth of the budget, note the current index. Once a further quarter of the budget has
+            // been written, trim up to that index.
+            if retention == Retention::Trim
+                && trim_points.back().is_none_or(|(bytes, _)| stats.bytes >= bytes + budget / 16)
+            {
+                trim_points.push_back((stats.bytes, last_index));
                 if let Some((_, first_retained)) =
                     trim_points.pop_front_if(|(bytes, _)| stats.bytes >= *bytes + budget / 4)
                 {
@@ -263,46 +277,51 @@ impl StorageRun {
                     stats.rewrites
                 );
             }
+            // Either a rewrite has just finished, or the interleaved segments are far too few for a rewrite to start.
             let is_between_rewrites = std::mem::replace(&mut rewrites, stats.rewrites) != stats.rewrites
                 || stats.unsorted_bytes < budget / 2;
-            match before {
+            match start {
                 None if is_between_rewrites && stats.bytes >= self.budgets * budget / 3 => {
-                    before = Some(Sample::capture(driver))
+                    start = Some(Sample::capture(driver))
                 }
                 Some(_) if is_between_rewrites && stats.bytes >= self.budgets * budget => break,
                 _ => {}
             }
         }
         driver.sync()?;
-        let after = Sample::capture(driver);
-        Ok((before.unwrap_or(after), after))
+        let end = Sample::capture(driver);
+        Ok((start.unwrap_or(end), end))
     }
 
+    /// Measures the workload `Retained`: write amplification, and then either read amplification (at scale 1), or index
+    /// memory, checkpoint size and startup reads, extrapolated to 1 TiB.
     fn measure_retained(&self, driver: &mut Driver) -> Result<Vec<Figure>, BenchError> {
-        let (before, after) = self.fill(driver, (self.partitions, self.payload_bytes()), false)?;
+        let (start, end) = self.fill(driver, self.partitions, self.payload_bytes(), Retention::RetainAll)?;
         let mut figures =
-            vec![("kept_background_writes_per_byte", after.background_write_amplification(&before), 1.2)];
+            vec![("kept_background_writes_per_byte", end.background_write_amplification(&start), 1.2)];
         driver.run_until_idle()?;
         let (stats, index_bytes) = (driver.wal.stats(), driver.wal.index_bytes());
         if self.scale == 1 {
-            let (partition, last) = (self.partitions / 2, after.entries / self.partitions);
-            let unsorted_entries = last * stats.unsorted_bytes / stats.bytes;
+            // One partition's old entries are in sorted segments, and its newest ("young") entries are still
+            // interleaved. The boundary is only estimated, so read three quarters of each part, from the far end.
+            let (partition, last_index) = (self.partitions / 2, end.entries / self.partitions);
+            let unsorted_entries = last_index * stats.unsorted_bytes / stats.bytes;
             figures.push((
                 "sorted_reads_per_byte",
-                driver.read_amplification(partition, 1, (last - unsorted_entries) * 3 / 4)?,
+                driver.read_amplification(partition, 1, (last_index - unsorted_entries) * 3 / 4)?,
                 1.4,
             ));
             figures.push((
                 "young_reads_per_byte",
-                driver.read_amplification(partition, last - unsorted_entries * 3 / 4, last)?,
+                driver.read_amplification(partition, last_index - unsorted_entries * 3 / 4, last_index)?,
                 6.0,
             ));
             return Ok(figures);
         }
         let startup_read_bytes = driver.reopen()?;
-        // A checkpoint encodes the spans and the replica states in its first tick. They do not grow with the data, so
-        // they are not extrapolated.
-        let factor_to_tib = TIB / (after.bytes * self.scale) as f64;
+        // In its first event-loop tick, a checkpoint encodes the replica states and the spans (index entries for the
+        // newest records). They do not grow with the retained data, so they are not extrapolated.
+        let factor_to_tib = TIB / (end.entry_bytes * self.scale) as f64;
         let first_tick_bytes = stats.checkpoint_first_tick_bytes as f64;
         figures.extend([
             ("index_per_tib_mib", index_bytes as f64 * factor_to_tib / MIB, 48.0),
@@ -317,24 +336,47 @@ impl StorageRun {
         Ok(figures)
     }
 
-    fn measure_single_writer(&self, driver: &mut Driver, trims: bool) -> Result<Vec<Figure>, BenchError> {
-        let (before, after) = self.fill(driver, (1, 1024), trims)?;
+    fn measure_single_writer(
+        &self,
+        driver: &mut Driver,
+        retention: Retention,
+    ) -> Result<Vec<Figure>, BenchError> {
+        let (partitions, payload_bytes) = (1, 1024);
+        let (start, end) = self.fill(driver, partitions, payload_bytes, retention)?;
         let kib_per_entry = |counter: fn(&Stats) -> u64| {
-            after.since(&before, counter) / (after.entries - before.entries) as f64 / KIB
+            end.since(&start, counter) / (end.entries - start.entries) as f64 / KIB
         };
-        let written = kib_per_entry(|stats| stats.bytes + stats.rewrite_written_bytes + stats.summary_bytes);
-        let read = kib_per_entry(|stats| stats.disk_read_bytes + stats.checkpoint_written_bytes);
-        Ok(match trims {
-            true => vec![("lone_trimmed_writes_kib", written, 8.6), ("lone_trimmed_reads_kib", read, 0.5)],
-            false => vec![("lone_kept_writes_kib", written, 9.7), ("lone_kept_reads_kib", read, 8.5)],
+        let written_kib =
+            kib_per_entry(|stats| stats.bytes + stats.rewrite_written_bytes + stats.summary_bytes);
+        // Each checkpoint is read back once to verify it, so its bytes count as reads.
+        let read_kib = kib_per_entry(|stats| stats.disk_read_bytes + stats.checkpoint_written_bytes);
+        Ok(match retention {
+            Retention::Trim => {
+                vec![("lone_trimmed_writes_kib", written_kib, 8.6), ("lone_trimmed_reads_kib", read_kib, 0.5)]
+            }
+            Retention::RetainAll => {
+                vec![("lone_kept_writes_kib", written_kib, 9.7), ("lone_kept_reads_kib", read_kib, 8.5)]
+            }
         })
     }
+}
+
+/// What a workload does with its old records.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Retention {
+    RetainAll,
+    /// Records are trimmed once another quarter of the budget has been written.
+    Trim,
 }
 
 /// The name, the value and the design target of a measurement.
 type Figure = (&'static str, f64, f64);
 
+/// Measures the workload `Quiet`: the bytes that the WAL reads to preserve the few records of the low-traffic
+/// partitions while it reclaims the space of the busy partition.
 fn measure_quiet(driver: &mut Driver) -> Result<Vec<Figure>, BenchError> {
+    // Partitions 0 to 99 are the low-traffic partitions. In each round they append 64 bytes, and the busy partition
+    // appends 80 kB. Every 100 rounds, all records of the busy partition are trimmed.
     const BUSY_PARTITION: u64 = 100;
     for round in 1..=1500 {
         (0..BUSY_PARTITION).try_for_each(|partition| driver.append(partition, 64))?;

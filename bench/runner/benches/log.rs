@@ -1,4 +1,5 @@
-//! Measures the cost of a WAL entry: adding it to the open batch, and writing a full batch to disk.
+//! Measures the cost of a WAL entry: adding it to the open batch (the entries that the next write will carry), and
+//! writing a full batch to disk.
 //!
 //! Run it with `cargo bench -p tidelog-runner --bench log`. The WAL is created in `TMPDIR`, which should be on a real
 //! disk.
@@ -18,6 +19,7 @@ use tidelog_types::{
 use tidelog_wal::{LostEntries, Options, Replay, Wal, WalEvent};
 
 const PARTITION: PartitionId = PartitionId(0);
+/// The generation (Raft term) of all entries.
 const GENERATION: Generation = Generation(1);
 
 /// A fresh WAL has nothing to replay.
@@ -38,8 +40,10 @@ impl Replay for NoReplay {
 struct WalFixture {
     io: Box<dyn Io>,
     wal: Wal,
-    index: u64,
-    ticket: u64,
+    /// The index of the last appended entry.
+    last_index: u64,
+    /// The most recent ticket. A ticket is the sequence number of a write, by which the WAL reports it as durable.
+    last_ticket: u64,
     completions: Vec<tidelog_io::Completion>,
     events: Vec<WalEvent>,
     _dir: tempfile::TempDir,
@@ -51,38 +55,39 @@ impl WalFixture {
         let options = IoOptions::default();
         let mut io = open_back_end(BackEnd::Uring, &options)
             .or_else(|_| open_back_end(BackEnd::Blocking, &options))
-            .expect("a back-end");
+            .expect("an I/O backend opens");
         let options = Options::new(dir.path().join("wal"), NodeId(1), ShardId(0), Incarnation(1));
         let (mut wal, _, _) = Wal::open(&mut *io, options, &mut NoReplay).expect("a fresh WAL opens");
+        // Before its first entry, a partition needs a hard state (generation and vote).
         wal.append_hard_state(Ticket(1), PARTITION, GENERATION, Some(NodeId(1)))
             .expect("an empty batch has room");
-        let mut log = WalFixture {
+        let mut fixture = WalFixture {
             io,
             wal,
-            index: 0,
-            ticket: 1,
+            last_index: 0,
+            last_ticket: 1,
             completions: Vec::new(),
             events: Vec::new(),
             _dir: dir,
         };
-        log.flush_and_wait();
-        log
+        fixture.flush_and_wait();
+        fixture
     }
 
     fn append(&mut self, payload: &Bytes, payload_crc: u32) {
-        self.index += 1;
-        self.ticket += 1;
+        self.last_index += 1;
+        self.last_ticket += 1;
         let header = RecordHeader {
-            index: Index(self.index),
-            offset: Offset(self.index - 1),
+            index: Index(self.last_index),
+            offset: Offset(self.last_index - 1),
             generation: GENERATION,
-            prev_generation: if self.index == 1 { Generation::ZERO } else { GENERATION },
+            prev_generation: if self.last_index == 1 { Generation::ZERO } else { GENERATION },
             payload_len: payload.len() as u32,
             payload_crc,
             ..RecordHeader::new(RecordKind::Data, PARTITION)
         };
         self.wal
-            .append_entry(Ticket(self.ticket), &header, payload)
+            .append_entry(Ticket(self.last_ticket), &header, payload)
             .expect("a flushed WAL has room for a batch");
     }
 
@@ -90,8 +95,8 @@ impl WalFixture {
     fn flush_and_wait(&mut self) {
         self.wal.flush(&mut *self.io);
         loop {
-            let durable = |event: &WalEvent| matches!(event, WalEvent::Durable { ticket, .. } if ticket.0 == self.ticket);
-            if self.events.drain(..).any(|e| durable(&e)) {
+            let is_last_write_durable = |event: &WalEvent| matches!(event, WalEvent::Durable { ticket, .. } if ticket.0 == self.last_ticket);
+            if self.events.drain(..).any(|event| is_last_write_durable(&event)) {
                 return;
             }
             self.io.poll(Wait::Forever, &mut self.completions);
@@ -105,36 +110,40 @@ impl WalFixture {
 
 fn log(c: &mut Criterion) {
     let mut group = c.benchmark_group("log");
-    for (bytes, batch_records) in [(128usize, 256u64), (1024, 256), (16 << 10, 64)] {
-        let payload = PayloadGenerator::new(bytes)
-            .expect("within the bounds")
+    for (payload_bytes, batch_records) in [(128usize, 256u64), (1024, 256), (16 << 10, 64)] {
+        let payload = PayloadGenerator::new(payload_bytes)
+            .expect("the payload size is valid")
             .generate(Stamp { writer: 1, sequence: 1 });
         let crc = crc32c::crc32c(&payload);
-        let mut log = WalFixture::open();
+        let mut fixture = WalFixture::open();
         group.throughput(Throughput::Elements(1));
-        // Only the appends are timed, which gives the cost of an entry on the shard's thread without any disk I/O.
-        group.bench_function(BenchmarkId::new("append_entry", bytes), |b| {
+        // Only the appends are timed, which gives the CPU cost of an entry on the thread that owns the WAL, without any
+        // disk I/O.
+        group.bench_function(BenchmarkId::new("append_entry", payload_bytes), |b| {
             b.iter_custom(|records| {
                 let mut elapsed = Duration::ZERO;
                 let mut remaining = records;
                 while remaining > 0 {
                     let count = remaining.min(batch_records);
                     let start = clock::now();
-                    (0..count).for_each(|_| log.append(&payload, crc));
+                    (0..count).for_each(|_| fixture.append(&payload, crc));
                     elapsed += clock::now().since(start);
-                    log.flush_and_wait();
+                    fixture.flush_and_wait();
                     remaining -= count;
                 }
                 elapsed
             });
         });
         group.throughput(Throughput::Elements(batch_records));
-        group.bench_function(BenchmarkId::new("durable batch", format!("{batch_records} x {bytes}")), |b| {
-            b.iter(|| {
-                (0..batch_records).for_each(|_| log.append(&payload, crc));
-                log.flush_and_wait();
-            });
-        });
+        group.bench_function(
+            BenchmarkId::new("durable batch", format!("{batch_records} x {payload_bytes}")),
+            |b| {
+                b.iter(|| {
+                    (0..batch_records).for_each(|_| fixture.append(&payload, crc));
+                    fixture.flush_and_wait();
+                });
+            },
+        );
     }
     group.finish();
 }

@@ -14,12 +14,15 @@ use tidelog_types::{Generation, Index, LogId, NodeId, Position};
 const PARTITIONS: u64 = 10_000;
 const NODES: u64 = 64;
 
-/// Returns a cluster in which the replicas are balanced over all nodes except the last one.
-fn core() -> Core {
+/// Returns the state of a cluster in which the replicas are balanced over all nodes except the last node, which has not
+/// joined yet.
+fn balanced_core() -> Core {
     let spec = LogSpec { partitions: PARTITIONS as u32, ..LogSpec::default() };
     let bootstrap = Command::Bootstrap { log: LogId(1), spec, nodes: (1..NODES).map(NodeId).collect() };
     let mut core = Core::default();
     core.apply(Position::new(Index(1), Generation(1)), &bootstrap.encode());
+    // Report that every partition has committed its desired state (its settings), as the nodes would, so that no change
+    // is in progress. A command holds at most `ITEMS_MAX` partitions.
     let desired_states =
         Vec::from_iter(core.map().entries().filter_map(|(id, _)| Some((id, core.map().desired_state(id)?))));
     for (chunk, index) in desired_states.chunks(tidelog_metadata::ITEMS_MAX).zip(2..) {
@@ -32,15 +35,19 @@ fn core() -> Core {
 }
 
 fn bench(c: &mut Criterion) {
-    let core = core();
+    let core = balanced_core();
     let placement_nodes = |nodes: u64| -> BTreeMap<NodeId, PlacementNode> {
         (1..=nodes).map(|node| (NodeId(node), PlacementNode { is_up: true })).collect()
     };
-    let (balanced, joined) = (placement_nodes(NODES - 1), placement_nodes(NODES));
-    assert!(plan(core.map(), &balanced, &[]).is_empty() && !plan(core.map(), &joined, &[]).is_empty());
+    let (current_nodes, with_new_node) = (placement_nodes(NODES - 1), placement_nodes(NODES));
+    // The planner has nothing to do for the current nodes, and moves replicas once the last node is up. The empty list
+    // says that no node is disconnected.
+    assert!(
+        plan(core.map(), &current_nodes, &[]).is_empty() && !plan(core.map(), &with_new_node, &[]).is_empty()
+    );
     let mut group = c.benchmark_group("core");
-    group.bench_function("plan, nothing to do", |b| b.iter(|| plan(core.map(), &balanced, &[])));
-    group.bench_function("plan, a node has joined", |b| b.iter(|| plan(core.map(), &joined, &[])));
+    group.bench_function("plan, nothing to do", |b| b.iter(|| plan(core.map(), &current_nodes, &[])));
+    group.bench_function("plan, a node has joined", |b| b.iter(|| plan(core.map(), &with_new_node, &[])));
     group.bench_function("copy of the map", |b| b.iter(|| core.map().clone()));
     group.bench_function("snapshot", |b| {
         b.iter(|| {

@@ -1,4 +1,5 @@
-//! Measures the cost of a proposal in the consensus state machine, from admission to commit.
+//! Measures the cost of a proposal in the consensus (Raft) state machine, from admission to commit. A `Replica`
+//! performs no I/O, but requests it through `Effects`, so no disk or network is involved.
 //!
 //! `cargo bench -p tidelog-runner --bench propose`
 
@@ -9,7 +10,7 @@ use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use tidelog_consensus::{Config, Configuration, Effects, Proposal, Replica, RestoredState};
 use tidelog_types::{BatchHead, Clock, NodeId, PartitionId, Ticket, WallMs};
 
-/// Returns a replica that is the only voter and the leader of its partition.
+/// Returns a replica that is the only voter and the leader of its partition, with its effects and its clock.
 fn leader() -> (Replica, Effects, Clock) {
     let config = Config {
         node: NodeId(1),
@@ -29,6 +30,8 @@ fn leader() -> (Replica, Effects, Clock) {
     let mut clock = Clock { wall: WallMs(1_700_000_000_000), ..Clock::default() };
     let mut replica = Replica::new(config, RestoredState::new(), clock);
     let mut effects = Effects::default();
+    // Advance the clock from deadline to deadline, until the replica has elected itself and its high-water mark (commit
+    // index) has reached the end of its log.
     while !(replica.is_leader() && replica.watermarks().high_water == replica.log().last().index) {
         clock.now = replica
             .deadline_before(tidelog_types::Monotonic(u64::MAX))
@@ -50,26 +53,28 @@ fn complete_writes(replica: &mut Replica, effects: &mut Effects, clock: Clock) {
     effects.committed = None;
 }
 
+/// Returns the ticket (sequence number) of the last requested log write. Reporting it as durable covers all earlier
+/// writes too.
 fn last_ticket(effects: &Effects) -> Option<Ticket> {
     effects.log_ops.last().map(|op| op.ticket)
 }
 
 fn propose(c: &mut Criterion) {
-    const BATCH: u64 = 256;
+    const PROPOSALS_PER_WRITE: u64 = 256;
     let (mut replica, mut effects, clock) = leader();
     let proposal = Proposal::Append {
         batch: BatchHead::ONE,
         session: None,
         fence: None,
         expected_end: None,
-        record_bytes: 1088,
+        record_bytes: 1088, // a payload of 1 KiB and the record header
         payload_crc: 0,
     };
     let mut group = c.benchmark_group("propose");
-    group.throughput(Throughput::Elements(BATCH));
+    group.throughput(Throughput::Elements(PROPOSALS_PER_WRITE));
     group.bench_function("a batch of 256, then durable", |b| {
         b.iter(|| {
-            for _ in 0..BATCH {
+            for _ in 0..PROPOSALS_PER_WRITE {
                 replica
                     .propose(clock, proposal, &mut effects)
                     .expect("a leader with no uncommitted entries admits proposals");

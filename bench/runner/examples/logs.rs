@@ -1,12 +1,14 @@
-//! Measures named logs on a running cluster, and prints one JSON object for each result:
+//! Measures the creation, use and deletion of logs on a running cluster, and prints one JSON object for each result:
 //!
 //! ```text
 //! cargo run --release -p tidelog-runner --example logs -- ADDRESS,ADDRESS create|churn|writer N
 //! ```
 //! - `create` creates a log and appends one record to it, first N times sequentially and then N times concurrently.
-//! - `churn` creates, writes and deletes N logs, 1,000 at a time, so that the nodes can be observed.
-//! - `writer` sends records of 128 bytes through one `Writer` for N seconds. Unlike `tidelog bench append --writer`, it
-//!   does not await individual acknowledgements and measures no latency.
+//! - `churn` creates, writes and deletes N logs, 1,000 at a time, so that the nodes' resource usage can be observed
+//!   meanwhile.
+//! - `writer` sends records of 128 bytes through one `Writer` (the exclusive, pipelined appender of a partition) for N
+//!   seconds. Unlike `tidelog bench append --writer`, it does not await individual acknowledgements and measures no
+//!   latency.
 
 use serde_json::json;
 use std::pin::Pin;
@@ -19,8 +21,8 @@ use tidelog_runner::clock::now;
 const CONCURRENT_LOGS: u64 = 1000;
 static RECORD: [u8; 128] = [7; 128];
 
-/// Runs all calls concurrently. They must all be polled, because a deletion takes several requests and sends the later
-/// ones only while it is polled.
+/// Runs all calls concurrently, and returns their results. Waiting for the calls one by one would serialise them,
+/// because a deletion takes several requests, and sends the later requests only while it is polled.
 fn wait_all<T>(calls: impl Iterator<Item = Pending<T>>) -> Result<Vec<T>, Error> {
     let mut calls: Vec<_> = calls.map(|call| (call, Poll::Pending)).collect();
     tidelog_io::wait_on_this_thread(None, |cx| {
@@ -29,8 +31,8 @@ fn wait_all<T>(calls: impl Iterator<Item = Pending<T>>) -> Result<Vec<T>, Error>
         }
         if calls.iter().all(|(_, result)| result.is_ready()) { Poll::Ready(()) } else { Poll::Pending }
     });
-    let ready = |(_, result)| if let Poll::Ready(result) = result { Some(result) } else { None };
-    calls.into_iter().filter_map(ready).collect()
+    let ready_result = |(_, result)| if let Poll::Ready(result) = result { Some(result) } else { None };
+    calls.into_iter().filter_map(ready_result).collect()
 }
 
 /// Creates logs, appends to each, and deletes them. Returns the milliseconds until all appends were acknowledged.
@@ -44,22 +46,22 @@ fn create_append_delete(cluster: &Cluster, numbers: std::ops::Range<u64>) -> Res
     Ok(elapsed.as_secs_f64() * 1e3)
 }
 
-fn create(cluster: &Cluster, logs: u64) -> Result<(), Error> {
-    let mut ms = (0..logs)
+fn create(cluster: &Cluster, log_count: u64) -> Result<(), Error> {
+    let mut latencies_ms = (0..log_count)
         .map(|number| create_append_delete(cluster, number..number + 1))
         .collect::<Result<Vec<_>, _>>()?;
-    ms.sort_by(f64::total_cmp);
-    let (p50, p99) = (ms[ms.len() / 2], ms[ms.len() * 99 / 100]);
+    latencies_ms.sort_by(f64::total_cmp);
+    let (p50, p99) = (latencies_ms[latencies_ms.len() / 2], latencies_ms[latencies_ms.len() * 99 / 100]);
     println!(
         "{}",
-        json!({ "logs": logs, "p50_ms": p50, "p99_ms": p99, "at_once_ms": create_append_delete(cluster, 0..logs)? })
+        json!({ "logs": log_count, "p50_ms": p50, "p99_ms": p99, "at_once_ms": create_append_delete(cluster, 0..log_count)? })
     );
     Ok(())
 }
 
-fn churn(cluster: &Cluster, logs: u64) -> Result<(), Error> {
-    for first in (0..logs).step_by(CONCURRENT_LOGS as usize) {
-        let end = logs.min(first + CONCURRENT_LOGS);
+fn churn(cluster: &Cluster, log_count: u64) -> Result<(), Error> {
+    for first in (0..log_count).step_by(CONCURRENT_LOGS as usize) {
+        let end = log_count.min(first + CONCURRENT_LOGS);
         println!(
             "{}",
             json!({ "logs": end, "create_and_append_ms": create_append_delete(cluster, first..end)? })
@@ -71,14 +73,16 @@ fn churn(cluster: &Cluster, logs: u64) -> Result<(), Error> {
 fn writer(cluster: &Cluster, seconds: u64) -> Result<(), Error> {
     let log = cluster.create_log("bench-writer", LogOptions::until_trimmed()).wait()?;
     let mut writer = log.partition(0).acquire_writer().wait()?;
-    let (start, first) = (now(), writer.end());
+    let (start, first_offset) = (now(), writer.end());
     while now().since(start) < Duration::from_secs(seconds) {
+        // Read the clock only once for many records.
         for _ in 0..1024 {
+            // This waits only until the writer has accepted the record, and drops the handle for its acknowledgement.
             drop(writer.send(RECORD.as_slice()).wait()?);
         }
     }
     writer.flush().wait()?;
-    let records = (writer.end().get() - first.get()) as f64;
+    let records = (writer.end().get() - first_offset.get()) as f64;
     println!("{}", json!({ "records_per_s": (records / now().since(start).as_secs_f64()).round() }));
     cluster.delete_log("bench-writer").wait()
 }

@@ -16,7 +16,7 @@ pub enum Spacing {
 
 /// An endless arrival schedule. The times depend only on the start, the rate and the seed, never on the target's
 /// performance. A slow response therefore delays no later arrival, and latencies measured from these times are free of
-/// coordinated omission (requirement B7).
+/// coordinated omission (requirement B7 in `docs/requirements.md`).
 #[derive(Debug)]
 pub struct Arrivals {
     start: Moment,
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
     use core::time::Duration;
 
-    fn count(spacing: Spacing, per_second: f64, seconds: u64) -> usize {
+    fn count_arrivals(spacing: Spacing, per_second: f64, seconds: u64) -> usize {
         let start = Moment::default();
         let mut arrivals = Arrivals::new(start, per_second, spacing, 3);
         let end = start.after(Duration::from_secs(seconds));
@@ -83,14 +83,18 @@ mod tests {
     #[test]
     fn uniform_arrivals_match_rate_exactly() {
         // The last arrival coincides with the end, so rounding decides whether it counts.
-        assert!((299..=300).contains(&count(Spacing::Uniform, 3.0, 100)));
-        assert!((999_999..=1_000_000).contains(&count(Spacing::Uniform, 1e6, 1)));
+        assert!((299..=300).contains(&count_arrivals(Spacing::Uniform, 3.0, 100)));
+        assert!((999_999..=1_000_000).contains(&count_arrivals(Spacing::Uniform, 1e6, 1)));
     }
 
     #[test]
     fn poisson_arrivals_match_rate_with_varying_gaps() {
-        let n = count(Spacing::Poisson, 10_000.0, 100) as f64;
-        assert!((n - 1e6).abs() < 5.0 * 1e3, "{n} is more than five standard deviations off");
+        // The count is Poisson-distributed with a mean of 1e6, so its standard deviation is 1e3.
+        let arrival_count = count_arrivals(Spacing::Poisson, 10_000.0, 100) as f64;
+        assert!(
+            (arrival_count - 1e6).abs() < 5.0 * 1e3,
+            "{arrival_count} is more than five standard deviations off"
+        );
         let mut arrivals = Arrivals::new(Moment::default(), 1e3, Spacing::Poisson, 1);
         let far_future = Moment::default().after(Duration::from_secs(3600));
         let times: Vec<_> = (0..1000).filter_map(|_| arrivals.take_before(far_future)).collect();
@@ -102,14 +106,14 @@ mod tests {
 
     #[test]
     fn slow_target_does_not_shift_arrivals() {
-        let schedule = |limits: &[u64]| {
+        let schedule = |poll_times_ms: &[u64]| {
             let mut arrivals = Arrivals::new(Moment::default(), 500.0, Spacing::Poisson, 9);
-            let mut out = Vec::new();
-            for limit in limits {
+            let mut due_times = Vec::new();
+            for limit in poll_times_ms {
                 let limit = Moment::default().after(Duration::from_millis(*limit));
-                out.extend(core::iter::from_fn(|| arrivals.take_before(limit)));
+                due_times.extend(core::iter::from_fn(|| arrivals.take_before(limit)));
             }
-            out
+            due_times
         };
         assert_eq!(schedule(&[10, 20, 1000]), schedule(&[1000]));
     }

@@ -64,31 +64,41 @@ impl OpenBatch {
 #[derive(Debug)]
 pub(crate) struct Batcher {
     pool: BufferPool,
-    open: OpenBatch,
-    full: std::collections::VecDeque<OpenBatch>,
+    open_batch: OpenBatch,
+    full_batches: std::collections::VecDeque<OpenBatch>,
+    /// The sequence number of the last record added.
     sequence: u64,
 }
 
 impl Batcher {
     pub(crate) fn new(pool: BufferPool) -> Batcher {
-        Batcher { open: OpenBatch::new(&pool), pool, full: std::collections::VecDeque::new(), sequence: 0 }
+        Batcher {
+            open_batch: OpenBatch::new(&pool),
+            pool,
+            full_batches: std::collections::VecDeque::new(),
+            sequence: 0,
+        }
     }
 
     pub(crate) fn push(&mut self, tag: u64, payload: &[u8]) {
         self.sequence += 1;
-        if !self.open.push(tag, self.sequence, payload) {
-            let full = core::mem::replace(&mut self.open, OpenBatch::new(&self.pool));
-            self.full.push_back(full);
-            assert!(self.open.push(tag, self.sequence, payload), "any payload fits into an empty batch");
+        if !self.open_batch.push(tag, self.sequence, payload) {
+            let full_batch = core::mem::replace(&mut self.open_batch, OpenBatch::new(&self.pool));
+            self.full_batches.push_back(full_batch);
+            assert!(
+                self.open_batch.push(tag, self.sequence, payload),
+                "any payload fits into an empty batch"
+            );
         }
     }
 
     /// Seals and returns the next batch to write, or `None` if no record is pending.
     pub(crate) fn take(&mut self) -> Option<SealedBatch> {
-        if let Some(full) = self.full.pop_front() {
-            return Some(full.seal());
+        if let Some(full_batch) = self.full_batches.pop_front() {
+            return Some(full_batch.seal());
         }
-        (!self.open.is_empty()).then(|| core::mem::replace(&mut self.open, OpenBatch::new(&self.pool)).seal())
+        (!self.open_batch.is_empty())
+            .then(|| core::mem::replace(&mut self.open_batch, OpenBatch::new(&self.pool)).seal())
     }
 }
 
@@ -101,9 +111,10 @@ mod tests {
     #[test]
     fn batch_has_ordered_checksummed_records_and_zero_padding() {
         let pool = BufferPool::new(8 << 20);
-        let mut dirty = pool.take(BATCH_BYTES_MAX);
-        dirty.fill(0xEE);
-        drop(dirty);
+        // Return a buffer full of non-zero bytes to the pool, so that the batcher reuses it.
+        let mut dirty_buffer = pool.take(BATCH_BYTES_MAX);
+        dirty_buffer.fill(0xEE);
+        drop(dirty_buffer);
         let mut batcher = Batcher::new(pool);
         assert!(batcher.take().is_none());
         let payloads: Vec<Vec<u8>> = (0..5u8).map(|i| vec![i; 1000 + usize::from(i)]).collect();
@@ -112,20 +123,24 @@ mod tests {
         }
         let sealed = batcher.take().unwrap();
         assert_eq!((sealed.tags, sealed.bytes.len()), (vec![10, 11, 12, 13, 14], 8192));
-        let mut rest = &sealed.bytes[..];
+        let mut unchecked_bytes = &sealed.bytes[..];
         for (sequence, payload) in (1u64..).zip(&payloads) {
-            assert_eq!(rest[..4], (payload.len() as u32).to_le_bytes());
-            assert_eq!(rest[4..8], crc32c::crc32c(payload).to_le_bytes());
-            assert_eq!(rest[8..16], sequence.to_le_bytes());
-            assert_eq!(rest[16..16 + payload.len()], payload[..]);
-            rest = &rest[16 + payload.len()..];
+            assert_eq!(unchecked_bytes[..4], (payload.len() as u32).to_le_bytes());
+            assert_eq!(unchecked_bytes[4..8], crc32c::crc32c(payload).to_le_bytes());
+            assert_eq!(unchecked_bytes[8..16], sequence.to_le_bytes());
+            assert_eq!(unchecked_bytes[16..16 + payload.len()], payload[..]);
+            unchecked_bytes = &unchecked_bytes[16 + payload.len()..];
         }
-        assert!(rest.iter().all(|b| *b == 0), "stale bytes of a reused buffer must not reach the disk");
+        assert!(
+            unchecked_bytes.iter().all(|b| *b == 0),
+            "stale bytes of a reused buffer must not reach the disk"
+        );
     }
 
     #[test]
     fn overflowing_record_goes_into_next_batch() {
         let mut batcher = Batcher::new(BufferPool::new(8 << 20));
+        // A batch holds 4 MiB, so with their headers only three records of 1 MiB fit.
         for tag in 0..5 {
             batcher.push(tag, &vec![1; 1 << 20]);
         }

@@ -12,7 +12,7 @@ use tidelog_types::Address;
 /// How long to wait for any of the cluster's addresses to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of requests that set up or tear down a run. It leaves time for an election.
-const TIMEOUT: Duration = Duration::from_secs(15);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// The retention age of the log, so that the log of a killed run eventually frees its space.
 const RECORD_AGE_MAX: Duration = Duration::from_secs(2 * 86_400);
 
@@ -29,6 +29,7 @@ pub struct BenchLog {
 
 #[derive(Debug, Default)]
 struct BenchLogState {
+    /// Set before the creation is requested, because a request that fails may still have created the log.
     may_exist: bool,
     is_closed: bool,
 }
@@ -74,8 +75,8 @@ impl BenchLog {
         // nobody deletes.
         self.cluster.list_logs().wait().map_err(cannot("reach a majority of the cluster's nodes"))?;
         state.may_exist = true;
-        let created = self.cluster.create_log(&self.name, options.retention_age(RECORD_AGE_MAX)).wait();
-        created.map_err(cannot("create the log of the run"))
+        let create_result = self.cluster.create_log(&self.name, options.retention_age(RECORD_AGE_MAX)).wait();
+        create_result.map_err(cannot("create the log of the run"))
     }
 
     /// Deletes the log if it exists, and rejects any later attempt to create it.
@@ -105,7 +106,7 @@ impl BenchLog {
 
 /// Starts a client whose in-flight limits are high enough for any load.
 pub(crate) fn connect(options: &ClientOptions) -> Result<Client, BenchError> {
-    let options = options.clone().timeout(TIMEOUT);
+    let options = options.clone().timeout(ADMIN_TIMEOUT);
     Ok(Client::connect(options.in_flight_max(1 << 17).in_flight_bytes_max(1 << 30))?)
 }
 

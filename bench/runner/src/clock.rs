@@ -87,7 +87,8 @@ mod tests {
 
     #[test]
     fn thread_cpu_time_does_not_exceed_process_cpu_time() {
-        let thread = thread_cpu();
-        assert!(thread <= process_cpu() && wall() > Duration::from_secs(1_500_000_000));
+        let thread_time = thread_cpu();
+        // The wall clock only has to be plausible: 1,500,000,000 s after the epoch is in 2017.
+        assert!(thread_time <= process_cpu() && wall() > Duration::from_secs(1_500_000_000));
     }
 }

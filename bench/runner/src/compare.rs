@@ -1,6 +1,9 @@
 //! `bench compare`: a statistical test of whether system B performs better than system A, on a host that is noisy and
 //! whose speed drifts.
 //!
+//! A *run* consists of *rounds*, each of which is one short measurement. A and B are the two *sides*. Their rounds are
+//! *interleaved* if they are measured in pairs, one round of each side directly after the other.
+//!
 //! - **Guarantees.** If A and B are equal and their rounds are interleaved, at most one comparison in 100 reports a
 //!   difference in any metric. That false-positive rate is divided equally among the metrics (Bonferroni correction).
 //! - **Not guaranteed.** The same bound for two separate runs. The drift between them cannot be measured afterwards, so
@@ -73,26 +76,27 @@ pub(crate) fn run_pair<T, E>(
     random: &mut Random,
     mut run: impl FnMut(usize) -> Result<T, E>,
 ) -> Result<[T; 2], E> {
-    let first = (random.next() >> 63) as usize;
-    let mut results = [run(first)?, run(1 - first)?];
-    results.rotate_left(first);
+    // The top bit of the random number is a coin toss.
+    let first_side = (random.next() >> 63) as usize;
+    let mut results = [run(first_side)?, run(1 - first_side)?];
+    results.rotate_left(first_side);
     Ok(results)
 }
 
-/// Measures `pairs` interleaved pairs of rounds, as input for [`Comparison::from_pairs`]. `round` measures one round of
-/// A (0) or of B (1).
+/// Measures `pairs` interleaved pairs of rounds, as input for [`Comparison::from_pairs`]. `measure_round` measures one
+/// round of A (0) or of B (1).
 ///
 /// # Errors
-/// The first error of `round`.
+/// The first error of `measure_round`.
 pub fn run_interleaved<E>(
     pairs: u32,
     progress: &dyn Progress,
-    mut round: impl FnMut(usize) -> Result<Report, E>,
+    mut measure_round: impl FnMut(usize) -> Result<Report, E>,
 ) -> Result<Vec<[Report; 2]>, E> {
     let mut random = Random::new(clock::wall().as_nanos() as u64);
     progress.begin_stage("A and B take turns", u64::from(pairs));
     let measure_pair = |_| {
-        let results = run_pair(&mut random, &mut round)?;
+        let results = run_pair(&mut random, &mut measure_round)?;
         let primary_metric = results[0].metric_names().into_iter().next().unwrap_or_default();
         let [a, b] = results
             .each_ref()
@@ -124,7 +128,10 @@ impl Comparison {
             notes.push("A and B ran the same build with the same settings".to_owned());
         }
         notes.extend(caveats([0, 1].map(|side| pairs.iter().map(|pair| &pair[side]).collect())));
-        let load = LoadComparison { rounds: [pairs.len(); 2], ..LoadComparison::new([a, b], 1.0, rows) };
+        // Drift affects both rounds of a pair alike, so the intervals need no allowance for it.
+        let drift_factor = 1.0;
+        let load =
+            LoadComparison { rounds: [pairs.len(); 2], ..LoadComparison::new([a, b], drift_factor, rows) };
         Ok(Comparison::new(vec![load], notes))
     }
 
@@ -137,15 +144,18 @@ impl Comparison {
     pub fn from_runs(a: &[Report], b: &[Report], drift_percent: f64) -> Result<Comparison, BenchError> {
         let runs = match_reports(a, b);
         if runs.is_empty() {
-            let empty = || BenchError::Options("a result file has no report".into());
-            return Err(a.first().zip(b.first()).map_or_else(empty, |(a, b)| load_mismatch_error(a, b)));
+            let no_report_error = || BenchError::Options("a result file has no report".into());
+            return Err(a
+                .first()
+                .zip(b.first())
+                .map_or_else(no_report_error, |(a, b)| load_mismatch_error(a, b)));
         }
         let alpha =
             FALSE_POSITIVE_RATE / runs.iter().map(|run| common_metrics(*run).len()).sum::<usize>() as f64;
         let compare = |&run: &[&Report; 2]| {
-            let drift = device_drift(run).max(1.0 + drift_percent / 100.0);
-            let row = |metric: &String| ComparisonRow::from_runs(metric, run, alpha, drift);
-            LoadComparison::new(run, drift, common_metrics(run).iter().map(row).collect())
+            let drift_factor = device_drift(run).max(1.0 + drift_percent / 100.0);
+            let row = |metric: &String| ComparisonRow::from_runs(metric, run, alpha, drift_factor);
+            LoadComparison::new(run, drift_factor, common_metrics(run).iter().map(row).collect())
         };
         let mut notes = caveats([0, 1].map(|side| runs.iter().map(|run| run[side]).collect()));
         if runs.iter().any(|[a, b]| a.host != b.host) {
@@ -170,13 +180,13 @@ impl Comparison {
 }
 
 impl LoadComparison {
-    fn new(reports: [&Report; 2], drift: f64, metrics: Vec<ComparisonRow>) -> LoadComparison {
+    fn new(reports: [&Report; 2], drift_factor: f64, metrics: Vec<ComparisonRow>) -> LoadComparison {
         LoadComparison {
             workload: reports[0].workload,
             shape: reports[0].shape.clone(),
             names: reports.map(|report| report.name.clone()),
             rounds: reports.map(|report| report.rounds.len()),
-            drift_percent: (100.0 * (drift - 1.0)).round(),
+            drift_percent: (100.0 * (drift_factor - 1.0)).round(),
             metrics,
         }
     }
@@ -248,8 +258,10 @@ fn caveats(sides: [Vec<&Report>; 2]) -> Vec<String> {
             notes.push(format!("{name} is a debug build: measure with `cargo build --release`"));
         }
         let other_cores: Vec<f64> = reports.iter().map(|report| report.other_cores).collect();
-        if let Some(busy) = Spread::of(&other_cores).filter(|busy| busy.median > OTHER_CORES_MAX) {
-            notes.push(format!("other processes kept {:.1} cores busy beside {name}", busy.median));
+        if let Some(busy_cores) =
+            Spread::of(&other_cores).filter(|busy_cores| busy_cores.median > OTHER_CORES_MAX)
+        {
+            notes.push(format!("other processes kept {:.1} cores busy beside {name}", busy_cores.median));
         }
     }
     notes

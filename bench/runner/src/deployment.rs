@@ -120,9 +120,9 @@ impl<'a> DeploymentSpec<'a> {
         let Some(config) = self.config() else { return BTreeMap::new() };
         let defaults = Config::single(&config.node.data_dir);
         let names = config::keys().iter().filter(|key| key.section() != "cluster").map(|key| key.name);
-        let changed = names.filter(|name| config.get(name) != defaults.get(name));
+        let changed_names = names.filter(|name| config.get(name) != defaults.get(name));
         let mut settings: BTreeMap<String, String> =
-            changed.filter_map(|name| Some((name.to_owned(), config.get(name)?))).collect();
+            changed_names.filter_map(|name| Some((name.to_owned(), config.get(name)?))).collect();
         let plan = tidelog::hosting::io_plan(config);
         settings.insert("io.backend".into(), crate::device::back_end_name(plan.back_end).into());
         settings.insert("wal.sync".into(), crate::device::sync_name(plan.options.sync).into());
@@ -194,13 +194,13 @@ pub fn shard_count(config: &Config) -> u32 {
 /// # Errors
 /// If the configuration rejects one of the defaults.
 pub fn use_cluster_defaults(config: &mut Config, nodes: u32) -> Result<(), BenchError> {
-    let mut cluster = config.clone();
+    let mut cluster_config = config.clone();
     let member = |id: u32| InitialMember::new(NodeId(id.into()), vec![SocketAddr::from(([127, 0, 0, 1], 0))]);
-    cluster.cluster.nodes = (1..=nodes).map(member).collect();
+    cluster_config.cluster.nodes = (1..=nodes).map(member).collect();
     // Setting any key recomputes the derived defaults.
-    cluster.set("cluster.name", &config.cluster.name)?;
+    cluster_config.set("cluster.name", &config.cluster.name)?;
     for key in config::keys().iter().filter(|key| !matches!(key.section(), "node" | "cluster")) {
-        if let Some(value) = cluster.get(key.name)
+        if let Some(value) = cluster_config.get(key.name)
             && config.get(key.name).as_ref() != Some(&value)
         {
             config.set(key.name, &value)?;
@@ -219,17 +219,19 @@ pub(crate) fn prepare_work_dir(
     let mut run_config = config.clone();
     run_config.node.shards = shard_count(config);
     run_config.cluster.partitions = requirements.partitions.into();
+    // Segments have their full size from the start, as on a node that has been running for a while.
     run_config.set("wal.start_small", "off")?;
     run_config.set("retention.age", "0s")?;
     run_config.set("retention.bytes", &format!("{}B", requirements.retention_bytes().unwrap_or(0)))?;
     let mut run_config = run_config.validated()?;
     let segment_bytes = SpaceRequirement::for_node(&Options::from(&run_config)).min_bytes
         + run_config.wal.segment_size * u64::from(run_config.node.shards);
-    let record_bytes = requirements
-        .retention_bytes()
-        .map_or(requirements.bytes, |bytes_each| bytes_each.saturating_mul(requirements.partitions.into()));
-    let bytes_each = segment_bytes.saturating_add(record_bytes).saturating_add(record_bytes / 4);
-    let needed_bytes = bytes_each.saturating_mul(nodes.into()).saturating_add(crate::device::FILE_BYTES);
+    let record_bytes = requirements.retention_bytes().map_or(requirements.bytes, |partition_bytes| {
+        partition_bytes.saturating_mul(requirements.partitions.into())
+    });
+    // Each node stores all records. A quarter of their size is added as headroom.
+    let bytes_per_node = segment_bytes.saturating_add(record_bytes).saturating_add(record_bytes / 4);
+    let needed_bytes = bytes_per_node.saturating_mul(nodes.into()).saturating_add(crate::device::FILE_BYTES);
     let work_dir = WorkDir::new(&config.node.data_dir, needed_bytes)?;
     run_config.node.data_dir = work_dir.path().to_owned();
     Ok((work_dir, run_config))
@@ -274,10 +276,14 @@ impl SystemUnderTest {
 
     /// Returns the nodes whose status can be requested.
     pub(crate) fn status_sources(&self) -> Vec<StatusSource> {
-        let remote = |client| {
+        let remote_sources = |client| {
             Client::nodes(client).into_keys().map(move |id| StatusSource::Remote(Client::clone(client), id))
         };
-        self.client.iter().flat_map(remote).chain(self.engine.clone().map(StatusSource::Embedded)).collect()
+        self.client
+            .iter()
+            .flat_map(remote_sources)
+            .chain(self.engine.clone().map(StatusSource::Embedded))
+            .collect()
     }
 
     /// Stops the nodes of the run, and removes their files.
@@ -296,6 +302,7 @@ mod tests {
         config.set("io.registered_memory", "32MiB").unwrap();
         use_cluster_defaults(&mut config, 3).unwrap();
         let config = config.validated().unwrap();
+        // `wal.cache` has the default of a cluster, whereas `io.registered_memory` keeps its explicit value.
         assert_eq!((config.wal.cache, config.io.registered_memory), (64 << 20, 32 << 20));
     }
 }

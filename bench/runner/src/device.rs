@@ -4,6 +4,9 @@
 //! durable appends of several sizes with each back-end and sync mode, and sequential direct reads. They are taken in
 //! rounds that alternate with the load, because the speed of a device can change by a third from minute to minute. The
 //! report contains the medians.
+//!
+//! A *back-end* is an implementation of the I/O interface (io_uring or blocking system calls). The *sync mode* is how a
+//! write is made durable (`dsync` as part of the write, or a separate `fdatasync`).
 
 use crate::clock;
 use crate::error::BenchError;
@@ -25,6 +28,7 @@ use tidelog_types::filled;
 /// The write sizes at which durable appends are measured.
 pub const APPEND_BYTES: [usize; 4] = [4 << 10, 16 << 10, 64 << 10, 1 << 20];
 const READ_BYTES: usize = 1 << 20;
+/// The numbers of reads in flight at which reads are measured.
 const READ_DEPTHS: [usize; 2] = [1, 4];
 /// The size of the scratch file that the measurements use.
 pub const FILE_BYTES: u64 = 64 << 20;
@@ -49,6 +53,7 @@ struct DeviceMeasurement {
 
 impl DeviceMeasurement {
     fn new() -> DeviceMeasurement {
+        // From 1 ns to 60 s, with three significant digits.
         let histogram = Histogram::new_with_bounds(1, 60_000_000_000, 3);
         DeviceMeasurement {
             rates: Vec::new(),
@@ -56,6 +61,7 @@ impl DeviceMeasurement {
         }
     }
 
+    /// Returns the latency at `quantile` in microseconds, rounded to one decimal.
     fn latency_us(&self, quantile: f64) -> f64 {
         (self.latency_nanos.value_at_quantile(quantile) as f64 / 100.0).round() / 10.0
     }
@@ -68,10 +74,13 @@ impl DeviceMeasurement {
 /// A benchmark of the device that holds a directory.
 pub struct DeviceBench {
     variants: Vec<IoVariant>,
+    /// One measurement for each write size and variant, ordered by size and then by variant.
     appends: Vec<DeviceMeasurement>,
+    /// One measurement for each of the `READ_DEPTHS`.
     reads: Vec<DeviceMeasurement>,
     data: Bytes,
     rounds: u32,
+    /// The position of the next write in the scratch file.
     offset: u64,
     scratch: ScratchFile,
     notes: Vec<String>,
@@ -232,28 +241,28 @@ impl DeviceBench {
             }
         }
         self.rounds += 1;
-        let best = |measurements: &[DeviceMeasurement]| {
+        let best_rate = |measurements: &[DeviceMeasurement]| {
             measurements
                 .iter()
                 .filter_map(|measurement| measurement.rates.last().copied())
                 .fold(0.0, f64::max)
         };
-        let (variant_count, largest) = (self.variants.len(), APPEND_BYTES.len() - 1);
+        let (variant_count, largest_size_index) = (self.variants.len(), APPEND_BYTES.len() - 1);
         Ok(DeviceSample {
-            syncs_per_s: best(&self.appends[..variant_count]).round(),
-            write_bytes_per_s: (best(&self.appends[largest * variant_count..])
-                * APPEND_BYTES[largest] as f64)
+            syncs_per_s: best_rate(&self.appends[..variant_count]).round(),
+            write_bytes_per_s: (best_rate(&self.appends[largest_size_index * variant_count..])
+                * APPEND_BYTES[largest_size_index] as f64)
                 .round(),
-            read_bytes_per_s: (best(&self.reads) * READ_BYTES as f64).round(),
+            read_bytes_per_s: (best_rate(&self.reads) * READ_BYTES as f64).round(),
         })
     }
 
     /// Returns the results of all rounds so far.
     pub fn report(&self) -> DeviceReport {
-        let sizes = APPEND_BYTES
+        let append_cases = APPEND_BYTES
             .into_iter()
             .flat_map(|bytes| self.variants.iter().map(move |variant| (bytes, variant)));
-        let sync_append: Vec<AppendMetrics> = sizes
+        let sync_append: Vec<AppendMetrics> = append_cases
             .zip(&self.appends)
             .map(|((bytes, variant), measurement)| AppendMetrics {
                 bytes,
@@ -298,6 +307,8 @@ fn incompressible_data(io: &dyn Io) -> Bytes {
 }
 
 impl IoVariant {
+    /// Opens the back-end and the scratch file. The inner error means that the back-end is unavailable, so the caller
+    /// skips it. The outer error is fatal.
     fn open(
         back_end: BackEnd,
         sync: SyncMode,
@@ -426,11 +437,14 @@ mod tests {
         let report = device.report();
         assert_eq!(report.sync_append.len(), device.variants.len() * APPEND_BYTES.len());
         assert!(
-            report.sync_append.iter().all(|f| f.per_s > 0.0 && f.p50_us > 0.0 && f.p50_us <= f.p99_us),
+            report
+                .sync_append
+                .iter()
+                .all(|append| append.per_s > 0.0 && append.p50_us > 0.0 && append.p50_us <= append.p99_us),
             "{report:?}"
         );
         assert!(report.read.iter().all(|r| r.bytes_per_s > 0.0) && report.lone_write.is_some());
-        assert!(report.sync_append.iter().any(|f| f.bytes == 4096));
+        assert!(report.sync_append.iter().any(|append| append.bytes == 4096));
         drop(device);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }

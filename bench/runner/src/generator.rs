@@ -41,26 +41,26 @@ impl GeneratorData {
         measurements: &mut Measurements,
     ) -> Result<GeneratorData, BenchError> {
         let client = system.client.as_ref().expect("the run has checked that it uses a running cluster");
-        let (mut skews_ms, mut cluster, mut error) = (Vec::new(), String::new(), None);
+        let (mut skews_ms, mut cluster_id, mut last_error) = (Vec::new(), String::new(), None);
         for node in client.nodes().into_keys() {
-            let before = clock::wall().as_millis() as i64;
+            let requested_ms = clock::wall().as_millis() as i64;
             match client.with_timeout(Duration::from_secs(1)).status(Target::Node(node)).wait() {
                 Ok(status) => {
                     // The node read its clock at some point during the request, so only a time outside that interval
                     // proves a skew.
-                    let (node_ms, after) = (status.wall_ms as i64, clock::wall().as_millis() as i64);
-                    skews_ms.push(node_ms - node_ms.clamp(before, after.max(before)));
-                    cluster = status.cluster;
+                    let (node_ms, answered_ms) = (status.wall_ms as i64, clock::wall().as_millis() as i64);
+                    skews_ms.push(node_ms - node_ms.clamp(requested_ms, answered_ms.max(requested_ms)));
+                    cluster_id = status.cluster;
                 }
-                Err(request_error) => error = Some(request_error),
+                Err(request_error) => last_error = Some(request_error),
             }
         }
-        if let Some(error) = error.filter(|_| skews_ms.is_empty()) {
+        if let Some(error) = last_error.filter(|_| skews_ms.is_empty()) {
             return Err(cannot("read the clock of any node")(error));
         }
         skews_ms.sort_unstable();
         Ok(GeneratorData {
-            cluster,
+            cluster: cluster_id,
             first_partition: system.partitions[0].id().0,
             start_at_ms: start_at.as_millis() as u64,
             late_ms: measurements.latencies.start_time().saturating_sub(start_at).as_millis() as u64,

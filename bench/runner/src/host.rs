@@ -42,7 +42,7 @@ impl Host {
         let machine = Machine::read();
         let storage = dir.map(Storage::of).unwrap_or_default();
         let (device, mount) = (storage.device.as_ref(), storage.mount.as_ref());
-        let cache = device.and_then(|device| device.volatile_cache);
+        let has_volatile_cache = device.and_then(|device| device.volatile_cache);
         Host {
             cpu: machine.cpu,
             cores: machine.cores,
@@ -51,7 +51,7 @@ impl Host {
             kernel: machine.kernel,
             device: device.map(|device| device.name.clone()),
             device_model: device.and_then(|device| device.model.clone()),
-            write_cache: cache
+            write_cache: has_volatile_cache
                 .map(|volatile| if volatile { "write back" } else { "write through" }.to_owned()),
             fua: device.and_then(|device| device.fua),
             filesystem: mount.map(|mount| mount.file_system.clone()),

@@ -21,7 +21,8 @@ pub const LOG_HEADER: &str = "#Latencies of Tidelog\n";
 /// The largest recordable latency: ten minutes.
 const NANOS_MAX: u64 = 600_000_000_000;
 const SIGNIFICANT_DIGITS: u8 = 3;
-/// The maximum number of intervals into which a run is divided. A long run gets longer intervals instead of more.
+/// The number of intervals into which a long run is divided, so it gets longer intervals instead of more. A run that
+/// lasts longer than planned can get up to twice this number.
 const INTERVALS_MAX: u32 = 120;
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// The number of points on the percentile curve for each additional nine, such as from p99 to p99.9.
@@ -31,8 +32,8 @@ const POINTS_PER_DECADE: u32 = 8;
 #[derive(Clone, Debug)]
 pub struct Latencies {
     total: Histogram<u64>,
-    finished: Vec<Interval>,
-    current: Option<Interval>,
+    finished_intervals: Vec<Interval>,
+    current_interval: Option<Interval>,
     interval_length: Duration,
 }
 
@@ -91,6 +92,7 @@ fn quantile_us(histogram: &Histogram<u64>, quantile: f64) -> f64 {
     rounded(histogram.value_at_quantile(quantile) as f64 / 1e3, 1)
 }
 
+/// Returns an empty histogram. All histograms have the same bounds, so that they can be added.
 pub(crate) fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, NANOS_MAX, SIGNIFICANT_DIGITS).expect("the bounds are constant and valid")
 }
@@ -100,8 +102,8 @@ impl Latencies {
     pub fn new(run_duration: Duration) -> Latencies {
         Latencies {
             total: histogram(),
-            finished: Vec::new(),
-            current: None,
+            finished_intervals: Vec::new(),
+            current_interval: None,
             interval_length: (run_duration / INTERVALS_MAX).max(INTERVAL_MIN),
         }
     }
@@ -109,26 +111,31 @@ impl Latencies {
     /// Begins a new interval at `now`. Call this at the start of each measurement window.
     pub fn begin(&mut self, now: Moment, wall: Duration) {
         self.end(now);
-        self.current = Some(Interval { start: now, start_wall: wall, end: now, histogram: histogram() });
+        self.current_interval =
+            Some(Interval { start: now, start_wall: wall, end: now, histogram: histogram() });
     }
 
     /// Ends the interval. Latencies recorded after this count only in the total.
     pub fn end(&mut self, now: Moment) {
         self.advance(now);
-        self.finished.extend(self.current.take().map(|interval| Interval { end: now, ..interval }));
+        self.finished_intervals
+            .extend(self.current_interval.take().map(|interval| Interval { end: now, ..interval }));
     }
 
     /// Closes all intervals that have elapsed, including empty ones. Once the number of intervals reaches its limit,
     /// the last interval is extended instead.
     fn advance(&mut self, now: Moment) {
-        while let Some(current) = &mut self.current
-            && now.since(current.start) > self.interval_length
-            && self.finished.len() < 2 * INTERVALS_MAX as usize
+        while let Some(current_interval) = &mut self.current_interval
+            && now.since(current_interval.start) > self.interval_length
+            && self.finished_intervals.len() < 2 * INTERVALS_MAX as usize
         {
-            let (start, start_wall) =
-                (current.start.after(self.interval_length), current.start_wall + self.interval_length);
+            let (start, start_wall) = (
+                current_interval.start.after(self.interval_length),
+                current_interval.start_wall + self.interval_length,
+            );
             let next = Interval { start, start_wall, end: start, histogram: histogram() };
-            self.finished.push(Interval { end: start, ..core::mem::replace(current, next) });
+            self.finished_intervals
+                .push(Interval { end: start, ..core::mem::replace(current_interval, next) });
         }
     }
 
@@ -136,7 +143,7 @@ impl Latencies {
     pub fn record(&mut self, now: Moment, nanos: u64, count: u64) {
         self.total.saturating_record_n(nanos.max(1), count);
         self.advance(now);
-        if let Some(interval) = &mut self.current {
+        if let Some(interval) = &mut self.current_interval {
             interval.histogram.saturating_record_n(nanos.max(1), count);
             interval.end = now;
         }
@@ -145,22 +152,22 @@ impl Latencies {
     /// Appends the latencies and intervals of a later round.
     pub fn append(&mut self, later: Latencies) {
         self.add_to_total(&later);
-        self.finished.extend(later.finished);
+        self.finished_intervals.extend(later.finished_intervals);
     }
 
     /// Merges the latencies that another worker recorded concurrently, interval by interval.
     pub fn merge(&mut self, concurrent: &Latencies) {
         self.add_to_total(concurrent);
-        for (interval, other) in self.finished.iter_mut().zip(&concurrent.finished) {
+        for (interval, other) in self.finished_intervals.iter_mut().zip(&concurrent.finished_intervals) {
             interval.histogram.add(&other.histogram).expect("all histograms have the same bounds");
         }
     }
 
     /// Appends a finished one-second interval that began at `start_wall`, measured from the Unix epoch.
     pub(crate) fn push_second(&mut self, start_wall: Duration, histogram: Histogram<u64>) {
-        let start = self.finished.last().map_or(Moment::default(), |last| last.end);
+        let start = self.finished_intervals.last().map_or(Moment::default(), |last| last.end);
         self.total.add(&histogram).expect("all histograms have the same bounds");
-        self.finished.push(Interval {
+        self.finished_intervals.push(Interval {
             start,
             start_wall,
             end: start.after(Duration::from_secs(1)),
@@ -169,7 +176,7 @@ impl Latencies {
     }
 
     fn intervals(&self) -> impl Iterator<Item = &Interval> {
-        self.finished.iter().chain(&self.current)
+        self.finished_intervals.iter().chain(&self.current_interval)
     }
 
     /// Returns the wall-clock start time of the first interval, since the Unix epoch.
@@ -179,8 +186,9 @@ impl Latencies {
 
     /// Returns the position of `moment` on the timeline, which is the number of measured seconds before it.
     pub fn seconds_before(&self, moment: Moment) -> f64 {
-        let before = self.intervals().map(|interval| interval.end.min(moment).since(interval.start));
-        rounded(before.sum::<Duration>().as_secs_f64(), 3)
+        let measured_durations =
+            self.intervals().map(|interval| interval.end.min(moment).since(interval.start));
+        rounded(measured_durations.sum::<Duration>().as_secs_f64(), 3)
     }
 
     /// Returns rate and latency by interval. It is empty if no interval has a record.
@@ -208,11 +216,13 @@ impl Latencies {
 
     /// Returns the latency-by-percentile curve, up to the percentile above which only one record remains.
     pub fn percentiles(&self) -> Vec<Percentile> {
-        let tail = (0..).map(|step| 10f64.powf(-f64::from(step) / f64::from(POINTS_PER_DECADE)));
-        tail.take_while(|tail| tail * self.count() as f64 >= 1.0 - 1e-9)
-            .map(|tail| Percentile {
-                percentile: rounded(100.0 * (1.0 - tail), 9),
-                us: quantile_us(&self.total, 1.0 - tail),
+        // A tail fraction is the share of the records that lie above a percentile, such as 0.01 for p99.
+        let tail_fractions = (0..).map(|step| 10f64.powf(-f64::from(step) / f64::from(POINTS_PER_DECADE)));
+        tail_fractions
+            .take_while(|tail_fraction| tail_fraction * self.count() as f64 >= 1.0 - 1e-9)
+            .map(|tail_fraction| Percentile {
+                percentile: rounded(100.0 * (1.0 - tail_fraction), 9),
+                us: quantile_us(&self.total, 1.0 - tail_fraction),
             })
             .collect()
     }
@@ -273,18 +283,18 @@ mod tests {
     use hdrhistogram::serialization::Deserializer;
     use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
 
-    fn at(millis: u64) -> Moment {
+    fn at_ms(millis: u64) -> Moment {
         Moment::default().after(Duration::from_millis(millis))
     }
 
     #[test]
     fn percentiles_cover_all_records() {
         let mut latencies = Latencies::new(Duration::from_secs(1));
-        latencies.begin(at(0), Duration::ZERO);
-        latencies.record(at(1), 100_000, 98);
-        latencies.record(at(1), 5_000_000, 1);
-        latencies.end(at(2));
-        latencies.record(at(3), u64::MAX, 1);
+        latencies.begin(at_ms(0), Duration::ZERO);
+        latencies.record(at_ms(1), 100_000, 98);
+        latencies.record(at_ms(1), 5_000_000, 1);
+        latencies.end(at_ms(2));
+        latencies.record(at_ms(3), u64::MAX, 1);
         let summary = latencies.summary();
         assert!((summary.p50 - 100.0).abs() < 0.2 && (summary.p99 - 5000.0).abs() < 10.0, "{summary:?}");
         assert!(
@@ -296,12 +306,14 @@ mod tests {
 
     #[test]
     fn timeline_shows_gaps_but_omits_pauses_between_rounds() {
+        // Each round has four intervals of 100 ms, with records only in the first and the last. The remaining
+        // millisecond is too short to become a point.
         let round = |start: u64| {
             let mut latencies = Latencies::new(Duration::from_secs(1));
-            latencies.begin(at(start), Duration::from_millis(start));
-            latencies.record(at(start + 50), 1_000_000, 10);
-            latencies.record(at(start + 350), 2_000_000, 40);
-            latencies.end(at(start + 401));
+            latencies.begin(at_ms(start), Duration::from_millis(start));
+            latencies.record(at_ms(start + 50), 1_000_000, 10);
+            latencies.record(at_ms(start + 350), 2_000_000, 40);
+            latencies.end(at_ms(start + 401));
             latencies
         };
         let mut combined = round(1000);
@@ -311,7 +323,7 @@ mod tests {
         assert_eq!(rates, [100.0, 0.0, 0.0, 400.0].repeat(2));
         assert_eq!((points[4].at_s, points[5].p99_us), (0.401, 0.0));
         assert_eq!(
-            (combined.seconds_before(at(9150)), combined.start_time()),
+            (combined.seconds_before(at_ms(9150)), combined.start_time()),
             (0.551, Duration::from_secs(1))
         );
         let curve = combined.percentiles();
@@ -322,13 +334,13 @@ mod tests {
     #[test]
     fn latency_log_is_readable_by_hdrhistogram() {
         let mut latencies = Latencies::new(Duration::from_secs(120));
-        latencies.begin(at(0), Duration::from_secs(1_700_000_000));
+        latencies.begin(at_ms(0), Duration::from_secs(1_700_000_000));
         for second in 0..3u64 {
             for record in 0..10u64 {
-                latencies.record(at(second * 1000 + 100 * (record + 1)), 1_000_000 * (second + 1), 1);
+                latencies.record(at_ms(second * 1000 + 100 * (record + 1)), 1_000_000 * (second + 1), 1);
             }
         }
-        latencies.end(at(3001));
+        latencies.end(at_ms(3001));
         let mut text = Vec::new();
         latencies.write_log(&mut text, "a title\nof two lines").unwrap();
         let intervals: Vec<_> = IntervalLogIterator::new(&text)

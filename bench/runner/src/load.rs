@@ -1,10 +1,14 @@
 //! The load generator, which runs a closed or an open loop on one thread. A run with several workers has one
 //! `LoadDriver` for each worker.
 //!
+//! In a *closed loop*, each logical writer sends its next record when the previous one completes. In an *open loop*,
+//! each record is *due* at a time that a schedule fixes in advance. The system that receives the records is the
+//! [`Target`].
+//!
 //! - **Guarantees.** In an open loop, a slow response does not delay later records. Latency is measured from the time
 //!   at which a record was due, not from the time at which an in-flight slot became free (no coordinated omission,
-//!   requirement B7). Records that are rejected or have an unknown outcome are counted as errors, never as
-//!   acknowledged. The number of records in flight is bounded.
+//!   requirement B7 in `docs/requirements.md`). Records that are rejected or have an unknown outcome are counted as
+//!   errors, never as acknowledged. The number of records in flight is bounded.
 //! - **Not known here.** The type of the target, and whether it retains the records that it acknowledges. A reader can
 //!   verify that from the payloads.
 
@@ -55,6 +59,9 @@ pub struct RecordResult {
 /// A system to which the load generator sends records.
 pub trait Target {
     /// Submits a record. The target may buffer it until the next [`Target::poll`].
+    ///
+    /// `tag` identifies the record in its result. The high 32 bits are the round, and the low 32 bits are the logical
+    /// writer.
     fn submit(&mut self, tag: u64, payload: Bytes);
 
     /// Sends all submitted records, waits until one completes or `deadline` is reached, and appends all available
@@ -209,6 +216,7 @@ impl Measurements {
 struct RecordSlot {
     /// The time at which the record was due.
     due: Moment,
+    /// The sequence number of this writer's latest record.
     sequence: u64,
     in_flight: bool,
 }
@@ -236,7 +244,8 @@ pub(crate) fn payload_size_error(bytes: usize) -> BenchError {
     ))
 }
 
-/// The phase of a round.
+/// The phase of a round. `start` and `end` are the bounds of the measurement window. After the window, `Drain` waits
+/// until `deadline` for the records that are still in flight.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
     WarmUp,
@@ -310,7 +319,7 @@ impl LoadDriver {
         };
         let warm_up_end = round_start.after(warm_up);
         let mut phase = Phase::WarmUp;
-        let mut before = meter.sample();
+        let mut usage_before = meter.sample();
         let mut batches_before = None;
         let mut backoff_until = round_start;
         let mut any_acked = false;
@@ -319,19 +328,19 @@ impl LoadDriver {
             phase = match phase {
                 Phase::WarmUp if now >= warm_up_end => {
                     meter.slow_batches.request_status();
-                    before = meter.sample();
+                    usage_before = meter.sample();
                     batches_before = target.batches().or_else(|| meter.batches());
                     now = clock::now();
                     measurements.latencies.begin(now, clock::wall());
                     Phase::Measure { start: now, end: now.after(window) }
                 }
                 Phase::Measure { start, end } if now >= end => {
-                    measurements.usage.add(&meter.sample().since(&before));
+                    measurements.usage.add(&meter.sample().since(&usage_before));
                     meter.slow_batches.request_status();
                     measurements.latencies.end(now);
                     let batches = target.batches().or_else(|| meter.batches());
-                    if let (Some(before), Some(after)) = (batches_before, batches) {
-                        *measurements.batches.get_or_insert(0) += after.saturating_sub(before);
+                    if let (Some(count_before), Some(count_after)) = (batches_before, batches) {
+                        *measurements.batches.get_or_insert(0) += count_after.saturating_sub(count_before);
                     }
                     Phase::Drain { start, end, deadline: now.after(self.drain_timeout) }
                 }
@@ -357,6 +366,7 @@ impl LoadDriver {
                     return Err(BenchError::Stuck { in_flight, seconds: self.drain_timeout.as_secs() });
                 }
             } else if now >= backoff_until {
+                // The limit is exclusive, so one more nanosecond includes a record that is due exactly now.
                 self.submit_due(target, arrivals.as_mut(), now, now.after_nanos(1));
             }
             let deadline = self.next_wakeup(phase, warm_up_end, arrivals.as_ref(), backoff_until, now);
@@ -403,6 +413,8 @@ impl LoadDriver {
         }
     }
 
+    /// Returns when the driver must act even if no record completes: at the end of the phase, at the end of a backoff,
+    /// or at the next arrival.
     fn next_wakeup(
         &self,
         phase: Phase,
@@ -419,9 +431,9 @@ impl LoadDriver {
         if self.free_slots.is_empty() {
             return phase_end;
         }
-        let next =
+        let next_send_at =
             if backoff_until > now { backoff_until } else { arrivals.map_or(phase_end, Arrivals::next_due) };
-        next.min(phase_end)
+        next_send_at.min(phase_end)
     }
 
     /// Handles the result of a record. Returns `true` if the record failed, in which case a closed loop backs off.
@@ -500,6 +512,8 @@ impl LoadDriver {
         }
     }
 
+    /// Frees the slots of the records that got no response, counts these records as errors, and records their wait so
+    /// far as their latency.
     fn abandon_unanswered(
         &mut self,
         start: Moment,
@@ -512,7 +526,7 @@ impl LoadDriver {
             if core::mem::take(&mut slot.in_flight) {
                 self.free_slots.push(writer);
                 // A closed-loop writer that has been stuck since the warm-up sends no later record that would reveal
-                // the stall, so count this one.
+                // the stall, so count its record even though it was sent before the window.
                 if !is_open_loop || (start..end).contains(&slot.due) {
                     measurements.due += u64::from(is_open_loop);
                     measurements.errors.unanswered += 1;
@@ -545,6 +559,7 @@ mod tests {
 
     impl Target for FakeTarget {
         fn submit(&mut self, tag: u64, payload: Bytes) {
+            // In the payload's header, the writer and the sequence number follow a magic number of four bytes.
             let writer = u32::from_le_bytes(payload[4..8].try_into().unwrap());
             let sequence = u64::from_le_bytes(payload[8..16].try_into().unwrap());
             self.submitted.push(Stamp { writer, sequence });
@@ -677,14 +692,16 @@ mod tests {
     fn closed_loop_counts_late_failures_and_stuck_writers() {
         let mut driver = LoadDriver::new(Pace::Closed { writers: 3 }, 64).unwrap();
         let mut measurements = Measurements::new(Duration::from_secs(1));
-        let at = |millis| Moment::default().after(Duration::from_millis(millis));
-        driver.submit_due(&mut FakeTarget::default(), None, at(0), at(0));
-        let (start, end, deadline) = (at(1), at(2), at(9));
+        let at_ms = |millis| Moment::default().after(Duration::from_millis(millis));
+        driver.submit_due(&mut FakeTarget::default(), None, at_ms(0), at_ms(0));
+        // All three records were sent before the window. After the window, the first is acknowledged, the second fails,
+        // and the third never gets a response.
+        let (start, end, deadline) = (at_ms(1), at_ms(2), at_ms(9));
         for (tag, outcome) in [(0, Outcome::Acked), (1, Outcome::Unknown)] {
             driver.on_result(
                 Phase::Drain { start, end, deadline },
                 RecordResult { tag, outcome },
-                at(3),
+                at_ms(3),
                 &mut measurements,
             );
         }
@@ -700,7 +717,9 @@ mod tests {
             LoadDriver::new(closed(0), 64).is_err()
                 && LoadDriver::new(closed(IN_FLIGHT_LIMIT + 1), 64).is_err()
         );
+        // The payload is too short for its header, or longer than the largest record.
         assert!(LoadDriver::new(closed(1), 15).is_err() && LoadDriver::new(closed(1), 3 << 20).is_err());
+        // The payloads in flight would exceed `IN_FLIGHT_BYTES_MAX`.
         assert!(LoadDriver::new(closed(1000), 2 << 20).is_err());
         for per_second in [0.0, -1.0, f64::NAN, f64::INFINITY] {
             let pace = Pace::Open { per_second, spacing: Spacing::Poisson, in_flight_max: 1 };

@@ -19,8 +19,9 @@ use core::time::Duration;
 /// time or version, began more than 100 ms late, or had a clock skew of more than 100 ms relative to the cluster.
 pub fn merge(runs: &[(String, Report)]) -> Result<Report, BenchError> {
     let generators = check_compatible(runs)?;
-    let (first, count) = (&runs[0].1, runs.len() as u32);
-    let common_seconds = generators.iter().map(|it| it.seconds.len() as u64).fold(SECONDS_MAX, u64::min);
+    let (first_report, generator_count) = (&runs[0].1, runs.len() as u32);
+    let common_seconds =
+        generators.iter().map(|generator| generator.seconds.len() as u64).fold(SECONDS_MAX, u64::min);
     let (mut measurements, mut counts) = (Measurements::new(Duration::from_secs(1)), Counts::default());
     for index in 0..common_seconds {
         let mut latencies = histogram();
@@ -40,27 +41,30 @@ pub fn merge(runs: &[(String, Report)]) -> Result<Report, BenchError> {
     // As in a single run, warm-up records that completed within the measurement window count as acknowledged, which
     // offsets the late records.
     for ((_, report), generator) in runs.iter().zip(&generators) {
-        let warm_up_records =
-            generator.seconds.iter().map(|it| it.counts.records).fold(report.records, u64::saturating_sub);
+        let warm_up_records = generator
+            .seconds
+            .iter()
+            .map(|second| second.counts.records)
+            .fold(report.records, u64::saturating_sub);
         measurements.acked = measurements.acked.saturating_add(warm_up_records);
     }
     measurements.usage.elapsed = Duration::from_secs(common_seconds);
     let busy_percents = runs.iter().filter_map(|(_, report)| report.busiest_worker_percent);
     measurements.busiest_worker = busy_percents.fold(0.0, f64::max) / 100.0;
 
-    let mut shape = first.shape.clone();
-    shape.writers = shape.writers.map(|writers| writers.saturating_mul(count));
-    shape.offered_per_s = shape.offered_per_s.map(|rate| rate * f64::from(count));
-    shape.partitions = shape.partitions.saturating_mul(count.into());
-    shape.parameters.insert("generators".into(), count.to_string());
+    let mut shape = first_report.shape.clone();
+    shape.writers = shape.writers.map(|writers| writers.saturating_mul(generator_count));
+    shape.offered_per_s = shape.offered_per_s.map(|rate| rate * f64::from(generator_count));
+    shape.partitions = shape.partitions.saturating_mul(generator_count.into());
+    shape.parameters.insert("generators".into(), generator_count.to_string());
     let notes =
         runs.iter().flat_map(|(name, report)| report.notes.iter().map(move |note| format!("{name}: {note}")));
     Ok(Report {
-        host: first.host.clone(),
-        build: first.build.clone(),
+        host: first_report.host.clone(),
+        build: first_report.build.clone(),
         rounds: vec![Round::from_measurements(&measurements)],
         notes: notes.collect(),
-        ..Report::new(first.workload, first.name.clone(), shape, &measurements)
+        ..Report::new(first_report.workload, first_report.name.clone(), shape, &measurements)
     })
 }
 
@@ -70,7 +74,7 @@ fn merge_error(name: &str, reason: &str) -> BenchError {
 
 /// Checks that the runs can be merged, and returns the generator data of each run.
 fn check_compatible(runs: &[(String, Report)]) -> Result<Vec<&GeneratorData>, BenchError> {
-    let Some((first_name, first)) = runs.first() else {
+    let Some((first_name, first_report)) = runs.first() else {
         return Err(BenchError::Options("there is no run".into()));
     };
     let mut generators: Vec<&GeneratorData> = Vec::new();
@@ -81,8 +85,8 @@ fn check_compatible(runs: &[(String, Report)]) -> Result<Vec<&GeneratorData>, Be
         let differences = [
             ("cluster", generator.cluster != first_generator.cluster),
             ("--start-at", generator.start_at_ms != first_generator.start_at_ms),
-            ("load", (&report.shape, &report.name) != (&first.shape, &first.name)),
-            ("version of Tidelog", report.build.version != first.build.version),
+            ("load", (&report.shape, &report.name) != (&first_report.shape, &first_report.name)),
+            ("version of Tidelog", report.build.version != first_report.build.version),
         ];
         if let Some((property, _)) = differences.iter().find(|(_, differs)| *differs) {
             return Err(merge_error(
@@ -133,27 +137,34 @@ mod tests {
         };
         let mut report = Report { generator: Some(generator), ..Report::default() };
         report.shape.offered_per_s = Some(100.0);
-        let saved = serde_json::to_string(&report).unwrap();
-        ((format!("run {id}"), serde_json::from_str(&saved).unwrap()), samples)
+        let json = serde_json::to_string(&report).unwrap();
+        ((format!("run {id}"), serde_json::from_str(&json).unwrap()), samples)
     }
 
     #[test]
     fn merged_count_and_percentiles_match_samples_of_common_seconds() {
+        // The first run lasts six seconds and the others five, so only five are merged. Each run has one error.
         let (runs, samples): (Vec<_>, Vec<_>) =
             [fake_run(1, 6, 90_000_000), fake_run(2, 5, 3_000_000), fake_run(3, 5, 400_000)]
                 .into_iter()
                 .unzip();
-        let mut nanos =
-            Vec::from_iter(samples.concat().iter().filter(|(second, _)| *second < 5).map(|it| it.1));
+        let mut nanos = Vec::from_iter(
+            samples.concat().iter().filter(|(second, _)| *second < 5).map(|(_, nanos)| *nanos),
+        );
         nanos.sort_unstable();
         let merged = merge(&runs).unwrap();
         assert_eq!((merged.records, merged.errors, merged.seconds), (nanos.len() as u64, 3, 5.0));
         assert_eq!((merged.shape.offered_per_s, merged.timeline.len()), (Some(300.0), 5));
-        let us = merged.latency_us;
-        for (quantile, us) in [(0.5, us.p50), (0.9, us.p90), (0.99, us.p99), (0.999, us.p999), (1.0, us.max)]
-        {
-            let exact = nanos[(quantile * nanos.len() as f64).ceil() as usize - 1] as f64 / 1e3;
-            assert!((us / exact - 1.0).abs() < 0.002, "{quantile}: {us} and {exact}");
+        let summary = merged.latency_us;
+        for (quantile, us) in [
+            (0.5, summary.p50),
+            (0.9, summary.p90),
+            (0.99, summary.p99),
+            (0.999, summary.p999),
+            (1.0, summary.max),
+        ] {
+            let exact_us = nanos[(quantile * nanos.len() as f64).ceil() as usize - 1] as f64 / 1e3;
+            assert!((us / exact_us - 1.0).abs() < 0.002, "{quantile}: {us} and {exact_us}");
         }
     }
 

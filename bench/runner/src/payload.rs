@@ -14,6 +14,7 @@ use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 /// The size of the stamp, which is also the minimum payload size.
 pub const STAMP_BYTES: usize = 16;
 const MAGIC: [u8; 4] = *b"TLbp";
+/// An arbitrary seed: "tidelog" in ASCII.
 const NOISE_SEED: u64 = 0x0074_6964_656C_6F67;
 /// The minimum length of the noise stream. It is small enough to stay in the CPU cache when payloads are short.
 const NOISE_BYTES_MIN: usize = 256 << 10;
@@ -73,11 +74,11 @@ impl Noise {
 
     /// Returns the noise of one payload, or `None` if this stream was generated for shorter payloads.
     fn slice_for(&self, stamp: Stamp, payload_bytes: usize) -> Option<&[u8]> {
-        let bytes = payload_bytes.checked_sub(STAMP_BYTES)?;
-        let start_positions = (Noise::stream_bytes(payload_bytes) - bytes) as u64;
+        let noise_bytes = payload_bytes.checked_sub(STAMP_BYTES)?;
+        let start_positions = (Noise::stream_bytes(payload_bytes) - noise_bytes) as u64;
         let start = mix(stamp.sequence ^ mix(u64::from(stamp.writer))) % start_positions;
         let start = usize::try_from(start).ok()?;
-        self.0.get(start..start.checked_add(bytes)?)
+        self.0.get(start..start.checked_add(noise_bytes)?)
     }
 }
 
@@ -133,8 +134,8 @@ impl PayloadGenerator {
             self.full_chunks.push_back(full_chunk);
         }
         // Only the oldest chunk is tried, because payloads are dropped roughly in the order of their creation.
-        let reclaimed = self.full_chunks.front_mut().is_some_and(|oldest| oldest.try_reclaim(bytes));
-        self.chunk = match self.full_chunks.pop_front_if(|_| reclaimed) {
+        let is_reclaimed = self.full_chunks.front_mut().is_some_and(|oldest| oldest.try_reclaim(bytes));
+        self.chunk = match self.full_chunks.pop_front_if(|_| is_reclaimed) {
             Some(oldest) => oldest,
             None => BytesMut::with_capacity(bytes),
         };
@@ -158,12 +159,12 @@ impl Checker {
     /// If the payload has no stamp or is corrupt.
     pub fn check(&self, payload: &[u8]) -> Result<Stamp, PayloadError> {
         let missing_stamp = PayloadError::MissingStamp { bytes: payload.len() };
-        let rest = payload.strip_prefix(&MAGIC).ok_or(missing_stamp)?;
-        let (writer, rest) = rest.split_first_chunk().ok_or(missing_stamp)?;
-        let (sequence, rest) = rest.split_first_chunk().ok_or(missing_stamp)?;
+        let unparsed = payload.strip_prefix(&MAGIC).ok_or(missing_stamp)?;
+        let (writer, unparsed) = unparsed.split_first_chunk().ok_or(missing_stamp)?;
+        let (sequence, unparsed) = unparsed.split_first_chunk().ok_or(missing_stamp)?;
         let stamp = Stamp { writer: u32::from_le_bytes(*writer), sequence: u64::from_le_bytes(*sequence) };
         let noise = self.0.slice_for(stamp, payload.len()).ok_or(missing_stamp)?;
-        match rest.iter().zip(noise).position(|(actual, expected)| actual != expected) {
+        match unparsed.iter().zip(noise).position(|(actual, expected)| actual != expected) {
             None => Ok(stamp),
             Some(offset) => Err(PayloadError::Corrupt { stamp, offset: STAMP_BYTES + offset }),
         }
@@ -180,18 +181,22 @@ mod tests {
 
     #[test]
     fn chunk_is_reused_after_its_payloads_are_dropped() {
+        // Two payloads fill a chunk.
         let mut payloads = PayloadGenerator::new(CHUNK_BYTES / 2).unwrap();
         let stamp = |sequence| Stamp { writer: 1, sequence };
         let first = payloads.generate(stamp(1));
         let first_ptr = first.as_ptr();
-        let live: Vec<Bytes> = (2..=4).map(|n| payloads.generate(stamp(n))).collect();
-        assert!(live.iter().all(|payload| payload.as_ptr() != first_ptr), "the first payload is still alive");
+        let live_payloads: Vec<Bytes> = (2..=4).map(|n| payloads.generate(stamp(n))).collect();
+        assert!(
+            live_payloads.iter().all(|payload| payload.as_ptr() != first_ptr),
+            "the first payload is still alive"
+        );
         drop(first);
-        drop(live);
-        let later: Vec<Bytes> = (5..=8).map(|n| payloads.generate(stamp(n))).collect();
-        assert!(later.iter().any(|payload| payload.as_ptr() == first_ptr));
+        drop(live_payloads);
+        let later_payloads: Vec<Bytes> = (5..=8).map(|n| payloads.generate(stamp(n))).collect();
+        assert!(later_payloads.iter().any(|payload| payload.as_ptr() == first_ptr));
         let checker = &*CHECKER;
-        for (payload, n) in later.iter().zip(5..) {
+        for (payload, n) in later_payloads.iter().zip(5..) {
             assert_eq!(checker.check(payload), Ok(stamp(n)));
         }
     }
@@ -223,10 +228,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_corrupt_byte_is_detected(at in 0usize..200, flip in 1u8.., sequence: u64) {
+        fn any_corrupt_byte_is_detected(corrupt_offset in 0usize..200, flipped_bits in 1u8.., sequence: u64) {
             let stamp = Stamp { writer: 5, sequence };
             let mut payload = PayloadGenerator::new(200).unwrap().generate(stamp).to_vec();
-            payload[at] ^= flip;
+            payload[corrupt_offset] ^= flipped_bits;
             prop_assert_ne!(CHECKER.check(&payload), Ok(stamp));
         }
 

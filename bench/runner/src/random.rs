@@ -26,6 +26,7 @@ impl Random {
 
     /// Returns a uniform value in (0, 1]. Zero is excluded so that the logarithm is finite.
     pub(crate) fn unit_interval(&mut self) -> f64 {
+        // Use the top 53 bits, which is the precision of an `f64`.
         (((self.next() >> 11) + 1) as f64) / (1u64 << 53) as f64
     }
 }

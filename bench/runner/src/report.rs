@@ -1,8 +1,8 @@
 //! The report of a benchmark run. All workloads use the same format.
 //!
-//! Each metric comes with the data needed to interpret it (requirement B7): its value in every round, the host, the
-//! build, the settings, raw device measurements from the same run, the resource usage, and the concurrent load from
-//! other processes.
+//! Each metric comes with the data needed to interpret it (requirement B7 in `docs/requirements.md`): its value in
+//! every round, the host, the build, the settings, measurements of the raw device (the disk without an engine) from the
+//! same run, the resource usage, and the concurrent load from other processes.
 //!
 //! Only `workload`, `name` and `rounds` are required in JSON, so that the benchmark driver of another engine can easily
 //! write a report. [`Report::fill_missing_totals`] derives the missing totals.
@@ -137,7 +137,7 @@ impl Report {
         let seconds = usage.elapsed.as_secs_f64();
         let records = acked as f64;
         let payload_bytes = records * shape.payload_bytes as f64;
-        let per_record = |time: core::time::Duration| rounded(ratio(time.as_secs_f64() * 1e6, records), 3);
+        let us_per_record = |time: core::time::Duration| rounded(ratio(time.as_secs_f64() * 1e6, records), 3);
         Report {
             workload,
             name,
@@ -151,21 +151,24 @@ impl Report {
             latency_us: latencies.summary(),
             errors: errors.total(),
             error_kinds: errors,
-            cpu_us_per_record: per_record(usage.process_cpu + usage.servers_cpu),
-            cpu_load_us_per_record: per_record(usage.thread_cpu),
-            cpu_servers_us_per_record: per_record(usage.servers_cpu),
+            cpu_us_per_record: us_per_record(usage.process_cpu + usage.servers_cpu),
+            cpu_load_us_per_record: us_per_record(usage.thread_cpu),
+            cpu_servers_us_per_record: us_per_record(usage.servers_cpu),
             disk_bytes_per_payload_byte: usage
                 .disk
-                .map(|d| rounded(ratio(d.bytes_written as f64, payload_bytes), 3)),
+                .map(|disk| rounded(ratio(disk.bytes_written as f64, payload_bytes), 3)),
             disk_read_bytes_per_payload_byte: usage
                 .disk
-                .map(|d| rounded(ratio(d.bytes_read as f64, payload_bytes), 3)),
+                .map(|disk| rounded(ratio(disk.bytes_read as f64, payload_bytes), 3)),
             written_gb_per_day: usage.written_gb_per_day().map(|gb| rounded(gb, 1)),
-            disk_busy_percent: usage.disk.map(|d| ratio(d.busy_ms as f64 / 10.0, seconds).min(100.0).round()),
-            disk_writes_per_record: usage.disk.map(|d| rounded(ratio(d.writes as f64, records), 4)),
-            flushes: usage.disk.map(|d| d.flushes),
+            // Dividing by 10 converts milliseconds to seconds (/ 1000) and the fraction to percent (* 100).
+            disk_busy_percent: usage
+                .disk
+                .map(|disk| ratio(disk.busy_ms as f64 / 10.0, seconds).min(100.0).round()),
+            disk_writes_per_record: usage.disk.map(|disk| rounded(ratio(disk.writes as f64, records), 4)),
+            flushes: usage.disk.map(|disk| disk.flushes),
             batches,
-            records_per_batch: batches.map(|b| rounded(ratio(records, b as f64), 1)),
+            records_per_batch: batches.map(|batch_count| rounded(ratio(records, batch_count as f64), 1)),
             other_cores: rounded(usage.other_cores(), 2),
             busiest_worker_percent: (busiest_worker > 0.0)
                 .then(|| (100.0 * busiest_worker).min(100.0).round()),
@@ -176,7 +179,8 @@ impl Report {
         }
     }
 
-    /// Derives any total that is zero from the rounds, using the sum for counts and the median for other metrics.
+    /// Derives any total that is zero from the rounds, using the sum for counts and the measured time, the maximum for
+    /// the highest latency, and the median for other metrics.
     pub fn fill_missing_totals(&mut self) {
         let median = |name: &str| self.spread(name).map_or(0.0, |spread| spread.median);
         let (rate, cpu) = (median("records_per_s"), median("cpu_us_per_record"));
@@ -187,11 +191,11 @@ impl Report {
             p999: median("p999_us"),
             max: self.spread("max_us").map_or(0.0, |spread| spread.max),
         };
-        let fill = |total: &mut f64, value: f64| *total = if *total == 0.0 { value } else { *total };
-        fill(&mut self.seconds, self.rounds.iter().map(|round| round.seconds).sum());
-        fill(&mut self.records_per_s, rate);
-        fill(&mut self.bytes_per_s, self.records_per_s * self.shape.payload_bytes as f64);
-        fill(&mut self.cpu_us_per_record, cpu);
+        let fill_if_zero = |total: &mut f64, value: f64| *total = if *total == 0.0 { value } else { *total };
+        fill_if_zero(&mut self.seconds, self.rounds.iter().map(|round| round.seconds).sum());
+        fill_if_zero(&mut self.records_per_s, rate);
+        fill_if_zero(&mut self.bytes_per_s, self.records_per_s * self.shape.payload_bytes as f64);
+        fill_if_zero(&mut self.cpu_us_per_record, cpu);
         let sum = |field: fn(&Round) -> u64| self.rounds.iter().map(field).fold(0, u64::saturating_add);
         self.records = self.records.max(sum(|round| round.records));
         self.errors = self.errors.max(sum(|round| round.errors));
@@ -327,8 +331,8 @@ mod tests {
         assert_eq!((report.records_per_s, report.cpu_us_per_record), (0.0, 0.0));
         assert!(report.to_string().contains("not acked  3"));
         assert_eq!((report.series("records_per_s"), report.series("p50_us")), (vec![0.0], vec![]));
-        let saved = serde_json::to_string(&report).unwrap();
-        assert_eq!(serde_json::from_str::<Report>(&saved).unwrap().errors, 3);
+        let json = serde_json::to_string(&report).unwrap();
+        assert_eq!(serde_json::from_str::<Report>(&json).unwrap().errors, 3);
     }
 
     #[test]
@@ -340,6 +344,8 @@ mod tests {
             errors,
             ..Report::default()
         };
+        // 500 records are late in each case. With a constant latency, about as many warm-up records complete within the
+        // measured time and make up for them, whereas with a backlog they do not.
         assert_eq!(open_loop(9_990, 0).shortfall_warning(), None);
         assert!(
             open_loop(9_500, 0).shortfall_warning().is_some()

@@ -57,12 +57,12 @@ impl Results {
         }
         for (index, report) in results.reports.iter_mut().enumerate() {
             let has_workload = document["reports"][index].get("workload").is_some();
-            let present = [
+            let required_fields = [
                 ("workload", has_workload),
                 ("name", !report.name.is_empty()),
                 ("rounds", !report.rounds.is_empty()),
             ];
-            if let Some((field, _)) = present.iter().find(|(_, present)| !present) {
+            if let Some((field, _)) = required_fields.iter().find(|(_, is_present)| !is_present) {
                 return Err(format!("report {} has no {field:?}", index + 1));
             }
             report.fill_missing_totals();
@@ -161,16 +161,16 @@ mod tests {
 
     #[test]
     fn parse_error_names_each_problem() {
-        let changed = |old: &str, new: &str| THIRD_PARTY_FILE.replace(old, new);
+        let file_with_replacement = |old: &str, new: &str| THIRD_PARTY_FILE.replace(old, new);
         for (text, reason) in [
             (THIRD_PARTY_FILE[..100].to_owned(), "damaged or not JSON"),
             (String::new(), "damaged or not JSON"),
             ("[1]".to_owned(), "no field \"format\""),
-            (changed("bench/1", "bench/2"), "its format is \"tidelog-bench/2\""),
-            (changed("append", "dance"), "unknown variant `dance`"),
-            (changed("\"workload\"", "\"load\""), "report 1 has no \"workload\""),
-            (changed("\"rounds\"", "\"laps\""), "report 1 has no \"rounds\""),
-            (changed("\"records\": 10", "\"records\": -1"), "line 3"),
+            (file_with_replacement("bench/1", "bench/2"), "its format is \"tidelog-bench/2\""),
+            (file_with_replacement("append", "dance"), "unknown variant `dance`"),
+            (file_with_replacement("\"workload\"", "\"load\""), "report 1 has no \"workload\""),
+            (file_with_replacement("\"rounds\"", "\"laps\""), "report 1 has no \"rounds\""),
+            (file_with_replacement("\"records\": 10", "\"records\": -1"), "line 3"),
             (r#"{"format": "tidelog-bench/1", "reports": []}"#.to_owned(), "no report"),
         ] {
             let message = Results::parse(text.as_bytes()).unwrap_err();

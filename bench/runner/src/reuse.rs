@@ -1,7 +1,8 @@
 //! Watches WAL directories to detect when a segment file is first reused.
 //!
-//! A fresh WAL still zero-fills new segments and does no segment rewrites, so its speed is not representative of a node
-//! in steady state.
+//! The WAL recycles the file of a segment that it no longer needs: it renames the file to `free-N.wal`, and later to
+//! the hexadecimal name of a new segment. Until then, a fresh WAL zero-fills new files and does no segment rewrites, so
+//! its speed is not representative of a node in steady state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

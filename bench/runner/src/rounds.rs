@@ -2,6 +2,10 @@
 //!
 //! Each round measures the raw device, warms up, and then measures the load. The speed of a disk changes from minute to
 //! minute, so every metric is recorded per round.
+//!
+//! An append run should include the costs that a long-running node pays. It therefore first *settles*, that is, appends
+//! until the WAL recycles its segment files, and it can add rounds until it has included a *segment roll*, the switch
+//! from a full segment to the next.
 
 use crate::clock::{self, Moment};
 use crate::deployment::{DeploymentSpec, SystemUnderTest, shard_count};
@@ -159,8 +163,9 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Calls `run_round` for each round, and returns the report. `system` is `None` if the target writes to the disk
-    /// itself, as a baseline or an inline node does.
+    /// Calls `run_round` for each round, and returns the report. `name` is the name of the system in that report.
+    /// `system` is `None` if the target writes to the disk itself, as a baseline or a node on the load generator's own
+    /// thread does.
     pub(crate) fn measure(
         &self,
         (workload, name, mut shape): (Workload, &str, Shape),
@@ -183,16 +188,17 @@ impl<'a> Run<'a> {
                 break;
             }
             self.progress.wait_for_next_round();
-            // The device benchmark has 18 test cases, so it takes about half as long as a round.
+            // The device benchmark has 18 test cases. At 1/40 of a round each, it takes about half as long as a round.
             let case_duration = (total_duration / self.rounds / 40).min(Duration::from_millis(100));
-            let sample = device.as_mut().map(|device| device.measure_round(case_duration)).transpose()?;
+            let device_sample =
+                device.as_mut().map(|device| device.measure_round(case_duration)).transpose()?;
             let probe = SlowBatchProbe::new(
                 system.filter(|_| appends_to_nodes).map(SystemUnderTest::status_sources).unwrap_or_default(),
             );
             let context = self.execute_round(system, probe, &mut run_round)?;
             slow_batches.add(&context.meter.slow_batches.finish());
             let round = Round {
-                device: sample,
+                device: device_sample,
                 metrics: context.metrics,
                 ..Round::from_measurements(&context.measurements)
             };
@@ -245,9 +251,10 @@ impl<'a> Run<'a> {
         };
         // The WAL grows fastest if each record is a batch of its own. Give up at once if an open loop is too slow to
         // fill two segments even then.
-        let bytes_max =
+        let wal_bytes_max =
             |rate: f64| rate * self.settle_seconds * (shape.payload_bytes + 2 * PAGE_BYTES) as f64;
-        if shape.offered_per_s.is_some_and(|rate| bytes_max(rate) < 2.0 * config.wal.segment_size as f64) {
+        if shape.offered_per_s.is_some_and(|rate| wal_bytes_max(rate) < 2.0 * config.wal.segment_size as f64)
+        {
             return Ok(false);
         }
         let (dir, mut watcher) = (WorkDir::path_below(&config.node.data_dir), SegmentReuseWatcher::default());
@@ -290,11 +297,13 @@ impl<'a> Run<'a> {
                 "the measurement begins in {} s",
                 start_at.saturating_sub(clock::wall()).as_secs()
             ));
+            // Sleep until the warm-up must begin, and then adjust its length so that it ends exactly at `start_at`.
             clock::sleep(start_at.saturating_sub(clock::wall() + context.warm_up));
             context.warm_up = start_at.saturating_sub(clock::wall());
             context.measurements.per_second = Some(PerSecondRecorder::default());
         }
         let result = run_round(&mut context);
+        // If the round had errors and the disk is almost full, report the full disk, because it is the likely cause.
         if let Some(config) = self.deployment.config()
             && (result.is_err() || context.measurements.errors.total() > 0)
             && tidelog_io::space(&config.node.data_dir)?.free_bytes < 2 * config.wal.segment_size
@@ -306,8 +315,9 @@ impl<'a> Run<'a> {
 
     /// Whether the measured records fill one segment on each shard. Returns `true` if the segment size is not known.
     fn fills_segment(&self, totals: &Measurements, shape: &Shape) -> bool {
+        let has_extension = false;
         let record_bytes =
-            totals.acked * tidelog_types::record::record_bytes(shape.payload_bytes, false) as u64;
+            totals.acked * tidelog_types::record::record_bytes(shape.payload_bytes, has_extension) as u64;
         // A batch occupies at least one page, and in a closed loop it has at most one record from each writer.
         let batches = totals.batches.or_else(|| totals.acked.checked_div(shape.writers?.into()));
         let page_bytes = batches.unwrap_or(0) * PAGE_BYTES as u64;

@@ -22,8 +22,8 @@ pub(crate) struct ScratchFile {
 impl ScratchFile {
     /// Creates the file in `dir`, with `bytes` rounded up to whole mebibytes.
     pub(crate) fn create(io: &mut dyn Io, dir: &Path, bytes: u64) -> Result<ScratchFile, BenchError> {
-        static COUNT: AtomicU64 = AtomicU64::new(0);
-        let number = COUNT.fetch_add(1, Ordering::Relaxed);
+        static NEXT_FILE_NUMBER: AtomicU64 = AtomicU64::new(0);
+        let number = NEXT_FILE_NUMBER.fetch_add(1, Ordering::Relaxed);
         let path = dir.join(format!("bench-{}-{number}.scratch", std::process::id()));
         let zeros = io.buffers().take_zeroed(FILL_BYTES).freeze();
         let mut io = Foreground::new(io);

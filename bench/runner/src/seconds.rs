@@ -89,19 +89,21 @@ fn serialize_histogram(mut serializer: impl Serializer, histogram: &Histogram<u6
 /// Collects the per-second results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct PerSecondRecorder {
-    live: BTreeMap<u64, (Counts, Histogram<u64>)>,
-    /// The serialised histograms. A second can have several parts: one from each worker, and more if records completed
-    /// very late.
-    serialized: Vec<(u64, Counts, Vec<u8>)>,
+    /// The seconds whose histograms can still record latencies, keyed by the second of the run.
+    live_seconds: BTreeMap<u64, (Counts, Histogram<u64>)>,
+    /// The other seconds, each as its number, its counts and its serialised histogram. A second can have several parts:
+    /// one from each worker, and more if records completed very late.
+    serialized_parts: Vec<(u64, Counts, Vec<u8>)>,
 }
 
 impl PerSecondRecorder {
     /// Counts a record that was due in the given `second` of the run and took `nanos`.
     pub(crate) fn record(&mut self, second: u64, outcome: RecordOutcome, nanos: u64) {
-        if self.live.len() >= LIVE_HISTOGRAMS_MAX && !self.live.contains_key(&second) {
+        if self.live_seconds.len() >= LIVE_HISTOGRAMS_MAX && !self.live_seconds.contains_key(&second) {
             self.serialize_oldest();
         }
-        let (counts, latencies) = self.live.entry(second).or_insert_with(|| (Counts::default(), histogram()));
+        let (counts, latencies) =
+            self.live_seconds.entry(second).or_insert_with(|| (Counts::default(), histogram()));
         *match outcome {
             RecordOutcome::Acked => &mut counts.records,
             RecordOutcome::Late => &mut counts.late,
@@ -117,28 +119,28 @@ impl PerSecondRecorder {
     }
 
     fn serialize_oldest(&mut self) {
-        let oldest = self.live.pop_first();
-        self.serialized.extend(oldest.map(|(second, (counts, latencies))| {
+        let oldest = self.live_seconds.pop_first();
+        self.serialized_parts.extend(oldest.map(|(second, (counts, latencies))| {
             (second, counts, serialize_histogram(V2Serializer::new(), &latencies))
         }));
     }
 
     fn into_serialized(mut self) -> Vec<(u64, Counts, Vec<u8>)> {
-        (0..self.live.len()).for_each(|_| self.serialize_oldest());
-        self.serialized
+        (0..self.live_seconds.len()).for_each(|_| self.serialize_oldest());
+        self.serialized_parts
     }
 
     /// Adds the seconds of another worker.
     pub(crate) fn merge(&mut self, other: PerSecondRecorder) {
-        self.serialized.extend(other.into_serialized());
+        self.serialized_parts.extend(other.into_serialized());
     }
 
-    /// Returns the results for the first `count` seconds. A closed loop may send a record just after them, which is
-    /// counted in the last second.
-    pub(crate) fn finish(self, count: u64) -> Vec<SecondStats> {
-        let mut parts = vec![Vec::new(); count.max(1) as usize];
+    /// Returns the results for the first `second_count` seconds. A closed loop may send a record just after them, which
+    /// is counted in the last second.
+    pub(crate) fn finish(self, second_count: u64) -> Vec<SecondStats> {
+        let mut parts = vec![Vec::new(); second_count.max(1) as usize];
         for (second, counts, bytes) in self.into_serialized() {
-            parts[second.min(count.max(1) - 1) as usize].push((counts, bytes));
+            parts[second.min(second_count.max(1) - 1) as usize].push((counts, bytes));
         }
         let combine = |parts: Vec<(Counts, Vec<u8>)>| {
             let (mut counts, mut latencies) = (Counts::default(), histogram());

@@ -50,9 +50,9 @@ impl SlowBatches {
     }
 
     /// Adds the slow batches between two statuses of one node.
-    fn add_difference(&mut self, before: &NodeStatus, after: &NodeStatus) {
-        for current in &after.slow_batches {
-            let previous = before.slow_batches.iter().find(|previous| previous.cause == current.cause);
+    fn add_difference(&mut self, status_before: &NodeStatus, status_after: &NodeStatus) {
+        for current in &status_after.slow_batches {
+            let previous = status_before.slow_batches.iter().find(|previous| previous.cause == current.cause);
             let (batches, lost_us) = previous.map_or((0, 0), |previous| (previous.batches, previous.lost_us));
             let (batches, lost_us) =
                 (current.batches.saturating_sub(batches), current.lost_us.saturating_sub(lost_us));
@@ -73,12 +73,13 @@ pub(crate) enum StatusSource {
 #[derive(Debug, Default)]
 pub(crate) struct SlowBatchProbe {
     nodes: Vec<StatusSource>,
-    pending_snapshots: Mutex<Vec<Vec<Pending<NodeStatus>>>>,
+    /// One entry for each call of `request_status`, with the pending response of each node.
+    pending_statuses: Mutex<Vec<Vec<Pending<NodeStatus>>>>,
 }
 
 impl SlowBatchProbe {
     pub(crate) fn new(nodes: Vec<StatusSource>) -> SlowBatchProbe {
-        SlowBatchProbe { nodes, pending_snapshots: Mutex::default() }
+        SlowBatchProbe { nodes, pending_statuses: Mutex::default() }
     }
 
     pub(crate) fn request_status(&self) {
@@ -86,7 +87,7 @@ impl SlowBatchProbe {
             StatusSource::Embedded(engine) => engine.status_from(NO_PARTITION),
             StatusSource::Remote(client, node) => client.status_from(Target::Node(*node), NO_PARTITION),
         };
-        self.pending_snapshots
+        self.pending_statuses
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .push(self.nodes.iter().map(request).collect());
@@ -95,11 +96,11 @@ impl SlowBatchProbe {
     /// Waits for the responses, and returns the slow batches between them. A node that did not respond both times is
     /// omitted.
     pub(crate) fn finish(self) -> SlowBatches {
-        let mut snapshots =
-            self.pending_snapshots.into_inner().unwrap_or_else(PoisonError::into_inner).into_iter();
+        let mut statuses =
+            self.pending_statuses.into_inner().unwrap_or_else(PoisonError::into_inner).into_iter();
         let mut slow_batches = SlowBatches::default();
         for (before, after) in
-            snapshots.next().into_iter().flatten().zip(snapshots.next().into_iter().flatten())
+            statuses.next().into_iter().flatten().zip(statuses.next().into_iter().flatten())
         {
             if let [Ok(before), Ok(after)] = [before, after].map(|status| status.wait_timeout(STATUS_TIMEOUT))
             {
@@ -116,6 +117,7 @@ mod tests {
     use tidelog::internal::request::SlowBatchStatus;
     use tidelog_types::filled;
 
+    /// Returns a status with the given totals, each as a cause, a number of batches, and the lost microseconds.
     fn status(causes: &[(&str, u64, u64)]) -> NodeStatus {
         let to_status = |&(cause, batches, lost_us): &(&str, _, _)| {
             filled!(SlowBatchStatus { cause: cause.to_owned(), batches, lost_us })
@@ -129,6 +131,7 @@ mod tests {
         let after = status(&[("zero_fill", 1, 600), ("roll", 2, 900), ("device", 3, 2700)]);
         let mut slow_batches = SlowBatches::default();
         slow_batches.add_difference(&before, &after);
+        // Adding a second, identical round doubles the totals.
         slow_batches.add(&slow_batches.clone());
         let json = r#"{"device":{"batches":4,"lost_us":4000},"zero_fill":{"batches":2,"lost_us":1200}}"#;
         assert_eq!(serde_json::to_string(&slow_batches).unwrap(), json);

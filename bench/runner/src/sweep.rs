@@ -32,6 +32,7 @@ pub fn sweep(
     let knee_of = |reports: &[Report]| knee(&Vec::from_iter(reports));
     let mut reports = vec![measure(from)?];
     let mut rate = from;
+    // The subtraction gives the number of rates above the knee, none of which was sustained.
     while rate < to && reports.len() - knee_of(&reports).map_or(0, |index| index + 1) < 2 {
         // If the system already misses a quarter of the records, a higher rate would only lengthen its backlog.
         if reports.last().is_some_and(|last| last.missed_fraction() > 0.25) {
@@ -60,10 +61,11 @@ fn offered_rate(report: &Report) -> f64 {
 pub fn knee(reports: &[&Report]) -> Option<usize> {
     let median =
         |report: &Report| report.spread("p50_us").map_or(report.latency_us.p50, |spread| spread.median);
-    let lowest =
+    let lowest_median_us =
         reports.iter().map(|report| median(report)).filter(|us| *us > 0.0).fold(f64::INFINITY, f64::min);
     reports.iter().rposition(|report| {
-        report.missed_fraction() <= MISSED_FRACTION_MAX && median(report) <= LATENCY_FACTOR_MAX * lowest
+        report.missed_fraction() <= MISSED_FRACTION_MAX
+            && median(report) <= LATENCY_FACTOR_MAX * lowest_median_us
     })
 }
 
@@ -100,6 +102,7 @@ mod tests {
         report
     }
 
+    /// Returns the rates that the sweep measured, and the rate at its knee.
     fn run_sweep(from: f64, to: f64, model: impl Fn(f64) -> Report) -> (Vec<f64>, Option<f64>) {
         let reports = sweep(from, to, |rate| Ok(model(rate))).unwrap();
         let knee = knee(&Vec::from_iter(&reports)).map(|index| offered_rate(&reports[index]));
@@ -110,6 +113,7 @@ mod tests {
     fn knee_is_found_within_twenty_percent() {
         for capacity in [30_000.0, 100_000.0, 777_000.0] {
             let (rates, knee) = run_sweep(1000.0, RATE_MAX, |rate| queue_report(capacity, rate));
+            // The model's latency reaches five times its minimum at 80 % of the capacity, so that is the true knee.
             assert!((0.8 / 1.2..=0.81).contains(&(knee.unwrap() / capacity)), "{capacity}: {knee:?}");
             assert!(rates.is_sorted() && *rates.last().unwrap() < 4.0 * capacity, "{rates:?}");
         }
@@ -117,8 +121,8 @@ mod tests {
 
     #[test]
     fn single_outlier_does_not_end_sweep() {
-        let disturbed = |rate| queue_report(if rate == 4000.0 { rate } else { 100_000.0 }, rate);
-        assert!(run_sweep(1000.0, RATE_MAX, disturbed).1.unwrap() > 60_000.0);
+        let report_with_outlier = |rate| queue_report(if rate == 4000.0 { rate } else { 100_000.0 }, rate);
+        assert!(run_sweep(1000.0, RATE_MAX, report_with_outlier).1.unwrap() > 60_000.0);
     }
 
     #[test]

@@ -1,5 +1,8 @@
 //! `tidelog tune`: searches for the write-path settings that best suit a given disk and optimisation goal.
 //!
+//! A *candidate* is a set of configuration values to try, and the result is a *profile*, a file of configuration values
+//! that a node can load.
+//!
 //! - **Method.** Each candidate is measured in rounds interleaved with the best configuration so far, until it has won
 //!   or can no longer win. Winners are selected for their good rounds, so those rounds overstate their gain. A final
 //!   confirmation therefore measures new rounds against the starting configuration, which decide the outcome and

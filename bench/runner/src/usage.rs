@@ -1,8 +1,8 @@
 //! The resource usage of a measurement: CPU time and the block device's counters.
 //!
 //! The counters come from the kernel and the device rather than from the system under test, so a skipped fsync shows up
-//! as a missing cache flush (requirements R12 and B7). They cover the whole host, so the report also states how busy
-//! other processes were at the time.
+//! as a missing cache flush (requirements R12 and B7 in `docs/requirements.md`). They cover the whole host, so the
+//! report also states how busy other processes were at the time.
 
 use crate::clock::{self, Moment};
 use crate::slow_batches::SlowBatchProbe;
@@ -116,6 +116,7 @@ impl Usage {
         self.servers_cpu += other.servers_cpu;
         self.other_cpu += other.other_cpu;
         self.disk = match (self.disk, other.disk) {
+            // The sum has device counters only if every period has them.
             (None, disk) if is_first => disk,
             (Some(a), Some(b)) => Some(a.combine(b, u64::saturating_add)),
             _ => None,
@@ -149,8 +150,9 @@ fn parse_host_cpu(stat: &str) -> Duration {
     const TICK: Duration = Duration::from_millis(10); // USER_HZ is 100 on every Linux that this runs on
     let Some(line) = stat.lines().next().and_then(|l| l.strip_prefix("cpu ")) else { return Duration::ZERO };
     let fields: Vec<u64> = line.split_whitespace().map_while(|f| f.parse().ok()).collect();
-    let busy: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|index| fields.get(*index)).sum();
-    Duration::from_nanos(busy.saturating_mul(TICK.as_nanos() as u64))
+    // Fields 3 and 4 are idle and iowait. The guest times in fields 8 and 9 are already part of user and nice.
+    let busy_ticks: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|index| fields.get(*index)).sum();
+    Duration::from_nanos(busy_ticks.saturating_mul(TICK.as_nanos() as u64))
 }
 
 #[cfg(test)]
@@ -201,7 +203,7 @@ mod tests {
         {
             x = std::hint::black_box(x.wrapping_mul(3));
         }
-        let used = meter.sample().since(&before);
-        assert!(used.thread_cpu > Duration::ZERO && used.process_cpu > Duration::ZERO, "{used:?}");
+        let usage = meter.sample().since(&before);
+        assert!(usage.thread_cpu > Duration::ZERO && usage.process_cpu > Duration::ZERO, "{usage:?}");
     }
 }

@@ -18,15 +18,15 @@ type OpenWorker<'a> = &'a (dyn Fn(u32) -> Result<(LoadDriver, Box<dyn Target>), 
 /// A request for a worker to run one round.
 struct RoundRequest {
     /// The end of the warm-up and the start of the measurement window.
-    start: Moment,
+    window_start: Moment,
     window: Duration,
     measurements: Measurements,
 }
 
 /// The workers of a run. The first worker runs on the caller's thread, and its meter covers the whole process.
 pub(crate) struct Workers {
-    local: (LoadDriver, Box<dyn Target>),
-    spawned: Vec<WorkerThread>,
+    local_worker: (LoadDriver, Box<dyn Target>),
+    spawned_workers: Vec<WorkerThread>,
 }
 
 struct WorkerThread {
@@ -50,20 +50,20 @@ pub(crate) fn with_workers<T>(
     run: impl FnOnce(&mut Workers) -> Result<T, BenchError>,
 ) -> Result<T, BenchError> {
     std::thread::scope(|scope| {
-        let start = |worker: u32| {
+        let spawn_worker = |worker: u32| {
             let ((requests, request_receiver), (result_sender, results)) =
                 (channel::<RoundRequest>(), channel());
             let work = move || {
-                let (mut worker, meter) = (open(worker), Meter::new(None, Vec::new()));
-                let Ok((driver, target)) = &mut worker else {
-                    return drop(result_sender.send(worker.map(|_| empty_measurements())));
+                let (mut open_result, meter) = (open(worker), Meter::new(None, Vec::new()));
+                let Ok((driver, target)) = &mut open_result else {
+                    return drop(result_sender.send(open_result.map(|_| empty_measurements())));
                 };
                 drop(result_sender.send(Ok(empty_measurements())));
-                for RoundRequest { start, window, mut measurements } in request_receiver {
+                for RoundRequest { window_start, window, mut measurements } in request_receiver {
                     let result = driver.run_round(
                         &mut **target,
                         &meter,
-                        start.since(clock::now()),
+                        window_start.since(clock::now()),
                         window,
                         &mut measurements,
                     );
@@ -74,10 +74,10 @@ pub(crate) fn with_workers<T>(
             thread.map_err(|e| BenchError::Target(format!("cannot start a worker's thread: {e}")))?;
             Ok(WorkerThread { requests, results })
         };
-        let spawned = (1..count).map(start).collect::<Result<Vec<_>, BenchError>>()?;
-        let local = open(0)?;
-        spawned.iter().try_for_each(|worker_thread| worker_thread.recv_result().map(drop))?;
-        run(&mut Workers { local, spawned })
+        let spawned_workers = (1..count).map(spawn_worker).collect::<Result<Vec<_>, BenchError>>()?;
+        let local_worker = open(0)?;
+        spawned_workers.iter().try_for_each(|worker_thread| worker_thread.recv_result().map(drop))?;
+        run(&mut Workers { local_worker, spawned_workers })
     })
 }
 
@@ -88,22 +88,23 @@ fn empty_measurements() -> Measurements {
 impl Workers {
     /// Runs the warm-up and the measurement window on all workers.
     pub(crate) fn drive(&mut self, context: &mut RoundContext) -> Result<(), BenchError> {
-        let start = clock::now().after(context.warm_up);
-        for worker in &self.spawned {
+        let window_start = clock::now().after(context.warm_up);
+        for worker in &self.spawned_workers {
             drop(worker.requests.send(RoundRequest {
-                start,
+                window_start,
                 window: context.window,
                 measurements: context.measurements.clone(),
             }));
         }
-        context.warm_up = start.since(clock::now());
-        context.drive(&mut self.local.0, &mut *self.local.1)?;
+        // Sending the requests took time, so shorten the warm-up to begin the window together with the other workers.
+        context.warm_up = window_start.since(clock::now());
+        context.drive(&mut self.local_worker.0, &mut *self.local_worker.1)?;
         let utilisation = |totals: &Measurements, cpu_time: Duration| {
             ratio(cpu_time.as_secs_f64(), totals.usage.elapsed.as_secs_f64())
         };
         let totals = &mut context.measurements;
         totals.busiest_worker = utilisation(totals, totals.usage.thread_cpu);
-        for worker in &self.spawned {
+        for worker in &self.spawned_workers {
             let mut worker_measurements = worker.recv_result()?;
             worker_measurements.busiest_worker =
                 utilisation(&worker_measurements, worker_measurements.usage.thread_cpu);
@@ -113,7 +114,7 @@ impl Workers {
             // The remaining CPU time of this process belongs to the client library, which has one thread for each
             // worker.
             let client_cpu = totals.usage.process_cpu.saturating_sub(totals.usage.thread_cpu)
-                / (self.spawned.len() as u32 + 1);
+                / (self.spawned_workers.len() as u32 + 1);
             totals.busiest_worker = totals.busiest_worker.max(utilisation(totals, client_cpu));
         }
         Ok(())

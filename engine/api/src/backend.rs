@@ -1,4 +1,5 @@
-//! The interface between the public handles and their two backends: the embedded engine and the network client.
+//! The interface between the public handles (`Cluster`, `Log`, `Partition` and so on) and their two backends: the
+//! embedded engine and the network client.
 //!
 //! Nothing in this module is stable. Applications use the crate's root.
 
@@ -22,11 +23,12 @@ use tidelog_types::PartitionId;
 pub struct SendOptions {
     /// The destination.
     pub target: Target,
-    /// The lane, which selects one of the connections to the node.
+    /// The lane, which selects one of the connections to the node. Requests are ordered only within a lane.
     pub lane: Option<u32>,
     /// The timeout, including retries. `None` selects the backend's default.
     pub timeout: Option<Duration>,
-    /// Whether an append must not be retried after an unknown outcome, even in a session.
+    /// Whether an append must not be retried after an unknown outcome, even if it is in a session, which would
+    /// deduplicate the retry.
     pub no_retry: bool,
 }
 
@@ -36,7 +38,8 @@ pub trait Backend: core::fmt::Debug + Send + Sync {
     /// Returns the backend for the requests of one partition, which may cache a direct route to that partition.
     fn for_partition(self: Arc<Self>, partition: PartitionId) -> Arc<dyn Backend>;
 
-    /// Queues a request. The caller must wake the returned waker, once for any number of requests.
+    /// Queues a request, whose response goes to `responder`. The caller must wake the returned waker, which wakes the
+    /// backend's thread. One wake-up is enough for any number of requests.
     #[must_use = "the request may wait until the backend is woken"]
     fn submit(&self, request: Request, send_options: &SendOptions, responder: Responder) -> Option<&Waker>;
 
@@ -46,27 +49,28 @@ pub trait Backend: core::fmt::Debug + Send + Sync {
     /// Whether a replica in this process serves the partition's reads.
     fn reads_locally(&self) -> bool;
 
-    /// The tag that identifies the cluster in read tokens, once it is known.
+    /// The tag that identifies the cluster, once it is known. It goes into read tokens, with which a later read demands
+    /// to see a given write.
     fn cluster_tag(&self) -> Option<u32>;
 
     /// The source of time and of random numbers.
     fn clock(&self) -> &Clock;
 
-    /// The logs to which the application has handles.
+    /// The logs to which the application has handles. They are tracked so that the handles learn of added partitions.
     fn open_logs(&self) -> &OpenLogs;
 }
 
-/// Sends one request and wakes the backend immediately.
+/// Sends one request and wakes the backend immediately. `map_reply` converts the reply to the result of the call.
 #[inline]
 pub fn send<T>(
     backend: &dyn Backend,
     request: Request,
     send_options: &SendOptions,
-    map: fn(Reply) -> Result<T, crate::Error>,
+    map_reply: fn(Reply) -> Result<T, crate::Error>,
 ) -> Pending<T> {
     let (responder, receiver) = channel();
     if let Some(waker) = backend.submit(request, send_options, responder) {
         waker.wake();
     }
-    Pending::new(receiver, map)
+    Pending::new(receiver, map_reply)
 }

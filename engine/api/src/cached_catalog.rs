@@ -1,4 +1,5 @@
-//! [`CachedCatalog`]: the backend of handles whose log was looked up in a cached copy of the catalog.
+//! [`CachedCatalog`]: the backend of handles whose log was looked up in a cached copy of the catalog (the cluster's
+//! list of logs and their partitions).
 //!
 //! A stale copy may still map a name to a log that has since been deleted and created again. The response "the log was
 //! deleted" is then true of the partition that received the request, but false of the name that the caller opened. So
@@ -10,6 +11,7 @@ use tidelog_io::Waker;
 use tidelog_protocol::Request;
 use tidelog_types::PartitionId;
 
+/// Delegates to the wrapped backend, and marks each responder so that it translates the error for a deleted log.
 #[derive(Debug)]
 pub(crate) struct CachedCatalog(pub(crate) Arc<dyn Backend>);
 

@@ -1,4 +1,4 @@
-//! [`Clock`]: time, timers and random numbers for the handles, from the operating system or from a simulator.
+//! [`Clock`]: time, timers and random numbers for the API's handles, from the operating system or from a simulator.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,22 +14,27 @@ pub struct Clock(Arc<ClockState>);
 
 #[derive(Debug, Default)]
 struct ClockState {
+    /// The time of a manual clock, or `None` if the clock uses the operating system.
     manual: Option<ManualTime>,
     timers: Mutex<Timers>,
-    changed: Condvar,
+    /// Notifies the timer thread when a timer is set or cancelled.
+    timers_changed: Condvar,
 }
 
 #[derive(Debug)]
 struct ManualTime {
     now: AtomicU64,
     seed: u64,
-    draw_count: AtomicU64,
+    /// The number of ids that `unique_id` has returned.
+    id_count: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct Timers {
+    /// The waker of each timer, by deadline and timer id. The id distinguishes timers with the same deadline.
     pending: BTreeMap<(Monotonic, u64), Waker>,
     last_id: u64,
+    /// Whether the timer thread is running.
     has_thread: bool,
 }
 
@@ -37,13 +42,14 @@ struct Timers {
 #[derive(Debug)]
 pub(crate) struct Timer {
     clock: Clock,
-    key: (Monotonic, u64),
+    deadline: Monotonic,
+    id: u64,
 }
 
 impl Clock {
     /// Creates a clock that moves only through [`Self::advance`], and whose random numbers are derived from `seed`.
     pub fn manual(now: Monotonic, seed: u64) -> Clock {
-        let manual = ManualTime { now: AtomicU64::new(now.0), seed, draw_count: AtomicU64::new(0) };
+        let manual = ManualTime { now: AtomicU64::new(now.0), seed, id_count: AtomicU64::new(0) };
         Clock(Arc::new(ClockState { manual: Some(manual), ..ClockState::default() }))
     }
 
@@ -55,11 +61,12 @@ impl Clock {
         }
     }
 
-    /// Returns a random number that is unique across all processes.
+    /// Returns a random 128-bit id, which is unique across all processes. A manual clock combines its seed with a
+    /// counter instead.
     pub fn unique_id(&self) -> u128 {
         let (high, low) = match &self.0.manual {
             None => (tidelog_io::random(), tidelog_io::random()),
-            Some(manual) => (manual.seed, manual.draw_count.fetch_add(1, Ordering::Relaxed)),
+            Some(manual) => (manual.seed, manual.id_count.fetch_add(1, Ordering::Relaxed)),
         };
         u128::from(high) << 64 | u128::from(low)
     }
@@ -70,7 +77,7 @@ impl Clock {
             manual.now.fetch_max(now.0, Ordering::Relaxed);
         }
         // A waker may set a timer, so the lock is not held while it runs.
-        while let Some(waker) = self.take_due() {
+        while let Some(waker) = self.pop_expired_timer() {
             waker.wake();
         }
         self.next_timer()
@@ -78,24 +85,24 @@ impl Clock {
 
     /// The deadline of the next timer.
     pub fn next_timer(&self) -> Option<Monotonic> {
-        self.timers().pending.first_key_value().map(|((at, _), _)| *at)
+        self.timers().pending.first_key_value().map(|((deadline, _), _)| *deadline)
     }
 
     /// Wakes `waker` at `deadline`.
     pub(crate) fn wake_at(&self, deadline: Monotonic, waker: Waker) -> Timer {
         let mut timers = self.timers();
         timers.last_id += 1;
-        let key = (deadline, timers.last_id);
-        timers.pending.insert(key, waker);
+        let id = timers.last_id;
+        timers.pending.insert((deadline, id), waker);
         if timers.has_thread {
-            self.0.changed.notify_one();
+            self.0.timers_changed.notify_one();
         } else if self.0.manual.is_none() {
             let clock = self.clone();
             // If no thread can be started, the next timer tries again.
-            let thread = std::thread::Builder::new().name("tidelog-timers".into());
-            timers.has_thread = thread.spawn(move || clock.run()).is_ok();
+            let builder = std::thread::Builder::new().name("tidelog-timers".into());
+            timers.has_thread = builder.spawn(move || clock.run_timer_thread()).is_ok();
         }
-        Timer { clock: self.clone(), key }
+        Timer { clock: self.clone(), deadline, id }
     }
 
     /// Waits for the given duration.
@@ -115,36 +122,42 @@ impl Clock {
         self.0.timers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn take_due(&self) -> Option<Waker> {
+    /// Removes the earliest timer if its deadline has passed, and returns its waker.
+    fn pop_expired_timer(&self) -> Option<Waker> {
         let now = self.now();
-        self.timers().pending.first_entry().filter(|first| first.key().0 <= now).map(|first| first.remove())
+        let has_expired = |&(deadline, _): &(Monotonic, u64)| deadline <= now;
+        self.timers()
+            .pending
+            .first_entry()
+            .filter(|timer| has_expired(timer.key()))
+            .map(|timer| timer.remove())
     }
 
     /// Fires timers until none is set.
-    fn run(&self) {
+    fn run_timer_thread(&self) {
         loop {
             self.advance(self.now());
             let mut timers = self.timers();
-            let Some((&(at, _), _)) = timers.pending.first_key_value() else {
+            let Some((&(deadline, _), _)) = timers.pending.first_key_value() else {
                 timers.has_thread = false;
                 return;
             };
-            drop(self.0.changed.wait_timeout(timers, at.since(self.now())));
+            drop(self.0.timers_changed.wait_timeout(timers, deadline.since(self.now())));
         }
     }
 }
 
 impl Timer {
     pub(crate) fn deadline(&self) -> Monotonic {
-        self.key.0
+        self.deadline
     }
 }
 
 impl Drop for Timer {
     fn drop(&mut self) {
-        let waker = self.clock.timers().pending.remove(&self.key);
+        let waker = self.clock.timers().pending.remove(&(self.deadline, self.id));
         if waker.is_some() {
-            self.clock.0.changed.notify_one();
+            self.clock.0.timers_changed.notify_one();
         }
     }
 }
@@ -157,6 +170,7 @@ mod tests {
     #[test]
     fn sleep_completes_on_system_clock() {
         let clock = Clock::default();
+        // The timer thread exits whenever no timer is set, so the later sleeps may have to start it again.
         for _ in 0..3 {
             let (task_clock, deadline) = (clock.clone(), clock.now().after(Duration::from_millis(1)));
             let sleep = async move {
@@ -170,9 +184,10 @@ mod tests {
 
     #[test]
     fn manual_clock_reports_next_timer_and_skips_dropped_timer() {
-        let clock = Clock::manual(Monotonic(0), 1);
+        let seed = 1;
+        let clock = Clock::manual(Monotonic(0), seed);
         let [_first, second, _third] =
-            [5, 7, 9].map(|at| clock.wake_at(Monotonic(at), Waker::noop().clone()));
+            [5, 7, 9].map(|deadline| clock.wake_at(Monotonic(deadline), Waker::noop().clone()));
         assert_eq!(clock.advance(Monotonic(4)), Some(Monotonic(5)));
         drop(second);
         assert_eq!(clock.advance(Monotonic(5)), Some(Monotonic(9)));

@@ -1,4 +1,9 @@
 //! [`Cluster`]: creates, opens, alters, deletes and lists the logs of a cluster by name.
+//!
+//! The *catalog* is the list of all logs, with their settings and partitions. It is stored in the *consistent core*
+//! ("the core"), the Raft group that holds the cluster's metadata, and the nodes cache copies of it. A change to a log
+//! commits in the core first, and then in each of the log's partitions. The log is *settled* once all of them have
+//! committed it.
 
 use crate::backend::{Backend, SendOptions, send};
 use crate::cached_catalog::CachedCatalog;
@@ -19,7 +24,8 @@ use tidelog_protocol::{
 use tidelog_types::{LogId, LogName, LogSettings, Monotonic, PartitionId, PrincipalId};
 
 /// The initial and the maximum backoff before a request to the consistent core is retried.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(100));
+const BACKOFF_MIN: Duration = Duration::from_millis(1);
+const BACKOFF_MAX: Duration = Duration::from_millis(100);
 /// The maximum time that one query waits at a node, because that node may be partitioned from its peers.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -30,12 +36,13 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// time out. Appends and reads do not depend on the core.
 #[derive(Clone, Debug)]
 pub struct Cluster {
+    /// The embedded node or the network client that carries out the requests.
     backend: Arc<dyn Backend>,
     /// The timeout of a call to the consistent core.
     core_timeout: Duration,
     /// The timeout that partition handles inherit.
     partition_timeout: Option<Duration>,
-    /// The client on whose behalf a gateway sends commands.
+    /// The client on whose behalf a gateway, such as the Kafka gateway, sends commands. Otherwise `PrincipalId::NONE`.
     author: PrincipalId,
     /// Whether the partitions of this handle were looked up in a cached copy of the catalog.
     pub(crate) uses_cached_catalog: bool,
@@ -58,6 +65,7 @@ impl Cluster {
         &self.backend
     }
 
+    /// Returns a handle whose commands name `author` as the client that issued them.
     #[doc(hidden)]
     #[must_use]
     pub fn on_behalf_of(self, author: PrincipalId) -> Cluster {
@@ -105,17 +113,17 @@ impl Cluster {
             let (name, spec) = (name?, options.spec()?);
             let id = LogId(call.cluster.backend.clock().unique_id());
             let info = match call.command(Command::create_log(id, name.as_str(), options.spec()?)).await {
-                Err(exists @ Error::Log(LogRejection::Exists { .. })) => {
+                Err(exists_error @ Error::Log(LogRejection::Exists { .. })) => {
                     let has_same_options = |info: &LogInfo| {
-                        // Ignore `suspended`, because an application that creates its log at every startup must also
-                        // find it after a restore.
+                        // Ignore `suspended`, which a restore from a backup sets, because an application that creates
+                        // its log at every startup must also find it after a restore.
                         let settings = LogSettings { suspended: spec.settings.suspended, ..info.settings };
                         (info.partitions.len(), settings) == (spec.partitions, spec.settings)
                             && spec.replicas.is_none_or(|replicas| replicas == info.replicas)
                     };
-                    call.find(&name).await.ok().filter(has_same_options).ok_or(exists)?
+                    call.find(&name).await.ok().filter(has_same_options).ok_or(exists_error)?
                 }
-                created => created?.info,
+                result => result?.info,
             };
             Ok(Log::new(call.cluster, info))
         })
@@ -147,20 +155,22 @@ impl Cluster {
     }
 
     /// Changes a log, and waits until every partition enforces the new settings. On a timeout, [`Error::Incomplete`]
-    /// lists the partitions that do not enforce them yet. Partitions cannot be added to a sealed log.
+    /// lists the partitions that do not enforce them yet. Partitions cannot be added to a sealed log (a log that is
+    /// permanently closed for appends).
     ///
-    /// New partitions start with the cursors that all existing partitions have, at offset 0 and without a fencing
-    /// token.
+    /// New partitions start with the cursors (named positions that protect records from removal) that all existing
+    /// partitions have, at offset 0 and without a fencing token.
     pub fn alter_log(&self, name: &str, change: LogChange) -> Pending<Log> {
         let (call, name) = (self.start_call(), name.parse::<LogName>());
         Pending::start(async move {
             let name = name?;
-            let altered = loop {
+            let altered_view = loop {
                 let info = call.find(&name).await?;
                 let spec = change.applied_to(info.spec())?;
                 if spec.partitions > info.partitions.len() && call.is_sealed(&info).await {
                     return Err(LogRejection::Sealed { name: info.name }.into());
                 }
+                // The command is a compare-and-set: it applies only if the log still has the `expected` version.
                 let (log, expected) = (info.id, Some(info.version));
                 let command = if spec.partitions > info.partitions.len() {
                     let cursors = call.common_cursors(&info).await?;
@@ -170,12 +180,12 @@ impl Cluster {
                 };
                 match call.command(command).await {
                     // A concurrent change won the race. Read the log's settings again, so that this change does not
-                    // undo the other.
+                    // undo the concurrent change.
                     Err(Error::Log(LogRejection::VersionConflict { .. })) if !call.remaining().is_zero() => {}
-                    altered => break altered?,
+                    result => break result?,
                 }
             };
-            let info = call.wait_until_settled(altered).await?.ok_or_else(|| no_such_log(&name))?;
+            let info = call.wait_until_settled(altered_view).await?.ok_or_else(|| no_such_log(&name))?;
             Ok(Log::new(call.cluster, info))
         })
     }
@@ -183,16 +193,19 @@ impl Cluster {
     /// Deletes a log with all its records, and waits until no partition serves it. On a timeout, [`Error::Incomplete`]
     /// lists the partitions that may still serve it. Existing handles never refer to a later log with the same name.
     pub fn delete_log(&self, name: &str) -> Pending<()> {
-        self.delete(name, false)
+        let force = false;
+        self.delete(name, force)
     }
 
     /// Deletes a log without waiting for its partitions. Use this if some partitions have permanently lost their
     /// quorum.
     ///
-    /// **Offline nodes must not be restarted without the other nodes.** A replica serves the deleted log until its node
-    /// learns of the deletion, and **records that it acknowledges in the meantime are lost**.
+    /// **Do not restart a node that was offline during the deletion unless it can reach the other nodes.** A replica
+    /// serves the deleted log until its node learns of the deletion, and **records that it acknowledges in the meantime
+    /// are lost**.
     pub fn delete_log_by_force(&self, name: &str) -> Pending<()> {
-        self.delete(name, true)
+        let force = true;
+        self.delete(name, force)
     }
 
     fn delete(&self, name: &str, force: bool) -> Pending<()> {
@@ -218,9 +231,9 @@ impl Cluster {
                 let QueryResponse::Logs { logs, more } = cluster.start_call().run_query(query).await? else {
                     return Err(Error::unexpected_reply());
                 };
-                let is_last = !more || logs.is_empty();
+                let is_last_page = !more || logs.is_empty();
                 all_logs.extend(logs.into_iter().map(|log| log.info));
-                if is_last {
+                if is_last_page {
                     return Ok(all_logs);
                 }
             }
@@ -260,6 +273,7 @@ impl Cluster {
         Ok(self.start_call().command(Command::SealLog { log }).await?.info)
     }
 
+    /// Sends a raw, linearizable query to the consistent core.
     #[doc(hidden)]
     pub fn query_core(&self, query: Query) -> Pending<QueryResponse> {
         let call = self.start_call();
@@ -280,7 +294,9 @@ impl Cluster {
 /// The requests of one call to the consistent core. They share a deadline, and each is safe to retry.
 struct CoreCall {
     cluster: Cluster,
+    /// The backend for the core's own partition.
     core: Arc<dyn Backend>,
+    /// The consistency level of the call's queries.
     consistency: ConsistencyLevel,
     deadline: Monotonic,
 }
@@ -290,40 +306,46 @@ impl CoreCall {
         self.deadline.since(self.core.clock().now())
     }
 
-    /// Retries a request until `map` accepts its reply, it fails permanently, or the deadline passes.
+    /// Retries a request until `map_reply` accepts its reply, it fails permanently, or the deadline passes.
     async fn send_with_retries<T>(
         &self,
         request: Request,
-        map: fn(Reply) -> Result<T, Error>,
+        map_reply: fn(Reply) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        let (mut backoff, mut unknown_error) = (BACKOFF.0, None);
+        let (mut backoff, mut earlier_unknown_outcome) = (BACKOFF_MIN, None);
         loop {
+            // Even the last attempt before the deadline gets enough time to succeed.
             let send_options =
-                SendOptions { timeout: Some(self.remaining().max(BACKOFF.1)), ..SendOptions::default() };
-            let error = match send(&*self.core, request.clone(), &send_options, map).await {
+                SendOptions { timeout: Some(self.remaining().max(BACKOFF_MAX)), ..SendOptions::default() };
+            let error = match send(&*self.core, request.clone(), &send_options, map_reply).await {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
             if !error.is_retryable() || self.remaining() <= backoff {
                 // An earlier attempt may have taken effect, so its unknown outcome takes precedence over this error.
-                return Err(unknown_error.unwrap_or(error));
+                return Err(earlier_unknown_outcome.unwrap_or(error));
             }
             if matches!(error, Error::Unknown { .. }) {
-                unknown_error = Some(error);
+                earlier_unknown_outcome = Some(error);
             }
             self.core.clock().sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF.1);
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
+    /// Executes a command on a log in the core, and returns the resulting state of the log.
     async fn command(&self, command: Command) -> Result<LogView, Error> {
         let command = Command::with_author(&command.encode(), self.cluster.author).into();
         let request = Request::Write(Write::Command { command });
+        // The outer `Result` decides about retries. A rejection in the inner `Result` is the command's final result,
+        // even if an earlier attempt had an unknown outcome.
         let outcome = self.send_with_retries(request, |reply| {
+            // The outer `Option` is `None` if the reply carries no result, and the inner one if the result cannot be
+            // decoded.
             match into_appended(reply)?.result.as_deref().ok().map(Outcome::decode) {
                 Some(Some(Outcome::Log(view))) => Ok(Ok(view)),
-                // An earlier attempt may itself have caused the version conflict, in which case the outcome stays
-                // unknown.
+                // An earlier attempt may itself have caused the version conflict. As an outer error, the conflict gives
+                // way to that attempt's unknown outcome.
                 Some(Some(Outcome::LogRejected(conflict @ LogRejection::VersionConflict { .. }))) => {
                     Err(conflict.into())
                 }
@@ -346,9 +368,10 @@ impl CoreCall {
         Ok(outcome.await??)
     }
 
+    /// Runs a query, and retries with backoff while the core has no result for it, as before the cluster's bootstrap.
     async fn run_query(&self, query: Query) -> Result<QueryResponse, Error> {
         let no_wait = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
-        let mut backoff = BACKOFF.0;
+        let mut backoff = BACKOFF_MIN;
         loop {
             if let Some(response) = self.poll_query(query.clone(), no_wait).await? {
                 return Ok(response);
@@ -357,11 +380,12 @@ impl CoreCall {
                 return Err(RequestError::unavailable(UnavailableReason::NotBootstrapped, reason).into());
             }
             self.core.clock().sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF.1);
+            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 
-    /// Returns `None` if the core has no result for the query yet.
+    /// Sends a query that waits at the node according to `wait_policy`. Returns `None` if the core has no result for
+    /// the query yet.
     async fn poll_query(
         &self,
         query: Query,
@@ -391,10 +415,11 @@ impl CoreCall {
     /// be partitioned from the others. Returns `None` if no copy has the log, or if the newest copy shows that it is
     /// being deleted.
     async fn find_cached(&self, name: &LogName) -> Result<Option<LogInfo>, Error> {
-        let first = match self.find(name).await {
+        let first_copy = match self.find(name).await {
             Err(Error::NoSuchLog { .. }) => None,
-            found => Some(found?),
+            result => Some(result?),
         };
+        // The routing table lists all nodes of the cluster.
         let (partition, consistency) = (PartitionId::CORE, ConsistencyLevel::Local);
         let Reply::Routes(routes) =
             self.send_with_retries(Request::Read(Read::Routes { around: partition }), Ok).await?
@@ -404,7 +429,7 @@ impl CoreCall {
         let wait_policy = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
         let query = Query::Log(name.as_str().into()).encode().into();
         let request = Request::Read(Read::Query { partition, consistency, wait_policy, query });
-        let requests = Vec::from_iter(routes.hosts.iter().map(|host| {
+        let pending_responses = Vec::from_iter(routes.hosts.iter().map(|host| {
             let send_options = SendOptions {
                 target: Target::Node(host.node),
                 timeout: Some(QUERY_TIMEOUT),
@@ -412,10 +437,10 @@ impl CoreCall {
             };
             send(&*self.core, request.clone(), &send_options, into_query_result)
         }));
-        let mut copies = Vec::from_iter(first);
-        for response in requests {
+        let mut copies = Vec::from_iter(first_copy);
+        for response in pending_responses {
             if let Some(QueryResponse::Log(Some(view))) =
-                response.await.ok().and_then(|it| QueryResponse::decode(&it))
+                response.await.ok().and_then(|encoded| QueryResponse::decode(&encoded))
             {
                 copies.push(view.info);
             }
@@ -425,6 +450,7 @@ impl CoreCall {
         Ok(newest.filter(|info| info.state != LogState::Deleting))
     }
 
+    /// Looks a log up by its name, even if it is being deleted.
     async fn find(&self, name: &LogName) -> Result<LogInfo, Error> {
         match self.run_query(Query::Log(name.as_str().into())).await? {
             QueryResponse::Log(view) => view.map(|view| view.info).ok_or_else(|| no_such_log(name)),
@@ -432,44 +458,54 @@ impl CoreCall {
         }
     }
 
-    /// Whether every partition reports that it is sealed. The catalog cannot tell, because it only records the seal of
-    /// an entire log.
+    /// Whether every partition reports that it is sealed. The catalog cannot tell, because it only records that an
+    /// entire log was sealed, and partitions can also be sealed one by one.
     async fn is_sealed(&self, info: &LogInfo) -> bool {
         let log = Log::new(self.cluster.clone().within(QUERY_TIMEOUT), info.clone());
         // Check partition 0 first, so that an unsealed log costs only one request.
-        log.partition(0).describe().await.is_ok_and(|first| first.bounds.sealed)
+        log.partition(0).describe().await.is_ok_and(|description| description.bounds.sealed)
             && log
                 .describe()
                 .await
                 .and_then(PerPartition::all)
-                .is_ok_and(|all| all.iter().all(|it| it.bounds.sealed))
+                .is_ok_and(|descriptions| descriptions.iter().all(|it| it.bounds.sealed))
     }
 
-    /// Returns the cursors that all partitions have in common. A partition that does not respond is assumed to have
-    /// them, but at least one partition must respond.
+    /// Returns the cursors that all partitions have in common, each with its longest remaining lifetime in
+    /// milliseconds, or 0 if it never expires. A partition that does not respond is assumed to have them, but at least
+    /// one partition must respond.
     async fn common_cursors(&self, info: &LogInfo) -> Result<InitialCursors, Error> {
+        // Use only half of the remaining time, so that the command can still be sent if a partition does not respond.
         let log = Log::new(self.cluster.clone().within(self.remaining() / 2), info.clone());
         let descriptions = log.describe().await?;
+        // Round up to at least 1 ms, because 0 means that the cursor never expires.
         let to_ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
         let cursor_sets =
             descriptions.clone().into_iter().filter_map(|(_, result)| result.ok()).map(|description| {
                 InitialCursors::from_iter(
-                    description.cursors.iter().map(|it| (it.name, it.expires_in.map_or(0, to_ms))),
+                    description
+                        .cursors
+                        .iter()
+                        .map(|cursor| (cursor.name, cursor.expires_in.map_or(0, to_ms))),
                 )
             });
         let longer_expiry = |a: u64, b: u64| if a.min(b) == 0 { 0 } else { a.max(b) };
-        let common = cursor_sets.reduce(|common, next| {
+        let common = cursor_sets.reduce(|common, other_cursors| {
             common
                 .into_iter()
-                .filter_map(|(name, to_ms)| Some((name, longer_expiry(to_ms, *next.get(&name)?))))
+                .filter_map(|(name, expiry_ms)| {
+                    Some((name, longer_expiry(expiry_ms, *other_cursors.get(&name)?)))
+                })
                 .collect()
         });
+        // If no partition responded, `all` returns the first error.
         common.map_or_else(|| descriptions.all().map(|_| InitialCursors::new()), Ok)
     }
 
     /// Waits until every partition has committed the latest change to a log. Returns `None` if the log has been
     /// deleted.
     async fn wait_until_settled(&self, mut view: LogView) -> Result<Option<LogInfo>, Error> {
+        // `pending` is the number of partitions that have not committed the change yet.
         while view.info.pending > 0 {
             let wait_time = self.remaining().min(QUERY_TIMEOUT);
             if wait_time.is_zero() {

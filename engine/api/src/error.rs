@@ -46,9 +46,9 @@ pub enum Error {
         /// The requested name.
         name: String,
     },
-    /// The handle comes from [`Cluster::open_log_cached`](crate::Cluster::open_log_cached), and the cached catalog in
-    /// which its log was found is stale. Another log may have the name by now, so open the log again. Nothing was
-    /// changed.
+    /// The handle comes from [`Cluster::open_log_cached`](crate::Cluster::open_log_cached), and the cached copy of the
+    /// catalog (the cluster's list of logs) in which its log was found is stale. Another log may have the name by now,
+    /// so open the log again. Nothing was changed.
     #[error(
         "the log was opened from a cached catalog that is out of date: open it again, or repeat the command"
     )]
@@ -56,7 +56,7 @@ pub enum Error {
     /// The cluster rejected a request to create, alter or delete a log. Nothing was changed.
     #[error(transparent)]
     Log(#[from] LogRejection),
-    /// The name of a log or of a cursor is not valid. Nothing was sent.
+    /// The name of a log or of a cursor (a named position in a partition) is not valid. Nothing was sent.
     #[error(transparent)]
     InvalidName(#[from] InvalidName),
     /// The cluster has accepted the change or deletion of a log, and will complete it in the background, but some
@@ -79,7 +79,8 @@ pub enum Error {
 pub enum Retry {
     /// The request had no effect, and the cause may be transient. Retry after a backoff.
     Later,
-    /// The request may have taken effect. Retry only if it is idempotent: a read, a trim, or an append in a session.
+    /// The request may have taken effect. Retry only if it is idempotent: a read, a trim, or an append in a session,
+    /// which the partition deduplicates by sequence number.
     IfRepeatable,
     /// The same request would fail again. Something else must change first.
     No,
@@ -141,13 +142,15 @@ impl Error {
         match self {
             // Only an embedded node reports this, and a stopped embedded node never restarts.
             Error::Rejected(RequestError::Unavailable { reason: UnavailableReason::Stopped, .. }) => false,
+            // The node may not have learned of a new partition yet, and a bad checksum may stem from the transfer.
             Error::Rejected(RequestError::NoSuchPartition(_) | RequestError::Checksum) => true,
             Error::Unknown { .. } | Error::Full => true,
             _ => self.is_transient(),
         }
     }
 
-    /// Translates this error for a caller that found the partition in a cached copy of the catalog.
+    /// Translates this error for a caller that found the partition in a cached copy of the catalog. For that caller, a
+    /// deleted log only shows that the copy is stale, because the name may belong to a new log.
     #[doc(hidden)]
     #[must_use]
     pub fn for_cached_catalog(self) -> Error {
@@ -169,7 +172,7 @@ impl Error {
         Error::Unknown { reason: reason.into() }
     }
 
-    /// Returns the effect of the request, over all its attempts.
+    /// Returns whether the request took effect, considering all its attempts.
     ///
     /// # Examples
     /// ```

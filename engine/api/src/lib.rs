@@ -8,8 +8,8 @@
 //! |---|---|
 //! | create, open, alter, delete and list logs | [`Cluster`], [`Log`] |
 //! | own a partition, and write in order across failovers | [`Writer`] |
-//! | append, trim, seal, and manage cursors | [`Partition`], [`writes`] |
-//! | read a range, or follow the log | [`reads`] |
+//! | append, trim, seal (close for good), and manage cursors (named positions) | [`Partition`], [`writes`] |
+//! | read a range, or follow the log with a tail | [`reads`] |
 //! | store a position in a log | [`Token`] |
 //!
 //! - **Guarantees.** For every error, [`Error::outcome`] says whether the call took effect. Every call returns a
@@ -25,9 +25,9 @@
 //! use tidelog::{Batch, LogOptions};
 //! let cluster = engine.cluster(); // or tidelog_client::connect(["db1:7101"])?
 //! let wal = cluster.create_log("region-7", LogOptions::until_trimmed()).wait()?.partition(0);
-//! let mut writer = wal.acquire_writer().wait()?; // a task: .await
-//! let done = writer.send(Batch::from_iter(["put a 1", "put b 2"])).wait()?;
-//! let offsets = done.wait()?.offsets; // durable on a majority
+//! let mut writer = wal.acquire_writer().wait()?; // in async code, use .await instead of .wait()
+//! let acknowledgement = writer.send(Batch::from_iter(["put a 1", "put b 2"])).wait()?;
+//! let offsets = acknowledgement.wait()?.offsets; // durable on a majority
 //! assert_eq!(wal.read(offsets).wait()?[1].payload, "put b 2");
 //! writer.trim(offsets.end).wait()?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
@@ -54,7 +54,7 @@ mod target;
 mod token;
 mod writer;
 
-/// Everything that the backend crates re-export.
+/// Everything that the backend crates (`tidelog` and `tidelog-client`) re-export.
 #[doc(hidden)]
 pub mod public {
     pub use crate::cluster::Cluster;
@@ -78,7 +78,7 @@ pub mod public {
         pub use tidelog_types::{CursorName, LogId, LogName, LogSettings, Suspended};
     }
 
-    /// Writer options, conditional appends, sessions and bulk appends.
+    /// Writer options, conditional appends, sessions (for idempotent appends) and bulk appends.
     pub mod writes {
         pub use crate::request_queue::{Completed, RequestQueue};
         pub use crate::writer::{Sending, WriterOptions};
@@ -117,8 +117,8 @@ pub mod public {
         };
     }
 
-    /// The parts of a [`Token`], and replication-level numbers such as generations and log indexes. Tools need these
-    /// types; an application uses offsets and tokens.
+    /// The parts of a [`Token`], and replication-level numbers such as generations (Raft terms) and log indexes. Tools
+    /// need these types; an application uses offsets and tokens.
     pub mod positions {
         pub use crate::token::TokenSource;
         pub use tidelog_protocol::ReadToken;

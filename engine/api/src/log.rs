@@ -1,4 +1,8 @@
 //! [`Log`]: a named log, and its partitions.
+//!
+//! The log's settings and its list of partitions come from the *catalog*, which is stored in the *consistent core* (the
+//! Raft group that holds the cluster's metadata). To *seal* a partition is to close it for appends permanently. A
+//! *fence* is a fencing token together with the resource that it belongs to.
 
 use crate::open_logs::Layout;
 use crate::{Cluster, Error, Partition, Pending};
@@ -32,9 +36,10 @@ const CONCURRENT_REQUESTS_MAX: usize = 256;
 pub struct Log {
     cluster: Cluster,
     info: Arc<LogInfo>,
+    /// The current list of partitions, which all handles of this log share and a background refresh updates.
     layout: Arc<Layout>,
-    /// The partition handles created so far. They are cached because creating a handle takes a lock, and an application
-    /// may look up a partition for every record.
+    /// The partition handles created so far, with a slot for each partition that existed when the log was opened. They
+    /// are cached because creating a handle takes a lock, and an application may look up a partition for every record.
     partitions: Arc<[OnceLock<Box<Partition>>]>,
 }
 
@@ -78,7 +83,7 @@ impl Log {
     pub fn partition(&self, number: u32) -> Partition {
         self.get_partition(number).unwrap_or_else(|| {
             panic!(
-                "the log {} has {} partitions, and none is number {number}",
+                "partition {number} does not exist: the log {} has {} partitions",
                 self.name(),
                 self.partition_count()
             )
@@ -89,11 +94,11 @@ impl Log {
     pub fn get_partition(&self, number: u32) -> Option<Partition> {
         let id = self.layout.with_partitions(|partitions| partitions.get(number))?;
         let create_handle = || self.cluster.partition(self.id(), id);
-        let cached = self
+        let cached_handle = self
             .partitions
             .get(number as usize)
-            .map(|cached| &**cached.get_or_init(|| Box::new(create_handle())));
-        Some(cached.filter(|cached| cached.id() == id).map_or_else(create_handle, Partition::clone))
+            .map(|slot| &**slot.get_or_init(|| Box::new(create_handle())));
+        Some(cached_handle.filter(|handle| handle.id() == id).map_or_else(create_handle, Partition::clone))
     }
 
     /// Returns all partitions, in the order of their numbers.
@@ -138,8 +143,8 @@ impl Log {
         self.seal_with(Authority::None)
     }
 
-    /// Seals the log like [`Self::seal`], with a fence or by force. If a partition rejects the fence, the call fails
-    /// before it changes anything.
+    /// Seals the log like [`Self::seal`], with a fence or by force (without a check of fencing tokens). If a partition
+    /// rejects the fence, the call fails before it changes anything.
     pub fn seal_with(&self, authority: impl Into<Authority>) -> Pending<PerPartition<Bounds>> {
         let (log, authority) = (self.clone(), authority.into());
         Pending::start(async move {
@@ -157,12 +162,15 @@ impl Log {
     async fn check_authority(&self, authority: Authority) -> Result<(), Error> {
         let PerPartition(results) =
             self.call_each_partition(move |partition| partition.trim_with(authority, Offset::ZERO)).await?;
+        // The result with the highest precedence decides: a rejected fence (2), then a success (1), then any other
+        // error (0).
         let precedence = |result: &Result<Bounds, Error>| match result {
             Err(Error::Rejected(RequestError::FenceRequired | RequestError::TokenTooOld { .. })) => 2,
             result => u8::from(result.is_ok()),
         };
-        // Without a fence, ignore denials: the consistent core denies the same clients, and its error mentions the
-        // seal. With a fence they count, because the core cannot see whose fencing token the client uses.
+        // Without a fence, ignore permission errors: the consistent core will deny the same clients, and its error
+        // mentions the seal instead of this trim. With a fence, permission errors count, because the core cannot check
+        // whether the client may use that fencing token.
         results
             .into_iter()
             .filter(|result| authority.fence().is_some() || !result.as_ref().is_err_and(Error::is_denied))
@@ -171,18 +179,20 @@ impl Log {
             .map(drop)
     }
 
+    /// Runs `call` on every partition, with at most `CONCURRENT_REQUESTS_MAX` calls in flight.
     fn call_each_partition<T: Send + 'static>(
         &self,
         call: impl Fn(&Partition) -> Pending<T> + Send + 'static,
     ) -> Pending<PerPartition<T>> {
         let log = self.clone();
         Pending::start(async move {
-            let (mut numbers, mut in_flight, mut results) =
+            let (mut remaining_numbers, mut in_flight, mut results) =
                 (0..log.partition_count(), VecDeque::new(), Vec::new());
             loop {
                 let free_slots = CONCURRENT_REQUESTS_MAX - in_flight.len();
-                in_flight
-                    .extend(numbers.by_ref().take(free_slots).map(|number| call(&log.partition(number))));
+                in_flight.extend(
+                    remaining_numbers.by_ref().take(free_slots).map(|number| call(&log.partition(number))),
+                );
                 let Some(oldest) = in_flight.pop_front() else { return Ok(PerPartition(results)) };
                 results.push(oldest.await);
             }
@@ -190,7 +200,8 @@ impl Log {
     }
 }
 
-/// The results of a call to all partitions of a log. It iterates over their numbers and results, in order.
+/// The results of a call to all partitions of a log. It iterates over the partition numbers and their results, in
+/// order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use = "some partitions may have failed"]
 pub struct PerPartition<T>(Vec<Result<T, Error>>);

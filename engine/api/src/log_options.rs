@@ -34,13 +34,14 @@ impl LogOptions {
         LogOptions(self.0.replicas(replicas))
     }
 
-    /// Removes records that are older than this, unless a cursor protects them.
+    /// Removes records that are older than this, unless a cursor (a durable, named position in a partition) is at or
+    /// before them.
     pub fn retention_age(self, age: Duration) -> LogOptions {
         LogOptions(self.0.retention_age(Some(age)))
     }
 
-    /// Removes the oldest records of a partition that exceeds this size, unless a cursor protects them. The log entries
-    /// that set cursors and open sessions count towards the size too.
+    /// Removes the oldest records of a partition that exceeds this size, unless a cursor protects them. The internal
+    /// log entries that set cursors and open sessions (for idempotent appends) count towards the size too.
     pub fn retention_bytes(self, bytes: u64) -> LogOptions {
         LogOptions(self.0.retention_bytes(Some(bytes)))
     }
@@ -55,11 +56,12 @@ impl LogOptions {
         LogOptions(self.0.record_bytes_max(Some(bytes)))
     }
 
-    /// Sets whether appends without a fence are rejected.
+    /// Sets whether appends without a fence (a fencing token) are rejected.
     pub fn require_fence(self, required: bool) -> LogOptions {
         LogOptions(self.0.require_fence(required))
     }
 
+    /// Returns the options in the form in which the cluster's metadata stores them.
     pub(crate) fn spec(&self) -> Result<LogSpec, Error> {
         self.0.applied_to(LogSpec::default())
     }
@@ -70,6 +72,7 @@ impl LogOptions {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[must_use]
 pub struct LogChange {
+    // In every field, `None` keeps the current value. For a limit, `Some(None)` removes the limit.
     partitions: Option<u32>,
     replicas: Option<u32>,
     retention_age_ms: Option<Option<u64>>,
@@ -99,8 +102,8 @@ impl LogChange {
 
     /// Sets the age at which records are removed.
     pub fn retention_age(self, age: Option<Duration>) -> LogChange {
-        let ms = age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
-        LogChange { retention_age_ms: Some(ms), ..self }
+        let age_ms = age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+        LogChange { retention_age_ms: Some(age_ms), ..self }
     }
 
     /// Sets the size above which the oldest records are removed.
@@ -113,17 +116,18 @@ impl LogChange {
         LogChange { quota_bytes: Some(bytes), ..self }
     }
 
-    /// Sets the maximum size of a record.
+    /// Sets the maximum size of a record. `None` restores the default.
     pub fn record_bytes_max(self, bytes: Option<u32>) -> LogChange {
         LogChange { record_bytes_max: bytes.or(Some(LogSettings::UNTIL_TRIMMED.record_bytes_max)), ..self }
     }
 
-    /// Sets whether appends without a fence are rejected.
+    /// Sets whether appends without a fence (a fencing token) are rejected.
     pub fn require_fence(self, required: bool) -> LogChange {
         LogChange { require_fence: Some(required), ..self }
     }
 
-    /// Resumes the retention that a restore has suspended.
+    /// Resumes retention after a restore from a backup, which suspends it so that the old records do not expire at
+    /// once.
     pub fn resume_retention(self) -> LogChange {
         LogChange { resumes_retention: true, ..self }
     }
@@ -157,6 +161,7 @@ impl LogChange {
         };
         Ok(LogSpec {
             partitions: self.partitions.unwrap_or(spec.partitions),
+            // The cluster keeps the current number of replicas if this is `None`.
             replicas: self.replicas,
             settings,
         })
@@ -173,6 +178,7 @@ mod tests {
         let changed = LogChange::new().quota(None).require_fence(true).applied_to(spec()).unwrap();
         let settings = LogSettings { quota_bytes: None, require_fence: true, ..spec().settings };
         assert_eq!((changed.partitions, changed.settings), (4, settings));
+        // An age below one millisecond rounds down to a limit of zero.
         assert!(LogOptions::until_trimmed().retention_age(Duration::from_micros(9)).spec().is_err());
     }
 }

@@ -1,8 +1,9 @@
 //! [`OpenLogs`]: keeps log handles up to date when partitions are added to their logs.
 //!
-//! While an application holds a [`Log`](crate::Log), its backend queries the consistent core once a second to check
-//! whether any log has gained partitions. Only then does it query each open log. The timers of the backend's clock
-//! drive this refresh, so it needs no executor.
+//! While an application holds a [`Log`](crate::Log), its backend (the embedded node or the network client) runs a
+//! *refresh round* once a second. A round asks the consistent core (the Raft group that stores the cluster's metadata)
+//! when any log last gained partitions. It then queries only the open logs whose list of partitions is older than that.
+//! The timers of the backend's clock drive the rounds, so they need no executor.
 
 use crate::clock::Timer;
 use crate::{Cluster, Error, Pending};
@@ -14,8 +15,9 @@ use std::time::Duration;
 use tidelog_metadata::{LogInfo, PartitionIds, Query, QueryResponse};
 use tidelog_types::LogId;
 
-/// The interval between two refresh rounds, and the interval at which a running round is polled.
+/// The interval between two refresh rounds.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which a round in progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The maximum number of logs that are queried concurrently.
 const CONCURRENT_QUERIES_MAX: usize = 256;
@@ -28,17 +30,33 @@ pub struct OpenLogs(Mutex<Weak<Refresher>>);
 #[derive(Debug)]
 pub(crate) struct Layout {
     log: LogId,
-    /// The partitions, and the version of the cluster's partition map as of which the list is known to be complete.
-    state: Mutex<(PartitionIds, u64)>,
+    state: Mutex<LayoutState>,
+    /// Keeps the refresh rounds running while this layout exists.
     refresher: Arc<Refresher>,
 }
 
+#[derive(Debug, Default)]
+struct LayoutState {
+    partitions: PartitionIds,
+    /// The version of the core's partition map (its table of all partitions) as of which `partitions` is known to be
+    /// complete.
+    known_version: u64,
+}
+
+/// Runs the refresh rounds of one backend.
 #[derive(Debug)]
 struct Refresher {
     cluster: Cluster,
     layouts: Arc<Layouts>,
-    /// The timer for the next tick, and the refresh round in progress.
-    schedule: Mutex<(Option<Timer>, Option<Pending<()>>)>,
+    schedule: Mutex<Schedule>,
+}
+
+#[derive(Debug, Default)]
+struct Schedule {
+    /// The timer for the next call of `Refresher::tick`. Dropping it would cancel that call.
+    _timer: Option<Timer>,
+    /// The refresh round in progress.
+    round: Option<Pending<()>>,
 }
 
 type Layouts = Mutex<BTreeMap<LogId, Weak<Layout>>>;
@@ -50,15 +68,15 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl OpenLogs {
     /// Returns the shared layout of a log, after updating it from `info`.
     pub(crate) fn layout(&self, cluster: &Cluster, info: &LogInfo) -> Arc<Layout> {
-        let mut shared = lock(&self.0);
-        let refresher = shared.upgrade().unwrap_or_else(|| {
+        let mut current_refresher = lock(&self.0);
+        let refresher = current_refresher.upgrade().unwrap_or_else(|| {
             let cluster = cluster.clone().within(REFRESH_INTERVAL);
             let refresher =
                 Arc::new(Refresher { cluster, layouts: Arc::default(), schedule: Mutex::default() });
             refresher.schedule_tick(REFRESH_INTERVAL, None);
             refresher
         });
-        *shared = Arc::downgrade(&refresher);
+        *current_refresher = Arc::downgrade(&refresher);
         let existing = lock(&refresher.layouts).get(&info.id).and_then(Weak::upgrade);
         let layout =
             existing.unwrap_or_else(|| Arc::new(Layout { log: info.id, state: Mutex::default(), refresher }));
@@ -70,12 +88,13 @@ impl OpenLogs {
 
 impl Layout {
     pub(crate) fn with_partitions<T>(&self, f: impl FnOnce(&PartitionIds) -> T) -> T {
-        f(&lock(&self.state).0)
+        f(&lock(&self.state).partitions)
     }
 
     /// Records the state of the log as of this version of the partition map, unless a later state is already known.
+    /// Without `info`, because the log is deleted or may not be read, only the version advances.
     pub(crate) fn update(&self, info: Option<&LogInfo>, version: u64) {
-        let (partitions, known_version) = &mut *lock(&self.state);
+        let LayoutState { partitions, known_version } = &mut *lock(&self.state);
         // The number of partitions never decreases, because callers rely on a count that they have already seen.
         let is_newer =
             |info: &&LogInfo| (info.partitions.len(), version) > (partitions.len(), *known_version);
@@ -89,7 +108,7 @@ impl Layout {
 impl Drop for Layout {
     fn drop(&mut self) {
         let mut layouts = lock(&self.refresher.layouts);
-        // The log may have been opened again meanwhile.
+        // The log may have been opened again meanwhile, in which case the entry belongs to a new layout and must stay.
         if layouts.get(&self.log).is_some_and(|layout| layout.strong_count() == 0) {
             layouts.remove(&self.log);
         }
@@ -97,8 +116,9 @@ impl Drop for Layout {
 }
 
 impl Refresher {
+    /// Polls the round in progress, or starts a new round, and sets the timer for the next call.
     fn tick(self: &Arc<Self>) {
-        let in_progress = lock(&self.schedule).1.take();
+        let in_progress = lock(&self.schedule).round.take();
         let mut round = in_progress.unwrap_or_else(|| {
             Pending::from_future(refresh(self.cluster.clone(), Arc::clone(&self.layouts)))
         });
@@ -112,10 +132,11 @@ impl Refresher {
     fn schedule_tick(self: &Arc<Self>, delay: Duration, round: Option<Pending<()>>) {
         let (clock, mut schedule) = (self.cluster.backend().clock(), lock(&self.schedule));
         let waker = Arc::new(TickWaker(Arc::downgrade(self))).into();
-        *schedule = (Some(clock.wake_at(clock.now().after(delay), waker)), round);
+        *schedule = Schedule { _timer: Some(clock.wake_at(clock.now().after(delay), waker)), round };
     }
 }
 
+/// Calls `Refresher::tick` when its timer fires, if the refresher still exists.
 struct TickWaker(Weak<Refresher>);
 
 impl Wake for TickWaker {
@@ -124,17 +145,20 @@ impl Wake for TickWaker {
     }
 }
 
-/// Runs one refresh round. It holds no strong reference to a layout while it waits, so dropping the last handle cancels
-/// it.
+/// Runs one refresh round. It holds no strong reference to a layout while it waits, so dropping the last log handle
+/// cancels the round.
 async fn refresh(cluster: Cluster, layouts: Arc<Layouts>) -> Result<(), Error> {
+    // The version of the partition map in which any log last gained partitions.
     let QueryResponse::LastGrowthVersion(growth_version) =
         cluster.query_core(Query::LastGrowthVersion).await?
     else {
         return Err(Error::unexpected_reply());
     };
-    let mut stale = Vec::from_iter(lock(&layouts).iter().map(|(log, layout)| (*log, layout.clone())));
-    stale.retain(|(_, layout)| layout.upgrade().is_some_and(|layout| lock(&layout.state).1 < growth_version));
-    for chunk in stale.chunks(CONCURRENT_QUERIES_MAX) {
+    let mut stale_layouts = Vec::from_iter(lock(&layouts).iter().map(|(log, layout)| (*log, layout.clone())));
+    stale_layouts.retain(|(_, layout)| {
+        layout.upgrade().is_some_and(|layout| lock(&layout.state).known_version < growth_version)
+    });
+    for chunk in stale_layouts.chunks(CONCURRENT_QUERIES_MAX) {
         let queries = Vec::from_iter(
             chunk.iter().map(|(log, layout)| (cluster.query_core(Query::LogById(*log)), layout)),
         );

@@ -1,4 +1,14 @@
 //! [`Partition`]: the handle to one ordered sequence of records.
+//!
+//! These terms recur below:
+//!
+//! - A *position* is an offset together with a *recovery epoch*, which advances when a disaster recovery may have
+//!   discarded committed records. Unlike a plain offset, a position detects that loss.
+//! - A *fence* is a fencing token together with the resource that it belongs to.
+//! - A *session* numbers a client's appends, so that the partition can recognize retries.
+//! - A *cursor* is a durable, named position that protects the records from there on against removal.
+//! - To *seal* a partition is to close it for appends permanently.
+//! - A *tail* is a read that follows the log as new records commit.
 
 use crate::backend::{Backend, SendOptions, send};
 use crate::pending::ReplyMapper;
@@ -31,6 +41,7 @@ const REMOTE_READ_BYTES_MAX: u32 = 1 << 20;
 /// automatically.
 #[derive(Clone, Debug)]
 pub struct Partition {
+    /// The embedded node or the network client that carries out the requests.
     backend: Arc<dyn Backend>,
     log: LogId,
     id: PartitionId,
@@ -53,7 +64,7 @@ impl Partition {
         self.id
     }
 
-    /// Returns a handle that sends its requests to this node. Any replica serves reads and tails.
+    /// Returns a handle that sends its requests to the node that `target` selects. Any replica serves reads and tails.
     #[must_use]
     pub fn at(&self, target: Target) -> Partition {
         self.with_send_options(SendOptions { target, ..self.send_options.clone() })
@@ -80,8 +91,8 @@ impl Partition {
     // --- writing -----------------------------------------------------------------------------------------
 
     /// Acquires the partition's exclusive writer, and fences all earlier writers: from now on the partition rejects
-    /// their appends, trims and seals, as well as any without a fence. [`Writer::end`] is the end of the log at that
-    /// moment. See [`Writer`] for an example.
+    /// their appends, trims and seals, as well as those that carry no fence. [`Writer::end`] is the end of the log at
+    /// that moment. See [`Writer`] for an example.
     pub fn acquire_writer(&self) -> Pending<Writer> {
         self.writer_with(WriterOptions::exclusive())
     }
@@ -106,7 +117,7 @@ impl Partition {
     /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
     /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
     /// use tidelog::Batch;
-    /// let first = orders.append("two apples").wait()?; // a task: .await
+    /// let first = orders.append("two apples").wait()?; // in async code, use .await instead of .wait()
     /// let both = orders.append(Batch::from_iter(["debit a 5", "credit b 5"])).wait()?;
     /// assert_eq!((both.offsets.start, both.offsets.len()), (first.offsets.end, 2));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -116,8 +127,8 @@ impl Partition {
     }
 
     /// Appends a batch idempotently, at most once per (session, sequence). A retry returns the offsets of the first
-    /// attempt, and also its result [while that is retained](crate::NoResult::Evicted). A [`Writer`] does all this
-    /// automatically.
+    /// attempt, and also the state machine's result [while that is retained](crate::NoResult::Evicted). A [`Writer`]
+    /// does all this automatically.
     ///
     /// # Examples
     /// ```
@@ -127,22 +138,22 @@ impl Partition {
     /// use tidelog::writes::{Sequence, SessionKey, SessionRef};
     /// let session = orders.open_session(SessionKey(7)).wait()?;
     /// let first = SessionRef { session, sequence: Sequence(1) };
-    /// let at = orders.append_once(first, "two apples").wait()?;
-    /// let again = orders.append_once(first, "two apples").wait()?;
-    /// assert_eq!(again.offsets, at.offsets);
+    /// let appended = orders.append_once(first, "two apples").wait()?;
+    /// let retried = orders.append_once(first, "two apples").wait()?;
+    /// assert_eq!(retried.offsets, appended.offsets);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn append_once(&self, session: SessionRef, batch: impl Into<Batch>) -> Pending<Appended> {
         self.append_with(AppendOptions::new().session(session), batch)
     }
 
-    /// Appends a batch conditionally: only if the log ends where the caller expects, or only if no holder of a resource
-    /// with a higher fencing token has appended, or both. If a condition fails, nothing is appended, and the error
-    /// reports the end of the log or the highest fencing token.
+    /// Appends a batch conditionally. `options` can require that the log ends where the caller expects, or that no
+    /// append has carried a higher fencing token for the same resource, or both. If a condition fails, nothing is
+    /// appended, and the error reports the end of the log or the highest fencing token.
     ///
-    /// A client retries an append with an expected end when its outcome is unknown, because only one batch can follow
-    /// that end. If the retry finds a batch already there, the outcome stays unknown, because that batch may be its
-    /// own.
+    /// A client retries an append with an expected end when its outcome is unknown. That is safe, because only one
+    /// batch can follow that end. If the retry finds a batch already there, the outcome stays unknown, because that
+    /// batch may come from the first attempt.
     ///
     /// # Examples
     /// Two writers that each append after what they have read do not overwrite each other's decisions:
@@ -151,8 +162,8 @@ impl Partition {
     /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
     /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
     /// use tidelog::{RequestError, writes::AppendOptions};
-    /// let read = orders.append("two apples").wait()?;
-    /// let at_end = AppendOptions::new().expect(read.end());
+    /// let last_seen = orders.append("two apples").wait()?;
+    /// let at_end = AppendOptions::new().expect(last_seen.end());
     /// let first = orders.append_with(at_end, "three apples").wait()?;
     /// let second = orders.append_with(at_end, "no apples").wait();
     /// assert_eq!(second, Err(RequestError::Mismatch { end: first.offsets.end }.into()));
@@ -168,6 +179,7 @@ impl Partition {
     /// [closed](Self::close_session).
     pub fn open_session(&self, key: SessionKey) -> Pending<SessionId> {
         self.request(
+            // `NAMED` says that the caller chose the key.
             Request::Write(Write::OpenSession { partition: self.id, key, terms: SessionTerms::NAMED }),
             |reply| match reply {
                 Reply::SessionOpened { session, .. } => Ok(session),
@@ -233,18 +245,20 @@ impl Partition {
     }
 
     /// Returns the position after an [`Appended`] or a [`Record`](crate::Record), in a form that an application can
-    /// store. [`Token`] has an example.
+    /// store. [`Token`] has an example. It is unrelated to fencing tokens.
     pub fn token(&self, source: impl Into<TokenSource>) -> Token {
-        let TokenSource(position, entry) = source.into();
+        let TokenSource(position, last_entry) = source.into();
         Token {
             log: self.log,
             partition: self.id,
             position,
-            entry: entry.and_then(|entry| self.read_token(entry)),
+            entry: last_entry.and_then(|entry| self.read_token(entry)),
         }
     }
 
-    /// Returns `None` before a client has reached a node, or before an embedded node has opened its WAL.
+    /// Returns a read token, with which a read at any replica waits until it reflects the log entry at `entry` (a Raft
+    /// index and term). The token names the cluster, so this returns `None` before a client has reached a node, or
+    /// before an embedded node has opened its WAL.
     #[doc(hidden)]
     pub fn read_token(&self, entry: Position) -> Option<ReadToken> {
         self.backend.cluster_tag().map(|cluster| ReadToken::new(cluster, self.id, entry))
@@ -256,6 +270,8 @@ impl Partition {
     /// # Errors
     /// If the token belongs to another log or partition.
     pub fn resolve(&self, token: Token) -> Result<OffsetAndEpoch, Error> {
+        // A handle from `Cluster::partition_by_id` does not know its log and has the default id, as do its tokens. The
+        // log ids are compared only if both are known.
         let has_log_ids = ![self.log, token.log].contains(&LogId::default());
         if token.partition == self.id && (token.log == self.log || !has_log_ids) {
             return Ok(token.position);
@@ -320,14 +336,19 @@ impl Partition {
 
     /// Creates or moves a cursor, which is a durable, named position. Records at or after a cursor are never trimmed or
     /// expired. [`Self::trim`] has an example.
-    pub fn set_cursor(&self, name: &str, at: impl Into<OffsetAndEpoch>) -> Pending<()> {
-        self.set_cursor_with(Authority::None, name, at, None)
+    pub fn set_cursor(&self, name: &str, position: impl Into<OffsetAndEpoch>) -> Pending<()> {
+        self.set_cursor_with(Authority::None, name, position, None)
     }
 
     /// Sets a cursor that is deleted after `expiry` unless it is set again, which suits a long read or a backup. A
-    /// cursor that is set again at the same position may last up to an eighth longer.
-    pub fn set_cursor_for(&self, name: &str, at: impl Into<OffsetAndEpoch>, expiry: Duration) -> Pending<()> {
-        self.set_cursor_with(Authority::None, name, at, Some(expiry))
+    /// cursor that is set again at the same position may outlive `expiry` by up to an eighth.
+    pub fn set_cursor_for(
+        &self,
+        name: &str,
+        position: impl Into<OffsetAndEpoch>,
+        expiry: Duration,
+    ) -> Pending<()> {
+        self.set_cursor_with(Authority::None, name, position, Some(expiry))
     }
 
     /// Sets a cursor with a fence, such as [`Writer::fence`] or the fence of a consumer's lease. A caller with a lower
@@ -337,12 +358,12 @@ impl Partition {
         &self,
         authority: impl Into<Authority>,
         name: &str,
-        at: impl Into<OffsetAndEpoch>,
+        position: impl Into<OffsetAndEpoch>,
         expiry: Option<Duration>,
     ) -> Pending<()> {
         self.change_cursor(name, |name| Operation::SetCursor {
             name: name.pack(),
-            at: at.into(),
+            at: position.into(),
             expiry: expiry.into(),
             by: authority.into(),
         })
@@ -416,7 +437,8 @@ impl Partition {
     }
 
     /// Transfers the leadership of this partition to `to`, or to the most suitable voter if `to` is `None`. Returns the
-    /// new leader. During the transfer, which takes at most an election timeout, writers are told to retry.
+    /// new leader. During the transfer, which takes at most an election timeout, writes are rejected with an error that
+    /// asks for a retry.
     ///
     /// Fails with [`NotTransferred`](crate::RequestError::NotTransferred) and the reason if the leader does not change.
     pub fn transfer_leadership(&self, to: Option<NodeId>) -> Pending<NodeId> {
@@ -430,14 +452,15 @@ impl Partition {
     /// Sends a raw protocol request.
     #[doc(hidden)]
     #[inline]
-    pub fn request<T>(&self, request: Request, map: ReplyMapper<T>) -> Pending<T> {
-        send(self.backend(), request, &self.send_options, map)
+    pub fn request<T>(&self, request: Request, map_reply: ReplyMapper<T>) -> Pending<T> {
+        send(self.backend(), request, &self.send_options, map_reply)
     }
 
-    fn send_operation<T>(&self, operation: Operation, map: ReplyMapper<T>) -> Pending<T> {
-        self.request(Request::operate(self.id, operation), map)
+    fn send_operation<T>(&self, operation: Operation, map_reply: ReplyMapper<T>) -> Pending<T> {
+        self.request(Request::operate(self.id, operation), map_reply)
     }
 
+    /// The maximum number of record bytes that one read requests.
     pub(crate) fn read_bytes_max(&self) -> u32 {
         if self.backend.reads_locally() { APPEND_BYTES_MAX as u32 } else { REMOTE_READ_BYTES_MAX }
     }

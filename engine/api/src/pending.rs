@@ -9,6 +9,7 @@ use core::task::{Context, Poll, Waker};
 use core::time::Duration;
 use tidelog_protocol::{Reply, RequestError, UnavailableReason};
 
+/// Converts a node's reply to the result of a call.
 pub(crate) type ReplyMapper<T> = fn(Reply) -> Result<T, Error>;
 
 /// The pending result of a call: a future that any executor can run or spawn. `.await` it, or block on it with
@@ -19,8 +20,8 @@ pub(crate) type ReplyMapper<T> = fn(Reply) -> Result<T, Error>;
 /// [`Pending::wait_timeout`] gives up after a timeout; on an executor, wrap the future in the executor's own timeout.
 /// An expired deadline ends the wait, not the request:
 ///
-/// - An append may still be executed, or may already have been: its outcome is [`Error::Unknown`]. An append in a
-///   session can be retried with the same sequence number, and is in the log at most once.
+/// - An append may still be executed, or may already have been: its outcome is [`Error::Unknown`]. An idempotent append
+///   (one in a session) can be retried with the same sequence number, and is in the log at most once.
 /// - A read has no effect. Once its caller has stopped waiting, it is no longer served from disk.
 ///
 /// # Examples
@@ -31,7 +32,7 @@ pub(crate) type ReplyMapper<T> = fn(Reply) -> Result<T, Error>;
 /// use tidelog::Outcome;
 /// let orders = engine.cluster().open_log("default").wait()?.partition(0);
 /// match orders.append("two apples").wait_timeout(Duration::from_secs(2)) {
-///     Ok(at) => println!("in the log at offsets {}", at.offsets),
+///     Ok(appended) => println!("in the log at offsets {}", appended.offsets),
 ///     Err(error) if error.outcome() == Outcome::Unknown => println!("perhaps in the log: read it to tell"),
 ///     Err(error) => println!("not in the log: {error}"),
 /// }
@@ -45,7 +46,9 @@ pub struct Pending<T> {
 }
 
 enum PendingSource<T> {
+    /// The response to a single request.
     Response(ResponseReceiver, ReplyMapper<T>),
+    /// A call that consists of several steps.
     Future(Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>),
 }
 
@@ -58,9 +61,9 @@ impl<T> core::fmt::Debug for Pending<T> {
 impl<T> Pending<T> {
     /// The result of one request.
     #[doc(hidden)]
-    pub fn new(receiver: ResponseReceiver, map: ReplyMapper<T>) -> Pending<T> {
+    pub fn new(receiver: ResponseReceiver, map_reply: ReplyMapper<T>) -> Pending<T> {
         Pending {
-            source: PendingSource::Response(receiver, map),
+            source: PendingSource::Response(receiver, map_reply),
             timeout_error: |_| RequestError::Unknown.into(),
         }
     }
@@ -99,7 +102,8 @@ impl<T> Pending<T> {
     /// Returns the request's error, or [`Error::Unknown`] if the engine stopped without responding.
     ///
     /// # Panics
-    /// On a shard thread (in a state machine or a waker), where blocking would deadlock.
+    /// On a shard thread (one of an embedded node's own threads, which run state machines and wakers), where blocking
+    /// would deadlock.
     pub fn wait(self) -> Result<T, Error> {
         self.wait_for(None)
     }
@@ -144,7 +148,9 @@ impl<T> Future for Pending<T> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut self.source {
-            PendingSource::Response(receiver, map) => receiver.poll(cx).map(|outcome| outcome.and_then(*map)),
+            PendingSource::Response(receiver, map_reply) => {
+                receiver.poll(cx).map(|outcome| outcome.and_then(*map_reply))
+            }
             PendingSource::Future(future) => future.as_mut().poll(cx),
         }
     }

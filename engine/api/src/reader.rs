@@ -1,6 +1,10 @@
 //! [`Reader`]: the records of a range, as a stream.
 //!
-//! The reader tracks its own position, so nodes keep no state for it and it can continue at any replica.
+//! The reader fetches one *page* (the records of one response) at a time. It tracks its own position, so nodes keep no
+//! state for it and it can continue at any replica.
+//!
+//! A position is an offset together with a *recovery epoch*, which advances when a disaster recovery may have discarded
+//! committed records. `PageFetcher` and `ReadProgress` also serve tails, the streams that follow new commits.
 
 use crate::backend::{SendOptions, send};
 use crate::partition::into_page;
@@ -26,7 +30,7 @@ use tidelog_types::{Offset, OffsetAndEpoch, ReplicatedMs};
 /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
 /// use tidelog::{Batch, Offset};
 /// orders.append(Batch::from_iter(["apples", "pears", "plums"])).wait()?;
-/// for record in orders.read(Offset(1)..) { // a task: while let Some(record) = reader.next().await
+/// for record in orders.read(Offset(1)..) { // in async code: while let Some(record) = reader.next().await
 ///     let record = record?;
 ///     println!("{}: {:?}", record.offset, record.payload);
 /// }
@@ -38,6 +42,7 @@ use tidelog_types::{Offset, OffsetAndEpoch, ReplicatedMs};
 pub struct Reader {
     fetcher: PageFetcher,
     progress: ReadProgress,
+    /// The exclusive end of the range. The first page limits it to the end that the log had then.
     to: Option<Offset>,
     consistency: ConsistencyLevel,
     bytes_max: u32,
@@ -101,14 +106,14 @@ impl Reader {
     }
 
     fn on_page(&mut self, page: Page) -> Result<(), Error> {
-        let is_first = !self.progress.has_first_page;
-        let (next, end, is_empty) = (page.next.offset, page.bounds.end, page.records.is_empty());
+        let is_first_page = !self.progress.has_first_page;
+        let (next_offset, log_end, is_empty) = (page.next.offset, page.bounds.end, page.records.is_empty());
         self.progress.on_page(page)?;
-        let to = self.to.map_or(end, |to| if is_first { to.min(end) } else { to });
-        (self.to, self.is_exhausted) = (Some(to), next >= to);
+        let to = self.to.map_or(log_end, |to| if is_first_page { to.min(log_end) } else { to });
+        (self.to, self.is_exhausted) = (Some(to), next_offset >= to);
         if is_empty && !self.is_exhausted {
             return Err(unreadable_error(format!(
-                "the node has no record from offset {next} on: read at the leader"
+                "the node has no record from offset {next_offset} on: read at the leader"
             )));
         }
         Ok(())
@@ -160,7 +165,8 @@ impl<S: Stream + Unpin> Iterator for Blocking<S> {
     type Item = S::Item;
 
     /// # Panics
-    /// On a shard thread (in a state machine or a waker), where blocking would deadlock.
+    /// On a shard thread (one of an embedded node's own threads, which run state machines and wakers), where blocking
+    /// would deadlock.
     fn next(&mut self) -> Option<S::Item> {
         assert_may_block("the iterator of a read or a tail");
         tidelog_io::wait_on_this_thread(None, |cx| Pin::new(&mut self.0).poll_next(cx)).flatten()
@@ -206,12 +212,13 @@ impl Drop for PageFetcher {
 /// The records that a stream has fetched but not yet returned, and the position of the next fetch.
 #[derive(Debug)]
 pub(crate) struct ReadProgress {
+    /// Where the next fetch starts.
     pub(crate) from: Start,
     pub(crate) records: VecDeque<Record>,
     /// Whether a page has arrived.
     has_first_page: bool,
-    /// Records older than this are skipped. This is needed because the log may not have reached this time yet when the
-    /// first request was served.
+    /// Records older than this are skipped. A read that starts at a time needs this if that time is later than the
+    /// log's last record: the node then responds with the end of the log, and the next records may still be too old.
     min_timestamp: ReplicatedMs,
 }
 
@@ -223,7 +230,7 @@ impl ReadProgress {
 
     /// The position of the next fetch, once it is known.
     pub(crate) fn fetch_position(&self) -> Option<OffsetAndEpoch> {
-        if let Start::At(at) = self.from { Some(at) } else { None }
+        if let Start::At(position) = self.from { Some(position) } else { None }
     }
 
     /// The position of the next record that the stream returns.
@@ -237,17 +244,19 @@ impl ReadProgress {
     /// Handles the response to a read from `self.from`. A page that does not continue the stream is an error and
     /// changes nothing.
     pub(crate) fn on_page(&mut self, page: Page) -> Result<(), Error> {
-        let first = page.records.first().map(|record| record.offset);
-        match (self.fetch_position(), first) {
-            // Keep the position's recovery epoch, because this replica may not have reached that epoch yet.
+        let first_offset = page.records.first().map(|record| record.offset);
+        match (self.fetch_position(), first_offset) {
+            // An empty page leaves the position unchanged. That keeps its recovery epoch, which this replica may not
+            // have reached yet.
             (Some(_), None) => {}
-            (Some(at), Some(first)) if first != at.offset => {
+            (Some(position), Some(first_offset)) if first_offset != position.offset => {
                 return Err(unreadable_error(format!(
                     "records from offset {} on were asked for, and others came",
-                    at.offset
+                    position.offset
                 )));
             }
-            (Some(at), Some(_)) if at.recovery_epoch > Some(page.bounds.recovery_epoch) => {
+            // The replica is in an older recovery epoch than the position, so its records may have been discarded.
+            (Some(position), Some(_)) if position.recovery_epoch > Some(page.bounds.recovery_epoch) => {
                 return Err(unreadable_error(
                     "the node has not caught up since a recovery: read at the leader".into(),
                 ));
@@ -260,6 +269,7 @@ impl ReadProgress {
     }
 }
 
+/// The error for a node that cannot serve the requested records.
 pub(crate) fn unreadable_error(reason: String) -> Error {
     RequestError::unavailable(UnavailableReason::Unreadable, reason).into()
 }

@@ -1,8 +1,9 @@
 //! Pipelining of many appends from one thread or task, with responses delivered in bulk.
 //!
 //! A future per append costs a wake-up per append. A thread or task with many appends in flight, such as a server that
-//! writes on behalf of its own clients, can take its responses in groups instead. The backend wakes the caller once for
-//! all available responses, and the caller wakes the backend once for all appends that it queued before its next wait.
+//! writes on behalf of its own clients, can take its responses in groups instead. The backend (the embedded node or the
+//! network client) wakes the caller once for all available responses, and the caller wakes the backend once for all
+//! appends that it queued before its next wait.
 
 use crate::backend::{Backend, SendOptions};
 use crate::pending::ReplyMapper;
@@ -31,8 +32,8 @@ pub struct Completed<T = Appended> {
     pub tag: u64,
     /// The result, or the error.
     pub outcome: Result<T, Error>,
-    /// The time at which a client received the response, or at which the response was taken from an embedded node, on
-    /// this machine's boot clock.
+    /// The time at which a network client received the response, or at which the queue took it from an embedded node.
+    /// It is measured on this machine's monotonic boot clock.
     pub at: Monotonic,
 }
 
@@ -50,18 +51,18 @@ pub struct Completed<T = Appended> {
 /// for tag in 0..100 {
 ///     queue.append(&orders, tag, format!("order {tag}"))?;
 /// }
-/// let mut done = Vec::new();
+/// let mut completed = Vec::new();
 /// while queue.in_flight() > 0 {
-///     queue.wait(None, &mut done); // a task: queue.next(&mut done).await
+///     queue.wait(None, &mut completed); // in async code: queue.next(&mut completed).await
 /// }
-/// assert!(done.len() == 100 && done.iter().all(|order| order.outcome.is_ok()));
+/// assert!(completed.len() == 100 && completed.iter().all(|order| order.outcome.is_ok()));
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
 pub struct RequestQueue<T = Appended> {
     backend: Arc<dyn Backend>,
     responses: ResponseQueue,
-    map: ReplyMapper<T>,
+    map_reply: ReplyMapper<T>,
     in_flight: usize,
     in_flight_max: usize,
     pending_wakeups: PendingWakeups,
@@ -74,17 +75,19 @@ struct PendingWakeups(Vec<BackendThread>);
 #[derive(Debug)]
 struct BackendThread {
     /// The address of the thread's waker inside the backend, which identifies the thread.
-    address: usize,
+    waker_address: usize,
     waker: Waker,
+    /// The number of requests that the thread has received since it was last woken.
     unflushed_requests: usize,
 }
 
 impl PendingWakeups {
+    /// Records a request for the thread of `waker`, and wakes that thread if enough requests have accumulated.
     #[inline]
     fn add(&mut self, waker: &Waker) {
-        let address = core::ptr::from_ref(waker).addr();
-        let Some(thread) = self.0.iter_mut().find(|thread| thread.address == address) else {
-            return self.0.push(BackendThread { address, waker: waker.clone(), unflushed_requests: 1 });
+        let waker_address = core::ptr::from_ref(waker).addr();
+        let Some(thread) = self.0.iter_mut().find(|thread| thread.waker_address == waker_address) else {
+            return self.0.push(BackendThread { waker_address, waker: waker.clone(), unflushed_requests: 1 });
         };
         thread.unflushed_requests += 1;
         if thread.unflushed_requests >= AUTO_FLUSH_REQUESTS {
@@ -93,6 +96,7 @@ impl PendingWakeups {
         }
     }
 
+    /// Wakes every thread that has unflushed requests.
     fn wake(&mut self) {
         self.0
             .drain(..)
@@ -103,10 +107,14 @@ impl PendingWakeups {
 
 impl<T> RequestQueue<T> {
     #[doc(hidden)]
-    pub fn new(backend: Arc<dyn Backend>, in_flight_max: usize, map: ReplyMapper<T>) -> RequestQueue<T> {
+    pub fn new(
+        backend: Arc<dyn Backend>,
+        in_flight_max: usize,
+        map_reply: ReplyMapper<T>,
+    ) -> RequestQueue<T> {
         let in_flight_max = in_flight_max.clamp(1, IN_FLIGHT_LIMIT);
         let (responses, pending_wakeups) = (ResponseQueue::default(), PendingWakeups::default());
-        RequestQueue { backend, responses, map, in_flight: 0, in_flight_max, pending_wakeups }
+        RequestQueue { backend, responses, map_reply, in_flight: 0, in_flight_max, pending_wakeups }
     }
 
     /// Appends a batch. `tag` identifies its response. The batch may not be sent until the next [`Self::flush`],
@@ -119,7 +127,7 @@ impl<T> RequestQueue<T> {
         self.append_with(partition, AppendOptions::new(), tag, batch)
     }
 
-    /// Appends a batch at most once per (session, sequence), as [`Partition::append_once`] does.
+    /// Appends a batch idempotently, at most once per (session, sequence), as [`Partition::append_once`] does.
     ///
     /// # Errors
     /// As [`Self::append`].
@@ -154,6 +162,7 @@ impl<T> RequestQueue<T> {
         Ok(())
     }
 
+    /// Counts one more request as in flight, or fails if the limit is reached.
     fn reserve_slot(&mut self) -> Result<(), Error> {
         if self.in_flight == self.in_flight_max {
             return Err(Error::Full);
@@ -178,8 +187,8 @@ impl<T> RequestQueue<T> {
         self.flush();
         let len_before = completed.len();
         if self.in_flight > 0 {
-            let first = self.responses.take_or_register(cx);
-            self.drain_responses(first, completed);
+            let first_response = self.responses.take_or_register(cx);
+            self.drain_responses(first_response, completed);
         }
         if completed.len() > len_before || self.in_flight == 0 { Poll::Ready(()) } else { Poll::Pending }
     }
@@ -194,22 +203,31 @@ impl<T> RequestQueue<T> {
     /// without a response only on a timeout, or if nothing is in flight.
     ///
     /// # Panics
-    /// On a shard thread (in a state machine or a waker), where blocking would deadlock.
+    /// On a shard thread (one of an embedded node's own threads, which run state machines and wakers), where blocking
+    /// would deadlock.
     pub fn wait(&mut self, timeout: Option<Duration>, completed: &mut Vec<Completed<T>>) {
         assert_may_block("RequestQueue::wait");
         // A spurious wake-up does not end the wait.
         crate::blocking_wait::wait(timeout, |cx| self.poll(cx, completed));
     }
 
-    /// Moves `next` and all other available responses to `completed`.
-    fn drain_responses(&mut self, mut next: Option<Completed<Reply>>, completed: &mut Vec<Completed<T>>) {
+    /// Moves `next_response` and all other available responses to `completed`.
+    fn drain_responses(
+        &mut self,
+        mut next_response: Option<Completed<Reply>>,
+        completed: &mut Vec<Completed<T>>,
+    ) {
         let mut now = None;
-        while let Some(Completed { tag, outcome, at }) = next {
+        while let Some(Completed { tag, outcome, at: arrived_at }) = next_response {
             self.in_flight -= 1;
-            let at =
-                if at == Monotonic(0) { *now.get_or_insert_with(|| self.backend.clock().now()) } else { at };
-            completed.push(Completed { tag, outcome: outcome.and_then(self.map), at });
-            next = self.responses.take();
+            // An embedded node leaves the time at zero. Read the clock once for all such responses.
+            let arrived_at = if arrived_at == Monotonic(0) {
+                *now.get_or_insert_with(|| self.backend.clock().now())
+            } else {
+                arrived_at
+            };
+            completed.push(Completed { tag, outcome: outcome.and_then(self.map_reply), at: arrived_at });
+            next_response = self.responses.take();
         }
     }
 }

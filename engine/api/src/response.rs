@@ -1,13 +1,13 @@
-//! Delivery of responses from a backend's thread to the caller.
+//! Delivery of responses from the thread of a backend (an embedded node or a network client) to the caller.
 //!
-//! Storing a response and waking its caller are two separate steps: a shard stores all responses of one event-loop
-//! tick, and only then wakes the callers. With an ordinary channel, a caller would wake up for one response, take it,
-//! sleep, and be woken again for the next. A caller with many requests in flight can have its responses put into a
-//! queue, and is then woken once for all of them.
+//! Storing a response and waking its caller are two separate steps: a shard (one thread of a node) stores all responses
+//! of one event-loop iteration, and only then wakes the callers. With an ordinary channel, a caller would wake up for
+//! one response, take it, sleep, and be woken again for the next. A caller with many requests in flight can have its
+//! responses put into a queue, and is then woken once for all of them.
 //!
-//! A response is stored either in a slot of a shared page or under a tag in a shared queue. The requests of one thread
-//! get consecutive slots or tags, so a backend can [merge](Responder::merge) the responders of consecutive requests and
-//! complete all of them with a single lock acquisition.
+//! A response is stored either in a slot of a shared page (a fixed array of slots) or under a caller-chosen tag in a
+//! shared queue. The requests of one thread get consecutive slots or tags, so a backend can [merge](Responder::merge)
+//! the responders of consecutive requests and complete all of them with a single lock acquisition.
 //!
 //! Dropping a `Responder` without responding completes its requests with an unknown outcome, so no caller waits
 //! forever. A waker is never woken or dropped while a lock is held, because that may run or drop a task that has
@@ -23,6 +23,9 @@ use tidelog_protocol::{Reply, RequestError, Response};
 use tidelog_types::{Monotonic, Offsets, Position};
 
 type RequestResult = Result<Reply, Error>;
+
+/// The arrival time of a response whose backend does not report one.
+const NO_ARRIVAL_TIME: Monotonic = Monotonic(0);
 
 /// The number of response slots in a page. A long-running request keeps its entire page (about 3 KiB) allocated.
 const PAGE_SLOTS: usize = 32;
@@ -41,7 +44,8 @@ pub struct Responder {
     /// The slot or the tag of the first request.
     first_key: u64,
     request_count: u32,
-    /// Whether the partition was looked up in a cached copy of the catalog.
+    /// Whether the partition was looked up in a cached copy of the catalog (the cluster's list of logs). The error for
+    /// a deleted log is then reported as `Error::StaleCatalog`.
     uses_cached_catalog: bool,
 }
 
@@ -59,7 +63,9 @@ enum Slot {
     /// The caller has not polled yet, or has already taken its response.
     #[default]
     Empty,
+    /// The caller has polled, and waits for the response.
     Waiting(Waker),
+    /// The response has arrived, and the caller has not taken it yet.
     Ready(RequestResult),
     /// The caller has dropped its receiver, and the response has not arrived yet.
     Abandoned,
@@ -94,10 +100,12 @@ impl PagePool {
     }
 }
 
+/// The part of a `ResponseQueue` that it shares with its responders.
 #[derive(Debug, Default)]
 struct SharedQueue {
     responses: VecDeque<Completed<Reply>>,
     waker: Option<Waker>,
+    /// Set when the `ResponseQueue` is dropped. Later responses are discarded.
     is_closed: bool,
 }
 
@@ -107,12 +115,13 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Responder {
+    /// Marks the request as coming from a handle whose log was found in a cached copy of the catalog.
     pub(crate) fn for_cached_catalog(mut self) -> Responder {
         self.uses_cached_catalog = true;
         self
     }
 
-    /// Stores a node's response. Returns the waker of the waiting task, which the caller must wake.
+    /// Stores a node's response. Returns the waker of the waiting task, which the backend must wake.
     #[must_use = "the waiting task must be woken"]
     #[inline]
     pub fn respond(self, response: Response) -> Option<Waker> {
@@ -123,11 +132,11 @@ impl Responder {
     #[must_use = "the waiting task must be woken"]
     #[inline]
     pub fn finish(self, outcome: RequestResult) -> Option<Waker> {
-        self.finish_at(outcome, Monotonic(0))
+        self.finish_at(outcome, NO_ARRIVAL_TIME)
     }
 
     /// Stores the outcome together with its arrival time. If requests were merged, each gets a copy of the outcome, and
-    /// their tasks are woken immediately.
+    /// their tasks are woken immediately, because only one waker can be returned.
     #[must_use = "the waiting task must be woken"]
     pub fn finish_at(self, outcome: RequestResult, arrived_at: Monotonic) -> Option<Waker> {
         let outcome =
@@ -136,7 +145,7 @@ impl Responder {
         if self.request_count == 1 {
             let mut outcome = Some(outcome);
             self.store(
-                || outcome.take().expect("there is one request"),
+                || outcome.take().expect("a single request takes its outcome only once"),
                 arrived_at,
                 |task_waker| waker = Some(task_waker),
             );
@@ -148,8 +157,8 @@ impl Responder {
         waker
     }
 
-    /// Acknowledges appends whose records are in the log entry at `position`. Merged appends get equal shares of
-    /// `offsets`. The caller must wake the wakers that are added to `wakers`.
+    /// Acknowledges appends whose records are in the log entry at `position`. Merged appends have equally many records,
+    /// so they get consecutive, equal shares of `offsets`. The backend must wake the wakers that are added to `wakers`.
     #[inline]
     pub fn acknowledge_each(self, offsets: Offsets, position: Position, wakers: &mut Vec<Waker>) {
         let records_per_request = (offsets.end.0 - offsets.start.0) / u64::from(self.request_count);
@@ -163,7 +172,7 @@ impl Responder {
                 result: Err(tidelog_protocol::NoResult::NoStateMachine),
             })
         };
-        self.store(next_reply, Monotonic(0), |waker| wakers.push(waker));
+        self.store(next_reply, NO_ARRIVAL_TIME, |waker| wakers.push(waker));
     }
 
     /// Stores an error, and wakes the waiting task.
@@ -173,21 +182,21 @@ impl Responder {
         }
     }
 
-    /// Absorbs the requests of `next` if their slots or tags directly follow those of `self`. Returns whether they were
+    /// Absorbs the requests of `following` if their slots or tags directly follow those of `self`. Returns whether they were
     /// merged.
     #[inline]
-    pub fn merge(&mut self, next: &mut Responder) -> bool {
-        let is_same_sink = match (&self.sink, &next.sink) {
+    pub fn merge(&mut self, following: &mut Responder) -> bool {
+        let is_same_sink = match (&self.sink, &following.sink) {
             (Some(ResponseSink::Page(this)), Some(ResponseSink::Page(other))) => Arc::ptr_eq(this, other),
             (Some(ResponseSink::Queue(this)), Some(ResponseSink::Queue(other))) => Arc::ptr_eq(this, other),
             _ => false,
         };
         let can_merge = is_same_sink
-            && self.uses_cached_catalog == next.uses_cached_catalog
-            && self.first_key.checked_add(self.request_count.into()) == Some(next.first_key);
+            && self.uses_cached_catalog == following.uses_cached_catalog
+            && self.first_key.checked_add(self.request_count.into()) == Some(following.first_key);
         if can_merge {
-            self.request_count += next.request_count;
-            next.sink = None;
+            self.request_count += following.request_count;
+            following.sink = None;
         }
         can_merge
     }
@@ -229,7 +238,7 @@ impl Responder {
                         Slot::Empty => {}
                         Slot::Waiting(waker) => collect_waker(waker),
                         Slot::Abandoned => *slot = Slot::Empty,
-                        Slot::Ready(_) => panic!("a request gets only one response"),
+                        Slot::Ready(_) => panic!("a request got a second response"),
                     }
                 }
             }
@@ -295,6 +304,7 @@ impl ResponseReceiver {
             Slot::Empty | Slot::Abandoned => *slot = Slot::Waiting(cx.waker().clone()),
             Slot::Waiting(waker) if waker.will_wake(cx.waker()) => {}
             Slot::Waiting(waker) => {
+                // Release the lock before the old waker is dropped; see the module comment.
                 let _old_waker = std::mem::replace(waker, cx.waker().clone());
                 drop(slots);
             }
@@ -309,11 +319,13 @@ impl ResponseReceiver {
         Poll::Pending
     }
 
+    /// Gives up the slot: clears it if the response has arrived, and otherwise leaves that to the responder.
     fn abandon(&self, page: &SlotPage) {
         let mut slots = lock(page);
         let slot = &mut slots[self.slot];
-        let next = if matches!(slot, Slot::Ready(_)) { Slot::Empty } else { Slot::Abandoned };
-        let _old_slot = std::mem::replace(slot, next);
+        let new_state = if matches!(slot, Slot::Ready(_)) { Slot::Empty } else { Slot::Abandoned };
+        // The old state may hold a waker, which must be dropped only after the lock is released.
+        let _old_slot = std::mem::replace(slot, new_state);
         drop(slots);
     }
 }
@@ -370,13 +382,15 @@ impl ResponseQueue {
         self.take_with_waker(Some(cx.waker()))
     }
 
+    /// Takes the next response. If there is none, registers `waker`, if given.
     #[inline]
     fn take_with_waker(&mut self, waker: Option<&Waker>) -> Option<Completed<Reply>> {
         if self.arrived.is_empty() {
             let mut queue = lock(&self.queue);
             std::mem::swap(&mut self.arrived, &mut queue.responses);
+            // The replaced waker must be dropped only after the lock is released.
             let _old_waker =
-                waker.filter(|_| self.arrived.is_empty()).map(|it| queue.waker.replace(it.clone()));
+                waker.filter(|_| self.arrived.is_empty()).map(|waker| queue.waker.replace(waker.clone()));
             drop(queue);
         }
         self.arrived.pop_front()
@@ -386,6 +400,7 @@ impl ResponseQueue {
 impl Drop for ResponseQueue {
     fn drop(&mut self) {
         let closed = SharedQueue { is_closed: true, ..SharedQueue::default() };
+        // The old queue may hold a waker, which must be dropped only after the lock is released.
         let _old_queue = std::mem::replace(&mut *lock(&self.queue), closed);
     }
 }
@@ -402,12 +417,20 @@ mod tests {
         crate::Pending::new(receiver, Ok).wait()
     }
 
+    /// Returns a reply of an arbitrary kind that carries `value`.
     fn reply(value: u64) -> RequestResult {
         Ok(Reply::Admin(tidelog_protocol::AdminReply::Drained { partitions_led: value }))
     }
 
+    /// A waker that counts its wake-ups.
     #[derive(Default)]
     struct WakeCounter(AtomicU32);
+
+    impl WakeCounter {
+        fn wake_count(&self) -> u32 {
+            self.0.load(Ordering::Relaxed)
+        }
+    }
 
     impl Wake for WakeCounter {
         fn wake(self: Arc<Self>) {
@@ -417,13 +440,13 @@ mod tests {
 
     #[test]
     fn storing_response_does_not_wake_caller() {
-        let count = Arc::new(WakeCounter::default());
-        let waker = Waker::from(Arc::clone(&count));
+        let counter = Arc::new(WakeCounter::default());
+        let waker = Waker::from(Arc::clone(&counter));
         let mut cx = Context::from_waker(&waker);
         let (responder, mut receiver) = channel();
         assert_eq!(receiver.poll(&mut cx), Poll::Pending);
         let returned_waker = responder.finish(reply(7));
-        assert_eq!(count.0.load(Ordering::Relaxed), 0);
+        assert_eq!(counter.wake_count(), 0);
         assert!(returned_waker.is_some_and(|waker| waker.will_wake(cx.waker())));
         assert_eq!(receiver.poll(&mut cx), Poll::Ready(reply(7)));
         // There is no waker if the caller has not polled yet, or has dropped its receiver.
@@ -437,13 +460,13 @@ mod tests {
 
     #[test]
     fn dropped_responder_reports_unknown_outcome() {
-        let count = Arc::new(WakeCounter::default());
-        let waker = Waker::from(Arc::clone(&count));
+        let counter = Arc::new(WakeCounter::default());
+        let waker = Waker::from(Arc::clone(&counter));
         let mut cx = Context::from_waker(&waker);
         let (responder, mut receiver) = channel();
         assert_eq!(receiver.poll(&mut cx), Poll::Pending);
         drop(responder);
-        assert_eq!(count.0.load(Ordering::Relaxed), 1);
+        assert_eq!(counter.wake_count(), 1);
         assert_eq!(receiver.poll(&mut cx), Poll::Ready(Err(RequestError::Unknown.into())));
         let (responder, receiver) = channel();
         drop(responder);
@@ -452,22 +475,26 @@ mod tests {
 
     #[test]
     fn queue_owner_is_woken_once_for_many_responses() {
-        let count = Arc::new(WakeCounter::default());
-        let waker = Waker::from(Arc::clone(&count));
+        let counter = Arc::new(WakeCounter::default());
+        let waker = Waker::from(Arc::clone(&counter));
         let mut cx = Context::from_waker(&waker);
         let mut queue = ResponseQueue::default();
-        let next =
+        let take_tag_and_outcome =
             |queue: &mut ResponseQueue| queue.take().map(|completed| (completed.tag, completed.outcome));
         let mut responders = (0..3).map(|tag| queue.responder_for(tag)).collect::<Vec<_>>().into_iter();
         assert_eq!(queue.take_or_register(&mut cx), None);
         let wakers: Vec<_> =
             responders.by_ref().take(2).map(|responder| responder.finish(reply(1))).collect();
-        assert!(wakers[0].is_some() && wakers[1].is_none());
-        assert_eq!((next(&mut queue), next(&mut queue)), (Some((0, reply(1))), Some((1, reply(1)))));
+        assert!(wakers[0].is_some() && wakers[1].is_none(), "only the first response returns the waker");
+        assert_eq!(
+            (take_tag_and_outcome(&mut queue), take_tag_and_outcome(&mut queue)),
+            (Some((0, reply(1))), Some((1, reply(1))))
+        );
         assert_eq!(queue.take_or_register(&mut cx), None);
+        // The third responder is dropped without a response, which wakes the owner.
         drop(responders);
-        assert_eq!(count.0.load(Ordering::Relaxed), 1);
-        assert_eq!(next(&mut queue), Some((2, Err(RequestError::Unknown.into()))));
+        assert_eq!(counter.wake_count(), 1);
+        assert_eq!(take_tag_and_outcome(&mut queue), Some((2, Err(RequestError::Unknown.into()))));
         // A response to a dropped queue is discarded.
         let responder = queue.responder_for(3);
         drop(queue);
@@ -487,7 +514,7 @@ mod tests {
     fn merged_requests_get_own_offsets_despite_dropped_receiver() {
         // The loop reuses the pages several times, and a page boundary may split the five requests into two merged
         // responders.
-        for first in (0..1000).step_by(5) {
+        for first_offset in (0..1000).step_by(5) {
             let (responders, mut receivers): (Vec<_>, Vec<_>) = (0..5).map(|_| channel()).unzip();
             let mut merged: Vec<Responder> = Vec::new();
             for mut responder in responders {
@@ -497,28 +524,33 @@ mod tests {
                 }
             }
             assert!(merged.len() <= 2);
+            // The receiver of request 2 is dropped before its response arrives.
             receivers.remove(2);
-            let mut next = first;
+            let mut next_offset = first_offset;
             for group in merged {
-                let offset = Offset(next);
-                next += u64::from(group.request_count());
+                let offset = Offset(next_offset);
+                next_offset += u64::from(group.request_count());
                 let offsets = Offsets::new(offset, group.request_count());
                 group.acknowledge_each(offsets, Position::ZERO, &mut Vec::new());
             }
+            // The receiver of request 0 is dropped after its response has arrived.
             receivers.remove(0);
-            let offset = |receiver| {
-                wait(receiver).and_then(crate::partition::into_appended).unwrap().offsets.start.0 - first
+            let relative_offset = |receiver| {
+                wait(receiver).and_then(crate::partition::into_appended).unwrap().offsets.start.0
+                    - first_offset
             };
-            assert_eq!(Vec::from_iter(receivers.into_iter().map(offset)), [1, 3, 4]);
+            assert_eq!(Vec::from_iter(receivers.into_iter().map(relative_offset)), [1, 3, 4]);
         }
-        assert!(PAGE_POOL.with_borrow(|pages| pages.pages.len()) <= 2);
+        assert!(PAGE_POOL.with_borrow(|pages| pages.pages.len()) <= 2, "the pages are reused");
     }
 
     #[test]
     fn only_consecutive_tags_merge_and_each_gets_the_failure() {
-        let (mut queue, other) = (ResponseQueue::default(), ResponseQueue::default());
+        let (mut queue, other_queue) = (ResponseQueue::default(), ResponseQueue::default());
         let mut merged = queue.responder_for(u64::MAX - 1);
-        assert!(!merged.merge(&mut other.responder_for(u64::MAX)));
+        // A responder of another queue does not merge, and neither does tag 0 after the largest tag. Tag 0 fails first,
+        // because its responder is dropped at once.
+        assert!(!merged.merge(&mut other_queue.responder_for(u64::MAX)));
         assert!(merged.merge(&mut queue.responder_for(u64::MAX)));
         assert!(!merged.merge(&mut queue.responder_for(0)));
         drop(merged);

@@ -3,9 +3,12 @@
 //! A tail that has nothing left to read long-polls: it requests its next record, and the node holds the request until
 //! that record is committed.
 //!
-//! A position consists of an offset and a recovery epoch. The epoch advances when a recovery may have discarded
-//! committed records, so it lets the tail notice that the log has diverged. A *bare offset* is an offset whose epoch is
-//! not known yet.
+//! A position consists of an offset and a recovery epoch. The epoch advances when a disaster recovery or a restore may
+//! have discarded committed records, so it lets the tail notice that the log has diverged. A *bare offset* is an offset
+//! whose epoch is not known yet.
+//!
+//! The records come in *pages* (one per response) from any replica, which may lag. Before the tail reports that it has
+//! caught up, it therefore has the leader *confirm* its position and the end of the log, with a linearizable read.
 
 use crate::backend::SendOptions;
 use crate::reader::{PageFetcher, ReadProgress, unreadable_error};
@@ -25,7 +28,8 @@ use tidelog_types::{Offset, OffsetAndEpoch, RecoveryEpoch};
 const LONG_POLL_WAIT: Duration = Duration::from_secs(20);
 /// The long-poll wait while no leader has confirmed the end of the log. The tail retries the confirmation afterwards.
 const UNCONFIRMED_POLL_WAIT: Duration = Duration::from_secs(1);
-/// The timeout for a leader to report the recovery epoch of a bare offset. A longer wait could span a recovery.
+/// The timeout for a leader to report the recovery epoch of a bare offset. A longer wait could span a recovery, and the
+/// offset would then get the new epoch, which would hide the divergence.
 const RECOVERY_EPOCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of a request over the network, in addition to the node's wait for the next record.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -45,7 +49,8 @@ pub enum TailEvent {
         /// The offset after the last committed record.
         end: Offset,
     },
-    /// The partition is sealed, and the tail has returned its last record. The stream ends after this.
+    /// The partition is sealed (permanently closed for appends), and the tail has returned its last record. The stream
+    /// ends after this.
     Sealed {
         /// The offset after the last record.
         end: Offset,
@@ -95,10 +100,10 @@ pub enum TailError {
 /// # let orders = engine.cluster().open_log("default").wait()?.partition(0);
 /// use tidelog::reads::{Start, TailEvent};
 /// orders.append("two apples").wait()?;
-/// for next in orders.tail(Start::First) { // a task: while let Some(next) = tail.next().await
-///     match next? {
+/// for event in orders.tail(Start::First) { // in async code: while let Some(event) = tail.next().await
+///     match event? {
 ///         TailEvent::Record(record) => println!("{}: {:?}", record.offset, record.payload),
-///         _ => break, // it has caught up, and would wait for the next record now
+///         _ => break, // the tail has caught up, and would wait for the next record now
 ///     }
 /// }
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -164,13 +169,22 @@ impl IntoIterator for Tail {
     }
 }
 
+/// The parameters of a tail's next read.
+struct ReadParams {
+    from: Start,
+    consistency: ConsistencyLevel,
+    wait_policy: WaitPolicy,
+}
+
 /// Builds the request for a read, adapting its consistency level and timeout to the node that serves it.
 fn build_request(
     partition: &Partition,
-    (from, mut consistency, mut wait_policy): (Start, ConsistencyLevel, WaitPolicy),
+    ReadParams { from, mut consistency, mut wait_policy }: ReadParams,
 ) -> (Request, SendOptions) {
     let mut send_options = partition.send_options().clone();
     if wait_policy.until == Until::FirstRecord {
+        // A network client that was not directed to a specific node may long-poll at any replica, so bound the
+        // staleness.
         if send_options.target == Target::Leader && !partition.backend().reads_locally() {
             (consistency, wait_policy.time) =
                 (ConsistencyLevel::Stale(STALENESS_MAX), wait_policy.time.min(STALENESS_MAX));
@@ -178,15 +192,20 @@ fn build_request(
         send_options.timeout =
             Some(wait_policy.time.saturating_add(send_options.timeout.unwrap_or(REQUEST_TIMEOUT)));
     }
-    // A linearizable read at a position only has the leader validate that position, so its range is empty.
+    // A linearizable read at a position serves only to have the leader validate that position, so it requests an empty
+    // range.
     let to = match from {
-        Start::At(at) if consistency.is_linearizable() => {
-            send_options.timeout =
-                if at.recovery_epoch.is_none() { Some(RECOVERY_EPOCH_TIMEOUT) } else { send_options.timeout };
-            Some(at.offset)
+        Start::At(position) if consistency.is_linearizable() => {
+            send_options.timeout = if position.recovery_epoch.is_none() {
+                Some(RECOVERY_EPOCH_TIMEOUT)
+            } else {
+                send_options.timeout
+            };
+            Some(position.offset)
         }
         _ => None,
     };
+    // A read that only looks for the end of the log, or validates a position, needs no records.
     let bytes_max = if from == Start::End || to.is_some() { 1 } else { partition.read_bytes_max() };
     (
         Request::Read(Read::Records {
@@ -210,6 +229,7 @@ enum CatchUp {
     Postponed,
     /// The tail knows an end that is at least as recent as the start of the tail.
     Confirmed,
+    /// The tail has returned `TailEvent::CaughtUp`.
     Reported,
 }
 
@@ -217,15 +237,17 @@ enum CatchUp {
 #[derive(Debug)]
 struct TailState {
     progress: ReadProgress,
-    /// The highest end that any node has reported.
+    /// The end of the log: the highest end that any node has reported, unless a leader or a divergence has corrected
+    /// it.
     end: Offset,
     /// The recovery epoch that a node reported most recently.
     recovery_epoch: Option<RecoveryEpoch>,
-    /// Whether `end` is final.
+    /// Whether the partition is sealed, so that `end` is final.
     is_sealed: bool,
-    /// Whether the node has no more records, so that the next request waits for one.
+    /// Whether the serving node has no more records, so that the next read is a long poll.
     is_at_end: bool,
     catch_up: CatchUp,
+    /// Whether the stream has ended, and returns only `None` from now on.
     has_ended: bool,
 }
 
@@ -261,7 +283,8 @@ impl TailState {
 
     /// Whether the tail is about to wait at a bare offset, where it would not notice a recovery.
     fn is_missing_recovery_epoch(&self) -> bool {
-        self.is_at_end && self.progress.fetch_position().is_some_and(|at| at.recovery_epoch.is_none())
+        self.is_at_end
+            && self.progress.fetch_position().is_some_and(|position| position.recovery_epoch.is_none())
     }
 
     /// Whether the next request only fetches a replica's recovery epoch.
@@ -275,24 +298,26 @@ impl TailState {
     }
 
     /// Returns the parameters of the next read.
-    fn next_read(&self) -> (Start, ConsistencyLevel, WaitPolicy) {
+    fn next_read(&self) -> ReadParams {
         let time = if self.catch_up == CatchUp::Postponed { UNCONFIRMED_POLL_WAIT } else { LONG_POLL_WAIT };
-        match self.progress.from {
+        let (from, consistency, wait_policy) = match self.progress.from {
             _ if self.should_fetch_recovery_epoch() => {
                 (Start::End, ConsistencyLevel::Local, WaitPolicy::NONE)
             }
             from if self.should_confirm() => (from, ConsistencyLevel::Linearizable, WaitPolicy::NONE),
+            // Only a linearizable read reliably converts the end of the log, or a time, to an offset.
             from @ (Start::End | Start::Time(_)) => (from, ConsistencyLevel::Linearizable, WaitPolicy::NONE),
             from if self.is_at_end => {
                 (from, ConsistencyLevel::Local, WaitPolicy { time, until: Until::FirstRecord })
             }
             from => (from, ConsistencyLevel::Local, WaitPolicy::NONE),
-        }
+        };
+        ReadParams { from, consistency, wait_policy }
     }
 
     /// Handles the response to [`Self::next_read`].
     fn on_response(&mut self, response: Result<Page, Error>) -> Result<(), TailError> {
-        let is_linearizable = self.next_read().1.is_linearizable();
+        let is_linearizable = self.next_read().consistency.is_linearizable();
         if self.should_fetch_recovery_epoch() {
             return response
                 .map(|page| self.recovery_epoch = Some(page.bounds.recovery_epoch))
@@ -307,12 +332,14 @@ impl TailState {
             Ok(page) => page,
             Err(error) => return self.on_error(error),
         };
-        let (bounds, next) = (page.bounds, page.next.offset);
-        if page.records.is_empty() && next < bounds.end {
-            return Err(unreadable_error(format!("the node gave no record from offset {next} on")).into());
+        let (bounds, next_offset) = (page.bounds, page.next.offset);
+        if page.records.is_empty() && next_offset < bounds.end {
+            return Err(
+                unreadable_error(format!("the node gave no record from offset {next_offset} on")).into()
+            );
         }
         self.progress.on_page(page)?;
-        self.is_at_end = next >= bounds.end;
+        self.is_at_end = next_offset >= bounds.end;
         self.record_bounds(bounds, is_linearizable);
         Ok(())
     }
@@ -322,7 +349,10 @@ impl TailState {
     fn on_confirmation(&mut self, response: Result<Page, Error>) -> Result<(), TailError> {
         use RequestError::{BeyondEnd, Diverged, Truncated};
         match response {
-            Ok(page) => self.record_bounds(page.bounds, true),
+            Ok(page) => {
+                let is_confirmed = true;
+                self.record_bounds(page.bounds, is_confirmed);
+            }
             Err(error @ Error::Rejected(BeyondEnd { .. } | Diverged { .. } | Truncated { .. })) => {
                 return self.on_error(error);
             }
@@ -330,16 +360,18 @@ impl TailState {
             Err(_) if self.catch_up == CatchUp::Unconfirmed => self.catch_up = CatchUp::Postponed,
             Err(_) => {}
         }
-        if let Start::At(at) = &mut self.progress.from {
-            at.recovery_epoch = at.recovery_epoch.or(self.recovery_epoch);
+        if let Start::At(position) = &mut self.progress.from {
+            position.recovery_epoch = position.recovery_epoch.or(self.recovery_epoch);
         }
         Ok(())
     }
 
-    /// Records the bounds that a node has reported.
+    /// Records the bounds (start, end, recovery epoch and seal) that a node has reported. `is_confirmed` says that they
+    /// come from a linearizable read.
     fn record_bounds(&mut self, bounds: Bounds, is_confirmed: bool) {
         self.recovery_epoch = Some(bounds.recovery_epoch);
-        // A replica that has missed a recovery reports an end that the log has lost. A leader corrects that.
+        // A replica that has missed a recovery reports an end that the log has lost, so a confirmed or sealed end
+        // replaces the known end even if it is lower.
         self.end = if is_confirmed || bounds.sealed { bounds.end } else { self.end.max(bounds.end) };
         self.is_sealed |= bounds.sealed;
         if (is_confirmed || bounds.sealed) && self.catch_up != CatchUp::Reported {
@@ -347,22 +379,28 @@ impl TailState {
         }
     }
 
+    /// Handles a failed read. Returns `Ok` if the tail can continue without reporting the failure.
     fn on_error(&mut self, error: Error) -> Result<(), TailError> {
-        let next = self.progress.fetch_position();
+        let position = self.progress.fetch_position();
         match error.rejection() {
-            // A leader has confirmed that end, or the log is sealed. Waiting would skip the records below the position.
+            // The tail was already at the end, so this rejection is final: a leader has confirmed the end, or the log
+            // is sealed. If the tail waited for the log to grow instead, it would skip the records between the end and
+            // its position.
             Some(RequestError::BeyondEnd { .. }) if self.is_at_end => {
                 self.has_ended = true;
                 Err(error.into())
             }
-            // This replica may only be lagging.
-            Some(RequestError::BeyondEnd { .. } | RequestError::Ahead { .. }) if next.is_some() => {
+            // This replica may only be lagging, so the tail confirms its position with the leader, or waits.
+            Some(RequestError::BeyondEnd { .. } | RequestError::Ahead { .. }) if position.is_some() => {
                 self.is_at_end = true;
                 Ok(())
             }
-            Some(&RequestError::Truncated { first }) if next.is_none_or(|next| first > next.offset) => {
+            // The records below `first` have been removed. A tail that has no position yet has missed nothing.
+            Some(&RequestError::Truncated { first })
+                if position.is_none_or(|position| first > position.offset) =>
+            {
                 (self.progress.from, self.is_at_end) = (first.into(), false);
-                next.map_or(Ok(()), |_| Err(TailError::Lagged { first }))
+                position.map_or(Ok(()), |_| Err(TailError::Lagged { first }))
             }
             Some(&RequestError::Diverged { from }) => {
                 (self.progress.from, self.is_at_end) = (from.into(), false);
@@ -382,6 +420,7 @@ impl TailState {
 
 #[cfg(test)]
 mod tests {
+    use self::ReceivedRead::{ConfirmEnd, Fetch, LongPoll};
     use super::*;
     use tidelog_protocol::Records;
     use tidelog_types::{BatchHead, Generation, Offsets, PartitionId, RecordHeader, RecordKind, filled};
@@ -394,17 +433,26 @@ mod tests {
         sealed: bool,
         /// The offset at which recovery epoch 1 began, if there has been a recovery.
         recovered_at: Option<u64>,
-        /// The number of records that the replica is missing until a read waits for them.
+        /// The number of records that `Local` reads do not see yet. The replica catches up at the first long poll.
         lag: u64,
         /// The number of linearizable reads that find no leader.
         leaderless_reads: u32,
-        /// The start offset of each read, and whether the read was a long poll.
-        requests: Vec<(Option<u64>, bool)>,
+        /// The reads received so far.
+        requests: Vec<ReceivedRead>,
     }
 
-    /// The entry in `requests` for a linearizable read, which confirms the end of the log.
-    const CONFIRM_END: (Option<u64>, bool) = (Some(u64::MAX), false);
+    /// A read that the fake log has received. The offset is `None` if the read did not start at a position.
+    #[derive(PartialEq, Debug)]
+    enum ReceivedRead {
+        /// A read from this offset that returns immediately.
+        Fetch(Option<u64>),
+        /// A read from this offset that waits for the next record.
+        LongPoll(Option<u64>),
+        /// A linearizable read, which confirms the end of the log.
+        ConfirmEnd,
+    }
 
+    /// Returns a page with one empty record for each of `offsets`.
     fn page(offsets: Offsets, bounds: Bounds) -> Page {
         let entry = |offset| {
             let header = RecordHeader {
@@ -427,40 +475,45 @@ mod tests {
     impl FakeLog {
         fn respond(
             &mut self,
-            (from, consistency, wait_policy): (Start, ConsistencyLevel, WaitPolicy),
+            ReadParams { from, consistency, wait_policy }: ReadParams,
         ) -> Result<Page, RequestError> {
             let is_long_poll = wait_policy.until == Until::FirstRecord;
-            let at = if let Start::At(at) = from { Some(at) } else { None };
+            let position = if let Start::At(position) = from { Some(position) } else { None };
             self.requests.push(if consistency == ConsistencyLevel::Linearizable {
-                CONFIRM_END
+                ConfirmEnd
             } else {
-                (at.map(|at| at.offset.0), is_long_poll)
+                let offset = position.map(|position| position.offset.0);
+                if is_long_poll { LongPoll(offset) } else { Fetch(offset) }
             });
             if consistency == ConsistencyLevel::Linearizable && self.leaderless_reads > 0 {
                 self.leaderless_reads -= 1;
                 return Err(RequestError::NotLeader { hint: None, address: None });
             }
-            self.lag *= u64::from(!is_long_poll);
+            if is_long_poll {
+                self.lag = 0;
+            }
             let (start, end) = (
                 Offset(self.start),
                 Offset(self.end - self.lag * u64::from(consistency == ConsistencyLevel::Local)),
             );
-            let first = at.map_or(if from == Start::End { end } else { start }, |at| at.offset);
+            let first =
+                position.map_or(if from == Start::End { end } else { start }, |position| position.offset);
             match self.recovered_at.map(Offset) {
-                Some(from)
-                    if at.is_some_and(|at| at.recovery_epoch == Some(RecoveryEpoch(0))) && from < first =>
+                Some(recovered_at)
+                    if position.is_some_and(|position| position.recovery_epoch == Some(RecoveryEpoch(0)))
+                        && recovered_at < first =>
                 {
-                    Err(RequestError::Diverged { from })
+                    Err(RequestError::Diverged { from: recovered_at })
                 }
                 _ if first < start => Err(RequestError::Truncated { first: start }),
                 _ if first > end && (!is_long_poll || self.sealed) => {
                     Err(RequestError::BeyondEnd { requested: first, end })
                 }
-                recovered => {
+                recovered_at => {
                     let bounds = Bounds {
                         start,
                         end,
-                        recovery_epoch: RecoveryEpoch(recovered.is_some().into()),
+                        recovery_epoch: RecoveryEpoch(recovered_at.is_some().into()),
                         sealed: self.sealed,
                     };
                     Ok(page(Offsets { start: first, end: end.max(first) }, bounds))
@@ -476,7 +529,10 @@ mod tests {
                     Some(event) => return Ok(event),
                     None => tail.on_response(self.respond(tail.next_read()).map_err(Error::from))?,
                 }
-                assert!(self.requests.len() < 100, "the tail never stops sending requests");
+                assert!(
+                    self.requests.len() < 100,
+                    "the tail keeps sending requests without returning an event"
+                );
             }
         }
     }
@@ -492,13 +548,14 @@ mod tests {
         assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         assert_eq!(
             log.requests,
-            [(None, false), CONFIRM_END],
+            [Fetch(None), ConfirmEnd],
             "records trimmed before the tail started are not reported as lag"
         );
         assert_eq!(position(&tail), Some(9));
+        // The log grows, and is trimmed past the tail's position.
         (log.start, log.end) = (20, 30);
         assert_eq!(log.next_event(&mut tail), Err(TailError::Lagged { first: Offset(20) }));
-        assert_eq!(log.requests.last(), Some(&(Some(9), true)));
+        assert_eq!(log.requests.last(), Some(&LongPoll(Some(9))));
         assert_eq!(position(&tail), Some(20));
     }
 
@@ -509,7 +566,7 @@ mod tests {
         let (mut log, mut tail) =
             (FakeLog { end: 9, lag: 2, ..FakeLog::default() }, TailState::new(Start::First));
         assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
-        assert_eq!(log.requests, [(None, false), CONFIRM_END, (Some(7), true)]);
+        assert_eq!(log.requests, [Fetch(None), ConfirmEnd, LongPoll(Some(7))]);
     }
 
     #[test]
@@ -519,7 +576,7 @@ mod tests {
         assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         assert_eq!(
             log.requests,
-            [(None, false), CONFIRM_END, (Some(9), true), CONFIRM_END, (Some(9), true), CONFIRM_END]
+            [Fetch(None), ConfirmEnd, LongPoll(Some(9)), ConfirmEnd, LongPoll(Some(9)), ConfirmEnd]
         );
     }
 
@@ -539,6 +596,8 @@ mod tests {
         let (mut log, mut tail) =
             (FakeLog { end: 9, ..FakeLog::default() }, TailState::new(Offset(5).into()));
         assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
+        // A recovery discards the records from offset 6 on, and the new log grows past the tail's position. It is
+        // sealed, so that the tail ends.
         (log.end, log.recovered_at, log.sealed) = (12, Some(6), true);
         assert_eq!(log.next_event(&mut tail), Err(TailError::Diverged { next: Offset(6) }));
         assert_eq!(log.next_event(&mut tail), Ok(TailEvent::Sealed { end: Offset(12) }));
@@ -546,6 +605,7 @@ mod tests {
 
     #[test]
     fn tail_rejects_records_from_replica_that_missed_recovery() {
+        // The tail's position is from recovery epoch 1, but the replica is still in epoch 0.
         let (mut log, mut tail) = (
             FakeLog { end: 9, ..FakeLog::default() },
             TailState::new(OffsetAndEpoch::new(Offset(5), RecoveryEpoch(1)).into()),
@@ -554,7 +614,9 @@ mod tests {
         assert_eq!((position(&tail), tail.pop_event()), (Some(5), None));
     }
 
-    /// The replica is still in recovery epoch 0, which ended at offset 4.
+    /// The tail starts at the bare offset 7, at a replica that is still in recovery epoch 0, which ended at offset 4.
+    /// If a leader responds, the offset gets the leader's epoch 1, and is valid. Otherwise it gets the replica's epoch
+    /// 0, in which it has diverged.
     #[test]
     fn bare_offset_gets_stale_recovery_epoch_only_without_leader() {
         let (caught_up, diverged) =
@@ -562,8 +624,10 @@ mod tests {
         for (leaderless_reads, expected) in [(0, Ok(caught_up)), (1, Err(diverged))] {
             let (mut replica, mut tail) =
                 (FakeLog { end: 4, ..FakeLog::default() }, TailState::new(Offset(7).into()));
-            for _ in ["its records", "its recovery epoch"] {
-                assert_eq!(tail.next_read().1, ConsistencyLevel::Local);
+            // The tail sends two reads to the stale replica: the first for records, and the second for the recovery
+            // epoch.
+            for _ in 0..2 {
+                assert_eq!(tail.next_read().consistency, ConsistencyLevel::Local);
                 tail.on_response(replica.respond(tail.next_read()).map_err(Error::from)).unwrap();
             }
             let mut log = FakeLog { end: 9, recovered_at: Some(4), leaderless_reads, ..FakeLog::default() };
@@ -577,17 +641,22 @@ mod tests {
             (FakeLog { end: 9, lag: 3, ..FakeLog::default() }, TailState::new(Start::End));
         assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
         assert_eq!(position(&tail), Some(9));
+        // A second tail knows that the log ends at 9, and reads at a replica that has only reached offset 2. It waits
+        // there, without an error or an event.
         let mut tail = TailState::new(Offset(5).into());
-        tail.record_bounds(Bounds { end: Offset(9), ..Bounds::default() }, true);
+        let is_confirmed = true;
+        tail.record_bounds(Bounds { end: Offset(9), ..Bounds::default() }, is_confirmed);
         assert_eq!(
             tail.on_response(Err(RequestError::BeyondEnd { requested: Offset(5), end: Offset(2) }.into())),
             Ok(())
         );
-        assert_eq!((tail.pop_event(), tail.is_at_end), (None, true));
+        assert_eq!(tail.pop_event(), None);
+        assert!(tail.is_at_end);
     }
 
     #[test]
     fn tail_past_confirmed_end_is_rejected() {
+        // The tail fails once a leader confirms the end. A sealed log needs no leader, because its end is final.
         for (sealed, leaderless_reads) in [(false, 0), (false, 2), (true, 0), (true, 99)] {
             let mut log = FakeLog { end: 9, sealed, leaderless_reads, ..FakeLog::default() };
             let mut tail = TailState::new(Offset(50).into());
@@ -606,14 +675,19 @@ mod tests {
         );
     }
 
+    /// The tail starts at the end, so no record tells it the recovery epoch. It must learn the epoch before it waits.
     #[test]
     fn tail_without_records_detects_replaced_log() {
         for (lag, leaderless_reads) in [(0, 0), (5, 0), (0, 1), (5, 1)] {
             let mut log = FakeLog { end: 9, lag, leaderless_reads, ..FakeLog::default() };
             let mut tail = TailState::new(Offset(9).into());
-            while tail.pop_event().is_some() || tail.next_read().2.until != Until::FirstRecord {
+            // Run the tail until its next read is a long poll.
+            while tail.pop_event().is_some() || tail.next_read().wait_policy.until != Until::FirstRecord {
                 tail.on_response(log.respond(tail.next_read()).map_err(Error::from)).unwrap();
-                assert!(log.requests.len() < 100, "the tail never waits");
+                assert!(
+                    log.requests.len() < 100,
+                    "the tail keeps sending requests without starting a long poll"
+                );
             }
             (log.end, log.recovered_at) = (12, Some(4));
             assert_eq!(log.next_event(&mut tail), Err(TailError::Diverged { next: Offset(4) }));

@@ -1,4 +1,8 @@
-//! [`Token`]: a position in a log that an application can store or pass on.
+//! [`Token`]: a position in a log that an application can store or pass on. It is unrelated to fencing tokens.
+//!
+//! Besides the offset, a token records the partition's *recovery epoch*, a number that advances whenever the log may
+//! have lost its tail (for example in a forced recovery after a lost quorum). That is how a position in lost history is
+//! detected.
 
 use core::fmt;
 use core::str::FromStr;
@@ -27,11 +31,12 @@ use tidelog_types::{LogId, Offset, OffsetAndEpoch, PartitionId, Position, Recove
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Token {
-    /// Zero if the partition was opened by its id alone.
+    /// The id of the log, or zero if the partition was opened by its partition id rather than through its log.
     pub(crate) log: LogId,
     pub(crate) partition: PartitionId,
     pub(crate) position: OffsetAndEpoch,
-    /// The log entry before the position, if it is known.
+    /// Identifies the Raft entry just before the position, if it is known. A replica that has caught up to this entry
+    /// has all records before the position.
     pub(crate) entry: Option<ReadToken>,
 }
 
@@ -54,7 +59,11 @@ impl Token {
     }
 }
 
-/// The source of a [`Token`]: the position after an append or a record, or the position of a reader or a tail.
+/// The source of a [`Token`]: the position after an append or a record, or the position of a reader or a tail (a reader
+/// that waits for new records).
+///
+/// The first field is that position. The second is the Raft index and generation (term) of the entry before it, if
+/// known.
 #[derive(Clone, Copy, Debug)]
 pub struct TokenSource(pub(crate) OffsetAndEpoch, pub(crate) Option<Position>);
 
@@ -71,8 +80,8 @@ impl From<&Record> for TokenSource {
 }
 
 impl From<OffsetAndEpoch> for TokenSource {
-    fn from(at: OffsetAndEpoch) -> TokenSource {
-        TokenSource(at, None)
+    fn from(position: OffsetAndEpoch) -> TokenSource {
+        TokenSource(position, None)
     }
 }
 
@@ -81,6 +90,8 @@ impl From<OffsetAndEpoch> for TokenSource {
 #[error("this is no token: give back its whole text")]
 pub struct InvalidToken;
 
+/// The text is `log:partition:recovery_epoch:offset`, followed by `:entry` if the entry is known. An unknown recovery
+/// epoch is left empty.
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let recovery_epoch = self
@@ -126,11 +137,11 @@ mod tests {
 
     #[test]
     fn token_parses_only_from_canonical_text() {
-        let partition = PartitionId(1 << 48);
+        let (cluster_tag, partition) = (7, PartitionId(1 << 48));
         for (position, entry) in [
             (
                 OffsetAndEpoch::new(Offset(7), RecoveryEpoch(2)),
-                Some(ReadToken::new(7, partition, Position::ZERO)),
+                Some(ReadToken::new(cluster_tag, partition, Position::ZERO)),
             ),
             (Offset(0).into(), None),
         ] {

@@ -51,8 +51,8 @@ impl ConfigBuilder {
         self.set("node.id", id).set("node.data_dir", data_dir.as_ref().display())
     }
 
-    /// Adds an initial member with its id and the address of its shard 0. Shard s listens on port + s. This node is one
-    /// of the initial members.
+    /// Adds an initial member (a node that bootstraps the cluster) with its id and the address of its shard 0. Shard s
+    /// listens on port + s. Add this node too, unless it joins a running cluster.
     pub fn initial_member(self, id: u64, address: SocketAddr) -> ConfigBuilder {
         self.initial_member_at(id, [address])
     }
@@ -67,7 +67,8 @@ impl ConfigBuilder {
         self
     }
 
-    /// Adds a built-in profile, or a profile file relative to the working directory. Keys that are set override it.
+    /// Adds a profile (a named set of values): either a built-in profile, or a profile file relative to the working
+    /// directory. Keys that are set with [`Self::set`] override the profile.
     pub fn profile(mut self, name: &str) -> ConfigBuilder {
         self.profiles.push(name.to_owned());
         self
@@ -111,11 +112,12 @@ impl ConfigBuilder {
         });
         push_line(format_args!("cluster.nodes = {}", toml_array(initial_members)));
         for ((section, name), value) in &self.keys {
-            let is_string = |key: &Key| {
+            // These keys take a string even if it consists only of digits, so their values must stay quoted.
+            let takes_string = |key: &Key| {
                 use ValueKind::{Cores, File, Name, Path, Zone};
                 matches!(key.kind, Cores(_) | Name(_) | Zone(_) | Path(_) | File(_))
             };
-            let is_string = crate::table::find(&format!("{section}.{name}")).is_some_and(is_string);
+            let is_string = crate::table::find(&format!("{section}.{name}")).is_some_and(takes_string);
             let value = match value.parse::<u64>() {
                 Ok(number) if !is_string && i64::try_from(number).is_ok() => number.to_string(),
                 _ => toml_string(value),
@@ -153,6 +155,7 @@ fn toml_string(text: &str) -> String {
 mod tests {
     use super::*;
 
+    /// Returns a builder for node 2 of three. The name of its data directory has characters that TOML must escape.
     fn three_nodes() -> ConfigBuilder {
         let builder = Config::builder("demo").node(2, "da\"ta\\\n/\u{1}n2");
         (1..=3).fold(builder, |builder, id| {

@@ -7,7 +7,7 @@ use tidelog_types::{Address, ShardId};
 
 /// A constraint that involves one or more keys.
 pub(super) struct Constraint {
-    /// The rule as the reference page states it. It is empty if the text of another constraint covers this one.
+    /// The rule as `docs/configuration.md` states it. It is empty if the text of another constraint covers this one.
     pub(super) rule: &'static str,
     /// The keys that the constraint involves. A diagnostic is reported for the first key.
     pub(super) keys: &'static [&'static str],
@@ -21,7 +21,7 @@ pub(super) struct Constraint {
 const ELECTION_HEARTBEATS_MIN: u32 = 3;
 /// Minimum timeout of a peer connection (`replication.channel_timeout`), in heartbeat intervals.
 const CHANNEL_HEARTBEATS_MIN: u32 = 3;
-/// Recommended minimum timeout of a peer connection, in heartbeat intervals (R7).
+/// Recommended minimum timeout of a peer connection, in heartbeat intervals (R7 in `docs/requirements.md`).
 const CHANNEL_HEARTBEATS_RECOMMENDED: u32 = 10;
 /// Longest recommended heartbeat interval with lease reads. Each heartbeat renews the leader lease, which lasts at most
 /// 200 ms, so this bound tolerates one late heartbeat.
@@ -32,9 +32,9 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "a node that is not among cluster.nodes has node.listen or node.advertise (a warning)",
         keys: &["node.id", "cluster.nodes", "node.listen", "node.advertise"],
         is_warning: true,
-        check: |c| {
-            let ids: Vec<String> = c.cluster.nodes.iter().map(|n| n.id.to_string()).collect();
-            (c.local_member().is_none() && c.listen_address(ShardId(0)).is_none()).then(|| {
+        check: |config| {
+            let ids: Vec<String> = config.cluster.nodes.iter().map(|member| member.id.to_string()).collect();
+            (config.local_member().is_none() && config.listen_address(ShardId(0)).is_none()).then(|| {
                 format!(
                     "is not among cluster.nodes (ids {}), so the node can only join a running cluster. It needs an address: set node.listen, or start it with `tidelog serve --listen`",
                     ids.join(", ")
@@ -46,9 +46,10 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "a node that listens on a wildcard has node.advertise, or an entry in cluster.nodes with the same port",
         keys: &["node.listen", "node.advertise", "node.id", "cluster.nodes"],
         is_warning: false,
-        check: |c| {
-            let port = c.node.listen.as_ref().filter(|_| c.node.advertise.is_none())?.port();
-            c.advertised_address()
+        check: |config| {
+            let port = config.node.listen.as_ref().filter(|_| config.node.advertise.is_none())?.port();
+            config
+                .advertised_address()
                 .is_none_or(|advertised| advertised.port() != port)
                 .then(|| "is a wildcard, which others cannot dial: set node.advertise".into())
         },
@@ -57,8 +58,8 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "node.advertise can be dialled",
         keys: &["node.advertise"],
         is_warning: false,
-        check: |c| {
-            let address = c.node.advertise.as_ref()?;
+        check: |config| {
+            let address = config.node.advertise.as_ref()?;
             (address.is_wildcard() || address.port() == 0)
                 .then(|| "cannot be dialled by other nodes: it needs a host and a port".into())
         },
@@ -67,14 +68,17 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "a node that lists addresses has one for each of its shards",
         keys: &["cluster.nodes", "node.shards", "node.id"],
         is_warning: false,
-        check: |c| {
-            let listed = c.local_member()?.addresses.len() as u64;
-            (listed > 1 && listed != u64::from(c.node.shards)).then(|| {
-                let shards = match c.node.shards {
+        check: |config| {
+            let address_count = config.local_member()?.addresses.len() as u64;
+            (address_count > 1 && address_count != u64::from(config.node.shards)).then(|| {
+                let shards = match config.node.shards {
                     0 => "\"auto\": set the number".to_owned(),
                     shards => shards.to_string(),
                 };
-                format!("lists {listed} addresses for node {}, which has node.shards = {shards}", c.node.id)
+                format!(
+                    "lists {address_count} addresses for node {}, which has node.shards = {shards}",
+                    config.node.id
+                )
             })
         },
     },
@@ -82,8 +86,8 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "node.cores has a core for each shard (a warning)",
         keys: &["node.cores", "node.shards"],
         is_warning: true,
-        check: |c| {
-            let (cores, shards) = (c.node.cores.len(), c.node.shards as usize);
+        check: |config| {
+            let (cores, shards) = (config.node.cores.len(), config.node.shards as usize);
             (cores > 0 && shards > 0 && cores != shards).then(|| {
                 let consequence =
                     if cores < shards { "some shards share a core" } else { "the last cores are not used" };
@@ -95,11 +99,11 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "the addresses of a node have one host",
         keys: &["cluster.nodes"],
         is_warning: false,
-        check: |c| {
+        check: |config| {
             let has_several_hosts = |node: &&super::InitialMember| {
                 node.addresses.iter().any(|a| a.with_port(0) != node.addresses[0].with_port(0))
             };
-            let node = c.cluster.nodes.iter().find(has_several_hosts)?;
+            let node = config.cluster.nodes.iter().find(has_several_hosts)?;
             Some(format!("lists addresses with different hosts for node {}: its shards share one", node.id))
         },
     },
@@ -107,19 +111,19 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "no shard of a node listens on the address of another node",
         keys: &["cluster.nodes", "node.shards", "node.id"],
         is_warning: false,
-        check: |c| {
-            let own = c.node.id;
-            if c.listen_address(ShardId(0))?.port() == 0 {
+        check: |config| {
+            let local_id = config.node.id;
+            if config.listen_address(ShardId(0))?.port() == 0 {
                 return None; // each shard gets a free port
             }
-            (1..c.node.shards).map(ShardId).find_map(|shard| {
-                let Some(address) = c.listen_address(shard) else {
-                    return Some(format!("leaves no port for shard {shard} of node {own}"));
+            (1..config.node.shards).map(ShardId).find_map(|shard| {
+                let Some(address) = config.listen_address(shard) else {
+                    return Some(format!("leaves no port for shard {shard} of node {local_id}"));
                 };
-                let other = c.cluster.nodes.iter().find(|n| n.id != own && n.addresses.contains(&address))?;
+                let other = config.cluster.nodes.iter().find(|member| member.id != local_id && member.addresses.contains(&address))?;
                 Some(format!(
                     "gives node {} the address {address}, on which shard {shard} of node {} listens: leave {} ports for each node",
-                    other.id, own, c.node.shards
+                    other.id, local_id, config.node.shards
                 ))
             })
         },
@@ -128,11 +132,18 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "kafka.advertise gives each node an address of its own",
         keys: &["kafka.advertise", "kafka.listen", "node.id", "cluster.nodes"],
         is_warning: false,
-        check: |c| {
-            c.kafka.listen.as_ref()?;
-            let mut seen = std::collections::BTreeSet::from([None]);
-            let mut nodes = c.cluster.nodes.iter().filter_map(|it| Some((it.id, it.address(ShardId(0))?)));
-            let (node, _) = nodes.find(|(node, own)| !seen.insert(c.kafka.advertised_address(*node, own)))?;
+        check: |config| {
+            config.kafka.listen.as_ref()?;
+            // The set starts with `None`, so that a node without a valid address is reported like a duplicate.
+            let mut used_addresses = std::collections::BTreeSet::from([None]);
+            let mut nodes = config
+                .cluster
+                .nodes
+                .iter()
+                .filter_map(|member| Some((member.id, member.address(ShardId(0))?)));
+            let (node, _) = nodes.find(|(node, address)| {
+                !used_addresses.insert(config.kafka.advertised_address(*node, address))
+            })?;
             Some(format!(
                 "gives node {node} no address of its own: use a pattern such as {{host}}:{{9091+id}}, and ids below 2^31"
             ))
@@ -142,13 +153,14 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "admin.listen is not the address of a shard",
         keys: &["admin.listen", "node.listen", "node.shards", "node.id", "cluster.nodes"],
         is_warning: false,
-        check: |c| {
-            let admin = c.admin.listen.as_ref().filter(|admin| admin.port() != 0)?;
-            let collides = |own: Address| {
-                own.port() == admin.port() && (own == *admin || own.is_wildcard() || admin.is_wildcard())
+        check: |config| {
+            let admin = config.admin.listen.as_ref().filter(|admin| admin.port() != 0)?;
+            let collides = |shard_address: Address| {
+                shard_address.port() == admin.port()
+                    && (shard_address == *admin || shard_address.is_wildcard() || admin.is_wildcard())
             };
-            let shard =
-                (0..c.node.shards.max(1)).find(|it| c.listen_address(ShardId(*it)).is_some_and(collides))?;
+            let shard = (0..config.node.shards.max(1))
+                .find(|shard| config.listen_address(ShardId(*shard)).is_some_and(collides))?;
             Some(format!("has the port of shard {shard}: choose one after those of the shards"))
         },
     },
@@ -156,16 +168,19 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "with node.host, no other node of cluster.nodes has this node's host in its address, unless that is loopback",
         keys: &["cluster.nodes", "node.host", "node.id"],
         is_warning: false,
-        check: |c| {
-            let host =
-                c.local_member().filter(|_| !c.node.host.is_empty())?.address(ShardId(0))?.with_port(0);
+        check: |config| {
+            let host = config
+                .local_member()
+                .filter(|_| !config.node.host.is_empty())?
+                .address(ShardId(0))?
+                .with_port(0);
             let is_colocated = |node: &&super::InitialMember| {
-                node.id != c.node.id && node.addresses.iter().any(|address| address.with_port(0) == host)
+                node.id != config.node.id && node.addresses.iter().any(|address| address.with_port(0) == host)
             };
-            let colocated = c.cluster.nodes.iter().find(is_colocated).filter(|_| !host.is_loopback())?;
+            let colocated = config.cluster.nodes.iter().find(is_colocated).filter(|_| !host.is_loopback())?;
             Some(format!(
                 "has the nodes {} and {} on one host. List one node of each host; the others join with `tidelog init --join`",
-                c.node.id, colocated.id
+                config.node.id, colocated.id
             ))
         },
     },
@@ -173,9 +188,10 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "security.ca, security.certificate and security.key are set together, and TLS needs them",
         keys: &["security.certificate", "security.ca", "security.key", "security.mode", "admin.tls"],
         is_warning: false,
-        check: |c| {
-            let is_set = [&c.security.ca, &c.security.certificate, &c.security.key].map(Option::is_some);
-            (is_set.contains(&false) && (is_set.contains(&true) || c.security.dials_tls() || c.admin.tls)).then(|| {
+        check: |config| {
+            let is_set = [&config.security.ca, &config.security.certificate, &config.security.key]
+                .map(Option::is_some);
+            (is_set.contains(&false) && (is_set.contains(&true) || config.security.dials_tls() || config.admin.tls)).then(|| {
                 "is one of three files that TLS needs: set security.ca, security.certificate and security.key (`tidelog pki` makes them)".into()
             })
         },
@@ -184,17 +200,19 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "cluster.replication is at most the number of cluster.nodes",
         keys: &["cluster.replication", "cluster.nodes", "node.id"],
         is_warning: false,
-        check: |c| {
-            let nodes = c.cluster.nodes.len() + usize::from(c.local_member().is_none());
-            (c.cluster.replication > nodes).then(|| format!("needs as many cluster.nodes, there are {nodes}"))
+        check: |config| {
+            // A node that joins is not listed in `cluster.nodes`, but it can hold a replica too.
+            let nodes = config.cluster.nodes.len() + usize::from(config.local_member().is_none());
+            (config.cluster.replication > nodes)
+                .then(|| format!("needs as many cluster.nodes, there are {nodes}"))
         },
     },
     Constraint {
         rule: "cluster.replication is odd (a warning)",
         keys: &["cluster.replication"],
         is_warning: true,
-        check: |c| {
-            let replication = c.cluster.replication;
+        check: |config| {
+            let replication = config.cluster.replication;
             (replication.is_multiple_of(2)).then(|| {
                 format!(
                     "is even: {replication} replicas bear the loss of no more nodes than {} do",
@@ -207,12 +225,12 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "replication.election_timeout is at least 3 x replication.heartbeat",
         keys: &["replication.election_timeout", "replication.heartbeat"],
         is_warning: false,
-        check: |c| {
-            let min = c.replication.heartbeat.saturating_mul(ELECTION_HEARTBEATS_MIN);
-            (c.replication.election_timeout < min).then(|| {
+        check: |config| {
+            let min_timeout = config.replication.heartbeat.saturating_mul(ELECTION_HEARTBEATS_MIN);
+            (config.replication.election_timeout < min_timeout).then(|| {
                 format!(
                     "must be at least {ELECTION_HEARTBEATS_MIN} x replication.heartbeat = {}",
-                    format_duration(min)
+                    format_duration(min_timeout)
                 )
             })
         },
@@ -221,12 +239,12 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "replication.channel_timeout is at least 3 x replication.heartbeat, and 10 x is expected (less is a warning)",
         keys: &["replication.channel_timeout", "replication.heartbeat"],
         is_warning: false,
-        check: |c| {
-            let min = c.replication.heartbeat.saturating_mul(CHANNEL_HEARTBEATS_MIN);
-            (c.replication.channel_timeout < min).then(|| {
+        check: |config| {
+            let min_timeout = config.replication.heartbeat.saturating_mul(CHANNEL_HEARTBEATS_MIN);
+            (config.replication.channel_timeout < min_timeout).then(|| {
                 format!(
                     "must be at least {CHANNEL_HEARTBEATS_MIN} x replication.heartbeat = {}",
-                    format_duration(min)
+                    format_duration(min_timeout)
                 )
             })
         },
@@ -235,8 +253,8 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "",
         keys: &["replication.channel_timeout", "replication.heartbeat"],
         is_warning: true,
-        check: |c| {
-            let (timeout, heartbeat) = (c.replication.channel_timeout, c.replication.heartbeat);
+        check: |config| {
+            let (timeout, heartbeat) = (config.replication.channel_timeout, config.replication.heartbeat);
             let is_short = timeout < heartbeat.saturating_mul(CHANNEL_HEARTBEATS_RECOMMENDED)
                 && timeout >= heartbeat.saturating_mul(CHANNEL_HEARTBEATS_MIN);
             is_short.then(|| {
@@ -251,19 +269,21 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "replication.stall_timeout is at least replication.election_timeout",
         keys: &["replication.stall_timeout", "replication.election_timeout"],
         is_warning: false,
-        check: |c| {
-            let (stall, min) = (c.replication.stall_timeout, c.replication.election_timeout);
-            (stall < min)
-                .then(|| format!("must be at least replication.election_timeout = {}", format_duration(min)))
+        check: |config| {
+            let (stall_timeout, min_timeout) =
+                (config.replication.stall_timeout, config.replication.election_timeout);
+            (stall_timeout < min_timeout).then(|| {
+                format!("must be at least replication.election_timeout = {}", format_duration(min_timeout))
+            })
         },
     },
     Constraint {
         rule: "with replication.lease_reads, replication.heartbeat is at most 100ms (more is a warning)",
         keys: &["replication.heartbeat", "replication.lease_reads"],
         is_warning: true,
-        check: |c| {
-            let is_long =
-                c.replication.lease_reads == Switch::On && c.replication.heartbeat > LEASE_HEARTBEAT_MAX;
+        check: |config| {
+            let is_long = config.replication.lease_reads == Switch::On
+                && config.replication.heartbeat > LEASE_HEARTBEAT_MAX;
             is_long.then(|| {
                 "is long: leases last for 200ms at most, so many lease reads will ask the other nodes like linearizable ones".into()
             })
@@ -273,8 +293,8 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         rule: "in the mode tls, security.accept_plain is off (a warning)",
         keys: &["security.accept_plain", "security.mode"],
         is_warning: true,
-        check: |c| {
-            (c.security.accept_plain && c.security.dials_tls()).then(|| {
+        check: |config| {
+            (config.security.accept_plain && config.security.dials_tls()).then(|| {
                 "gives all rights to anybody without TLS: remove it once all nodes and clients use TLS".into()
             })
         },

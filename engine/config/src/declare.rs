@@ -1,5 +1,7 @@
 //! The macros that turn the declaration in `table.rs` into `Config`, its sections and the table of keys.
 
+/// Generates `Config`, a struct for each section, and the table `KEYS`. The module `table` describes the syntax. The
+/// doc comment of a key (`$effect`) becomes both the documentation of its field and its help text.
 macro_rules! configuration {
     ($(
         $(#[$attribute:meta])*
@@ -12,8 +14,8 @@ macro_rules! configuration {
         #[derive(Clone, Debug)]
         #[non_exhaustive]
         pub struct Config {
-            /// The profiles of this configuration, as named in it: the device profile, the goal profile, and then
-            /// profile files.
+            /// The names of the profiles (predefined sets of values) that this configuration uses: first the profile
+            /// for the device, then the profile for the optimization goal, and then profile files.
             pub profile: Vec<String>,
             $(
                 #[doc = concat!("`[", stringify!($section), "]`.")]
@@ -25,8 +27,9 @@ macro_rules! configuration {
             /// Seed addresses from `tidelog serve --join`: running nodes of the cluster whose IDs are unknown. While
             /// some of its peers are not connected, the node queries the seeds for its peers.
             pub seeds: Vec<Address>,
-            /// For upgrade tests: the node reports a feature level that is one higher than this version supports. The
-            /// engine ignores this unless its Cargo feature `testing` is enabled.
+            /// For upgrade tests: the node reports a feature level (the version of the formats that it understands)
+            /// that is one higher than this version supports. The engine ignores this field unless its Cargo feature
+            /// `testing` is enabled.
             #[doc(hidden)]
             pub as_later_version: bool,
             /// Where the value of each key came from.
@@ -82,8 +85,8 @@ macro_rules! kind {
     ($path:tt Time, $min:expr, $max:expr) => {
         ValueKind::Time { field: kind!(field $path), min: $min, max: $max }
     };
-    ($path:tt $kind:ident $(, $word:expr)?) => {
-        ValueKind::$kind(kind!(field $path) $(, $word)?)
+    ($path:tt $kind:ident $(, $none_keyword:expr)?) => {
+        ValueKind::$kind(kind!(field $path) $(, $none_keyword)?)
     };
     (number [$($path:tt)+]) => {
         Number {

@@ -1,4 +1,5 @@
-//! The parser of TOML documents, which are configurations or profile files. It sets the keys of a document, and
+//! The parser of TOML documents. A document is either a configuration or a profile file, which is a reusable set of
+//! performance settings that a configuration names. The parser copies the document's values into a `Config`, and
 //! collects a diagnostic for every problem, with its position in the document.
 
 use super::constraint::CONSTRAINTS;
@@ -11,6 +12,9 @@ use toml::de::{DeTable, DeValue};
 
 /// Maximum number of characters of an invalid value that a diagnostic quotes.
 const VALUE_CHARS_MAX: usize = 60;
+
+/// The largest edit distance at which a known name is suggested for a misspelled name.
+const SUGGESTION_DISTANCE_MAX: usize = 2;
 
 /// Parses the profile file `text` and sets its keys in `config`. `name` is the file's name as written in the
 /// configuration.
@@ -40,7 +44,8 @@ pub(super) struct DocumentParser<'t> {
     source_name: &'t str,
     kind: DocumentKind,
     diagnostics: Vec<Diagnostic>,
-    /// Keys that already have a diagnostic. Constraints that involve them are not checked.
+    /// Keys that already have a diagnostic. Constraints that involve these keys are not checked, because the check
+    /// would use a value that the user did not write.
     invalid_keys: BTreeSet<&'static str>,
 }
 
@@ -75,14 +80,16 @@ impl<'t> DocumentParser<'t> {
     }
 
     fn position(&self, offset: usize) -> TextPosition {
-        let before = self.text.get(..offset).unwrap_or(self.text);
-        let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
+        let text_before = self.text.get(..offset).unwrap_or(self.text);
+        let line_start = text_before.rfind('\n').map_or(0, |newline| newline + 1);
         TextPosition {
-            line: before.matches('\n').count() + 1,
-            column: before.get(line_start..).map_or(0, |line| line.chars().count()) + 1,
+            line: text_before.matches('\n').count() + 1,
+            column: text_before.get(line_start..).map_or(0, |line| line.chars().count()) + 1,
         }
     }
 
+    /// Records a problem at the byte range `span` of the document. With `quote_value`, the diagnostic also quotes the
+    /// beginning of the text in that range.
     pub(super) fn add_diagnostic(
         &mut self,
         key: impl Into<String>,
@@ -108,6 +115,8 @@ impl<'t> DocumentParser<'t> {
         }
     }
 
+    /// Sets the keys of one section in `config`. `span` is the byte range of the section's name, and `value` is the
+    /// section's content.
     pub(super) fn apply_section(
         &mut self,
         config: &mut Config,
@@ -115,10 +124,10 @@ impl<'t> DocumentParser<'t> {
         span: Range<usize>,
         value: &Spanned<DeValue<'_>>,
     ) {
-        let sections: BTreeSet<&str> = keys().iter().map(|k| k.section()).collect();
+        let sections: BTreeSet<&str> = keys().iter().map(|key| key.section()).collect();
         if !sections.contains(section) {
             let mut problem = format!("unknown section [{}]", truncated(section));
-            if let Some(key) = keys().iter().find(|k| k.short_name() == section) {
+            if let Some(key) = keys().iter().find(|key| key.short_name() == section) {
                 problem = format!("unknown key at the top: {section} stands in [{}]", key.section());
             } else if let Some(suggestion) =
                 closest_name(section, sections.iter().copied().chain(["profile"]))
@@ -138,7 +147,8 @@ impl<'t> DocumentParser<'t> {
                 true,
                 format!("must be a table: write [{section}] on a line"),
             );
-            self.invalid_keys.extend(keys().iter().filter(|k| k.section() == section).map(|k| k.name));
+            self.invalid_keys
+                .extend(keys().iter().filter(|key| key.section() == section).map(|key| key.name));
             return;
         };
         for (name, value) in table {
@@ -152,10 +162,10 @@ impl<'t> DocumentParser<'t> {
                     let mut problems = Vec::new();
                     key.set_toml(config, value, &mut |span, problem| problems.push((span, problem)));
                     if problems.is_empty() {
-                        let (origin, at) = (self.source_name.into(), self.position(value.span().start));
+                        let (source_name, at) = (self.source_name.into(), self.position(value.span().start));
                         let origin = match self.kind {
-                            DocumentKind::Configuration => Origin::Document { source_name: origin, at },
-                            DocumentKind::Profile => Origin::ProfileFile { file: origin, at },
+                            DocumentKind::Configuration => Origin::Document { source_name, at },
+                            DocumentKind::Profile => Origin::ProfileFile { file: source_name, at },
                         };
                         config.origins.insert(key.name, origin);
                     } else {
@@ -168,8 +178,8 @@ impl<'t> DocumentParser<'t> {
                 None => {
                     let mut problem = format!("unknown key {:?} in [{section}]", truncated(name.get_ref()));
                     let section_keys =
-                        keys().iter().filter(|k| k.section() == section).map(|k| k.short_name());
-                    if let Some(misplaced) = keys().iter().find(|k| k.short_name() == name.get_ref()) {
+                        keys().iter().filter(|key| key.section() == section).map(|key| key.short_name());
+                    if let Some(misplaced) = keys().iter().find(|key| key.short_name() == name.get_ref()) {
                         problem = format!("{problem}; it stands in [{}]", misplaced.section());
                     } else if let Some(suggestion) = closest_name(name.get_ref(), section_keys.clone()) {
                         problem = format!("{problem}; is {suggestion:?} meant?");
@@ -185,7 +195,7 @@ impl<'t> DocumentParser<'t> {
 
     /// Reports each missing required key, at the position of its section.
     pub(super) fn check_required_keys(&mut self, config: &Config, root: &DeTable<'_>) {
-        for key in keys().iter().filter(|k| k.is_required()) {
+        for key in keys().iter().filter(|key| key.is_required()) {
             if self.invalid_keys.contains(key.name) || config.origins.contains_key(key.name) {
                 continue;
             }
@@ -206,6 +216,7 @@ impl<'t> DocumentParser<'t> {
         }
     }
 
+    /// Checks the constraints between keys. Errors become diagnostics of this parser, and warnings go to `config`.
     pub(super) fn check_constraints(&mut self, config: &mut Config) {
         for constraint in CONSTRAINTS {
             if constraint.keys.iter().any(|key| self.invalid_keys.contains(key)) {
@@ -220,6 +231,7 @@ impl<'t> DocumentParser<'t> {
                 _ => None,
             });
             let value = table::find(primary_key).and_then(|key| key.value(config)).unwrap_or_default();
+            // A diagnostic is a single line, so a multi-line value (the list of initial members) is not quoted.
             let value = if value.contains('\n') { String::new() } else { value };
             for key in constraint.keys {
                 if let origin @ (Origin::Profile(_) | Origin::ProfileFile { .. }) = config.origin(key) {
@@ -249,14 +261,14 @@ fn truncated(name: &str) -> String {
     name.chars().take(VALUE_CHARS_MAX).collect()
 }
 
-/// Returns the name that is closest to `misspelled`, if its edit distance is at most two.
+/// Returns the name that is closest to `misspelled`, if its edit distance is at most [`SUGGESTION_DISTANCE_MAX`].
 fn closest_name<'n>(misspelled: &str, names: impl Iterator<Item = &'n str>) -> Option<&'n str> {
     if misspelled.len() > VALUE_CHARS_MAX {
         return None;
     }
     names
         .map(|name| (edit_distance(misspelled, name), name))
-        .filter(|(d, _)| *d <= 2)
+        .filter(|(distance, _)| *distance <= SUGGESTION_DISTANCE_MAX)
         .min()
         .map(|(_, name)| name)
 }
@@ -265,12 +277,12 @@ fn closest_name<'n>(misspelled: &str, names: impl Iterator<Item = &'n str>) -> O
 fn edit_distance(a: &str, b: &str) -> usize {
     let mut row: Vec<usize> = (0..=b.chars().count()).collect();
     for (i, x) in a.chars().enumerate() {
-        let mut next = vec![i + 1];
+        let mut next_row = vec![i + 1];
         for ((y, above), above_left) in b.chars().zip(row.iter().skip(1)).zip(row.iter()) {
-            let left = next.last().copied().unwrap_or(0);
-            next.push((above_left + usize::from(x != y)).min(above + 1).min(left + 1));
+            let left = next_row.last().copied().unwrap_or(0);
+            next_row.push((above_left + usize::from(x != y)).min(above + 1).min(left + 1));
         }
-        row = next;
+        row = next_row;
     }
     row.last().copied().unwrap_or(0)
 }

@@ -24,8 +24,8 @@ impl Key {
 impl Environment {
     /// Collects the overrides from the environment of this process.
     pub fn from_process() -> Environment {
-        let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-        Environment::from_vars(std::env::vars_os().map(|(name, value)| (text(name), text(value))))
+        let to_string = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+        Environment::from_vars(std::env::vars_os().map(|(name, value)| (to_string(name), to_string(value))))
     }
 
     pub(super) fn from_vars(variables: impl IntoIterator<Item = (String, String)>) -> Environment {
@@ -62,14 +62,14 @@ impl Environment {
 /// Returns the section that the variable `name` refers to, if any.
 fn section_of(name: &str) -> Option<&'static str> {
     let (section, _) = name.strip_prefix(PREFIX)?.split_once('_')?;
-    keys().iter().map(Key::section).find(|known| known.to_uppercase() == section)
+    keys().iter().map(Key::section).find(|known_section| known_section.to_uppercase() == section)
 }
 
 fn unknown_variable_message(name: &str) -> String {
     let section = section_of(name);
-    let known: Vec<String> =
+    let known_variables: Vec<String> =
         keys().iter().filter(|key| Some(key.section()) == section).map(Key::env_var).collect();
-    format!("this variable of the environment names no key; there are {}", known.join(", "))
+    format!("this variable of the environment names no key; there are {}", known_variables.join(", "))
 }
 
 /// Sets `key` from an environment variable or a command-line flag. Values are unquoted, except that the list of initial
@@ -89,6 +89,7 @@ mod tests {
     use super::*;
     use crate::{ConfigError, load};
 
+    /// A configuration in which only the required key `node.id` is missing.
     const FILE: &str = "profile = \"laptop\"\n[node]\ndata_dir = \"d\"\n[cluster]\nname = \"c\"\npartitions = 1\n\
                         nodes = [{ id = 1, address = \"127.0.0.1:1\" }]\n";
 
@@ -106,6 +107,7 @@ mod tests {
             ("TIDELOG_NODE_DATA_DIR", "17"),
             ("TIDELOG_WAL_SEGMENT_SIZE", "32MiB"),
             ("TIDELOG_CLUSTER_NODES", &format!("[{}]", nodes.collect::<Vec<_>>().join(", "))),
+            // The remaining variables do not have the form `TIDELOG_SECTION_KEY`, so they must be ignored.
             ("TIDELOG_CLUSTER", "127.0.0.1:7101"),
             ("TIDELOG_LOG", "info"),
             ("TIDELOG_TEST_ROUNDS", "5"),
@@ -131,12 +133,16 @@ mod tests {
 
     #[test]
     fn invalid_variables_are_reported_at_once() {
-        let invalid =
+        let invalid_variables =
             [("TIDELOG_NODE_ID", "one"), ("TIDELOG_WAL_SINC", "auto"), ("TIDELOG_CLUSTER_NODES", "[")];
-        let error = parse_with_env(&invalid).unwrap_err();
-        let reported: Vec<&str> =
+        let error = parse_with_env(&invalid_variables).unwrap_err();
+        let reported_variables: Vec<&str> =
             error.diagnostics().iter().map(|diagnostic| diagnostic.key.as_str()).collect();
-        assert_eq!(reported, ["TIDELOG_CLUSTER_NODES", "TIDELOG_NODE_ID", "TIDELOG_WAL_SINC"], "{error}");
+        assert_eq!(
+            reported_variables,
+            ["TIDELOG_CLUSTER_NODES", "TIDELOG_NODE_ID", "TIDELOG_WAL_SINC"],
+            "{error}"
+        );
         assert!(error.to_string().contains("TIDELOG_WAL_SYNC"), "{error}");
     }
 }

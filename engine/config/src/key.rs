@@ -11,7 +11,7 @@ use tidelog_types::{Address, NodeId};
 use toml::Spanned;
 use toml::de::DeValue;
 
-/// Maximum number of initial members.
+/// Maximum number of initial members, which are the nodes that bootstrap the cluster (`cluster.nodes`).
 pub(super) const INITIAL_MEMBERS_MAX: usize = 64;
 /// Maximum length of a cluster name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
@@ -42,7 +42,7 @@ pub enum Scope {
     Node,
 }
 
-/// A key's value when neither a profile nor the configuration sets it.
+/// A key's value when neither the configuration nor a profile (a predefined set of values) sets it.
 #[derive(Clone, Copy)]
 pub(super) enum KeyDefault {
     /// There is no default: the configuration has to set the key.
@@ -65,7 +65,7 @@ pub(super) struct Number {
     pub(super) set: fn(&mut Config, u64),
 }
 
-/// Accessors for any other field of a [`Config`].
+/// Accessors for any other field of a [`Config`]. `set` returns a mutable reference, through which the caller assigns.
 pub(super) struct Field<T: 'static> {
     pub(super) get: fn(&Config) -> &T,
     pub(super) set: fn(&mut Config) -> &mut T,
@@ -82,6 +82,7 @@ pub(super) enum ValueKind {
         field: Number,
         min: u64,
         max: u64,
+        /// The size must be a multiple of this number of bytes.
         step: u64,
     },
     Time {
@@ -95,6 +96,7 @@ pub(super) enum ValueKind {
     Name(Field<String>),
     /// An optional address. The string is the keyword that stands for `None`, such as "auto".
     Address(Field<Option<Address>>, &'static str),
+    /// The name of a failure domain (a zone or a host). The keyword "none" is stored as an empty string.
     Zone(Field<String>),
     /// An address with placeholders such as `{host}` and `{id}`.
     Pattern(Field<String>),
@@ -107,7 +109,9 @@ pub(super) enum ValueKind {
     BackEnd(Field<BackEnd>),
     Sync(Field<SyncMethod>),
     CopyCheck(Field<CopyCheck>),
+    /// "on" or "off".
     Switch(Field<Switch>),
+    /// `true` or `false`.
     Flag(Field<bool>),
     InitialMembers(Field<Vec<InitialMember>>),
 }
@@ -121,7 +125,7 @@ const ANY_CORE: &str = "any";
 const AUTO_ADDRESS: &str = "auto";
 /// The keyword for a node without a zone.
 const NO_ZONE: &str = "none";
-/// The highest core number that fits into the system's CPU set.
+/// The highest core number that fits into the system's CPU affinity mask (`cpu_set_t`).
 const CORE_MAX: u16 = 1023;
 
 const BACKENDS: [(&str, BackEnd); 3] =
@@ -253,18 +257,18 @@ impl Key {
             },
             ValueKind::Cores(field) => toml_string(&format_cores((field.get)(config))),
             ValueKind::Name(field) => toml_string((field.get)(config)),
-            ValueKind::Address(field, unset) => {
-                toml_string(&(field.get)(config).as_ref().map_or(unset.to_string(), Address::to_string))
-            }
+            ValueKind::Address(field, none_keyword) => toml_string(
+                &(field.get)(config).as_ref().map_or(none_keyword.to_string(), Address::to_string),
+            ),
             ValueKind::Zone(field) => match (field.get)(config).as_str() {
                 "" => toml_string(NO_ZONE),
                 zone => toml_string(zone),
             },
             ValueKind::Pattern(field) => toml_string((field.get)(config)),
             ValueKind::Path(field) => toml_string(&(field.get)(config).to_string_lossy()),
-            ValueKind::File(field) => {
-                toml_string(&(field.get)(config).as_ref().map_or("none".into(), |it| it.to_string_lossy()))
-            }
+            ValueKind::File(field) => toml_string(
+                &(field.get)(config).as_ref().map_or("none".into(), |path| path.to_string_lossy()),
+            ),
             ValueKind::Clients(field) => toml_string(&(field.get)(config).join(",")),
             ValueKind::Security(field) => toml_string(keyword_of(&SECURITY_MODES, (field.get)(config))),
             ValueKind::BackEnd(field) => toml_string(keyword_of(&BACKENDS, (field.get)(config))),
@@ -280,7 +284,7 @@ impl Key {
                         }
                         per_shard => {
                             let per_shard: Vec<String> =
-                                per_shard.iter().map(|a| toml_string(&a.to_string())).collect();
+                                per_shard.iter().map(|address| toml_string(&address.to_string())).collect();
                             format!(
                                 "  {{ id = {}, addresses = [{}] }},\n",
                                 initial_member.id,
@@ -377,15 +381,16 @@ impl Key {
                 *(field.set)(config) = cores.ok_or_else(problem)?;
             }
             ValueKind::Name(field) => {
-                let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-                if text.is_empty() || text.len() > NAME_BYTES_MAX || !text.chars().all(allowed) {
+                let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+                if text.is_empty() || text.len() > NAME_BYTES_MAX || !text.chars().all(is_allowed) {
                     return Err(format!("must be {}, {}", self.type_description(), self.bounds()));
                 }
                 *(field.set)(config) = text.into();
             }
-            ValueKind::Address(field, unset) if text == *unset => *(field.set)(config) = None,
+            ValueKind::Address(field, none_keyword) if text == *none_keyword => *(field.set)(config) = None,
             ValueKind::Address(field, _) => *(field.set)(config) = Some(parse_address(text)?),
             ValueKind::Pattern(field) => {
+                // Validates the pattern by expanding it with a sample node ID, host and port.
                 parse_address(
                     &crate::expand_pattern(text, 1, "host", 9092)
                         .ok_or("has another placeholder than {host}, {port}, {id} and {NUMBER+id}")?,
@@ -500,6 +505,7 @@ fn parse_initial_members(
             if is_duplicate || members.iter().any(|member| member.addresses.contains(address)) {
                 report(item.span(), format!("address {address} is there twice"));
             }
+            // Only the node of a single-node cluster may use any free port or a wildcard, because no peer dials it.
             if list.len() > 1 && (address.port() == 0 || address.is_wildcard()) {
                 let problem =
                     format!("{address} cannot be dialled by the other nodes: it needs a host and a port");
@@ -520,20 +526,22 @@ fn parse_initial_member(item: &Spanned<DeValue<'_>>, report: DiagnosticSink<'_>)
     let (mut id, mut addresses, mut valid) = (None, None, true);
     for (name, value) in table {
         let result = match (name.get_ref().as_ref(), value.get_ref()) {
-            ("id", DeValue::Integer(n)) => match u64::from_str_radix(n.as_str(), n.radix()) {
-                Ok(n) if n > NodeId::MAX.0 => Err(format!("id must be at most {}", NodeId::MAX)),
-                Ok(n) if n > 0 => {
-                    id = Some(NodeId(n));
+            ("id", DeValue::Integer(number)) => match u64::from_str_radix(number.as_str(), number.radix()) {
+                Ok(number) if number > NodeId::MAX.0 => Err(format!("id must be at most {}", NodeId::MAX)),
+                Ok(number) if number > 0 => {
+                    id = Some(NodeId(number));
                     Ok(())
                 }
                 _ => Err("id must be a whole number, 1 or more".into()),
             },
             ("id", _) => Err("id must be a whole number, 1 or more".into()),
-            ("address", DeValue::String(text)) => parse_address(text).map(|a| addresses = Some(vec![a])),
+            ("address", DeValue::String(text)) => {
+                parse_address(text).map(|address| addresses = Some(vec![address]))
+            }
             ("addresses", DeValue::Array(list)) if !list.is_empty() => {
                 let list: Result<Vec<Address>, String> = list
                     .iter()
-                    .map(|a| match a.get_ref() {
+                    .map(|address| match address.get_ref() {
                         DeValue::String(text) => parse_address(text),
                         other => Err(format!(
                             "an address is a text such as \"10.0.0.1:7101\", not {}",
@@ -559,11 +567,11 @@ fn parse_initial_member(item: &Spanned<DeValue<'_>>, report: DiagnosticSink<'_>)
     if !valid {
         return None;
     }
-    let missing = if id.is_none() { "id" } else { "address" };
+    let missing_key = if id.is_none() { "id" } else { "address" };
     match (id, addresses) {
         (Some(id), Some(addresses)) => Some(InitialMember { id, addresses }),
         _ => {
-            report(item.span(), format!("{missing} is missing"));
+            report(item.span(), format!("{missing_key} is missing"));
             None
         }
     }
@@ -582,7 +590,7 @@ fn list_keywords<T>(choices: &[(&str, T)]) -> String {
 }
 
 fn keyword_of<T: PartialEq>(choices: &[(&'static str, T)], value: &T) -> &'static str {
-    choices.iter().find(|(_, v)| v == value).map_or("", |(name, _)| name)
+    choices.iter().find(|(_, choice)| choice == value).map_or("", |(name, _)| name)
 }
 
 fn parse_keyword<T: Copy>(choices: &[(&str, T)], text: &str) -> Result<T, String> {

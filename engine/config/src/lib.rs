@@ -7,7 +7,7 @@
 //!
 //! - **Guarantees.** Unknown keys, out-of-bounds values and contradictions between keys are rejected. All problems are
 //!   reported at once, each with its key, value, bound and position. No profile and no key changes the meaning of an
-//!   acknowledgement (R12).
+//!   acknowledgement: the record is durable on a majority of the replicas (R12 in `docs/requirements.md`).
 //! - **Not checked here.** Whether the addresses are reachable, and whether the data directory exists.
 //!
 //! # Examples
@@ -53,7 +53,7 @@ use tidelog_types::{Address, NodeId, ShardId};
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Whether a node rejects a data directory that was copied or restored (the key `node.place`). A copy is detected by
-/// the changed inode of its identity file.
+/// the changed inode of its identity file, the file that records which node owns the directory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub enum CopyCheck {
@@ -64,7 +64,7 @@ pub enum CopyCheck {
     Unchecked,
 }
 
-/// An initial member of the cluster.
+/// An initial member of the cluster: one of the nodes in `cluster.nodes`, which bootstrap the cluster together.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct InitialMember {
@@ -86,7 +86,8 @@ impl InitialMember {
         match self.addresses.as_slice() {
             [first] if first.port() == 0 => Some(first.clone()),
             [first] => {
-                let port = u16::try_from(shard.get()).ok().and_then(|s| first.port().checked_add(s))?;
+                let port =
+                    u16::try_from(shard.get()).ok().and_then(|offset| first.port().checked_add(offset))?;
                 Some(first.with_port(port))
             }
             per_shard => per_shard.get(usize::try_from(shard.get()).ok()?).cloned(),
@@ -156,15 +157,16 @@ impl KafkaSection {
 /// Replaces the placeholders `{host}`, `{port}`, `{id}` and `{NUMBER+id}` in `pattern`. Returns `None` if the pattern
 /// is invalid.
 fn expand_pattern(pattern: &str, id: i64, host: &str, port: u16) -> Option<String> {
-    let Some((before, rest)) = pattern.split_once('{') else { return Some(pattern.into()) };
-    let (name, rest) = rest.split_once('}').filter(|_| pattern.len() <= Address::TEXT_BYTES_MAX)?;
-    let value = match name {
+    let Some((prefix, suffix)) = pattern.split_once('{') else { return Some(pattern.into()) };
+    let (placeholder, suffix) =
+        suffix.split_once('}').filter(|_| pattern.len() <= Address::TEXT_BYTES_MAX)?;
+    let value = match placeholder {
         "host" => host.into(),
         "port" => port.to_string(),
         "id" => id.to_string(),
         sum => id.checked_add(sum.strip_suffix("+id")?.parse().ok()?)?.to_string(),
     };
-    Some([before, &value, &expand_pattern(rest, id, host, port)?].concat())
+    Some([prefix, &value, &expand_pattern(suffix, id, host, port)?].concat())
 }
 
 impl SecuritySection {
@@ -325,6 +327,7 @@ impl Config {
     /// If there is no such profile, if the file is invalid, or if a built-in profile of the same kind was already
     /// applied.
     pub fn apply_profile(&mut self, name: &str) -> Result<(), ConfigError> {
+        // The profile is applied to a copy, so that an error leaves this configuration unchanged.
         let mut updated = self.clone();
         profile::apply(&mut updated, name, Path::new(""))
             .map_err(|problems| invalid_setting("profile", name, problems))?;
@@ -366,7 +369,7 @@ impl Config {
     /// Returns the [tunable](Key::is_tunable) keys that differ from their defaults, with their values. A default that
     /// is derived from other keys is computed from this configuration.
     pub fn changed_tunables(&self) -> Vec<(&'static str, String)> {
-        let differs = |key: &&Key| {
+        let differs_from_default = |key: &&Key| {
             let mut default = self.clone();
             match key.default {
                 key::KeyDefault::Literal(text) => drop(key.set_text(&mut default, text)),
@@ -375,8 +378,8 @@ impl Config {
             }
             key.value(&default) != key.value(self)
         };
-        let changed = keys().iter().filter(|key| key.is_tunable()).filter(differs);
-        changed.filter_map(|key| Some((key.name, self.get(key.name)?))).collect()
+        let changed_keys = keys().iter().filter(|key| key.is_tunable()).filter(differs_from_default);
+        changed_keys.filter_map(|key| Some((key.name, self.get(key.name)?))).collect()
     }
 
     /// Validates a configuration whose fields the application has set directly, and returns the validated copy.
@@ -416,7 +419,7 @@ impl Config {
 
     /// Returns this node's entry in `cluster.nodes`, or `None` if it is not an initial member.
     pub fn local_member(&self) -> Option<&InitialMember> {
-        self.cluster.nodes.iter().find(|n| n.id == self.node.id)
+        self.cluster.nodes.iter().find(|member| member.id == self.node.id)
     }
 
     /// The address at which peers and clients reach this node: `node.advertise`; otherwise `node.listen`, unless that

@@ -34,13 +34,13 @@ pub(super) fn parse(
     parser.finish().map(|()| config)
 }
 
-/// Applies the profiles that the document names.
+/// Applies the profiles (predefined sets of values) that the document names in its top-level key `profile`.
 fn apply_profiles(parser: &mut DocumentParser<'_>, config: &mut Config, root: &DeTable<'_>, dir: &Path) {
     let Some(value) = root.get("profile") else { return };
     let names: Vec<(&str, Range<usize>)> = match value.get_ref() {
         DeValue::String(name) => vec![(name, value.span())],
-        DeValue::Array(list) if list.iter().all(|v| v.get_ref().is_str()) => {
-            list.iter().map(|v| (v.get_ref().as_str().unwrap_or(""), v.span())).collect()
+        DeValue::Array(list) if list.iter().all(|item| item.get_ref().is_str()) => {
+            list.iter().map(|item| (item.get_ref().as_str().unwrap_or(""), item.span())).collect()
         }
         _ => {
             let problem = "must be a list of names such as [\"nvme\", \"tuned.toml\"]".into();

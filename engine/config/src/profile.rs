@@ -3,7 +3,8 @@
 //!
 //! A configuration names at most one built-in profile of each kind, and may name several files. From highest to lowest,
 //! the precedence is: the configuration's own keys, profile files (the last one first), the device profile, the goal
-//! profile. No profile changes durability (R12), because profiles set only [tunable](crate::Key::is_tunable) keys.
+//! profile. No profile changes durability (R12 in `docs/requirements.md`), because profiles set only
+//! [tunable](crate::Key::is_tunable) keys, which affect nothing but performance and resource usage.
 
 use super::{Config, ConfigError, Diagnostic, Origin, document, table};
 use std::path::Path;
@@ -111,13 +112,18 @@ pub static PROFILES: &[Profile] = &[
 ];
 
 pub(super) fn find_built_in(name: &str) -> Option<&'static Profile> {
-    PROFILES.iter().find(|p| p.name == name)
+    PROFILES.iter().find(|profile| profile.name == name)
 }
 
 /// Returns the error message for an unknown profile name.
 fn unknown_profile_message(name: &str) -> String {
     let names_of = |kind: ProfileKind| {
-        PROFILES.iter().filter(|p| p.kind == kind).map(|p| p.name).collect::<Vec<_>>().join(", ")
+        PROFILES
+            .iter()
+            .filter(|profile| profile.kind == kind)
+            .map(|profile| profile.name)
+            .collect::<Vec<_>>()
+            .join(", ")
     };
     let excerpt: String = name.chars().take(40).collect();
     format!(
@@ -139,7 +145,10 @@ pub(super) fn apply(config: &mut Config, name: &str, dir: &Path) -> Result<(), V
         apply_built_in(config, name).map_err(|problem| vec![problem])?;
     }
     config.profile.push(name.to_owned());
-    config.profile.sort_by_key(|name| find_built_in(name).map_or((true, None), |it| (false, Some(it.kind))));
+    // Lists the device profile, then the goal profile, then the files. The sort is stable, so files keep their order.
+    config
+        .profile
+        .sort_by_key(|name| find_built_in(name).map_or((true, None), |profile| (false, Some(profile.kind))));
     Ok(())
 }
 
@@ -166,6 +175,8 @@ fn apply_built_in(config: &mut Config, name: &str) -> Result<(), String> {
     }
     for (name, text) in profile.settings {
         let key = table::find(name).expect("built-in profiles set only declared keys");
+        // The precedence must not depend on the order in which profiles are named. A value from a file therefore stays,
+        // and so does the device profile's value when the goal profile is applied after it.
         let is_overridden = match config.origin(name) {
             Origin::ProfileFile { .. } => true,
             Origin::Profile(_) => profile.kind == ProfileKind::Goal,
@@ -238,6 +249,7 @@ pub fn profile_text(heading: &str, values: &[(&str, &str, &str)]) -> Result<Stri
             text += &format!("{}{} = {value}\n", comment(evidence), key.short_name());
         }
     }
+    // Parsing the result detects duplicated keys and keys that are not tunable.
     document::parse_profile(&mut config, &text, "the new profile").map(|()| text)
 }
 

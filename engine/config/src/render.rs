@@ -63,12 +63,12 @@ pub(super) fn effective_toml(config: &Config) -> String {
     let mut text = String::new();
     // Only built-in profiles are named. The values from profile files are written out below, so the result stays valid
     // on a host that does not have those files.
-    let built_in = config.profile.iter().filter_map(|name| find_built_in(name));
-    let names: Vec<String> = built_in.map(|profile| format!("{:?}", profile.name)).collect();
+    let built_in_profiles = config.profile.iter().filter_map(|name| find_built_in(name));
+    let names: Vec<String> = built_in_profiles.map(|profile| format!("{:?}", profile.name)).collect();
     if !names.is_empty() {
         let _ = writeln!(text, "profile = [{}]", names.join(", "));
     }
-    let mut section = "";
+    let mut section = ""; // The section whose header was written last.
     for key in keys() {
         let Some(value) = key.value(config) else { continue };
         if key.section() != section {
@@ -112,7 +112,7 @@ pub fn reference() -> String {
         }
     }
     page.push_str("\n## Relations\nThese relations are checked whenever a configuration is read:\n\n");
-    for constraint in CONSTRAINTS.iter().filter(|r| !r.rule.is_empty()) {
+    for constraint in CONSTRAINTS.iter().filter(|constraint| !constraint.rule.is_empty()) {
         let _ = writeln!(page, "- {}", constraint.rule);
     }
     page

@@ -3,6 +3,9 @@
 //! A key is declared as `name: type = scope, kind, default;`. The arguments of a numeric kind are the minimum, the
 //! maximum and, for sizes, the step. The argument of an address is the keyword that means "no address". The doc comment
 //! of a key is also its help text, which users read.
+//!
+//! The scope ([`Scope`]) says which nodes must agree on the value. The kind is a variant of `ValueKind`, and determines
+//! how the value is parsed. The default is `Required` (there is none), a `Literal`, or `Derived` from other keys.
 
 use super::declare::{configuration, kind};
 use super::key::KeyDefault::{Derived, Literal, Required};
@@ -27,7 +30,7 @@ const TEN_YEARS: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Lower bound of every limit on bytes in flight, so that the largest message always fits.
 const IN_FLIGHT_BYTES_MIN: u64 = 4 * MIB;
 /// Lower bound of `wal.batch_max`. A follower's WAL batch must be able to hold any append message, and a leader's batch
-/// any record.
+/// any record. The additional 256 KiB are headroom above the largest append message.
 const BATCH_BYTES_MIN: u64 = APPEND_BYTES_MAX as u64 + 256 * KIB;
 
 const _: () =

@@ -5,16 +5,16 @@ use super::*;
 use proptest::prelude::*;
 use std::time::Duration;
 
-/// A configuration with three initial members, followed by `rest`.
-fn config_text(rest: &str) -> String {
+/// A configuration with three initial members, followed by `extra_toml`.
+fn config_text(extra_toml: &str) -> String {
     format!(
         "[node]\nid = 1\ndata_dir = \"data/n1\"\n[cluster]\nname = \"demo\"\nnodes = [\n  \
          {{ id = 1, address = \"127.0.0.1:7101\" }},\n  {{ id = 2, address = \"127.0.0.1:7102\" }},\n  \
-         {{ id = 3, address = \"127.0.0.1:7103\" }},\n]\npartitions = 8\n{rest}"
+         {{ id = 3, address = \"127.0.0.1:7103\" }},\n]\npartitions = 8\n{extra_toml}"
     )
 }
 
-/// The number of lines that [`config_text`] generates before `rest`.
+/// The number of lines that [`config_text`] generates before `extra_toml`.
 const BASE_LINES: usize = 11;
 
 fn diagnostics(text: &str) -> Vec<Diagnostic> {
@@ -23,36 +23,40 @@ fn diagnostics(text: &str) -> Vec<Diagnostic> {
 
 /// Sets `key = value` in the base text and returns the single resulting diagnostic.
 fn single_diagnostic(key: &Key, value: &str) -> Diagnostic {
-    let base = config_text("");
-    let line = format!("{} = ", key.short_name());
-    let modified = if matches!(key.scope, Scope::Node | Scope::Bootstrap) && key.name != "cluster.partitions"
-    {
-        if key.section() == "cluster" {
-            format!("{base}{line}{value}\n")
-        } else if key.section() == "node" {
-            base.replacen("[node]\n", &format!("[node]\n{line}{value}\n"), 1)
+    let base_text = config_text("");
+    let assignment_prefix = format!("{} = ", key.short_name());
+    // An optional key is added to its section. A required key is already set, so its value is replaced.
+    let modified_text =
+        if matches!(key.scope, Scope::Node | Scope::Bootstrap) && key.name != "cluster.partitions" {
+            if key.section() == "cluster" {
+                format!("{base_text}{assignment_prefix}{value}\n")
+            } else if key.section() == "node" {
+                base_text.replacen("[node]\n", &format!("[node]\n{assignment_prefix}{value}\n"), 1)
+            } else {
+                format!("{base_text}[{}]\n{assignment_prefix}{value}\n", key.section())
+            }
         } else {
-            format!("{base}[{}]\n{line}{value}\n", key.section())
-        }
-    } else {
-        let start = base.find(&line).expect("the base text sets every required key");
-        let end = if key.short_name() == "nodes" {
-            base.find("\n]").map(|at| at + 2)
-        } else {
-            base[start..].find('\n').map(|at| start + at)
+            let start = base_text.find(&assignment_prefix).expect("the base text sets every required key");
+            let end = if key.short_name() == "nodes" {
+                base_text.find("\n]").map(|at| at + 2)
+            } else {
+                base_text[start..].find('\n').map(|at| start + at)
+            };
+            format!("{}{assignment_prefix}{value}{}", &base_text[..start], &base_text[end.unwrap()..])
         };
-        format!("{}{line}{value}{}", &base[..start], &base[end.unwrap()..])
-    };
-    let found = diagnostics(&modified);
-    let line_number = modified.lines().position(|l| l.starts_with(&format!("{line}{value}"))).unwrap() + 1;
-    let for_key: Vec<&Diagnostic> = found.iter().filter(|it| it.key == key.name).collect();
-    assert_eq!(for_key.len(), 1, "{} = {value}: {found:?}", key.name);
-    assert_eq!(found.len(), 1, "nothing else is wrong: {found:?}");
-    let at = for_key[0].at.expect("the diagnostic has a position");
-    assert_eq!((at.line, at.column), (line_number, line.len() + 1), "{} = {value}", key.name);
-    assert!(value.starts_with(for_key[0].value.trim_end_matches(" ...")), "{}", for_key[0].value);
-    assert!(!for_key[0].value.is_empty());
-    for_key[0].clone()
+    let errors = diagnostics(&modified_text);
+    let line_number =
+        modified_text.lines().position(|l| l.starts_with(&format!("{assignment_prefix}{value}"))).unwrap()
+            + 1;
+    let key_errors: Vec<&Diagnostic> =
+        errors.iter().filter(|diagnostic| diagnostic.key == key.name).collect();
+    assert_eq!(key_errors.len(), 1, "{} = {value}: {errors:?}", key.name);
+    assert_eq!(errors.len(), 1, "no other key should have an error: {errors:?}");
+    let at = key_errors[0].at.expect("the diagnostic has a position");
+    assert_eq!((at.line, at.column), (line_number, assignment_prefix.len() + 1), "{} = {value}", key.name);
+    assert!(value.starts_with(key_errors[0].value.trim_end_matches(" ...")), "{}", key_errors[0].value);
+    assert!(!key_errors[0].value.is_empty());
+    key_errors[0].clone()
 }
 
 #[test]
@@ -87,7 +91,7 @@ fn every_key_rejects_out_of_bounds_value_and_reports_bounds() {
     let time = |d: Duration| format!("\"{}\"", unit::format_duration(d));
     let millisecond = Duration::from_millis(1);
     for key in keys() {
-        let invalid = match &key.kind {
+        let invalid_values = match &key.kind {
             ValueKind::Count { min, max, .. } => {
                 vec![
                     (i128::from(*min) - 1).to_string(),
@@ -97,16 +101,16 @@ fn every_key_rejects_out_of_bounds_value_and_reports_bounds() {
                 ]
             }
             ValueKind::Size { min, max, step, .. } => {
-                let mut invalid = vec![size(max + step)];
-                invalid.extend(min.checked_sub(*step).map(size));
+                let mut invalid_values = vec![size(max + step)];
+                invalid_values.extend(min.checked_sub(*step).map(size));
                 if *step > 1 {
                     assert!(single_diagnostic(key, &size(min + 1)).problem.contains("multiple"));
                 }
-                invalid
+                invalid_values
             }
             ValueKind::Time { min, max, .. } => {
-                let below = min.checked_sub(millisecond).map(time);
-                below.into_iter().chain([time(*max + millisecond)]).collect()
+                let below_min = min.checked_sub(millisecond).map(time);
+                below_min.into_iter().chain([time(*max + millisecond)]).collect()
             }
             ValueKind::NodeId(_) => vec!["0".into(), "-1".into()],
             ValueKind::Shards(_) => vec!["0".into(), "65".into(), "-1".into()],
@@ -138,7 +142,7 @@ fn every_key_rejects_out_of_bounds_value_and_reports_bounds() {
                 vec![]
             }
         };
-        for value in invalid {
+        for value in invalid_values {
             if value.len() > 30 && !value.starts_with('"') {
                 // A value beyond TOML's integers still gives one diagnostic with its position.
                 single_diagnostic(key, &value);
@@ -152,19 +156,22 @@ fn every_key_rejects_out_of_bounds_value_and_reports_bounds() {
 
 #[test]
 fn missing_required_keys_are_reported() {
-    let found = diagnostics("");
-    let missing: Vec<&str> = keys().iter().filter(|k| k.is_required()).map(|k| k.name).collect();
-    let mut reported: Vec<&str> = found.iter().map(|it| it.key.as_str()).collect();
-    reported.sort_by_key(|name| keys().iter().position(|k| k.name == *name));
-    assert_eq!(reported, missing);
-    let found = diagnostics(&config_text("").replace("id = 1\ndata_dir", "data_dir"));
-    assert_eq!(found.len(), 1);
-    assert_eq!((found[0].key.as_str(), found[0].at), ("node.id", Some(TextPosition { line: 1, column: 2 })));
+    let errors = diagnostics("");
+    let required_keys: Vec<&str> = keys().iter().filter(|k| k.is_required()).map(|k| k.name).collect();
+    let mut reported_keys: Vec<&str> = errors.iter().map(|diagnostic| diagnostic.key.as_str()).collect();
+    reported_keys.sort_by_key(|name| keys().iter().position(|k| k.name == *name));
+    assert_eq!(reported_keys, required_keys);
+    let errors = diagnostics(&config_text("").replace("id = 1\ndata_dir", "data_dir"));
+    assert_eq!(errors.len(), 1);
+    assert_eq!(
+        (errors[0].key.as_str(), errors[0].at),
+        ("node.id", Some(TextPosition { line: 1, column: 2 }))
+    );
 }
 
 #[test]
 fn unknown_names_are_rejected_with_suggestion() {
-    for (rest, line, column, expected) in [
+    for (extra_toml, line, column, expected) in [
         ("[wal]\nsegmentsize = \"16MiB\"\n", 2, 1, "is \"segment_size\" meant?"),
         ("[wal]\nheartbeat = \"50ms\"\n", 2, 1, "it stands in [replication]"),
         ("[wal]\nfsync = \"off\"\n", 2, 1, "is \"sync\" meant?"),
@@ -174,22 +181,28 @@ fn unknown_names_are_rejected_with_suggestion() {
         ("[wall]\n", 1, 2, "is [wal] meant?"),
         ("[whatever]\n", 1, 2, "there are admin, cluster, io"),
     ] {
-        let found = diagnostics(&config_text(rest));
-        assert_eq!(found.len(), 1, "{rest}: {found:?}");
-        assert_eq!(found[0].at, Some(TextPosition { line: BASE_LINES + line, column }), "{rest}");
-        assert!(found[0].problem.contains("unknown") && found[0].problem.contains(expected), "{}", found[0]);
+        let errors = diagnostics(&config_text(extra_toml));
+        assert_eq!(errors.len(), 1, "{extra_toml}: {errors:?}");
+        assert_eq!(errors[0].at, Some(TextPosition { line: BASE_LINES + line, column }), "{extra_toml}");
+        assert!(
+            errors[0].problem.contains("unknown") && errors[0].problem.contains(expected),
+            "{}",
+            errors[0]
+        );
     }
-    let found = diagnostics(&format!("heartbeat = \"50ms\"\n{}", config_text("")));
-    assert!(found[0].problem.contains("stands in [replication]"), "{}", found[0]);
+    let errors = diagnostics(&format!("heartbeat = \"50ms\"\n{}", config_text("")));
+    assert!(errors[0].problem.contains("stands in [replication]"), "{}", errors[0]);
 }
 
 #[test]
 fn all_errors_are_reported_at_once_in_document_order() {
-    let found = diagnostics(&config_text(
+    let errors = diagnostics(&config_text(
         "replication = 12\n[wal]\nsegment_size = \"1MiB\"\nsync = \"never\"\n[replication]\nheartbeat = 50\nelection = 1\n",
     ));
-    let positions: Vec<(usize, &str)> =
-        found.iter().map(|it| (it.at.unwrap().line - BASE_LINES, it.key.as_str())).collect();
+    let positions: Vec<(usize, &str)> = errors
+        .iter()
+        .map(|diagnostic| (diagnostic.at.unwrap().line - BASE_LINES, diagnostic.key.as_str()))
+        .collect();
     assert_eq!(
         positions,
         [
@@ -210,9 +223,14 @@ fn all_errors_are_reported_at_once_in_document_order() {
 
 #[test]
 fn invalid_toml_is_rejected_with_its_position() {
-    for (broken, line) in [("[node\nid = 1\n", 1), ("[node]\nid = \n", 2), ("[node]\nid = 1\nid = 2\n", 3)] {
-        let found = diagnostics(broken);
-        assert!(found.iter().any(|it| it.at.is_some_and(|at| at.line == line)), "{broken}: {found:?}");
+    for (invalid_toml, line) in
+        [("[node\nid = 1\n", 1), ("[node]\nid = \n", 2), ("[node]\nid = 1\nid = 2\n", 3)]
+    {
+        let errors = diagnostics(invalid_toml);
+        assert!(
+            errors.iter().any(|diagnostic| diagnostic.at.is_some_and(|at| at.line == line)),
+            "{invalid_toml}: {errors:?}"
+        );
     }
     // This nesting would overflow the stack if the parser followed it.
     diagnostics(&format!("a = {}", "[".repeat(200_000)));
@@ -247,14 +265,14 @@ fn each_initial_member_is_validated() {
         (format!("{first_node}, {{ id = 2, address = \"0.0.0.0:7102\" }}"), "cannot be dialled"),
         (format!("{first_node}, {{ id = 2, address = \"127.0.0.1:0\" }}"), "cannot be dialled"),
     ] {
-        let found = diagnostics(&with_nodes(&nodes));
-        assert_eq!(found.len(), 1, "{nodes}: {found:?}");
-        assert_eq!(found[0].at.unwrap().line, 8, "{nodes}");
-        assert!(found[0].problem.contains(expected), "{nodes}: {}", found[0]);
+        let errors = diagnostics(&with_nodes(&nodes));
+        assert_eq!(errors.len(), 1, "{nodes}: {errors:?}");
+        assert_eq!(errors[0].at.unwrap().line, 8, "{nodes}");
+        assert!(errors[0].problem.contains(expected), "{nodes}: {}", errors[0]);
     }
-    let many: Vec<String> =
+    let too_many_nodes: Vec<String> =
         (1..=65).map(|n| format!("{{ id = {n}, address = \"127.0.0.1:{}\" }}", 7100 + n)).collect();
-    assert!(diagnostics(&with_nodes(&many.join(",")))[0].problem.contains("has 65"));
+    assert!(diagnostics(&with_nodes(&too_many_nodes.join(",")))[0].problem.contains("has 65"));
 
     // A single node may listen on any free port, and on all interfaces.
     let single_node = Config::parse(&with_nodes("{ id = 1, address = \"0.0.0.0:0\" }"), "alone").unwrap();
@@ -263,7 +281,9 @@ fn each_initial_member_is_validated() {
 
 #[test]
 fn constraints_between_keys_are_enforced() {
-    for (from, to, rest, key, expected) in [
+    // Each case replaces `old_text` in the base text with `new_text` and appends `extra_toml`. The only error must be
+    // reported for `key` and contain `expected`.
+    for (old_text, new_text, extra_toml, key, expected) in [
         (
             "id = 1\ndata_dir",
             "id = 9\nlisten = \"0.0.0.0:9\"\ndata_dir",
@@ -301,23 +321,24 @@ fn constraints_between_keys_are_enforced() {
             "lists 2 addresses for node 1",
         ),
     ] {
-        let found = diagnostics(&config_text(rest).replacen(from, to, 1));
-        assert_eq!(found.len(), 1, "{found:?}");
-        assert_eq!(found[0].key, key);
-        assert!(found[0].at.is_some() && found[0].problem.contains(expected), "{}", found[0]);
+        let errors = diagnostics(&config_text(extra_toml).replacen(old_text, new_text, 1));
+        assert_eq!(errors.len(), 1, "{errors:?}");
+        assert_eq!(errors[0].key, key);
+        assert!(errors[0].at.is_some() && errors[0].problem.contains(expected), "{}", errors[0]);
     }
     // A constraint is not checked if one of its keys is invalid by itself.
-    let found = diagnostics(&config_text("[replication]\nheartbeat = \"1h\"\nelection_timeout = \"20ms\"\n"));
-    assert_eq!(found.len(), 1, "{found:?}");
+    let errors =
+        diagnostics(&config_text("[replication]\nheartbeat = \"1h\"\nelection_timeout = \"20ms\"\n"));
+    assert_eq!(errors.len(), 1, "{errors:?}");
 }
 
 #[test]
 fn questionable_values_are_accepted_with_warning() {
-    for (rest, key, expected) in [
+    for (extra_toml, key, expected) in [
         ("replication = 2\n", "cluster.replication", "than 1 do"),
         ("[replication]\nchannel_timeout = \"400ms\"\n", "replication.channel_timeout", "busy node"),
     ] {
-        let config = Config::parse(&config_text(rest), "node.toml").unwrap();
+        let config = Config::parse(&config_text(extra_toml), "node.toml").unwrap();
         assert_eq!(config.warnings.len(), 1, "{:?}", config.warnings);
         assert_eq!(config.warnings[0].key, key);
         assert!(config.warnings[0].problem.contains(expected), "{}", config.warnings[0]);
@@ -359,15 +380,15 @@ fn invalid_profile_lists_are_rejected() {
         ("7", 11, "must be a list of names"),
         ("[7]", 11, "must be a list of names"),
     ] {
-        let found = diagnostics(&format!("profile = {profile}\n{}", config_text("")));
-        assert_eq!(found.len(), 1, "{profile}: {found:?}");
-        assert_eq!(found[0].at, Some(TextPosition { line: 1, column }), "{profile}");
-        assert!(found[0].problem.contains(expected), "{}", found[0]);
+        let errors = diagnostics(&format!("profile = {profile}\n{}", config_text("")));
+        assert_eq!(errors.len(), 1, "{profile}: {errors:?}");
+        assert_eq!(errors[0].at, Some(TextPosition { line: 1, column }), "{profile}");
+        assert!(errors[0].problem.contains(expected), "{}", errors[0]);
     }
 }
 
 /// Every pair of a device and a goal profile is valid, warns only about conflicts between the two, and sets nothing
-/// that nodes must agree on (R12). No key at all changes the meaning of an acknowledgement.
+/// that nodes must agree on. No key at all changes the meaning of an acknowledgement (R12 in `docs/requirements.md`).
 #[test]
 fn every_profile_combination_is_valid() {
     for profile in PROFILES {
@@ -380,7 +401,11 @@ fn every_profile_combination_is_valid() {
         for goal in PROFILES.iter().filter(|p| p.kind == ProfileKind::Goal) {
             let text = format!("profile = [{:?}, {:?}]\n{}", device.name, goal.name, config_text(""));
             let config = Config::parse(&text, "node.toml").unwrap();
-            assert!(config.warnings.iter().all(|it| it.key == "profile"), "{:?}", config.warnings);
+            assert!(
+                config.warnings.iter().all(|diagnostic| diagnostic.key == "profile"),
+                "{:?}",
+                config.warnings
+            );
             assert!(device.settings.iter().all(|(key, value)| config.get(key).unwrap() == *value), "{text}");
             assert_same(&config, &Config::parse(&config.to_toml(), "again").unwrap());
         }
@@ -390,11 +415,15 @@ fn every_profile_combination_is_valid() {
 /// Regression test: these profiles gave a rotating disk an election timeout of 200 ms, without a warning.
 #[test]
 fn device_profile_overrides_goal_profile_with_warning() {
-    let parsed = |profile: &str, rest: &str| {
-        Config::parse(&format!("profile = {profile}\n{}", config_text(rest)), "node.toml").unwrap()
+    let parsed = |profile: &str, extra_toml: &str| {
+        Config::parse(&format!("profile = {profile}\n{}", config_text(extra_toml)), "node.toml").unwrap()
     };
     let election_warning = |config: &Config| {
-        config.warnings.iter().map(|it| it.problem.clone()).find(|it| it.contains("election_timeout"))
+        config
+            .warnings
+            .iter()
+            .map(|diagnostic| diagnostic.problem.clone())
+            .find(|diagnostic| diagnostic.contains("election_timeout"))
     };
     for profile in [r#"["hdd", "latency"]"#, r#"["latency", "hdd"]"#] {
         let config = parsed(profile, "");
@@ -422,9 +451,9 @@ fn profile_values_differ_from_defaults() {
 }
 
 /// Loads a configuration that names `profile`, from a temporary directory that also contains `files`.
-fn load_with_files(profile: &str, rest: &str, files: &[(&str, &str)]) -> Result<Config, ConfigError> {
+fn load_with_files(profile: &str, extra_toml: &str, files: &[(&str, &str)]) -> Result<Config, ConfigError> {
     let dir = tempfile::tempdir().unwrap();
-    let main_file = format!("profile = {profile}\n{}", config_text(rest));
+    let main_file = format!("profile = {profile}\n{}", config_text(extra_toml));
     for (name, content) in files.iter().chain([&("node.toml", main_file.as_str())]) {
         std::fs::write(dir.path().join(name), content).unwrap();
     }
@@ -433,10 +462,11 @@ fn load_with_files(profile: &str, rest: &str, files: &[(&str, &str)]) -> Result<
 
 #[test]
 fn profile_files_override_built_in_profiles_and_earlier_files() {
+    // Each element is (key, value, comment). The control characters in the first comment must not break the file.
     let values =
         [("wal.cache", "24MiB", "a\nb\u{7}"), ("wal.in_flight", "2", ""), ("io.polled", "true", "c")];
-    let first = profile_text("Measured", &values).unwrap();
-    let files = [("a.toml", first.as_str()), ("b", "[wal]\nin_flight = 3\nspare_segments = 5\n")];
+    let generated_profile = profile_text("Measured", &values).unwrap();
+    let files = [("a.toml", generated_profile.as_str()), ("b", "[wal]\nin_flight = 3\nspare_segments = 5\n")];
     let config =
         load_with_files(r#"["a.toml", "./b", "laptop"]"#, "[wal]\nspare_segments = 6\n", &files).unwrap();
     assert_eq!(config.profile, ["laptop", "a.toml", "./b"]);
@@ -474,7 +504,7 @@ fn profile_file_accepts_only_valid_tunable_keys() {
 #[test]
 fn keys_are_set_and_read_by_name() {
     let mut config = Config::single("it's \"here\"");
-    let before = config.clone();
+    let original_config = config.clone();
     for key in keys() {
         config.clone().set(key.name, &config.get(key.name).unwrap()).unwrap();
     }
@@ -484,7 +514,7 @@ fn keys_are_set_and_read_by_name() {
     );
     assert!(config.set("wal.inflight", "2").unwrap_err().to_string().contains("is wal.in_flight meant?"));
     assert!(config.set("wal.in_flight", "5").unwrap_err().to_string().contains("1 to 4"));
-    assert_same(&config, &before);
+    assert_same(&config, &original_config);
     config.set("replication.heartbeat", "20ms").unwrap();
     assert_eq!(config.get("replication.channel_timeout").unwrap(), "200ms");
     assert_eq!(config.changed_tunables(), [("replication.heartbeat", "20ms".to_owned())]);
@@ -525,7 +555,8 @@ fn config_modified_in_code_is_validated() {
     config.wal.segment_size = 1;
     config.cluster.partitions = 0;
     let error = config.validated().unwrap_err();
-    let invalid_keys: Vec<&str> = error.diagnostics().iter().map(|it| it.key.as_str()).collect();
+    let invalid_keys: Vec<&str> =
+        error.diagnostics().iter().map(|diagnostic| diagnostic.key.as_str()).collect();
     assert_eq!(invalid_keys, ["cluster.partitions", "wal.segment_size"]);
 }
 
@@ -535,32 +566,34 @@ fn all_toml_integer_notations_are_accepted() {
         let text = config_text("").replace("partitions = 8", &format!("partitions = {eight}"));
         assert_eq!(Config::parse(&text, "node.toml").unwrap().cluster.partitions, 8, "{eight}");
     }
-    let many = config_text("").replace("partitions = 8", "partitions = 1_024");
-    assert_eq!(Config::parse(&many, "node.toml").unwrap().cluster.partitions, 1024);
+    let with_underscore = config_text("").replace("partitions = 8", "partitions = 1_024");
+    assert_eq!(Config::parse(&with_underscore, "node.toml").unwrap().cluster.partitions, 1024);
 }
 
 #[test]
 fn shard_address_is_derived_from_port_or_list() {
     let address = |text: &str| text.parse::<Address>().ok();
-    let single = InitialMember { id: NodeId(1), addresses: vec![address("10.0.0.1:65535").unwrap()] };
-    assert_eq!(single.address(ShardId(0)), address("10.0.0.1:65535"));
-    assert_eq!(single.address(ShardId(1)), None);
-    let listed = ["10.0.0.1:5", "10.0.0.1:9"].map(|a| address(a).unwrap());
-    let listed = InitialMember { id: NodeId(1), addresses: listed.to_vec() };
-    assert_eq!(listed.address(ShardId(1)), address("10.0.0.1:9"));
-    assert_eq!(listed.address(ShardId(2)), None);
+    let one_address = InitialMember { id: NodeId(1), addresses: vec![address("10.0.0.1:65535").unwrap()] };
+    assert_eq!(one_address.address(ShardId(0)), address("10.0.0.1:65535"));
+    assert_eq!(one_address.address(ShardId(1)), None);
+    let per_shard = ["10.0.0.1:5", "10.0.0.1:9"].map(|a| address(a).unwrap());
+    let per_shard = InitialMember { id: NodeId(1), addresses: per_shard.to_vec() };
+    assert_eq!(per_shard.address(ShardId(1)), address("10.0.0.1:9"));
+    assert_eq!(per_shard.address(ShardId(2)), None);
 }
 
 #[test]
 fn shard_ports_must_not_collide_or_overflow() {
-    let text =
+    // In the base text the nodes have consecutive ports, so a second shard of node 1 would take the port of node 2.
+    let with_shards =
         |shards: &str| config_text("").replacen("[node]\n", &format!("[node]\nshards = {shards}\n"), 1);
-    let with_spaced_ports = |shards: &str| text(shards).replace("7102", "7201").replace("7103", "7301");
+    let with_spaced_ports =
+        |shards: &str| with_shards(shards).replace("7102", "7201").replace("7103", "7301");
     assert_eq!(Config::parse(&with_spaced_ports("4"), "node.toml").unwrap().node.shards, 4);
-    assert_eq!(Config::parse(&text("\"auto\""), "node.toml").unwrap().node.shards, 0);
-    let auto = Config::parse(&text("\"auto\""), "node.toml").unwrap();
-    assert!(auto.check_shards(1).is_ok() && auto.check_shards(2).is_err());
-    let overlap = &diagnostics(&text("2"))[0];
+    assert_eq!(Config::parse(&with_shards("\"auto\""), "node.toml").unwrap().node.shards, 0);
+    let auto_config = Config::parse(&with_shards("\"auto\""), "node.toml").unwrap();
+    assert!(auto_config.check_shards(1).is_ok() && auto_config.check_shards(2).is_err());
+    let overlap = &diagnostics(&with_shards("2"))[0];
     assert!(overlap.key == "cluster.nodes" && overlap.problem.contains("127.0.0.1:7102"), "{overlap:?}");
     let overflow = &diagnostics(&with_spaced_ports("3").replace("7101", "65534"))[0];
     assert!(overflow.problem.contains("no port for shard 2"), "{overflow:?}");
@@ -602,15 +635,15 @@ fn core_list_is_parsed_and_validated() {
 
 #[test]
 fn duplicate_shard_address_is_rejected() {
-    let list = |addresses: &str| {
-        let one = "address = \"127.0.0.1:7101\"";
-        assert!(config_text("").contains(one));
+    let with_addresses = |addresses: &str| {
+        let single_address = "address = \"127.0.0.1:7101\"";
+        assert!(config_text("").contains(single_address));
         let text = config_text("").replacen("[node]\n", "[node]\nshards = 2\n", 1);
-        text.replacen(one, &format!("addresses = [{addresses}]"), 1)
+        text.replacen(single_address, &format!("addresses = [{addresses}]"), 1)
     };
-    let duplicate = &diagnostics(&list("\"127.0.0.1:7001\", \"127.0.0.1:7001\""))[0];
+    let duplicate = &diagnostics(&with_addresses("\"127.0.0.1:7001\", \"127.0.0.1:7001\""))[0];
     assert!(duplicate.key == "cluster.nodes" && duplicate.problem.contains("there twice"), "{duplicate:?}");
-    assert!(Config::parse(&list("\"127.0.0.1:7001\", \"127.0.0.1:7002\""), "node.toml").is_ok());
+    assert!(Config::parse(&with_addresses("\"127.0.0.1:7001\", \"127.0.0.1:7002\""), "node.toml").is_ok());
 }
 
 #[test]
@@ -644,8 +677,8 @@ fn reference_page_is_up_to_date() {
     if std::env::var_os("TIDELOG_WRITE_PAGES").is_some() {
         std::fs::write(&path, reference()).unwrap();
     }
-    let found = std::fs::read_to_string(&path).unwrap();
-    assert!(found == reference(), "{} is stale: see this test's comment", path.display());
+    let page = std::fs::read_to_string(&path).unwrap();
+    assert!(page == reference(), "{} is stale: see this test's comment", path.display());
 }
 
 proptest! {
@@ -669,7 +702,7 @@ proptest! {
             Ok(config) => assert_same(&config, &Config::parse(&config.to_toml(), "again").unwrap()),
             Err(error) => {
                 prop_assert!(!error.diagnostics().is_empty());
-                for at in error.diagnostics().iter().filter_map(|it| it.at) {
+                for at in error.diagnostics().iter().filter_map(|diagnostic| diagnostic.at) {
                     prop_assert!(at.line <= mutated.matches('\n').count() + 1, "{error}");
                 }
             }
@@ -697,6 +730,8 @@ fn listen_address_can_be_overridden_at_load() {
 /// Regression test: nodes that listened on 0.0.0.0 advertised that address to clients.
 #[test]
 fn wildcard_listen_address_is_never_advertised() {
+    // Returns "<listen address of shard 1> <advertised address>" for node `id` with the additional `keys` in `[node]`.
+    // Node 1 is listed in `cluster.nodes` as db1:10, and node 2 is not listed.
     let addresses = |id: u64, keys: &str| {
         let text = format!(
             "[node]\nid = {id}\ndata_dir = \"d\"\n{keys}\n[cluster]\nname = \"c\"\npartitions = 1\nnodes = [{{ id = 1, address = \"db1:10\" }}]\n"

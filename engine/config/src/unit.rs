@@ -11,6 +11,7 @@ struct Units {
     canonical: &'static [(&'static str, u64)],
     /// Further units that are accepted when parsing.
     alternative: &'static [(&'static str, u64)],
+    /// A valid value, which error messages show.
     example: &'static str,
 }
 
@@ -132,9 +133,9 @@ impl Units {
     fn parse(&self, text: &str) -> Result<u64, UnitError> {
         let (example, all_units) = (self.example, || self.canonical.iter().chain(self.alternative));
         let too_large = || UnitError::TooLarge { text: excerpt(text) };
-        let (mut sum, mut rest) = (0u64, text);
+        let (mut sum, mut unparsed) = (0u64, text);
         loop {
-            let (number, tail) = split_while(rest, |c| c.is_ascii_digit() || c == '.');
+            let (number, tail) = split_while(unparsed, |c| c.is_ascii_digit() || c == '.');
             let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
             if integer.is_empty() || fraction.contains('.') {
                 return Err(UnitError::Number { text: excerpt(text), example });
@@ -145,6 +146,7 @@ impl Units {
                 let units = all_units().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
                 return Err(UnitError::Unit { text: excerpt(text), unit: excerpt(unit), units, example });
             };
+            // Computes `0.<fraction> * scale` in integers, from the last digit to the first (Horner's method).
             let fraction_value = fraction
                 .bytes()
                 .rfold(0, |fraction_value, digit| (fraction_value + u64::from(digit - b'0') * scale) / 10);
@@ -159,17 +161,18 @@ impl Units {
             if tail.is_empty() {
                 return Ok(sum);
             }
-            rest = tail;
+            unparsed = tail;
         }
     }
 }
 
-fn format_canonical(value: u64, units: &[(&str, u64)], zero: &str) -> String {
+/// Formats `value`, given in the smallest unit, with the largest of `units` that divides it exactly.
+fn format_canonical(value: u64, units: &[(&str, u64)], zero_text: &str) -> String {
     if value == 0 {
-        return zero.into();
+        return zero_text.into();
     }
-    let exact = units.iter().rev().find(|(_, scale)| value.is_multiple_of(*scale));
-    exact.map_or_else(|| value.to_string(), |(name, scale)| format!("{}{name}", value / scale))
+    let largest_exact_unit = units.iter().rev().find(|(_, scale)| value.is_multiple_of(*scale));
+    largest_exact_unit.map_or_else(|| value.to_string(), |(name, scale)| format!("{}{name}", value / scale))
 }
 
 #[cfg(test)]

@@ -2,10 +2,12 @@
 
 use tidelog_types::{Generation, Index, Position};
 
-/// The highest generation, index or offset accepted from a peer. No log reaches it, and arithmetic below it cannot overflow.
+/// The highest generation, index or offset accepted from a peer. No log reaches it, and arithmetic below it cannot
+/// overflow.
 pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
-/// An error from decoding a replica's saved state or a log's snapshot point.
+/// An error from decoding a replica's saved state or a log's snapshot point (the last entry before the retained log,
+/// with the state that a replica needs to continue after that entry).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
     /// The input is too short or too long.
@@ -35,25 +37,26 @@ pub enum LoadError {
 
 /// Reads consecutive little-endian `u64` values.
 pub(crate) struct NumberReader<'a> {
-    rest: &'a [u8],
+    unread_bytes: &'a [u8],
 }
 
 impl<'a> NumberReader<'a> {
     pub(crate) const fn new(bytes: &'a [u8]) -> NumberReader<'a> {
-        NumberReader { rest: bytes }
+        NumberReader { unread_bytes: bytes }
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
-        self.rest.is_empty()
+        self.unread_bytes.is_empty()
     }
 
+    /// Returns the bytes that have not been read yet.
     pub(crate) const fn rest(&self) -> &'a [u8] {
-        self.rest
+        self.unread_bytes
     }
 
     pub(crate) fn number(&mut self) -> Result<u64, DecodeError> {
-        let (number, rest) = self.rest.split_first_chunk::<8>().ok_or(DecodeError::Length)?;
-        self.rest = rest;
+        let (number, unread_bytes) = self.unread_bytes.split_first_chunk::<8>().ok_or(DecodeError::Length)?;
+        self.unread_bytes = unread_bytes;
         Ok(u64::from_le_bytes(*number))
     }
 
@@ -70,7 +73,7 @@ impl<'a> NumberReader<'a> {
         Ok(Position::new(Index(self.number()?), Generation(self.number()?)))
     }
 
-    /// Reads a number that must be 0 or 1. `part` names the owner of the flag in the error.
+    /// Reads a number that must be 0 or 1. `part` names the section that contains the flag, for the error message.
     pub(crate) fn flag(&mut self, part: &'static str) -> Result<bool, DecodeError> {
         match self.number()? {
             0 => Ok(false),
@@ -80,10 +83,11 @@ impl<'a> NumberReader<'a> {
     }
 
     /// Reads the length of a list whose items take at least `item_bytes` each. Fails if the remaining input is too
-    /// short for that many items.
+    /// short for that many items, so that a corrupt length cannot cause a huge allocation.
     pub(crate) fn count(&mut self, item_bytes: usize) -> Result<usize, DecodeError> {
         let count = usize::try_from(self.number()?).map_err(|_| DecodeError::Length)?;
-        let fits = count.checked_mul(item_bytes).is_some_and(|item_bytes| item_bytes <= self.rest.len());
+        let fits =
+            count.checked_mul(item_bytes).is_some_and(|list_bytes| list_bytes <= self.unread_bytes.len());
         if fits { Ok(count) } else { Err(DecodeError::Length) }
     }
 }

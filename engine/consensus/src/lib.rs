@@ -17,8 +17,8 @@
 //! | [`handle`](raft::Raft::handle) | any other [`Input`] that has effects but no result |
 //! | [`observe`](raft::Raft::observe) | an [`Observation`], which has neither effects nor a result |
 //!
-//! A request with a result type of its own, such as [`transfer`](raft::Raft::transfer), has its own method. [`status`](raft::Raft::status)
-//! reports the state.
+//! A request with a result type of its own, such as [`transfer`](raft::Raft::transfer), has its own method.
+//! [`status`](raft::Raft::status) reports the state.
 //!
 //! The crate has two layers:
 //!
@@ -28,9 +28,9 @@
 //!   is the state that follows from the entries, which Raft keeps in step with its log.
 //!
 //! **A proposal**
-//! 1. `partition/admission.rs` checks the proposal against the sessions at the end of the log (`partition/log/sessions/`), and
-//!    `partition/rules.rs` checks it against the partition's state there (`partition/log/state.rs`). The proposal is either
-//!    rejected or assigned the next index and the next offsets.
+//! 1. `partition/admission.rs` checks the proposal against the sessions at the end of the log
+//!    (`partition/log/sessions/`), and `partition/rules.rs` checks it against the partition's state there
+//!    (`partition/log/state.rs`). The proposal is either rejected or assigned the next index and the next offsets.
 //! 2. `raft/proposals.rs` timestamps the entry (`raft/replicated_time.rs`). The shard writes the entry, and asks
 //!    which appends it may send to each peer (`raft/progress.rs`).
 //! 3. The local disk's ticket (`raft/tickets.rs`) and the peers' replies arrive. `raft/membership/configuration.rs`
@@ -41,14 +41,14 @@
 //! 1. `raft/follower.rs` compares the preceding entry with the local log (`raft/log/mod.rs`). On a mismatch it rejects
 //!    the append, with a hint about where to continue.
 //! 2. It truncates conflicting entries, and emits the log operation that appends the new ones.
-//! 3. The reply waits for the ticket of that operation (`raft/tickets.rs`). [`release`](raft::Raft::release) checks that the
-//!    reply is still valid.
+//! 3. The reply waits for the ticket of that operation (`raft/tickets.rs`). [`release`](raft::Raft::release) checks
+//!    that the reply is still valid.
 //!
 //! **An election**
 //! 1. `raft/election.rs` requests pre-votes after an election timeout without a leader. It then persists a new
 //!    generation and requests votes.
-//! 2. The candidate's own vote counts once the hard state is durable. `raft/membership/configuration.rs` decides whether a
-//!    majority has voted for the candidate.
+//! 2. The candidate's own vote counts once the hard state (its generation and vote) is durable.
+//!    `raft/membership/configuration.rs` decides whether a majority has voted for the candidate.
 //! 3. `raft/leader.rs` starts the generation with a no-op entry. A candidate with corrupt entries goes through
 //!    `raft/repair.rs` first.
 //!
@@ -79,6 +79,9 @@
 //! | *missing* | a peer's response that it cannot supply an entry. If the entry is not in its log, the response is a *denial* |
 //! | *lost* (of a peer) | it is missing entries that it had acknowledged, so it counts for no quorum (`raft/leader.rs`) |
 //! | *snapshot point* | the last entry before the retained log, with the state that a replica needs to continue after it |
+//! | *log start* | an entry that tells all replicas where the log now begins, as the result of a trim or of retention |
+//! | *cursor* | a named offset that protects the records at and after it from trims and retention |
+//! | *session* | a client's numbered sequence of appends, which lets the leader deduplicate retries |
 //!
 //! # Example
 //! A single voter, from its election to its first commit. The loop that reports tickets stands in for the shard's WAL.

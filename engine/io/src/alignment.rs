@@ -1,5 +1,6 @@
 //! Validates the alignment, length and bounds of file operations before they reach the kernel, and decides how to
-//! continue a short read.
+//! continue a short read. Files use direct I/O (`O_DIRECT`), so offsets, lengths and buffer addresses must be multiples
+//! of the page size.
 
 use crate::sys::misuse;
 use crate::{AlignedBuf, BUFFERS_MAX, IoError};
@@ -18,17 +19,19 @@ pub(crate) fn check_write(operation: &'static str, offset: u64, data: &[Bytes]) 
     if data.is_empty() || data.len() > BUFFERS_MAX {
         return invalid("between 1 and 1024 pieces can be written at once");
     }
-    let mut bytes = 0;
+    let mut total_bytes = 0;
     for buffer in data {
         if buffer.is_empty() || !buffer.len().is_multiple_of(PAGE_BYTES) || !is_aligned(buffer.as_ptr()) {
             return invalid("a piece is empty, not aligned to 4096 or not a multiple of it long");
         }
-        bytes += buffer.len();
+        total_bytes += buffer.len();
     }
-    if bytes > BYTES_MAX || offset.checked_add(bytes as u64).is_none_or(|end| end > i64::MAX as u64) {
+    if total_bytes > BYTES_MAX
+        || offset.checked_add(total_bytes as u64).is_none_or(|end| end > i64::MAX as u64)
+    {
         return invalid("too large, or beyond any file's end");
     }
-    Ok(bytes)
+    Ok(total_bytes)
 }
 
 /// Checks the alignment and bounds of a read.
@@ -60,18 +63,18 @@ pub(crate) enum AfterShortRead {
     NoProgress,
 }
 
-/// Decides how to continue a read at `offset` that has filled `filled` bytes of its buffer. The last attempt started at
-/// byte `attempt_start` of the buffer.
+/// Decides how to continue a read at `offset` that has filled `filled_bytes` of its buffer, in a file whose size is
+/// `file_bytes`. The last attempt started at byte `attempt_start` of the buffer.
 pub(crate) fn after_short_read(
     offset: u64,
     attempt_start: usize,
-    filled: usize,
+    filled_bytes: usize,
     file_bytes: u64,
 ) -> AfterShortRead {
-    if offset.saturating_add(filled as u64) >= file_bytes {
+    if offset.saturating_add(filled_bytes as u64) >= file_bytes {
         return AfterShortRead::Eof;
     }
     // Direct reads must start at a page boundary, so a partial page is read again.
-    let resume_at = filled / PAGE_BYTES * PAGE_BYTES;
+    let resume_at = filled_bytes / PAGE_BYTES * PAGE_BYTES;
     if resume_at > attempt_start { AfterShortRead::ResumeAt(resume_at) } else { AfterShortRead::NoProgress }
 }

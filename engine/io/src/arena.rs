@@ -1,7 +1,7 @@
 //! The arena: a single page-aligned mapping that is registered with io_uring and divided into power-of-two blocks.
 //!
-//! This is a buddy allocator. Its bookkeeping is stored outside the memory that it hands out, so a write into a block
-//! cannot corrupt it. It never allocates after construction.
+//! This is a buddy allocator: a block of *order* n has 2^n pages. Its bookkeeping is stored outside the memory that it
+//! hands out, so a write into a block cannot corrupt it. It never allocates from the heap after construction.
 
 use crate::sys::{self, Errno};
 use std::ptr::NonNull;
@@ -16,16 +16,16 @@ pub(crate) struct Arena {
     start: NonNull<u8>,
     bytes: usize,
     /// For each order, the first page of each free block.
-    free: [Vec<u32>; ORDERS],
-    /// For each page that starts a free block: the block's order, and its index in that order's `free` list.
-    block_starts: Vec<Option<(u8, u32)>>,
+    free_lists: [Vec<u32>; ORDERS],
+    /// For each page that starts a free block: the block's order, and its index in that order's `free_lists` list.
+    free_block_starts: Vec<Option<(u8, u32)>>,
 }
 
 // SAFETY: an Arena is the sole owner of its mapping, and its bookkeeping is not tied to a thread.
 unsafe impl Send for Arena {}
 
 impl Arena {
-    /// Maps an arena of `bytes` bytes, rounded down to a whole number of pages.
+    /// Maps an arena of `bytes` bytes, rounded down to a whole number of pages and limited to 1 GiB.
     pub(crate) fn new(bytes: usize) -> Result<Arena, Errno> {
         let bytes = bytes.min(1 << 30) / PAGE_BYTES * PAGE_BYTES;
         let start = NonNull::new(sys::map_huge(bytes)?).ok_or(libc::ENOMEM)?;
@@ -33,10 +33,10 @@ impl Arena {
         let mut arena = Arena {
             start,
             bytes,
-            free: std::array::from_fn(|_| Vec::new()),
-            block_starts: vec![None; pages],
+            free_lists: std::array::from_fn(|_| Vec::new()),
+            free_block_starts: vec![None; pages],
         };
-        for (order, list) in arena.free.iter_mut().enumerate() {
+        for (order, list) in arena.free_lists.iter_mut().enumerate() {
             list.reserve(pages >> order);
         }
         // Cover the mapping with the largest aligned blocks that fit.
@@ -58,9 +58,10 @@ impl Arena {
     /// Allocates a block of `bytes` bytes, which is a power-of-two number of pages.
     pub(crate) fn allocate(&mut self, bytes: usize) -> Option<NonNull<u8>> {
         let requested_order = order_of(bytes);
-        let mut order = (requested_order..ORDERS).find(|order| !self.free[*order].is_empty())?;
-        let page = *self.free[order].last()? as usize;
+        let mut order = (requested_order..ORDERS).find(|order| !self.free_lists[*order].is_empty())?;
+        let page = *self.free_lists[order].last()? as usize;
         self.remove_free(page);
+        // Halve a larger block until it has the requested size, and free each upper half.
         while order > requested_order {
             order -= 1;
             self.push_free(page + (1 << order), order);
@@ -81,10 +82,11 @@ impl Arena {
         assert!(self.contains(block), "the block must belong to this arena");
         let mut page = (block.as_ptr() as usize - self.start.as_ptr() as usize) / PAGE_BYTES;
         let mut order = order_of(bytes);
-        assert!(self.block_starts[page].is_none(), "double free of an arena block");
+        assert!(self.free_block_starts[page].is_none(), "double free of an arena block");
+        // Merge the block with its buddy for as long as the buddy is free and has the same order.
         while order + 1 < ORDERS {
             let buddy = page ^ (1 << order);
-            match self.block_starts.get(buddy) {
+            match self.free_block_starts.get(buddy) {
                 Some(Some((buddy_order, _))) if usize::from(*buddy_order) == order => {
                     self.remove_free(buddy);
                     page = page.min(buddy);
@@ -97,28 +99,30 @@ impl Arena {
     }
 
     fn push_free(&mut self, page: usize, order: usize) {
-        self.block_starts[page] = Some((order as u8, self.free[order].len() as u32));
-        self.free[order].push(page as u32);
+        self.free_block_starts[page] = Some((order as u8, self.free_lists[order].len() as u32));
+        self.free_lists[order].push(page as u32);
     }
 
     fn remove_free(&mut self, page: usize) {
-        let (order, index) = self.block_starts[page].take().expect("the page begins a free block");
-        let list = &mut self.free[usize::from(order)];
+        let (order, index) = self.free_block_starts[page].take().expect("the page begins a free block");
+        let list = &mut self.free_lists[usize::from(order)];
         list.swap_remove(index as usize);
-        if let Some(moved) = list.get(index as usize) {
-            self.block_starts[*moved as usize] = Some((order, index));
+        // `swap_remove` has moved the list's last block to this index.
+        if let Some(moved_page) = list.get(index as usize) {
+            self.free_block_starts[*moved_page as usize] = Some((order, index));
         }
     }
 }
 
 impl Drop for Arena {
     fn drop(&mut self) {
-        // SAFETY: `new` created this mapping. Every buffer from it keeps the pool, and hence the arena, alive. The ring
-        // that it is registered with pins the pages itself.
+        // SAFETY: `new` created this mapping. Every buffer from it keeps its `BufferPool`, and hence the arena, alive.
+        // The io_uring instance that it is registered with pins the pages itself.
         unsafe { sys::unmap(self.start.as_ptr(), self.bytes) }
     }
 }
 
+/// The order of the smallest block that holds `bytes` bytes, which is a whole number of pages.
 fn order_of(bytes: usize) -> usize {
     (bytes / PAGE_BYTES).max(1).next_power_of_two().trailing_zeros() as usize
 }
@@ -129,7 +133,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn free_bytes(arena: &Arena) -> usize {
-        arena.free.iter().enumerate().map(|(order, list)| list.len() * (PAGE_BYTES << order)).sum()
+        arena.free_lists.iter().enumerate().map(|(order, list)| list.len() * (PAGE_BYTES << order)).sum()
     }
 
     proptest! {
@@ -139,22 +143,22 @@ mod tests {
             steps in proptest::collection::vec((any::<bool>(), 0usize..6, any::<prop::sample::Index>()), 0..200),
         ) {
             let mut arena = Arena::new(pages * PAGE_BYTES).unwrap();
-            let initial_free: Vec<Vec<u32>> = arena.free.to_vec();
+            let initial_free: Vec<Vec<u32>> = arena.free_lists.to_vec();
             let mut allocated: Vec<(NonNull<u8>, usize)> = Vec::new();
-            for (should_allocate, order, victim) in steps {
+            for (should_allocate, order, block_to_free) in steps {
                 if should_allocate {
                     let bytes = PAGE_BYTES << order;
                     if let Some(block) = arena.allocate(bytes) {
                         let address = block.as_ptr() as usize;
                         prop_assert_eq!(address % PAGE_BYTES, 0);
-                        for (other, other_bytes) in &allocated {
-                            let other = other.as_ptr() as usize;
-                            prop_assert!(address + bytes <= other || other + other_bytes <= address);
+                        for (other_block, other_bytes) in &allocated {
+                            let other_start = other_block.as_ptr() as usize;
+                            prop_assert!(address + bytes <= other_start || other_start + other_bytes <= address);
                         }
                         allocated.push((block, bytes));
                     }
                 } else if !allocated.is_empty() {
-                    let (block, bytes) = allocated.swap_remove(victim.index(allocated.len()));
+                    let (block, bytes) = allocated.swap_remove(block_to_free.index(allocated.len()));
                     arena.deallocate(block, bytes);
                 }
                 let allocated_bytes: usize = allocated.iter().map(|(_, bytes)| bytes).sum();
@@ -166,7 +170,7 @@ mod tests {
             let sort_lists = |lists: &[Vec<u32>]| -> Vec<Vec<u32>> {
                 lists.iter().map(|list| { let mut list = list.clone(); list.sort_unstable(); list }).collect()
             };
-            prop_assert_eq!(sort_lists(&arena.free), sort_lists(&initial_free));
+            prop_assert_eq!(sort_lists(&arena.free_lists), sort_lists(&initial_free));
         }
     }
 

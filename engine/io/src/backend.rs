@@ -1,4 +1,5 @@
-//! Opening an I/O backend, and the errors that tell the operator how to fix a failure.
+//! Opening an I/O backend (io_uring, or blocking system calls), and the errors that tell the operator how to fix a
+//! failure.
 
 use crate::blocking::BlockingIo;
 #[cfg(feature = "uring")]

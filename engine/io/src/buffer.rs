@@ -5,8 +5,9 @@
 //!
 //! The pool carves buffers out of slabs, so that one mapping serves many buffers instead of one allocator call each.
 //! Slabs for larger buffers use huge pages, so that the kernel and the device see a 1 MiB write as one contiguous range
-//! instead of 256 pages. Once a pool has much memory in use, its small buffers use huge pages too. If the pool's idle
-//! limit is too low to retain the rest of a slab, it allocates from the heap instead.
+//! instead of 256 pages. Once a pool is *busy* (has at least a large slab's worth of memory in use), its small buffers
+//! use huge pages too. A pool retains unused (*idle*) buffers up to its *idle limit*. If that limit is too low to
+//! retain the rest of a slab, the pool allocates from the heap instead.
 //!
 //! A pool may also have an arena: memory that is registered with io_uring, so that the kernel does not have to look up
 //! its pages for every operation. Buffers come from the arena while it has room, and then from slabs or the heap.
@@ -21,12 +22,13 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use tidelog_types::limits::PAGE_BYTES;
 
-/// Smallest size class, as a power of two.
-const CLASS_MIN: u32 = 12;
+/// The base-2 logarithm of the smallest size class, 4 KiB.
+const CLASS_LOG2_MIN: u32 = 12;
 /// Number of size classes: 4 KiB … 8 MiB.
 const CLASSES: usize = 12;
-/// The size of a slab for small buffers, and the size of the largest buffer that counts as small.
+/// The size of a slab for small buffers.
 const SLAB_BYTES: usize = 1 << 20;
+/// The size of the largest buffer that counts as small.
 const SMALL_BUFFER_BYTES_MAX: usize = SLAB_BYTES / 16;
 /// The size of a slab for larger buffers. Buffers of at least this size get a slab each.
 const LARGE_SLAB_BYTES: usize = sys::HUGE_PAGE_BYTES;
@@ -82,9 +84,13 @@ impl IdleBuffers {
     /// Evicts idle buffers of size classes other than `class`. Returns whether `bytes` more can be retained afterwards.
     fn make_room(&mut self, class: usize, bytes: usize, bytes_max: usize) -> bool {
         while self.bytes > 0 && self.bytes + bytes > bytes_max {
-            let others = (0..CLASSES).filter(|other| *other != class);
-            let largest = others.max_by_key(|other| self.classes[*other].len() << other);
-            let Some(region) = largest.and_then(|largest| self.take(largest)) else { return false };
+            let other_classes = (0..CLASSES).filter(|other_class| *other_class != class);
+            // Evict from the class with the most idle bytes.
+            let fullest_class =
+                other_classes.max_by_key(|other_class| self.classes[*other_class].len() << other_class);
+            let Some(region) = fullest_class.and_then(|fullest_class| self.take(fullest_class)) else {
+                return false;
+            };
             region.evict();
         }
         true
@@ -95,8 +101,8 @@ impl IdleBuffers {
 #[derive(Debug)]
 struct Region {
     start: NonNull<u8>,
-    /// The base-2 logarithm of the capacity. This keeps `Region` small, which matters because every operation and
-    /// completion has room for one.
+    /// The base-2 logarithm of the capacity. One byte keeps `Region` small, which matters because every `Op` and
+    /// `Completion` is large enough to hold a `Region`.
     capacity_log2: u8,
     /// Whether the region belongs to the pool's arena, and is returned to it instead of being freed.
     in_arena: bool,
@@ -109,7 +115,8 @@ struct Region {
 struct Slab {
     start: NonNull<u8>,
     bytes: usize,
-    /// Whether the kernel may use huge pages. To form them, it would repopulate the holes left by evicted regions.
+    /// Whether the kernel may use huge pages. The first eviction turns this off, because to form a huge page the kernel
+    /// would make the evicted regions resident again.
     is_huge: AtomicBool,
 }
 
@@ -142,8 +149,10 @@ impl Region {
         1 << self.capacity_log2
     }
     fn layout(capacity: usize) -> Layout {
-        Layout::from_size_align(capacity, PAGE_BYTES).expect("classes are small powers of two")
+        Layout::from_size_align(capacity, PAGE_BYTES)
+            .expect("a buffer's capacity is a power of two that fits a layout")
     }
+    /// Allocates a zeroed region on the heap.
     fn new(capacity: usize) -> Region {
         let layout = Region::layout(capacity);
         // SAFETY: the layout's size is not zero; the memory is ours until the Region is dropped.
@@ -159,6 +168,7 @@ impl Region {
     /// Returns the region's memory to the kernel immediately. Otherwise one long-lived buffer would keep its whole slab
     /// resident.
     fn evict(self) {
+        // Heap memory, and the last region of a slab, are freed by dropping them.
         let Some(slab) = self.slab.as_ref().filter(|slab| Arc::strong_count(slab) > 1) else { return };
         if slab.is_huge.swap(false, Ordering::Relaxed) {
             sys::forbid_huge_pages(slab.start.as_ptr(), slab.bytes);
@@ -284,12 +294,13 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 fn exact_log2(capacity: usize) -> u8 {
-    assert!(capacity.is_power_of_two(), "classes are powers of two");
+    assert!(capacity.is_power_of_two(), "a buffer's capacity must be a power of two");
     capacity.trailing_zeros() as u8
 }
 
+/// The index of the size class for a power-of-two `capacity`, or `None` if the pool does not retain buffers that large.
 fn size_class(capacity: usize) -> Option<usize> {
-    let class = capacity.trailing_zeros().checked_sub(CLASS_MIN)? as usize;
+    let class = capacity.trailing_zeros().checked_sub(CLASS_LOG2_MIN)? as usize;
     (class < CLASSES).then_some(class)
 }
 
@@ -372,12 +383,13 @@ mod tests {
         assert_eq!(pool.live_bytes(), 20 * PAGE_BYTES);
         drop(buffers);
         assert_eq!(pool.live_bytes(), 0, "idle buffers do not count as live");
-        assert_eq!(lock(&pool.shared.idle).classes[0].len(), 8);
+        assert_eq!(lock(&pool.shared.idle).classes[0].len(), 8, "the idle limit is 8 pages");
     }
 
     #[test]
     fn newest_size_class_evicts_others_at_idle_limit() {
         let pool = BufferPool::new(64 * PAGE_BYTES);
+        // Each burst exceeds the idle limit, so afterwards all 64 idle pages belong to its size class.
         for class in [0, 3, 1, 4, 2] {
             drop((0..100).map(|_| pool.take(PAGE_BYTES << class)).collect::<Vec<_>>());
             let idle = lock(&pool.shared.idle);
@@ -392,7 +404,7 @@ mod tests {
         let buffers: Vec<_> = (0..SLAB_BYTES / PAGE_BYTES)
             .map(|n| {
                 let mut buffer = pool.take(PAGE_BYTES);
-                assert!(buffer.iter().all(|byte| *byte == 0), "never uninitialised");
+                assert!(buffer.iter().all(|byte| *byte == 0), "a new buffer must be zeroed");
                 buffer.fill(n as u8);
                 buffer.freeze()
             })
@@ -427,6 +439,7 @@ mod tests {
     fn long_lived_buffer_does_not_keep_slab_resident() {
         let pool = BufferPool::new(BUSY_IDLE_BYTES_MIN);
         let mut survivors = Vec::new();
+        // Each burst is twice the idle limit. One buffer per large slab survives it, and the others are freed.
         for bytes in [SMALL_BUFFER_BYTES_MAX, 2 * SMALL_BUFFER_BYTES_MAX].repeat(2) {
             let mut burst: Vec<_> = (0..2 * BUSY_IDLE_BYTES_MIN / bytes).map(|_| pool.take(bytes)).collect();
             burst.iter_mut().for_each(|buffer| buffer.fill(7));
@@ -453,7 +466,8 @@ mod tests {
         );
         buffers.push(pool.take(2 * LARGE_SLAB_BYTES));
         for (n, buffer) in buffers.iter_mut().enumerate() {
-            assert!(buffer.iter().all(|byte| *byte == 0), "never uninitialised");
+            assert!(buffer.iter().all(|byte| *byte == 0), "a new buffer must be zeroed");
+            // The fifth buffer has a slab of its own, which must be aligned too.
             assert!(n < 4 || (buffer.as_ptr() as usize).is_multiple_of(LARGE_SLAB_BYTES));
             buffer.fill(n as u8 + 1);
         }
@@ -466,11 +480,13 @@ mod tests {
     #[test]
     fn busy_pool_uses_huge_pages_for_small_buffers() {
         let pool = BufferPool::new(BUSY_IDLE_BYTES_MIN);
+        // The pool becomes busy just before the last buffer is taken.
         let buffers: Vec<_> = (0..=LARGE_SLAB_BYTES / SMALL_BUFFER_BYTES_MAX)
             .map(|_| pool.take(SMALL_BUFFER_BYTES_MAX))
             .collect();
-        let slabs = [buffers.first(), buffers.last()].map(|buffer| Some(buffer?.region.slab.as_ref()?.bytes));
-        assert_eq!(slabs, [Some(SLAB_BYTES), Some(LARGE_SLAB_BYTES)]);
+        let slab_sizes =
+            [buffers.first(), buffers.last()].map(|buffer| Some(buffer?.region.slab.as_ref()?.bytes));
+        assert_eq!(slab_sizes, [Some(SLAB_BYTES), Some(LARGE_SLAB_BYTES)]);
     }
 
     #[test]
@@ -481,12 +497,13 @@ mod tests {
         let in_arena = |ptr: *const u8| {
             (start.as_ptr() as usize..start.as_ptr() as usize + bytes).contains(&(ptr as usize))
         };
+        // Three pages are rounded up to a block of four.
         let mut first = pool.take(3 * PAGE_BYTES);
         first.fill(0xAA);
         let first = first.freeze();
         let second = pool.take(PAGE_BYTES);
         assert!(in_arena(first.as_ptr()));
-        assert!(!in_arena(second.as_ptr()), "4 pages of 4 are in use");
+        assert!(!in_arena(second.as_ptr()), "the first buffer occupies the whole arena");
         let tail = first.slice(PAGE_BYTES..);
         drop(first);
         assert!(!in_arena(pool.take(PAGE_BYTES).as_ptr()), "a slice keeps the whole buffer alive");

@@ -1,11 +1,12 @@
-//! The kernel features that a backend uses, and the features that it had to disable.
+//! The kernel features that an I/O backend uses, and the features that it had to disable.
 
 use crate::{BackEnd, SyncMode, TaskWork};
 
 /// The features with which an io_uring instance was set up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RingFeatures {
-    /// How the kernel runs completion task work. Deferred task work requires a ring with a single submitting thread.
+    /// How the kernel runs task work (the processing of completions). Deferred task work requires a ring with a single
+    /// submitting thread.
     pub task_work: TaskWork,
     /// Whether files are addressed by their index in a registered table.
     pub registered_files: bool,
@@ -13,7 +14,8 @@ pub struct RingFeatures {
     pub registered_bytes: usize,
     /// Whether large sends use zero-copy (`SENDMSG_ZC`) on connections whose route supports it.
     pub zero_copy_sends: bool,
-    /// Whether durable writes go through a ring that polls the device.
+    /// Whether durable writes go through a second ring that polls the device instead of waiting for interrupts
+    /// (`IORING_SETUP_IOPOLL`).
     pub polled: bool,
 }
 

@@ -5,8 +5,8 @@ use crate::sys::{Errno, check, misuse};
 use std::mem;
 use std::sync::OnceLock;
 
-fn affinity_error(errno: Errno, core: impl ToString) -> IoError {
-    misuse("pin", core, std::io::Error::from_raw_os_error(errno).to_string())
+fn affinity_error(errno: Errno, subject: impl ToString) -> IoError {
+    misuse("pin", subject, std::io::Error::from_raw_os_error(errno).to_string())
 }
 
 /// Returns the cores that this thread may run on, in ascending order.
@@ -15,9 +15,9 @@ fn affinity_error(errno: Errno, core: impl ToString) -> IoError {
 /// If the system call fails.
 pub fn cores() -> Result<Vec<usize>, IoError> {
     let set = affinity_of(0).map_err(|errno| affinity_error(errno, "this thread"))?;
-    let count = libc::CPU_SETSIZE as usize;
+    let set_size = libc::CPU_SETSIZE as usize;
     // SAFETY: every queried core is below the size of the set.
-    Ok((0..count).filter(|core| unsafe { libc::CPU_ISSET(*core, &set) }).collect())
+    Ok((0..set_size).filter(|core| unsafe { libc::CPU_ISSET(*core, &set) }).collect())
 }
 
 /// Pins the calling thread to `core`.
@@ -75,10 +75,10 @@ fn affinity_of(thread: libc::pid_t) -> Result<libc::cpu_set_t, Errno> {
 /// ```
 pub fn unpin() {
     // The process id is also the id of the main thread.
-    let result = affinity_of(std::process::id().cast_signed()).and_then(|main| {
+    let result = affinity_of(std::process::id().cast_signed()).and_then(|main_thread_cores| {
         // SAFETY: the set is initialised, and only read.
-        let is_pinned = unsafe { libc::CPU_COUNT(&main) } == 1;
-        let set = INITIAL_CORES.get().filter(|_| is_pinned).unwrap_or(&main);
+        let is_pinned = unsafe { libc::CPU_COUNT(&main_thread_cores) } == 1;
+        let set = INITIAL_CORES.get().filter(|_| is_pinned).unwrap_or(&main_thread_cores);
         // SAFETY: `set` is valid for reading during the call.
         check(unsafe { libc::sched_setaffinity(0, mem::size_of_val(set), set) })
     });
@@ -94,18 +94,20 @@ mod tests {
     #[test]
     fn pin_restricts_affinity_and_unpin_restores_it() {
         std::thread::spawn(|| {
-            let all = cores().unwrap();
-            let last = *all.last().unwrap();
-            pin_to_core(last).unwrap();
-            assert_eq!(cores().unwrap(), [last]);
+            let all_cores = cores().unwrap();
+            let last_core = *all_cores.last().unwrap();
+            pin_to_core(last_core).unwrap();
+            assert_eq!(cores().unwrap(), [last_core]);
             let child = std::thread::spawn(|| {
-                let before = cores().unwrap();
+                let inherited_cores = cores().unwrap();
                 unpin();
-                (before, cores().unwrap())
+                (inherited_cores, cores().unwrap())
             });
-            assert_eq!(child.join().unwrap(), (vec![last], all.clone()));
+            assert_eq!(child.join().unwrap(), (vec![last_core], all_cores.clone()));
+            // This core is beyond the size of a CPU set.
             assert!(pin_to_core(1 << 20).is_err());
-            assert!(pin_to_core(1023).is_err() || all.contains(&1023));
+            // The highest core that a CPU set can name is rejected too, unless this machine has it.
+            assert!(pin_to_core(1023).is_err() || all_cores.contains(&1023));
         })
         .join()
         .unwrap();

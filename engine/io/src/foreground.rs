@@ -10,9 +10,10 @@ use tidelog_types::Monotonic;
 pub struct Foreground<'a> {
     io: &'a mut dyn Io,
     next_id: u64,
+    /// Completions of operations that were not started through this wrapper.
     other_completions: Vec<Completion>,
-    /// The results of started operations that have not been collected yet. `None` means that the operation is still in
-    /// flight.
+    /// The results of started operations that have not been collected yet, by operation id (the value of the
+    /// operation's tag). `None` means that the operation is still in flight.
     results: BTreeMap<u64, Option<Result<Output, IoError>>>,
 }
 
@@ -38,11 +39,11 @@ impl<'a> Foreground<'a> {
     /// Starts an operation; wait for it with [`Self::wait_for`]. The operation reaches the device at the next wait or
     /// the next call to [`Self::submit_pending`].
     pub fn begin(&mut self, op: Op) -> OpHandle {
-        let value = self.next_id;
+        let id = self.next_id;
         self.next_id += 1;
-        self.results.insert(value, None);
-        self.io.submit(IoTag { class: IoClass::Foreground, value }, op);
-        OpHandle(value)
+        self.results.insert(id, None);
+        self.io.submit(IoTag { class: IoClass::Foreground, value: id }, op);
+        OpHandle(id)
     }
 
     /// Submits the started operations to the device and collects completions, without waiting.
@@ -54,16 +55,16 @@ impl<'a> Foreground<'a> {
     ///
     /// # Errors
     /// If the operation fails.
-    pub fn wait_for(&mut self, OpHandle(value): OpHandle) -> Result<Output, IoError> {
-        while self.results.get(&value).is_some_and(Option::is_none) {
+    pub fn wait_for(&mut self, OpHandle(id): OpHandle) -> Result<Output, IoError> {
+        while self.results.get(&id).is_some_and(Option::is_none) {
             self.poll(Wait::Forever);
         }
-        self.results.remove(&value).flatten().unwrap_or_else(|| Err(misuse("poll", "", "no completion")))
+        self.results.remove(&id).flatten().unwrap_or_else(|| Err(misuse("poll", "", "no completion")))
     }
 
     /// Whether a started operation had succeeded as of the last poll. This does not poll.
-    pub fn has_succeeded(&self, OpHandle(value): &OpHandle) -> bool {
-        matches!(self.results.get(value), Some(Some(Ok(_))))
+    pub fn has_succeeded(&self, OpHandle(id): &OpHandle) -> bool {
+        matches!(self.results.get(id), Some(Some(Ok(_))))
     }
 
     /// Waits for all started operations and discards their results.
@@ -93,7 +94,7 @@ impl<'a> Foreground<'a> {
     /// Runs several operations concurrently and waits for all. Returns the results in the given order.
     pub fn run_all(&mut self, ops: Vec<Op>) -> Vec<Result<Output, IoError>> {
         let handles: Vec<OpHandle> = ops.into_iter().map(|op| self.begin(op)).collect();
-        handles.into_iter().map(|handles| self.wait_for(handles)).collect()
+        handles.into_iter().map(|handle| self.wait_for(handle)).collect()
     }
 
     /// Sleeps until `deadline`, buffering the completions that arrive meanwhile.

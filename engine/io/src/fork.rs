@@ -14,7 +14,8 @@ static FORK_HANDLER_INSTALLED: LazyLock<bool> = LazyLock::new(|| {
     unsafe { libc::pthread_atfork(None, None, Some(on_fork)) == 0 }
 });
 
-/// Identifies the process that created it, so that code can detect that it is running in a forked child.
+/// Identifies the process that created it, so that code can detect that it is running in a forked child. It holds the
+/// value of `FORK_COUNT` at its creation.
 #[derive(Clone, Copy, Debug)]
 pub struct ForkDetector(u64);
 

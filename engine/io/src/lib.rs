@@ -15,7 +15,8 @@
 //! - `WriteDurable` completes only after the bytes are on stable storage, using the configured sync method. A short
 //!   write is an error and is never continued. A failed fsync is reported once and never retried.
 //! - Operations in flight are unordered, except that the sends on one connection go out in submission order.
-//! - Time advances only in `poll`: `now` and `wall` keep their values between two polls.
+//! - Time advances only in `poll`: the monotonic time and the wall time that `clock` returns keep their values between
+//!   two polls.
 //!
 //! This crate knows nothing about records, frames or partitions.
 
@@ -86,15 +87,16 @@ pub use sys::{clock, monotonic, random};
 #[cfg(feature = "uring")]
 pub use uring::UringIo;
 
-/// Whether this is a development build, which is at most partly optimised and includes test hooks. All other crates use
-/// this constant, because this crate is compiled with debug assertions in exactly those builds.
+/// Whether this is a development build, which is at most partly optimised and includes test hooks. The other crates use
+/// this constant instead of their own `debug_assertions`, because this crate is compiled with debug assertions in
+/// exactly those builds.
 #[doc(hidden)]
 pub const IS_DEV_BUILD: bool = cfg!(debug_assertions);
 
 use tidelog_types::{Clock, Monotonic};
 
-/// The I/O interface. Each shard thread owns one instance. It is deliberately not `Send`, because a backend must stay
-/// on the thread that opened it.
+/// The I/O interface. Each shard (one thread of a node, with its partitions) owns one instance. It is deliberately not
+/// `Send`, because a backend must stay on the thread that opened it.
 pub trait Io {
     /// Submits an operation. A later [`Io::poll`] returns its completion under `tag`.
     fn submit(&mut self, tag: IoTag, op: Op);

@@ -10,10 +10,12 @@ use std::path::{Path, PathBuf};
 /// without exec shares the lock, but does not keep it held after the parent drops it.
 #[derive(Debug)]
 pub struct DirectoryLock {
-    /// The locked directory itself, which cannot be removed and recreated under a running node without losing its
-    /// contents. `None` if the file system cannot lock directories.
+    /// The locked directory itself. Unlike the `LOCK` file, it cannot be removed and recreated under a running node
+    /// without losing the data in it. `None` if the file system cannot lock directories.
     dir: Option<std::fs::File>,
+    /// The locked `LOCK` file in the directory.
     file: std::fs::File,
+    /// The path of the `LOCK` file.
     path: PathBuf,
     /// The id of the process that took the lock.
     owner_pid: u32,
@@ -51,19 +53,20 @@ pub enum LockError {
 impl LockError {
     /// Returns a message that says which process is using the directory, and what to do about it.
     pub fn in_use_message(holder: Option<u32>) -> String {
-        let who = match holder {
+        let holder_description = match holder {
             // A process in another container may have the same pid.
             Some(pid) if pid == std::process::id() => format!("this process, or another with its pid {pid}"),
             Some(pid) => format!("another process (pid {pid})"),
             None => "another process".into(),
         };
-        format!("in use by {who}: stop it, or use another directory")
+        format!("in use by {holder_description}: stop it, or use another directory")
     }
 }
 
 /// Locks the directory at `path` with advisory locks on both the directory itself and the `LOCK` file in it. The file
-/// records the holder's process id and remains after unlocking. If someone deletes it as a leftover, the lock on the
-/// directory still holds; with the file alone, two processes could lock two different files of the same name.
+/// records the holder's process id and remains after unlocking. If someone mistakes it for a leftover and deletes it,
+/// the lock on the directory still holds. With a lock on the file alone, a second process could create a new file of
+/// the same name and lock that.
 ///
 /// An empty directory is made private (mode 0700), like the directories that this crate creates.
 ///
@@ -85,16 +88,16 @@ pub fn lock_directory(path: &Path) -> Result<DirectoryLock, LockError> {
         // Only the directory's owner can change its mode, so ignore a failure. The files in it are private in any case.
         let _ = std::fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o700));
     }
-    let raw = c_path("lock", &lock_path)?;
-    let fd = sys::open(&raw, libc::O_RDWR | libc::O_CREAT).map_err(to_error)?;
+    let raw_path = c_path("lock", &lock_path)?;
+    let fd = sys::open(&raw_path, libc::O_RDWR | libc::O_CREAT).map_err(to_error)?;
     let mut file = std::fs::File::from(fd);
     // SAFETY: no memory is passed.
     match check(unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) }) {
         Ok(_) => {}
         Err(libc::EWOULDBLOCK) => {
-            let mut holder = String::new();
-            let read = (&file).take(32).read_to_string(&mut holder);
-            let holder = read.ok().and_then(|_| holder.trim().parse().ok());
+            let mut contents = String::new();
+            let read_result = (&file).take(32).read_to_string(&mut contents);
+            let holder = read_result.ok().and_then(|_| contents.trim().parse().ok());
             return Err(held_error(holder));
         }
         Err(errno) => return Err(to_error(errno)),
@@ -111,8 +114,8 @@ pub fn lock_directory(path: &Path) -> Result<DirectoryLock, LockError> {
 /// Locks the directory itself. Returns `None` if the file system cannot do that (some network file systems lock only
 /// files that are open for writing).
 fn flock_directory(path: &Path) -> Result<Option<std::fs::File>, libc::c_int> {
-    let raw = c_path("lock", path).map_err(|_| libc::EINVAL)?;
-    let dir = std::fs::File::from(sys::open(&raw, libc::O_RDONLY | libc::O_DIRECTORY)?);
+    let raw_path = c_path("lock", path).map_err(|_| libc::EINVAL)?;
+    let dir = std::fs::File::from(sys::open(&raw_path, libc::O_RDONLY | libc::O_DIRECTORY)?);
     // SAFETY: no memory is passed.
     match check(unsafe { libc::flock(dir.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) }) {
         Ok(_) => Ok(Some(dir)),
@@ -130,10 +133,11 @@ pub fn check_unlocked(path: &Path) -> Result<(), LockError> {
     let lock_path = path.join("LOCK");
     let is_held = |path: &Path| {
         // Without `O_NONBLOCK`, opening a FIFO would block.
-        let opened = c_path("lock", path).ok().map(|raw| sys::open(&raw, libc::O_RDONLY | libc::O_NONBLOCK));
+        let opened =
+            c_path("lock", path).ok().map(|raw_path| sys::open(&raw_path, libc::O_RDONLY | libc::O_NONBLOCK));
         let Some(Ok(fd)) = opened else { return false };
         // SAFETY: no memory is passed.
-        let flock = |how| check(unsafe { libc::flock(fd.as_raw_fd(), how) });
+        let flock = |operation| check(unsafe { libc::flock(fd.as_raw_fd(), operation) });
         // Unlock explicitly, because closing is not enough if a child is forked in the meantime.
         flock(libc::LOCK_SH | libc::LOCK_NB).and_then(|_| flock(libc::LOCK_UN)) == Err(libc::EWOULDBLOCK)
     };
@@ -157,6 +161,7 @@ pub fn may_lock_directory(path: &Path) -> Result<(), IoError> {
         // The lock file outlives its holder, so it may belong to another user.
         return check_access(&path.join("LOCK"), libc::R_OK | libc::W_OK).map(drop);
     }
+    // The directory is missing, so its nearest existing ancestor must allow creating it.
     for ancestor in path.ancestors().skip(1) {
         if check_access(&ancestor.join("."), rwx)? {
             break;
@@ -173,11 +178,12 @@ pub fn may_change(path: &Path) -> Result<(), IoError> {
     check_access(path, libc::R_OK | libc::W_OK | if path.is_dir() { libc::X_OK } else { 0 }).map(drop)
 }
 
-/// Checks this process's access to `path`. Returns `false` if the path does not exist.
+/// Checks this process's access to `path`. Returns `true` if it is allowed, `false` if the path does not exist, and an
+/// error if it is denied.
 fn check_access(path: &Path, mode: libc::c_int) -> Result<bool, IoError> {
-    let raw = c_path("use", path)?;
+    let raw_path = c_path("use", path)?;
     // SAFETY: the path is a C string that outlives the call.
-    match check(unsafe { libc::faccessat(libc::AT_FDCWD, raw.as_ptr(), mode, libc::AT_EACCESS) }) {
+    match check(unsafe { libc::faccessat(libc::AT_FDCWD, raw_path.as_ptr(), mode, libc::AT_EACCESS) }) {
         Ok(_) => Ok(true),
         Err(libc::ENOENT) => Ok(false),
         Err(errno) => Err(file_error(errno, "use", path)),

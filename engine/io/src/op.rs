@@ -1,4 +1,4 @@
-//! I/O operations and their completions.
+//! The operations that are submitted to an I/O backend (see the trait `Io`), and their completions.
 
 use crate::{AlignedBuf, RecvBuffer, Space};
 use bytes::Bytes;
@@ -19,17 +19,17 @@ pub struct IoTag {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum IoClass {
-    /// The shard's WAL.
+    /// The WAL of the shard (one thread of a node, with its partitions).
     Wal = 1,
-    /// Networking: the channels between nodes, the server and the client.
+    /// Networking: the connections between nodes, the server and the client.
     Net = 2,
-    /// The engine itself.
+    /// The engine's other file operations, such as snapshots and queries of the free disk space.
     Engine = 3,
     /// Synchronous operations run by [`crate::Foreground`].
     Foreground = 4,
     /// Tests, benchmarks, tools.
     Other = 5,
-    /// The small files that record information about other nodes, and the shard's time.
+    /// The small files that a shard stores next to its WAL: `peers`, `addresses` and `time`.
     Peers = 6,
 }
 
@@ -42,16 +42,16 @@ impl IoTag {
     pub const fn net(value: u64) -> IoTag {
         IoTag { class: IoClass::Net, value }
     }
-    /// The tag for the file that records information about other nodes. That file has one operation in flight at a
-    /// time.
+    /// The tag for the file `peers`, which records how often each other node has opened its WAL. That file has one
+    /// operation in flight at a time, so a constant tag suffices.
     pub const fn peers() -> IoTag {
         IoTag { class: IoClass::Peers, value: 0 }
     }
-    /// The tag for the file that stores the addresses of other nodes.
+    /// The tag for the file `addresses`, which stores the addresses of other nodes.
     pub const fn addresses() -> IoTag {
         IoTag { class: IoClass::Peers, value: 2 }
     }
-    /// The tag for the file that stores a shard's time.
+    /// The tag for the file `time`, which stores a shard's clock so that it does not go backwards across a restart.
     pub const fn time() -> IoTag {
         IoTag { class: IoClass::Peers, value: 1 }
     }

@@ -5,7 +5,7 @@ use core::time::Duration;
 /// The kinds of I/O backend.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BackEnd {
-    /// io_uring: the shard's thread never blocks.
+    /// io_uring: the submitting thread never blocks.
     Uring,
     /// Blocking system calls for files, and epoll for sockets. It is used where io_uring is forbidden, and for client
     /// threads.
@@ -15,7 +15,7 @@ pub enum BackEnd {
 /// The method that makes a write durable. All methods are equally durable; the fastest depends on the device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SyncMode {
-    /// The method that [`crate::IoPlan`] chooses for the device. A backend that is opened without a plan uses
+    /// The method that [`crate::IoPlan`] chooses for the device. A backend that is opened without an `IoPlan` uses
     /// [`SyncMode::Dsync`].
     Auto,
     /// A write followed by `fdatasync` of the file.
@@ -66,7 +66,8 @@ pub enum TaskWork {
     Deferred,
 }
 
-/// The limits and modes of a backend. The defaults suit a server shard; [`IoOptions::small`] is for clients and tools.
+/// The limits and modes of a backend. The defaults suit a shard (one thread of a server node); [`IoOptions::small`] is
+/// for clients and tools.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct IoOptions {

@@ -1,7 +1,8 @@
 //! Blocking the current thread on a future, without an executor.
 //!
-//! A waiting thread may spin before it parks. Because it does not belong to any node, it takes its spin limit from the
-//! thread that last woke it. Nodes with different limits can therefore share a process.
+//! A waiting thread may spin (busy-poll) before it parks. The limit on spinning is a setting of a Tidelog node, but the
+//! waiting thread belongs to the application. It therefore takes its limit from the node's thread that last woke it, so
+//! that nodes with different limits can share a process.
 
 use crate::spin::{self, SpinPolicy};
 use crate::sys;
@@ -71,18 +72,20 @@ pub fn wait_on_this_thread<T>(
 /// waits, but only if `limit` is above the default.
 pub(crate) fn set_caller_spin_limit(limit: Duration) {
     let micros = if spin::is_eager(limit) { u32::try_from(limit.as_micros()).unwrap_or(u32::MAX) } else { 0 };
-    CALLERS_SPIN_US.set(micros);
+    WOKEN_THREADS_SPIN_US.set(micros);
 }
 
 thread_local! {
     static PARKER: Parker = Parker::new();
-    static CALLERS_SPIN_US: Cell<u32> = const { Cell::new(0) };
+    /// The spin limit in microseconds that this thread passes to the threads it wakes, or 0 for no spinning.
+    static WOKEN_THREADS_SPIN_US: Cell<u32> = const { Cell::new(0) };
 }
 
-/// The waiting thread's side.
+/// The state that a waiting thread keeps for itself.
 struct Parker {
     unpark: Arc<Unpark>,
     waker: Waker,
+    /// Decides from the recent waits whether spinning pays off.
     policy: Cell<SpinPolicy>,
 }
 
@@ -113,19 +116,22 @@ impl Parker {
         // Park in a loop, because the unpark token of an earlier wake-up can end one `park` early.
         let mut waited = sys::monotonic().since(start);
         let woken_while_spinning = woken.load(Ordering::Relaxed);
-        while !woken.swap(false, Ordering::Acquire) && timeout.is_none_or(|time| waited < time) {
-            park(timeout.map(|time| time - waited));
+        while !woken.swap(false, Ordering::Acquire) && timeout.is_none_or(|timeout| waited < timeout) {
+            park(timeout.map(|timeout| timeout - waited));
             waited = sys::monotonic().since(start);
         }
         match spin_deadline {
             Some(_) => policy.record_spin(woken_while_spinning),
-            None => policy.record_sleep(waited, timeout.is_none_or(|time| waited < time)),
+            None => {
+                let was_woken = timeout.is_none_or(|timeout| waited < timeout);
+                policy.record_sleep(waited, was_woken)
+            }
         }
         self.policy.set(policy);
     }
 }
 
-/// The waking threads' side.
+/// The state that a waiting thread shares with the threads that wake it.
 struct Unpark {
     thread: Thread,
     woken: AtomicBool,
@@ -139,7 +145,7 @@ impl Wake for Unpark {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.spin_us.store(CALLERS_SPIN_US.get(), Ordering::Relaxed);
+        self.spin_us.store(WOKEN_THREADS_SPIN_US.get(), Ordering::Relaxed);
         self.woken.store(true, Ordering::Release);
         self.thread.unpark();
     }
@@ -178,8 +184,11 @@ mod tests {
 
     #[test]
     fn waiter_inherits_spin_limit_and_loses_no_wakeup() {
-        assert_eq!(spin_limit_after_wakeups(Duration::from_micros(200), 200), 200);
+        let (limit_us, rounds) = (200u32, 200);
+        assert_eq!(spin_limit_after_wakeups(Duration::from_micros(limit_us.into()), rounds), limit_us);
+        // The thread now has a spin limit, and a wait must still time out.
         assert_eq!(wait_on_this_thread(Some(Duration::from_micros(10)), |_| Poll::<()>::Pending), None);
+        // The default limit is not passed on.
         assert_eq!(spin_limit_after_wakeups(spin::DEFAULT_LIMIT, 2), 0);
     }
 }

@@ -1,4 +1,5 @@
-//! Choosing an I/O backend and its options for a given host and data directory.
+//! Choosing an I/O backend and its options for a given host and data directory: io_uring or blocking calls, the method
+//! that makes writes durable, and whether to use *polled I/O* (`IORING_SETUP_IOPOLL`).
 //!
 //! The choice is based on properties of the host rather than on a benchmark, so it is the same at every start and
 //! writes nothing to disk. None of the choices affects durability.
@@ -61,8 +62,8 @@ impl IoPlan {
         IoPlan { back_end, options, sync_reason, disabled_features, is_auto }
     }
 
-    /// Opens the backend for the calling thread. If `options.spin` is above its default, threads that this thread wakes
-    /// from [`crate::wait_on_this_thread`] also spin before they park.
+    /// Opens the backend for the calling thread. If `options.spin` (the limit on busy-polling) is above its default,
+    /// threads that this thread wakes from [`crate::wait_on_this_thread`] also spin before they park.
     ///
     /// # Errors
     /// See [`BackEndError`].
@@ -78,8 +79,8 @@ impl IoPlan {
         open: impl Fn(BackEnd) -> Result<T, BackEndError>,
     ) -> Result<T, BackEndError> {
         match open(self.back_end) {
-            // Some kernels count rings as locked memory, which other shards may have used up since the plan probed
-            // io_uring.
+            // Some kernels count rings as locked memory, which the node's other threads may have used up with their own
+            // rings since the plan probed io_uring.
             Err(error @ BackEndError::Memory) if self.is_auto => {
                 tracing::warn!(
                     "io_uring is not available: {}. This shard uses blocking calls",
@@ -94,9 +95,10 @@ impl IoPlan {
 
 /// Chooses the sync method for `Auto`, and returns it with the reason.
 ///
-/// If a write needs a cache flush, both methods send the same commands to the device. `RWF_DSYNC` then takes less CPU
-/// time, but its flush waits for a kernel worker that is bound to one core, which may be busy. The worker of a linked
-/// `fdatasync` can run on any core, and its extra cost is negligible next to a flush that takes milliseconds.
+/// A write needs a cache flush if the device has a volatile cache but no FUA (force unit access). Both methods then
+/// send the same commands to the device. `RWF_DSYNC` takes less CPU time, but its flush waits for a kernel worker that
+/// is bound to one core, which may be busy. The worker of an `fdatasync` that io_uring links to the write can run on
+/// any core, and its extra cost is negligible next to a flush that takes milliseconds.
 fn choose_sync(back_end: BackEnd, storage: &Storage) -> (SyncMode, &'static str) {
     let is_slow = |device: &&Device| matches!(device.kind, DeviceKind::Hdd | DeviceKind::Network);
     match &storage.device {
@@ -114,6 +116,7 @@ fn choose_sync(back_end: BackEnd, storage: &Storage) -> (SyncMode, &'static str)
     }
 }
 
+/// Returns why polled I/O would have no effect, or `None` if it can be used.
 fn polling_unavailable_reason(back_end: BackEnd, sync: SyncMode, storage: &Storage) -> Option<&'static str> {
     let file_system = storage.mount.as_ref().map(|mount| mount.file_system.as_str());
     let device = storage.device.as_ref().filter(|device| device.poll_queues == Some(true));
@@ -136,8 +139,17 @@ mod tests {
     use super::*;
     use crate::Mount;
 
-    fn storage(file_system: &str, kind: DeviceKind, volatile_cache: bool, fua: bool) -> Storage {
-        let (volatile_cache, fua) = (Some(volatile_cache), Some(fua));
+    /// The write cache of a test device. Only with `Volatile` does a durable write need a flush.
+    #[derive(Clone, Copy, PartialEq)]
+    enum Cache {
+        NonVolatile,
+        Volatile,
+        VolatileWithFua,
+    }
+
+    fn storage(file_system: &str, kind: DeviceKind, cache: Cache) -> Storage {
+        let (volatile_cache, fua) =
+            (Some(cache != Cache::NonVolatile), Some(cache == Cache::VolatileWithFua));
         let poll_queues = Some(kind == DeviceKind::Nvme);
         Storage {
             mount: Some(Mount { file_system: file_system.into(), ..Mount::default() }),
@@ -145,52 +157,67 @@ mod tests {
         }
     }
 
-    fn plan(back_end: BackEnd, sync: SyncMode, polled: bool, storage: &Storage) -> IoPlan {
-        IoPlan::new(Some(back_end), IoOptions { sync, polled, ..IoOptions::small() }, storage)
+    fn plan_without_polling(back_end: BackEnd, sync: SyncMode, storage: &Storage) -> IoPlan {
+        IoPlan::new(Some(back_end), IoOptions { sync, polled: false, ..IoOptions::small() }, storage)
+    }
+
+    fn plan_with_polling(back_end: BackEnd, sync: SyncMode, storage: &Storage) -> IoPlan {
+        IoPlan::new(Some(back_end), IoOptions { sync, polled: true, ..IoOptions::small() }, storage)
     }
 
     #[test]
     fn auto_selects_fdatasync_only_for_uring_with_slow_flushes() {
-        let auto = |back_end, storage: &Storage| plan(back_end, SyncMode::Auto, false, storage).options.sync;
-        let hdd = storage("xfs", DeviceKind::Hdd, true, false);
-        let mut volume = storage("xfs", DeviceKind::Mapper, true, false);
+        let auto_sync = |back_end, storage: &Storage| {
+            plan_without_polling(back_end, SyncMode::Auto, storage).options.sync
+        };
+        let hdd = storage("xfs", DeviceKind::Hdd, Cache::Volatile);
+        let mut volume = storage("xfs", DeviceKind::Mapper, Cache::Volatile);
         volume.device.as_mut().unwrap().below.extend(hdd.device.clone());
-        assert_eq!(auto(BackEnd::Uring, &hdd), SyncMode::Fdatasync);
-        assert_eq!(auto(BackEnd::Uring, &volume), SyncMode::Fdatasync);
-        assert_eq!(auto(BackEnd::Blocking, &hdd), SyncMode::Dsync);
-        assert_eq!(plan(BackEnd::Uring, SyncMode::Dsync, false, &hdd).options.sync, SyncMode::Dsync);
-        for other in [
-            storage("xfs", DeviceKind::Hdd, false, false),
-            storage("xfs", DeviceKind::Hdd, true, true),
-            storage("xfs", DeviceKind::Virtual, true, false),
+        assert_eq!(auto_sync(BackEnd::Uring, &hdd), SyncMode::Fdatasync);
+        assert_eq!(auto_sync(BackEnd::Uring, &volume), SyncMode::Fdatasync);
+        assert_eq!(auto_sync(BackEnd::Blocking, &hdd), SyncMode::Dsync);
+        assert_eq!(plan_without_polling(BackEnd::Uring, SyncMode::Dsync, &hdd).options.sync, SyncMode::Dsync);
+        for without_slow_flush in [
+            storage("xfs", DeviceKind::Hdd, Cache::NonVolatile),
+            storage("xfs", DeviceKind::Hdd, Cache::VolatileWithFua),
+            storage("xfs", DeviceKind::Virtual, Cache::Volatile),
             Storage::default(),
         ] {
-            assert_eq!(auto(BackEnd::Uring, &other), SyncMode::Dsync, "{other:?}");
+            assert_eq!(
+                auto_sync(BackEnd::Uring, &without_slow_flush),
+                SyncMode::Dsync,
+                "{without_slow_flush:?}"
+            );
         }
     }
 
     #[test]
     fn unsupported_polling_is_disabled_with_reason() {
-        let nvme = |file_system, cache, fua| storage(file_system, DeviceKind::Nvme, cache, fua);
-        for suitable in [nvme("ext4", true, true), nvme("xfs", false, false)] {
-            let plan = plan(BackEnd::Uring, SyncMode::Auto, true, &suitable);
+        let nvme = |file_system, cache| storage(file_system, DeviceKind::Nvme, cache);
+        for suitable in [nvme("ext4", Cache::VolatileWithFua), nvme("xfs", Cache::NonVolatile)] {
+            let plan = plan_with_polling(BackEnd::Uring, SyncMode::Auto, &suitable);
             assert!(plan.options.polled && plan.disabled_features.is_empty(), "{plan:?}");
         }
         for (back_end, sync, storage, expected_reason) in [
-            (BackEnd::Blocking, SyncMode::Auto, nvme("xfs", true, true), "needs io_uring"),
-            (BackEnd::Uring, SyncMode::Fdatasync, nvme("xfs", true, true), "use dsync"),
-            (BackEnd::Uring, SyncMode::Auto, nvme("btrfs", true, true), "ext4 or XFS"),
-            (BackEnd::Uring, SyncMode::Auto, nvme("xfs", true, false), "needs a flush"),
-            (BackEnd::Uring, SyncMode::Auto, storage("xfs", DeviceKind::Ssd, true, true), "nvme.poll_queues"),
+            (BackEnd::Blocking, SyncMode::Auto, nvme("xfs", Cache::VolatileWithFua), "needs io_uring"),
+            (BackEnd::Uring, SyncMode::Fdatasync, nvme("xfs", Cache::VolatileWithFua), "use dsync"),
+            (BackEnd::Uring, SyncMode::Auto, nvme("btrfs", Cache::VolatileWithFua), "ext4 or XFS"),
+            (BackEnd::Uring, SyncMode::Auto, nvme("xfs", Cache::Volatile), "needs a flush"),
+            (
+                BackEnd::Uring,
+                SyncMode::Auto,
+                storage("xfs", DeviceKind::Ssd, Cache::VolatileWithFua),
+                "nvme.poll_queues",
+            ),
             (BackEnd::Uring, SyncMode::Auto, Storage::default(), "no poll queues"),
         ] {
-            let polled_plan = plan(back_end, sync, true, &storage);
+            let polled_plan = plan_with_polling(back_end, sync, &storage);
             assert!(
                 !polled_plan.options.polled
                     && polled_plan.disabled_features[0].reason.contains(expected_reason),
                 "{polled_plan:?}"
             );
-            assert_eq!(plan(back_end, sync, false, &storage).disabled_features, []);
+            assert_eq!(plan_without_polling(back_end, sync, &storage).disabled_features, []);
         }
     }
 }

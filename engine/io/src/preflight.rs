@@ -61,7 +61,8 @@ impl FileSystem {
 pub fn descriptor_limit() -> Limit {
     match sys::limits(libc::RLIMIT_NOFILE) {
         Ok((soft, hard)) => Limit { soft, hard },
-        // Treat an unknown limit as unlimited. It then shows only when the descriptors run out.
+        // Treat an unknown limit as unlimited. A limit that is too low is then noticed only when the descriptors run
+        // out.
         Err(_) => Limit { soft: u64::MAX, hard: u64::MAX },
     }
 }
@@ -87,10 +88,11 @@ pub fn probe(dir: &Path, options: &IoOptions) -> Result<Preflight, IoError> {
 fn probe_file_system(dir: &Path) -> Result<FileSystem, IoError> {
     let path = probe_path(dir, "probe");
     let to_error = |errno| file_error(errno, "probe", &path);
-    let raw = c_path("probe", &path)?;
-    let fd = sys::open(&raw, libc::O_RDWR | libc::O_CREAT | libc::O_EXCL).map_err(to_error)?;
-    let removed = std::fs::remove_file(&path);
-    removed.map_err(|error| to_error(error.raw_os_error().unwrap_or(libc::EIO)))?;
+    let raw_path = c_path("probe", &path)?;
+    let fd = sys::open(&raw_path, libc::O_RDWR | libc::O_CREAT | libc::O_EXCL).map_err(to_error)?;
+    // Unlink the file at once, because the checks below need only its descriptor.
+    let remove_result = std::fs::remove_file(&path);
+    remove_result.map_err(|error| to_error(error.raw_os_error().unwrap_or(libc::EIO)))?;
     let direct = sys::set_direct(fd.as_raw_fd()).map_err(to_error)?;
     // SAFETY: an all-zero value is valid.
     let mut status: libc::statx = unsafe { std::mem::zeroed() };
@@ -148,7 +150,8 @@ impl SyncLatency {
 }
 
 /// Measures `count` durable writes of `bytes` bytes (rounded up to pages) with each method, alternating between them.
-/// The temporary file in `dir` is prewritten and fsynced like a WAL segment, and removed afterwards.
+/// The temporary file in `dir` is first filled with zeros and fsynced, as a WAL segment is before its use, and removed
+/// afterwards.
 ///
 /// # Errors
 /// If `dir` cannot be written to.
@@ -156,32 +159,33 @@ pub fn measure_sync(dir: &Path, bytes: usize, count: usize) -> Result<SyncLatenc
     const FILE_BYTES: usize = 4 << 20;
     let bytes = bytes.clamp(1, FILE_BYTES).next_multiple_of(PAGE_BYTES);
     let path = probe_path(dir, "sync");
-    let open = |sync| {
+    let open_backend = |sync| {
         let options = IoOptions { sync, ..IoOptions::small() };
         BlockingIo::open(&options).map_err(|error| sys::misuse("measure", dir.display(), error.to_string()))
     };
-    let mut dsync = open(SyncMode::Dsync)?;
-    let mut fdatasync = open(SyncMode::Fdatasync)?;
-    let measured = (|| {
-        let file = open_file(&mut dsync, &path, OpenMode::Create)?;
-        let zeros = dsync.buffers().take_zeroed(FILE_BYTES).freeze();
-        timed_write(&mut dsync, file, 0, &zeros)?;
+    let mut dsync_io = open_backend(SyncMode::Dsync)?;
+    let mut fdatasync_io = open_backend(SyncMode::Fdatasync)?;
+    let result = (|| {
+        let dsync_file = open_file(&mut dsync_io, &path, OpenMode::Create)?;
+        let zeros = dsync_io.buffers().take_zeroed(FILE_BYTES).freeze();
+        timed_write(&mut dsync_io, dsync_file, 0, &zeros)?;
         let data = zeros.slice(..bytes);
-        let fdatasync_file = open_file(&mut fdatasync, &path, OpenMode::ReadWrite)?;
-        let mut times = (Vec::new(), Vec::new());
+        let fdatasync_file = open_file(&mut fdatasync_io, &path, OpenMode::ReadWrite)?;
+        let (mut dsync_times, mut fdatasync_times) = (Vec::new(), Vec::new());
         let offset_count = FILE_BYTES / bytes;
+        // The two methods write consecutive ranges in turn, and wrap around at the end of the file.
         for round in 0..count.max(1) {
             let offset = ((2 * round) % offset_count * bytes) as u64;
-            times.0.push(timed_write(&mut dsync, file, offset, &data)?);
+            dsync_times.push(timed_write(&mut dsync_io, dsync_file, offset, &data)?);
             let offset = ((2 * round + 1) % offset_count * bytes) as u64;
-            times.1.push(timed_write(&mut fdatasync, fdatasync_file, offset, &data)?);
+            fdatasync_times.push(timed_write(&mut fdatasync_io, fdatasync_file, offset, &data)?);
         }
-        Ok(SyncLatency { dsync: percentiles(times.0), fdatasync: percentiles(times.1) })
+        Ok(SyncLatency { dsync: percentiles(dsync_times), fdatasync: percentiles(fdatasync_times) })
     })();
-    if measured.is_ok() || path.exists() {
-        Foreground::new(&mut dsync).run(Op::Remove { path })?;
+    if result.is_ok() || path.exists() {
+        Foreground::new(&mut dsync_io).run(Op::Remove { path })?;
     }
-    measured
+    result
 }
 
 fn open_file(io: &mut BlockingIo, path: &Path, mode: OpenMode) -> Result<crate::FileId, IoError> {
@@ -230,10 +234,11 @@ mod tests {
 
     #[test]
     fn fdatasync_wins_only_if_clearly_faster() {
-        let faster =
-            |dsync, fdatasync| SyncLatency { dsync: latency(dsync), fdatasync: latency(fdatasync) }.faster();
-        assert_eq!(faster(100, 95), SyncMode::Dsync);
-        assert_eq!(faster(100, 80), SyncMode::Fdatasync);
-        assert_eq!(faster(80, 100), SyncMode::Dsync);
+        let faster_method = |dsync_us, fdatasync_us| {
+            SyncLatency { dsync: latency(dsync_us), fdatasync: latency(fdatasync_us) }.faster()
+        };
+        assert_eq!(faster_method(100, 95), SyncMode::Dsync);
+        assert_eq!(faster_method(100, 80), SyncMode::Fdatasync);
+        assert_eq!(faster_method(80, 100), SyncMode::Dsync);
     }
 }

@@ -1,7 +1,8 @@
-//! The destination buffer of a receive.
+//! The destination buffer of a socket receive.
 //!
-//! A single receive can finish a large payload in an aligned buffer and continue with the next frame in a second
-//! buffer. The payload therefore needs neither a copy on its way to the disk nor a separate receive.
+//! A single receive can finish a large payload in a page-aligned buffer, and continue with the next network frame in a
+//! second buffer. The payload therefore needs neither a copy on its way to the disk (direct I/O requires that
+//! alignment) nor a separate receive.
 
 use crate::AlignedBuf;
 use bytes::BytesMut;
@@ -13,9 +14,9 @@ use bytes::BytesMut;
 /// ```
 /// use tidelog_io::{BufferPool, RecvBuffer};
 /// let mut payload = BufferPool::new(0).take(1);
-/// payload.truncate(3);
+/// payload.truncate(3); // a payload of 3 bytes, of which 1 has already arrived
 /// let mut buffer = RecvBuffer { aligned: Some((payload, 1)), ..RecvBuffer::new(2) };
-/// assert_eq!(buffer.put(b"abcde"), 4);
+/// assert_eq!(buffer.put(b"abcde"), 4); // 2 bytes complete the payload, and 2 more fit the room
 /// assert_eq!((&buffer.aligned.unwrap().0[1..], &buffer.bytes[..]), (&b"ab"[..], &b"cd"[..]));
 /// ```
 #[derive(Debug)]
@@ -37,43 +38,44 @@ impl RecvBuffer {
     /// The free space in `aligned` and in `bytes`.
     #[inline]
     fn free_per_buffer(&self) -> (usize, usize) {
-        let first = self.aligned.as_ref().map_or(0, |(buffer, filled)| buffer.len().saturating_sub(*filled));
-        (first, self.room.min(self.bytes.capacity() - self.bytes.len()))
+        let aligned_free =
+            self.aligned.as_ref().map_or(0, |(buffer, filled)| buffer.len().saturating_sub(*filled));
+        (aligned_free, self.room.min(self.bytes.capacity() - self.bytes.len()))
     }
 
     /// The total number of bytes that can still be received.
     #[inline]
     pub fn free(&self) -> usize {
-        let (first, second) = self.free_per_buffer();
-        first + second
+        let (aligned_free, bytes_free) = self.free_per_buffer();
+        aligned_free + bytes_free
     }
 
     /// Copies as much of `data` as fits, the way a receive would, and returns the number of bytes copied.
     pub fn put(&mut self, data: &[u8]) -> usize {
-        let (first, second) = self.free_per_buffer();
-        let (first, rest) = data.split_at(first.min(data.len()));
-        if let Some((buffer, filled)) = self.aligned.as_mut().filter(|_| !first.is_empty()) {
-            buffer[*filled..][..first.len()].copy_from_slice(first);
-            *filled += first.len();
+        let (aligned_free, bytes_free) = self.free_per_buffer();
+        let (aligned_part, rest) = data.split_at(aligned_free.min(data.len()));
+        if let Some((buffer, filled)) = self.aligned.as_mut().filter(|_| !aligned_part.is_empty()) {
+            buffer[*filled..][..aligned_part.len()].copy_from_slice(aligned_part);
+            *filled += aligned_part.len();
         }
-        let second = second.min(rest.len());
-        self.bytes.extend_from_slice(&rest[..second]);
-        self.room -= second;
-        first.len() + second
+        let appended_len = bytes_free.min(rest.len());
+        self.bytes.extend_from_slice(&rest[..appended_len]);
+        self.room -= appended_len;
+        aligned_part.len() + appended_len
     }
 
     /// Returns the free space as two iovecs for the kernel, either of which may be empty. They stay valid when this
     /// value is moved.
     pub(crate) fn iovecs(&mut self) -> [libc::iovec; 2] {
-        let (first, second) = self.free_per_buffer();
-        let start = match self.aligned.as_mut().filter(|_| first > 0) {
+        let (aligned_free, bytes_free) = self.free_per_buffer();
+        let aligned_start = match self.aligned.as_mut().filter(|_| aligned_free > 0) {
             Some((buffer, filled)) => buffer[*filled..].as_mut_ptr(),
             None => std::ptr::null_mut(),
         };
-        let spare = self.bytes.spare_capacity_mut().as_mut_ptr();
+        let bytes_start = self.bytes.spare_capacity_mut().as_mut_ptr();
         [
-            libc::iovec { iov_base: start.cast(), iov_len: first },
-            libc::iovec { iov_base: spare.cast(), iov_len: second },
+            libc::iovec { iov_base: aligned_start.cast(), iov_len: aligned_free },
+            libc::iovec { iov_base: bytes_start.cast(), iov_len: bytes_free },
         ]
     }
 
@@ -82,14 +84,14 @@ impl RecvBuffer {
     /// # Safety
     /// The first `count` bytes of [`Self::iovecs`] must have been written.
     pub(crate) unsafe fn advance(&mut self, count: usize) {
-        let (first, second) = self.free_per_buffer();
-        assert!(count <= first + second, "the kernel cannot receive more than the free space");
-        let first = first.min(count);
+        let (aligned_free, bytes_free) = self.free_per_buffer();
+        assert!(count <= aligned_free + bytes_free, "the kernel cannot receive more than the free space");
+        let aligned_count = aligned_free.min(count);
         if let Some((_, filled)) = &mut self.aligned {
-            *filled += first;
+            *filled += aligned_count;
         }
-        self.room -= count - first;
+        self.room -= count - aligned_count;
         // SAFETY: these bytes lie within the capacity, and the caller guarantees that they have been written.
-        unsafe { self.bytes.set_len(self.bytes.len() + count - first) };
+        unsafe { self.bytes.set_len(self.bytes.len() + count - aligned_count) };
     }
 }

@@ -36,24 +36,30 @@ impl UnresolvedOp {
 
 /// Resolves the host names of operations on background threads.
 pub(crate) struct Resolver {
+    /// The function that resolves a name. Tests replace it.
     lookup: fn(&str) -> std::io::Result<Vec<SocketAddr>>,
-    results: (Sender<Resolution>, Receiver<Resolution>),
+    /// The channel through which the lookup threads report their results.
+    result_tx: Sender<Resolution>,
+    result_rx: Receiver<Resolution>,
+    /// The operations that wait for a lookup, by host name.
     waiting: BTreeMap<String, Vec<UnresolvedOp>>,
     /// Connects in flight in the backend that still have untried addresses.
     connecting: Vec<UnresolvedOp>,
     /// The number of connects so far. It rotates the first address that a connect tries, so that one unresponsive
     /// address does not delay every connect.
-    connects: usize,
+    connect_count: usize,
 }
 
 impl Default for Resolver {
     fn default() -> Resolver {
+        let (result_tx, result_rx) = channel();
         Resolver {
             lookup: |name| Ok((name, 0).to_socket_addrs()?.collect()),
-            results: channel(),
+            result_tx,
+            result_rx,
             waiting: BTreeMap::new(),
             connecting: Vec::new(),
-            connects: 0,
+            connect_count: 0,
         }
     }
 }
@@ -73,18 +79,18 @@ impl Resolver {
     ) -> Result<Option<SocketAddr>, IoError> {
         let Some(name) = address.name() else { return Ok(address.socket()) };
         let to_error = |reason: String| misuse("look up", &address, reason);
-        let waiting = self.waiting.get(name).map_or(0, Vec::len);
-        if waiting >= WAITING_MAX || waiting == 0 && self.waiting.len() >= LOOKUPS_MAX {
+        let waiting_count = self.waiting.get(name).map_or(0, Vec::len);
+        if waiting_count >= WAITING_MAX || waiting_count == 0 && self.waiting.len() >= LOOKUPS_MAX {
             return Err(to_error("too many lookups wait for the name service".into()));
         }
-        if waiting == 0 {
-            let (name, lookup, results, waker) =
-                (name.to_owned(), self.lookup, self.results.0.clone(), waker());
+        if waiting_count == 0 {
+            let (name, lookup, result_tx, waker) =
+                (name.to_owned(), self.lookup, self.result_tx.clone(), waker());
             let work = move || {
                 crate::cores::unpin();
                 let addresses = lookup(&name).map_err(|error| error.to_string());
                 // The backend may have been dropped in the meantime.
-                if results.send((name, addresses)).is_ok() {
+                if result_tx.send((name, addresses)).is_ok() {
                     waker.wake();
                 }
             };
@@ -102,21 +108,22 @@ impl Resolver {
         self.waiting.is_empty() && self.connecting.is_empty()
     }
 
-    /// Returns the operations to submit next, with their host names replaced by IP addresses. Removes from `ready` the
-    /// failed connects that will be retried at another address, and adds a completion for each failed lookup.
+    /// Returns the operations to submit next, with their host names replaced by IP addresses. `ready` holds the
+    /// completions that the backend has not returned yet. This removes from it the failed connects that will be retried
+    /// at another address, and adds a completion for each failed lookup.
     pub(crate) fn advance(&mut self, ready: &mut Vec<Completion>) -> Vec<(IoTag, Op)> {
-        let mut next = Vec::new();
+        let mut to_submit = Vec::new();
         for op in std::mem::take(&mut self.connecting) {
             match ready.iter().position(|completion| completion.tag == op.tag) {
                 None => self.connecting.push(op),
                 Some(i) if ready[i].result.is_err() => {
                     ready.remove(i);
-                    next.push(op);
+                    to_submit.push(op);
                 }
                 Some(_) => {}
             }
         }
-        while let Ok((name, addresses)) = self.results.1.try_recv() {
+        while let Ok((name, addresses)) = self.result_rx.try_recv() {
             for mut op in self.waiting.remove(&name).unwrap_or_default() {
                 match &addresses {
                     Ok(addresses) if addresses.is_empty() => {
@@ -124,21 +131,23 @@ impl Resolver {
                     }
                     Ok(addresses) => {
                         op.untried.clone_from(addresses);
-                        // Sort the addresses so that a listener binds the same one at every start, and prefers IPv4.
+                        // Sort in descending order, because addresses are taken from the end. A listener then binds the
+                        // same, lowest address at every start, and prefers IPv4.
                         op.untried.sort_unstable_by(|a, b| b.cmp(a));
                         if !op.is_listen {
-                            op.untried.rotate_right(self.connects % addresses.len());
-                            self.connects = self.connects.wrapping_add(1);
+                            op.untried.rotate_right(self.connect_count % addresses.len());
+                            self.connect_count = self.connect_count.wrapping_add(1);
                         }
-                        next.push(op);
+                        to_submit.push(op);
                     }
                     Err(reason) => ready.push(op.failure(reason.clone())),
                 }
             }
         }
-        next.into_iter().filter_map(|op| self.try_next(op)).collect()
+        to_submit.into_iter().filter_map(|op| self.try_next(op)).collect()
     }
 
+    /// Returns the operation with its next untried address.
     fn try_next(&mut self, mut op: UnresolvedOp) -> Option<(IoTag, Op)> {
         let address = Address::from(op.untried.pop()?).with_port(op.address.port());
         if op.is_listen {
@@ -160,7 +169,8 @@ mod tests {
 
     const TAG: IoTag = IoTag::net(1);
 
-    /// Submits a connect to a name with two addresses, and waits for the lookup.
+    /// Submits a connect to port 7 of `name`, and waits for the lookup. The name `two` has two addresses, and any other
+    /// name is unknown.
     fn connect(resolver: &mut Resolver, name: &str) {
         let (wake_tx, wake_rx) = channel();
         let waker = || Waker::new(move || wake_tx.send(()).expect("the test is waiting"));
@@ -168,14 +178,16 @@ mod tests {
             "two" => Ok(vec![([10, 0, 0, 2], 0).into(), ([10, 0, 0, 1], 0).into()]),
             _ => Err(std::io::Error::other("not known")),
         };
-        assert_eq!(resolver.resolve(TAG, false, format!("{name}:7").parse().unwrap(), waker), Ok(None));
+        let is_listen = false;
+        assert_eq!(resolver.resolve(TAG, is_listen, format!("{name}:7").parse().unwrap(), waker), Ok(None));
         wake_rx.recv().unwrap();
     }
 
+    /// Advances the resolver, and returns the addresses of the connects that it wants submitted.
     fn next_connects(resolver: &mut Resolver, ready: &mut Vec<Completion>) -> Vec<String> {
         let address = |(_, op)| match op {
             Op::Connect { address } => address.to_string(),
-            other => panic!("{other:?}"),
+            other => panic!("expected a connect, got {other:?}"),
         };
         resolver.advance(ready).into_iter().map(address).collect()
     }
@@ -183,13 +195,16 @@ mod tests {
     #[test]
     fn connect_tries_each_address_and_reports_last_failure() {
         let mut resolver = Resolver::default();
-        let failed = || vec![Completion { tag: TAG, result: Err(misuse("connect", "", "refused")) }];
+        let failed_connect = || vec![Completion { tag: TAG, result: Err(misuse("connect", "", "refused")) }];
+        // Each connect starts at a different address.
         for [first, second] in [["10.0.0.1:7", "10.0.0.2:7"], ["10.0.0.2:7", "10.0.0.1:7"]] {
             connect(&mut resolver, "two");
             assert_eq!(next_connects(&mut resolver, &mut Vec::new()), [first]);
-            let mut ready = failed();
+            // The first failure is hidden from the caller, and the second address is tried.
+            let mut ready = failed_connect();
             assert_eq!((next_connects(&mut resolver, &mut ready), ready.len()), (vec![second.to_owned()], 0));
-            let mut ready = failed();
+            // No address is left, so the second failure is reported.
+            let mut ready = failed_connect();
             assert_eq!((next_connects(&mut resolver, &mut ready).len(), ready.len()), (0, 1));
             assert!(resolver.is_idle());
         }

@@ -1,4 +1,5 @@
-//! Blocking file writes, used by the blocking backend and by threads that do not own the file's backend.
+//! Blocking file writes, used by the blocking I/O backend and by threads other than the one whose backend opened the
+//! file.
 
 use crate::ForkDetector;
 use crate::alignment::check_write;
@@ -14,6 +15,7 @@ use std::path::{Path, PathBuf};
 pub struct SharedFile {
     fd: OwnedFd,
     path: PathBuf,
+    /// The method that makes writes durable.
     sync: SyncMode,
     fork_detector: ForkDetector,
 }
@@ -47,21 +49,22 @@ pub(crate) fn write(
     data: &[Bytes],
     sync: Option<SyncMode>,
 ) -> Result<(), IoError> {
-    let bytes = check_write("write", offset, data)?;
+    let total_bytes = check_write("write", offset, data)?;
     let iovecs: SmallVec<[libc::iovec; 4]> = data.iter().map(sys::iovec_of).collect();
-    let dsync = sync == Some(SyncMode::Dsync);
-    let flags = if dsync { libc::RWF_DSYNC } else { 0 };
-    let written = retry_on_eintr(|| {
+    let is_dsync = sync == Some(SyncMode::Dsync);
+    let flags = if is_dsync { libc::RWF_DSYNC } else { 0 };
+    let write_result = retry_on_eintr(|| {
         // SAFETY: the iovecs point into `data`, which outlives the call.
         sys::check_size(unsafe {
             libc::pwritev2(fd, iovecs.as_ptr(), iovecs.len() as i32, offset as i64, flags)
         })
     });
-    let written = written.map_err(|errno| file_error(errno, "write", path))?;
-    if written != bytes {
-        return Err(sys::write_error(path, written as i32, bytes)); // at most 1 GiB
+    let written_bytes = write_result.map_err(|errno| file_error(errno, "write", path))?;
+    if written_bytes != total_bytes {
+        // A write is at most 1 GiB, so the cast is exact.
+        return Err(sys::write_error(path, written_bytes as i32, total_bytes));
     }
-    if sync.is_some() && !dsync {
+    if sync.is_some() && !is_dsync {
         fdatasync(fd).map_err(|errno| file_error(errno, "sync", path))?;
     }
     Ok(())

@@ -13,12 +13,13 @@ static SIGNAL_EVENTFD: AtomicI32 = AtomicI32::new(-1);
 
 extern "C" fn handle_signal(_signal: libc::c_int) {
     let fd = SIGNAL_EVENTFD.load(Ordering::Relaxed);
-    let one = 1u64.to_ne_bytes();
-    // SAFETY: write(2) is async-signal-safe, and `one` is valid for reading its 8 bytes. errno is restored afterwards.
+    let increment = 1u64.to_ne_bytes();
+    // SAFETY: write(2) is async-signal-safe, and `increment` is valid for reading its 8 bytes. errno is restored
+    // afterwards.
     unsafe {
         let errno = libc::__errno_location();
         let saved_errno = *errno;
-        libc::write(fd, one.as_ptr().cast(), one.len());
+        libc::write(fd, increment.as_ptr().cast(), increment.len());
         *errno = saved_errno;
     }
 }
@@ -76,11 +77,11 @@ pub fn on_termination(callback: impl Fn(u64) + Send + 'static) -> Result<(), IoE
 /// Blocks until at least one signal has arrived, and returns how many did.
 fn wait_for_signals(fd: RawFd) -> u64 {
     let mut count = [0u8; 8];
-    let read = retry_on_eintr(|| {
+    let read_result = retry_on_eintr(|| {
         // SAFETY: `count` is valid for writing its 8 bytes during the call.
         sys::check_size(unsafe { libc::read(fd, count.as_mut_ptr().cast(), count.len()) })
     });
-    assert_eq!(read, Ok(8), "the descriptor is an eventfd and is never closed");
+    assert_eq!(read_result, Ok(8), "the descriptor is an eventfd and is never closed");
     u64::from_ne_bytes(count)
 }
 
@@ -119,7 +120,8 @@ pub fn send(pid: u32, signal: Signal) -> Result<(), IoError> {
 }
 
 /// Makes the child spawned by `command` write its pid to `pipe` as a little-endian `u64` before it calls exec. The
-/// reader can then signal the child, whatever happens to its parent. If the write fails, the child does not exec.
+/// process that reads the pipe can then signal the child, even if the child's parent dies first. If the write fails,
+/// the child does not exec.
 pub fn report_pid_before_exec(command: &mut Command, mut pipe: PipeWriter) {
     let write_id = move || pipe.write_all(&u64::from(std::process::id()).to_le_bytes());
     // SAFETY: the closure calls only getpid(2) and write(2), which are async-signal-safe, and allocates nothing.

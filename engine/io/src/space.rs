@@ -21,21 +21,22 @@ pub struct Space {
 /// # Errors
 /// If `path` does not exist, or the query fails.
 pub fn space(path: &Path) -> Result<Space, IoError> {
-    let raw = c_path("ask for space of", path)?;
+    let raw_path = c_path("ask for space of", path)?;
     // SAFETY: an all-zero statvfs is a valid value.
     let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
     retry_on_eintr(|| {
         // SAFETY: the path is a C string that outlives the call, `stats` is valid for writing during it.
-        check(unsafe { libc::statvfs(raw.as_ptr(), &mut stats) })
+        check(unsafe { libc::statvfs(raw_path.as_ptr(), &mut stats) })
     })
     .map_err(|errno| file_error(errno, "ask for space of", path))?;
-    let bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
-    Ok(Space { free_bytes: bytes(stats.f_bavail), total_bytes: bytes(stats.f_blocks) })
+    let to_bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
+    Ok(Space { free_bytes: to_bytes(stats.f_bavail), total_bytes: to_bytes(stats.f_blocks) })
 }
 
 /// Runs a space query on a background thread and holds its result. Only one query runs at a time.
 #[derive(Default)]
 pub(crate) struct SpaceQuery {
+    /// The thread puts the query's completion here, so there is at most one.
     completions: Arc<Mutex<Vec<Completion>>>,
     in_flight: bool,
 }

@@ -20,11 +20,12 @@ const WAKEUP_LATENCY: Duration = Duration::from_micros(20);
 /// The minimum score at which a wait spins. A wait that ends within the limit adds one, and any other wait subtracts
 /// two, so in the long run at most a third of the spins are wasted.
 const SCORE_THRESHOLD: u8 = 4;
+/// Caps the score, so that a few failed spins are enough to stop spinning.
 const SCORE_MAX: u8 = 8;
 
-/// Whether `limit` is above the default, which enables spinning for longer waits than a wake-up from another thread:
-/// waits for the disk and the network, and callers' waits for a response. That needs idle cores, so it is off by
-/// default.
+/// Whether `limit` is above the default. By default a thread spins only for a wake-up from another thread. An *eager*
+/// limit also enables spinning for slower events: the disk and the network, and an application thread's wait for a
+/// response. That needs idle cores, so it is off by default.
 pub(crate) fn is_eager(limit: Duration) -> bool {
     limit > DEFAULT_LIMIT
 }
@@ -41,6 +42,7 @@ pub(crate) fn relax() {
 pub(crate) struct SpinPolicy {
     /// The maximum duration of a spin. Zero disables spinning.
     pub(crate) limit: Duration,
+    /// Rises with each wait that was, or would have been, ended by spinning, and falls with each other wait.
     score: u8,
 }
 
@@ -71,13 +73,14 @@ mod tests {
     use super::*;
 
     const NOW: Monotonic = Monotonic(1 << 40);
+    /// The longest sleep that counts as within the default limit, once `WAKEUP_LATENCY` is subtracted.
     const SHORT_SLEEP: Duration = Duration::from_micros(70);
 
     #[test]
     fn spinning_requires_sleeps_within_nonzero_limit() {
-        let deadline_after_sleeps = |limit, sleep| {
-            let mut policy = SpinPolicy::new(Duration::from_micros(limit));
-            (0..SCORE_MAX).for_each(|_| policy.record_sleep(Duration::from_micros(sleep), true));
+        let deadline_after_sleeps = |limit_us, sleep_us| {
+            let mut policy = SpinPolicy::new(Duration::from_micros(limit_us));
+            (0..SCORE_MAX).for_each(|_| policy.record_sleep(Duration::from_micros(sleep_us), true));
             policy.spin_deadline(NOW)
         };
         assert_eq!(deadline_after_sleeps(500, 300), Some(NOW.after(Duration::from_micros(500))));
@@ -96,18 +99,21 @@ mod tests {
         for _ in 0..100 {
             policy.record_spin(true);
         }
-        let spins = (0..100).take_while(|_| {
-            let spins = policy.spin_deadline(NOW).is_some();
+        // The score falls from 8 by 2 with each failure, so the waits at scores 8, 6 and 4 spin.
+        let failed_spins = (0..100).take_while(|_| {
+            let would_spin = policy.spin_deadline(NOW).is_some();
             policy.record_spin(false);
-            spins
+            would_spin
         });
-        assert_eq!(spins.count(), 3);
+        assert_eq!(failed_spins.count(), 3);
     }
 
     #[test]
     fn long_or_unrelated_sleeps_do_not_enable_spinning() {
         let mut policy = SpinPolicy::new(DEFAULT_LIMIT);
         for round in 0..100 {
+            // The first sleep is too long. The second is short, but only every other one ends with an event worth
+            // spinning for.
             policy.record_sleep(SHORT_SLEEP * 2, true);
             policy.record_sleep(Duration::ZERO, round % 2 == 0);
         }

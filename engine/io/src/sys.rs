@@ -1,7 +1,7 @@
 //! Thin wrappers around system calls: clocks, randomness, files, sockets and memory mappings.
 //!
-//! Both real backends use them. Each failure is an errno, which [`file_error`] and [`socket_error`] convert to the
-//! error kinds that callers distinguish.
+//! The io_uring backend and the blocking backend both use them. Each failure is an errno, which [`file_error`] and
+//! [`socket_error`] convert to the error kinds that callers distinguish.
 
 use crate::{BUFFERS_MAX, IoError, IoErrorKind, OpenMode};
 use std::ffi::CString;
@@ -120,7 +120,8 @@ pub(crate) fn socket_error(errno: Errno, operation: &'static str, subject: Socke
     error(kind, errno, operation, subject.to_string())
 }
 
-/// The error for a misuse of the interface, or for a limit that was reached.
+/// Returns an error of kind `Other`: for a misuse of the interface, for a limit that was reached, or for a failure that
+/// callers do not distinguish.
 pub(crate) fn misuse(operation: &'static str, subject: impl ToString, message: impl Into<String>) -> IoError {
     IoError { kind: IoErrorKind::Other, operation, subject: subject.to_string(), message: message.into() }
 }
@@ -166,11 +167,11 @@ pub(crate) fn is_readable(fd: std::os::fd::BorrowedFd<'_>, timeout: core::time::
     unsafe { libc::ppoll(&mut poll_fd, 1, &time, std::ptr::null()) > 0 }
 }
 
-/// Sleeps for `time`. It is used for waits that have no descriptor to poll.
-pub(crate) fn pause(time: core::time::Duration) {
+/// Sleeps for `duration`. It is used for waits that have no descriptor to poll.
+pub(crate) fn pause(duration: core::time::Duration) {
     let time = libc::timespec {
-        tv_sec: libc::time_t::try_from(time.as_secs()).unwrap_or(libc::time_t::MAX),
-        tv_nsec: libc::c_long::from(time.subsec_nanos()),
+        tv_sec: libc::time_t::try_from(duration.as_secs()).unwrap_or(libc::time_t::MAX),
+        tv_nsec: libc::c_long::from(duration.subsec_nanos()),
     };
     // SAFETY: no descriptors and no signal mask are passed; the time is only read.
     unsafe { libc::ppoll(ptr::null_mut(), 0, &time, ptr::null()) };
@@ -179,8 +180,9 @@ pub(crate) fn pause(time: core::time::Duration) {
 /// Reads the monotonic clock and the wall clock.
 pub fn clock() -> Clock {
     let wall = read_clock(libc::CLOCK_REALTIME);
-    let wall = u64::try_from(wall.tv_sec).unwrap_or(0).saturating_mul(1000) + wall.tv_nsec as u64 / 1_000_000;
-    Clock { now: monotonic(), wall: WallMs(wall) }
+    let wall_ms =
+        u64::try_from(wall.tv_sec).unwrap_or(0).saturating_mul(1000) + wall.tv_nsec as u64 / 1_000_000;
+    Clock { now: monotonic(), wall: WallMs(wall_ms) }
 }
 
 /// Returns random bits from the kernel. It is meant for occasional use.
@@ -191,6 +193,7 @@ pub fn random() -> u64 {
 /// Random bits from the kernel, fetched in blocks.
 pub(crate) struct Entropy {
     words: [u64; 32],
+    /// The number of unused words at the start of `words`.
     remaining: usize,
 }
 
@@ -217,6 +220,7 @@ impl Entropy {
 /// A socket address in the kernel's form.
 pub(crate) struct RawAddress {
     pub(crate) storage: libc::sockaddr_storage,
+    /// The length of the address in `storage`.
     pub(crate) bytes: libc::socklen_t,
 }
 
@@ -269,7 +273,8 @@ pub(crate) fn prepare_accepted(socket: &TcpStream) -> Option<SocketAddr> {
     socket.set_nodelay(true).and_then(|()| socket.peer_addr()).ok()
 }
 
-/// See [`Io::limit_unsent`](crate::Io::limit_unsent). If the call fails, the host's `tcp_wmem` remains the bound.
+/// See [`Io::limit_unsent`](crate::Io::limit_unsent). A failure is ignored, because the system's `tcp_wmem` setting
+/// then still limits the send buffer.
 pub(crate) fn limit_unsent(fd: RawFd, bytes: u32) {
     _ = set_option(fd, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, bytes);
 }
@@ -295,8 +300,8 @@ pub(crate) fn connecting_socket(address: SocketAddr, flags: libc::c_int) -> Resu
 }
 
 /// Rejects a TCP self-connection. A socket that connects to an ephemeral port on its own host may be assigned that same
-/// port and connect to itself. Nothing is listening there, and nothing could while the connection lasts, so the
-/// connection is reset in a way that does not leave the port in use.
+/// port and connect to itself. Nothing is listening there, and nothing could while the connection lasts. So the socket
+/// is set to reset when it is closed, which skips `TIME_WAIT` and frees the port at once.
 pub(crate) fn reject_self_connection(socket: &TcpStream, peer: SocketAddr) -> Result<(), IoError> {
     let to_error = |errno| socket_error(errno, "connect", peer);
     if socket.local_addr().map_err(errno_of).map_err(to_error)? != peer {
@@ -374,10 +379,11 @@ pub(crate) fn set_direct(fd: RawFd) -> Result<bool, Errno> {
     // SAFETY: no memory is passed.
     let flags = check(unsafe { libc::fcntl(fd, libc::F_GETFL) })?;
     // SAFETY: no memory is passed.
-    let set = |flags: libc::c_int| check(unsafe { libc::fcntl(fd, libc::F_SETFL, flags) }).map(|_| flags);
-    // Only the file's owner may set this flag.
-    let flags = set(flags | libc::O_NOATIME).unwrap_or(flags);
-    match set(flags | libc::O_DIRECT) {
+    let set_flags =
+        |flags: libc::c_int| check(unsafe { libc::fcntl(fd, libc::F_SETFL, flags) }).map(|_| flags);
+    // Only the file's owner may set `O_NOATIME`, so a failure is ignored.
+    let flags = set_flags(flags | libc::O_NOATIME).unwrap_or(flags);
+    match set_flags(flags | libc::O_DIRECT) {
         Ok(_) => Ok(true),
         Err(libc::EINVAL) => Ok(false),
         Err(errno) => Err(errno),
@@ -455,17 +461,19 @@ pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Creates a zeroed mapping that is aligned to a huge page, and backed by huge pages if the kernel has any available.
 pub(crate) fn map_huge(bytes: usize) -> Result<*mut u8, Errno> {
+    // Map one huge page more than needed, and unmap the excess before and after the aligned range.
     let padded_bytes = bytes.checked_add(HUGE_PAGE_BYTES).ok_or(libc::ENOMEM)?;
     let mapping = map_anonymous(padded_bytes)?;
-    let head = mapping.align_offset(HUGE_PAGE_BYTES);
-    if head > HUGE_PAGE_BYTES {
+    let head_bytes = mapping.align_offset(HUGE_PAGE_BYTES);
+    // `align_offset` returns `usize::MAX` if it cannot align the pointer.
+    if head_bytes > HUGE_PAGE_BYTES {
         // SAFETY: this is the mapping made above, which has no other user.
         unsafe { unmap(mapping, padded_bytes) };
         return Err(libc::ENOMEM);
     }
-    let start = mapping.wrapping_add(head);
-    let (end, tail) = (start.wrapping_add(bytes), HUGE_PAGE_BYTES - head);
-    for (part, len) in [(mapping, head), (end, tail)] {
+    let start = mapping.wrapping_add(head_bytes);
+    let (end, tail_bytes) = (start.wrapping_add(bytes), HUGE_PAGE_BYTES - head_bytes);
+    for (part, len) in [(mapping, head_bytes), (end, tail_bytes)] {
         if len > 0 {
             // SAFETY: this part of the mapping made above lies before or after the returned range. It consists of whole
             // pages, because `bytes` does.
@@ -517,7 +525,8 @@ pub(crate) fn limits(resource: libc::__rlimit_resource_t) -> Result<(u64, u64), 
     Ok((limit.rlim_cur, limit.rlim_max))
 }
 
-/// Raises this process's soft limit on descriptors to the hard limit, up to a sensible maximum.
+/// Raises this process's soft limit on descriptors to the hard limit, but at most to 2^20. Returns the resulting soft
+/// limit.
 pub(crate) fn raise_descriptor_limit() -> Result<u64, Errno> {
     const DESCRIPTORS_MAX: u64 = 1 << 20;
     let (soft, hard) = limits(libc::RLIMIT_NOFILE)?;

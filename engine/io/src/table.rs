@@ -3,8 +3,10 @@
 /// A table of up to 65,536 values. An id consists of the slot index (the low 16 bits) and an insertion counter (the
 /// other bits), so a lookup takes one array access and one comparison.
 pub(crate) struct HandleTable<T> {
+    /// Each occupied slot holds a value with its full id, so that a stale id for the same slot finds nothing.
     slots: Vec<Option<(u64, T)>>,
-    free: Vec<u16>,
+    /// The indexes of the empty slots.
+    free_slots: Vec<u16>,
     capacity: usize,
     insertions: u64,
 }
@@ -18,20 +20,25 @@ pub(crate) fn slot_of(id: u64) -> usize {
 
 impl<T> HandleTable<T> {
     pub(crate) fn new(capacity: u16) -> HandleTable<T> {
-        HandleTable { slots: Vec::new(), free: Vec::new(), capacity: usize::from(capacity), insertions: 0 }
+        HandleTable {
+            slots: Vec::new(),
+            free_slots: Vec::new(),
+            capacity: usize::from(capacity),
+            insertions: 0,
+        }
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.free.is_empty() && self.slots.len() >= self.capacity
+        self.free_slots.is_empty() && self.slots.len() >= self.capacity
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.free.len() == self.slots.len()
+        self.free_slots.len() == self.slots.len()
     }
 
     /// Inserts a value and returns its id, or returns the value as the error if the table is full.
     pub(crate) fn insert(&mut self, value: T) -> Result<u64, T> {
-        let slot = match self.free.pop() {
+        let slot = match self.free_slots.pop() {
             Some(slot) => slot,
             None if self.slots.len() < self.capacity => {
                 self.slots.push(None);
@@ -62,7 +69,7 @@ impl<T> HandleTable<T> {
     pub(crate) fn remove(&mut self, id: u64) -> Option<T> {
         self.get(id)?;
         let (_, value) = self.slots.get_mut(slot_of(id))?.take()?;
-        self.free.push(id as u16);
+        self.free_slots.push(id as u16);
         Some(value)
     }
 
@@ -82,18 +89,18 @@ mod tests {
     #[test]
     fn ids_are_never_reused_and_capacity_is_enforced() {
         let mut table = HandleTable::new(2);
-        let a = table.insert('a').unwrap();
-        let b = table.insert('b').unwrap();
+        let id_a = table.insert('a').unwrap();
+        let id_b = table.insert('b').unwrap();
         assert!(table.is_full());
         assert_eq!(table.insert('c'), Err('c'));
-        assert_eq!(table.remove(a), Some('a'));
-        assert_eq!(table.remove(a), None);
-        let c = table.insert('c').unwrap();
-        assert_ne!(a, c);
-        assert_eq!(slot_of(a), slot_of(c));
-        assert_eq!(table.get(a), None);
-        assert_eq!(table.get(c), Some(&'c'));
-        assert_eq!(table.get_mut(b), Some(&mut 'b'));
+        assert_eq!(table.remove(id_a), Some('a'));
+        assert_eq!(table.remove(id_a), None);
+        let id_c = table.insert('c').unwrap();
+        assert_ne!(id_a, id_c);
+        assert_eq!(slot_of(id_a), slot_of(id_c));
+        assert_eq!(table.get(id_a), None);
+        assert_eq!(table.get(id_c), Some(&'c'));
+        assert_eq!(table.get_mut(id_b), Some(&mut 'b'));
         assert_eq!(table.get(0), None);
         assert_eq!(table.get(u64::MAX), None);
     }

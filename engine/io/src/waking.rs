@@ -1,5 +1,5 @@
-//! Waking a thread that waits in `poll`. The wake-up uses an eventfd, which is written only while the thread is asleep,
-//! so waking a busy thread costs no system call.
+//! Waking a thread that waits in `Io::poll`. The wake-up uses an eventfd, which is written only while the thread is
+//! asleep, so waking a busy thread costs no system call.
 
 use crate::Waker;
 use crate::sys::{self, Errno};
@@ -17,9 +17,10 @@ mod atomic {
 pub(crate) struct WakeFd {
     shared: Arc<WakeState>,
     /// If set, this waker is handed out instead of one for this eventfd.
-    redirected: Option<Waker>,
+    redirect_waker: Option<Waker>,
 }
 
+/// The state that the polling thread shares with its wakers.
 struct WakeState {
     sleep_state: sleep_state::SleepState,
     eventfd: OwnedFd,
@@ -43,7 +44,7 @@ impl WakeFd {
         let eventfd = unsafe { OwnedFd::from_raw_fd(fd) };
         Ok(WakeFd {
             shared: Arc::new(WakeState { sleep_state: sleep_state::SleepState::new(), eventfd }),
-            redirected: None,
+            redirect_waker: None,
         })
     }
 
@@ -56,16 +57,16 @@ impl WakeFd {
         self.shared.eventfd.as_fd()
     }
 
-    /// Makes the eventfd readable without recording a wake-up.
+    /// Makes the eventfd readable without recording a wake-up, so `take_wakeup` and `end_sleep` do not report one.
     pub(crate) fn signal(&self) {
         self.shared.signal();
     }
 
     /// Resets the eventfd, which must be non-blocking.
     pub(crate) fn reset(&self) {
-        let mut word = [0u8; 8];
-        // SAFETY: `word` is valid for writing its 8 bytes during the call. An empty counter is fine.
-        unsafe { libc::read(self.fd(), word.as_mut_ptr().cast(), word.len()) };
+        let mut counter = [0u8; 8];
+        // SAFETY: `counter` is valid for writing its 8 bytes during the call. An empty counter is fine.
+        unsafe { libc::read(self.fd(), counter.as_mut_ptr().cast(), counter.len()) };
     }
 
     /// Whether there was a wake-up since the last check. The waker's earlier writes are visible afterwards.
@@ -83,17 +84,18 @@ impl WakeFd {
         self.shared.sleep_state.end_sleep()
     }
 
-    /// Makes [`Self::waker`] return `waker`. This is for a backend that never sleeps itself.
+    /// Makes [`Self::waker`] return `waker`. This is for a backend that never sleeps itself because another event loop
+    /// sleeps on its behalf, so that wake-ups must go to that event loop.
     pub(crate) fn redirect(&mut self, waker: Waker) {
-        self.redirected = Some(waker);
+        self.redirect_waker = Some(waker);
     }
 
     pub(crate) fn waker(&self) -> Waker {
-        self.redirected.clone().unwrap_or_else(|| self.waker_with_shortcut(|| false))
+        self.redirect_waker.clone().unwrap_or_else(|| self.waker_with_shortcut(|| false))
     }
 
-    /// Returns a waker that tries `shortcut` before it writes to the eventfd. `shortcut` returns whether it has ended
-    /// the wait.
+    /// Returns a waker that, if the thread is asleep, first calls `shortcut` to end the wait by other means. The waker
+    /// writes to the eventfd only if `shortcut` returns `false`.
     pub(crate) fn waker_with_shortcut(&self, shortcut: impl Fn() -> bool + Send + Sync + 'static) -> Waker {
         let shared = Arc::clone(&self.shared);
         Waker::new(move || {

@@ -1,10 +1,15 @@
-//! A batch: the changes of one atomic write.
+//! A batch: the changes of one atomic write to a local log.
+//!
+//! A *group* is one sequence of entries with a few keys, for example a Raft group. The log stores each entry as one or
+//! more WAL records of bounded size (*chunks*), and records the changes themselves in a separate part of the WAL (the
+//! *journal*).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-/// The bytes that an entry or a change is charged in addition to its content, in memory and in the WAL.
+/// The bytes that an entry or a change counts for in addition to its content, as an allowance for its overhead in
+/// memory and in the WAL.
 pub(crate) const OVERHEAD_BYTES: usize = 128;
 /// The maximum size of a batch without entries that is still accepted when the disk is full.
 const FULL_DISK_BYTES_MAX: usize = 4096;
@@ -41,12 +46,14 @@ pub(crate) enum GroupChange {
 /// # Examples
 /// ```
 /// let mut batch = tidelog_local::Batch::new();
-/// batch.truncate_from(1, 40).append(1, 40, [b"new entry".to_vec()]).put(1, "term", 5u64.to_le_bytes());
-/// batch.purge_to(2, 1000).remove(2, "snapshot").drop_group(3);
+/// let (group, compacted_group, deleted_group) = (1, 2, 3);
+/// batch.truncate_from(group, 40).append(group, 40, [b"new entry".to_vec()]);
+/// batch.put(group, "term", 5u64.to_le_bytes());
+/// batch.purge_to(compacted_group, 1000).remove(compacted_group, "snapshot").drop_group(deleted_group);
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
-    /// Each change with its group.
+    /// Each change, preceded by the id of its group.
     pub(crate) changes: SmallVec<[(u64, GroupChange); 1]>,
     /// The entries of all appends, in order.
     pub(crate) entries: SmallVec<[Bytes; 1]>,
@@ -55,7 +62,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Creates an empty batch. Writing an empty batch waits for all earlier writes.
+    /// Creates an empty batch. An empty batch works as a barrier: once it is durable, so are all earlier writes.
     #[inline]
     pub fn new() -> Batch {
         Batch::default()
@@ -71,17 +78,18 @@ impl Batch {
     ) -> &mut Batch {
         let len_before = self.entries.len();
         self.entries.extend(entries.into_iter().map(Into::into));
-        let added = &self.entries[len_before..];
-        if added.is_empty() {
+        let new_entries = &self.entries[len_before..];
+        if new_entries.is_empty() {
             return self;
         }
         let (count, bytes) =
-            (added.len() as u64, added.iter().map(|entry| entry.len() + OVERHEAD_BYTES).sum());
+            (new_entries.len() as u64, new_entries.iter().map(|entry| entry.len() + OVERHEAD_BYTES).sum());
+        // The log corrects `chunks_per_entry` with `split_by_chunk_count` when the batch is written.
         self.push(group, GroupChange::Append { first_index, count, chunks_per_entry: 1 }, bytes)
     }
 
-    /// Removes the entries from `index` on, if there are any. Their disk space is reclaimed once a purge has passed
-    /// them.
+    /// Removes the entries from `index` on, if there are any. Their disk space is reclaimed only later, when a purge
+    /// removes the entries that precede them.
     pub fn truncate_from(&mut self, group: u64, index: u64) -> &mut Batch {
         self.push(group, GroupChange::TruncateFrom { index }, 0)
     }
@@ -119,7 +127,7 @@ impl Batch {
     }
 
     /// Whether this batch is accepted when the disk is full: it either only frees space, or it is small, has no
-    /// entries, and the space reserve is not yet used up.
+    /// entries, and the disk space that the WAL has reserved for such writes (for example, votes) is not yet used up.
     pub(crate) fn is_allowed_on_full_disk(&self, is_reserve_exhausted: bool) -> bool {
         let frees_space = |(_, change): &(u64, GroupChange)| {
             matches!(change, GroupChange::PurgeTo { .. } | GroupChange::DropGroup)
@@ -128,10 +136,10 @@ impl Batch {
             || self.changes.iter().all(frees_space)
     }
 
-    /// Moves the changes of `later`, which must already be validated and split by chunk count, to the end of this
+    /// Moves the changes of `later_batch`, which must already be validated and split by chunk count, to the end of this
     /// batch. An append that continues the previous append is merged into it.
-    pub(crate) fn merge(&mut self, later: &mut Batch) {
-        for (group, change) in later.changes.drain(..) {
+    pub(crate) fn merge(&mut self, later_batch: &mut Batch) {
+        for (group, change) in later_batch.changes.drain(..) {
             match (self.changes.last_mut(), &change) {
                 (
                     Some((last_group, GroupChange::Append { count, chunks_per_entry: chunks, .. })),
@@ -140,8 +148,8 @@ impl Batch {
                 _ => self.changes.push((group, change)),
             }
         }
-        self.entries.append(&mut later.entries);
-        self.bytes += std::mem::take(&mut later.bytes);
+        self.entries.append(&mut later_batch.entries);
+        self.bytes += std::mem::take(&mut later_batch.bytes);
     }
 
     /// Splits the appends into ranges of entries that need the same number of chunks of `chunk_bytes`.
@@ -149,23 +157,27 @@ impl Batch {
         if self.entries.iter().all(|entry| entry.len() <= chunk_bytes) {
             return;
         }
-        let chunks_of = |entry: &Bytes| entry.len().div_ceil(chunk_bytes).max(1) as u64;
+        let chunk_count_of = |entry: &Bytes| entry.len().div_ceil(chunk_bytes).max(1) as u64;
         let mut remaining = self.entries.as_slice();
         for (group, change) in std::mem::take(&mut self.changes) {
-            let GroupChange::Append { first_index: mut first, count, .. } = change else {
+            let GroupChange::Append { first_index: mut next_index, count, .. } = change else {
                 self.changes.push((group, change));
                 continue;
             };
             let entries;
             (entries, remaining) = remaining.split_at(count as usize);
-            for range in entries.chunk_by(|a, b| chunks_of(a) == chunks_of(b)) {
+            for range in entries.chunk_by(|a, b| chunk_count_of(a) == chunk_count_of(b)) {
                 let count = range.len() as u64;
                 self.changes.push((
                     group,
-                    GroupChange::Append { first_index: first, count, chunks_per_entry: chunks_of(&range[0]) },
+                    GroupChange::Append {
+                        first_index: next_index,
+                        count,
+                        chunks_per_entry: chunk_count_of(&range[0]),
+                    },
                 ));
                 // Saturating is safe: the range that overflows fails validation, which rejects the entire batch.
-                first = first.saturating_add(count);
+                next_index = next_index.saturating_add(count);
             }
         }
     }

@@ -1,8 +1,10 @@
-//! The state of the log at its last clean close, stored in a file next to the WAL.
+//! The state of a local log at its last clean close, stored in a file next to the WAL.
 //!
-//! This snapshot supersedes all earlier commits, so corruption in those commits is not an error. If the tail of the WAL
-//! is lost, the snapshot shows what each group contained. A durable commit is never truncated, so the snapshot stays
-//! valid however old it is. The file is optional: the log also opens without it.
+//! The state consists of the log's *groups* (sequences of entries, with their keys). Normally it is rebuilt from the
+//! *commits*, the WAL records that list the changes of each write. This snapshot supersedes all earlier commits, so
+//! corruption in those commits is not an error. If the tail of the WAL is lost, the snapshot shows what each group
+//! contained. The snapshot reflects only durable commits, which recovery never truncates, so it stays valid however old
+//! it is. The file is optional: the log also opens without it.
 
 use crate::error::{Error, map_io_error};
 use crate::journal::{self, CommittedState};
@@ -22,6 +24,7 @@ const IO_BYTES_MAX: usize = 1 << 20;
 /// The content of the file. The order of the fields is part of the on-disk format.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CleanCloseState {
+    /// The random id of the log, which detects a file that belongs to another log.
     store_id: u64,
     /// The WAL epoch that was closed. Each open of the WAL begins a new epoch.
     pub(crate) epoch: u64,
@@ -30,7 +33,7 @@ pub(crate) struct CleanCloseState {
 }
 
 impl CleanCloseState {
-    /// `state` must be durable in `wal`.
+    /// Captures the state of a log that is closing. `state` must be durable in `wal`.
     pub(crate) fn new(store_id: u64, state: CommittedState, wal: &Wal) -> CleanCloseState {
         let mut generations = Generations::default();
         for partition in wal.partitions() {
@@ -39,7 +42,7 @@ impl CleanCloseState {
         CleanCloseState { store_id, epoch: wal.epoch(), state, generations }
     }
 
-    /// Returns `None` if the file is missing, is corrupt, or belongs to another log.
+    /// Reads the file. Returns `None` if it is missing, is unreadable or corrupt, or belongs to another log.
     pub(crate) fn load(io: &mut dyn Io, dir: &Path, store_id: u64) -> Result<Option<CleanCloseState>, Error> {
         let mut content = Vec::new();
         let result =
@@ -80,6 +83,7 @@ impl CleanCloseState {
         map_io_error(write_result.and(disk.run(final_op))).map(drop)
     }
 
+    /// Encodes the state, padded with zeros to whole pages for direct I/O. The last four bytes are a checksum.
     fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         journal::encode(self, &mut bytes);
@@ -95,12 +99,16 @@ impl CleanCloseState {
     }
 }
 
-/// For each partition, the index at which each generation begins. Recovery may truncate a record and reuse its index,
-/// and only the generation distinguishes the two records.
+/// For each partition of the WAL (each group has one), the index at which each generation begins. A record's generation
+/// is the WAL epoch that wrote it. Recovery may truncate a record and reuse its index, and only the generation
+/// distinguishes the two records.
+///
+/// The maps are: partition id → first index → generation.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Generations(BTreeMap<u64, BTreeMap<u64, u64>>);
 
 impl Generations {
+    /// Adds generations of `partition`, each given by the position of its first record.
     pub(crate) fn extend(&mut self, partition: PartitionId, starts: impl IntoIterator<Item = Position>) {
         self.0
             .entry(partition.0)
@@ -108,24 +116,25 @@ impl Generations {
             .extend(starts.into_iter().map(|start| (start.index.0, start.generation.0)));
     }
 
-    /// The position of the valid record at `index`, as opposed to a truncated record that had the same index.
+    /// The position (index and generation) of the valid record at `index`, as opposed to a truncated record that had
+    /// the same index.
     pub(crate) fn position(&self, partition: PartitionId, index: u64) -> Position {
         let start = self.0.get(&partition.0).and_then(|starts| starts.range(..=index).next_back());
         Position::new(Index(index), Generation(start.map_or(0, |(_, generation)| *generation)))
     }
 }
 
-/// Opens a file for the duration of `f`, which also receives the file's length.
+/// Opens a file for the duration of `use_file`, which also receives the file's length.
 pub(crate) fn with_file(
     disk: &mut Foreground<'_>,
     path: &Path,
     mode: OpenMode,
-    f: impl FnOnce(&mut Foreground<'_>, FileId, u64) -> Result<(), IoError>,
+    use_file: impl FnOnce(&mut Foreground<'_>, FileId, u64) -> Result<(), IoError>,
 ) -> Result<(), IoError> {
     let Output::Opened { file, bytes } = disk.run(Op::Open { path: path.to_path_buf(), mode })? else {
         unreachable!("a successful open returns a file");
     };
-    f(disk, file, bytes).and(disk.run(Op::CloseFile { file })).map(drop)
+    use_file(disk, file, bytes).and(disk.run(Op::CloseFile { file })).map(drop)
 }
 
 #[cfg(test)]
@@ -138,8 +147,11 @@ mod tests {
             (CommittedState { last_record: 9, ..CommittedState::default() }, Generations::default());
         generations.extend(PartitionId(4), [Position::new(Index(5), Generation(6))]);
         let mut bytes = CleanCloseState { store_id: 7, epoch: 8, state, generations }.encode();
+        // The store id, the epoch and the last record; three zeros for the empty group table; one partition, with id 4
+        // and one generation, which begins at index 5 and is generation 6; and the first byte of padding.
         assert_eq!(bytes[..12], [7, 8, 9, 0, 0, 0, 1, 4, 1, 5, 6, 0]);
         assert!(CleanCloseState::decode(&bytes).is_some());
+        // A flipped bit fails the checksum.
         bytes[2] ^= 1;
         assert!(CleanCloseState::decode(&bytes).is_none());
     }

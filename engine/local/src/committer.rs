@@ -1,12 +1,18 @@
-//! The committer appends writes to the WAL: first the chunks of their entries as they arrive, and then one commit for
-//! all of them in the journal (partition 0 of the WAL). Chunks that are no longer needed are *released*, which lets the
-//! WAL reclaim their space.
+//! The committer appends the writes of a local log to the WAL.
 //!
-//! A torn WAL batch loses its entries but keeps its control records, so the committer follows three rules:
+//! Each *group* of the log (a sequence of entries) has its own partition of the WAL, which stores the entries as
+//! records of bounded size (*chunks*). The committer first appends the chunks of the writes as they arrive. It then
+//! appends one *commit*, which lists the changes of all those writes, to the *journal* (partition 0). A write takes
+//! effect only with its commit. Chunks that are no longer needed are *released*, which lets the WAL reclaim their
+//! space.
+//!
+//! If a crash tears a WAL batch, recovery discards the batch's chunks and commits, but keeps its control records, such
+//! as releases and truncations. The committer therefore follows three rules:
 //! - Chunks are released only after the commit that made them obsolete is durable.
 //! - After recovery, everything past the last valid commit is truncated before anything else is written. The journal is
-//!   truncated first, so that no commit can outlive the evidence that its chunks were torn.
-//! - A checkpoint is taken only between two commits.
+//!   truncated first. Otherwise a second crash could remove the torn chunks but keep their commit, which would then
+//!   look valid.
+//! - A checkpoint (the saved state from which recovery starts) is taken only between two commits.
 
 use crate::Error;
 use crate::frontend::MergedWrites;
@@ -19,25 +25,30 @@ use tidelog_types::{
 };
 use tidelog_wal::{Busy, Wal};
 
-/// If no other release is due, the journal is released only after this many records, because a release is itself a WAL
-/// record.
+/// If no other release is due, the journal's own records are released only once this many have accumulated, because a
+/// release is itself a WAL record.
 const JOURNAL_RELEASE_INTERVAL: u64 = 16;
 
 /// A commit that has been appended to the WAL but is not durable yet.
 struct Commit {
     /// The number of the WAL batch that contains the commit's last record.
     wal_batch: u64,
+    /// The number of the last write that the commit covers. Writes are numbered from 1 after each open.
     last_write: u64,
+    /// The index of the commit's last record in the journal.
     last_record: u64,
+    /// The releases that become due once the commit is durable.
     releases: Vec<(PartitionId, Release)>,
 }
 
 pub(crate) struct Committer {
-    /// The groups after all started writes, and the last record of the journal.
+    /// The groups after all started writes, and the last record of the journal. A write is *started* once it has been
+    /// applied to this state and split into chunks.
     state: CommittedState,
+    /// The maximum size of a chunk.
     chunk_bytes: usize,
     /// The truncations that recovery still has to write: each partition with the index of its last valid record.
-    truncations: VecDeque<(PartitionId, Index)>,
+    pending_truncations: VecDeque<(PartitionId, Index)>,
     /// The writes that have not been started yet.
     queue: VecDeque<MergedWrites>,
     /// The chunks of the most recently started write that the WAL has not accepted yet, each with its partition and
@@ -47,20 +58,22 @@ pub(crate) struct Committer {
     chunk_crc: Option<u32>,
     /// The numbers of the last write that was accepted, the last write that was started, and the last write whose
     /// commit is in the WAL.
-    accepted: u64,
-    started: u64,
-    committed: u64,
+    last_accepted_write: u64,
+    last_started_write: u64,
+    last_committed_write: u64,
     /// The encoded changes of the writes that are started but not committed, the number of those bytes that the WAL has
     /// accepted, and the releases that the changes cause.
     changes: Vec<u8>,
-    changes_appended: usize,
+    changes_appended_bytes: usize,
     releases: Vec<(PartitionId, Release)>,
+    /// The commits that are in the WAL but not durable yet, oldest first.
     in_flight: VecDeque<Commit>,
     /// The releases of durable commits, which can now be written.
     due_releases: BTreeMap<PartitionId, Release>,
-    /// The last durable record of the journal, and the last record whose release has become due.
-    journal_durable: u64,
-    journal_release_due: u64,
+    /// The last durable record of the journal, and the last journal record whose release has been added to
+    /// `due_releases`.
+    last_durable_record: u64,
+    last_releasable_record: u64,
     tickets: Tickets,
     /// A scratch buffer, kept to reuse its allocation.
     record_buffer: Vec<u8>,
@@ -69,7 +82,7 @@ pub(crate) struct Committer {
 impl Committer {
     /// Continues from the `state` that recovery has found.
     pub(crate) fn new(state: CommittedState, wal: &Wal, chunk_bytes: usize) -> Result<Committer, Error> {
-        let mut last_valid = BTreeMap::from([(JOURNAL, state.last_record)]);
+        let mut last_valid_indexes = BTreeMap::from([(JOURNAL, state.last_record)]);
         // The previous run may have stopped before it wrote its releases.
         let mut due_releases = BTreeMap::from([(JOURNAL, Release::Below(state.last_record + 1))]);
         for (id, group) in state.table.groups() {
@@ -79,36 +92,43 @@ impl Committer {
             {
                 return Err(Error::corrupt(format!("the WAL lacks committed entries of group {id}")));
             }
-            last_valid.insert(partition, group.last_chunk());
+            last_valid_indexes.insert(partition, group.last_chunk());
             due_releases.insert(partition, Release::Below(group.first_chunk()));
         }
-        let mut truncations = VecDeque::new();
+        let mut pending_truncations = VecDeque::new();
+        // Compare each partition of the WAL with the last of its records that a valid commit covers, if there is one.
         for partition in wal.partitions() {
-            match last_valid.get(&partition).copied() {
+            match last_valid_indexes.get(&partition).copied() {
+                // The partition's group was dropped.
                 None if state.table.was_assigned(partition) => {
                     _ = due_releases.insert(partition, Release::All)
                 }
-                end if wal.last(partition).index.0 <= end.unwrap_or(0) => {}
-                end if wal.low_water(partition).0 > end.unwrap_or(0) + 1 => {
+                // The partition has no records beyond the valid ones.
+                last_valid_index if wal.last(partition).index.0 <= last_valid_index.unwrap_or(0) => {}
+                // Records beyond the valid ones were released, which happens only after a durable commit.
+                last_valid_index if wal.low_water(partition).0 > last_valid_index.unwrap_or(0) + 1 => {
                     return Err(Error::corrupt("the WAL lacks a commit that was durable"));
                 }
-                end => truncations.push_back((partition, Index(end.unwrap_or(0)))),
+                // The remaining records belong to a write that did not complete.
+                last_valid_index => {
+                    pending_truncations.push_back((partition, Index(last_valid_index.unwrap_or(0))))
+                }
             }
         }
         Ok(Committer {
-            journal_durable: state.last_record,
-            journal_release_due: state.last_record,
+            last_durable_record: state.last_record,
+            last_releasable_record: state.last_record,
             state,
             chunk_bytes,
-            truncations,
+            pending_truncations,
             queue: VecDeque::new(),
             chunks: VecDeque::new(),
             chunk_crc: None,
-            accepted: 0,
-            started: 0,
-            committed: 0,
+            last_accepted_write: 0,
+            last_started_write: 0,
+            last_committed_write: 0,
             changes: Vec::new(),
-            changes_appended: 0,
+            changes_appended_bytes: 0,
             releases: Vec::new(),
             in_flight: VecDeque::new(),
             due_releases,
@@ -117,13 +137,14 @@ impl Committer {
         })
     }
 
+    /// Queues writes that the log has already validated and made visible to readers.
     pub(crate) fn accept(&mut self, writes: impl Iterator<Item = MergedWrites>) {
-        self.queue.extend(writes.inspect(|writes| self.accepted += writes.count));
+        self.queue.extend(writes.inspect(|writes| self.last_accepted_write += writes.count));
     }
 
     /// The number of the last write that was accepted.
     pub(crate) fn accepted(&self) -> u64 {
-        self.accepted
+        self.last_accepted_write
     }
 
     /// Whether all accepted writes, including their commits, have been appended to the WAL.
@@ -136,28 +157,30 @@ impl Committer {
         self.is_all_appended() && self.in_flight.is_empty()
     }
 
+    /// Whether any release is waiting to be appended.
     pub(crate) fn has_releases(&self) -> bool {
-        !self.due_releases.is_empty() || self.journal_release_due < self.journal_durable
+        !self.due_releases.is_empty() || self.last_releasable_record < self.last_durable_record
     }
 
     /// Whether enough releases are due to justify adding them to the WAL batch of a commit.
     pub(crate) fn should_release(&self) -> bool {
         !self.due_releases.is_empty()
-            || self.journal_durable - self.journal_release_due >= JOURNAL_RELEASE_INTERVAL
+            || self.last_durable_record - self.last_releasable_record >= JOURNAL_RELEASE_INTERVAL
     }
 
     /// The state for a checkpoint, or `None` unless that state matches exactly what has been appended to the WAL.
     pub(crate) fn checkpoint_state(&self) -> Option<&CommittedState> {
-        (self.truncations.is_empty() && self.started == self.committed).then_some(&self.state)
+        (self.pending_truncations.is_empty() && self.last_started_write == self.last_committed_write)
+            .then_some(&self.state)
     }
 
     /// Appends any pending truncations, and then the chunks of the writes that belong to the next commit.
     pub(crate) fn append_chunks(&mut self, wal: &mut Wal) -> Result<(), Busy> {
-        while let Some(&(partition, index)) = self.truncations.front() {
+        while let Some(&(partition, index)) = self.pending_truncations.front() {
             let generation =
                 wal.generation_at(partition, index).expect("the truncation point lies within the partition");
             wal.append_truncation(self.tickets.next(), partition, Position::new(index, generation))?;
-            self.truncations.pop_front();
+            self.pending_truncations.pop_front();
         }
         loop {
             while let Some((partition, index, chunk)) = self.chunks.front() {
@@ -168,20 +191,22 @@ impl Committer {
             }
             // A commit includes no more writes than fit into its WAL batch. The next batch then begins between two
             // commits, where a checkpoint is possible.
-            let fits_commit = |next: &mut MergedWrites| {
-                self.started == self.committed || self.changes_appended == 0 && next.batch.bytes <= wal.room()
+            let fits_into_commit = |next_writes: &mut MergedWrites| {
+                self.last_started_write == self.last_committed_write
+                    || self.changes_appended_bytes == 0 && next_writes.batch.bytes <= wal.room()
             };
-            let Some(writes) = self.queue.pop_front_if(fits_commit) else { return Ok(()) };
+            let Some(writes) = self.queue.pop_front_if(fits_into_commit) else { return Ok(()) };
             self.start_writes(writes);
         }
     }
 
+    /// Applies the writes to `state`, encodes their changes for the next commit, and queues their chunks.
     fn start_writes(&mut self, MergedWrites { batch, count }: MergedWrites) {
-        self.started += count;
+        self.last_started_write += count;
         let mut entries = batch.entries.into_iter();
-        for change in &batch.changes {
-            journal::encode(change, &mut self.changes);
-            match self.state.table.apply(change.0, &change.1) {
+        for group_and_change @ (group, change) in &batch.changes {
+            journal::encode(group_and_change, &mut self.changes);
+            match self.state.table.apply(*group, change) {
                 Effect::None => {}
                 Effect::Released(partition, release) => self.releases.push((partition, release)),
                 Effect::Appended(partition, extent) => {
@@ -207,13 +232,13 @@ impl Committer {
     /// Appends the commit of the started writes, after [`Self::append_chunks`] has succeeded. Returns whether there
     /// were any such writes.
     pub(crate) fn append_commit(&mut self, wal: &mut Wal) -> Result<bool, Busy> {
-        assert!(self.truncations.is_empty() && self.chunks.is_empty(), "a commit follows its chunks");
-        if self.started == self.committed {
+        assert!(self.pending_truncations.is_empty() && self.chunks.is_empty(), "a commit follows its chunks");
+        if self.last_started_write == self.last_committed_write {
             return Ok(false);
         }
         loop {
-            let consumed =
-                journal::encode_record(&self.changes[self.changes_appended..], &mut self.record_buffer);
+            let consumed_bytes =
+                journal::encode_record(&self.changes[self.changes_appended_bytes..], &mut self.record_buffer);
             let crc = checksum(&self.record_buffer);
             self.tickets.append(
                 wal,
@@ -224,38 +249,40 @@ impl Committer {
                 crc,
             )?;
             self.state.last_record += 1;
-            self.changes_appended += consumed;
-            if self.changes_appended == self.changes.len() {
+            self.changes_appended_bytes += consumed_bytes;
+            if self.changes_appended_bytes == self.changes.len() {
                 break;
             }
         }
         self.changes.clear();
         self.changes.shrink_to(self.chunk_bytes);
-        (self.committed, self.changes_appended) = (self.started, 0);
+        (self.last_committed_write, self.changes_appended_bytes) = (self.last_started_write, 0);
         let releases = std::mem::take(&mut self.releases);
         self.in_flight.push_back(Commit {
             wal_batch: wal.growing_batch(),
-            last_write: self.started,
+            last_write: self.last_started_write,
             last_record: self.state.last_record,
             releases,
         });
         Ok(true)
     }
 
-    /// Appends as many of the due releases as the WAL accepts. `pinned` holds the first chunk of each partition that a
-    /// read still needs.
-    pub(crate) fn append_releases(&mut self, wal: &mut Wal, pinned: &BTreeMap<PartitionId, u64>) {
-        if !self.truncations.is_empty() {
+    /// Appends as many of the due releases as the WAL accepts. `pinned_chunks` holds the first chunk of each partition
+    /// that a read still needs.
+    pub(crate) fn append_releases(&mut self, wal: &mut Wal, pinned_chunks: &BTreeMap<PartitionId, u64>) {
+        if !self.pending_truncations.is_empty() {
             return;
         }
-        // Recovery replays the journal from the checkpoint on, whether it was released or not, and nothing else reads
-        // the journal.
-        if self.journal_release_due < self.journal_durable {
-            self.journal_release_due = self.journal_durable;
-            self.due_releases.insert(JOURNAL, Release::Below(self.journal_release_due + 1));
+        // All durable records of the journal can be released, because only recovery reads them, and it replays every
+        // record since the checkpoint, whether it was released or not.
+        if self.last_releasable_record < self.last_durable_record {
+            self.last_releasable_record = self.last_durable_record;
+            self.due_releases.insert(JOURNAL, Release::Below(self.last_releasable_record + 1));
         }
+        // Keep a release for later if a read still needs its chunks, or if the WAL is busy. A release is written as a
+        // low-water mark, so it is unnecessary if the mark is already that high (indexes begin at 1).
         self.due_releases.retain(|&partition, release| match *release {
-            _ if pinned.get(&partition).is_some_and(|chunk| Release::Below(*chunk) < *release) => true,
+            _ if pinned_chunks.get(&partition).is_some_and(|chunk| Release::Below(*chunk) < *release) => true,
             Release::Below(chunk) if chunk <= wal.low_water(partition).0.max(1) => false,
             Release::Below(chunk) => {
                 wal.append_low_water(self.tickets.next(), partition, Index(chunk)).is_err()
@@ -264,17 +291,18 @@ impl Committer {
         });
     }
 
-    /// Returns the number of the last durable write, if it has advanced.
+    /// Retires the commits that have become durable, which makes their releases due. Returns the number of the last
+    /// durable write, if it has advanced.
     pub(crate) fn take_durable(&mut self, wal: &Wal) -> Option<u64> {
-        let mut last = None;
+        let mut last_durable_write = None;
         while let Some(commit) = self.in_flight.pop_front_if(|commit| commit.wal_batch <= wal.durable_batch())
         {
             // A later release of a partition includes an earlier one, so it can overwrite it.
             self.due_releases.extend(commit.releases);
-            self.journal_durable = commit.last_record;
-            last = Some(commit.last_write);
+            self.last_durable_record = commit.last_record;
+            last_durable_write = Some(commit.last_write);
         }
-        last
+        last_durable_write
     }
 }
 
@@ -299,16 +327,21 @@ impl Tickets {
         payload: &[u8],
         payload_crc: u32,
     ) -> Result<(), Busy> {
-        // The WAL identifies a record by index and generation. Recovery may truncate an index and reuse it, so the WAL
-        // epoch, which advances at every open, serves as the generation.
+        // The WAL identifies a record by index and generation (Raft's term). Recovery may truncate an index and reuse
+        // it, so the WAL epoch, which advances at every open, serves as the generation.
         let (generation, prev_generation) = (Generation(wal.epoch()), wal.last(partition).generation);
-        if prev_generation < generation && wal.hard_state(partition).0 < generation {
+        // As in Raft, the hard state must have a generation before an entry has it. A local log never votes.
+        if prev_generation < generation
+            && let (stored_generation, _vote) = wal.hard_state(partition)
+            && stored_generation < generation
+        {
             wal.append_hard_state(self.next(), partition, generation, None)?;
         }
         let header = RecordHeader {
             index: Index(index),
             generation,
             prev_generation,
+            // Offsets count a partition's data records from 0. Every chunk is a data record, and no journal record is.
             offset: Offset(if kind == RecordKind::Data { index - 1 } else { 0 }),
             payload_len: payload.len() as u32, // A payload is at most one chunk, so it fits.
             payload_crc,

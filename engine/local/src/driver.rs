@@ -1,4 +1,8 @@
-//! The driver owns the I/O backend. The log's thread calls [`Driver::tick`] until the log has stopped.
+//! The driver owns the I/O backend of a local log. The log's thread calls [`Driver::tick`], one iteration of its event
+//! loop, until the log has stopped.
+//!
+//! The driver connects two parts that it shares with the callers' threads. The *frontend* accepts their writes and
+//! reads. The *core* holds the WAL, and queues I/O operations in its *outbox* for the driver to submit.
 
 use crate::Error;
 use crate::clean_close::CleanCloseState;
@@ -17,7 +21,8 @@ use tidelog_io::{Completion, Io, IoTag, Op, Wait};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_wal::RESERVED_SEGMENTS;
 
-/// Opening a log stops waiting for the reserved segments once the WAL has been idle for this long.
+/// The WAL keeps `RESERVED_SEGMENTS` preallocated (*spare*) segment files for purges and recovery on a full disk.
+/// Opening a log stops waiting for these segments once the WAL has been idle for this long.
 const RESERVE_IDLE_TIMEOUT: Duration = Duration::from_millis(300);
 /// The maximum time that opening a log waits for the reserved segments.
 const RESERVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,6 +32,7 @@ pub struct Driver {
     log: Arc<SharedLog>,
     io: Box<dyn Io>,
     dir: PathBuf,
+    /// The log's id and last known end, which are stored in the name of a file in `dir`.
     identity: StoreIdentity,
     is_stopped: bool,
     // Scratch buffers, kept to reuse their allocations.
@@ -49,11 +55,13 @@ impl Driver {
         mut identity: StoreIdentity,
     ) -> Result<Driver, Error> {
         let (dir, wal_options) = (&options.dir, identity.wal_options(&options.dir));
+        // An entry is stored as WAL records (chunks) of at most this size.
         let chunk_bytes = wal_options.batch_bytes_max / 8;
         let space = SpaceMonitor::new(dir, wal_options.segment_bytes);
         let close_state = CleanCloseState::load(&mut *io, dir, identity.store_id)?;
         let (wal, state) =
-            Journal::new(identity.last_record, close_state.map(|it| it.state)).open(&mut *io, wal_options)?;
+            Journal::new(identity.last_record, close_state.map(|close_state| close_state.state))
+                .open(&mut *io, wal_options)?;
         identity.advance(&mut *io, dir, wal.epoch(), &state)?;
         assert!(chunk_bytes + PAGE_BYTES <= wal.message_bytes_max(), "a chunk fits any empty batch");
         let frontend = Frontend::new(state.table.clone(), options, chunk_bytes, io.waker());
@@ -78,17 +86,20 @@ impl Driver {
     /// that exits soon would leave no reserved segment for the next recovery.
     fn restore_reserve(&mut self) -> Result<(), Error> {
         let hard_deadline = self.io.clock().now.after(RESERVE_TIMEOUT);
-        let (mut last_progress, mut deadline) = (None, hard_deadline);
+        let (mut previous_counters, mut idle_deadline) = (None, hard_deadline);
         loop {
             let (stats, now) = (self.log.with_core(|core| core.wal.stats()), self.io.clock().now);
-            let progress = (stats.batches, stats.disk_reads, stats.reclaimed);
-            if last_progress.replace(progress) != Some(progress) || stats.in_flight + stats.reads > 0 {
-                deadline = hard_deadline.min(now.after(RESERVE_IDLE_TIMEOUT));
+            let progress_counters = (stats.batches, stats.disk_reads, stats.reclaimed);
+            // Extend the wait while the WAL makes progress or has I/O in flight.
+            if previous_counters.replace(progress_counters) != Some(progress_counters)
+                || stats.in_flight + stats.reads > 0
+            {
+                idle_deadline = hard_deadline.min(now.after(RESERVE_IDLE_TIMEOUT));
             }
-            if stats.spares >= RESERVED_SEGMENTS || now >= deadline {
+            if stats.spares >= RESERVED_SEGMENTS || now >= idle_deadline {
                 return Ok(());
             }
-            if !self.tick(deadline.since(now)) {
+            if !self.tick(idle_deadline.since(now)) {
                 return Err(self.log.frontend.stop_reason());
             }
         }
@@ -103,10 +114,10 @@ impl Driver {
         &mut *self.io
     }
 
-    /// Lends the I/O backend to `f` between two ticks. `f` must return any of the log's completions that it has
-    /// received.
-    pub(crate) fn lend_io<T>(&mut self, f: impl FnOnce(&mut dyn Io) -> (T, Vec<Completion>)) -> T {
-        let (result, completions) = f(&mut *self.io);
+    /// Lends the I/O backend to `borrower` between two ticks. If `borrower` receives completions of the log's own
+    /// operations while it polls, it must return them.
+    pub(crate) fn lend_io<T>(&mut self, borrower: impl FnOnce(&mut dyn Io) -> (T, Vec<Completion>)) -> T {
+        let (result, completions) = borrower(&mut *self.io);
         self.log.with_core(|core| completions.into_iter().for_each(|completion| core.complete(completion)));
         result
     }
@@ -119,8 +130,9 @@ impl Driver {
         {
             self.is_stopped = true;
             let is_clean = reason == Error::Closed;
-            if let Some((mut core, completion)) = self.log.stop(reason) {
-                completion.into_iter().for_each(|completion| core.complete(completion));
+            // A caller may have been writing a batch inline, on its own thread. `stop` waits for its completion.
+            if let Some((mut core, inline_completion)) = self.log.stop(reason) {
+                inline_completion.into_iter().for_each(|completion| core.complete(completion));
                 let close_state = is_clean.then(|| core.clean_close_state(self.identity.store_id));
                 core.close(&mut *self.io);
                 if let Some(Err(error)) = close_state.map(|close_state| self.record_clean_close(&close_state))
@@ -145,25 +157,27 @@ impl Driver {
     /// The body of a tick. An error is the reason why the log stops.
     fn try_tick(&mut self, wait_max: Duration) -> Result<(), Error> {
         let wait = self.prepare(wait_max)?;
-        self.submit();
+        self.submit_ops();
         self.io.poll(wait, &mut self.completions);
         self.completions.extend(self.log.take_completion());
         let result = self.process_completions();
         notify(self.waiters.drain(..), &Ok(()));
-        self.submit();
+        self.submit_ops();
         result
     }
 
-    /// Starts the new work. Returns how long this tick may wait for I/O.
+    /// Passes the callers' new writes and reads to the WAL. Returns how long this tick may wait for I/O.
     fn prepare(&mut self, wait_max: Duration) -> Result<Wait, Error> {
         let frontend = &self.log.frontend;
         self.log.with_core(|core| {
+            // A caller that wrote a batch on its own thread has left results, which must be reported first.
             if core.has_unreported() {
                 return Ok(Wait::No);
             }
             core.outbox.advance_clock(self.io.clock());
-            // This must precede `accept`, which then takes every write that skipped the wake-up because it relied on
-            // the previous polling state.
+            // While the thread is *polling*, it ticks every `POLL_INTERVAL`, and writers do not wake it. The flag must
+            // be updated before `accept`, so that `accept` takes every write that skipped the wake-up because it saw
+            // the old flag.
             let is_polling = frontend.update_polling(core.outbox.clock().now);
             core.accept(frontend);
             if core.is_done() {
@@ -178,7 +192,8 @@ impl Driver {
         })
     }
 
-    fn submit(&mut self) {
+    /// Submits the operations that were taken from the outbox to the I/O backend.
+    fn submit_ops(&mut self) {
         self.ops.drain(..).for_each(|(tag, op)| self.io.submit(tag, op));
     }
 
@@ -189,13 +204,14 @@ impl Driver {
             core.outbox.advance_clock(self.io.clock());
             self.completions.drain(..).for_each(|completion| core.complete(completion));
             core.tick();
-            if let Some(expected_write) = core.report_durable(frontend, &mut self.waiters) {
-                // Wake the last task only after the core is unlocked. Otherwise a single writer could find the core
-                // locked every time.
-                let last = self.waiters.pop_if(|waiter| matches!(waiter, WriteWaiter::Task(_)));
+            if let Some(last_expected_write) = core.report_durable(frontend, &mut self.waiters) {
+                // Wake the last task only after the core is unlocked. Otherwise a single writer, which writes again as
+                // soon as it is woken, could find the core locked every time, and never write on its own thread.
+                let last_task = self.waiters.pop_if(|waiter| matches!(waiter, WriteWaiter::Task(_)));
                 notify(self.waiters.drain(..), &Ok(()));
-                self.waiters.extend(last);
-                core.expect_writes(self.io.precise_now(), expected_write);
+                self.waiters.extend(last_task);
+                // The acknowledged writers will probably write again, so the next batch may briefly wait for them.
+                core.expect_writes(self.io.precise_now(), last_expected_write);
             }
             self.ops.append(&mut core.outbox.ops);
             core.report_events(frontend)
@@ -204,7 +220,8 @@ impl Driver {
 }
 
 impl Drop for Driver {
-    /// Fails all waiters, so that no caller waits forever even if the log's thread has panicked.
+    /// Fails all waiters, so that no caller waits forever even if the log's thread has panicked. The waiters in
+    /// `self.waiters` are an exception, because their writes are already durable.
     fn drop(&mut self) {
         notify(self.waiters.drain(..), &Ok(()));
         self.log.stop(Error::failed("its thread has ended unexpectedly"));

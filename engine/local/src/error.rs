@@ -1,4 +1,6 @@
 //! The errors of a local log, distinguished by how the caller should react.
+//!
+//! A local log holds many *groups*, each of which is a sequence of entries with a few keys (for example, a Raft group).
 
 use crate::options::{METADATA_BYTES_MAX, READS_MAX};
 use std::path::PathBuf;
@@ -32,7 +34,8 @@ pub enum Error {
         /// One of its files.
         name: String,
     },
-    /// The directory contains an incomplete copy of a [salvaged](crate::salvage::copy) log.
+    /// The directory contains an incomplete copy of a log, because a [salvage](crate::salvage::copy) (which copies the
+    /// intact data out of a corrupt log) was interrupted.
     #[error("the salvage into {} was interrupted: repeat it", dir.display())]
     UnfinishedSalvage {
         /// The directory.
@@ -66,12 +69,12 @@ pub enum Error {
         /// The group.
         group: u64,
     },
-    /// A read begins before the group's first entry.
+    /// A read begins before the group's first entry, typically because the earlier entries were purged.
     #[error("group {group} has no entries below index {first}: read from there")]
     Purged {
         /// The group.
         group: u64,
-        /// The start of the group's bounds.
+        /// The index of the group's first entry.
         first: u64,
     },
     /// The groups, keys and values would exceed [`METADATA_BYTES_MAX`].
@@ -79,15 +82,16 @@ pub enum Error {
         "groups, keys and values would exceed {METADATA_BYTES_MAX} bytes: remove some, or store large values as entries"
     )]
     MetadataFull,
-    /// The disk is full. Batches that only purge entries or drop groups are still accepted, and so is up to half a
-    /// segment of small writes without entries. The log may detect a full disk only after it has accepted a write. In
-    /// that case it stops with [`Error::Failed`]: reopen it, and purge.
+    /// The disk is full. Batches that only purge entries or drop groups are still accepted. So are small writes without
+    /// entries, such as votes, until they have filled half a segment file. The log may detect a full disk only after it
+    /// has accepted a write. In that case it stops with [`Error::Failed`]: reopen it, and purge.
     #[error("the disk is full: purge entries or free other space, and write again")]
     DiskFull,
     /// [`READS_MAX`] reads are already waiting for the disk.
     #[error("{READS_MAX} reads wait for the disk: repeat this one when some have ended")]
     TooManyReads,
-    /// A callback made a call that would deadlock, because it waits for the log's thread, on which the callback runs.
+    /// A callback of `Durable::then` made a call that waits for the log's thread. That would deadlock, because the
+    /// callback runs on that thread.
     #[error("a callback must not wait for its own log: hand the work to another thread")]
     WouldDeadlock,
     /// A write or an fsync has failed. Writes that were not reported durable may or may not be in the log.

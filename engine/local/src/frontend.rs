@@ -1,10 +1,12 @@
-//! The frontend: the state that the callers of a log share with the log's thread, under one lock.
+//! The frontend: the state that the callers of a local log share with the log's thread, under one lock.
 //!
-//! The frontend orders writes, numbers them from 1, and makes them visible to readers immediately. It performs no I/O.
-//! Wakers and callbacks are the caller's code, so they are run and dropped only outside the lock.
+//! The frontend orders writes, numbers them from 1, and makes them visible to readers immediately. For that it has a
+//! table of the log's *groups* (independent sequences of entries, with a few keys), and a cache of the newest entries.
+//! It performs no I/O. Wakers and callbacks are the caller's code, so they are run and dropped only outside the lock.
 //!
-//! A blocking caller with an uncontended write may perform the I/O *inline*, on its own thread. While callers do that,
-//! they do not wake the log's thread, which polls for work instead.
+//! A blocking caller with an *uncontended* write (no other writer is active) may perform the I/O *inline*, on its own
+//! thread, when it waits for the write. While callers do that, they do not wake the log's thread. That thread *polls*
+//! instead: it runs a *tick* (one event-loop iteration) at short intervals.
 
 use crate::Error;
 use crate::batch::Batch;
@@ -26,7 +28,8 @@ use tidelog_types::{Monotonic, PartitionId};
 /// While callers write their batches inline, the log's thread ticks at least this often.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Writes are merged up to the chunk size divided by this number, so that they still fill the WAL's batches evenly.
+/// Writes are merged up to `chunk_bytes` divided by this number. Larger merged writes would fill the WAL's batches
+/// unevenly.
 const MERGE_SIZE_DIVISOR: usize = 4;
 
 pub(crate) type Callback = Box<dyn FnOnce(Result<(), Error>) + Send>;
@@ -36,9 +39,9 @@ pub(crate) type ReadResult = Result<Vec<Bytes>, Error>;
 pub(crate) struct Frontend {
     state: Mutex<FrontendState>,
     /// The number of the last durable write. It is written under the lock, but may be read without it.
-    durable: AtomicU64,
-    /// Until this time, a blocking caller is expected to wait immediately after its write. It is 0 if the last such
-    /// caller did not.
+    last_durable_write: AtomicU64,
+    /// Until this time (a `Monotonic` value), a blocking caller is expected to wait *promptly*, that is, immediately
+    /// after its write. It is 0 if the last such caller did not wait promptly.
     prompt_wait_until: AtomicU64,
     /// Whether the log's thread will pick up work within [`POLL_INTERVAL`] without being woken. The thread sets this
     /// before it takes the work, and writers read it under the lock.
@@ -46,6 +49,7 @@ pub(crate) struct Frontend {
     /// Wakes the log's thread.
     thread_waker: tidelog_io::Waker,
     log_thread: ThreadId,
+    /// The maximum size of a chunk. An entry is stored as one or more chunks, which are WAL records.
     chunk_bytes: usize,
     pending_bytes_max: usize,
 }
@@ -53,22 +57,24 @@ pub(crate) struct Frontend {
 struct FrontendState {
     /// The groups after all writes, durable or not.
     table: GroupTable,
+    /// The cache of the newest entries.
     recent: RecentEntries,
     /// The work that the log's thread has not taken yet.
     work: DriverWork,
     /// Whether the log's thread has been woken for the writes in `work`.
     is_thread_woken: bool,
-    /// The size and the waiter of each write after the last durable one.
-    pending: VecDeque<(usize, Option<WriteWaiter>)>,
+    /// The size in bytes and the waiter, if any, of each write after the last durable one.
+    pending_writes: VecDeque<(usize, Option<WriteWaiter>)>,
     pending_bytes: usize,
-    /// Whether several writes were pending when the last batch completed. If so, their writers are about to form the
-    /// next group commit.
+    /// Whether several writes were pending when the last batch completed. If so, their writers will probably write
+    /// again soon and share the next fsync, so the next write must not go to disk alone.
     was_contended: bool,
     /// The writers that are waiting for `pending_bytes` to fall below the limit.
     blocked_writers: Vec<Waker>,
     /// The number of disk reads that were queued and have not completed yet.
     pending_reads: usize,
     disk_is_full: bool,
+    /// Whether small writes have used up their share of the disk space that the WAL reserves for a full disk.
     is_reserve_exhausted: bool,
     /// The error that all further calls return. No write becomes durable once it is set.
     stop_reason: Option<Error>,
@@ -96,12 +102,14 @@ pub(crate) struct UncontendedWrite {
 /// every caller's vectors, which would make the two threads contend in the allocator.
 pub(crate) struct MergedWrites {
     pub(crate) batch: Batch,
+    /// The number of writes that were merged.
     pub(crate) count: u64,
 }
 
 /// A read whose first entries are not in memory.
 pub(crate) struct DiskRead {
     pub(crate) group: u64,
+    /// The WAL partition that holds the group's entries.
     pub(crate) partition: PartitionId,
     /// The locations of the entries that must be read from disk, which are all durable.
     pub(crate) extents: VecDeque<Extent>,
@@ -170,7 +178,7 @@ impl Frontend {
             recent: RecentEntries::new(options.cache_bytes),
             work: DriverWork::default(),
             is_thread_woken: false,
-            pending: VecDeque::new(),
+            pending_writes: VecDeque::new(),
             pending_bytes: 0,
             was_contended: false,
             blocked_writers: Vec::new(),
@@ -181,7 +189,7 @@ impl Frontend {
         };
         Frontend {
             state: Mutex::new(state),
-            durable: AtomicU64::new(0),
+            last_durable_write: AtomicU64::new(0),
             prompt_wait_until: AtomicU64::new(0),
             is_thread_polling: AtomicBool::new(false),
             thread_waker,
@@ -209,8 +217,8 @@ impl Frontend {
         std::thread::current().id() == self.log_thread
     }
 
-    pub(crate) fn is_durable(&self, write: u64) -> bool {
-        write <= self.durable.load(Ordering::Acquire)
+    pub(crate) fn is_durable(&self, write_number: u64) -> bool {
+        write_number <= self.last_durable_write.load(Ordering::Acquire)
     }
 
     // Methods called by the handles.
@@ -219,13 +227,15 @@ impl Frontend {
         self.thread_waker.wake();
     }
 
-    /// Records the time of a wait that immediately followed its [`UncontendedWrite`], or `None` if there was no such
-    /// wait.
-    pub(crate) fn record_prompt_wait(&self, at: Option<Monotonic>) {
-        self.prompt_wait_until.store(at.map_or(0, |at| at.after(POLL_INTERVAL).0), Ordering::Relaxed);
+    /// Records the time at which a caller began to wait promptly for its [`UncontendedWrite`]. `None` means that the
+    /// caller waited late or not at all.
+    pub(crate) fn record_prompt_wait(&self, waited_at: Option<Monotonic>) {
+        self.prompt_wait_until
+            .store(waited_at.map_or(0, |waited_at| waited_at.after(POLL_INTERVAL).0), Ordering::Relaxed);
     }
 
-    /// Accepts the batch unless too many bytes are pending, and returns the number of its write.
+    /// Accepts the batch, and returns the number of its write, with an `UncontendedWrite` if the caller may write it
+    /// inline. If too many bytes are pending, it returns `Pending` and wakes `waker` later.
     pub(crate) fn write(
         &self,
         batch: &mut Batch,
@@ -250,30 +260,32 @@ impl Frontend {
         }
         state.table.check_indexes(&batch.changes)?;
         state.table.check_size(&batch.changes)?;
-        let durable = self.durable.load(Ordering::Relaxed);
-        let write = durable + state.pending.len() as u64 + 1;
+        let last_durable_write = self.last_durable_write.load(Ordering::Relaxed);
+        let write_number = last_durable_write + state.pending_writes.len() as u64 + 1;
         let mut entries = batch.entries.as_slice();
         for (group, change) in &batch.changes {
             if let Effect::Appended(partition, extent) = state.table.apply(*group, change) {
                 let appended;
                 (appended, entries) = entries.split_at(extent.count as usize);
-                state.recent.add(write, partition, extent, appended);
+                state.recent.add(write_number, partition, extent, appended);
             }
         }
-        state.recent.evict(durable);
-        // An empty batch takes memory too.
+        state.recent.evict(last_durable_write);
+        // Count the struct itself, so that even empty batches eventually reach the limit.
         let bytes = batch.bytes + size_of::<Batch>();
-        state.pending.push_back((bytes, None));
+        state.pending_writes.push_back((bytes, None));
         state.pending_bytes += bytes;
-        let is_uncontended = is_blocking && write == durable + 1 && !state.was_contended;
+        let is_uncontended = is_blocking && write_number == last_durable_write + 1 && !state.was_contended;
         let expects_inline_write = is_uncontended
             && self.is_thread_polling.load(Ordering::Relaxed)
             && self.prompt_wait_until.load(Ordering::Relaxed) != 0;
         let should_wake = !expects_inline_write && !std::mem::replace(&mut state.is_thread_woken, true);
         match state.work.writes.last_mut() {
-            Some(last) if last.batch.bytes + batch.bytes <= self.chunk_bytes / MERGE_SIZE_DIVISOR => {
-                last.batch.merge(batch);
-                last.count += 1;
+            Some(last_merged)
+                if last_merged.batch.bytes + batch.bytes <= self.chunk_bytes / MERGE_SIZE_DIVISOR =>
+            {
+                last_merged.batch.merge(batch);
+                last_merged.count += 1;
             }
             _ => state.work.writes.push(MergedWrites { batch: std::mem::take(batch), count: 1 }),
         }
@@ -285,26 +297,29 @@ impl Frontend {
             returned_at: tidelog_io::monotonic(),
             is_thread_woken: !expects_inline_write,
         });
-        Poll::Ready(Ok((write, uncontended)))
+        Poll::Ready(Ok((write_number, uncontended)))
     }
 
     /// Registers `waiter` for a write. If the write has already completed or failed, returns the waiter with the result
     /// instead.
     pub(crate) fn register_waiter(
         &self,
-        write: u64,
+        write_number: u64,
         waiter: WriteWaiter,
     ) -> Option<(WriteWaiter, Result<(), Error>)> {
         let mut state = self.lock();
-        let Some(index) = write.checked_sub(self.durable.load(Ordering::Relaxed) + 1) else {
+        let Some(pending_index) =
+            write_number.checked_sub(self.last_durable_write.load(Ordering::Relaxed) + 1)
+        else {
             return Some((waiter, Ok(())));
         };
         if let Some(error) = &state.stop_reason {
             return Some((waiter, Err(error.clone())));
         }
-        let replaced = state.pending[index as usize].1.replace(waiter);
+        let (_, waiter_slot) = &mut state.pending_writes[pending_index as usize];
+        let replaced_waiter = waiter_slot.replace(waiter);
         drop(state);
-        drop(replaced);
+        drop(replaced_waiter);
         None
     }
 
@@ -318,7 +333,7 @@ impl Frontend {
         let state = self.lock_open()?;
         let (pending_bytes, metadata_bytes) = (state.pending_bytes, state.table.metadata_bytes());
         Ok(Metrics {
-            writes: self.durable.load(Ordering::Relaxed),
+            writes: self.last_durable_write.load(Ordering::Relaxed),
             pending_bytes,
             metadata_bytes,
             ..wal_metrics
@@ -326,26 +341,28 @@ impl Frontend {
     }
 
     /// Starts a read. The set of entries is fixed at this point, so later writes do not affect the result.
-    pub(crate) fn read(&self, id: u64, range: Range<u64>, bytes_max: usize) -> Result<Lookup, Error> {
+    pub(crate) fn read(&self, group_id: u64, range: Range<u64>, bytes_max: usize) -> Result<Lookup, Error> {
         let mut guard = self.lock_open()?;
         let state = &mut *guard;
-        let Some(group) = state.table.group(id).filter(|_| !range.is_empty()) else {
+        let Some(group) = state.table.group(group_id).filter(|_| !range.is_empty()) else {
             return Ok(Lookup::Ready(Vec::new()));
         };
         if range.start < group.bounds().start {
-            return Err(Error::Purged { group: id, first: group.bounds().start });
+            return Err(Error::Purged { group: group_id, first: group.bounds().start });
         }
-        let (partition, mut extents, mut gathered) =
+        let (partition, mut disk_extents, mut gathered) =
             (group.partition(), VecDeque::new(), GatheredEntries::new(bytes_max));
+        // An extent is a range of entries that lie together in the WAL. The cache holds only the newest entries, so
+        // those that must be read from disk come first.
         for extent in group.extents(range) {
-            let mut recent = state.recent.get(partition, extent);
-            let uncached_count = extent.count - recent.len() as u64;
-            extents.extend(extent.intersect(&(extent.first_index..extent.first_index + uncached_count)));
-            if !recent.all(|entry| gathered.add(entry.clone())) {
+            let mut cached_entries = state.recent.get(partition, extent);
+            let uncached_count = extent.count - cached_entries.len() as u64;
+            disk_extents.extend(extent.intersect(&(extent.first_index..extent.first_index + uncached_count)));
+            if !cached_entries.all(|entry| gathered.add(entry.clone())) {
                 break;
             }
         }
-        if extents.is_empty() {
+        if disk_extents.is_empty() {
             return Ok(Lookup::Ready(gathered.entries));
         }
         if state.pending_reads >= READS_MAX {
@@ -354,9 +371,9 @@ impl Frontend {
         state.pending_reads += 1;
         let (result_sender, result_receiver) = oneshot::channel();
         state.work.reads.push(DiskRead {
-            group: id,
+            group: group_id,
             partition,
-            extents,
+            extents: disk_extents,
             recent: gathered.entries,
             bytes_max,
             result_sender,
@@ -370,9 +387,9 @@ impl Frontend {
     pub(crate) fn close(&self) {
         let mut state = self.lock();
         state.work.closing = true;
-        let blocked = std::mem::take(&mut state.blocked_writers);
+        let blocked_writers = std::mem::take(&mut state.blocked_writers);
         drop(state);
-        blocked.into_iter().for_each(Waker::wake);
+        blocked_writers.into_iter().for_each(Waker::wake);
         self.thread_waker.wake();
     }
 
@@ -404,11 +421,11 @@ impl Frontend {
         is_polling
     }
 
-    /// Swaps the new work with `empty`, whose allocations are reused.
-    pub(crate) fn take_work(&self, empty: &mut DriverWork) {
+    /// Takes the new work, by swapping it with `work`. That must be empty, and its allocations are reused.
+    pub(crate) fn take_work(&self, work: &mut DriverWork) {
         let mut state = self.lock();
-        std::mem::swap(&mut state.work, empty);
-        (state.work.closing, state.is_thread_woken) = (empty.closing, false);
+        std::mem::swap(&mut state.work, work);
+        (state.work.closing, state.is_thread_woken) = (work.closing, false);
     }
 
     pub(crate) fn on_read_completed(&self) {
@@ -423,28 +440,34 @@ impl Frontend {
         self.lock().disk_is_full = is_full;
     }
 
-    /// Marks the writes up to `last` as durable, and adds their waiters to `waiters`. Returns the number that the last
-    /// write will have once each of their writers has written again, which is how long a group commit should wait. Only
-    /// the log's thread may complete a write that has a callback; in that case any other thread gets `None`, and
-    /// nothing changes.
-    pub(crate) fn mark_durable(&self, last: u64, waiters: &mut Vec<WriteWaiter>) -> Option<u64> {
+    /// Marks the writes up to `last_write` as durable, and adds their waiters to `waiters`.
+    ///
+    /// Each writer that is acknowledged now is expected to write once more. Returns the number that the newest write
+    /// will then have, so that the next group commit can wait for that write.
+    ///
+    /// Callbacks must run on the log's thread. So if one of the writes has a callback and this is another thread,
+    /// nothing changes and the result is `None`.
+    pub(crate) fn mark_durable(&self, last_write: u64, waiters: &mut Vec<WriteWaiter>) -> Option<u64> {
         let mut guard = self.lock();
         let state = &mut *guard;
-        let count = (last - self.durable.load(Ordering::Relaxed)) as usize;
-        if state.pending.range(..count).any(|(_, waiter)| matches!(waiter, Some(WriteWaiter::Callback(_))))
+        let count = (last_write - self.last_durable_write.load(Ordering::Relaxed)) as usize;
+        if state
+            .pending_writes
+            .range(..count)
+            .any(|(_, waiter)| matches!(waiter, Some(WriteWaiter::Callback(_))))
             && !self.is_log_thread()
         {
             return None;
         }
-        self.durable.store(last, Ordering::Release);
-        state.was_contended = state.pending.len() > 1;
-        let expected_write = last + state.pending.len() as u64;
-        for (bytes, waiter) in state.pending.drain(..count) {
+        self.last_durable_write.store(last_write, Ordering::Release);
+        state.was_contended = state.pending_writes.len() > 1;
+        let last_expected_write = last_write + state.pending_writes.len() as u64;
+        for (bytes, waiter) in state.pending_writes.drain(..count) {
             state.pending_bytes -= bytes;
             waiters.extend(waiter);
         }
         waiters.extend(state.blocked_writers.drain(..).map(WriteWaiter::Task));
-        Some(expected_write)
+        Some(last_expected_write)
     }
 
     /// Stops the log, and fails all waiters with `error`. If the log has already stopped, the first error is kept.
@@ -452,7 +475,7 @@ impl Frontend {
         let mut guard = self.lock();
         let state = &mut *guard;
         let error = state.stop_reason.get_or_insert(error).clone();
-        let mut waiters: Vec<_> = state.pending.drain(..).filter_map(|(_, waiter)| waiter).collect();
+        let mut waiters: Vec<_> = state.pending_writes.drain(..).filter_map(|(_, waiter)| waiter).collect();
         waiters.extend(state.blocked_writers.drain(..).map(WriteWaiter::Task));
         let discarded =
             (std::mem::take(&mut state.work), std::mem::replace(&mut state.recent, RecentEntries::new(0)));
@@ -473,6 +496,6 @@ pub(crate) fn notify(waiters: impl IntoIterator<Item = WriteWaiter>, result: &Re
 
 impl std::fmt::Debug for Frontend {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Front").field("durable", &self.durable).finish_non_exhaustive()
+        f.debug_struct("Front").field("durable", &self.last_durable_write).finish_non_exhaustive()
     }
 }

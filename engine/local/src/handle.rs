@@ -1,4 +1,8 @@
 //! The public handle of a log, the log's thread, and the futures that its calls return.
+//!
+//! The handle passes each call to the *frontend*, the state that callers share with the log's thread. That thread runs
+//! the `Driver`, which performs the I/O. As a shortcut, a caller that blocks on an *uncontended* write (no other write
+//! is pending) writes it to disk *inline*, on its own thread.
 
 use crate::driver::Driver;
 use crate::frontend::{Frontend, Lookup, UncontendedWrite, WriteWaiter};
@@ -20,18 +24,19 @@ use tidelog_types::Index;
 
 /// The longest sleep of an idle log's thread.
 const IDLE_WAIT: Duration = Duration::from_secs(60);
-/// If a caller waits within this time after its write, deferring the write has cost less than waking the log's thread
-/// would have.
+/// A caller's wait is *prompt* if it begins within this time after its write. In that case, leaving the write for the
+/// caller to do inline has cost less than waking the log's thread would have.
 const PROMPT_WAIT_MAX: Duration = Duration::from_micros(10);
 
-/// A write-ahead log with many groups. Clones are handles to the same log, and any thread may use them. Dropping the
-/// last handle [closes](Self::close) the log.
+/// A write-ahead log with many groups, each of which has entries and a few keys (for example, a Raft group). Clones are
+/// handles to the same log, and any thread may use them. Dropping the last handle [closes](Self::close) the log.
 ///
 /// The log has one thread, which uses io_uring where the system allows it. Its futures work with any executor. The
 /// [crate documentation](crate) has the guarantees and an example.
 #[derive(Clone, Debug)]
 pub struct LocalLog(Arc<LogOwner>);
 
+/// The part that all clones of a `LocalLog` share. Dropping it closes the log.
 #[derive(Debug)]
 struct LogOwner {
     log: Arc<SharedLog>,
@@ -52,7 +57,7 @@ impl LocalLog {
         options.validate()?;
         let options = Options { dir: std::path::absolute(&options.dir).map_err(Error::io)?, ..options };
         let (sender, receiver) = mpsc::sync_channel(1);
-        let run = move || match open_locked(&options) {
+        let run_log_thread = move || match open_locked(&options) {
             Ok((lock, mut driver)) => {
                 let _ = sender.send(Ok(driver.log()));
                 while driver.tick(IDLE_WAIT) {}
@@ -61,8 +66,10 @@ impl LocalLog {
             }
             Err(error) => _ = sender.send(Err(error)),
         };
-        let thread =
-            std::thread::Builder::new().name("tidelog-local".into()).spawn(run).map_err(Error::io)?;
+        let thread = std::thread::Builder::new()
+            .name("tidelog-local".into())
+            .spawn(run_log_thread)
+            .map_err(Error::io)?;
         let log = receiver
             .recv()
             .map_err(|_| Error::io("the log's thread has ended while it opened the log"))??;
@@ -81,7 +88,8 @@ impl LocalLog {
     /// [`Error::NonContiguous`], [`Error::IndexOverflow`], [`Error::MetadataFull`], [`Error::DiskFull`],
     /// [`Error::WouldDeadlock`], [`Error::Failed`] or [`Error::Closed`]. In that case the batch has changed nothing.
     pub fn write(&self, mut batch: Batch) -> Result<Durable, Error> {
-        block_on(&self.0.log.frontend, poll_fn(|cx| self.poll_write(&mut batch, cx, true)))
+        let is_blocking = true;
+        block_on(&self.0.log.frontend, poll_fn(|cx| self.poll_write(&mut batch, cx, is_blocking)))
     }
 
     /// Like [`Self::write`], but waits for buffer space without blocking the thread. The batch is applied when the
@@ -101,7 +109,8 @@ impl LocalLog {
     /// }
     /// ```
     pub async fn write_async(&self, mut batch: Batch) -> Result<Durable, Error> {
-        poll_fn(|cx| self.poll_write(&mut batch, cx, false)).await
+        let is_blocking = false;
+        poll_fn(|cx| self.poll_write(&mut batch, cx, is_blocking)).await
     }
 
     fn poll_write(
@@ -111,9 +120,9 @@ impl LocalLog {
         is_blocking: bool,
     ) -> Poll<Result<Durable, Error>> {
         let log = &self.0.log;
-        log.frontend.write(batch, cx.waker(), is_blocking).map_ok(|(write, uncontended)| Durable {
+        log.frontend.write(batch, cx.waker(), is_blocking).map_ok(|(write_number, uncontended)| Durable {
             log: Arc::clone(log),
-            write,
+            write_number,
             uncontended,
         })
     }
@@ -125,10 +134,11 @@ impl LocalLog {
     /// # Examples
     /// ```
     /// # fn replay(log: &tidelog_local::LocalLog) -> Result<(), tidelog_local::Error> {
-    /// let mut left = log.bounds(7)?;
-    /// while !left.is_empty() {
-    ///     let entries = log.read(7, left.clone(), 1 << 20).wait()?;
-    ///     left.start += entries.len() as u64;
+    /// let (group, bytes_max) = (7, 1 << 20);
+    /// let mut remaining = log.bounds(group)?;
+    /// while !remaining.is_empty() {
+    ///     let entries = log.read(group, remaining.clone(), bytes_max).wait()?;
+    ///     remaining.start += entries.len() as u64;
     /// }
     /// # Ok(()) }
     /// ```
@@ -172,23 +182,25 @@ impl LocalLog {
     /// # Errors
     /// As [`Self::metrics`].
     pub fn size(&self, group: u64) -> Result<GroupSize, Error> {
-        let summary = self.0.log.frontend.with_table(|table| {
+        let group_info = self.0.log.frontend.with_table(|table| {
             let group = table.group(group)?;
             let key_bytes = group.scan(&[]).map(|(key, value)| (key.len() + value.len()) as u64).sum();
             Some((group.partition(), group.bounds(), key_bytes))
         })?;
-        let Some((partition, bounds, key_bytes)) = summary else { return Ok(GroupSize::default()) };
+        let Some((partition, bounds, key_bytes)) = group_info else { return Ok(GroupSize::default()) };
         let entry_bytes = self.0.log.with_wal(|wal| wal.retained_bytes(partition))?;
         Ok(GroupSize { entries: bounds.end - bounds.start, entry_bytes, key_bytes })
     }
 
-    /// Returns at most `count_max` groups that pin the oldest files, oldest first. Purge them to free those files.
-    /// Entries that the log has had to rewrite count as equally old, and as older than all others. The call scans every
-    /// group.
+    /// Returns at most `count_max` groups whose entries keep the oldest files from being freed, oldest first. Purge
+    /// these groups to free those files. Entries that the log has already copied out of an old file, in order to free
+    /// it, count as equally old, and as older than all others. The call scans every group.
     ///
     /// # Errors
     /// As [`Self::metrics`].
     pub fn oldest_groups(&self, count_max: usize) -> Result<Vec<u64>, Error> {
+        // Each group's entries are records (chunks) in its own partition of the WAL. Sort the groups by the WAL
+        // position of their first chunk.
         let first_chunks: Vec<_> = self.0.log.frontend.with_table(|table| {
             let non_empty = table.groups().filter(|(_, group)| !group.bounds().is_empty());
             non_empty.map(|(id, group)| (id, group.partition(), Index(group.first_chunk()))).collect()
@@ -196,7 +208,9 @@ impl LocalLog {
         let mut locations: Vec<_> = self.0.log.with_wal(|wal| {
             first_chunks
                 .into_iter()
-                .filter_map(|(id, partition, first)| Some((wal.position_of(partition, first)?, id)))
+                .filter_map(|(id, partition, first_chunk)| {
+                    Some((wal.position_of(partition, first_chunk)?, id))
+                })
                 .collect()
         })?;
         locations.sort_unstable();
@@ -260,10 +274,13 @@ impl Drop for LogOwner {
 /// Opens an I/O backend for the files in `dir`.
 pub(crate) fn open_io(dir: &Path) -> Result<Box<dyn Io>, Error> {
     let mut io_options = IoOptions::default();
+    // A local log uses no sockets, so it does not need a ring that is sized for many connections.
     io_options.connections_max = IoOptions::small().connections_max;
-    IoPlan::new(None, io_options, &Storage::of(dir)).open().map_err(Error::io)
+    let backend = None; // chosen automatically
+    IoPlan::new(backend, io_options, &Storage::of(dir)).open().map_err(Error::io)
 }
 
+/// Creates and locks the directory, and opens the log in it.
 fn open_locked(options: &Options) -> Result<(DirectoryLock, Driver), Error> {
     let mut io = open_io(&options.dir)?;
     identity::create_directory(&mut *io, &options.dir)?;
@@ -299,7 +316,7 @@ fn block_on<T>(frontend: &Frontend, future: impl Future<Output = Result<T, Error
 #[derive(Debug)]
 pub struct Durable {
     log: Arc<SharedLog>,
-    write: u64,
+    write_number: u64,
     /// Set for an uncontended write, until it is known whether the caller blocks on it.
     uncontended: Option<UncontendedWrite>,
 }
@@ -316,11 +333,11 @@ impl Durable {
             let now = tidelog_io::monotonic();
             frontend
                 .record_prompt_wait((now.since(uncontended.returned_at) <= PROMPT_WAIT_MAX).then_some(now));
-            if !frontend.is_durable(self.write) {
+            if !frontend.is_durable(self.write_number) {
                 self.log.write_inline();
             }
         }
-        if frontend.is_durable(self.write) {
+        if frontend.is_durable(self.write_number) {
             return Ok(());
         }
         block_on(&Arc::clone(&self.log).frontend, self)
@@ -338,12 +355,13 @@ impl Durable {
     /// ```
     pub fn then(self, callback: impl FnOnce(Result<(), Error>) + Send + 'static) {
         if let Some((waiter, result)) =
-            self.log.frontend.register_waiter(self.write, WriteWaiter::Callback(Box::new(callback)))
+            self.log.frontend.register_waiter(self.write_number, WriteWaiter::Callback(Box::new(callback)))
         {
             waiter.notify(result);
         }
     }
 
+    /// Leaves an uncontended write to the log's thread, because the caller is not going to write it inline.
     fn hand_off_to_log_thread(&mut self) {
         if let Some(uncontended) = self.uncontended.take() {
             self.log.frontend.record_prompt_wait(None);
@@ -365,11 +383,12 @@ impl Future for Durable {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         self.hand_off_to_log_thread();
-        if self.log.frontend.is_durable(self.write) {
+        if self.log.frontend.is_durable(self.write_number) {
             return Poll::Ready(Ok(()));
         }
-        let completed = self.log.frontend.register_waiter(self.write, WriteWaiter::Task(cx.waker().clone()));
-        completed.map_or(Poll::Pending, |(_, result)| Poll::Ready(result))
+        let immediate_result =
+            self.log.frontend.register_waiter(self.write_number, WriteWaiter::Task(cx.waker().clone()));
+        immediate_result.map_or(Poll::Pending, |(_, result)| Poll::Ready(result))
     }
 }
 

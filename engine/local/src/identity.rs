@@ -1,9 +1,11 @@
-//! The identity of a log's directory, which is encoded in the name of an empty file in it.
+//! The identity of a local log's directory, which is encoded in the name of an empty file in it.
 //!
 //! The name is `local-1-STORE-SEGMENT-EPOCH-RECORD`: the format version, a random store id that every WAL batch
-//! repeats, the segment size, and the newest WAL epoch and journal record that the WAL is known to contain. A file name
-//! is created and changed atomically, and needs no checksum. It distinguishes a new directory from one that has lost
-//! its segments, and an intact log from one that has lost its tail.
+//! repeats, the segment size, and the newest WAL epoch and journal record that the WAL is known to contain. The WAL
+//! epoch increases at every open, and the *journal* is the sequence of WAL records that commit the log's writes.
+//!
+//! A file name is created and changed atomically, and needs no checksum. The identity distinguishes a new directory
+//! from one that has lost its segments, and an intact log from one that has lost its tail.
 
 use crate::clean_close::with_file;
 use crate::error::{Error, map_io_error};
@@ -16,7 +18,8 @@ use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 use tidelog_types::{Incarnation, NodeId, ShardId};
 
 const PREFIX: &str = "local-1-";
-/// The file that marks a partial copy of a log.
+/// The file that marks the incomplete target of a salvage, which copies the intact data of a corrupt log into a new
+/// one.
 pub(crate) const UNFINISHED_SALVAGE: &str = "unfinished-salvage";
 /// The file names that a directory may contain and still count as empty.
 const IGNORED_NAMES: [&str; 2] = ["LOCK", "lost+found"];
@@ -41,7 +44,8 @@ impl StoreIdentity {
         Ok(identity)
     }
 
-    /// Returns `None` for an empty directory.
+    /// Reads the identity from the directory's file names. Returns `None` for an empty directory, and fails if any
+    /// other directory does not have exactly one identity file.
     fn find(io: &mut dyn Io, dir: &Path) -> Result<Option<StoreIdentity>, Error> {
         let mut names = list_names(io, dir)?;
         if names.iter().any(|name| name == UNFINISHED_SALVAGE) {
@@ -60,8 +64,10 @@ impl StoreIdentity {
     pub(crate) fn find_or_reconstruct(io: &mut dyn Io, dir: &Path) -> Result<(StoreIdentity, bool), Error> {
         let is_other_version = |name: &String| name.starts_with("local-") && !name.starts_with(PREFIX);
         match StoreIdentity::find(io, dir) {
+            // An identity file of another format version is not a lost identity, so that error stands.
             Err(error @ Error::Foreign { .. }) if !list_names(io, dir)?.iter().any(is_other_version) => {
                 let header = tidelog_wal::inspect::newest_header(io, dir).ok_or(error)?;
+                // The WAL calls the store id an incarnation. The last known end of the log cannot be reconstructed.
                 Ok((
                     StoreIdentity {
                         store_id: header.incarnation.0,
@@ -69,16 +75,17 @@ impl StoreIdentity {
                         epoch: 0,
                         last_record: 0,
                     },
-                    true,
+                    true, // reconstructed
                 ))
             }
-            found => Ok((
-                found?.ok_or(Error::Options { description: "dir must have a log, and is empty" })?,
-                false,
+            find_result => Ok((
+                find_result?.ok_or(Error::Options { description: "dir must have a log, and is empty" })?,
+                false, // not reconstructed
             )),
         }
     }
 
+    /// Creates the identity file of a new log. The caller must fsync the directory.
     pub(crate) fn create(io: &mut dyn Io, options: &Options) -> Result<StoreIdentity, Error> {
         let identity = StoreIdentity {
             store_id: io.random(),
@@ -103,10 +110,10 @@ impl StoreIdentity {
         epoch: u64,
         state: &CommittedState,
     ) -> Result<(), Error> {
-        let from = dir.join(self.file_name());
+        let old_path = dir.join(self.file_name());
         (self.epoch, self.last_record) = (epoch, state.last_record);
         let mut disk = Foreground::new(io);
-        map_io_error(disk.run(Op::Rename { from, to: dir.join(self.file_name()) }))?;
+        map_io_error(disk.run(Op::Rename { from: old_path, to: dir.join(self.file_name()) }))?;
         map_io_error(disk.run(Op::SyncDir { path: dir.to_path_buf() })).map(drop)
     }
 
@@ -121,8 +128,11 @@ impl StoreIdentity {
             // The WAL needs only a small cache, because the frontend caches the newest entries.
             cache_bytes_max: batch_bytes_max,
             epoch_min: self.epoch,
-            // With a shorter delay, every batch that a caller writes inline would have to wake the log's thread.
+            // An idle WAL writes a sync marker (an empty batch which records that the last batch is durable) after this
+            // delay. While callers write batches on their own threads, the log's thread wakes up every `POLL_INTERVAL`
+            // anyway. With a shorter delay, each of those batches would have to wake it for the marker.
             marker_after: POLL_INTERVAL,
+            // A local log has neither nodes nor shards, so their ids are constants.
             ..tidelog_wal::Options::new(dir, NodeId(1), ShardId(0), Incarnation(self.store_id))
         }
     }
@@ -140,6 +150,7 @@ impl StoreIdentity {
             epoch: numbers.next()??,
             last_record: numbers.next().unwrap_or(Some(0))?,
         };
+        // Comparing with `file_name` rejects names with extra fields or non-canonical numbers.
         (identity.file_name() == name && is_valid_segment_size(identity.segment_bytes)).then_some(identity)
     }
 }

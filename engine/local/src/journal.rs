@@ -1,12 +1,14 @@
-//! The journal: the commits of all writes, in partition 0 of the WAL, and their replay.
+//! The journal of a local log: the commits of all writes, in partition 0 of the WAL, and their replay.
 //!
-//! A *commit* lists the changes of one or more writes, and follows the chunks of their entries in the WAL. It is stored
-//! in one or more records. Each record consists of one byte that says whether it is the commit's last record, followed
-//! by its fragment of the list.
+//! Each *group* of the log (a sequence of entries, with a few keys) has another partition, which stores its entries as
+//! records of bounded size (*chunks*). A *commit* lists the changes of one or more writes, and follows the chunks of
+//! their entries in the WAL. It is stored in one or more records. Each record consists of one byte that says whether it
+//! is the commit's last record, followed by its fragment of the list.
 //!
-//! The commits are *valid* up to the last commit that is intact, follows only intact commits, and leaves no entry with
-//! a torn chunk. Recovery fails if a durable commit is not valid, or if a live entry needs a corrupt chunk. Other
-//! corruption is harmless.
+//! Recovery loads the state from the WAL's last checkpoint, and replays the later commits. The commits are *valid* up
+//! to the last commit that is intact, follows only intact commits, and leaves no entry with a torn chunk (a chunk whose
+//! write a crash may have interrupted). Recovery fails if a durable commit is not valid, or if a live entry needs a
+//! corrupt chunk. Other corruption is harmless.
 
 use crate::Error;
 use crate::batch::GroupChange;
@@ -18,10 +20,12 @@ use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position,
 use tidelog_wal::{LostEntries, Replay, Wal};
 
 pub(crate) const JOURNAL: PartitionId = PartitionId(0);
-/// The kind of the journal's records. The WAL reserves space for it, so that a purge can be committed on a full disk.
+/// The kind of the journal's records. They are not Raft configurations, but the WAL lets records of this kind use its
+/// reserved disk space, so that a purge can be committed on a full disk.
 pub(crate) const KIND: RecordKind = RecordKind::Configuration;
 /// The maximum size of a record of that kind that may use the reserved space.
 const RECORD_BYTES_MAX: usize = 4096;
+/// The values of a record's first byte: more records of the commit follow, or this record ends the commit.
 const FLAG_MORE: u8 = 0;
 const FLAG_LAST: u8 = 1;
 
@@ -41,13 +45,13 @@ pub(crate) fn encode_record(remaining: &[u8], out: &mut Vec<u8>) -> usize {
     len
 }
 
-/// Reassembles commits from consecutive records.
+/// Reassembles commits from consecutive records. It buffers the fragments of the current commit.
 #[derive(Default)]
 pub(crate) struct CommitReader(Vec<u8>);
 
 impl CommitReader {
-    /// Adds a record, and returns the commit's changes if this was its last record. The error explains why the record
-    /// is invalid.
+    /// Adds a record. If this was the commit's last record, returns its changes, each with the id of its group. The
+    /// error explains why the record is invalid.
     pub(crate) fn push_record(&mut self, record: &[u8]) -> Result<Option<Vec<(u64, GroupChange)>>, String> {
         let Some((&flag @ (FLAG_MORE | FLAG_LAST), fragment)) = record.split_first() else {
             return Err("its first byte is unknown".into());
@@ -72,6 +76,7 @@ impl CommitReader {
 pub(crate) struct CommittedState {
     /// The index of the commit's last record.
     pub(crate) last_record: u64,
+    /// All groups, with their keys and the locations of their entries.
     pub(crate) table: GroupTable,
 }
 
@@ -95,9 +100,10 @@ impl CommittedState {
 #[derive(Debug, Default)]
 pub(crate) struct Journal {
     /// The index of the last record that is known to have been durable.
-    known_durable: u64,
+    last_durable_record: u64,
     /// The state at the last clean close.
     close_state: Option<CommittedState>,
+    /// The encoded `CommittedState` from the checkpoint, if there is one.
     checkpoint: Option<Vec<u8>>,
     /// The intact records, with their indexes.
     records: Vec<(u64, Vec<u8>)>,
@@ -109,8 +115,8 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    pub(crate) fn new(known_durable: u64, close_state: Option<CommittedState>) -> Journal {
-        Journal { known_durable, close_state, ..Journal::default() }
+    pub(crate) fn new(last_durable_record: u64, close_state: Option<CommittedState>) -> Journal {
+        Journal { last_durable_record, close_state, ..Journal::default() }
     }
 
     /// Opens the WAL, and returns it with the recovered state. A WAL that is missing required data is left unmodified.
@@ -121,10 +127,11 @@ impl Journal {
     ) -> Result<(Wal, CommittedState), Error> {
         let dir = wal_options.dir.clone();
         let open_result = Wal::open(io, wal_options, &mut self);
-        let add_dir = |error: Error| Error::corrupt(format!("{}: {}", dir.display(), error.into_reason()));
-        let state = self.outcome.transpose().map_err(add_dir)?;
+        let add_dir_to_error =
+            |error: Error| Error::corrupt(format!("{}: {}", dir.display(), error.into_reason()));
+        let state = self.outcome.transpose().map_err(add_dir_to_error)?;
         Ok((
-            open_result.map_err(Error::from_open_error)?.0,
+            open_result.map(|(wal, _report, _other_completions)| wal).map_err(Error::from_open_error)?,
             state.expect("WAL recovery validates the journal"),
         ))
     }
@@ -132,11 +139,11 @@ impl Journal {
     /// Like [`Self::last_valid_state`], but also fails if a live entry needs a lost chunk.
     pub(crate) fn validate(&self) -> Result<CommittedState, Error> {
         let state = self.last_valid_state()?;
-        let corrupt = state
+        let corrupt_entries = state
             .table
             .groups()
             .filter_map(|(id, group)| Some((id, self.first_lost_entry(group, |_| true)?)));
-        match corrupt.min() {
+        match corrupt_entries.min() {
             Some((group, index)) => {
                 Err(Error::corrupt(format!("group {group}, index {index}: the entry is not whole")))
             }
@@ -147,26 +154,32 @@ impl Journal {
     /// Returns the state after the last valid commit. Fails if a durable commit is lost.
     pub(crate) fn last_valid_state(&self) -> Result<CommittedState, Error> {
         let mut state = CommittedState::load(self.checkpoint.as_deref())?;
-        let last_found =
-            self.lost_ranges(JOURNAL).map(|lost| lost.last.0).chain(self.records.last().map(|it| it.0));
-        let last_found = last_found.fold(state.last_record, u64::max);
+        // The highest index that the WAL has a record for, intact or not.
+        let last_found_record = self
+            .lost_ranges(JOURNAL)
+            .map(|lost| lost.last.0)
+            .chain(self.records.last().map(|(index, _)| *index));
+        let last_found_record = last_found_record.fold(state.last_record, u64::max);
         if let Some(close_state) =
             self.close_state.as_ref().filter(|close_state| close_state.last_record > state.last_record)
         {
             state = close_state.clone();
         }
-        let known_durable = self.known_durable.max(state.last_record);
-        if last_found < known_durable {
+        let last_durable_record = self.last_durable_record.max(state.last_record);
+        if last_found_record < last_durable_record {
             return Err(Error::corrupt(format!(
-                "its end is lost: the journal has {last_found} of {known_durable} records"
+                "its end is lost: the journal has {last_found_record} of {last_durable_record} records"
             )));
         }
         // A torn commit is only detected while it is applied, so a dry run on a copy of the state finds the last valid
         // commit first.
-        let end = if self.lost.is_empty() { u64::MAX } else { self.replay(&mut state.clone(), u64::MAX)? };
-        self.replay(&mut state, end)?;
-        let corrupt = self.lost_ranges(JOURNAL).filter(|lost| !lost.suspect).map(|lost| lost.last.0);
-        if state.last_record < corrupt.fold(known_durable, u64::max) {
+        let end_record =
+            if self.lost.is_empty() { u64::MAX } else { self.replay(&mut state.clone(), u64::MAX)? };
+        self.replay(&mut state, end_record)?;
+        // A record that is corrupt rather than torn was once durable, so the replay must have passed it.
+        let corrupt_range_ends =
+            self.lost_ranges(JOURNAL).filter(|lost| !lost.suspect).map(|lost| lost.last.0);
+        if state.last_record < corrupt_range_ends.fold(last_durable_record, u64::max) {
             return Err(Error::corrupt(format!(
                 "the commit after record {} of the journal is not whole",
                 state.last_record
@@ -175,22 +188,24 @@ impl Journal {
         Ok(state)
     }
 
-    /// Applies the intact commits up to the record `end`. Returns the last record of the last valid commit.
-    fn replay(&self, state: &mut CommittedState, end: u64) -> Result<u64, Error> {
+    /// Applies the intact commits up to and including `end_record`. Returns the last record of the last valid commit,
+    /// which is earlier than `state.last_record` if the commits after it have left entries with torn chunks.
+    fn replay(&self, state: &mut CommittedState, end_record: u64) -> Result<u64, Error> {
         let (mut reader, mut torn_groups, mut last_valid) =
             (CommitReader::default(), BTreeSet::new(), state.last_record);
         let later_records =
             self.records.iter().skip(self.records.partition_point(|(index, _)| *index <= last_valid));
-        for (expected, (index, record)) in (state.last_record + 1..=end).zip(later_records) {
-            if *index != expected {
+        for (expected_index, (index, record)) in (state.last_record + 1..=end_record).zip(later_records) {
+            if *index != expected_index {
                 break;
             }
-            let invalid =
+            let invalid_record_error =
                 |reason| Error::corrupt(format!("record {index} of the journal is invalid: {reason}"));
-            let Some(changes) = reader.push_record(record).map_err(invalid)? else { continue };
-            state.table.check_indexes(&changes).map_err(|error| invalid(error.to_string()))?;
+            let Some(changes) = reader.push_record(record).map_err(invalid_record_error)? else { continue };
+            state.table.check_indexes(&changes).map_err(|error| invalid_record_error(error.to_string()))?;
             for (id, change) in &changes {
                 state.table.apply(*id, change);
+                // A later change may remove the entry with the torn chunk, so a group can also leave the set.
                 match state
                     .table
                     .group(*id)
@@ -220,6 +235,7 @@ impl Journal {
     }
 }
 
+/// The callbacks through which the WAL reports its contents during recovery.
 impl Replay for Journal {
     fn checkpoint(&mut self, partition: PartitionId, state: &[u8]) {
         if partition == JOURNAL {
@@ -252,6 +268,8 @@ impl Replay for Journal {
         self.outcome.insert(self.validate()).is_ok()
     }
 
+    // A local log needs none of these: it has no votes, it finds entries that the WAL has moved by their index, and it
+    // has no Raft commit index.
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn high_water(&mut self, _: PartitionId, _: Index) {}
@@ -265,6 +283,7 @@ mod tests {
     /// the identity file.
     #[test]
     fn commit_and_table_formats_are_stable() {
+        // One change of each kind, with the id of its group.
         let changes = [
             (9, GroupChange::Append { first_index: 5, count: 3, chunks_per_entry: 2 }),
             (9, GroupChange::TruncateFrom { index: 7 }),
@@ -274,10 +293,12 @@ mod tests {
             (300, GroupChange::DropGroup),
         ];
         let (mut state, mut commit, mut saved) = (CommittedState::default(), Vec::new(), Vec::new());
-        for change in &changes {
-            encode(change, &mut commit);
-            state.table.apply(change.0, &change.1);
+        for group_and_change @ (group, change) in &changes {
+            encode(group_and_change, &mut commit);
+            state.table.apply(*group, change);
         }
+        // `FLAG_LAST`, and then the group id, the variant's number and the fields of each change. Numbers are LEB128,
+        // so group 300 is `0xac, 2`.
         let expected =
             [1, 9, 0, 5, 3, 2, 9, 1, 7, 9, 2, 6, 9, 3, 1, b'k', 1, b'v', 9, 4, 1, b'x', 0xac, 2, 5];
         let mut actual = Vec::new();
@@ -285,6 +306,8 @@ mod tests {
         assert_eq!(actual, expected);
         state.last_record = 1;
         state.save(JOURNAL, &mut saved);
+        // The last record (1), the last partition (2), the metadata size (`0xc2, 2`), the number of groups (1), and
+        // group 9 with its partition, last chunk, bounds, one extent and one key.
         assert_eq!(saved, [1, 2, 0xc2, 2, 1, 9, 1, 6, 6, 6, 7, 1, 6, 1, 3, 2, 1, 1, b'k', 1, b'v']);
         let journal = Journal { records: vec![(1, expected.to_vec())], ..Journal::default() };
         assert_eq!(journal.validate().unwrap().table, CommittedState::load(Some(&saved)).unwrap().table);
@@ -292,8 +315,10 @@ mod tests {
 
     #[test]
     fn invalid_commit_record_is_reported_as_corruption() {
-        let gap = [1, 9, 0, 5, 1, 1, 9, 0, 7, 1, 1];
-        for record in [&[][..], &[2], &[1, 9], &[1, 9, 6], &gap] {
+        // Two appends to group 9, of one entry each, at the indexes 5 and 7.
+        let appends_with_gap = [1, 9, 0, 5, 1, 1, 9, 0, 7, 1, 1];
+        // An empty record, an unknown flag, a group id without a change, an unknown kind of change, and the gap.
+        for record in [&[][..], &[2], &[1, 9], &[1, 9, 6], &appends_with_gap] {
             let journal = Journal { records: vec![(1, record.to_vec())], ..Journal::default() };
             assert!(matches!(journal.validate(), Err(Error::Corrupt { .. })), "{record:?}");
         }

@@ -1,7 +1,8 @@
 //! Tidelog's write-ahead log without replication, for applications that bring their own consensus or need none.
 //!
 //! A [`LocalLog`] holds many *groups* (for example, Raft groups) in one directory. A group has entries with consecutive
-//! indexes, and a few key-value pairs, such as a vote. One fsync makes the pending writes of all groups durable.
+//! indexes, and a few key-value pairs, such as a vote. Its entries can be *truncated* at the end, and *purged* from the
+//! start. One fsync makes the pending writes of all groups durable.
 //!
 //! ```
 //! use tidelog_local::{Batch, LocalLog, Options};
@@ -11,25 +12,26 @@
 //! options.segment_bytes = 1 << 20; // small files for a small log
 //! let log = LocalLog::open(options.clone())?;
 //!
+//! let (group, bytes_max) = (7, usize::MAX); // any group id, and reads without a size limit
 //! let mut batch = Batch::new();
-//! batch.put(7, "vote", "node 2").append(7, 0, ["first", "second"]);
+//! batch.put(group, "vote", "node 2").append(group, 0, ["first", "second"]); // from index 0 on
 //! let durable = log.write(batch)?;
-//! assert_eq!(log.read(7, 0..2, usize::MAX).wait()?, ["first", "second"]); // readable at once
+//! assert_eq!(log.read(group, 0..2, bytes_max).wait()?, ["first", "second"]); // readable at once
 //! durable.wait()?; // or `.await`, or `.then(callback)`
-//! assert_eq!(log.bounds(7)?, 0..2);
+//! assert_eq!(log.bounds(group)?, 0..2);
 //!
 //! // A new leader replaces the second entry, and a snapshot covers the first.
 //! let mut batch = Batch::new();
-//! batch.truncate_from(7, 1).append(7, 1, ["other"]).purge_to(7, 1);
+//! batch.truncate_from(group, 1).append(group, 1, ["other"]).purge_to(group, 1);
 //! log.write(batch)?.wait()?;
 //! log.close()?;
 //!
 //! // After a restart, query what the log contains.
 //! let log = LocalLog::open(options)?;
-//! assert_eq!(log.groups()?, [7]);
-//! assert_eq!(log.get(7, "vote")?, Some(b"node 2".to_vec()));
-//! assert_eq!(log.scan(7, "")?.len(), 1); // all its keys
-//! assert_eq!(log.read(7, log.bounds(7)?, usize::MAX).wait()?, ["other"]);
+//! assert_eq!(log.groups()?, [group]);
+//! assert_eq!(log.get(group, "vote")?, Some(b"node 2".to_vec()));
+//! assert_eq!(log.scan(group, "")?.len(), 1); // all its keys
+//! assert_eq!(log.read(group, log.bounds(group)?, bytes_max).wait()?, ["other"]);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!

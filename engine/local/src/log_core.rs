@@ -1,5 +1,11 @@
-//! The core of a log: the WAL, and the steps of an event-loop tick before and after its I/O. No step blocks, and any
-//! thread may run them.
+//! The core of a local log: the WAL, and the steps of a *tick* (one event-loop iteration) before and after its I/O.
+//!
+//! The core takes writes and reads from the *frontend*, the state that it shares with the callers. The `Committer`
+//! appends each write to the WAL as *chunks* (the records that hold its entries) and a *commit* (the record that makes
+//! it take effect). It later *releases* obsolete chunks, so that the WAL can reclaim their space.
+//!
+//! No step blocks, because I/O operations are only queued in the `Outbox`. So any thread may run the steps: normally
+//! the log's thread, but also a caller that writes its own batch in an *inline* tick.
 
 use crate::Error;
 use crate::clean_close::CleanCloseState;
@@ -27,17 +33,19 @@ pub(crate) struct LogCore {
     pub(crate) thread_wakes_at: Monotonic,
     committer: Committer,
     reader: EntryReader,
-    delay: CommitDelay,
-    /// The number of the last write that `delay` has counted.
+    /// Holds a batch back briefly for writers that were just acknowledged, and will probably write again.
+    commit_delay: CommitDelay,
+    /// The number of the last write that `commit_delay` has counted.
     last_counted_write: u64,
     space: SpaceMonitor,
     /// The time at which releases are written even without a commit.
-    release_at: Monotonic,
+    release_deadline: Monotonic,
     /// The last durable write, until it has been reported to the frontend.
     unreported_durable: Option<u64>,
     /// The events and the failure that the log's thread has not handled yet.
     events: Vec<WalEvent>,
     failure: Option<Error>,
+    /// The work that was last taken from the frontend. Its vectors are drained at once, and kept for their allocations.
     work: DriverWork,
 }
 
@@ -49,10 +57,10 @@ impl LogCore {
             thread_wakes_at: io.clock().now,
             committer,
             reader: EntryReader::default(),
-            delay: CommitDelay::new(DELAY_MAX, DELAYED_BYTES_MAX),
+            commit_delay: CommitDelay::new(DELAY_MAX, DELAYED_BYTES_MAX),
             last_counted_write: 0,
             space,
-            release_at: io.clock().now,
+            release_deadline: io.clock().now,
             unreported_durable: None,
             events: Vec::new(),
             failure: None,
@@ -91,22 +99,24 @@ impl LogCore {
     /// then wait.
     pub(crate) fn write(&mut self, wait_max: Duration) -> Wait {
         let LogCore { wal, outbox, committer, .. } = self;
+        // `is_wal_busy` means that the WAL has rejected a record for now, typically because its growing batch is full.
+        // Waiting for more writers would then be pointless.
         let (now, may_submit) = (outbox.clock().now, wal.stats().in_flight == 0);
-        let mut is_rejected = committer.append_chunks(wal).is_err();
-        self.delay.record_arrival(now, committer.accepted() - self.last_counted_write);
+        let mut is_wal_busy = committer.append_chunks(wal).is_err();
+        self.commit_delay.record_arrival(now, committer.accepted() - self.last_counted_write);
         self.last_counted_write = committer.accepted();
-        let delayed_until = self.delay.delay_until(now, wal.growing_bytes());
+        let delayed_until = self.commit_delay.delay_until(now, wal.growing_bytes());
         if may_submit {
-            if !is_rejected && let Some(until) = delayed_until {
+            if !is_wal_busy && let Some(until) = delayed_until {
                 return Wait::Briefly(until);
             }
             let has_committed =
-                !is_rejected && committer.append_commit(wal).inspect_err(|_| is_rejected = true) == Ok(true);
-            if has_committed && committer.should_release() || now >= self.release_at {
+                !is_wal_busy && committer.append_commit(wal).inspect_err(|_| is_wal_busy = true) == Ok(true);
+            if has_committed && committer.should_release() || now >= self.release_deadline {
                 committer.append_releases(wal, &self.reader.pinned_chunks());
             }
-            if has_committed || now >= self.release_at {
-                self.release_at = now.after(RELEASE_DELAY);
+            if has_committed || now >= self.release_deadline {
+                self.release_deadline = now.after(RELEASE_DELAY);
             }
         }
         match committer.checkpoint_state() {
@@ -116,25 +126,29 @@ impl LogCore {
             }
             None => wal.flush(outbox),
         }
-        // Readers have already seen the write, so it cannot be rolled back, and it would block the purges queued after
-        // it forever.
-        if is_rejected && wal.is_full() && wal.is_drained() {
+        // The disk is full and no I/O is in flight, so a write that was already accepted will not fit. The log must
+        // fail: readers have seen the write, so it cannot be rolled back, and it would block the purges queued after it
+        // forever.
+        if is_wal_busy && wal.is_full() && wal.is_drained() {
             self.failure =
                 Some(Error::failed("the disk is full, and a write that was accepted earlier does not fit"));
             return Wait::No;
         }
         let is_writing = wal.stats().in_flight > 0;
-        // The next batch grows while this one is written.
+        // A batch was just submitted and more writes are waiting, so tick again at once to fill the next batch
+        // meanwhile.
         if may_submit && is_writing && !committer.is_all_appended() {
             return Wait::No;
         }
-        Wait::Until(self.deadline(is_writing, now.after(wait_max)))
+        Wait::Until(self.next_timer_deadline(is_writing, now.after(wait_max)))
     }
 
     /// The deadline of the next timer, but no later than `latest`.
-    fn deadline(&self, is_writing: bool, latest: Monotonic) -> Monotonic {
-        let release_at = (self.committer.has_releases() && !is_writing).then_some(self.release_at);
-        Monotonic::earliest([self.wal.deadline(), release_at]).map_or(latest, |at| at.min(latest))
+    fn next_timer_deadline(&self, is_writing: bool, latest: Monotonic) -> Monotonic {
+        let release_deadline =
+            (self.committer.has_releases() && !is_writing).then_some(self.release_deadline);
+        Monotonic::earliest([self.wal.deadline(), release_deadline])
+            .map_or(latest, |deadline| deadline.min(latest))
     }
 
     /// How long the next tick may wait after a batch has completed.
@@ -142,14 +156,15 @@ impl LogCore {
         if self.has_unreported() || self.work.closing || !self.committer.is_idle() || self.wal.is_ready() {
             return Wait::No;
         }
-        Wait::Until(self.deadline(false, self.outbox.clock().now.after(wait_max)))
+        let is_writing = false;
+        Wait::Until(self.next_timer_deadline(is_writing, self.outbox.clock().now.after(wait_max)))
     }
 
     /// The time at which `wait` ends.
     pub(crate) fn wait_deadline(&self, wait: Wait) -> Monotonic {
         match wait {
             Wait::No => self.outbox.clock().now,
-            Wait::Until(at) | Wait::Briefly(at) => at,
+            Wait::Until(deadline) | Wait::Briefly(deadline) => deadline,
             Wait::Forever => Monotonic(u64::MAX),
         }
     }
@@ -159,20 +174,24 @@ impl LogCore {
         !self.outbox.ops.is_empty() || wait == Wait::No || self.wait_deadline(wait) < self.thread_wakes_at
     }
 
+    /// Passes the completion of an I/O operation to the WAL, or to the monitor of free space.
     pub(crate) fn complete(&mut self, completion: Completion) {
         match completion.tag.class {
             IoClass::Wal => self.wal.complete(&mut self.outbox, completion, &mut self.events),
             _ => self.space.complete(completion, &mut self.wal),
         }
-        // Durability is tracked by WAL batch, not by ticket, so these events are not needed.
+        // The committer tracks durability by WAL batch, so it does not need the events that report single records as
+        // durable.
         self.events.retain(|event| !matches!(event, WalEvent::Durable { .. }));
     }
 
+    /// Runs the WAL's timers and background work.
     pub(crate) fn tick(&mut self) {
         self.wal.tick(&mut self.outbox, &mut self.events);
     }
 
-    /// Reports the writes that have become durable to the frontend, as [`Frontend::mark_durable`] describes.
+    /// Reports the writes that have become durable to the frontend, as [`Frontend::mark_durable`] describes. Returns
+    /// the argument for `expect_writes`, or `None` if nothing was reported.
     pub(crate) fn report_durable(
         &mut self,
         frontend: &Frontend,
@@ -185,16 +204,18 @@ impl LogCore {
         frontend.mark_durable(self.unreported_durable?, waiters).inspect(|_| self.unreported_durable = None)
     }
 
-    /// Lets the next batch wait for the writes up to `expected_write`, whose writers were acknowledged at `now`.
-    pub(crate) fn expect_writes(&mut self, now: Monotonic, expected_write: u64) {
-        self.delay.record_acks(
+    /// Lets the next batch wait until the write with the number `last_expected_write` has arrived. The writers that are
+    /// expected to write again were acknowledged at `now`.
+    pub(crate) fn expect_writes(&mut self, now: Monotonic, last_expected_write: u64) {
+        self.commit_delay.record_acks(
             now,
             self.wal.last_write_duration(),
-            expected_write.saturating_sub(self.last_counted_write),
+            last_expected_write.saturating_sub(self.last_counted_write),
         );
     }
 
-    /// Reports all other WAL events to the callers. An error is the reason why the log stops.
+    /// Handles the WAL's events other than durability: failures, changes of disk space, and finished reads. An error is
+    /// the reason why the log stops.
     pub(crate) fn report_events(&mut self, frontend: &Frontend) -> Result<(), Error> {
         for event in self.events.drain(..) {
             match event {
@@ -213,7 +234,7 @@ impl LogCore {
         self.failure.clone().map_or(Ok(()), Err)
     }
 
-    /// The state of a log that [is done](Self::is_done).
+    /// The state to save at a clean close, once the log [is done](Self::is_done).
     pub(crate) fn clean_close_state(&self, store_id: u64) -> CleanCloseState {
         let state = self.committer.checkpoint_state().expect("a log that is done has no commit in progress");
         CleanCloseState::new(store_id, state.clone(), &self.wal)
@@ -226,7 +247,8 @@ impl LogCore {
         self.outbox.ops.into_iter().for_each(|(tag, op)| io.submit(tag, op));
         match self.committer.checkpoint_state() {
             Some(state) => {
-                self.wal.close_with_checkpoint(io, None, &mut |partition, out| state.save(partition, out))
+                let deadline = None;
+                self.wal.close_with_checkpoint(io, deadline, &mut |partition, out| state.save(partition, out))
             }
             None => self.wal.close(io),
         };

@@ -1,19 +1,21 @@
-//! The outbox: the [`Io`] implementation that the WAL uses while the log is running. It only queues operations, so any
-//! thread may use it.
+//! The outbox: the [`Io`] implementation that the WAL of a local log uses while the log is running. It only queues
+//! operations, so any thread may use it, whereas the real I/O backend belongs to the log's thread.
 //!
-//! The log's thread submits the queued operations to its I/O backend. A caller that writes inline, on its own thread,
-//! takes only the write of a WAL batch.
+//! The log's thread submits the queued operations to that backend. A caller that waits for its write may instead write
+//! *inline*, on its own thread. It takes only the write of a WAL batch from the queue, and leaves the other operations.
 
 use std::sync::Arc;
 use tidelog_io::{BufferPool, Completion, ConnId, FileId, Io, IoTag, Op, Output, SharedFile, Wait, Waker};
 use tidelog_types::{Clock, Monotonic};
 
 pub(crate) struct Outbox {
+    /// The queued operations, each with the tag that identifies its completion.
     pub(crate) ops: Vec<(IoTag, Op)>,
+    /// The time at which the current step of the event loop began.
     clock: Clock,
     pool: BufferPool,
-    /// The active segment as the log's thread last saw it, and a file descriptor through which callers can write to it.
-    /// The simulator has no such descriptor.
+    /// The segment that the WAL is appending to, as the log's thread last saw it, and a file descriptor through which
+    /// callers can write to that segment. The simulator has no such descriptor.
     active_file: FileId,
     shared_file: Option<Arc<SharedFile>>,
 }
@@ -38,7 +40,8 @@ impl Outbox {
         }
     }
 
-    /// Whether callers can write inline. A forked child cannot, because it would overwrite the batches of its parent.
+    /// Whether callers can write inline. A forked child process, which has inherited the descriptor, cannot, because it
+    /// would overwrite the batches of its parent.
     pub(crate) fn allows_inline_writes(&self) -> bool {
         self.shared_file.as_ref().is_some_and(|file| !file.is_inherited())
     }
@@ -46,10 +49,12 @@ impl Outbox {
     /// Removes the queued write of a WAL batch, and returns a closure that performs it and blocks until the batch is
     /// durable.
     pub(crate) fn take_batch_write(&mut self) -> Option<impl FnOnce() -> Completion + use<>> {
-        let is_batch = |op: &Op| matches!(op, Op::WriteDurable { file, .. } if *file == self.active_file);
-        let (index, file) = (self.ops.iter().position(|(_, op)| is_batch(op))?, self.shared_file.clone()?);
+        let is_batch_write =
+            |op: &Op| matches!(op, Op::WriteDurable { file, .. } if *file == self.active_file);
+        let (index, file) =
+            (self.ops.iter().position(|(_, op)| is_batch_write(op))?, self.shared_file.clone()?);
         let (tag, Op::WriteDurable { offset, data, .. }) = self.ops.remove(index) else {
-            unreachable!("a batch is a durable write");
+            unreachable!("`is_batch_write` matches only durable writes");
         };
         Some(move || Completion { tag, result: file.write_durable(offset, &data).map(|()| Output::Done) })
     }
@@ -69,6 +74,7 @@ impl Io for Outbox {
     }
 
     fn precise_now(&self) -> Monotonic {
+        // Without a descriptor this may be the simulator, which must not read the real clock.
         if self.shared_file.is_some() { tidelog_io::monotonic() } else { self.clock.now }
     }
 

@@ -1,4 +1,8 @@
-//! The reader serves the reads that need the disk. It reassembles entries from their chunks in the WAL.
+//! The reader serves the reads of a local log that need the disk.
+//!
+//! Each *group* of the log (a sequence of entries) has its own partition of the WAL, where an entry is stored as one or
+//! more records of bounded size (*chunks*). A read lists *extents*: ranges of entries whose chunks are consecutive. The
+//! reader fetches the chunks of one extent after the other, and reassembles the entries.
 
 use crate::Error;
 use crate::frontend::{DiskRead, GatheredEntries, ReadResult};
@@ -14,21 +18,23 @@ const IN_FLIGHT_MAX: usize = 16;
 /// The minimum and the maximum number of bytes that one WAL read requests.
 const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 1 << 20;
-/// The WAL abandons a read if its chunks are relocated several times during the read. Such a read is retried up to this
-/// many times.
+/// The WAL abandons a read if its garbage collection moves the chunks several times during the read. Such a read is
+/// retried up to this many times in a row.
 const RETRIES_MAX: u32 = 16;
 
 #[derive(Default)]
 pub(crate) struct EntryReader {
+    /// The jobs whose next WAL read has not been submitted yet.
     waiting: VecDeque<EntryReadJob>,
     in_flight: BTreeMap<ReadId, EntryReadJob>,
     next_id: u64,
 }
 
+/// One read of a caller, which may take several WAL reads.
 struct EntryReadJob {
     /// The request. Its extents shrink to the entries that remain to be read.
     read: DiskRead,
-    gathered: GatheredEntries,
+    gathered_entries: GatheredEntries,
     /// The bytes read so far of the first remaining entry, and the number of chunks that they came from.
     partial_entry: Vec<u8>,
     partial_chunks: u64,
@@ -38,7 +44,7 @@ struct EntryReadJob {
 impl EntryReader {
     pub(crate) fn accept(&mut self, reads: impl Iterator<Item = DiskRead>) {
         self.waiting.extend(reads.map(|read| EntryReadJob {
-            gathered: GatheredEntries::new(read.bytes_max),
+            gathered_entries: GatheredEntries::new(read.bytes_max),
             read,
             partial_entry: Vec::new(),
             partial_chunks: 0,
@@ -52,12 +58,12 @@ impl EntryReader {
 
     /// The first chunk of each partition that a read still needs.
     pub(crate) fn pinned_chunks(&self) -> BTreeMap<PartitionId, u64> {
-        let mut pinned = BTreeMap::new();
+        let mut pinned_chunks = BTreeMap::new();
         for EntryReadJob { read, .. } in self.waiting.iter().chain(self.in_flight.values()) {
-            let first = pinned.entry(read.partition).or_insert(u64::MAX);
-            *first = read.extents[0].first_chunk.min(*first);
+            let first_chunk = pinned_chunks.entry(read.partition).or_insert(u64::MAX);
+            *first_chunk = read.extents[0].first_chunk.min(*first_chunk);
         }
-        pinned
+        pinned_chunks
     }
 
     /// Submits the next WAL read of each waiting job, up to the limit of reads in flight.
@@ -67,10 +73,10 @@ impl EntryReader {
         {
             self.next_id += 1;
             let (id, extent) = (ReadId(self.next_id), job.read.extents[0]);
-            let (first, last) =
+            let (first_chunk, last_chunk) =
                 (Index(extent.first_chunk + job.partial_chunks), Index(extent.end_chunk() - 1));
-            let bytes = job.gathered.remaining_bytes.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-            wal.read(io, id, job.read.partition, first, last, bytes);
+            let bytes_max = job.gathered_entries.remaining_bytes.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+            wal.read(io, id, job.read.partition, first_chunk, last_chunk, bytes_max);
             self.in_flight.insert(id, job);
         }
     }
@@ -82,7 +88,7 @@ impl EntryReader {
         result: Result<RecordRange, ReadError>,
     ) -> Option<(DiskRead, ReadResult)> {
         let mut job = self.in_flight.remove(&id)?;
-        let finished = match result {
+        let is_finished = match result {
             Ok(records) => job.add_chunks(&records),
             Err(ReadError::Busy | ReadError::Truncated) if job.retries < RETRIES_MAX => {
                 job.retries += 1;
@@ -90,11 +96,12 @@ impl EntryReader {
             }
             Err(error) => Err(job.translate_error(error)),
         };
-        if finished == Ok(false) && !job.read.result_sender.is_canceled() {
+        // A job continues only while its caller still waits for the result.
+        if is_finished == Ok(false) && !job.read.result_sender.is_canceled() {
             self.waiting.push_back(job);
             return None;
         }
-        Some((job.read, finished.map(|_| job.gathered.entries)))
+        Some((job.read, is_finished.map(|_| job.gathered_entries.entries)))
     }
 }
 
@@ -124,7 +131,7 @@ impl EntryReadJob {
             self.partial_entry.extend_from_slice(payload);
             self.partial_chunks += 1;
             if self.partial_chunks == extent.chunks_per_entry {
-                if !self.gathered.add(Bytes::from(std::mem::take(&mut self.partial_entry))) {
+                if !self.gathered_entries.add(Bytes::from(std::mem::take(&mut self.partial_entry))) {
                     return Ok(true);
                 }
                 (extent.first_index, extent.count) = (extent.first_index + 1, extent.count - 1);
@@ -132,8 +139,9 @@ impl EntryReadJob {
             }
         }
         self.read.extents.pop_front_if(|extent| extent.count == 0);
+        // The remaining entries were in the cache when the read began. Add as many of them as fit.
         if self.read.extents.is_empty() {
-            self.read.recent.drain(..).all(|entry| self.gathered.add(entry));
+            self.read.recent.drain(..).all(|entry| self.gathered_entries.add(entry));
         }
         Ok(self.read.extents.is_empty())
     }

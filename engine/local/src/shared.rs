@@ -1,8 +1,12 @@
-//! The state that callers share with the log's thread, and the *inline* tick, in which a blocking caller writes a batch
-//! on its own thread to save the handoff to the log's thread.
+//! The state that the callers of a local log share with the log's thread. It has two parts: the *frontend*, which
+//! accepts writes and numbers them from 1, and the *core*, which holds the WAL and runs the steps of a *tick* (one
+//! event-loop iteration).
 //!
-//! A writer never blocks on the core or on the inline slot. It leaves whatever it cannot do immediately to the log's
-//! thread, and wakes that thread. The core is never locked during I/O.
+//! Ticks normally run on the log's thread. In an *inline* tick, a blocking caller writes a batch on its own thread
+//! instead, which saves the handoff to the log's thread.
+//!
+//! Such a caller never blocks on the lock of the core or of `inline_slot`. It leaves whatever it cannot do immediately
+//! to the log's thread, and wakes that thread. The core is never locked during I/O.
 
 use crate::Error;
 use crate::frontend::{Frontend, POLL_INTERVAL, WriteWaiter, notify};
@@ -12,14 +16,14 @@ use std::sync::{Mutex, PoisonError, TryLockError};
 use tidelog_io::{Completion, Io};
 use tidelog_wal::Wal;
 
-const PANICKED: &str = "a caller panicked during an inline write";
+const CALLER_PANICKED: &str = "a caller panicked during an inline write";
 
 pub(crate) struct SharedLog {
     pub(crate) frontend: Frontend,
     /// `None` once the log has stopped.
     core: Mutex<Option<LogCore>>,
-    /// A caller holds this lock for its entire inline tick. If the core is locked afterwards, the caller leaves the
-    /// completion of its batch here.
+    /// A caller holds this lock for its entire inline tick. If another thread holds the core when the caller's disk
+    /// write returns, the caller leaves the completion of that write here for the log's thread.
     inline_slot: Mutex<Option<Completion>>,
 }
 
@@ -44,7 +48,7 @@ impl SharedLog {
     /// Runs one tick on the calling thread. Returns `None` if work is left for the log's thread.
     fn tick_inline(&self, waiters: &mut Vec<WriteWaiter>) -> Option<()> {
         let mut slot = self.inline_slot.try_lock().ok().filter(|slot| slot.is_none())?;
-        let (write, needs_thread) = self.try_with_core(|core| {
+        let (write_batch, needs_thread) = self.try_with_core(|core| {
             core.accept(&self.frontend);
             let wait = core.write(POLL_INTERVAL);
             Some((core.outbox.take_batch_write()?, core.needs_thread(wait)))
@@ -52,15 +56,17 @@ impl SharedLog {
         if needs_thread {
             self.frontend.wake_thread();
         }
-        *slot = Some(write());
+        *slot = Some(write_batch());
         self.try_with_core(|core| {
             core.complete(slot.take()?);
-            let expected_write = core.report_durable(&self.frontend, waiters)?;
-            core.expect_writes(core.outbox.clock().now, expected_write);
+            let last_expected_write = core.report_durable(&self.frontend, waiters)?;
+            core.expect_writes(core.outbox.clock().now, last_expected_write);
             (!core.needs_thread(core.wait_after_batch(POLL_INTERVAL))).then_some(())
         })
     }
 
+    /// Runs `step` on the core, unless the core is locked, the log has stopped, inline writes are impossible, or
+    /// earlier results are still waiting for the log's thread. Returns `None` in those cases.
     fn try_with_core<T>(&self, step: impl FnOnce(&mut LogCore) -> Option<T>) -> Option<T> {
         let mut core = self.core.try_lock().ok()?;
         let core =
@@ -74,7 +80,7 @@ impl SharedLog {
         // A callback may run while the log's thread holds the core, so that thread must not block on the lock.
         let mut core = match self.frontend.is_log_thread() {
             true => self.core.try_lock().map_err(|_| Error::WouldDeadlock)?,
-            false => self.core.lock().map_err(|_| Error::failed(PANICKED))?,
+            false => self.core.lock().map_err(|_| Error::failed(CALLER_PANICKED))?,
         };
         core.as_mut().map(|core| f(&mut core.wal)).ok_or_else(|| self.frontend.stop_reason())
     }
@@ -82,7 +88,7 @@ impl SharedLog {
     // Methods called by the log's thread.
 
     pub(crate) fn with_core<T>(&self, step: impl FnOnce(&mut LogCore) -> T) -> T {
-        step(self.core.lock().expect(PANICKED).as_mut().expect("a stopped log does not tick"))
+        step(self.core.lock().expect(CALLER_PANICKED).as_mut().expect("a stopped log does not tick"))
     }
 
     /// Takes the completion that a caller has left. If a caller still holds the inline slot, that caller wakes the
@@ -91,7 +97,7 @@ impl SharedLog {
         match self.inline_slot.try_lock() {
             Ok(mut slot) => slot.take(),
             Err(TryLockError::WouldBlock) => None,
-            Err(TryLockError::Poisoned(_)) => panic!("{PANICKED}"),
+            Err(TryLockError::Poisoned(_)) => panic!("{CALLER_PANICKED}"),
         }
     }
 
@@ -120,12 +126,15 @@ mod tests {
     use tidelog_io::testing::watch_file_calls;
     use tidelog_io::{BlockingIo, IoOptions};
 
-    /// Opens a log, and queues one write.
-    fn open(dir: &tempfile::TempDir) -> Driver {
+    const FIRST_WRITE: u64 = 1;
+    const IS_BLOCKING: bool = true;
+
+    /// Opens a log, and queues one blocking write, which gets the number `FIRST_WRITE`.
+    fn open_with_queued_write(dir: &tempfile::TempDir) -> Driver {
         let io = Box::new(BlockingIo::open(&IoOptions::small()).unwrap());
         let driver =
             Driver::open(io, &Options { segment_bytes: 256 << 10, ..Options::new(dir.path()) }).unwrap();
-        assert!(driver.log().frontend.write(&mut Batch::new(), Waker::noop(), true).is_ready());
+        assert!(driver.log().frontend.write(&mut Batch::new(), Waker::noop(), IS_BLOCKING).is_ready());
         driver
     }
 
@@ -133,16 +142,19 @@ mod tests {
     fn inline_writer_leaves_completion_if_core_is_locked() {
         for stop_log in [false, true] {
             let dir = tempfile::tempdir().unwrap();
-            let mut driver = open(&dir);
+            let mut driver = open_with_queued_write(&dir);
             let (log, mut core_guard) = (driver.log(), None);
+            // Lock the core just before the caller's system call, so that the caller finds it locked afterwards.
             watch_file_calls(|| log.write_inline(), |_| core_guard = log.core.try_lock().ok()).unwrap();
             drop(core_guard.expect("the core is unlocked during the write"));
+            // A second inline tick does nothing, because the slot is occupied. Either `stop` or the next tick of the
+            // log's thread must pick up the completion.
             log.write_inline();
-            assert!(!log.frontend.is_durable(1));
+            assert!(!log.frontend.is_durable(FIRST_WRITE));
             if stop_log {
                 assert!(matches!(log.stop(Error::Closed), Some((_, Some(_)))));
             } else {
-                assert!(driver.tick(Duration::ZERO) && log.frontend.is_durable(1));
+                assert!(driver.tick(Duration::ZERO) && log.frontend.is_durable(FIRST_WRITE));
             }
         }
     }
@@ -150,20 +162,22 @@ mod tests {
     #[test]
     fn first_write_after_group_commit_counts_as_contended() {
         let dir = tempfile::tempdir().unwrap();
-        let driver = open(&dir);
+        let driver = open_with_queued_write(&dir);
         let log = driver.log();
+        // The first of these writes queues behind `FIRST_WRITE`. The second finds the log idle, but follows a batch
+        // with two writes. Only the third is uncontended, which means that its caller may write inline.
         for is_uncontended in [false, false, true] {
-            let result = log.frontend.write(&mut Batch::new(), Waker::noop(), true);
-            let Poll::Ready(Ok((write, uncontended))) = result else { panic!("{result:?}") };
+            let result = log.frontend.write(&mut Batch::new(), Waker::noop(), IS_BLOCKING);
+            let Poll::Ready(Ok((write_number, uncontended))) = result else { panic!("{result:?}") };
             assert_eq!(uncontended.is_some(), is_uncontended);
-            log.frontend.mark_durable(write, &mut Vec::new());
+            log.frontend.mark_durable(write_number, &mut Vec::new());
         }
     }
 
     #[test]
     fn panic_during_inline_write_fails_log() {
         let dir = tempfile::tempdir().unwrap();
-        let mut driver = open(&dir);
+        let mut driver = open_with_queued_write(&dir);
         let log = driver.log();
         let panicking_tick = || {
             let _slot = log.inline_slot.lock();
@@ -172,6 +186,9 @@ mod tests {
         assert!(catch_unwind(AssertUnwindSafe(panicking_tick)).is_err());
         log.write_inline();
         assert!(catch_unwind(AssertUnwindSafe(move || driver.tick(Duration::ZERO))).is_err());
-        assert!(!log.frontend.is_durable(1) && matches!(log.frontend.stop_reason(), Error::Failed { .. }));
+        assert!(
+            !log.frontend.is_durable(FIRST_WRITE)
+                && matches!(log.frontend.stop_reason(), Error::Failed { .. })
+        );
     }
 }

@@ -1,7 +1,10 @@
-//! Reports the free space of the file system to the WAL.
+//! Reports the free space of the file system to the WAL of a local log.
 //!
-//! Without this, the WAL would detect a full disk only when zero-filling a new segment fails. By then, fast writers
-//! would have consumed a reserved segment that a later recovery needs.
+//! The WAL prepares *spare* segment files in advance, by filling them with zeros. On a full disk, the last
+//! `RESERVED_SEGMENTS` of them are the *reserve*, which only small writes without entries, purges and recovery may use.
+//!
+//! Without these reports, the WAL would detect a full disk only when zero-filling a new segment fails. By then, fast
+//! writers would have consumed a reserved segment that a later recovery needs.
 
 use std::path::{Path, PathBuf};
 use tidelog_io::{Completion, Io, IoTag, Op, Output};
@@ -29,23 +32,27 @@ impl SpaceMonitor {
         }
     }
 
-    /// On a full disk, returns whether half of a reserved segment has been used. The other half is kept for purges, and
-    /// the second reserved segment for recovery.
+    /// On a full disk, returns whether half of a reserved segment has been used, after which the log rejects small
+    /// writes too. The other half is kept for purges, and the second reserved segment for recovery. Returns `None` if
+    /// the disk is not full.
     pub(crate) fn is_reserve_exhausted(&mut self, wal: &Wal) -> Option<bool> {
+        // `reserve_start_bytes` is cleared here, and is set again below only while the reserve is in use.
         let (stats, start_bytes) = (wal.is_full().then(|| wal.stats()), self.reserve_start_bytes.take());
-        let (bytes, spares) = stats.map(|it| (it.bytes, it.spares))?;
+        let (written_bytes, spares) = stats.map(|stats| (stats.bytes, stats.spares))?;
         Some(
             spares < RESERVED_SEGMENTS
-                && bytes - *self.reserve_start_bytes.insert(start_bytes.unwrap_or(bytes))
+                && written_bytes - *self.reserve_start_bytes.insert(start_bytes.unwrap_or(written_bytes))
                     >= self.segment_bytes / 2,
         )
     }
 
+    /// Starts a query if the WAL's files have changed since the last query.
     pub(crate) fn query(&mut self, wal: &Wal, io: &mut dyn Io) {
         let stats = wal.stats();
         let file_counts = Some((stats.spares, stats.reclaimed));
         if !self.is_query_in_flight && self.file_counts != file_counts {
             (self.file_counts, self.is_query_in_flight) = (file_counts, true);
+            // Only one query is in flight at a time, so its tag needs no distinct value.
             io.submit(IoTag::engine(0), Op::Space { path: self.dir.clone() });
         }
     }

@@ -1,7 +1,9 @@
-//! The group table: all groups, their keys, and the locations of their entries in the WAL.
+//! The group table of a local log: all *groups* (independent sequences of entries, such as Raft logs), their keys, and
+//! the locations of their entries in the WAL.
 //!
-//! Each group has its own partition of the WAL. The partition holds the entries split into *chunks*, which are only
-//! ever appended. A truncation changes only the table, so the WAL has nothing to undo when a write stays incomplete.
+//! Each group has its own partition of the WAL. The partition holds the entries split into *chunks* (WAL records of
+//! bounded size, with their own indexes), which are only ever appended. A truncation changes only the table, so the WAL
+//! has nothing to undo when a write stays incomplete.
 //!
 //! The table is a deterministic function of the changes applied to it. The callers, the log's thread and recovery each
 //! apply the same changes to their own table, and therefore agree on every location. Checkpoints serialize the table
@@ -15,9 +17,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Bound, Range};
 use tidelog_types::{FixedMap, PartitionId};
 
-/// The bytes that a group is charged against [`METADATA_BYTES_MAX`].
+/// The bytes that each group counts for against [`METADATA_BYTES_MAX`].
 const GROUP_OVERHEAD_BYTES: usize = 256;
-/// The bytes that a key is charged in addition to its own length and that of its value.
+/// The bytes that a key counts for in addition to its own length and that of its value.
 const KEY_OVERHEAD_BYTES: usize = 64;
 
 /// All groups.
@@ -33,6 +35,7 @@ pub(crate) struct GroupTable {
 /// One group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Group {
+    /// The id of the WAL partition that holds the group's chunks.
     partition: u64,
     /// The index of the last chunk in the partition, even if its entry has been removed.
     last_chunk: u64,
@@ -45,9 +48,11 @@ pub(crate) struct Group {
 /// The index range of a group. In a group without entries, all three fields equal `purged`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct Bounds {
-    /// No entry below this index can ever be appended.
+    /// The highest index to which the group was purged. No entry below this index can ever be appended.
     purged: u64,
+    /// The index of the first entry.
     first: u64,
+    /// The index after the last entry.
     next: u64,
 }
 
@@ -73,10 +78,12 @@ pub(crate) enum Effect {
     Released(PartitionId, Release),
 }
 
-/// The chunks of a partition that are no longer needed. A greater release includes a smaller one.
+/// The chunks of a partition that are no longer needed. Releases are ordered, and a greater one includes a smaller one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Release {
+    /// The chunks below this chunk index.
     Below(u64),
+    /// The entire partition, because its group was dropped.
     All,
 }
 
@@ -103,10 +110,11 @@ impl GroupTable {
     pub(crate) fn check_indexes(&self, changes: &[(u64, GroupChange)]) -> Result<(), Error> {
         let mut updated_bounds = BTreeMap::new();
         for (i, (group, change)) in changes.iter().enumerate() {
-            let current =
+            let current_bounds =
                 updated_bounds.get(group).copied().or_else(|| self.group(*group).map(|it| it.bounds));
-            let bounds = current.unwrap_or_default();
+            let bounds = current_bounds.unwrap_or_default();
             if let GroupChange::Append { first_index, count, .. } = *change {
+                // A group that has no entries and was never purged may begin at any index.
                 if first_index != bounds.next && bounds != Bounds::default() {
                     return Err(Error::NonContiguous {
                         group: *group,
@@ -116,9 +124,10 @@ impl GroupTable {
                 }
                 first_index.checked_add(count).ok_or(Error::IndexOverflow { group: *group })?;
             }
-            // Most writes have one change, and so need no allocation here.
+            // Only later changes need the updated bounds. Skipping the last change saves an allocation for most writes,
+            // which have only one.
             if i + 1 < changes.len() {
-                updated_bounds.insert(*group, bounds.after(change));
+                updated_bounds.insert(*group, bounds.after_change(change));
             }
         }
         Ok(())
@@ -127,13 +136,16 @@ impl GroupTable {
     /// Checks that the metadata stays within its limit. Space that the same changes would free is not credited.
     pub(crate) fn check_size(&self, changes: &[(u64, GroupChange)]) -> Result<(), Error> {
         let mut bytes = self.metadata_bytes;
-        for group_changes in changes.chunk_by(|a, b| a.0 == b.0) {
-            let group = self.group(group_changes[0].0);
+        for group_changes in changes.chunk_by(|(group_a, _), (group_b, _)| group_a == group_b) {
+            let (group_id, _) = group_changes[0];
+            let group = self.group(group_id);
             bytes += if group.is_none() { GROUP_OVERHEAD_BYTES } else { 0 };
             for (_, change) in group_changes {
                 if let GroupChange::Put { key, value } = change {
-                    let old = group.and_then(|group| group.get(key)).map_or(0, |old| key_bytes(key, old));
-                    bytes += key_bytes(key, value).saturating_sub(old);
+                    let old_bytes = group
+                        .and_then(|group| group.get(key))
+                        .map_or(0, |old_value| key_bytes(key, old_value));
+                    bytes += key_bytes(key, value).saturating_sub(old_bytes);
                 }
             }
         }
@@ -141,13 +153,13 @@ impl GroupTable {
     }
 
     /// Applies a change that has passed [`Self::check_indexes`].
-    pub(crate) fn apply(&mut self, id: u64, change: &GroupChange) -> Effect {
-        let group = self.groups.entry(id).or_insert_with(|| {
+    pub(crate) fn apply(&mut self, group_id: u64, change: &GroupChange) -> Effect {
+        let group = self.groups.entry(group_id).or_insert_with(|| {
             self.last_partition += 1;
             self.metadata_bytes += GROUP_OVERHEAD_BYTES;
             Group::new(self.last_partition)
         });
-        group.bounds = group.bounds.after(change);
+        group.bounds = group.bounds.after_change(change);
         let partition = group.partition();
         match change {
             &GroupChange::Append { first_index, count, chunks_per_entry } => {
@@ -162,16 +174,17 @@ impl GroupTable {
             }
             GroupChange::Put { key, value } => {
                 self.metadata_bytes += key_bytes(key, value);
-                let old = group.keys.insert(key.clone(), value.clone());
-                self.metadata_bytes -= old.map_or(0, |old| key_bytes(key, &old));
+                let old_value = group.keys.insert(key.clone(), value.clone());
+                self.metadata_bytes -= old_value.map_or(0, |old_value| key_bytes(key, &old_value));
             }
             GroupChange::Remove { key } => {
-                self.metadata_bytes -= group.keys.remove(key).map_or(0, |old| key_bytes(key, &old));
+                self.metadata_bytes -=
+                    group.keys.remove(key).map_or(0, |old_value| key_bytes(key, &old_value));
             }
             GroupChange::DropGroup => {
                 let keys_bytes: usize = group.keys.iter().map(|(key, value)| key_bytes(key, value)).sum();
                 self.metadata_bytes -= GROUP_OVERHEAD_BYTES + keys_bytes;
-                self.groups.remove(&id);
+                self.groups.remove(&group_id);
                 return Effect::Released(partition, Release::All);
             }
         }
@@ -179,6 +192,7 @@ impl GroupTable {
     }
 }
 
+/// The bytes that a key and its value count for against `METADATA_BYTES_MAX`.
 fn key_bytes(key: &[u8], value: &[u8]) -> usize {
     KEY_OVERHEAD_BYTES + key.len() + value.len()
 }
@@ -213,7 +227,7 @@ impl Group {
         self.bounds.purged
     }
 
-    /// The first entry that needs one of these chunks.
+    /// The index of the first entry that is stored, at least in part, in the range `chunks`.
     pub(crate) fn first_entry_in(&self, chunks: &Range<u64>) -> Option<u64> {
         let extent = self.extents.get(self.extents.partition_point(|it| it.end_chunk() <= chunks.start))?;
         (extent.first_chunk < chunks.end).then(|| {
@@ -236,6 +250,7 @@ impl Group {
         self.extents.range(start..).map_while(move |extent| extent.intersect(&range))
     }
 
+    /// Adds an extent at the end, and merges it into the last extent if it continues that one.
     fn extend(&mut self, extent: Extent) {
         self.last_chunk = extent.end_chunk() - 1;
         match self.extents.back_mut() {
@@ -268,11 +283,12 @@ impl Group {
 }
 
 impl Bounds {
-    fn after(self, change: &GroupChange) -> Bounds {
+    /// The bounds after `change` has been applied.
+    fn after_change(self, change: &GroupChange) -> Bounds {
         let Bounds { purged, first, next } = self;
         let (purged, first, next) = match *change {
-            GroupChange::Append { first_index: from, count, .. } => {
-                (purged, if first < next { first } else { from }, from + count)
+            GroupChange::Append { first_index, count, .. } => {
+                (purged, if first < next { first } else { first_index }, first_index + count)
             }
             GroupChange::TruncateFrom { index } => (purged, first, next.min(index)),
             GroupChange::PurgeTo { index } => (purged.max(index), first.max(index), next),

@@ -1,4 +1,4 @@
-//! The metrics of a log, and the size of each group.
+//! The metrics of a local log, and the size of each of its groups (independent sequences of entries, with a few keys).
 //!
 //! ```
 //! # fn watch(log: &tidelog_local::LocalLog) -> Result<(), tidelog_local::Error> {
@@ -20,7 +20,8 @@ pub struct GroupSize {
     /// The number of entries in the group.
     pub entries: u64,
     /// The estimated size of the group's entries on disk, including their headers. It reflects a write or a purge after
-    /// a short delay. Truncated entries count until a purge has passed them.
+    /// a short delay. Truncated entries keep their disk space, and count here, until a purge removes the entries that
+    /// precede them.
     pub entry_bytes: u64,
     /// The size of the group's keys and values.
     pub key_bytes: u64,
@@ -30,15 +31,15 @@ pub struct GroupSize {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct Metrics {
-    /// Writes that have become durable.
+    /// The number of writes that have become durable.
     pub writes: u64,
     /// The number of fsyncs of WAL batches. One fsync covers many writes.
     pub syncs: u64,
-    /// The time that the last batch took to write, including its fsync.
+    /// The time that the last WAL batch took to write, including its fsync.
     pub last_sync: Duration,
-    /// Bytes written in all batches.
+    /// Bytes written in all WAL batches.
     pub written_bytes: u64,
-    /// Bytes that were rewritten in order to free old files.
+    /// Bytes of live entries that were copied out of old files in order to free those files.
     pub rewritten_bytes: u64,
     /// Bytes that were read from the disk.
     pub read_bytes: u64,
@@ -46,9 +47,9 @@ pub struct Metrics {
     pub pending_bytes: usize,
     /// Bytes that count against [`METADATA_BYTES_MAX`](crate::limits::METADATA_BYTES_MAX) now.
     pub metadata_bytes: usize,
-    /// Files in use.
+    /// The number of WAL files in use.
     pub files: usize,
-    /// The size of the files in use, and of the preallocated spare files.
+    /// The size of the files in use, and of the empty files that the WAL has preallocated.
     pub disk_bytes: u64,
     /// Whether new entries are rejected because the disk is full.
     pub is_disk_full: bool,
@@ -64,6 +65,7 @@ impl Metrics {
             written_bytes: stats.bytes,
             rewritten_bytes: stats.rewrite_written_bytes,
             read_bytes: stats.disk_read_bytes,
+            // Sorted segments are the files into which the live entries of old segments were copied.
             files: stats.segments + stats.sorted_segments,
             disk_bytes: wal.disk_bytes(),
             is_disk_full: wal.is_full(),

@@ -3,6 +3,8 @@
 //! The consistent core only stores permissions, and each node checks requests against its own copy of them. The core
 //! itself enforces only the rules that depend on its state, which are in [`crate::authorization`].
 //!
+//! A client is identified by the name in its TLS certificate, or by the [`PrincipalId`] that is derived from that name.
+//!
 //! The order of fields and variants is part of the serialization format.
 
 use crate::claim::Claim;
@@ -176,6 +178,7 @@ pub struct Account {
 impl Account {
     /// Whether the client has `permission` for `name`. If `name` is `None`, a grant for any name is enough.
     pub fn has_permission(&self, permission: PermissionKind, name: Option<&[u8]>) -> bool {
+        // Only admins have access to the log of Kafka consumer groups, even if a client's prefix grant covers its name.
         if name == Some(tidelog_types::LogName::GROUPS.as_bytes())
             && matches!(
                 permission,
@@ -247,7 +250,8 @@ impl Access {
         accounts.filter_map(|account| account.quotas.get(&quota).copied()).next()
     }
 
-    /// Whether the client has permission to hold a lease on this resource or task group.
+    /// Whether the client has permission to hold a lease on this resource or task group. [`PrincipalId::NONE`], which
+    /// stands for a node or a client without TLS, always has.
     pub(crate) fn may_hold(
         &self,
         client: PrincipalId,
@@ -274,28 +278,30 @@ impl Access {
     pub(crate) fn apply_change(
         &mut self,
         name: String,
-        apply_change: AccountChange,
+        change: AccountChange,
         version: u64,
     ) -> Result<(), String> {
-        if name != EVERY_CLIENT || !matches!(apply_change, AccountChange::Limit(_)) {
+        // `EVERY_CLIENT` is not a valid client name, and is accepted only for setting the default quotas.
+        if name != EVERY_CLIENT || !matches!(change, AccountChange::Limit(_)) {
             Principal::check_name(&name)?;
         }
         let id = PrincipalId::of(&name);
-        let empty = Account { name: name.clone(), ..Account::default() };
+        let empty_account = Account { name: name.clone(), ..Account::default() };
         let mut account = match self.accounts.get(&id) {
             Some(existing) if existing.name == name => Account::clone(existing),
             Some(other) => {
                 return Err(format!("{name} has the same id as {}: choose another name", other.name));
             }
-            None if self.accounts.len() < ACCOUNTS_MAX => empty.clone(),
+            None if self.accounts.len() < ACCOUNTS_MAX => empty_account.clone(),
             None => return Err(format!("there are {ACCOUNTS_MAX} clients, as many as there may be")),
         };
-        match apply_change {
+        match change {
             AccountChange::Grant(_) if account.revoked => {
                 return Err(format!(
                     "{name} is revoked: use a new name, or accept all its certificates again with `tidelog acl reinstate`"
                 ));
             }
+            // One grant above the limit is enough for the check below to reject the change.
             AccountChange::Grant(grants) => account.grants.extend(grants.into_iter().take(GRANTS_MAX + 1)),
             AccountChange::Withdraw(grants) => account.grants.retain(|grant| !grants.contains(grant)),
             AccountChange::Revoke => (account.revoked, account.grants) = (true, BTreeSet::new()),
@@ -324,8 +330,9 @@ impl Access {
             ));
         }
         let accounts = Arc::make_mut(&mut self.accounts);
+        // An account that has become empty is not stored again, so it no longer counts against `ACCOUNTS_MAX`.
         accounts.remove(&id);
-        accounts.extend((account != empty).then(|| (id, Arc::new(account))));
+        accounts.extend((account != empty_account).then(|| (id, Arc::new(account))));
         self.version = version;
         Ok(())
     }

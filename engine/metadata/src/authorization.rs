@@ -18,7 +18,7 @@ use tidelog_types::{NodeId, PartitionId, PrincipalId};
 const PARTITIONS_WITHOUT_QUOTA: u64 = 1024;
 
 /// Checks a client's command against the ownership rules and quotas in the core's state. The error is the reason for
-/// the denial.
+/// the denial. A command from [`PrincipalId::NONE`] (a node, or a client without TLS) is always allowed.
 pub(crate) fn check(
     map: &PartitionMap,
     keys: &Keys,
@@ -44,12 +44,12 @@ pub(crate) fn check(
                             quota: Option<Quota>,
                             client_usage: &dyn Fn() -> u64,
                             additional: u64,
-                            [used, capacity]: [u64; 2]| {
+                            [total_usage, capacity]: [u64; 2]| {
         // Most requests would be fair even if this client owned everything in use, so its own usage rarely has to be
         // counted.
         let worst_case = FairShare {
-            client_usage: used + additional,
-            total_usage: used + additional,
+            client_usage: total_usage + additional,
+            total_usage: total_usage + additional,
             capacity: FairShare::unreserved(capacity),
         };
         let has_quota = || quota.is_some_and(|quota| access.limit(client, quota).is_some());
@@ -61,10 +61,11 @@ pub(crate) fn check(
             return Ok(());
         }
         Err(format!(
-            "this client has {} {description}, and {additional} more would exceed its share: {used} of {capacity} are in use, and the rest is kept for others. Free some",
+            "this client has {} {description}, and {additional} more would exceed its share: {total_usage} of {capacity} are in use, and the rest is kept for others. Free some",
             client_usage()
         ))
     };
+    // A holder that already has a lease on the claim only renews it, so no quota applies.
     let check_claim = |claim: Claim, holder: &str, tasks: u32| match leases.held_by(&claim, holder) {
         _ if !access.may_hold(client, &claim) => Err("this client may not hold the resource".into()),
         Some(id) => check_lease_owner(id),
@@ -113,16 +114,16 @@ pub(crate) fn check(
         Command::Put { key, value, lease, .. } => {
             check_lease_owner(*lease)?;
             let previous = keys.values.get(key);
-            if previous.is_none_or(|it| it.owner != client) {
+            if previous.is_none_or(|old_value| old_value.owner != client) {
                 check_quota(client, Quota::Keys, &|| keys.keys_by_owner.get(client) + 1)?;
             }
-            let additional =
-                entry_size(key, value).saturating_sub(previous.map_or(0, |it| entry_size(key, &it.bytes)));
+            let additional_bytes = entry_size(key, value)
+                .saturating_sub(previous.map_or(0, |old_value| entry_size(key, &old_value.bytes)));
             check_fair_share(
                 "bytes of keys and values",
                 None,
                 &|| keys.bytes_by_owner.get(client),
-                additional,
+                additional_bytes,
                 [keys.bytes(), KEY_SPACE_BYTES_MAX],
             )
         }
@@ -150,10 +151,9 @@ pub(crate) fn check(
             let Some(log) = map.log(*log) else { return Ok(()) };
             // Check the permission again, because the node that received the command may not have known the log's name
             // yet.
-            if !access
-                .account_of(client)
-                .is_some_and(|it| it.has_permission(PermissionKind::OwnLogs, Some(log.name.as_bytes())))
-            {
+            if !access.account_of(client).is_some_and(|account| {
+                account.has_permission(PermissionKind::OwnLogs, Some(log.name.as_bytes()))
+            }) {
                 return Err("this client does not own the log".into());
             }
             match command {
@@ -183,6 +183,7 @@ impl Command {
             map.entry(partition).is_some_and(|entry| entry.members.contains(sender))
                 || map.move_request(partition).is_some_and(|request| request.has_desired_member(sender))
         };
+        /// Keeps the items that satisfy `predicate`, and returns whether any are left.
         fn retain_any<T>(items: &mut Vec<T>, predicate: impl Fn(&T) -> bool) -> bool {
             items.retain(predicate);
             !items.is_empty()

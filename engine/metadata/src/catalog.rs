@@ -18,7 +18,7 @@ use tidelog_types::{
 const DELETED_MAX: usize = 1024;
 
 /// The cursors that newly added partitions start with, each with its lifetime in milliseconds, or 0 if it never
-/// expires.
+/// expires. A cursor is a named offset in a partition; records at or after it are never trimmed or expired.
 pub type InitialCursors = BTreeMap<CursorName, u64>;
 
 /// Named string properties that a log stores for the Kafka gateway. Their total size is at most 2 KiB.
@@ -84,10 +84,10 @@ pub struct LogInfo {
     pub pending: u32,
     /// The client whose quota the log counts against: its creator, or the last client that added partitions.
     pub owner: PrincipalId,
-    /// Whether sealing of the whole log has begun, after which no partition can be added.
+    /// Whether sealing (closing the log to appends) has begun for the whole log, after which no partition can be added.
     pub sealed: bool,
-    /// The settings that only Kafka clients use. They are encoded separately, in the extension tail of a message: see
-    /// `docs/formats/envelope.md`.
+    /// The settings that only Kafka clients use. They are encoded separately, in the extension tail of a message (the
+    /// optional fields after its body): see `docs/formats/envelope.md`.
     #[serde(skip)]
     pub properties: Properties,
 }
@@ -167,7 +167,8 @@ impl DesiredState {
     }
 }
 
-/// A partition whose creation was lost in a recovery of the core, as described by one of its replicas.
+/// A partition whose creation was lost when the core was recovered without the tail of its log, as described by one of
+/// the partition's replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct OrphanPartition {
     /// The partition's id.
@@ -246,6 +247,7 @@ pub(crate) struct Catalog {
     /// Skipped by serde, because a snapshot stores the logs in separate sections.
     #[serde(skip)]
     logs: PagedMap<LogInfo, LogId>,
+    /// The id of each log, keyed by its name. It is rebuilt from `logs` when a snapshot is restored.
     #[serde(skip)]
     names: PagedMap<LogId>,
     /// The most recently deleted logs, oldest first.
@@ -294,9 +296,9 @@ impl Catalog {
 
     /// Records that `count` more partitions have reached the log's desired state. The last partition to do so completes
     /// the log's creation or deletion.
-    pub(crate) fn complete_pending(&mut self, id: LogId, count: u32) {
-        let is_deleted = self.logs.update(&id, |log| {
-            log.pending = log.pending.saturating_sub(count);
+    pub(crate) fn complete_pending(&mut self, id: LogId, partition_count: u32) {
+        let is_deletion_complete = self.logs.update(&id, |log| {
+            log.pending = log.pending.saturating_sub(partition_count);
             if log.pending == 0 && log.state == LogState::Creating {
                 log.state = LogState::Live;
             }
@@ -305,7 +307,7 @@ impl Catalog {
         if self.initial_cursors.contains_key(&id) && self.get(id).is_none_or(|log| log.pending == 0) {
             Arc::make_mut(&mut self.initial_cursors).remove(&id);
         }
-        if is_deleted == Some(true)
+        if is_deletion_complete == Some(true)
             && let Some(entry) = self.logs.remove(&id)
         {
             self.names.remove(entry.1.name.as_bytes());

@@ -123,21 +123,22 @@ pub enum Command {
         /// The node's report.
         report: DiskReport,
     },
-    /// Advances the lease clock: at least a second has passed since the last tick. Only the core's leader sends it, and
-    /// only while leases exist.
+    /// Advances the replicated clock by which leases expire: at least a second has passed since the last tick. Only the
+    /// core's leader sends it, and only while leases exist.
     Tick,
     /// Admits a node to the cluster, replacing any data directory that it had. Only the core's leader sends it.
     Admit {
         /// The node, its data directory and its registration.
         registration: DirectoryRegistration,
-        /// The data directory that the sender's registry lists for the node. If the registry lists another one by now,
-        /// nothing changes.
+        /// The incarnation (random id) of the data directory that the sender's copy of the node registry lists for the
+        /// node. If the registry lists another directory by now, nothing changes.
         replaces: Option<Incarnation>,
     },
     /// Confirms the final steps of the move requests with these numbers, at the request of the partitions' leaders.
     /// Only nodes send it.
     ConfirmMoves(Vec<(PartitionId, u64)>),
-    /// Skips the entry at which the state machine failed, and all entries from there up to this one.
+    /// Skips the entry with this index, at which the core's state machine failed, and all entries from there up to this
+    /// command.
     Skip(Index),
     /// Creates a log. See [`Command::create_log`].
     CreateLog {
@@ -188,7 +189,7 @@ pub enum Command {
         spec: LogSpec,
         /// The nodes of the cluster. The core's leader fills them in.
         placement_nodes: BTreeMap<NodeId, PlacementNode>,
-        /// The cursors that the added partitions start with.
+        /// The cursors (named offsets that keep records from being removed) that the added partitions start with.
         cursors: InitialCursors,
     },
     /// Creates the log `default`. Only the first such command has an effect. Only the core's leader sends it.
@@ -213,12 +214,13 @@ pub enum Command {
         orphans: Vec<OrphanPartition>,
     },
     /// Prevents any further partitions from being added to a log. The sender then seals the partitions that the outcome
-    /// lists.
+    /// lists, which closes them to appends.
     SealLog {
         /// The log.
         log: LogId,
     },
-    /// Gives the partition id counter a random starting point in a new recovery epoch. Only the core's leader sends it.
+    /// Gives the partition id counter a random starting point in a new recovery epoch, that is, after the core may have
+    /// lost the tail of its log. Only the core's leader sends it.
     SeedPartitionIds(u64),
     /// Reports for which partitions a node runs a state machine. Only nodes send it.
     ReportStateMachines {
@@ -234,8 +236,8 @@ pub enum Command {
     ReportSizes(Vec<(PartitionId, u64)>),
     /// Sets the preferred leaders of partitions. Only the core's leader sends it.
     SetPreferredLeaders(Vec<(PartitionId, NodeId)>),
-    /// Records that a fifteenth of `heal-after` has passed, during which these nodes were offline. Only the core's
-    /// leader sends it.
+    /// Records that these nodes were offline for a fifteenth of `heal-after`, the time after which an offline node's
+    /// replicas are re-replicated. Only the core's leader sends it.
     CountAbsences(Vec<NodeId>),
     /// Cancels a move request because the state machine of its new replica has stopped. For the next hour, the node
     /// gets no more partitions that feed a state machine. Only nodes send it.
@@ -392,7 +394,8 @@ impl Command {
 
     /// Returns the entry that a payload skips, if it is a [`Command::Skip`].
     pub fn skipped_by(payload: &[u8]) -> Option<Index> {
-        // A skip's two numbers take at most 20 bytes, so longer commands need not be decoded.
+        // A skip consists of two varints, its variant tag and its index. They take at most 20 bytes, so longer commands
+        // need not be decoded.
         match Command::decode(Some(payload).filter(|payload| payload.len() <= 20)?) {
             Some(Command::Skip(index)) => Some(index),
             _ => None,
@@ -441,7 +444,7 @@ impl Command {
     /// Returns the payload of the command's log record. [`Command::decode`] accepts every such payload. Limits are only
     /// checked by `apply`, so that the outcome can give the reason for a rejection.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("commands are made of numbers, texts and lists")
+        postcard::to_allocvec(self).expect("commands always serialize")
     }
 
     /// Decodes a command as a client sends it. Returns `None` if the bytes are not a command that this version knows.
@@ -465,6 +468,7 @@ impl Command {
     pub fn decode_with_author(payload: &[u8]) -> Option<(Command, PrincipalId)> {
         match postcard::take_from_bytes(payload).ok()? {
             (command, []) => Some((command, PrincipalId::NONE)),
+            // `with_author` never appends `PrincipalId::NONE`, so such a payload is invalid.
             (_, [0, 0, 0, 0]) => None,
             (command, author) => Some((command, PrincipalId(u32::from_le_bytes(author.try_into().ok()?)))),
         }

@@ -4,6 +4,9 @@
 //! disk smaller, not fuller. Its *used* part is the data that the node must retain: garbage and the logs of removed
 //! replicas count as free.
 //!
+//! All watermarks are derived from the cluster setting `disk-high`: the usage above which replicas are moved off a
+//! disk.
+//!
 //! Reports lag behind reality. The partition map therefore keeps running totals of the bytes that moves add to a node
 //! and remove from it, and each report states the totals that it already includes. A node that has never reported is
 //! treated as having no space.
@@ -34,7 +37,8 @@ impl DiskUsage {
     }
 
     /// Whether this usage differs enough from the previously reported one to be reported. A decrease must be at least
-    /// two percentage points, so that a usage that hovers around a boundary is not reported again and again.
+    /// two percentage points, so that a usage that hovers around a boundary is not reported again and again. The sizes
+    /// must change by more than a sixteenth.
     pub fn should_report(&self, previous: &DiskUsage) -> bool {
         let differs_much = |current: u64, previous: u64| current.abs_diff(previous) > previous / 16;
         self.is_full != previous.is_full
@@ -50,7 +54,7 @@ impl DiskUsage {
 }
 
 /// Whether a leader should report that its partition's size is `bytes`, given that the partition map records
-/// `recorded_bytes`.
+/// `recorded_bytes`. The size must have changed by more than an eighth, and by more than 1 MiB.
 pub fn should_report_size(recorded_bytes: u64, bytes: u64) -> bool {
     bytes.abs_diff(recorded_bytes) > (recorded_bytes / 8).max(RESIZE_BYTES_MIN)
 }
@@ -146,12 +150,13 @@ mod tests {
 
     #[test]
     fn usage_hovering_at_boundary_is_reported_once() {
-        let usage = |used| DiskUsage::new(10_000, 10_000, used);
-        let reports = [5000, 5001, 4999, 5001, 4900, 20_000].into_iter().scan(usage(0), |reported, used| {
-            let differs = usage(used).should_report(reported);
-            *reported = if differs { usage(used) } else { *reported };
-            Some(differs.then_some(reported.used_percent))
-        });
+        let usage = |used_bytes| DiskUsage::new(10_000, 10_000, used_bytes);
+        let reports =
+            [5000, 5001, 4999, 5001, 4900, 20_000].into_iter().scan(usage(0), |reported, used_bytes| {
+                let is_reported = usage(used_bytes).should_report(reported);
+                *reported = if is_reported { usage(used_bytes) } else { *reported };
+                Some(is_reported.then_some(reported.used_percent))
+            });
         assert_eq!(Vec::from_iter(reports), [Some(50), Some(51), None, None, Some(49), Some(100)]);
     }
 }

@@ -1,10 +1,12 @@
 //! The layout of the numbers that the core issues: fencing tokens, versions and partition ids.
 //!
-//! The highest 16 bits of each number are the core's recovery epoch, so the numbers keep increasing even after the core
-//! has lost the tail of its log.
+//! The highest 16 bits of each number are the consistent core's *recovery epoch*, which advances whenever the core may
+//! have lost the tail of its log. So the numbers keep increasing even after such a loss. The recovery epoch is the
+//! generation (Raft's term) divided by 65,536.
 
 use tidelog_types::{Generation, Position, RecoveryEpoch};
 
+/// The number of bits below the recovery epoch. In a fencing token, they hold the index of the granting log entry.
 const INDEX_BITS: u32 = 48;
 
 /// Returns the lower bound of all tokens and versions from `generation` on. When the core is recovered without the tail

@@ -55,7 +55,7 @@ impl Forecast {
         commands: impl IntoIterator<Item = Command>,
     ) -> Result<Vec<Relocation>, String> {
         let mut map = self.to_map();
-        let before = map.clone();
+        let initial_map = map.clone();
         for command in commands {
             if let Outcome::Rejected(reason) | Outcome::NotYet(reason) = map.apply(command) {
                 return Err(reason);
@@ -65,25 +65,27 @@ impl Forecast {
             // The core plans while moves are in progress, so it does not undo an operator's move.
             let version = map.version();
             map.apply(Command::Plan(plan(&map, &self.placement_nodes, &[])));
-            let completed = map.move_requests().filter_map(|(partition, request)| {
-                let current = map.entry(partition)?.members.position;
-                let position = Position::new(current.index.next(), current.generation);
+            let completed_moves = map.move_requests().filter_map(|(partition, request)| {
+                let current_position = map.entry(partition)?.members.position;
+                let position = Position::new(current_position.index.next(), current_position.generation);
                 Some((partition, Members { position, ..request.to.clone() }))
             });
-            map.apply(Command::ReportMembers(completed.collect()));
+            map.apply(Command::ReportMembers(completed_moves.collect()));
             if map.version() == version {
                 break;
             }
         }
-        let moved = before.entries().zip(map.entries()).filter_map(|((partition, before), (_, after))| {
-            let (from, to) = (&before.members, &after.members);
-            (!from.eq_ignoring_position(to)).then(|| Relocation {
-                partition,
-                from: from.clone(),
-                to: to.clone(),
-            })
-        });
-        Ok(moved.collect())
+        let relocations = initial_map.entries().zip(map.entries()).filter_map(
+            |((partition, old_entry), (_, new_entry))| {
+                let (from, to) = (&old_entry.members, &new_entry.members);
+                (!from.eq_ignoring_position(to)).then(|| Relocation {
+                    partition,
+                    from: from.clone(),
+                    to: to.clone(),
+                })
+            },
+        );
+        Ok(relocations.collect())
     }
 
     /// Returns the nodes whose replicas could not be re-replicated after a failure because space is short, each with
@@ -91,29 +93,31 @@ impl Forecast {
     /// other nodes of the same host can take those replicas.
     pub fn space_shortfalls(&self) -> Vec<(NodeId, u64)> {
         let map = self.to_map();
-        let (disks, nodes) = (map.disk_forecast(), || {
-            self.placement_nodes.keys().copied().filter(|it| map.accepts_replicas(*it))
-        });
-        let (hosts, mut host_bound_bytes) =
-            (map.nodes().count_hosts(nodes()), BTreeMap::<NodeId, u64>::new());
-        for (_, entry) in map.entries().filter(|(_, entry)| entry.members.voters.len() >= hosts) {
+        let disks = map.disk_forecast();
+        let eligible_nodes =
+            || self.placement_nodes.keys().copied().filter(|node| map.accepts_replicas(*node));
+        let host_count = map.nodes().count_hosts(eligible_nodes());
+        // For each node, the bytes of the replicas that only another node of its host could take.
+        let mut host_bound_bytes = BTreeMap::<NodeId, u64>::new();
+        for (_, entry) in map.entries().filter(|(_, entry)| entry.members.voters.len() >= host_count) {
             for node in &entry.members.voters {
                 let bytes = host_bound_bytes.entry(*node).or_default();
                 *bytes = bytes.saturating_add(entry.bytes);
             }
         }
         let shortfall = |(node, bytes): (NodeId, u64)| {
-            let siblings = nodes().filter(|other| map.nodes().share_host(node, *other));
-            let available = siblings
-                .map(|it| disks.available_bytes(it, DiskWatermark::Repair).unwrap_or(0))
+            let same_host_nodes = eligible_nodes().filter(|other| map.nodes().share_host(node, *other));
+            let free_bytes = same_host_nodes
+                .map(|other| disks.available_bytes(other, DiskWatermark::Repair).unwrap_or(0))
                 .reduce(u64::saturating_add)?;
-            (bytes > available && map.accepts_replicas(node) && self.settings.heal_after_ms > 0)
-                .then(|| (node, bytes - available))
+            (bytes > free_bytes && map.accepts_replicas(node) && self.settings.heal_after_ms > 0)
+                .then(|| (node, bytes - free_bytes))
         };
         host_bound_bytes.into_iter().filter_map(shortfall).collect()
     }
 
-    /// Builds a map from the query responses. In the result, every node is on its original data directory.
+    /// Builds a map from the query responses. The map has no node registry, so the members' data directories are
+    /// cleared. Otherwise replicas on directories that were admitted after bootstrap would count as lost.
     fn to_map(&self) -> PartitionMap {
         let without_directories = |members: &Members| Members { directories: Vec::new(), ..members.clone() };
         let nodes = self.nodes.iter().map(|view| {
@@ -152,7 +156,7 @@ impl Forecast {
 mod tests {
     use super::*;
 
-    /// Returns a cluster of `nodes` nodes, with eight partitions on nodes 1 to 3.
+    /// Returns a cluster of `nodes` nodes, each with an empty disk of 1000 bytes, and eight partitions on nodes 1 to 3.
     fn cluster(nodes: u64) -> Forecast {
         let members = Members { voters: [1, 2, 3].map(NodeId).to_vec(), ..Members::default() };
         let view = |id| PartitionView {
@@ -181,6 +185,8 @@ mod tests {
         Forecast { partitions: (0..8).map(view).collect(), nodes, placement_nodes, ..Forecast::default() }
     }
 
+    /// Once nodes 1 and 4 share a host, only node 4 could take the 808 bytes of node 1. Re-replication may fill a disk
+    /// to five percentage points below `disk-high`: 800 bytes with the default of 85 %, and 810 bytes with 86 %.
     #[test]
     fn three_hosts_need_spare_space_on_same_host() {
         let mut cluster = cluster(4);

@@ -26,7 +26,7 @@ pub struct Task {
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct TaskGroup {
-    /// The token of the log entry that last changed the group.
+    /// The position of the log entry that last changed the group, encoded like a fencing token.
     pub(crate) version: u64,
     pub(crate) tasks: Vec<Task>,
     /// The leases of the group's members, in ascending order.
@@ -59,16 +59,18 @@ pub struct Assignment {
 }
 
 /// Assigns free tasks to the members that have the fewest, and requests releases while one member has at least two more
-/// tasks than another. Members whose leases are older than `min_valid_token` get nothing.
+/// tasks than another. Members whose lease ids are below `min_valid_token` get nothing, because a recovery of the core
+/// has invalidated their leases.
 pub(crate) fn balance_tasks(name: &str, group: &TaskGroup, min_valid_token: u64) -> Vec<Assignment> {
     let members = group.members.iter().filter(|member| **member >= min_valid_token);
     let mut tasks_by_member: BTreeMap<u64, Vec<(u32, &Task)>> =
         members.map(|member| (*member, Vec::new())).collect();
+    // The bound is at least 1, because lease 0 marks a free task.
     let is_held = |task: &Task| task.lease >= min_valid_token.max(1) && !task.release_requested;
     for (number, task) in (0..).zip(&group.tasks).filter(|(_, task)| is_held(task)) {
         tasks_by_member.entry(task.lease).or_default().push((number, task));
     }
-    // The members, ordered by their number of tasks.
+    // Each member's number of tasks and its lease id, least loaded first.
     let mut loads: BTreeSet<(usize, u64)> =
         tasks_by_member.iter().map(|(member, tasks)| (tasks.len(), *member)).collect();
     let mut assignments = Vec::new();
@@ -89,14 +91,14 @@ pub(crate) fn balance_tasks(name: &str, group: &TaskGroup, min_valid_token: u64)
     }
     // Always take from the most loaded member, because otherwise tasks would move between members that already have
     // their share.
-    while let (Some((load, member)), Some((max_load, busiest))) =
+    while let (Some((min_load, idlest_member)), Some((max_load, busiest_member))) =
         (loads.first().copied(), loads.last().copied())
-        && max_load >= load + 2
-        && let Some((number, task)) = tasks_by_member.get_mut(&busiest).and_then(Vec::pop)
+        && max_load >= min_load + 2
+        && let Some((number, task)) = tasks_by_member.get_mut(&busiest_member).and_then(Vec::pop)
     {
         loads.pop_first();
         loads.pop_last();
-        loads.extend([(max_load - 1, busiest), (load + 1, member)]);
+        loads.extend([(max_load - 1, busiest_member), (min_load + 1, idlest_member)]);
         assignments.push(assignment(number, task, None));
     }
     assignments

@@ -34,6 +34,7 @@ pub struct Change {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ChangeHistory {
     changes: VecDeque<Arc<Change>>,
+    /// The total size of the keys and values in `changes`.
     bytes: usize,
     /// The version of the newest change that is no longer retained.
     last_dropped: u64,
@@ -45,7 +46,7 @@ pub(crate) struct ChangeHistory {
 struct DroppedChanges {
     /// Up to this version nothing is known, so any key may have changed.
     unknown_up_to: u64,
-    /// Sorted and disjoint.
+    /// The ranges are sorted and disjoint.
     ranges: Vec<DroppedRange>,
 }
 
@@ -78,6 +79,7 @@ impl DroppedChanges {
             a.last.iter().zip(&b.first).take_while(|(a, b)| a == b).count()
         };
         let neighbours = self.ranges.iter().zip(self.ranges.iter().skip(1));
+        // For each gap between two ranges: the length of their common prefix, and the index of the second range.
         let mut gaps: Vec<(usize, usize)> =
             neighbours.map(|(a, b)| common_prefix_len(a, b)).zip(1..).collect();
         gaps.sort_unstable();
@@ -102,6 +104,7 @@ impl DroppedChanges {
     }
 }
 
+/// The size of a change's key and value, in bytes.
 pub(crate) fn size(change: &Change) -> usize {
     change.key.len() + change.value.as_ref().map_or(0, Vec::len)
 }
@@ -111,14 +114,14 @@ impl ChangeHistory {
         self.bytes += size(&change);
         self.changes.push_back(Arc::new(change));
         // All changes of a version are dropped together.
-        while let Some(first) = self.changes.front()
+        while let Some(oldest_change) = self.changes.front()
             && (self.changes.len() > CHANGES_MAX
                 || self.bytes > BYTES_MAX
-                || first.version == self.last_dropped)
+                || oldest_change.version == self.last_dropped)
         {
-            self.last_dropped = first.version;
-            self.bytes -= size(first);
-            self.summary.add(first);
+            self.last_dropped = oldest_change.version;
+            self.bytes -= size(oldest_change);
+            self.summary.add(oldest_change);
             self.changes.pop_front();
             tidelog_types::Branch::HistoryTrimmed.mark();
         }
@@ -135,9 +138,9 @@ impl ChangeHistory {
         self.last_dropped + 1
     }
 
-    /// Whether all changes to keys with this prefix are retained, from version `from` on.
-    pub(crate) fn is_complete(&self, prefix: &[u8], from: u64) -> bool {
-        from > self.last_dropped || from > self.summary.last_version(prefix)
+    /// Whether all changes to keys with this prefix are retained, from `from_version` on.
+    pub(crate) fn is_complete(&self, prefix: &[u8], from_version: u64) -> bool {
+        from_version > self.last_dropped || from_version > self.summary.last_version(prefix)
     }
 
     /// Skips `count` changes, starting at `version`, and returns the version of the next change.
@@ -178,6 +181,8 @@ mod tests {
         }
     }
 
+    /// Each of 12,000 versions changes two keys. The history holds 16,384 changes, which are the last 8,192 versions,
+    /// so it starts at version 3809.
     #[test]
     fn changes_of_one_version_are_dropped_together() {
         let mut history = ChangeHistory::default();

@@ -67,13 +67,13 @@ impl PartitionIds {
 
     /// Returns the number of the partition with this id.
     pub fn number_of(&self, partition: PartitionId) -> Option<u32> {
-        let mut preceding = 0u32;
+        let mut preceding_count = 0u32;
         for (first, count) in &self.ranges {
             let distance = partition.get().checked_sub(*first).and_then(|offset| u32::try_from(offset).ok());
             if let Some(offset) = distance.filter(|offset| offset < count) {
-                return preceding.checked_add(offset);
+                return preceding_count.checked_add(offset);
             }
-            preceding = preceding.checked_add(*count)?;
+            preceding_count = preceding_count.checked_add(*count)?;
         }
         None
     }
@@ -92,7 +92,7 @@ impl PartitionIds {
     /// Appends `count` consecutive ids, starting at `first`.
     pub(crate) fn push(&mut self, first: PartitionId, count: u32) {
         match self.ranges.last_mut() {
-            Some((last, length)) if last.checked_add((*length).into()) == Some(first.get()) => {
+            Some((range_start, length)) if range_start.checked_add((*length).into()) == Some(first.get()) => {
                 *length = length.saturating_add(count);
             }
             _ => self.ranges.push((first.get(), count)),
@@ -105,7 +105,8 @@ impl PartitionIds {
 pub(crate) struct IdAllocator {
     next: u64,
     /// The allocated ids, as half-open ranges in ascending order. If there are too many ranges, one is dropped; its ids
-    /// then count as orphans, which is safe.
+    /// then count as orphans, which is safe, because the replicas of orphans are retained. The first range is never
+    /// dropped, because it holds the ids of the first log.
     allocated: Vec<(u64, u64)>,
 }
 
@@ -160,7 +161,8 @@ impl IdAllocator {
         Some(PartitionId(first))
     }
 
-    /// Marks an orphan's id as allocated, so that deleting the partition later drops its replicas.
+    /// Marks the id of an [orphan](PartitionLifecycle::Orphan) as allocated, so that deleting the partition later drops
+    /// its replicas.
     pub(crate) fn adopt(&mut self, PartitionId(id): PartitionId) {
         let index = self.allocated.partition_point(|(_, end)| *end < id);
         match self.allocated.get_mut(index) {
@@ -198,6 +200,7 @@ mod tests {
         assert_eq!((ids.len(), ids.get(5), ids.number_of(PartitionId(2))), (5, None, None));
     }
 
+    /// The core's own partition has the id `u64::MAX`.
     #[test]
     fn core_partition_id_is_never_allocated() {
         let mut allocator = IdAllocator::default();

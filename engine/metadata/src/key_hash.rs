@@ -40,13 +40,14 @@ pub fn partition_of(key: &[u8], partitions: u32) -> u32 {
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the algorithm rounds down")]
 pub fn partition_of_hash(mut hash: u64, partitions: u32) -> u32 {
     assert!(partitions > 0, "a log has at least one partition");
-    let (mut number, mut next) = (0, 0);
-    while next < partitions {
-        number = next;
+    let (mut number, mut next_jump) = (0, 0);
+    while next_jump < partitions {
+        number = next_jump;
+        // The linear congruential generator of the paper.
         hash = hash.wrapping_mul(2_862_933_555_777_941_757).wrapping_add(1);
         // Floating point as in the paper, so that implementations in other languages agree. The last cast saturates.
         let stride = f64::from(1u32 << 31) / f64::from((hash >> 33) as u32 + 1);
-        next = (f64::from(number + 1) * stride) as u32;
+        next_jump = (f64::from(number + 1) * stride) as u32;
     }
     number
 }
@@ -118,9 +119,9 @@ mod tests {
         }
 
         #[test]
-        fn keys_move_only_to_new_partitions(hash: u64, before in 1u32..100, added in 1u32..100) {
-            let after = partition_of_hash(hash, before + added);
-            proptest::prop_assert!(after == partition_of_hash(hash, before) || after >= before);
+        fn keys_move_only_to_new_partitions(hash: u64, old_count in 1u32..100, added_count in 1u32..100) {
+            let new_number = partition_of_hash(hash, old_count + added_count);
+            proptest::prop_assert!(new_number == partition_of_hash(hash, old_count) || new_number >= old_count);
         }
     }
 }

@@ -46,6 +46,7 @@ pub(crate) struct Keys {
     bytes: u64,
 }
 
+/// The bytes that a key and its value count against [`KEY_SPACE_BYTES_MAX`].
 pub(crate) fn entry_size(key: &[u8], value: &[u8]) -> u64 {
     (key.len() + value.len()) as u64 + ENTRY_OVERHEAD_BYTES
 }
@@ -89,15 +90,15 @@ impl Keys {
         if let Some(conflict) = conflict(previous, expected) {
             return conflict;
         }
-        let freed = previous.map_or(0, |previous| entry_size(&key, &previous.bytes));
-        let bytes = self.bytes - freed + entry_size(&key, &value);
-        if bytes > KEY_SPACE_BYTES_MAX && bytes > self.bytes {
+        let freed_bytes = previous.map_or(0, |previous| entry_size(&key, &previous.bytes));
+        let new_total_bytes = self.bytes - freed_bytes + entry_size(&key, &value);
+        if new_total_bytes > KEY_SPACE_BYTES_MAX && new_total_bytes > self.bytes {
             return Outcome::Rejected(format!(
                 "the key space is full: all keys and values have at most {KEY_SPACE_BYTES_MAX} bytes together. Delete some"
             ));
         }
         if let Some(owner) = previous.map(|previous| previous.owner) {
-            self.adjust_usage(owner, freed, -1);
+            self.adjust_usage(owner, freed_bytes, -1);
         }
         self.adjust_usage(owner, entry_size(&key, &value), 1);
         self.version += 1;
@@ -128,8 +129,8 @@ impl Keys {
         }
     }
 
-    /// Raises the version to `floor`. Lower versions may have been used by changes in a lost part of the core's log, so
-    /// watchers must read the keys again.
+    /// Raises the version to `floor`, the lower bound of the current [recovery epoch](crate::epoch). Lower versions may
+    /// have been used by changes in a lost part of the core's log, so watchers must read the keys again.
     pub(crate) fn raise_floor(&mut self, floor: u64) {
         if self.version < floor {
             self.version = floor;
@@ -206,17 +207,20 @@ mod tests {
             put(&mut keys, vec![1], vec![0; VALUE_BYTES_MAX + 1], None),
             "a value has at most 24576 bytes",
         );
-        let mut last = 0u32;
-        while let Outcome::Done { .. } = put(&mut keys, last.to_be_bytes(), vec![0; VALUE_BYTES_MAX], None) {
-            last += 1;
+        let mut key_count = 0u32;
+        while let Outcome::Done { .. } =
+            put(&mut keys, key_count.to_be_bytes(), vec![0; VALUE_BYTES_MAX], None)
+        {
+            key_count += 1;
         }
+        // The values fill the key space to within 64 KiB, apart from 68 bytes per entry for its key and its overhead.
         assert!(
-            u64::from(last) * VALUE_BYTES_MAX as u64
-                > KEY_SPACE_BYTES_MAX - (64 << 10) - u64::from(last) * 68
+            u64::from(key_count) * VALUE_BYTES_MAX as u64
+                > KEY_SPACE_BYTES_MAX - (64 << 10) - u64::from(key_count) * 68
         );
         assert_rejected(put(&mut keys, "more", vec![0; VALUE_BYTES_MAX], None), "the key space is full");
-        let smaller = put(&mut keys, 0u32.to_be_bytes(), vec![], None);
-        assert!(matches!(smaller, Outcome::Done { .. }), "shrinking a value is not rejected");
+        let shrink_outcome = put(&mut keys, 0u32.to_be_bytes(), vec![], None);
+        assert!(matches!(shrink_outcome, Outcome::Done { .. }), "shrinking a value is not rejected");
         assert!(matches!(keys.delete(&1u32.to_be_bytes(), None), Outcome::Done { .. }));
         assert!(matches!(put(&mut keys, "more", vec![0; VALUE_BYTES_MAX], None), Outcome::Done { .. }));
     }

@@ -11,6 +11,9 @@
 //! Each lease has a **fencing token**, which is higher than those of all earlier leases. Appends carry the token, and a
 //! partition rejects a token below the highest one in its log ([`tidelog_types::Fence`]). So a holder that does not
 //! know that its lease has ended cannot write after the next holder has.
+//!
+//! A lease is for a [`Claim`]: either a resource, or the membership of a [task group](crate::groups). The *holder* is
+//! the name that the application chose for itself, and the *owner* is the authenticated client that sent the command.
 
 mod tasks;
 
@@ -90,7 +93,7 @@ impl LeaseClock {
 pub(crate) struct Resource {
     /// The current lease, or 0 if the resource is free.
     pub(crate) lease: u64,
-    /// The token of the log entry that began or ended the resource's last lease.
+    /// The position of the log entry that began or ended the resource's last lease, encoded like a fencing token.
     pub(crate) version: u64,
 }
 
@@ -114,7 +117,7 @@ impl GrantedTokens {
         self.tokens
             .get(&resource.get().to_be_bytes())
             .map(|(_, owner)| *owner)
-            .filter(|it| *it != PrincipalId::NONE)
+            .filter(|owner| *owner != PrincipalId::NONE)
     }
 
     /// The highest token of any resource. It increases with every grant.
@@ -182,6 +185,7 @@ pub(crate) struct HeldResources {
 }
 
 impl HeldResources {
+    /// Adds a claim's [usage](Leases::claim_usage) to the counts if `sign` is 1, or subtracts it if `sign` is -1.
     pub(crate) fn adjust(&mut self, usage: Option<(PrincipalId, usize)>, sign: i64) {
         let Some((owner, resources)) = usage else { return };
         self.count = self.count.saturating_add_signed(resources as i64 * sign);
@@ -225,7 +229,8 @@ fn reject_bad_name(kind: &str, name: &str) -> Option<Outcome> {
 }
 
 impl Leases {
-    /// Invalidates all leases below `floor`. The core has lost the tail of its log, in which these leases may have been
+    /// Invalidates all leases whose ids are below `floor`, the lower bound of the current
+    /// [recovery epoch](crate::epoch). The core has lost the tail of its log, in which these leases may have been
     /// superseded. Their holders find out at their next renewal, and others can acquire the resources once the leases'
     /// TTLs have passed.
     pub(crate) fn raise_floor(&mut self, floor: u64) {
@@ -275,9 +280,9 @@ impl Leases {
         if let Some(rejected) = reject_bad_name("resource", &resource) {
             return rejected;
         }
-        let existing = self.resources.get(resource.as_bytes()).cloned();
+        let existing_resource = self.resources.get(resource.as_bytes()).cloned();
         let hashed_id = resource_id(&resource);
-        if let Some(Resource { lease: id @ 1.., .. }) = existing {
+        if let Some(Resource { lease: id @ 1.., .. }) = existing_resource {
             let Some(lease) = self.leases.get(&lease_key(id)) else {
                 return Outcome::Rejected("no such lease".into());
             };
@@ -288,12 +293,18 @@ impl Leases {
             return Outcome::Granted { lease: id, resource: hashed_id };
         }
         let claim = Claim::Resource(resource.clone());
-        let id = match self.add(position, claim.clone(), (holder, owner), ttl_ms, existing.is_none().into()) {
+        let id = match self.add(
+            position,
+            claim.clone(),
+            (holder, owner),
+            ttl_ms,
+            existing_resource.is_none().into(),
+        ) {
             Ok(id) => id,
             Err(rejected) => return rejected,
         };
-        if let Some(existing) = existing {
-            self.free.remove(&free_key(existing.version, &claim));
+        if let Some(existing_resource) = existing_resource {
+            self.free.remove(&free_key(existing_resource.version, &claim));
         }
         self.granted.record(hashed_id, id, owner);
         self.resources.insert(resource.into_bytes(), Resource { lease: id, version: id });
@@ -321,7 +332,7 @@ impl Leases {
             _ if self.claim_usage(claim).is_some() => 0,
             Claim::Resource(_) => 1,
             Claim::Group(name) => {
-                self.groups.get(name.as_bytes()).map_or(tasks.into(), |it| it.tasks.len() as u64)
+                self.groups.get(name.as_bytes()).map_or(tasks.into(), |group| group.tasks.len() as u64)
             }
         }
     }
@@ -330,24 +341,24 @@ impl Leases {
     /// longest. The work is bounded by the tasks of two groups. An evicted name still gets a higher token later,
     /// because tokens increase across all resources.
     fn make_room(&mut self, additional: u64) -> Result<(), Outcome> {
-        let (mut remaining, mut evicted) = (self.resource_count, Vec::new());
-        let mut free = self.free.iter_from(b"");
-        while remaining + additional > RESOURCES_MAX {
-            let Some((key, claim)) = free.next() else {
+        let (mut remaining_resources, mut evicted_keys) = (self.resource_count, Vec::new());
+        let mut eviction_candidates = self.free.iter_from(b"");
+        while remaining_resources + additional > RESOURCES_MAX {
+            let Some((key, claim)) = eviction_candidates.next() else {
                 return Err(Outcome::Rejected(format!(
-                    "programs hold {remaining} resources, the tasks of groups included, and there can be {RESOURCES_MAX}: wait until some are free"
+                    "programs hold {remaining_resources} resources, the tasks of groups included, and there can be {RESOURCES_MAX}: wait until some are free"
                 )));
             };
-            remaining -= match claim {
+            remaining_resources -= match claim {
                 Claim::Resource(_) => 1,
                 Claim::Group(name) => {
                     self.groups.get(name.as_bytes()).map_or(0, |group| group.tasks.len() as u64)
                 }
             };
-            evicted.push(key.to_vec());
+            evicted_keys.push(key.to_vec());
         }
-        drop(free);
-        for entry in evicted.iter().filter_map(|key| self.free.remove(key)) {
+        drop(eviction_candidates);
+        for entry in evicted_keys.iter().filter_map(|key| self.free.remove(key)) {
             match &entry.1 {
                 Claim::Resource(name) => {
                     self.resources.remove(name.as_bytes());
@@ -359,7 +370,7 @@ impl Leases {
                 }
             }
         }
-        self.resource_count = remaining + additional;
+        self.resource_count = remaining_resources + additional;
         Ok(())
     }
 
@@ -426,26 +437,26 @@ impl Leases {
         }
     }
 
-    /// Renews leases. The outcome lists the leases that have ended, and those that are no longer `allowed`. The latter
-    /// are left to expire, because their holders may still be acting on them.
-    pub(crate) fn renew(&mut self, ids: &[u64], allowed: impl Fn(&Lease) -> bool) -> Outcome {
+    /// Renews leases. The outcome lists the leases that have ended, and those that `is_allowed` rejects. The latter are
+    /// left to expire, because their holders may still be acting on them.
+    pub(crate) fn renew(&mut self, ids: &[u64], is_allowed: impl Fn(&Lease) -> bool) -> Outcome {
         if ids.len() > ITEMS_MAX {
             return Outcome::Rejected(format!("one command keeps at most {ITEMS_MAX} leases: send several"));
         }
-        let mut lost = Vec::new();
+        let mut lost_leases = Vec::new();
         for id in ids {
             if self.is_invalidated(*id)
-                || !self.leases.get(&lease_key(*id)).is_some_and(&allowed)
+                || !self.leases.get(&lease_key(*id)).is_some_and(&is_allowed)
                 || self
                     .leases
                     .update(&lease_key(*id), |lease| lease.renew(self.clock, lease.ttl_ms))
                     .is_none()
             {
-                lost.push(*id);
+                lost_leases.push(*id);
                 tidelog_types::Branch::LeaseInvalidated.mark_if(self.is_invalidated(*id));
             }
         }
-        Outcome::LostLeases(lost)
+        Outcome::LostLeases(lost_leases)
     }
 
     /// Ends a lease and frees its claim. If `expected_renewals` is given and differs from the lease's renewal count,
@@ -478,6 +489,7 @@ impl Leases {
                 self.groups.update(name.as_bytes(), |group| group.leave(id, version)) == Some(0)
             }
         };
+        // A group that still has members is counted again, possibly against another owner.
         self.held_resources.adjust(self.claim_usage(&lease.claim), 1);
         if is_free {
             self.free.insert(free_key(version, &lease.claim), lease.claim.clone());
@@ -486,25 +498,26 @@ impl Leases {
     }
 
     /// Attaches a key to a lease, or returns the reason why it cannot be attached.
-    pub(crate) fn attach(&mut self, id: u64, name: &[u8]) -> Result<(), Outcome> {
+    pub(crate) fn attach(&mut self, id: u64, key: &[u8]) -> Result<(), Outcome> {
         let Some(lease) = self.leases.get(&lease_key(id)).filter(|_| !self.is_invalidated(id)) else {
             tidelog_types::Branch::AttachRejected.mark();
             return Err(Outcome::Rejected(format!("there is no lease {id}: it has ended")));
         };
-        let bytes = lease.keys.iter().map(Vec::len).sum::<usize>() + name.len();
-        if !lease.keys.contains(name) && (lease.keys.len() >= ATTACHED_KEYS_MAX || bytes > ATTACHED_BYTES_MAX)
+        let total_key_bytes = lease.keys.iter().map(Vec::len).sum::<usize>() + key.len();
+        if !lease.keys.contains(key)
+            && (lease.keys.len() >= ATTACHED_KEYS_MAX || total_key_bytes > ATTACHED_BYTES_MAX)
         {
             return Err(Outcome::Rejected(format!(
                 "a lease has at most {ATTACHED_KEYS_MAX} keys, of {ATTACHED_BYTES_MAX} bytes together"
             )));
         }
-        self.leases.update(&lease_key(id), |lease| Arc::make_mut(&mut lease.keys).insert(name.to_vec()));
+        self.leases.update(&lease_key(id), |lease| Arc::make_mut(&mut lease.keys).insert(key.to_vec()));
         Ok(())
     }
 
     /// Detaches a key from a lease.
-    pub(crate) fn detach(&mut self, id: u64, name: &[u8]) {
-        self.leases.update(&lease_key(id), |lease| Arc::make_mut(&mut lease.keys).remove(name));
+    pub(crate) fn detach(&mut self, id: u64, key: &[u8]) {
+        self.leases.update(&lease_key(id), |lease| Arc::make_mut(&mut lease.keys).remove(key));
     }
 
     /// Returns a resource's id in fences and its current lease (0 if it is free). A task is named by its group and its

@@ -4,6 +4,9 @@
 //! The core is one more replicated partition of the cluster. Its log holds [`Command`]s, and [`Core`] is its state
 //! machine, so the same commands lead to the same state on every node.
 //!
+//! A disaster recovery can restart the core without the tail of its log. The core then enters a new *recovery epoch*,
+//! in which it issues only fencing tokens, versions and partition ids above those that the lost entries may have used.
+//!
 //! The modules form three layers. A module uses only its own layer and the layers that are listed before it.
 //!
 //! **The vocabulary** consists of the values that commands, responses and the state are made of.
@@ -141,6 +144,8 @@ use tidelog_types::{Generation, Index, NodeId, Position, PrincipalId};
 
 /// The version of the snapshot format.
 const SNAPSHOT_VERSION: u8 = 6;
+/// A chunk of length 0, which ends a list of pages in a snapshot.
+const END_MARKER: [u8; 4] = 0u32.to_le_bytes();
 
 /// The state of the core. The default is the state before the first command.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -166,6 +171,7 @@ impl Core {
 
     /// The approximate size of a snapshot in bytes.
     pub fn approximate_bytes(&self) -> u64 {
+        /// The assumed size of a partition, a lease or a leased resource.
         const ITEM_BYTES: u64 = 128;
         self.keys.bytes()
             + ITEM_BYTES
@@ -192,7 +198,7 @@ impl Core {
     }
 
     /// Returns the leases that have expired according to the seconds counted in the log, with their renewal counts.
-    /// `generation` is the generation of the calling leader.
+    /// Each item is a lease id and a count. `generation` (Raft's term) is that of the calling leader.
     pub fn overdue(&self, generation: Generation) -> impl Iterator<Item = (u64, u64)> {
         self.leases.overdue(generation)
     }
@@ -214,10 +220,11 @@ impl Core {
 
     /// Applies the command of the entry at `position` in the core's log, and returns its outcome.
     pub fn apply(&mut self, position: Position, command: &[u8]) -> Outcome {
-        let lower_bound = epoch::epoch_floor(position.generation);
-        self.map.raise_floor(lower_bound);
-        self.keys.raise_floor(lower_bound);
-        self.leases.raise_floor(lower_bound);
+        // The first entry of a new recovery epoch raises all counters above the values that lost entries may have used.
+        let epoch_floor = epoch::epoch_floor(position.generation);
+        self.map.raise_floor(epoch_floor);
+        self.keys.raise_floor(epoch_floor);
+        self.leases.raise_floor(epoch_floor);
         let Some((command, principal)) = Command::decode_with_author(command) else {
             return Outcome::Rejected("this program does not know the command".into());
         };
@@ -226,6 +233,7 @@ impl Core {
         }
         match command.truncated() {
             Command::Put { key, value, expected, lease } => self.put(key, value, expected, lease, principal),
+            // The key must not exist (expected version 0), and is attached to no lease (lease 0).
             Command::RestoreKey { key, value, owner } => self.put(key, value, Some(0), 0, owner),
             Command::Delete { key, expected } => {
                 let old_lease = self.keys.lease_of(&key);
@@ -273,6 +281,8 @@ impl Core {
         }
     }
 
+    /// Sets a key, and moves it from its old lease to `lease`, where 0 means no lease. The key is attached first,
+    /// because attaching can be rejected, and the attachment is undone if the write itself is rejected.
     fn put(
         &mut self,
         key: Vec<u8>,
@@ -282,22 +292,23 @@ impl Core {
         principal: PrincipalId,
     ) -> Outcome {
         let old_lease = self.keys.lease_of(&key);
-        let moved_key = if lease == old_lease { Vec::new() } else { key.clone() };
+        let reattached_key = if lease == old_lease { Vec::new() } else { key.clone() };
         if lease != old_lease
             && lease != 0
-            && let Err(rejected) = self.leases.attach(lease, &moved_key)
+            && let Err(rejected) = self.leases.attach(lease, &reattached_key)
         {
             return rejected;
         }
         let outcome = self.keys.put(key, value, expected, lease, principal);
         if lease != old_lease {
             let lease_to_detach = if matches!(outcome, Outcome::Done { .. }) { old_lease } else { lease };
-            self.leases.detach(lease_to_detach, &moved_key);
+            self.leases.detach(lease_to_detach, &reattached_key);
         }
         outcome
     }
 
-    /// Ends the holder's invalidated lease, so that a repeated request gets a new fencing token.
+    /// Ends the holder's lease on `claim` if a recovery of the core has invalidated it, so that a repeated request gets
+    /// a new fencing token.
     fn end_invalidated(&mut self, position: Position, claim: &Claim, holder: &str) {
         if let Some(id) = self.leases.invalidated_lease(claim, holder) {
             self.end_lease(position, id, None);
@@ -317,9 +328,10 @@ impl Core {
         }
     }
 
-    /// Ends a lease, and deletes its keys.
-    fn end_lease(&mut self, position: Position, id: u64, renewals: Option<u64>) {
-        if let Some(lease) = self.leases.end(position, id, renewals) {
+    /// Ends a lease, and deletes its keys. If `expected_renewals` is given and differs from the lease's renewal count,
+    /// nothing changes.
+    fn end_lease(&mut self, position: Position, id: u64, expected_renewals: Option<u64>) {
+        if let Some(lease) = self.leases.end(position, id, expected_renewals) {
             self.keys.delete_all(&lease.keys);
         }
     }
@@ -331,13 +343,13 @@ impl Core {
 
     /// Returns a reader of the encoded state. The reader encodes lazily, from a copy that later commands do not change.
     pub fn save(&self) -> impl Read + Send + use<> {
-        let mut head = vec![SNAPSHOT_VERSION];
-        write_chunk(&mut head, &self.map);
-        write_chunk(&mut head, &(self.first_skipped, self.keys.version));
+        let mut first_chunks = vec![SNAPSHOT_VERSION];
+        write_chunk(&mut first_chunks, &self.map);
+        write_chunk(&mut first_chunks, &(self.first_skipped, self.keys.version));
         let history = self.keys.history.clone();
         let (leases, (partitions, logs)) = (&self.leases, self.map.pages());
         let lease_counters = (leases.granted.last(), leases.granted.min_valid(), leases.clock);
-        let rest = std::iter::once_with(move || encode_chunk(&history))
+        let remaining_chunks = std::iter::once_with(move || encode_chunk(&history))
             .chain(encode_pages(&self.keys.values))
             .chain(std::iter::once_with(move || encode_chunk(&lease_counters)))
             .chain(encode_pages(&leases.leases))
@@ -348,8 +360,8 @@ impl Core {
             .chain(logs.shared_pages().into_iter().map(|page| {
                 encode_chunk(&(&*page, Vec::from_iter(page.iter().map(|log| &log.1.properties))))
             }))
-            .chain([0u32.to_le_bytes().to_vec()]);
-        ChunkReader { chunk: Cursor::new(head), rest }
+            .chain([END_MARKER.to_vec()]);
+        ChunkReader { chunk: Cursor::new(first_chunks), remaining_chunks }
     }
 
     /// Replaces the state with a saved snapshot.
@@ -374,11 +386,11 @@ impl Core {
                 return Err(invalid_data("not a state of the core: its keys are not in order".into()));
             }
         }
-        let (last, since, clock) = read_chunk(saved)?.ok_or_else(missing_chunk)?;
+        let (last_token, min_valid_token, clock) = read_chunk(saved)?.ok_or_else(missing_chunk)?;
         let mut leases = Leases { leases: read_pages(saved)?, clock, ..Leases::default() };
         leases.resources = read_pages(saved)?;
         leases.groups = read_pages(saved)?;
-        leases.granted = GrantedTokens::from_pages(read_pages(saved)?, last, since);
+        leases.granted = GrantedTokens::from_pages(read_pages(saved)?, last_token, min_valid_token);
         leases.rebuild_indexes();
         map.restore(read_pages(saved)?, read_logs(saved)?);
         *self = Core { map, keys, leases, first_skipped };
@@ -393,7 +405,7 @@ fn invalid_data(reason: String) -> io::Error {
 /// Appends a part of the state as a length-prefixed chunk.
 fn write_chunk(out: &mut Vec<u8>, part: &impl serde::Serialize) {
     let bytes = postcard::to_allocvec(part).expect("the state consists only of numbers, strings and lists");
-    out.extend(u32::try_from(bytes.len()).expect("the state is bounded").to_le_bytes());
+    out.extend(u32::try_from(bytes.len()).expect("the core's limits keep a chunk below 4 GiB").to_le_bytes());
     out.extend(bytes);
 }
 
@@ -409,7 +421,7 @@ where
     V: Clone + serde::Serialize + Send + Sync + 'static,
     K: Key + serde::Serialize + Send + Sync + 'static,
 {
-    map.shared_pages().into_iter().map(|page| encode_chunk(&*page)).chain([0u32.to_le_bytes().to_vec()])
+    map.shared_pages().into_iter().map(|page| encode_chunk(&*page)).chain([END_MARKER.to_vec()])
 }
 
 /// Reads a map from its pages.
@@ -462,7 +474,7 @@ fn read_chunk<T: serde::de::DeserializeOwned>(saved: &mut dyn Read) -> io::Resul
 /// A reader over lazily encoded chunks.
 struct ChunkReader<I> {
     chunk: Cursor<Vec<u8>>,
-    rest: I,
+    remaining_chunks: I,
 }
 
 impl<I: Iterator<Item = Vec<u8>>> Read for ChunkReader<I> {
@@ -472,7 +484,7 @@ impl<I: Iterator<Item = Vec<u8>>> Read for ChunkReader<I> {
             if bytes_read > 0 || buf.is_empty() {
                 return Ok(bytes_read);
             }
-            match self.rest.next() {
+            match self.remaining_chunks.next() {
                 Some(next) => self.chunk = Cursor::new(next),
                 None => return Ok(0),
             }

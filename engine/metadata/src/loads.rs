@@ -58,7 +58,7 @@ impl ShardCounts {
     }
 }
 
-/// The weights and per-shard counts of a set of nodes. Nodes outside the set have no load.
+/// For each node of a set, the weight of its shards and their counts. Nodes outside the set have no load.
 #[derive(Debug)]
 pub(crate) struct Loads(BTreeMap<NodeId, (u64, ShardCounts)>);
 
@@ -71,15 +71,15 @@ impl Loads {
         nodes: impl IntoIterator<Item = NodeId>,
         counts: impl Fn(NodeId) -> Option<&'a ShardCounts>,
     ) -> Loads {
-        let share =
+        let disk_share =
             |node| Some(table.disk(node)?.report.usage.total_bytes / u64::from(table.shard_count(node)));
-        let staying = table.iter().map(|(node, _)| node).filter(|node| !is_leaving(*node));
-        let mut shares: Vec<u64> = staying.filter_map(share).collect();
+        let staying_nodes = table.iter().map(|(node, _)| node).filter(|node| !is_leaving(*node));
+        let mut shares: Vec<u64> = staying_nodes.filter_map(disk_share).collect();
         shares.sort_unstable();
-        let median = shares.get(shares.len() / 2).copied().unwrap_or(0);
+        let median_share = shares.get(shares.len() / 2).copied().unwrap_or(0);
         // Drives of the same nominal size differ by a few percent, so a share close to the median gets the full weight.
-        let weight = |node| match share(node).filter(|share| *share < median - median / 8) {
-            Some(share) => (share / median.div_ceil(WEIGHT_MAX)).max(1),
+        let weight = |node| match disk_share(node).filter(|share| *share < median_share - median_share / 8) {
+            Some(share) => (share / median_share.div_ceil(WEIGHT_MAX)).max(1),
             None => WEIGHT_MAX,
         };
         let counts =
@@ -118,38 +118,44 @@ impl Loads {
     /// of the two shard loads, or swaps the shard loads and lowers the higher of the two node loads. So every sequence
     /// of such moves terminates.
     pub(crate) fn improves_balance(&self, from: NodeShard, to: NodeShard) -> bool {
-        let (before, after) = (self.load(from), self.load_plus(to, 1));
+        let (source_load, new_target_load) = (self.load(from), self.load_plus(to, 1));
         let weight = |shard: NodeShard| self.0.get(&shard.node).map(|(weight, _)| *weight);
-        after.shard < before.shard || after < before && weight(from) == weight(to)
+        new_target_load.shard < source_load.shard
+            || new_target_load < source_load && weight(from) == weight(to)
     }
 
     /// Returns the shards of other nodes to which moving a partition from `from` would improve the balance, least
     /// loaded first.
     pub(crate) fn lighter_than(&self, from: NodeShard) -> Vec<NodeShard> {
         let source_shards = self.0.get(&from.node).map_or(1, |(_, counts)| counts.shards.len());
-        let reachable =
+        let reachable_shards =
             self.0.iter().filter(|(node, _)| **node != from.node).flat_map(|(&node, (_, counts))| {
+                // The partitions on `from` can only land on shards whose number equals `from.number` modulo the
+                // greatest common divisor of the two shard counts.
                 let step = gcd(source_shards, counts.shards.len());
                 (from.number % step..counts.shards.len())
                     .step_by(step)
                     .map(move |number| NodeShard { node, number })
             });
-        let mut lighter: Vec<NodeShard> = reachable.filter(|to| self.improves_balance(from, *to)).collect();
-        lighter.sort_by_cached_key(|to| self.load_plus(*to, 1));
-        lighter
+        let mut lighter_shards: Vec<NodeShard> =
+            reachable_shards.filter(|to| self.improves_balance(from, *to)).collect();
+        lighter_shards.sort_by_cached_key(|to| self.load_plus(*to, 1));
+        lighter_shards
     }
 
     /// The number of ids to skip after `next`, so that the following `count` consecutive ids land on the emptiest
     /// shards.
     pub(crate) fn ids_to_skip(&self, next: PartitionId, count: u32) -> u32 {
         let period = self.0.values().map(|(_, counts)| counts.shards.len()).max().unwrap_or(1);
-        let replicas = |ahead: usize| {
-            let id = PartitionId(next.get().wrapping_add(ahead as u64));
+        // The number of replicas on all the shards on which the id `next + id_offset` would land.
+        let replicas_at = |id_offset: usize| {
+            let id = PartitionId(next.get().wrapping_add(id_offset as u64));
             self.0.values().map(|(_, counts)| u64::from(counts.shards[counts.shard_of(id)])).sum()
         };
-        let replicas: Vec<u64> = (0..2 * period).map(replicas).collect();
+        let replicas_by_offset: Vec<u64> = (0..2 * period).map(replicas_at).collect();
+        // Each full round of `period` ids covers all shards, so only the remaining ids are compared.
         let existing_replicas =
-            |skip: &usize| replicas[*skip..][..count as usize % period].iter().sum::<u64>();
+            |skip: &usize| replicas_by_offset[*skip..][..count as usize % period].iter().sum::<u64>();
         (0..period).min_by_key(existing_replicas).unwrap_or(0) as u32 // less than a shard count
     }
 }
@@ -157,6 +163,7 @@ impl Loads {
 /// The maximum number of peer channels that any one shard needs, in a cluster whose nodes have these shard counts. A
 /// shard connects to every shard with which it can share a partition.
 pub fn channels_per_shard(shards: &[u32]) -> u32 {
+    // The sum includes one channel from a shard to itself, which is subtracted.
     let channels_to = |local: u32, remote: u32| remote / gcd(local.max(1) as usize, remote as usize) as u32;
     shards
         .iter()

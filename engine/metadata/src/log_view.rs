@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 pub struct LogView {
     /// The log's entry in the catalog.
     pub info: LogInfo,
-    /// The numbers of the log's first 64 pending partitions. Omitted when logs are listed.
+    /// The numbers of the log's first 64 pending partitions, which have not yet reported the log's settings or its
+    /// deletion as committed. Omitted when logs are listed.
     pub pending_numbers: Vec<u32>,
 }
 
@@ -19,7 +20,8 @@ impl LogView {
     }
 }
 
-/// Encodes a message, followed by an extension tail with the properties of its logs.
+/// Encodes a message, followed by an extension tail (optional fields after the body) with the Kafka properties of its
+/// logs.
 pub(crate) fn encode_with_tail(message: &impl Serialize, logs: &[LogView]) -> Vec<u8> {
     let tail = Vec::from_iter(logs.iter().map(|log| &log.info.properties));
     let bytes = if logs.is_empty() {

@@ -1,4 +1,5 @@
-//! The partition map, with the catalog of logs.
+//! The partition map, with the catalog of logs (their names, settings and partitions). Both are part of the state of
+//! the consistent core.
 //!
 //! A partition's own log determines its *current* members. The map holds a copy of them, as reported by the partition's
 //! leader, and its move requests ([`MoveRequest`]) give the *desired* members. A move request ends when a report shows
@@ -32,7 +33,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::limits::PARTITIONS_MAX;
 use tidelog_types::{Incarnation, LogId, LogName, NodeId, PartitionId, PrincipalId};
 
-/// The number of versions and partition ids that are left unused after entries of the core's log were skipped.
+/// The number of versions and partition ids that are left unused after a [`Command::Skip`] has skipped entries of the
+/// core's log.
 const SKIPPED_GAP: u64 = 1 << 32;
 
 /// The cluster metadata: the partitions and their members, the catalog of logs, and the state and registry of the
@@ -51,6 +53,7 @@ pub struct PartitionMap {
     move_requests: BTreeMap<PartitionId, MoveRequest>,
     /// A node without an entry has the default state.
     nodes: NodeTable,
+    /// The admitted data directory and the address of each node.
     registry: NodeRegistry,
     /// Nodes that were admitted, but are not yet members of the core.
     joining: BTreeSet<NodeId>,
@@ -70,7 +73,7 @@ impl PartitionMap {
         replication: usize,
     ) -> PartitionMap {
         let (mut table, mut catalog) = (PartitionTable::default(), Catalog::default());
-        let mut count = 0;
+        let mut partition_count = 0;
         for voters in placement {
             let initial_replicas = voters.into_iter().map(|node| (node, Incarnation(0))).collect();
             let (replicas, reported) = (u32::try_from(replication).unwrap_or(u32::MAX), replication == 1);
@@ -78,20 +81,20 @@ impl PartitionMap {
                 replicas,
                 reported,
                 pending: false,
-                ..PartitionEntry::new(LogId(0), count, 0, initial_replicas)
+                ..PartitionEntry::new(LogId(0), partition_count, 0, initial_replicas)
             };
-            table.insert(PartitionId(count.into()), entry);
-            count += 1;
+            table.insert(PartitionId(partition_count.into()), entry);
+            partition_count += 1;
         }
         let replication = u32::try_from(replication).unwrap_or(u32::MAX);
-        if count > 0 {
+        if partition_count > 0 {
             let mut partitions = PartitionIds::default();
-            partitions.push(PartitionId(0), count);
+            partitions.push(PartitionId(0), partition_count);
             let log = LogInfo::new(LogId(0), LogName::DEFAULT.into(), PrincipalId::NONE, 0, replication);
             catalog.put(LogInfo { state: LogState::Live, partitions, ..log });
         }
         let mut ids = IdAllocator::default();
-        ids.allocate(count);
+        ids.allocate(partition_count);
         ids.raise_floor(PARTITIONS_MAX);
         PartitionMap { replication, table, catalog, ids, ..PartitionMap::default() }
     }
@@ -146,8 +149,8 @@ impl PartitionMap {
         recovery_epoch_of(self.version)
     }
 
-    /// Raises the version and the next partition id to `floor`, because lower values may have been used in a lost part
-    /// of the core's log.
+    /// Raises the version and the next partition id to `floor`, the lower bound of the current recovery epoch, because
+    /// lower values may have been used in a lost part of the core's log.
     pub(crate) fn raise_floor(&mut self, floor: u64) {
         self.version = self.version.max(floor);
         self.ids.raise_floor(floor);
@@ -203,8 +206,10 @@ impl PartitionMap {
 
     /// Returns, in order, the partitions that were created or removed since an earlier copy of the map, or whose
     /// members or desired state may have changed. Without an earlier copy, returns all live partitions.
-    pub fn changes_since(&self, before: Option<&PartitionMap>) -> Vec<PartitionId> {
-        self.table.pages().differences(before.map_or(&PagedMap::default(), |before| before.table.pages()))
+    pub fn changes_since(&self, earlier_map: Option<&PartitionMap>) -> Vec<PartitionId> {
+        self.table
+            .pages()
+            .differences(earlier_map.map_or(&PagedMap::default(), |earlier_map| earlier_map.table.pages()))
     }
 
     /// Classifies a partition id as live, deleted, unknown or orphaned.
@@ -304,6 +309,8 @@ impl PartitionMap {
         self.try_apply(author, command).unwrap_or_else(|rejected| rejected)
     }
 
+    /// Applies a command. A rejection is returned as `Err` only so that `?` can be used; the caller treats both sides
+    /// of the result alike.
     fn try_apply(&mut self, author: PrincipalId, command: Command) -> Result<Outcome, Outcome> {
         let changed = match command {
             Command::ReportMembers(reports) => {
@@ -373,15 +380,12 @@ impl PartitionMap {
                 apply_each(reports, |(partition, report)| self.report_state_machine(partition, node, report))
             }
             Command::ForgetStateMachine(partition) => {
-                let Some(had_state_machine) = self
-                    .entry(partition)
-                    .map(|partition_entry| partition_entry.state_machines.has_state_machine)
+                let Some(had_state_machine) =
+                    self.entry(partition).map(|entry| entry.state_machines.has_state_machine)
                 else {
                     return Err(Outcome::Rejected(format!("the cluster has no partition {partition}")));
                 };
-                self.table.update(partition, |partition_entry| {
-                    partition_entry.state_machines = StateMachineInfo::default()
-                });
+                self.table.update(partition, |entry| entry.state_machines = StateMachineInfo::default());
                 had_state_machine
             }
             Command::RecordBackup { began_ms } => self.last_backup_ms.replace(began_ms) != Some(began_ms),
@@ -390,12 +394,9 @@ impl PartitionMap {
             Command::NodeJoined(node) => self.joining.remove(&node),
             Command::Admit { registration, replaces } => self.admit(registration, replaces).map(|()| true)?,
             Command::ConfirmMoves(requests) => apply_each(requests, |(partition, number)| {
-                let request_number = self
-                    .move_requests
-                    .get_mut(&partition)
-                    .filter(|request_number| request_number.number == number);
-                request_number
-                    .is_some_and(|request_number| !std::mem::replace(&mut request_number.confirmed, true))
+                let request =
+                    self.move_requests.get_mut(&partition).filter(|request| request.number == number);
+                request.is_some_and(|request| !std::mem::replace(&mut request.confirmed, true))
             }),
             Command::RegisterNodes(registrations) => {
                 let mut changed = false;
@@ -423,10 +424,10 @@ impl PartitionMap {
                 self.reject_move(partition, request_number, node)?
             }
             Command::SetPreferredLeaders(leaders) => apply_each(leaders, |(partition, node)| {
-                self.set_entry_field(partition, node, |partition_entry| &mut partition_entry.preferred_leader)
+                self.set_entry_field(partition, node, |entry| &mut entry.preferred_leader)
             }),
             Command::ReportSizes(sizes) => apply_each(sizes, |(partition, bytes)| {
-                self.set_entry_field(partition, bytes, |partition_entry| &mut partition_entry.bytes)
+                self.set_entry_field(partition, bytes, |entry| &mut entry.bytes)
             }),
             Command::CancelMove(partition) => self.cancel_move(partition)?,
             Command::Move { partition, from, to } => self.move_replica(partition, from, to)?,
@@ -465,11 +466,15 @@ impl PartitionMap {
         if !is_newer || !members.is_valid() {
             return false;
         }
-        let (before, bytes) = (entry.members.clone(), entry.bytes);
-        if self.move_requests.get(&partition).is_some_and(|request| request.is_ended_by(&before, &members)) {
+        let (old_members, bytes) = (entry.members.clone(), entry.bytes);
+        if self
+            .move_requests
+            .get(&partition)
+            .is_some_and(|request| request.is_ended_by(&old_members, &members))
+        {
             self.move_requests.remove(&partition);
         }
-        self.nodes.record_moved_bytes(&before, &members, bytes);
+        self.nodes.record_moved_bytes(&old_members, &members, bytes);
         let is_moving = self.move_requests.contains_key(&partition);
         self.table.update(partition, |entry| {
             (entry.members, entry.reported) = (members, true);
@@ -499,11 +504,11 @@ impl PartitionMap {
     fn start_change(&mut self, planned: PlannedChange) -> bool {
         let PlannedChange { partition, based_on, replaces, voters, learners, reason } = planned;
         let Some(entry) = self.entry(partition) else { return false };
-        let current_request = self.move_requests.get(&partition).map(|request| request.number);
+        let current_request_number = self.move_requests.get(&partition).map(|request| request.number);
         // The state that the plan was based on may have changed since.
         if !entry.reported
             || entry.members.position != based_on
-            || current_request != replaces
+            || current_request_number != replaces
             || self.nodes.new_host_conflict(&entry.members.voters, &voters).is_some()
         {
             return false;
@@ -554,6 +559,7 @@ impl PartitionMap {
         }
         let (from, confirmed) =
             (self.entry(partition).map(|entry| entry.members.clone()).unwrap_or_default(), request.confirmed);
+        // Keep the current voters, and drop the learners that the move has added.
         let learners = from.learners.iter().copied().filter(|node| request.from.contains(*node)).collect();
         self.insert_move_request(partition, from.clone(), (from.voters, learners), MoveReason::Cancelled);
         // A step that was already confirmed may still be taken.
@@ -627,12 +633,13 @@ mod tests {
     use super::*;
     use tidelog_types::{Generation, Index, Position};
 
-    const P: PartitionId = PartitionId(1);
+    const PARTITION: PartitionId = PartitionId(1);
 
     fn nodes(ids: &[u64]) -> Vec<NodeId> {
         ids.iter().map(|id| NodeId(*id)).collect()
     }
 
+    /// Returns the members that the configuration entry at `index` sets.
     fn members(index: u64, voters: &[u64], learners: &[u64]) -> Members {
         let position = Position::new(Index(index), Generation(2));
         Members { position, voters: nodes(voters), learners: nodes(learners), directories: vec![] }
@@ -653,38 +660,41 @@ mod tests {
         }
     }
 
+    /// Returns a map with three partitions on nodes 1 to 3, whose leaders have not reported their members yet.
     fn map() -> PartitionMap {
         PartitionMap::bootstrap(vec![nodes(&[3, 1, 2]); 3], 3)
     }
 
     fn report(map: &mut PartitionMap, members: Members) {
-        map.apply(Command::ReportMembers(vec![(P, members)]));
+        map.apply(Command::ReportMembers(vec![(PARTITION, members)]));
     }
 
+    /// Plans a change to `voters`, based on the configuration entry at `index`. Returns whether the map accepted it.
     fn start_change(map: &mut PartitionMap, index: u64, voters: &[u64]) -> bool {
         let based_on = Position::new(Index(index), Generation(2));
-        let replaces = map.move_request(P).map(|request| request.number);
+        let replaces = map.move_request(PARTITION).map(|request| request.number);
         let planned = PlannedChange {
-            partition: P,
+            partition: PARTITION,
             based_on,
             replaces,
             voters: nodes(voters),
             learners: vec![],
             reason: MoveReason::Load,
         };
-        let before = map.version();
+        let version_before = map.version();
         map.apply(Command::Plan(vec![planned]));
-        map.version() > before
+        map.version() > version_before
     }
 
     #[test]
     fn operator_move_is_validated_and_idempotent() {
         let mut map = map();
-        let move_command = |from, to| Command::Move { partition: P, from: NodeId(from), to: NodeId(to) };
+        let move_command =
+            |from, to| Command::Move { partition: PARTITION, from: NodeId(from), to: NodeId(to) };
         let assert_rejected =
             |map: &mut PartitionMap, from, to, expected: &str| match map.apply(move_command(from, to)) {
                 Outcome::Rejected(reason) => assert!(reason.contains(expected), "{reason}"),
-                done => panic!("{done:?}"),
+                other => panic!("expected a rejection, got {other:?}"),
             };
         assert!(
             matches!(map.apply(move_command(1, 4)), Outcome::NotYet(_)),
@@ -693,13 +703,13 @@ mod tests {
         report(&mut map, members(5, &[1, 2, 3], &[4]));
         assert_rejected(&mut map, 5, 4, "node 5 has no replica");
         assert_rejected(&mut map, 1, 3, "node 3 has a replica of partition 1 already");
-        let done = map.apply(move_command(1, 4));
-        assert_eq!(map.apply(move_command(1, 4)), done, "a retry changes nothing");
+        let first_outcome = map.apply(move_command(1, 4));
+        assert_eq!(map.apply(move_command(1, 4)), first_outcome, "a retry changes nothing");
         assert_rejected(&mut map, 2, 5, "moves already");
-        let request = map.move_request(P).unwrap();
+        let request = map.move_request(PARTITION).unwrap();
         assert_eq!((&request.to.voters, request.to.learners.len()), (&nodes(&[2, 3, 4]), 0));
         report(&mut map, members(7, &[2, 3, 4], &[]));
-        assert!(map.move_request(P).is_none());
+        assert!(map.move_request(PARTITION).is_none());
         map.apply(Command::Drain { node: NodeId(1), drained: true });
         assert_rejected(&mut map, 2, 1, "node 1 is drained");
         let unknown = Command::Move { partition: PartitionId(99), from: NodeId(1), to: NodeId(4) };
@@ -709,14 +719,14 @@ mod tests {
     #[test]
     fn stale_report_changes_nothing() {
         let mut map = map();
-        assert_eq!(map.entry(P).unwrap().members.voters, nodes(&[1, 2, 3]));
+        assert_eq!(map.entry(PARTITION).unwrap().members.voters, nodes(&[1, 2, 3]));
         report(&mut map, members(7, &[1, 2, 4], &[]));
         let version = map.version();
         report(&mut map, members(5, &[1, 2, 3], &[4]));
         report(&mut map, members(7, &[1, 2, 3], &[4]));
         report(&mut map, members(9, &[], &[4]));
         assert_eq!(
-            (map.entry(P).unwrap().members.clone(), map.version()),
+            (map.entry(PARTITION).unwrap().members.clone(), map.version()),
             (members(7, &[1, 2, 4], &[]), version)
         );
     }
@@ -729,9 +739,9 @@ mod tests {
         assert!(!start_change(&mut map, 4, &[1, 2, 4]), "the plan is based on a different configuration");
         assert!(start_change(&mut map, 5, &[1, 2, 4]));
         report(&mut map, members(6, &[1, 2, 3], &[4]));
-        assert!(map.move_request(P).is_some(), "this is only an intermediate step");
+        assert!(map.move_request(PARTITION).is_some(), "this is only an intermediate step");
         report(&mut map, members(8, &[1, 2, 4], &[]));
-        assert!(map.move_request(P).is_none() && map.has_replicas_on(NodeId(4)));
+        assert!(map.move_request(PARTITION).is_none() && map.has_replicas_on(NodeId(4)));
     }
 
     #[test]
@@ -742,19 +752,19 @@ mod tests {
             (Command::CancelMove(PartitionId(99)), Outcome::Done { version: map.version() });
         assert_eq!(map.apply(cancel_unknown), Outcome::Rejected("the cluster has no partition 99".into()));
         assert_eq!(
-            map.apply(Command::CancelMove(P)),
+            map.apply(Command::CancelMove(PARTITION)),
             unchanged,
             "the partition is not moving, so nothing changes"
         );
         assert!(start_change(&mut map, 5, &[1, 2, 4]));
         report(&mut map, members(6, &[1, 2, 3], &[4]));
-        let cancelled = map.apply(Command::CancelMove(P));
+        let cancelled = map.apply(Command::CancelMove(PARTITION));
         assert_eq!(cancelled, Outcome::Done { version: map.version() });
-        assert_eq!(map.apply(Command::CancelMove(P)), cancelled, "a retry changes nothing");
-        let request = map.move_request(P).unwrap();
+        assert_eq!(map.apply(Command::CancelMove(PARTITION)), cancelled, "a retry changes nothing");
+        let request = map.move_request(PARTITION).unwrap();
         assert_eq!((&request.to.voters, &request.to.learners), (&nodes(&[1, 2, 3]), &vec![]));
         report(&mut map, members(7, &[1, 2, 3], &[]));
-        assert!(map.move_request(P).is_none());
+        assert!(map.move_request(PARTITION).is_none());
     }
 
     /// Regression: the voters equalled the move request's initial ones, so a leader with a stale map restarted the
@@ -764,10 +774,10 @@ mod tests {
         let mut map = map();
         report(&mut map, members(5, &[1, 2, 3], &[]));
         assert!(start_change(&mut map, 5, &[1, 2, 4]));
-        assert!(map.next_step(P, &members(5, &[1, 2, 3], &[])).is_some());
+        assert!(map.next_step(PARTITION, &members(5, &[1, 2, 3], &[])).is_some());
         for later in [members(6, &[1, 2, 3], &[4]), members(7, &[1, 2, 3], &[]), members(9, &[1, 2, 5], &[])]
         {
-            assert_eq!(map.next_step(P, &later), None, "{later:?}");
+            assert_eq!(map.next_step(PARTITION, &later), None, "{later:?}");
         }
     }
 
@@ -777,12 +787,12 @@ mod tests {
             let mut map = map();
             report(&mut map, members(5, &[1, 2, 3], &[]));
             assert!(start_change(&mut map, 5, &[1, 2, 4]));
-            let number = map.move_request(P).unwrap().number;
+            let number = map.move_request(PARTITION).unwrap().number;
             if cancels {
-                map.apply(Command::CancelMove(P));
+                map.apply(Command::CancelMove(PARTITION));
             }
-            map.apply(Command::ConfirmMoves(vec![(P, number)]));
-            assert_eq!(map.move_request(P).unwrap().confirmed, !cancels);
+            map.apply(Command::ConfirmMoves(vec![(PARTITION, number)]));
+            assert_eq!(map.move_request(PARTITION).unwrap().confirmed, !cancels);
         }
     }
 
@@ -793,11 +803,11 @@ mod tests {
         let mut map = map();
         report(&mut map, members(5, &[1, 2, 3], &[]));
         assert!(start_change(&mut map, 5, &[1, 2, 4]));
-        map.apply(Command::CancelMove(P));
+        map.apply(Command::CancelMove(PARTITION));
         report(&mut map, members(5, &[1, 2, 3], &[]));
-        assert!(map.move_request(P).is_some());
+        assert!(map.move_request(PARTITION).is_some());
         report(&mut map, members(6, &[1, 2, 3], &[]));
-        assert!(map.move_request(P).is_none());
+        assert!(map.move_request(PARTITION).is_none());
     }
 
     #[test]

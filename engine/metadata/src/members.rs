@@ -28,8 +28,8 @@ impl Members {
     ) -> Members {
         voters.sort_unstable();
         learners.sort_unstable();
-        let tagged = voters.iter().chain(&learners).map(|node| (*node, directory(*node)));
-        let mut directories: Vec<(NodeId, u32)> = tagged.filter(|(_, tag)| *tag != 0).collect();
+        let member_tags = voters.iter().chain(&learners).map(|node| (*node, directory(*node)));
+        let mut directories: Vec<(NodeId, u32)> = member_tags.filter(|(_, tag)| *tag != 0).collect();
         directories.sort_unstable();
         Members { position: Position::ZERO, voters, learners, directories }
     }
@@ -57,11 +57,12 @@ impl Members {
 
     /// Whether these are valid members of a partition.
     pub(crate) fn is_valid(&self) -> bool {
-        let sorted = |nodes: &[NodeId]| nodes.is_sorted_by(|a, b| a < b) && !nodes.contains(&NodeId(0));
+        let is_valid_node_list =
+            |nodes: &[NodeId]| nodes.is_sorted_by(|a, b| a < b) && !nodes.contains(&NodeId(0));
         (1..=VOTERS_MAX).contains(&self.voters.len())
             && self.learners.len() <= LEARNERS_MAX
-            && sorted(&self.voters)
-            && sorted(&self.learners)
+            && is_valid_node_list(&self.voters)
+            && is_valid_node_list(&self.learners)
             && !self.learners.iter().any(|node| self.voters.contains(node))
             && self.directories.is_sorted_by(|a, b| a.0 < b.0)
             && self.directories.iter().all(|(node, tag)| self.contains(*node) && *tag != 0)
@@ -71,6 +72,6 @@ impl Members {
 /// Returns a number that distinguishes the data directories of a node, or 0 for the directory that it had at bootstrap.
 /// The tag is only part of the incarnation (the directory's random id), because clients can see it.
 pub fn directory_tag(directory: Option<Incarnation>) -> u32 {
-    // The truncation is intended.
+    // The truncation is intended. The tag is at least 1, because 0 stands for the directory from bootstrap.
     directory.map_or(0, |directory| (directory.0 as u32).max(1))
 }

@@ -67,7 +67,7 @@ pub enum MoveReason {
     SurplusReplica,
     /// This node runs no state machine for the partition.
     LogOnly(NodeId),
-    /// This node has been offline for `heal-after`.
+    /// This node has been offline for as long as the cluster setting `heal-after`, so its replicas are re-replicated.
     Failed(NodeId),
     /// The disk usage of this node is above the `disk-high` watermark.
     DiskPressure(NodeId),
@@ -132,19 +132,25 @@ impl Members {
     /// 2. New voters, and new directories of learners, begin as learners.
     /// 3. The members become the desired ones.
     pub fn step_towards(&self, to: &Members) -> Members {
-        let is_new = |node: &NodeId| {
+        // Whether the node needs a new replica, because it is not a member yet or its data directory changes.
+        let needs_new_replica = |node: &NodeId| {
             to.contains(*node) && (!self.contains(*node) || self.directory(*node) != to.directory(*node))
         };
-        let (lost, voters): (Vec<NodeId>, Vec<NodeId>) = self.voters.iter().copied().partition(is_new);
-        if !lost.is_empty() {
-            return Members::new(voters, [&self.learners[..], &lost].concat(), |node| self.directory(node));
+        let (lost_voters, voters): (Vec<NodeId>, Vec<NodeId>) =
+            self.voters.iter().copied().partition(needs_new_replica);
+        if !lost_voters.is_empty() {
+            return Members::new(voters, [&self.learners[..], &lost_voters].concat(), |node| {
+                self.directory(node)
+            });
         }
-        if !to.voters.iter().chain(&self.learners).any(is_new) {
+        if !to.voters.iter().chain(&self.learners).any(needs_new_replica) {
             return to.clone();
         }
-        let newcomers = to.voters.iter().filter(|node| !self.contains(**node));
-        let learners = self.learners.iter().chain(newcomers).copied().collect();
-        Members::new(voters, learners, |node| if is_new(&node) { to } else { self }.directory(node))
+        let new_voters = to.voters.iter().filter(|node| !self.contains(**node));
+        let learners = self.learners.iter().chain(new_voters).copied().collect();
+        Members::new(voters, learners, |node| {
+            if needs_new_replica(&node) { to } else { self }.directory(node)
+        })
     }
 }
 

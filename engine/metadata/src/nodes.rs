@@ -1,4 +1,6 @@
 //! The table of nodes: their topology, disk usage, absence counters, and the flags that operators set.
+//!
+//! An *absence counter* measures how long a node has been offline: see [`crate::rereplication`].
 
 use crate::disks::Disk;
 use crate::members::Members;
@@ -88,19 +90,22 @@ impl NodeTable {
         BTreeSet::from_iter(nodes.map(|node| self.host(node).ok_or(node))).len()
     }
 
-    /// Returns an error description if two of the voters `after` share a host, unless both were already among the
-    /// voters `before` (invariant 50).
-    pub fn new_host_conflict(&self, before: &[NodeId], after: &[NodeId]) -> Option<String> {
-        after.iter().filter(|new| !before.contains(new)).find_map(|&new| {
-            let other = after.iter().find(|other| self.share_host(new, **other))?;
-            Some(format!("node {new} and node {other} are on the host {}", self.host(new)?))
+    /// Returns an error description if two of `new_voters` share a host, unless both were already among `old_voters`
+    /// (invariant 50 in `docs/INVARIANTS.md`).
+    pub fn new_host_conflict(&self, old_voters: &[NodeId], new_voters: &[NodeId]) -> Option<String> {
+        new_voters.iter().filter(|added_voter| !old_voters.contains(added_voter)).find_map(|&added_voter| {
+            let other = new_voters.iter().find(|other| self.share_host(added_voter, **other))?;
+            Some(format!("node {added_voter} and node {other} are on the host {}", self.host(added_voter)?))
         })
     }
 
     /// For each of these nodes that has a zone, the number of earlier nodes in the same zone.
     fn earlier_in_zone(&self, nodes: impl Iterator<Item = NodeId> + Clone) -> impl Iterator<Item = usize> {
         let zones = nodes.filter_map(|node| self.zone(node));
-        zones.clone().enumerate().map(move |(i, zone)| zones.clone().take(i).filter(|it| *it == zone).count())
+        zones
+            .clone()
+            .enumerate()
+            .map(move |(i, zone)| zones.clone().take(i).filter(|other_zone| *other_zone == zone).count())
     }
 
     /// The number of pairs of these nodes that share a zone. It is lowest when the nodes are spread evenly over the
@@ -111,7 +116,8 @@ impl NodeTable {
 
     /// Whether a majority of these voters survives the loss of any one zone.
     pub(crate) fn survives_zone_loss(&self, voters: &[NodeId]) -> bool {
-        2 * (self.earlier_in_zone(voters.iter().copied()).max().unwrap_or(0) + 1) < voters.len()
+        let voters_in_largest_zone = self.earlier_in_zone(voters.iter().copied()).max().unwrap_or(0) + 1;
+        2 * voters_in_largest_zone < voters.len()
     }
 
     /// The disk of a node, once the node has reported it.
@@ -129,15 +135,15 @@ impl NodeTable {
         self.0.keys().copied().filter(|node| self.is_full(*node))
     }
 
-    /// Adds a partition's size to the move totals of its new voters, and of the former voters that are no longer
-    /// members.
-    pub(crate) fn record_moved_bytes(&mut self, before: &Members, after: &Members, bytes: u64) {
-        for node in after.voters.iter().filter(|node| !before.voters.contains(node)) {
+    /// Adds a partition's size to the running totals ([`Disk::moved`]) of its new voters, and of the former voters that
+    /// are no longer members.
+    pub(crate) fn record_moved_bytes(&mut self, old_members: &Members, new_members: &Members, bytes: u64) {
+        for node in new_members.voters.iter().filter(|node| !old_members.voters.contains(node)) {
             if let Some(Disk { moved, .. }) = self.0.get_mut(node).and_then(|entry| entry.disk.as_mut()) {
                 moved.added = moved.added.saturating_add(bytes);
             }
         }
-        for node in before.voters.iter().filter(|node| !after.contains(**node)) {
+        for node in old_members.voters.iter().filter(|node| !new_members.contains(**node)) {
             if let Some(Disk { moved, .. }) = self.0.get_mut(node).and_then(|entry| entry.disk.as_mut()) {
                 moved.removed = moved.removed.saturating_add(bytes);
             }
@@ -158,21 +164,21 @@ impl NodeTable {
         node: NodeId,
         modify: impl FnOnce(&mut NodeEntry),
     ) -> Result<bool, Outcome> {
-        let before = self.get(node).cloned().unwrap_or_default();
-        let mut after = before.clone();
-        modify(&mut after);
-        let changed = before != after;
+        let old_entry = self.get(node).cloned().unwrap_or_default();
+        let mut new_entry = old_entry.clone();
+        modify(&mut new_entry);
+        let changed = old_entry != new_entry;
         if node == NodeId(0) {
             return Err(Outcome::Rejected("no node has the id 0".into()));
         }
-        if after == NodeEntry::default() {
+        if new_entry == NodeEntry::default() {
             self.0.remove(&node);
         } else if self.0.len() >= NODES_MAX && !self.0.contains_key(&node) {
             return Err(Outcome::Rejected(format!(
                 "{NODES_MAX} nodes have entries, and there can be no more"
             )));
         } else {
-            self.0.insert(node, after);
+            self.0.insert(node, new_entry);
         }
         Ok(changed)
     }

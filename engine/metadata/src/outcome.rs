@@ -26,8 +26,8 @@ pub enum Outcome {
     Granted {
         /// The lease's id, which is also its fencing token.
         lease: u64,
-        /// The id that identifies the resource in fences. A task group's id is unused, because each of its tasks has
-        /// its own.
+        /// The id that identifies the resource in the [fences](tidelog_types::Fence) that appends carry. A task group's
+        /// id is unused, because each of its tasks has its own.
         resource: ResourceId,
     },
     /// Nothing has changed, because another application holds the resource.
@@ -40,12 +40,12 @@ pub enum Outcome {
     /// Nothing has changed, but the same command may succeed a moment later. The string is a human-readable reason.
     NotYet(String),
     /// A log was created or altered, or its deletion has begun. A deletion is already complete if no partition is
-    /// pending.
+    /// pending, that is, if all partitions have committed it.
     Log(LogView),
     /// Nothing has changed, because the command for a log was rejected.
     LogRejected(LogRejection),
-    /// Nothing has changed, because the command exceeds a quota of its author, or uses something that belongs to
-    /// another principal. The client receives this outcome as an error.
+    /// Nothing has changed, because the command exceeds a quota of the client that sent it, or uses something that
+    /// belongs to another client. The client receives this outcome as an error.
     Denied(String),
 }
 
@@ -56,7 +56,7 @@ impl Outcome {
         out.extend(encode_with_tail(self, logs));
     }
 
-    /// Decodes the result of an append. Returns `None` if the bytes are not an outcome.
+    /// Decodes the result of appending a command to the core's log. Returns `None` if the bytes are not an outcome.
     pub fn decode(result: &[u8]) -> Option<Outcome> {
         let (mut outcome, tail) = postcard::take_from_bytes(result).ok()?;
         if let Outcome::Log(log) = &mut outcome {

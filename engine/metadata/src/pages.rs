@@ -98,8 +98,8 @@ impl<V: Clone, K: Key> PagedMap<V, K> {
             Err(index) => {
                 entries.insert(index, Arc::new((key, value)));
                 if entries.len() > ENTRIES_MAX {
-                    let rest = entries.split_off(ENTRIES_MAX / 2);
-                    self.pages.insert(page + 1, Arc::new(rest));
+                    let upper_half = entries.split_off(ENTRIES_MAX / 2);
+                    self.pages.insert(page + 1, Arc::new(upper_half));
                 }
             }
         }
@@ -150,30 +150,38 @@ impl<V: Clone, K: Key> PagedMap<V, K> {
         key: &K::Borrowed,
     ) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, V, K> {
         let pages = &self.pages[self.page_of(key)..];
-        let skipped = pages.first().map_or(0, |page| page.partition_point(|entry| entry.0.borrowed() < key));
-        pages.iter().flat_map(|page| page.iter()).skip(skipped).map(|entry| (&entry.0, &entry.1))
+        let entries_before_key =
+            pages.first().map_or(0, |page| page.partition_point(|entry| entry.0.borrowed() < key));
+        pages.iter().flat_map(|page| page.iter()).skip(entries_before_key).map(|entry| (&entry.0, &entry.1))
     }
 
     /// Returns, in order, the keys of the entries that the two maps do not share. Shared pages are skipped without
     /// being inspected.
     pub(crate) fn differences(&self, other: &Self) -> Vec<K> {
-        let (mut ours, mut theirs) = (self.pages.iter().peekable(), other.pages.iter().peekable());
-        let (mut unshared, mut unshared_theirs) = (Vec::new(), Vec::new());
+        let (mut our_pages, mut their_pages) = (self.pages.iter().peekable(), other.pages.iter().peekable());
+        let (mut unshared_entries, mut their_unshared_entries) = (Vec::new(), Vec::new());
         loop {
-            match (ours.peek(), theirs.peek()) {
+            match (our_pages.peek(), their_pages.peek()) {
                 (None, None) => break,
-                (Some(a), Some(b)) if Arc::ptr_eq(a, b) => _ = (ours.next(), theirs.next()),
+                (Some(a), Some(b)) if Arc::ptr_eq(a, b) => _ = (our_pages.next(), their_pages.next()),
                 (Some(a), b) if b.is_none_or(|b| a[0].0 <= b[0].0) => {
-                    unshared.extend(ours.next().into_iter().flat_map(|page| page.iter()));
+                    unshared_entries.extend(our_pages.next().into_iter().flat_map(|page| page.iter()));
                 }
-                _ => unshared_theirs.extend(theirs.next().into_iter().flat_map(|page| page.iter())),
+                _ => {
+                    their_unshared_entries.extend(their_pages.next().into_iter().flat_map(|page| page.iter()))
+                }
             }
         }
         // Both lists are in order, so the sort only merges them.
-        unshared.append(&mut unshared_theirs);
-        unshared.sort_by(|a, b| a.0.cmp(&b.0));
+        unshared_entries.append(&mut their_unshared_entries);
+        unshared_entries.sort_by(|a, b| a.0.cmp(&b.0));
+        // Copied pages still share their unchanged entries. Such an entry is in the list twice, with the same pointer.
         let differs = |same_key: &&[&Arc<(K, V)>]| !matches!(same_key, [a, b] if Arc::ptr_eq(a, b));
-        unshared.chunk_by(|a, b| a.0 == b.0).filter(differs).map(|same_key| same_key[0].0.clone()).collect()
+        unshared_entries
+            .chunk_by(|a, b| a.0 == b.0)
+            .filter(differs)
+            .map(|same_key| same_key[0].0.clone())
+            .collect()
     }
 
     /// The pages, for a snapshot.
@@ -184,8 +192,8 @@ impl<V: Clone, K: Key> PagedMap<V, K> {
     /// Appends a page of a snapshot. Returns false if its keys are out of order, or not above the existing keys.
     pub(crate) fn append(&mut self, page: Page<V, K>) -> bool {
         let last = self.pages.last().and_then(|page| page.last()).map(|entry| &entry.0);
-        let follows = page.first().is_some_and(|entry| last.is_none_or(|last| *last < entry.0));
-        let is_valid = follows && page.is_sorted_by(|a, b| a.0 < b.0);
+        let follows_last_key = page.first().is_some_and(|entry| last.is_none_or(|last| *last < entry.0));
+        let is_valid = follows_last_key && page.is_sorted_by(|a, b| a.0 < b.0);
         if is_valid {
             self.pages.push(Arc::new(page));
         }

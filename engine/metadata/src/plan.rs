@@ -10,7 +10,7 @@
 //!    replicas after the number of replicas was lowered. Partitions with the fewest healthy replicas come first;
 //! 3. partitions with two voters on one host, or whose replicas can be spread more evenly over the zones;
 //! 4. log-only voters, which do not run their partition's state machine, if another node may run it;
-//! 5. disks above the `disk-high` watermark;
+//! 5. disks whose usage is above the cluster setting `disk-high_percent`;
 //! 6. uneven [loads](crate::loads) of shards, and then of nodes. Balancing waits for drains and for learners that are
 //!    about to be promoted, because these change the loads anyway.
 //!
@@ -87,10 +87,12 @@ fn required_replica(entry: &PartitionEntry, source: Option<NodeId>) -> UnplacedR
     UnplacedReplica { entry, source, watermark: DiskWatermark::Repair }
 }
 
+/// The estimated number of bytes that a new replica of the partition must copy.
 fn copy_bytes(entry: &PartitionEntry) -> u64 {
     entry.bytes.max(if entry.state_machines.has_state_machine { ASSUMED_STATE_BYTES } else { 0 })
 }
 
+/// The state of one run of the planner. Its counts include the changes in progress and those planned so far.
 struct Planner<'a> {
     map: &'a PartitionMap,
     placement_nodes: &'a BTreeMap<NodeId, PlacementNode>,
@@ -147,8 +149,9 @@ impl<'a> Planner<'a> {
         targets.iter().chain(sources).for_each(|node| *self.moves_by_node.entry(*node).or_default() += 1);
         let bytes = if self.has_majority(entry) { copy_bytes(entry) } else { 0 };
         for node in targets {
-            let copying = self.copy_bytes_by_shard.entry(self.loads.shard(*node, partition)).or_default();
-            *copying = copying.saturating_add(bytes);
+            let copying_bytes =
+                self.copy_bytes_by_shard.entry(self.loads.shard(*node, partition)).or_default();
+            *copying_bytes = copying_bytes.saturating_add(bytes);
         }
     }
 
@@ -181,11 +184,12 @@ impl<'a> Planner<'a> {
 
     /// Whether a node can start copying a partition now.
     fn can_copy(&self, (partition, entry): Candidate<'_>, node: NodeId) -> bool {
-        let copying = self.copy_bytes_by_shard.get(&self.loads.shard(node, partition)).copied().unwrap_or(0);
+        let copying_bytes =
+            self.copy_bytes_by_shard.get(&self.loads.shard(node, partition)).copied().unwrap_or(0);
         self.has_move_slot(node)
-            && (copying == 0
+            && (copying_bytes == 0
                 || copy_bytes(entry) == 0
-                || copying.saturating_add(copy_bytes(entry)) <= COPY_BYTES_MAX)
+                || copying_bytes.saturating_add(copy_bytes(entry)) <= COPY_BYTES_MAX)
     }
 
     /// Returns the partitions whose members have been reported and are not changing.
@@ -205,7 +209,7 @@ impl<'a> Planner<'a> {
     ) {
         let (partition, entry) = candidate;
         let mut voters =
-            Vec::from_iter(entry.members.voters.iter().copied().filter(|it| Some(*it) != from).chain(to));
+            Vec::from_iter(entry.members.voters.iter().copied().filter(|node| Some(*node) != from).chain(to));
         voters.sort_unstable();
         self.reserve(candidate, to.as_slice(), from.as_slice());
         self.placement.disks.record_move(to.as_slice(), from.as_slice(), entry.bytes);
@@ -214,6 +218,7 @@ impl<'a> Planner<'a> {
         self.start_change(candidate, None, voters, reason);
     }
 
+    /// Adds a change to `voters` to the plan. `replaces` is the partition's move request in progress, if any.
     fn start_change(
         &mut self,
         (partition, entry): Candidate<'_>,
@@ -239,12 +244,14 @@ impl<'a> Planner<'a> {
     /// `None` while all nodes of the best zones are busy, because a worse zone would put the majority at risk.
     fn choose_target(&self, partition: PartitionId, replica: UnplacedReplica<'_>) -> Option<NodeId> {
         let (entry, placement) = (replica.entry, &self.placement);
-        let available = Vec::from_iter(
+        let available_nodes = Vec::from_iter(
             placement.eligible.iter().copied().filter(|node| self.can_copy((partition, entry), *node)),
         );
-        let min_pairs = available.first().and_then(|_| placement.min_same_zone_pairs(replica))?;
-        let best = available.iter().filter(|to| {
-            placement.can_host(replica, **to) && placement.same_zone_pairs(replica, **to) == min_pairs
+        let min_same_zone_pairs =
+            available_nodes.first().and_then(|_| placement.min_same_zone_pairs(replica))?;
+        let best_zone_nodes = available_nodes.iter().filter(|to| {
+            placement.can_host(replica, **to)
+                && placement.same_zone_pairs(replica, **to) == min_same_zone_pairs
         });
         // Prefer a node that may run the state machine, and then a node that already has the log as a learner.
         let cost = |node: NodeId| {
@@ -254,7 +261,7 @@ impl<'a> Planner<'a> {
                 self.loads.load_if_added(node, partition),
             )
         };
-        let costs = BTreeMap::from_iter(best.map(|node| (*node, cost(*node))));
+        let costs = BTreeMap::from_iter(best_zone_nodes.map(|node| (*node, cost(*node))));
         let min_cost = costs.values().min()?;
         self.ring.preference(partition).find(|node| costs.get(node) == Some(min_cost))
     }
@@ -281,6 +288,7 @@ impl<'a> Planner<'a> {
                 MoveReason::Replaced(node) => {
                     map.is_drained(node) && (!self.is_up(node) || map.nodes().is_full(node))
                 }
+                // Cancel if the voter is no longer surplus, or if a working voter would go while a failed one stays.
                 MoveReason::SurplusReplica => {
                     let is_working = |node: &NodeId| self.can_acknowledge(&request.from, *node);
                     !entry.has_surplus_voters()
@@ -316,10 +324,10 @@ impl<'a> Planner<'a> {
             map.is_drained(*from)
                 && self.placement.candidates(required_replica(entry, Some(*from))).any(|other| other != to)
         };
-        let (usage, high) = (disk.report.usage, map.settings().disk_high_percent);
+        let (usage, high_percent) = (disk.report.usage, map.settings().disk_high_percent);
         match request.reason {
             MoveReason::Load | MoveReason::SharedZone => {
-                usage.is_full || usage.used_percent > DiskWatermark::Repair.percent(high)
+                usage.is_full || usage.used_percent > DiskWatermark::Repair.percent(high_percent)
             }
             MoveReason::DiskPressure(_) => usage.is_full || disk.is_under_pressure(),
             _ => {
@@ -329,7 +337,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Whether a move would not have been requested, given what is now known about log-only nodes.
+    /// Whether a move would not have been requested, given what is now known about log-only nodes: it would lose a copy
+    /// of the state machine's state, or fail to add the copy that it was planned for.
     fn wastes_state_copy(&self, entry: &PartitionEntry, request: &MoveRequest) -> bool {
         let (state_machines, (targets, sources)) = (&entry.state_machines, request.targets_and_sources());
         let Some(&from) = sources.first().filter(|_| !state_machines.log_only_nodes.is_empty()) else {
@@ -401,6 +410,7 @@ impl<'a> Planner<'a> {
             return false;
         }
         self.loads_will_change = true;
+        // The voter with the lowest priority is removed. Tuples compare field by field, and `false` sorts first.
         let keep_priority = |node: &NodeId| {
             let fitness = (
                 !map.is_lost(current, *node),
@@ -409,8 +419,11 @@ impl<'a> Planner<'a> {
                 !entry.state_machines.is_log_only(*node),
                 !map.is_drained(*node),
             );
-            let rest = current.voters.iter().copied().filter(|other| other != node);
-            let spread = (Reverse(map.nodes().count_hosts(rest.clone())), map.nodes().same_zone_pairs(rest));
+            let remaining_voters = current.voters.iter().copied().filter(|other| other != node);
+            let spread = (
+                Reverse(map.nodes().count_hosts(remaining_voters.clone())),
+                map.nodes().same_zone_pairs(remaining_voters),
+            );
             (fitness, spread, Reverse(self.loads.load(self.loads.shard(*node, partition))))
         };
         if let Some(from) =
@@ -435,6 +448,7 @@ impl<'a> Planner<'a> {
     /// is none to replace.
     fn replace_lost_directory(&mut self, candidate @ (_, entry): Candidate<'_>) -> bool {
         let current = &entry.members;
+        // A drained node gets its replica back only as a voter that can neither be dropped nor moved to another node.
         let keeps_replica = |node: NodeId| {
             !self.map.is_drained(node)
                 || current.voters.contains(&node)
@@ -442,12 +456,13 @@ impl<'a> Planner<'a> {
                     && !self.may_drop(node, entry)
                     && self.placement.min_same_zone_pairs(required_replica(entry, Some(node))).is_none()
         };
-        let lost = current
+        let node_with_lost_replica = current
             .all()
             .find(|node| self.map.is_lost(current, *node) && self.is_up(*node) && keeps_replica(*node));
-        let Some(node) = lost else { return false };
+        let Some(node) = node_with_lost_replica else { return false };
         self.loads_will_change = true;
         if self.can_copy(candidate, node) {
+            // If the lost replica is only a learner, its replacement may also fill a vacancy among the voters.
             let gets_vote = entry.is_missing_voters()
                 && self.placement.is_on_distinct_host(required_replica(entry, None), node);
             if !gets_vote {
@@ -468,6 +483,7 @@ impl<'a> Planner<'a> {
         let could_vote =
             |node: &NodeId| !self.map.is_drained(*node) && self.placement.is_on_distinct_host(replica, *node);
         let learners = || entry.members.learners.iter().copied().filter(could_vote);
+        // `has_future_target` is true if a node could take the replica once the changes in progress have finished.
         let (to, has_future_target) = match learners().next() {
             None => {
                 (self.choose_target(partition, replica), self.placement.candidates(replica).next().is_some())
@@ -563,21 +579,22 @@ impl<'a> Planner<'a> {
         }
         for (partition, entry) in self.movable_partitions() {
             let voters = || entry.members.voters.iter().copied();
-            let mut colocated =
+            let mut colocated_voters =
                 voters().filter(|one| voters().any(|other| map.nodes().share_host(*one, other)));
-            let pairs_before = map.nodes().same_zone_pairs(voters());
-            _ = colocated.any(|from| {
+            let zone_pairs_before = map.nodes().same_zone_pairs(voters());
+            // Plan at most one move for the partition: off a shared host if possible, or else out of a shared zone.
+            _ = colocated_voters.any(|from| {
                 self.try_improve(
                     partition,
                     (required_replica(entry, Some(from)), MoveReason::SharedHost),
                     |_, _| true,
                 )
-            }) || pairs_before > 0
+            }) || zone_pairs_before > 0
                 && voters().any(|from| {
                     let replica =
                         UnplacedReplica { entry, source: Some(from), watermark: DiskWatermark::Balance };
                     self.try_improve(partition, (replica, MoveReason::SharedZone), |placement, to| {
-                        placement.same_zone_pairs(replica, to) < pairs_before
+                        placement.same_zone_pairs(replica, to) < zone_pairs_before
                     })
                 });
         }
@@ -597,10 +614,10 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Moves the largest replicas off the disks that are above the `disk-high` watermark.
+    /// Moves the largest replicas off the disks that are above the `disk-high_percent` watermark.
     fn relieve_disks(&mut self) {
         for from in Vec::from_iter(
-            self.placement.eligible.iter().copied().filter(|it| self.placement.disks.must_shed(*it)),
+            self.placement.eligible.iter().copied().filter(|node| self.placement.disks.must_shed(*node)),
         ) {
             let mut partitions = self.movable_partitions();
             partitions.retain(|(_, entry)| entry.members.voters.contains(&from) && entry.bytes > 0);
@@ -620,19 +637,24 @@ impl<'a> Planner<'a> {
 
     /// Moves replicas from the most to the least loaded shards, until no move makes the loads more even.
     fn balance_loads(&mut self) {
-        let mut by_shard: BTreeMap<NodeShard, Vec<Candidate<'a>>> = BTreeMap::new();
+        let mut partitions_by_shard: BTreeMap<NodeShard, Vec<Candidate<'a>>> = BTreeMap::new();
         for (partition, entry) in self.movable_partitions() {
             for node in entry.members.voters.iter().filter(|node| self.placement.eligible.contains(node)) {
-                by_shard.entry(self.loads.shard(*node, partition)).or_default().push((partition, entry));
+                partitions_by_shard
+                    .entry(self.loads.shard(*node, partition))
+                    .or_default()
+                    .push((partition, entry));
             }
         }
         let mut sources: BinaryHeap<_> =
-            by_shard.keys().map(|shard| (self.loads.load(*shard), *shard)).collect();
+            partitions_by_shard.keys().map(|shard| (self.loads.load(*shard), *shard)).collect();
         while let Some((load, from)) = sources.pop().filter(|_| !self.is_plan_full()) {
             // The heap entry is stale if a move from another shard of the same node has changed the load. It is then
             // only requeued.
             if load == self.loads.load(from) {
-                let Some((candidate, to)) = self.balancing_move(from, &by_shard[&from]) else { continue };
+                let Some((candidate, to)) = self.balancing_move(from, &partitions_by_shard[&from]) else {
+                    continue;
+                };
                 self.plan_move(candidate, Some(from.node), Some(to), MoveReason::Load);
             }
             sources.push((self.loads.load(from), from));
@@ -662,10 +684,13 @@ impl<'a> Planner<'a> {
                         && self.placement.can_host(replica, to)
                         && self.placement.keeps_zone_spread(replica, to)
                 };
-                let rank = |(partition, _): &Candidate<'_>| {
+                let ring_rank = |(partition, _): &Candidate<'_>| {
                     self.ring.preference(*partition).position(|node| node == to)
                 };
-                Some((partitions.iter().copied().filter(can_move).take(CANDIDATES_MAX).min_by_key(rank)?, to))
+                Some((
+                    partitions.iter().copied().filter(can_move).take(CANDIDATES_MAX).min_by_key(ring_rank)?,
+                    to,
+                ))
             },
         )
     }

@@ -1,4 +1,8 @@
 //! Read-only queries of the consistent core's state. Every node serves them from its own replica of that state.
+//!
+//! Besides the partition map, the core stores a *key space* (a small key-value store) and leases. A lease is for a
+//! *resource*, which is a named lock, or for membership of a *task group*, whose tasks the core distributes over its
+//! members.
 
 use crate::access::Account;
 use crate::catalog::LogInfo;
@@ -52,7 +56,7 @@ pub enum Query {
     Leases(u64),
     /// Gets a resource or a task by name.
     Resource(String),
-    /// Gets a resource or a task by name. The response is delayed until it is free.
+    /// Gets a resource or a task by name. The response is delayed until no lease holds the resource or task.
     WaitUntilFree(String),
     /// Gets a task group. The response is delayed until the group has changed since `seen_version`.
     Group {
@@ -69,7 +73,8 @@ pub enum Query {
     Log(String),
     /// Gets a log by id.
     LogById(LogId),
-    /// Gets a log by id. The response is delayed until none of its partitions is pending, or until the log is deleted.
+    /// Gets a log by id. The response is delayed until all its partitions have committed its settings, or until the log
+    /// is deleted.
     WaitUntilSettled(LogId),
     /// Lists the logs in the order of their names.
     Logs {
@@ -139,7 +144,8 @@ pub enum QueryResponse {
     },
     /// A resource.
     Resource {
-        /// The resource's id in fences, or `None` if it was never held or was evicted.
+        /// The id that accompanies the resource's fencing tokens in writes, or `None` if the resource was never held or
+        /// was evicted from the core's table.
         id: Option<ResourceId>,
         /// The current lease, or 0 if the resource is free.
         lease: u64,
@@ -265,8 +271,8 @@ pub struct PartitionView {
     pub state_machines: StateMachineInfo,
     /// The voter that should lead the partition.
     pub preferred_leader: NodeId,
-    /// The size of the partition's log in bytes, accurate to an eighth or to 1 MiB. In a single-node cluster, leaders
-    /// do not report sizes.
+    /// The size of the partition's log in bytes, accurate to an eighth of the size or to 1 MiB, whichever is larger. In
+    /// a single-node cluster, leaders do not report sizes.
     pub bytes: u64,
 }
 
@@ -295,7 +301,10 @@ impl Query {
 
     /// Decodes a query. Returns `None` if the bytes are not a query that this version knows.
     pub fn decode(bytes: &[u8]) -> Option<Query> {
-        postcard::take_from_bytes(bytes).ok().filter(|(_, rest)| rest.is_empty()).map(|(query, _)| query)
+        postcard::take_from_bytes(bytes)
+            .ok()
+            .filter(|(_, trailing)| trailing.is_empty())
+            .map(|(query, _)| query)
     }
 }
 
@@ -326,7 +335,9 @@ impl QueryResponse {
 
 /// Returns as many of the views as fit into one response, and the first view that does not fit.
 fn fill_page<T: Serialize>(views: impl Iterator<Item = T>) -> (Vec<T>, Option<T>) {
-    let (mut page, mut bytes) = (Vec::new(), 64);
+    /// The bytes that are reserved for the response's other fields.
+    const OVERHEAD_BYTES: usize = 64;
+    let (mut page, mut bytes) = (Vec::new(), OVERHEAD_BYTES);
     for view in views {
         bytes += postcard::experimental::serialized_size(&view).unwrap_or(RESPONSE_BYTES_MAX);
         if bytes > RESPONSE_BYTES_MAX {
@@ -340,7 +351,7 @@ fn fill_page<T: Serialize>(views: impl Iterator<Item = T>) -> (Vec<T>, Option<T>
 /// Returns as many of the next changes as fit into one response, or `None` if there is nothing to report yet.
 fn changes(key_space: &Keys, prefix: &[u8], from: u64) -> Option<QueryResponse> {
     /// A watch without matches is sent a progress update after this many versions, long before they are dropped from
-    /// the history.
+    /// the history. It is also the number of changes that one response scans.
     const PROGRESS_INTERVAL: u64 = 1024;
     let first = key_space.history.first_version();
     if !key_space.history.is_complete(prefix, from) {
@@ -348,27 +359,32 @@ fn changes(key_space: &Keys, prefix: &[u8], from: u64) -> Option<QueryResponse> 
         return Some(QueryResponse::Compacted { first });
     }
     // One response scans a bounded part of the history, but always at least one complete version.
-    let oldest = key_space.history.iter_from(from).next().map_or(0, |change| change.version);
+    let oldest_version = key_space.history.iter_from(from).next().map_or(0, |change| change.version);
     let scan_end = key_space
         .history
         .version_after(from, PROGRESS_INTERVAL as usize)
-        .map(|version| version.max(oldest + 1));
+        .map(|version| version.max(oldest_version + 1));
     let mut next = scan_end.unwrap_or(key_space.version + 1);
-    let searched = key_space.history.iter_from(from).take_while(|change| change.version < next);
-    let (mut changes, rest) = fill_page(searched.filter(|change| change.key.starts_with(prefix)).cloned());
-    tidelog_types::Branch::WatchResponseFull.mark_if(rest.is_some());
-    if let Some(rest) = rest {
-        changes.retain(|change| change.version < rest.version);
-        next = rest.version;
+    let scanned_changes = key_space.history.iter_from(from).take_while(|change| change.version < next);
+    let (mut changes, first_omitted) =
+        fill_page(scanned_changes.filter(|change| change.key.starts_with(prefix)).cloned());
+    tidelog_types::Branch::WatchResponseFull.mark_if(first_omitted.is_some());
+    if let Some(first_omitted) = first_omitted {
+        // The changes of one version are never split, so the whole version is left for the next response.
+        changes.retain(|change| change.version < first_omitted.version);
+        next = first_omitted.version;
     }
-    let bytes = || key_space.history.iter_from(from).map(history::size).sum::<usize>();
+    // Without matches, respond only if the watch needs to advance: the scan stopped early, or the watch is so many
+    // versions or bytes behind that its start could soon be dropped from the history.
+    let unread_bytes = || key_space.history.iter_from(from).map(history::size).sum::<usize>();
     (!changes.is_empty()
         || scan_end.is_some()
         || next.saturating_sub(from) >= PROGRESS_INTERVAL
-        || bytes() >= history::BYTES_MAX / 16)
+        || unread_bytes() >= history::BYTES_MAX / 16)
         .then_some(QueryResponse::Changes { changes, next })
 }
 
+/// Returns the response to a query, or `None` if the query must wait until the state changes.
 pub(crate) fn evaluate(
     map: &PartitionMap,
     key_space: &Keys,
@@ -396,8 +412,8 @@ pub(crate) fn evaluate(
                 ttl_ms: lease.ttl_ms,
                 keys: lease.keys.len() as u64,
             };
-            let (leases, rest) = fill_page(leases.iter_after(after).map(view));
-            QueryResponse::Leases { leases, more: rest.is_some() }
+            let (leases, first_omitted) = fill_page(leases.iter_after(after).map(view));
+            QueryResponse::Leases { leases, more: first_omitted.is_some() }
         }
         Query::Resource(name) => resource(name),
         Query::WaitUntilFree(name) => match resource(name) {
@@ -416,9 +432,9 @@ pub(crate) fn evaluate(
         }
         Query::List { prefix, after } => {
             let first = after.as_ref().unwrap_or(prefix).max(prefix);
-            let found =
+            let candidates =
                 key_space.values.iter_from(first).skip_while(|(key, _)| after.as_deref() == Some(*key));
-            let (keys, next) = fill_page(found.take_while(|(key, _)| key.starts_with(prefix)).map(view));
+            let (keys, next) = fill_page(candidates.take_while(|(key, _)| key.starts_with(prefix)).map(view));
             QueryResponse::Keys { version: key_space.version, keys, more: next.is_some() }
         }
         &Query::Progress(node) => QueryResponse::Progress(NodeProgress::new(map, node)),
@@ -431,12 +447,17 @@ pub(crate) fn evaluate(
         },
         Query::Logs { after } => {
             let after = after.as_deref().unwrap_or_default();
-            let (logs, rest) = fill_page(
+            // The properties are encoded in the response's tail, not with the view, so they are paired with each view
+            // to count towards the page size.
+            let (logs, first_omitted) = fill_page(
                 map.logs_from(after)
                     .filter(|log| log.name != after)
                     .map(|log| (LogView::new(log), &log.properties)),
             );
-            QueryResponse::Logs { logs: logs.into_iter().map(|(log, _)| log).collect(), more: rest.is_some() }
+            QueryResponse::Logs {
+                logs: logs.into_iter().map(|(log, _)| log).collect(),
+                more: first_omitted.is_some(),
+            }
         }
         Query::Lifecycles(ids) => {
             QueryResponse::Lifecycles(ids.iter().take(ITEMS_MAX).map(|id| map.lifecycle(*id)).collect())
@@ -488,6 +509,7 @@ pub(crate) fn evaluate(
 mod tests {
     use super::*;
 
+    /// A newer version may append fields after a message, in its *extension tail*, and this version must ignore them.
     /// See `docs/formats/envelope.md`.
     #[test]
     fn responses_and_outcomes_tolerate_extension_tail() {
@@ -509,27 +531,28 @@ mod tests {
     #[test]
     fn keys_are_listed_by_prefix_in_pages() {
         let mut key_space = Keys::default();
+        // Twenty keys start with `a` and twenty with `b`. The values are too large for one page.
         for number in 0..40u8 {
             key_space.put(vec![b'a' + number / 20, number], vec![number; 6000], None, 0, Default::default());
         }
         let run_query =
             |query| evaluate(&PartitionMap::bootstrap([], 3), &key_space, &Leases::default(), &query);
-        let (mut after, mut seen, mut responses) = (None, Vec::new(), 0);
+        let (mut after, mut seen, mut response_count) = (None, Vec::new(), 0);
         loop {
             let query = Query::List { prefix: b"b".to_vec(), after: after.take() };
             let bytes = run_query(query).unwrap().encode();
             assert!(bytes.len() <= RESPONSE_BYTES_MAX);
             let Some(QueryResponse::Keys { version: 40, keys, more }) = QueryResponse::decode(&bytes) else {
-                panic!()
+                panic!("expected a page of keys at version 40")
             };
             seen.extend(keys.iter().map(|view| view.key[1]));
-            responses += 1;
+            response_count += 1;
             if !more {
                 break;
             }
             after = keys.last().map(|view| view.key.clone());
         }
-        assert!(responses > 1 && seen.iter().copied().eq(20..40), "{seen:?}");
+        assert!(response_count > 1 && seen.iter().copied().eq(20..40), "{seen:?}");
         let get = |key: &[u8]| match run_query(Query::Get(key.to_vec())) {
             Some(QueryResponse::Keys { keys, .. }) => {
                 keys.first().map(|view| (view.value.len(), view.version))
@@ -542,12 +565,13 @@ mod tests {
     #[test]
     fn lagging_watch_scans_bounded_history_and_misses_nothing() {
         let mut key_space = Keys::default();
+        // Only versions 1025 and 2050 match the watch, and each poll scans at most 1024 changes.
         for n in 1..=3000 {
             key_space.put(vec![if n % 1025 == 0 { b'a' } else { b'b' }], vec![], None, 0, Default::default());
         }
         let poll = |from| match changes(&key_space, b"a", from) {
             Some(QueryResponse::Changes { changes, next }) => {
-                (Vec::from_iter(changes.iter().map(|it| it.version)), next)
+                (Vec::from_iter(changes.iter().map(|change| change.version)), next)
             }
             other => panic!("{other:?}"),
         };
@@ -557,18 +581,18 @@ mod tests {
     #[test]
     fn large_partition_map_is_paginated() {
         let map = PartitionMap::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 9000], 3);
-        let (mut first, mut seen, mut responses) = (Some(PartitionId(0)), Vec::new(), 0);
+        let (mut first, mut seen, mut response_count) = (Some(PartitionId(0)), Vec::new(), 0);
         while let Some(from) = first {
             let query = Query::decode(&Query::Partitions(from).encode()).unwrap();
             let bytes = evaluate(&map, &Keys::default(), &Leases::default(), &query).unwrap().encode();
             assert!(bytes.len() <= RESPONSE_BYTES_MAX);
             let Some(QueryResponse::Partitions { partitions, next, .. }) = QueryResponse::decode(&bytes)
             else {
-                panic!()
+                panic!("expected a page of partitions")
             };
             seen.extend(partitions.iter().map(|view| view.partition));
-            (first, responses) = (next, responses + 1);
+            (first, response_count) = (next, response_count + 1);
         }
-        assert!(responses > 1 && seen.iter().copied().eq((0..9000).map(PartitionId)));
+        assert!(response_count > 1 && seen.iter().copied().eq((0..9000).map(PartitionId)));
     }
 }

@@ -50,7 +50,8 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// The largest allowed increase of the version, so that no message can exhaust the versions.
+    /// The largest allowed increase of the version. Otherwise one message could set it to `u64::MAX`, and no later
+    /// registration could have a higher version.
     pub const VERSION_STEP_MAX: u64 = 1 << 16;
 
     /// Returns the registration to store when this one arrives, or `None` if this one is older or changes nothing.
@@ -107,21 +108,25 @@ impl NodeRegistry {
     /// Returns the data directory of a node that joined after bootstrap. Returns `None` for an initial member's first
     /// directory, and for a non-member.
     pub fn directory(&self, node: NodeId) -> Option<Incarnation> {
-        self.get(node).filter(|it| it.joined && !it.has_left).map(|it| it.incarnation)
+        self.get(node)
+            .filter(|registered| registered.joined && !registered.has_left)
+            .map(|registered| registered.incarnation)
     }
 
     /// Whether another directory has replaced this one. `joined` says whether this one joined after bootstrap.
     pub fn is_replaced(&self, node: NodeId, incarnation: Incarnation, joined: bool) -> bool {
         match joined {
             true => self.replaced.contains(&(node, incarnation)),
-            false => self.get(node).is_some_and(|it| it.joined),
+            // A directory from bootstrap is replaced as soon as the node has any directory that joined later.
+            false => self.get(node).is_some_and(|registered| registered.joined),
         }
     }
 
-    /// Whether registrations from this directory are accepted. An initial member needs no admission.
+    /// Whether registrations from this directory are accepted. An initial member (a node that took part in the
+    /// cluster's bootstrap) needs no admission.
     pub(crate) fn accepts(&self, node: NodeId, incarnation: Incarnation, joined: bool) -> bool {
         match self.get(node) {
-            Some(it) => it.incarnation == incarnation && !it.has_left,
+            Some(registered) => registered.incarnation == incarnation && !registered.has_left,
             None => !joined,
         }
     }
@@ -130,13 +135,13 @@ impl NodeRegistry {
     pub(crate) fn has_room_for(&self, node: NodeId) -> bool {
         self.nodes.len() < NODES_MAX
             || self.nodes.contains_key(&node)
-            || self.nodes.values().any(|it| it.has_left)
+            || self.nodes.values().any(|registered| registered.has_left)
     }
 
     /// Stores a node's directory. The registry must have room for the node.
     pub(crate) fn put(&mut self, node: NodeId, registered: RegisteredNode) {
         if self.nodes.len() >= NODES_MAX && !self.nodes.contains_key(&node) {
-            let evicted = self.iter().find(|(_, it)| it.has_left).map(|(evicted, _)| evicted);
+            let evicted = self.iter().find(|(_, registered)| registered.has_left).map(|(evicted, _)| evicted);
             self.nodes.retain(|other, _| Some(*other) != evicted);
         }
         let incarnation = registered.incarnation;
@@ -151,7 +156,7 @@ impl NodeRegistry {
 
     /// Marks a node as having left the cluster.
     pub(crate) fn mark_left(&mut self, node: NodeId) {
-        self.nodes.get_mut(&node).into_iter().for_each(|it| it.has_left = true);
+        self.nodes.get_mut(&node).into_iter().for_each(|registered| registered.has_left = true);
     }
 }
 
@@ -203,8 +208,10 @@ pub(crate) mod tests {
     }
 
     fn topology_command(map: &PartitionMap, node: NodeId, topology: Topology) -> Command {
-        let (incarnation, joined) =
-            map.registry().get(node).map_or((Incarnation(1), false), |it| (it.incarnation, it.joined));
+        let (incarnation, joined) = map
+            .registry()
+            .get(node)
+            .map_or((Incarnation(1), false), |registered| (registered.incarnation, registered.joined));
         let stored = map.registration(node).unwrap_or(registration_of(1, 1, 1).registration);
         Command::RegisterNodes(vec![DirectoryRegistration {
             node,
@@ -222,9 +229,13 @@ pub(crate) mod tests {
             ..registration_of(directory.unwrap_or(1), 1, 1)
         };
         registration.registration.topology = Topology::default();
-        Command::Admit { registration, replaces: map.registry().get(node).map(|it| it.incarnation) }
+        Command::Admit {
+            registration,
+            replaces: map.registry().get(node).map(|registered| registered.incarnation),
+        }
     }
 
+    /// Returns whether the admission succeeds. `replaces` is the incarnation that it replaces, or 0 for none.
     fn admit(map: &mut PartitionMap, registration: DirectoryRegistration, replaces: u64) -> bool {
         let replaces = (replaces != 0).then_some(Incarnation(replaces));
         matches!(map.apply(Command::Admit { registration, replaces }), Outcome::Done { .. })
@@ -237,27 +248,29 @@ pub(crate) mod tests {
     #[test]
     fn newest_registration_of_admitted_directory_wins() {
         let mut map = map();
-        let record = |map: &mut PartitionMap, registration| {
+        // Returns the version and the port that are stored afterwards.
+        let register = |map: &mut PartitionMap, registration| {
             map.apply(Command::RegisterNodes(vec![registration]));
             map.registration(NODE).map(|stored| (stored.version, stored.address.port()))
         };
-        assert_eq!(record(&mut map, registration_of(7, 5, 50)), None, "the directory is not admitted");
+        assert_eq!(register(&mut map, registration_of(7, 5, 50)), None, "the directory is not admitted");
         assert!(admit(&mut map, registration_of(7, 5, 50), 0));
         assert_eq!(map.nodes().zone(NODE), Some("a"), "the zone comes with the admission");
         assert_eq!(
-            record(&mut map, registration_of(7, 6, 40)),
+            register(&mut map, registration_of(7, 6, 40)),
             Some((6, 40)),
             "only the version decides, not the address"
         );
-        assert_eq!(record(&mut map, registration_of(7, 5, 50)), Some((6, 40)));
-        assert_eq!(record(&mut map, registration_of(8, 9, 60)), Some((6, 40)));
+        // An older version is ignored, and so is a directory that was never admitted.
+        assert_eq!(register(&mut map, registration_of(7, 5, 50)), Some((6, 40)));
+        assert_eq!(register(&mut map, registration_of(8, 9, 60)), Some((6, 40)));
         assert_eq!(
-            record(&mut map, registration_of(7, u64::MAX, 70)),
+            register(&mut map, registration_of(7, u64::MAX, 70)),
             Some((6 + Registration::VERSION_STEP_MAX, 70))
         );
         assert!(admit(&mut map, registration_of(3, 1, 80), 7));
         assert_eq!(
-            record(&mut map, registration_of(7, 1 << 20, 90)),
+            register(&mut map, registration_of(7, 1 << 20, 90)),
             Some((1, 80)),
             "versions restart with a new directory"
         );
@@ -272,7 +285,7 @@ pub(crate) mod tests {
         assert!(!admit(&mut map, registration_of(9, 1, 1), 2), "a replaced directory never comes back");
         assert!(
             !admit(&mut map, DirectoryRegistration { joined: false, ..registration_of(1, 1, 1) }, 2),
-            "nor does an initial member's"
+            "an initial member's directory never comes back"
         );
         assert_eq!(map.directory(NODE), Some(Incarnation(2)));
         let is_replaced = |incarnation| map.registry().is_replaced(NODE, Incarnation(incarnation), true);

@@ -19,7 +19,8 @@ const ABSENCES_MAX: u8 = 15;
 const ABSENCES_ON_HOLD_MAX: u8 = 10;
 /// The interval at which maintenance and backoff timers count down while re-replication is off.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a node gets no partitions that feed a state machine, after its state machine has failed during a move.
+/// How long a node is given no partitions that have a state machine, after its own state machine has failed during a
+/// move.
 pub(crate) const STATE_MACHINE_BACKOFF: Duration = Duration::from_secs(3600);
 
 /// The cluster-wide settings that the core stores.
@@ -79,13 +80,13 @@ pub enum RereplicationHold {
 pub struct RereplicationState {
     /// The absence counter, from 0 to 15.
     pub absences: u8,
-    /// Whether the counter has reached 15, and has not fallen to 0 since.
+    /// Whether the counter has reached 15, and has not fallen to 0 since. A failed node gets no new replicas.
     pub is_failed: bool,
     /// The hold that currently keeps the counter from increasing.
     pub hold: Option<RereplicationHold>,
     /// The remaining time of the node's maintenance, in milliseconds.
     pub maintenance_ms: u64,
-    /// The remaining time during which the node gets no partitions that feed a state machine, in milliseconds.
+    /// The remaining time during which the node is given no partitions that have a state machine, in milliseconds.
     pub state_machine_backoff_ms: u64,
 }
 
@@ -109,7 +110,8 @@ impl RereplicationState {
         *self = RereplicationState { maintenance_ms: self.maintenance_ms, ..RereplicationState::default() };
     }
 
-    /// Returns the state after one more interval.
+    /// Returns the state after one more interval. `is_absent` says whether the node was offline in that interval.
+    /// `hold` is the cluster-wide hold, if any; the node's own maintenance takes precedence over it.
     pub(crate) fn after_interval(
         self,
         interval: Duration,
@@ -126,6 +128,7 @@ impl RereplicationState {
         RereplicationState {
             absences,
             is_failed: absences == ABSENCES_MAX || self.is_failed && absences > 0,
+            // A hold is recorded only once it keeps the counter from increasing.
             hold: hold.filter(|_| is_absent && absences == ABSENCES_ON_HOLD_MAX),
             maintenance_ms,
             state_machine_backoff_ms,

@@ -7,15 +7,15 @@
 use crate::key_hash::key_hash;
 use tidelog_types::{NodeId, PartitionId};
 
-/// The number of points per node. It is part of the placement algorithm's version.
+/// The number of points per node. Changing it changes where partitions are placed.
 const VIRTUAL_NODES: u64 = 128;
 
 /// A consistent hash ring of nodes.
 #[derive(Clone, Debug)]
 pub struct HashRing {
-    /// Sorted by point, then node.
+    /// The position and the owner of each virtual node, sorted by position and then by node.
     points: Vec<(u64, NodeId)>,
-    /// Sorted, distinct.
+    /// The nodes, sorted and without duplicates.
     nodes: Vec<NodeId>,
 }
 
@@ -34,7 +34,7 @@ impl HashRing {
         nodes.dedup();
         let mut points: Vec<(u64, NodeId)> = nodes
             .iter()
-            .flat_map(|node| (0..VIRTUAL_NODES).map(move |v| (point(node.get(), v), *node)))
+            .flat_map(|node| (0..VIRTUAL_NODES).map(move |index| (point(node.get(), index), *node)))
             .collect();
         points.sort_unstable();
         HashRing { points, nodes }
@@ -47,13 +47,13 @@ impl HashRing {
 
     /// All nodes, each once, in the order in which a partition prefers them.
     pub fn preference(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> {
-        let start = point(partition.get(), u64::MAX);
-        let first = self.points.partition_point(|(position, _)| *position < start);
+        let partition_position = point(partition.get(), u64::MAX);
+        let first_index = self.points.partition_point(|(position, _)| *position < partition_position);
         let mut seen: Vec<NodeId> = Vec::with_capacity(self.nodes.len());
         self.points
             .iter()
             .cycle()
-            .skip(first)
+            .skip(first_index)
             .take(self.points.len())
             .map(|(_, node)| *node)
             .filter(move |node| {
@@ -71,9 +71,9 @@ impl HashRing {
 /// has).
 fn point(id: u64, index: u64) -> u64 {
     let mut bytes = [0u8; 16];
-    let (left, right) = bytes.split_at_mut(8);
-    left.copy_from_slice(&id.to_le_bytes());
-    right.copy_from_slice(&index.to_le_bytes());
+    let (id_bytes, index_bytes) = bytes.split_at_mut(8);
+    id_bytes.copy_from_slice(&id.to_le_bytes());
+    index_bytes.copy_from_slice(&index.to_le_bytes());
     key_hash(&bytes)
 }
 
@@ -99,18 +99,22 @@ mod tests {
 
     #[test]
     fn input_order_and_duplicates_do_not_matter() {
-        let (a, b) = (ring(3), HashRing::new([3, 1, 2, 1].map(NodeId)));
+        let (ordered, shuffled) = (ring(3), HashRing::new([3, 1, 2, 1].map(NodeId)));
         for partition in (0..64).map(PartitionId) {
-            assert!(a.preference(partition).eq(b.preference(partition)));
+            assert!(ordered.preference(partition).eq(shuffled.preference(partition)));
         }
     }
 
     /// Adding a node keeps the relative order of the others.
     #[test]
     fn new_node_does_not_reorder_others() {
-        let (before, after) = (ring(5), ring(6));
+        let (old_ring, new_ring) = (ring(5), ring(6));
         for partition in (0..256).map(PartitionId) {
-            assert!(before.preference(partition).eq(after.preference(partition).filter(|n| *n != NodeId(6))));
+            assert!(
+                old_ring
+                    .preference(partition)
+                    .eq(new_ring.preference(partition).filter(|node| *node != NodeId(6)))
+            );
         }
     }
 
@@ -120,14 +124,17 @@ mod tests {
         for nodes in [3u64, 5, 9] {
             let ring = ring(nodes);
             let partitions = 1u32 << 14;
-            let mut firsts = vec![0u32; usize::try_from(nodes).unwrap() + 1];
+            let mut first_choice_counts = vec![0u32; usize::try_from(nodes).unwrap() + 1];
             for partition in 0..u64::from(partitions) {
                 let first = ring.preference(PartitionId(partition)).next().unwrap();
-                firsts[usize::try_from(first.get()).unwrap()] += 1;
+                first_choice_counts[usize::try_from(first.get()).unwrap()] += 1;
             }
             let mean = f64::from(partitions) / nodes as f64;
-            for load in &firsts[1..] {
-                assert!((f64::from(*load) - mean).abs() < 0.25 * mean, "{nodes} nodes: {firsts:?}");
+            for count in &first_choice_counts[1..] {
+                assert!(
+                    (f64::from(*count) - mean).abs() < 0.25 * mean,
+                    "{nodes} nodes: {first_choice_counts:?}"
+                );
             }
         }
     }

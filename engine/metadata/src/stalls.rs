@@ -1,4 +1,7 @@
 //! Stalls: required membership changes that the planner cannot advance. A stalled change waits indefinitely.
+//!
+//! A *drained* node is a node whose replicas must move elsewhere, because an operator requested it or because the node
+//! has been offline for too long.
 
 use crate::disks::DiskWatermark;
 use crate::map::PartitionMap;
@@ -20,9 +23,9 @@ pub enum Stall {
     NoStateMachine(NodeId),
     /// Partitions are missing replicas, and no node can take one.
     TooFewNodes,
-    /// Partitions are missing replicas, and balancing is off.
+    /// Partitions are missing replicas, and balancing is off (the partition map is *frozen*).
     Frozen,
-    /// This node should get replicas or votes back, but is down.
+    /// This node should get replicas back or be promoted to voter, but is offline.
     Offline(NodeId),
     /// This node should get replicas, but its disk is full.
     DiskFull(NodeId),
@@ -30,7 +33,7 @@ pub enum Stall {
     Unreported,
     /// This node remains offline, but a hold prevents its replicas from being re-replicated.
     RereplicationOnHold(NodeId, RereplicationHold),
-    /// Two voters are on one host, and no node can take one of them.
+    /// Two voters are on one host, and either no node can take one of them or balancing is off.
     SharedHost,
     /// The disk of this node is above the `disk-high` watermark, and no other node has space for its replicas.
     DiskPressure(NodeId),
@@ -44,7 +47,7 @@ pub fn stalls(
     let is_up = |node: NodeId| placement_nodes.get(&node).is_some_and(|status| status.is_up);
     let placement = PlacementTargets::new(map, placement_nodes);
     let stall_of = |partition, entry: &PartitionEntry| {
-        let current = &entry.members;
+        let members = &entry.members;
         if let Some(request) = map.move_request(partition) {
             return match request.reason {
                 MoveReason::Replaced(node) if !is_up(node) => Some(Stall::Offline(node)),
@@ -56,38 +59,42 @@ pub fn stalls(
                     .map(Stall::DiskFull),
             };
         }
-        let lost = current.all().find(|node| map.is_lost(current, *node) && !map.is_drained(*node));
-        let drained_voter = current.voters.iter().copied().find(|node| map.is_drained(*node));
+        // A member is lost if its data directory has been replaced, so that its replica must be rebuilt.
+        let lost_member = members.all().find(|node| map.is_lost(members, *node) && !map.is_drained(*node));
+        let drained_voter = members.voters.iter().copied().find(|node| map.is_drained(*node));
+        // `source` is the voter that a new replica would replace, or `None` if the replica is an additional voter.
         let replica = |source| UnplacedReplica { entry, source, watermark: DiskWatermark::Repair };
         let has_target = |source| placement.candidates(replica(source)).next().is_some();
-        let no_state_machine = |source| {
-            let mut with_space =
+        let targets_lack_state_machine = |source| {
+            let mut nodes_with_space =
                 placement.eligible.iter().filter(|to| placement.can_store(replica(source), **to)).peekable();
-            with_space.peek().is_some() && with_space.all(|to| !placement.can_host(replica(source), *to))
+            nodes_with_space.peek().is_some()
+                && nodes_with_space.all(|to| !placement.can_host(replica(source), *to))
         };
         let is_promotable =
             |node: &NodeId| !map.is_drained(*node) && placement.is_on_distinct_host(replica(None), *node);
-        let learners = || current.learners.iter().copied().filter(is_promotable);
-        let voters = || current.voters.iter().copied();
-        let colocated = || voters().filter(|one| voters().any(|other| map.nodes().share_host(*one, other)));
-        let on_hold = || {
+        let promotable_learners = || members.learners.iter().copied().filter(is_promotable);
+        let voters = || members.voters.iter().copied();
+        let colocated_voters =
+            || voters().filter(|voter| voters().any(|other| map.nodes().share_host(*voter, other)));
+        let hold_stall = || {
             voters().find_map(|node| {
                 Some(Stall::RereplicationOnHold(node, map.nodes().rereplication(node).hold?))
             })
         };
-        match (lost, drained_voter) {
-            _ if !entry.reported => lost.or(drained_voter).map(|_| Stall::Unreported),
+        match (lost_member, drained_voter) {
+            _ if !entry.reported => lost_member.or(drained_voter).map(|_| Stall::Unreported),
             (Some(node), _) if !is_up(node) => Some(Stall::Offline(node)),
-            (_, Some(node)) if no_state_machine(drained_voter) => Some(Stall::NoStateMachine(node)),
+            (_, Some(node)) if targets_lack_state_machine(drained_voter) => Some(Stall::NoStateMachine(node)),
             (_, Some(node)) if !has_target(drained_voter) => Some(Stall::NoTarget(node)),
             _ if !entry.is_missing_voters() => {
-                let is_stuck = colocated().next().is_some()
-                    && (map.is_frozen() || !colocated().any(|it| has_target(Some(it))));
-                is_stuck.then_some(Stall::SharedHost).or_else(on_hold)
+                let is_stuck = colocated_voters().next().is_some()
+                    && (map.is_frozen() || !colocated_voters().any(|voter| has_target(Some(voter))));
+                is_stuck.then_some(Stall::SharedHost).or_else(hold_stall)
             }
             _ if map.is_frozen() => Some(Stall::Frozen),
-            _ if learners().any(is_up) => None,
-            _ => learners()
+            _ if promotable_learners().any(is_up) => None,
+            _ => promotable_learners()
                 .next()
                 .map(Stall::Offline)
                 .or_else(|| (!has_target(None)).then_some(Stall::TooFewNodes)),
@@ -97,6 +104,7 @@ pub fn stalls(
     for (partition, stall) in map.entries().filter_map(|(id, entry)| Some((id, stall_of(id, entry)?))) {
         stalls.entry(stall).or_insert((partition, 0)).1 += 1;
     }
+    // A node whose disk is too full is stalled if none of its non-empty replicas can move.
     for node in placement.eligible.iter().copied().filter(|node| placement.disks.must_shed(*node)) {
         let partitions =
             || map.entries().filter(|(_, entry)| entry.members.voters.contains(&node) && entry.bytes > 0);
@@ -105,8 +113,8 @@ pub fn stalls(
             !map.is_frozen()
                 && placement.candidates(replica).any(|to| placement.keeps_zone_spread(replica, to))
         };
-        if let Some((first, _)) = partitions().next().filter(|_| !partitions().any(can_move)) {
-            stalls.insert(Stall::DiskPressure(node), (first, partitions().count()));
+        if let Some((first_partition, _)) = partitions().next().filter(|_| !partitions().any(can_move)) {
+            stalls.insert(Stall::DiskPressure(node), (first_partition, partitions().count()));
         }
     }
     stalls

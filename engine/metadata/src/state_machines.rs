@@ -1,4 +1,4 @@
-//! The catalog's record of which nodes run a state machine for each partition.
+//! The partition map's record of which nodes run a state machine for each partition.
 //!
 //! The application on each node decides which partitions have a state machine there, so only the replicas know. A
 //! replica without one is *log-only*: it stores the log, but is not a copy of the state. The planner uses the replicas'
@@ -21,9 +21,9 @@ pub enum StateMachineReport {
 /// The state machines of one partition, as the nodes have reported them.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StateMachineInfo {
-    /// Whether the partition feeds a state machine. Only an operator can reset this flag.
+    /// Whether any replica has reported a state machine for the partition. Only an operator can reset this flag.
     pub has_state_machine: bool,
-    /// The nodes that are known to run no state machine for the partition, although it feeds one. They need not be
+    /// The nodes that are known to run no state machine for the partition, although other nodes do. They need not be
     /// members.
     pub log_only_nodes: Vec<NodeId>,
 }
@@ -43,6 +43,7 @@ impl StateMachineInfo {
         }
     }
 
+    /// Records a node's report. A `LogOnly` report is ignored as long as no replica has reported a state machine.
     pub(crate) fn record(&mut self, node: NodeId, report: StateMachineReport) {
         self.has_state_machine |= report == StateMachineReport::Running;
         self.log_only_nodes.retain(|other| *other != node);

@@ -1,4 +1,4 @@
-//! Cleans up the learners that interrupted moves leave behind.
+//! Cleans up *stray learners*: the learners that interrupted moves of replicas leave behind.
 //!
 //! A move request ends when something else changes the voters of its partition. The learner that the move added then
 //! stays, and the partition map cannot distinguish it from a learner that an operator added. So each node remembers the
@@ -14,35 +14,37 @@ use tidelog_types::{NodeId, PartitionId};
 #[derive(Debug, Default)]
 pub struct LearnerTracker {
     /// The partition and node of each member that a move was adding.
-    added: BTreeSet<(PartitionId, NodeId)>,
+    added_by_moves: BTreeSet<(PartitionId, NodeId)>,
 }
 
 impl LearnerTracker {
     /// Updates the tracker from a new version of the map.
     pub fn update(&mut self, map: &PartitionMap) {
-        self.added.retain(|(partition, node)| {
+        // Forget a member once it has been promoted or removed, unless a move is still adding it.
+        self.added_by_moves.retain(|(partition, node)| {
             let is_learner = map.entry(*partition).is_some_and(|entry| entry.members.learners.contains(node));
             is_learner
                 || map.move_request(*partition).is_some_and(|request| request.has_desired_member(*node))
         });
         for (partition, request) in map.move_requests() {
             let new_voters = request.to.voters.iter().filter(|node| !request.from.contains(**node));
-            self.added.extend(new_voters.map(|node| (partition, *node)));
+            self.added_by_moves.extend(new_voters.map(|node| (partition, *node)));
         }
     }
 
     /// Returns the changes that remove stray learners. A partition that is missing a voter keeps its learners, because
     /// one of them may be promoted.
     pub fn plan(&self, map: &PartitionMap) -> Vec<PlannedChange> {
-        let partitions: BTreeSet<PartitionId> = self.added.iter().map(|(partition, _)| *partition).collect();
-        let cleanup = |partition: PartitionId| {
+        let partitions: BTreeSet<PartitionId> =
+            self.added_by_moves.iter().map(|(partition, _)| *partition).collect();
+        let plan_removal = |partition: PartitionId| {
             let entry = map.entry(partition).filter(|_| map.move_request(partition).is_none())?;
-            let current = &entry.members;
-            let mut learners = current.learners.clone();
-            learners.retain(|node| !self.added.contains(&(partition, *node)));
+            let members = &entry.members;
+            let mut learners = members.learners.clone();
+            learners.retain(|node| !self.added_by_moves.contains(&(partition, *node)));
             let (based_on, voters, reason) =
-                (current.position, current.voters.clone(), MoveReason::Cancelled);
-            (learners != current.learners && !entry.is_missing_voters()).then_some(PlannedChange {
+                (members.position, members.voters.clone(), MoveReason::Cancelled);
+            (learners != members.learners && !entry.is_missing_voters()).then_some(PlannedChange {
                 partition,
                 based_on,
                 replaces: None,
@@ -51,7 +53,7 @@ impl LearnerTracker {
                 reason,
             })
         };
-        partitions.into_iter().filter_map(cleanup).collect()
+        partitions.into_iter().filter_map(plan_removal).collect()
     }
 }
 
@@ -65,6 +67,7 @@ mod tests {
     #[test]
     fn superseded_move_learner_is_removed_but_operator_learner_stays() {
         let (partition, nodes) = (PartitionId(0), |ids: &[u64]| ids.iter().copied().map(NodeId).collect());
+        // Reports the members as of the configuration entry at `index`. Node 7 is an operator's learner throughout.
         let report = |index, voters: &[u64], learners: &[u64]| {
             let position = Position::new(Index(index), Generation(1));
             Command::ReportMembers(vec![(

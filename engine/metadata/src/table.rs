@@ -28,7 +28,8 @@ pub struct PartitionEntry {
     pub is_shrinking: bool,
     /// The current members.
     pub members: Members,
-    /// Whether moves can start from these members. If not, they are the members from bootstrap, and may be stale.
+    /// Whether the members are known to be accurate, so that moves can start from them. If not, they are the members
+    /// from bootstrap, and may be stale.
     pub reported: bool,
     /// Whether the partition has yet to report that it has committed the log's settings, or its deletion.
     pub pending: bool,
@@ -38,7 +39,8 @@ pub struct PartitionEntry {
     pub bytes: u64,
     /// Which nodes run a state machine for the partition.
     pub state_machines: StateMachineInfo,
-    /// The recovery epochs in which the catalog was last known to have the partition's settings, or newer ones.
+    /// The recovery epochs at the last check that the consistent core's settings for the log are at least as new as the
+    /// partition's. If either epoch advances, the settings must be compared again.
     pub verified_epochs: RecoveryEpochs,
 }
 
@@ -53,18 +55,18 @@ pub struct RecoveryEpochs {
 }
 
 impl RecoveryEpochs {
-    /// Whether either log may have lost its tail since `before`.
-    pub fn any_advanced_since(self, before: RecoveryEpochs) -> bool {
-        self.partition > before.partition || self.core > before.core
+    /// Whether either log may have lost its tail since `earlier`.
+    pub fn any_advanced_since(self, earlier: RecoveryEpochs) -> bool {
+        self.partition > earlier.partition || self.core > earlier.core
     }
 
-    /// Whether both logs may have lost an acknowledged alteration since `before`. A step of a single epoch loses none,
-    /// because it follows a moved data directory or the removal of one suspect WAL batch, and the core writes two
-    /// batches before it acknowledges.
-    pub fn both_recovered(self, before: RecoveryEpochs) -> bool {
+    /// Whether both logs may have lost an acknowledged change of the settings since `earlier`. An advance of exactly
+    /// one epoch loses no such change: it means that a data directory was moved or that one suspect WAL batch was
+    /// removed, and the core writes two batches before it acknowledges.
+    pub fn both_recovered(self, earlier: RecoveryEpochs) -> bool {
         let is_recovered =
-            |current: RecoveryEpoch, before: RecoveryEpoch| current.get().saturating_sub(before.get()) > 1;
-        is_recovered(self.partition, before.partition) && is_recovered(self.core, before.core)
+            |current: RecoveryEpoch, earlier: RecoveryEpoch| current.get().saturating_sub(earlier.get()) > 1;
+        is_recovered(self.partition, earlier.partition) && is_recovered(self.core, earlier.core)
     }
 }
 
@@ -129,14 +131,15 @@ impl PartitionEntry {
 
     /// Whether the partition would have enough voters and enough copies of its state without this voter.
     pub(crate) fn is_surplus(&self, node: NodeId) -> bool {
-        let copies = self.state_machines.count_state_copies(&self.members.voters);
+        let state_copies = self.state_machines.count_state_copies(&self.members.voters);
         self.has_surplus_voters()
-            && (self.state_machines.is_log_only(node) || copies > self.replicas as usize)
+            && (self.state_machines.is_log_only(node) || state_copies > self.replicas as usize)
     }
 }
 
+/// Returns the short tag by which `Members` identifies a data directory. Incarnation 0 is the directory from bootstrap.
 fn tag_of(directory: Incarnation) -> u32 {
-    directory_tag(Some(directory).filter(|it| *it != Incarnation(0)))
+    directory_tag(Some(directory).filter(|incarnation| *incarnation != Incarnation(0)))
 }
 
 /// A count for each shard of each node. Nodes whose counts are all zero are omitted.
@@ -146,7 +149,7 @@ struct NodeCounts(BTreeMap<NodeId, ShardCounts>);
 /// The number of partitions that each shard holds, and the number that it should lead.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 struct PlacementCounts {
-    /// The shard counts of the nodes that have more than one shard.
+    /// The number of shards of each node that has more than one.
     shards: BTreeMap<NodeId, u32>,
     replicas: NodeCounts,
     preferred_leaders: NodeCounts,
@@ -186,7 +189,7 @@ impl PartitionTable {
             shards: shards.filter(|(_, shards)| *shards > 1).collect(),
             ..PlacementCounts::default()
         };
-        let len = entries.iter().map(|(partition, entries)| counts.adjust(*partition, entries, 1)).count();
+        let len = entries.iter().map(|(partition, entry)| counts.adjust(*partition, entry, 1)).count();
         PartitionTable { entries, len, counts }
     }
 
@@ -225,8 +228,8 @@ impl PartitionTable {
     }
 
     pub(crate) fn remove(&mut self, partition: PartitionId) {
-        if let Some(entry) = self.entries.remove(&partition) {
-            self.counts.adjust(partition, &entry.1, -1);
+        if let Some(removed) = self.entries.remove(&partition) {
+            self.counts.adjust(partition, &removed.1, -1);
             self.len -= 1;
         }
     }

@@ -1,5 +1,5 @@
-//! Finds the nodes that could take a replica. The planner chooses among them, and a stall is reported when there are
-//! none.
+//! Finds the nodes that could take a replica. The planner chooses among them. If there are none, the change is reported
+//! as a [stall](crate::Stall).
 
 use crate::disk_forecast::DiskForecast;
 use crate::disks::DiskWatermark;
@@ -15,7 +15,7 @@ pub(crate) struct UnplacedReplica<'a> {
     pub(crate) entry: &'a PartitionEntry,
     /// The voter that the replica replaces, if any.
     pub(crate) source: Option<NodeId>,
-    /// The watermark up to which the replica may fill a disk.
+    /// The disk usage threshold up to which the replica may fill a disk.
     pub(crate) watermark: DiskWatermark,
 }
 
@@ -25,6 +25,7 @@ impl UnplacedReplica<'_> {
         self.remaining_voters().chain([target])
     }
 
+    /// The current voters, except the voter that the replica replaces.
     fn remaining_voters(&self) -> impl Iterator<Item = NodeId> + Clone {
         self.entry.members.voters.iter().copied().filter(|node| Some(*node) != self.source)
     }
@@ -35,6 +36,7 @@ pub(crate) struct PlacementTargets<'a> {
     map: &'a PartitionMap,
     /// The nodes that are up, and neither drained nor recently failed.
     pub(crate) eligible: BTreeSet<NodeId>,
+    /// The expected usage of each disk, including the moves that its last report does not reflect.
     pub(crate) disks: DiskForecast<'a>,
 }
 
@@ -92,10 +94,10 @@ impl<'a> PlacementTargets<'a> {
     /// spread over the zones.
     pub(crate) fn candidates(&self, replica: UnplacedReplica<'_>) -> impl Iterator<Item = NodeId> {
         let is_rereplication = replica.source.is_some_and(|source| self.map.is_auto_drained(source));
-        let fits = move |target: &NodeId| {
+        let is_candidate = move |target: &NodeId| {
             self.can_host(replica, *target) && (!is_rereplication || self.keeps_zone_spread(replica, *target))
         };
-        self.eligible.iter().copied().filter(fits)
+        self.eligible.iter().copied().filter(is_candidate)
     }
 
     /// The lowest number of same-zone pairs that placing the replica can achieve, or `None` if no node could host it.

@@ -1,3 +1,9 @@
+//! Tests of the consistent core's state machine: snapshots, leases, keys and watches, and recovery from a lost log
+//! tail.
+//!
+//! A lease's id is also its fencing token, and is derived from the position of the entry that granted it. In a command,
+//! `lease: 0` means no lease.
+
 mod watches;
 
 use super::*;
@@ -5,6 +11,10 @@ use proptest::prelude::*;
 use std::collections::BTreeMap;
 use tidelog_types::{Generation, Index, LogId, PartitionId, ResourceId};
 
+/// The number of generations that the core skips when it is recovered without the tail of its log.
+const RECOVERY_GENERATIONS: u64 = 1 << 16;
+
+/// Returns a core whose map has four partitions, each with replicas on nodes 1 to 3.
 fn core() -> Core {
     Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 4], 3)
 }
@@ -17,16 +27,19 @@ fn restored(saved: &Core) -> Core {
 }
 
 /// The core's state, and the index of the last applied entry.
-struct Harness(Core, u64);
+struct Harness {
+    core: Core,
+    last_index: u64,
+}
 
 impl Harness {
     fn new() -> Harness {
-        Harness(core(), 0)
+        Harness { core: core(), last_index: 0 }
     }
 
     fn apply(&mut self, command: &Command) -> Outcome {
-        self.1 += 1;
-        self.0.apply(Position::new(Index(self.1), Generation(1)), &command.encode())
+        self.last_index += 1;
+        self.core.apply(Position::new(Index(self.last_index), Generation(1)), &command.encode())
     }
 
     fn grant(&mut self, resource: &str, holder: &str) -> Outcome {
@@ -38,14 +51,14 @@ impl Harness {
     }
 
     fn changes(&self, prefix: &str, from: u64) -> Option<QueryResponse> {
-        self.0.query(&Query::Changes { prefix: prefix.into(), from })
+        self.core.query(&Query::Changes { prefix: prefix.into(), from })
     }
 }
 
 #[test]
 fn snapshot_restores_state_at_time_of_save() {
     let mut harness = Harness::new();
-    let zone = registry::tests::zone_command(harness.0.map(), NodeId(2), "rack 7");
+    let zone = registry::tests::zone_command(harness.core.map(), NodeId(2), "rack 7");
     assert!(matches!(harness.apply(&zone), Outcome::Done { version: 1 }));
     for number in 0..300u64 {
         let put = Command::Put {
@@ -58,60 +71,72 @@ fn snapshot_restores_state_at_time_of_save() {
         assert!(matches!(harness.grant(&format!("resource {number}"), "a"), Outcome::Granted { .. }));
     }
     harness.apply(&Command::Join { group: "jobs".into(), tasks: 4, holder: "a".into(), ttl_ms: 5000 });
-    harness.apply(&Command::Assign(harness.0.assignments()));
+    harness.apply(&Command::Assign(harness.core.assignments()));
     let mut create = Command::create_log(LogId(1), "a", LogSpec { partitions: 300, ..LogSpec::default() });
     create.placement_nodes_mut().unwrap().insert(NodeId(1), PlacementNode { is_up: true });
     assert!(matches!(harness.apply(&create), Outcome::Log(_)));
-    let mut saved = harness.0.save();
-    let state_at_save = harness.0.clone();
+    // The snapshot is read lazily, so a command is applied before it is read.
+    let mut saved = harness.core.save();
+    let state_at_save = harness.core.clone();
     harness.apply(&Command::Delete { key: vec![0; 8], expected: Some(1) });
     let mut restored = core();
     restored.restore(&mut saved).unwrap();
     assert_eq!(restored, state_at_save, "commands after the snapshot began are not in it");
-    restored.restore(&mut harness.0.save()).unwrap();
-    assert_eq!(restored, harness.0);
+    restored.restore(&mut harness.core.save()).unwrap();
+    assert_eq!(restored, harness.core);
 }
 
 #[test]
 fn query_lists_nodes_with_full_disks() {
     let mut harness = Harness::new();
-    let full = |harness: &Harness| harness.0.query(&Query::FullNodes);
+    let full_nodes = |harness: &Harness| harness.core.query(&Query::FullNodes);
     let report = |is_full| DiskReport {
         usage: DiskUsage { is_full, ..DiskUsage::default() },
         ..DiskReport::default()
     };
     harness.apply(&Command::ReportDisk { node: NodeId(2), report: report(true) });
-    assert_eq!(restored(&harness.0), harness.0);
-    assert_eq!(full(&harness), Some(QueryResponse::FullNodes(vec![NodeId(2)])));
+    assert_eq!(restored(&harness.core), harness.core);
+    assert_eq!(full_nodes(&harness), Some(QueryResponse::FullNodes(vec![NodeId(2)])));
     harness.apply(&Command::ReportDisk { node: NodeId(2), report: report(false) });
-    assert_eq!(full(&harness), Some(QueryResponse::FullNodes(vec![])));
+    assert_eq!(full_nodes(&harness), Some(QueryResponse::FullNodes(vec![])));
 }
 
 #[test]
 fn resource_has_one_holder_and_increasing_tokens() {
     let mut harness = Harness::new();
-    let Outcome::Granted { lease: first, resource } = harness.grant("disk", "a") else { panic!() };
+    let Outcome::Granted { lease: first_lease, resource } = harness.grant("disk", "a") else {
+        panic!("not granted")
+    };
     assert_eq!(harness.grant("disk", "b"), Outcome::AlreadyHeld { holder: "a".into() });
     assert_eq!(
         harness.grant("disk", "a"),
-        Outcome::Granted { lease: first, resource },
+        Outcome::Granted { lease: first_lease, resource },
         "a retry returns the same lease"
     );
-    assert_eq!(harness.0.leases().next(), Some((first, 1, 5000)), "the retry counts as a renewal");
-    harness.apply(&Command::Expire(vec![(first, 0)]));
+    // `leases` yields `(id, renewal count, TTL)`, and `Expire` names a lease with the renewal count that the leader
+    // saw.
+    assert_eq!(harness.core.leases().next(), Some((first_lease, 1, 5000)), "the retry counts as a renewal");
+    harness.apply(&Command::Expire(vec![(first_lease, 0)]));
     assert_eq!(
         harness.grant("disk", "b"),
         Outcome::AlreadyHeld { holder: "a".into() },
         "the lease was renewed in the meantime"
     );
-    harness.apply(&Command::Expire(vec![(first, 1)]));
-    assert_eq!(harness.apply(&Command::Renew(vec![first])), Outcome::LostLeases(vec![first]));
-    let Outcome::Granted { lease: second, resource: same } = harness.grant("disk", "b") else { panic!() };
-    assert!(second > first && same == resource && harness.0.granted_tokens().newest(resource) == second);
-    assert_eq!(harness.0.granted_tokens().newest(resource_id("other")), 0);
-    for number in ["17", "+17", "", "007"] {
+    harness.apply(&Command::Expire(vec![(first_lease, 1)]));
+    assert_eq!(harness.apply(&Command::Renew(vec![first_lease])), Outcome::LostLeases(vec![first_lease]));
+    let Outcome::Granted { lease: second_lease, resource: same_resource } = harness.grant("disk", "b") else {
+        panic!("not granted")
+    };
+    assert!(
+        second_lease > first_lease
+            && same_resource == resource
+            && harness.core.granted_tokens().newest(resource) == second_lease
+    );
+    assert_eq!(harness.core.granted_tokens().newest(resource_id("other")), 0);
+    // A resource's name must not be empty or a number.
+    for invalid_name in ["17", "+17", "", "007"] {
         assert!(
-            matches!(harness.grant(number, "b"), Outcome::Rejected(reason) if reason.contains("is no number"))
+            matches!(harness.grant(invalid_name, "b"), Outcome::Rejected(reason) if reason.contains("is no number"))
         );
     }
 }
@@ -120,21 +145,26 @@ fn resource_has_one_holder_and_increasing_tokens() {
 /// id again, and a higher token, so partitions reject the earlier holder.
 #[test]
 fn resource_lost_in_recovery_keeps_id_and_gets_higher_token() {
-    let mut harness = Harness(core(), 1000);
-    let Outcome::Granted { lease: before, resource } = harness.grant("disk", "a") else { panic!() };
-    let mut recovered = Harness(core(), 0);
+    let mut harness = Harness { core: core(), last_index: 1000 };
+    let Outcome::Granted { lease: old_token, resource } = harness.grant("disk", "a") else {
+        panic!("not granted")
+    };
+    let mut recovered = Harness { core: core(), last_index: 0 };
     let mut grant = |resource: &str| {
-        recovered.1 += 1;
-        let position = Position::new(Index(recovered.1), Generation(1 + (1 << 16)));
+        recovered.last_index += 1;
+        let position = Position::new(Index(recovered.last_index), Generation(1 + RECOVERY_GENERATIONS));
         let grant = Command::Grant { resource: resource.into(), holder: "b".into(), ttl_ms: 5000 };
-        match recovered.0.apply(position, &grant.encode()) {
+        match recovered.core.apply(position, &grant.encode()) {
             Outcome::Granted { lease, resource } => (lease, resource),
             other => panic!("{other:?}"),
         }
     };
-    let (_, other) = grant("printer");
-    let (after, same) = grant("disk");
-    assert!(after > before && same == resource && other != resource, "{after} {before}");
+    let (_, other_resource) = grant("printer");
+    let (new_token, same_resource) = grant("disk");
+    assert!(
+        new_token > old_token && same_resource == resource && other_resource != resource,
+        "token {new_token} follows {old_token}"
+    );
 }
 
 /// Regression: the core was recovered without the tail of its log, in which leases had passed to new holders. The
@@ -151,45 +181,51 @@ fn recovery_invalidates_earlier_leases() {
         |holder: &str| Command::Grant { resource: "disk".into(), holder: holder.into(), ttl_ms: 5000 };
     let join =
         |holder: &str| Command::Join { group: "jobs".into(), tasks: 2, holder: holder.into(), ttl_ms: 5000 };
-    let Outcome::Granted { lease: disk, .. } = apply(1, grant("a")).0 else { panic!() };
-    let Outcome::Granted { lease: membership, .. } = apply(1, join("a")).0 else { panic!() };
-    let (_, before) = apply(1, Command::Renew(vec![disk, membership]));
-    apply(1, Command::Assign(before.assignments()));
+    let Outcome::Granted { lease: disk_lease, .. } = apply(1, grant("a")).0 else { panic!("not granted") };
+    let Outcome::Granted { lease: group_lease, .. } = apply(1, join("a")).0 else { panic!("not granted") };
+    let (_, core_before) = apply(1, Command::Renew(vec![disk_lease, group_lease]));
+    apply(1, Command::Assign(core_before.assignments()));
 
-    let recovered_generation = 1 + (1 << 16);
-    let (lost, core) = apply(recovered_generation, Command::Renew(vec![disk, membership]));
+    let recovered_generation = 1 + RECOVERY_GENERATIONS;
+    let (renewal, core) = apply(recovered_generation, Command::Renew(vec![disk_lease, group_lease]));
     assert_eq!(
-        lost,
-        Outcome::LostLeases(vec![disk, membership]),
+        renewal,
+        Outcome::LostLeases(vec![disk_lease, group_lease]),
         "the holder learns that its leases are lost"
     );
-    assert!(core.granted_tokens().min_valid() > membership && core.assignments().is_empty());
+    assert!(core.granted_tokens().min_valid() > group_lease && core.assignments().is_empty());
     assert_eq!(
         apply(recovered_generation, grant("b")).0,
         Outcome::AlreadyHeld { holder: "a".into() },
         "the old holder may still consider its lease valid"
     );
-    let (again, _) = apply(recovered_generation, grant("a"));
+    let (regrant, _) = apply(recovered_generation, grant("a"));
     assert!(
-        matches!(again, Outcome::Granted { lease, .. } if lease > core.granted_tokens().min_valid()),
-        "{again:?}"
+        matches!(regrant, Outcome::Granted { lease, .. } if lease > core.granted_tokens().min_valid()),
+        "{regrant:?}"
     );
     // Other members get the old holder's tasks once its lease has timed out.
-    let Outcome::Granted { lease: other, .. } = apply(recovered_generation, join("b")).0 else { panic!() };
-    let (_, core) = apply(recovered_generation, Command::Expire(vec![(membership, 1)]));
-    assert!(core.assignments().iter().all(|assignment| assignment.assignee == Some(other)));
+    let Outcome::Granted { lease: new_member_lease, .. } = apply(recovered_generation, join("b")).0 else {
+        panic!("not granted")
+    };
+    let (_, core) = apply(recovered_generation, Command::Expire(vec![(group_lease, 1)]));
+    assert!(core.assignments().iter().all(|assignment| assignment.assignee == Some(new_member_lease)));
     assert_eq!(core.assignments().len(), 2);
     assert_eq!(restored(&core), core);
 }
 
+/// Each `Tick` entry proves that a second has passed. The lease's TTL is five seconds, so it is overdue at the sixth
+/// tick after its last renewal, whichever leaders wrote the ticks.
 #[test]
 fn lease_clock_accumulates_ticks_across_leaders() {
     let mut harness = Harness::new();
-    let Outcome::Granted { lease, .. } = harness.grant("disk", "a") else { panic!() };
+    let Outcome::Granted { lease, .. } = harness.grant("disk", "a") else { panic!("not granted") };
     let tick = |harness: &mut Harness, generation| {
-        harness.1 += 1;
-        harness.0.apply(Position::new(Index(harness.1), Generation(generation)), &Command::Tick.encode());
-        harness.0.overdue(Generation(generation)).next()
+        harness.last_index += 1;
+        harness
+            .core
+            .apply(Position::new(Index(harness.last_index), Generation(generation)), &Command::Tick.encode());
+        harness.core.overdue(Generation(generation)).next()
     };
     assert_eq!([1; 3].map(|generation| tick(&mut harness, generation)), [None; 3]);
     harness.apply(&Command::Renew(vec![lease]));
@@ -200,10 +236,10 @@ fn lease_clock_accumulates_ticks_across_leaders() {
     );
     assert_eq!(tick(&mut harness, 5), Some((lease, 1)));
     // The lease may have been renewed in the lost tail of the log.
-    let recovered = 5 + (1 << 16);
-    assert_eq!(harness.0.overdue(Generation(recovered)).next(), None);
-    assert_eq!([recovered; 5].map(|generation| tick(&mut harness, generation)), [None; 5]);
-    assert_eq!(tick(&mut harness, recovered), Some((lease, 1)));
+    let recovered_generation = 5 + RECOVERY_GENERATIONS;
+    assert_eq!(harness.core.overdue(Generation(recovered_generation)).next(), None);
+    assert_eq!([recovered_generation; 5].map(|generation| tick(&mut harness, generation)), [None; 5]);
+    assert_eq!(tick(&mut harness, recovered_generation), Some((lease, 1)));
 }
 
 /// Versions that the core has lost are not reused. A client that saw such a version gets a conflict, and a watcher must
@@ -221,12 +257,13 @@ fn versions_lost_in_recovery_are_not_reused() {
     };
     assert_eq!(put(1, "zero", None).0, Outcome::Done { version: 1 });
     // Versions 2 to 4 are lost.
-    let (outcome, after) = put(1 + (1 << 16), "a", Some(1));
+    let (outcome, recovered_core) = put(1 + RECOVERY_GENERATIONS, "a", Some(1));
     let Outcome::Done { version } = outcome else { panic!("{outcome:?}") };
-    assert!(version > 1 << 40 && after.map().version() > 1 << 40);
-    put(1 + (1 << 16), "b", Some(version));
-    assert_eq!(put(1 + (1 << 16), "late", Some(4)).0, Outcome::Conflict { version: version + 1 });
-    let (_, core) = put(1 + (1 << 16), "c", None);
+    // The recovery epoch is in the high bits of a version, so the versions have jumped past any that were lost.
+    assert!(version > 1 << 40 && recovered_core.map().version() > 1 << 40);
+    put(1 + RECOVERY_GENERATIONS, "b", Some(version));
+    assert_eq!(put(1 + RECOVERY_GENERATIONS, "late", Some(4)).0, Outcome::Conflict { version: version + 1 });
+    let (_, core) = put(1 + RECOVERY_GENERATIONS, "c", None);
     let watch = |from| core.query(&Query::Changes { prefix: vec![], from });
     assert_eq!(watch(5), Some(QueryResponse::Compacted { first: version }));
     assert!(matches!(watch(version), Some(QueryResponse::Changes { changes, .. }) if changes.len() == 3));
@@ -240,24 +277,24 @@ fn free_resources_are_evicted_when_table_is_full() {
     let Outcome::Granted { lease: held_lease, resource } = harness.grant("kept", "a") else {
         panic!("not granted")
     };
-    let mut last = 0;
+    let mut last_lease = 0;
     for round in 0..3 * RESOURCES_MAX / u64::from(TASKS_MAX) {
         let (group, holder) = (format!("mistyped {round}"), "a".to_owned());
         let joined = harness.apply(&Command::Join { group, tasks: TASKS_MAX, holder, ttl_ms: 5000 });
         let Outcome::Granted { lease, .. } = joined else { panic!("{joined:?}") };
-        harness.apply(&Command::Assign(harness.0.assignments()));
+        harness.apply(&Command::Assign(harness.core.assignments()));
         harness.apply(&Command::Revoke(lease));
         let Outcome::Granted { lease, .. } = harness.grant("once", "b") else { panic!("not granted") };
-        assert!(lease > last, "tokens increase even if the name was evicted");
-        last = lease;
+        assert!(lease > last_lease, "tokens increase even if the name was evicted");
+        last_lease = lease;
         harness.apply(&Command::Revoke(lease));
     }
-    assert_eq!(harness.0.granted_tokens().newest(resource), held_lease, "a held resource is not evicted");
+    assert_eq!(harness.core.granted_tokens().newest(resource), held_lease, "a held resource is not evicted");
     assert!(
-        harness.0.granted_tokens().newest(task_id("mistyped 0", 7)) == 0
-            && harness.0.granted_tokens().last() > held_lease
+        harness.core.granted_tokens().newest(task_id("mistyped 0", 7)) == 0
+            && harness.core.granted_tokens().last() > held_lease
     );
-    assert_eq!(restored(&harness.0), harness.0);
+    assert_eq!(restored(&harness.core), harness.core);
 
     // A held resource is never evicted for a new name.
     let mut held_count = 0;
@@ -267,9 +304,10 @@ fn free_resources_are_evicted_when_table_is_full() {
             other => break other,
         }
     };
-    let full = matches!(&rejected, Outcome::Rejected(reason) if reason.contains("wait until some are free"));
+    let is_table_full =
+        matches!(&rejected, Outcome::Rejected(reason) if reason.contains("wait until some are free"));
     assert!(
-        full || matches!(&rejected, Outcome::Rejected(reason) if reason.contains("leases")),
+        is_table_full || matches!(&rejected, Outcome::Rejected(reason) if reason.contains("leases")),
         "{rejected:?}"
     );
     assert!(held_count + 8 > LEASES_MAX, "{held_count}");
@@ -279,17 +317,20 @@ fn free_resources_are_evicted_when_table_is_full() {
 #[test]
 fn task_ids_do_not_overflow_for_any_group_name() {
     let (mut harness, name) = (Harness::new(), "jobs065-OqDsqVvp");
-    let Outcome::Granted { lease, resource } = harness.grant(name, "a") else { panic!() };
+    let Outcome::Granted { lease, resource } = harness.grant(name, "a") else { panic!("not granted") };
     let join = Command::Join { group: name.into(), tasks: TASKS_MAX, holder: "a".into(), ttl_ms: 5000 };
     assert!(
         matches!(harness.apply(&join), Outcome::Granted { .. }),
         "a group may have the name of a resource"
     );
-    harness.apply(&Command::Assign(harness.0.assignments()));
-    assert!((0..TASKS_MAX).all(|task| harness.0.granted_tokens().newest(task_id(name, task)) == harness.1));
-    assert_eq!(harness.0.granted_tokens().newest(resource), lease);
-    let last = harness.0.query(&Query::Resource(format!("{name}#1023")));
-    assert_eq!(last, Some(QueryResponse::Resource { id: Some(task_id(name, 1023)), lease: lease + 1 }));
+    harness.apply(&Command::Assign(harness.core.assignments()));
+    assert!(
+        (0..TASKS_MAX)
+            .all(|task| harness.core.granted_tokens().newest(task_id(name, task)) == harness.last_index)
+    );
+    assert_eq!(harness.core.granted_tokens().newest(resource), lease);
+    let last_task = harness.core.query(&Query::Resource(format!("{name}#1023")));
+    assert_eq!(last_task, Some(QueryResponse::Resource { id: Some(task_id(name, 1023)), lease: lease + 1 }));
 }
 
 /// Regression: one more name made the core evict 32,768 others in one command, and every node stalled for half a
@@ -304,7 +345,7 @@ fn new_resource_evicts_only_longest_free_resource() {
     (0..RESOURCES_MAX).for_each(|number| use_once(&mut harness, &format!("job-{number}")));
     let evicted = |harness: &Harness| -> Vec<u64> {
         (0..RESOURCES_MAX)
-            .filter(|number| harness.0.leases.resources.get(format!("job-{number}").as_bytes()).is_none())
+            .filter(|number| harness.core.leases.resources.get(format!("job-{number}").as_bytes()).is_none())
             .collect()
     };
     use_once(&mut harness, "job-0");
@@ -312,7 +353,7 @@ fn new_resource_evicts_only_longest_free_resource() {
     assert_eq!(evicted(&harness), [1]);
     harness.apply(&Command::Join { group: "jobs".into(), tasks: 3, holder: "a".into(), ttl_ms: 5000 });
     assert_eq!(evicted(&harness), [1, 2, 3, 4]);
-    assert_eq!(harness.0.granted_tokens().newest(resource_id("job-4")), 0);
+    assert_eq!(harness.core.granted_tokens().newest(resource_id("job-4")), 0);
 }
 
 #[test]
@@ -331,20 +372,20 @@ fn commands_with_long_lists_do_bounded_work() {
         (0..ATTACHED_KEYS_MAX / 2).for_each(|key| _ = harness.put(&format!("{lease}/{key}"), *lease));
     }
     let mut remaining_after_expiry = || {
-        harness.apply(&Command::Expire(harness.0.leases().map(|lease| (lease.0, 0)).collect()));
-        harness.0.leases().count()
+        harness.apply(&Command::Expire(harness.core.leases().map(|lease| (lease.0, 0)).collect()));
+        harness.core.leases().count()
     };
     assert_eq!(
         [(); 3].map(|()| remaining_after_expiry()),
         [3, 1, 0],
-        "first the list is too long, then there are too many keys"
+        "the first command is cut off by the length of its list, and the second by the number of attached keys"
     );
 }
 
 #[test]
 fn attached_keys_are_deleted_with_lease_in_one_change() {
     let mut harness = Harness::new();
-    let Outcome::Granted { lease, .. } = harness.grant("disk", "a") else { panic!() };
+    let Outcome::Granted { lease, .. } = harness.grant("disk", "a") else { panic!("not granted") };
     for key in ["a/1", "a/2", "b"] {
         assert!(matches!(harness.put(key, lease), Outcome::Done { .. }));
     }
@@ -352,13 +393,17 @@ fn attached_keys_are_deleted_with_lease_in_one_change() {
     assert!(matches!(harness.put("c", lease + 1), Outcome::Rejected(reason) if reason.contains("no lease")));
     assert_eq!(harness.changes("a/", 5), None, "nothing yet");
     harness.apply(&Command::Revoke(lease));
-    let Some(QueryResponse::Changes { changes, next: 6 }) = harness.changes("", 5) else { panic!() };
+    let Some(QueryResponse::Changes { changes, next: 6 }) = harness.changes("", 5) else {
+        panic!("unexpected result")
+    };
     let deleted = |key: &str| Change { version: 5, key: key.into(), value: None };
     assert_eq!(changes, [deleted("a/1"), deleted("b")]);
     assert!(
-        matches!(harness.0.query(&Query::Get(b"a/2".to_vec())), Some(QueryResponse::Keys { keys, .. }) if keys.len() == 1)
+        matches!(harness.core.query(&Query::Get(b"a/2".to_vec())), Some(QueryResponse::Keys { keys, .. }) if keys.len() == 1)
     );
-    let Some(QueryResponse::Changes { changes, next: 6 }) = harness.changes("a/", 1) else { panic!() };
+    let Some(QueryResponse::Changes { changes, next: 6 }) = harness.changes("a/", 1) else {
+        panic!("unexpected result")
+    };
     assert_eq!(changes.iter().map(|change| change.version).collect::<Vec<_>>(), [1, 2, 4, 5]);
 }
 
@@ -386,9 +431,12 @@ fn watch_misses_no_changes() {
             from = next;
         }
     }
+    // The last poll was in round 297. Each round has 20 versions, and `k1` is every third key of a round.
     let expected: Vec<u64> = (0..298 * 20).filter(|n| n % 20 % 3 == 1).map(|n| n + 1).collect();
     assert_eq!(seen, expected);
-    let Some(QueryResponse::Compacted { first }) = harness.changes("k1", 1) else { panic!() };
+    let Some(QueryResponse::Compacted { first }) = harness.changes("k1", 1) else {
+        panic!("unexpected result")
+    };
     assert!(matches!(harness.changes("k1", first), Some(QueryResponse::Changes { .. })));
     assert!(
         matches!(harness.changes("none", first), Some(QueryResponse::Changes { changes, .. }) if changes.is_empty())
@@ -408,8 +456,9 @@ fn changes_to_other_keys_do_not_end_watch() {
     }
     harness.put("quiet/b", 0);
     let mut restored = Harness::new();
-    restored.0.restore(&mut harness.0.save()).unwrap();
+    restored.core.restore(&mut harness.core.save()).unwrap();
     let (mut from, mut versions) = (2, Vec::new());
+    // Version 1 is `quiet/a`, 40,000 unrelated changes follow, and version 40,002 is `quiet/b`.
     while from != 40_003 {
         let Some(QueryResponse::Changes { changes, next }) = restored.changes("quiet/", from) else {
             panic!("{from}")
@@ -419,6 +468,7 @@ fn changes_to_other_keys_do_not_end_watch() {
         from = next;
     }
     assert_eq!(versions, [40_002]);
+    // Each of these watches would have matched a change that was dropped from the history.
     for (prefix, from) in [("quiet/", 1), ("quiet", 2), ("", 2)] {
         assert!(matches!(restored.changes(prefix, from), Some(QueryResponse::Compacted { .. })), "{prefix}");
     }
@@ -430,12 +480,14 @@ fn changes_to_other_keys_do_not_end_watch() {
 fn few_large_changes_advance_idle_watch() {
     let mut harness = Harness::new();
     let put = Command::Put { key: b"busy".into(), value: vec![0; VALUE_BYTES_MAX], expected: None, lease: 0 };
+    // The eleventh value brings the unread changes to a sixteenth of the history's capacity.
     (0..10).for_each(|_| _ = harness.apply(&put));
     assert_eq!(harness.changes("quiet/", 1), None);
     harness.apply(&put);
     assert_eq!(harness.changes("quiet/", 1), Some(QueryResponse::Changes { changes: vec![], next: 12 }));
 }
 
+/// Commands on leases, task groups and keys, with so few names that they often conflict.
 fn commands() -> impl Strategy<Value = Command> {
     let name = prop_oneof!["[ab]", "jobs"];
     let holder = "[xyz]";
@@ -527,13 +579,13 @@ fn extreme_commands() -> impl Strategy<Value = Command> {
                     match is_admission {
                         true => Command::Admit {
                             registration: directory_registration,
-                            replaces: Some(replaces).filter(|it| it.0 != 0),
+                            replaces: Some(replaces).filter(|incarnation| incarnation.0 != 0),
                         },
                         false => Command::RegisterNodes(vec![directory_registration]),
                     }
                 }
             ),
-            (partition(), extreme()).prop_map(|request_number| Command::ConfirmMoves(vec![request_number]))
+            (partition(), extreme()).prop_map(|confirmed_move| Command::ConfirmMoves(vec![confirmed_move]))
         ],
         (node(), any::<bool>()).prop_map(|(node, drained)| Command::Drain { node, drained }),
         prop_oneof![
@@ -567,11 +619,7 @@ fn extreme_commands() -> impl Strategy<Value = Command> {
             ),
         ],
         partition().prop_map(Command::CancelMove),
-        (partition(), node(), node()).prop_map(|(partition, from, assignee)| Command::Move {
-            partition,
-            from,
-            to: assignee
-        }),
+        (partition(), node(), node()).prop_map(|(partition, from, to)| Command::Move { partition, from, to }),
         (prop::option::of(extreme()), lease()).prop_map(|(expected, lease)| Command::Put {
             key: vec![1],
             value: vec![],
@@ -606,7 +654,7 @@ fn extreme_commands() -> impl Strategy<Value = Command> {
 
 /// Commands for only a few logs, so that they often conflict.
 fn log_commands() -> impl Strategy<Value = Command> {
-    let harness = || (0..3u128).prop_map(LogId);
+    let log_id = || (0..3u128).prop_map(LogId);
     let placement_nodes = || (1..=3).map(|node| (NodeId(node), PlacementNode { is_up: node > 1 })).collect();
     let spec = || {
         (prop_oneof![4 => 0..7u32, 1 => Just(u32::MAX)], prop::option::of(0..5u32))
@@ -615,20 +663,20 @@ fn log_commands() -> impl Strategy<Value = Command> {
     let partition = prop_oneof![0..4u64, 65_536..65_542u64].prop_map(PartitionId);
     prop_oneof![
         any::<u64>().prop_map(Command::SeedPartitionIds),
-        (harness(), "[ab]", spec()).prop_map(move |(harness, name, spec)| Command::CreateLog {
-            log: harness,
+        (log_id(), "[ab]", spec()).prop_map(move |(log, name, spec)| Command::CreateLog {
+            log,
             name,
             spec,
             placement_nodes: placement_nodes()
         }),
-        (harness(), spec()).prop_map(move |(harness, spec)| Command::GrowLog {
-            log: harness,
+        (log_id(), spec()).prop_map(move |(log, spec)| Command::GrowLog {
+            log,
             expected: None,
             spec,
             placement_nodes: placement_nodes(),
             cursors: [("a".parse().unwrap(), 5)].into()
         }),
-        (harness(), any::<bool>()).prop_map(|(harness, force)| Command::DeleteLog { log: harness, force }),
+        (log_id(), any::<bool>()).prop_map(|(log, force)| Command::DeleteLog { log, force }),
         (partition, prop_oneof![0..6u64, extreme()], prop::bool::weighted(0.3)).prop_map(
             |(id, version, deleted)| {
                 Command::ReportCommittedState(vec![(
@@ -651,7 +699,7 @@ fn payloads() -> impl Strategy<Value = Vec<u8>> {
             bytes
         });
     let short = (0..32u8, proptest::collection::vec(0..3u8, 0..6))
-        .prop_map(|(kind, rest)| [vec![kind], rest].concat());
+        .prop_map(|(kind, fields)| [vec![kind], fields].concat());
     prop_oneof![3 => valid(), 1 => corrupted, 1 => short]
 }
 
@@ -677,8 +725,8 @@ proptest! {
         let mut harness = Harness::new();
         for (command, query) in steps {
             harness.apply(&command);
-            harness.0.query(&query);
-            harness.0.assignments();
+            harness.core.query(&query);
+            harness.core.assignments();
         }
     }
 
@@ -691,7 +739,9 @@ proptest! {
         let (mut uninterrupted, mut restarted, mut position) = (core(), core(), Position::new(Index(0), Generation(1)));
         for (payload, query, event) in steps {
             position.index = position.index.next();
-            position.generation.0 += match event { 0 => 1 << 16, 1 => 1, _ => 0 };
+            // `event` selects what happens in this step: 0 is a recovery, 1 a leader change, 2 an assignment of tasks,
+            // and 12 or more a restart.
+            position.generation.0 += match event { 0 => RECOVERY_GENERATIONS, 1 => 1, _ => 0 };
             let payload = if event == 2 { Command::Assign(uninterrupted.assignments()).encode() } else { payload };
             if event >= 12 {
                 restarted = restored(&restarted);
@@ -709,17 +759,17 @@ proptest! {
         }
     }
 
-    /// The catalog and the partitions agree after any commands.
+    /// The catalog (the list of logs) and the partition table agree after any commands.
     #[test]
     fn catalog_pending_counts_match_partition_table(commands in proptest::collection::vec(log_commands(), 1..40)) {
-        let mut log = Harness::new();
+        let mut harness = Harness::new();
         for command in commands {
-            log.apply(&command);
-            let map = log.0.map();
+            harness.apply(&command);
+            let map = harness.core.map();
             for log in map.logs() {
-                let entry = || log.partitions.iter().filter_map(|id| map.entry(id));
-                prop_assert_eq!(entry().filter(|entry| entry.pending).count(), log.pending as usize);
-                let has_all_partitions = entry().count() == log.partitions.len() as usize;
+                let entries = || log.partitions.iter().filter_map(|id| map.entry(id));
+                prop_assert_eq!(entries().filter(|entry| entry.pending).count(), log.pending as usize);
+                let has_all_partitions = entries().count() == log.partitions.len() as usize;
                 let is_consistent = if log.state == LogState::Deleting { log.pending > 0 } else { has_all_partitions };
                 prop_assert!(is_consistent);
             }
@@ -733,13 +783,13 @@ proptest! {
     #[test]
     fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..60)) {
         let mut core = core();
-        let before = core.clone();
+        let core_before = core.clone();
         let outcome = core.apply(Position::new(Index(1), Generation(1)), &bytes);
         if matches!(outcome, Outcome::Rejected(_)) {
-            prop_assert_eq!(&core, &before);
+            prop_assert_eq!(&core, &core_before);
         }
-        let before = core.clone();
-        prop_assert!(core.restore(&mut &bytes[..]).is_ok() || core == before);
+        let core_before = core.clone();
+        prop_assert!(core.restore(&mut &bytes[..]).is_ok() || core == core_before);
     }
 
     /// After any commands, each resource has one holder at a time, the next holder has a higher token, and an ended
@@ -748,26 +798,28 @@ proptest! {
     fn resources_have_one_holder_at_a_time(steps in proptest::collection::vec((commands(), any::<bool>()), 0..80)) {
         let mut harness = Harness::new();
         let mut tokens: BTreeMap<ResourceId, u64> = BTreeMap::new();
-        for (command, assigns) in steps {
+        for (command, assign_tasks) in steps {
             harness.apply(&command);
-            if assigns {
-                harness.apply(&Command::Assign(harness.0.assignments()));
+            if assign_tasks {
+                harness.apply(&Command::Assign(harness.core.assignments()));
             }
-            let Core { keys, leases, .. } = &harness.0;
-            let live = |lease: u64| lease == 0 || leases.leases.get(&lease.to_be_bytes()).is_some();
+            let Core { keys, leases, .. } = &harness.core;
+            let is_live_or_none = |lease: u64| lease == 0 || leases.leases.get(&lease.to_be_bytes()).is_some();
             let text = |name| str::from_utf8(name).unwrap();
+            // The id, the holder's lease and the fencing token of each resource and task.
             let mut holdings: Vec<(ResourceId, u64, u64)> =
-                leases.resources.iter_from(b"").map(|(name, r)| (resource_id(text(name)), r.lease, r.lease)).collect();
+                leases.resources.iter_from(b"")
+                    .map(|(name, resource)| (resource_id(text(name)), resource.lease, resource.lease)).collect();
             for (name, group) in leases.groups.iter_from(b"") {
                 holdings.extend((0..).zip(&group.tasks).map(|(n, task)| (task_id(text(name), n), task.lease, task.token)));
-                prop_assert!(group.members.iter().all(|member| live(*member)));
-                prop_assert!(group.tasks.iter().all(|t| t.lease == 0 || group.members.contains(&t.lease)));
+                prop_assert!(group.members.iter().all(|member| is_live_or_none(*member)));
+                prop_assert!(group.tasks.iter().all(|task| task.lease == 0 || group.members.contains(&task.lease)));
             }
             for (id, lease, token) in holdings {
-                prop_assert!(live(lease));
+                prop_assert!(is_live_or_none(lease));
                 let newest = leases.granted.newest(id);
-                let before = tokens.insert(id, newest).unwrap_or(0);
-                prop_assert!(newest >= before && (lease == 0 || token == newest));
+                let previous_token = tokens.insert(id, newest).unwrap_or(0);
+                prop_assert!(newest >= previous_token && (lease == 0 || token == newest));
             }
             prop_assert!(leases.lease_count == leases.iter_after(0).count() as u64);
             for (key, value) in keys.values.iter_from(b"") {
@@ -777,7 +829,7 @@ proptest! {
             for (_, lease) in leases.iter_after(0) {
                 prop_assert!(lease.keys.iter().all(|key| keys.values.get(key).is_some()));
             }
-            prop_assert_eq!(&restored(&harness.0), &harness.0);
+            prop_assert_eq!(&restored(&harness.core), &harness.core);
         }
     }
 }

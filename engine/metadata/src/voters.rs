@@ -3,10 +3,10 @@
 //! Every node of the cluster is a member of the core, so the partition map reaches each node by replication. Five of
 //! them vote, or three if fewer than five hosts have a node that is not drained. Each voter is on a different host.
 //!
-//! The voters follow the same rules as those of every other partition. A drained node hands its vote to another node,
-//! and keeps it only if there is none. Wherever possible, a majority survives the loss of one zone, if necessary with
-//! three voters instead of five. In addition, a voter that has been down for a long time hands its vote to a connected
-//! node.
+//! The voters follow the same rules as those of every other partition. A drained node (one that is being emptied of
+//! replicas) hands its vote to another node, and keeps it only if no other node can take it. Wherever possible, a
+//! majority survives the loss of one zone, if necessary with three voters instead of five. In addition, a voter that
+//! has been down for a long time hands its vote to a connected node.
 
 use crate::map::PartitionMap;
 use std::collections::BTreeMap;
@@ -44,7 +44,8 @@ pub fn voter_count_for(hosts: usize) -> Option<usize> {
     }
 }
 
-/// Returns the core's first voters: the initial members with the lowest ids.
+/// Returns the core's first voters: the initial members with the lowest ids. With fewer than three members, all of them
+/// vote.
 pub fn initial_voters(initial_members: &[NodeId]) -> Vec<NodeId> {
     let mut voters = initial_members.to_vec();
     voters.sort_unstable();
@@ -54,8 +55,8 @@ pub fn initial_voters(initial_members: &[NodeId]) -> Vec<NodeId> {
 
 /// Returns the core's next members, or `None` if no change is needed or possible now.
 ///
-/// `initial_members` are the cluster's initial members, which need no admission. `presence` covers every node that is or may
-/// become a member.
+/// `initial_members` are the nodes that bootstrapped the cluster, which need no admission. `presence` covers every node
+/// that is or may become a member.
 pub fn next_core_members(
     map: &PartitionMap,
     current: &CoreMembers,
@@ -85,15 +86,16 @@ pub fn next_core_members(
     let max_voters =
         voter_count_for(map.nodes().count_hosts(members.iter().copied())).unwrap_or(current.voters.len());
     let mut voters = choose(max_voters);
+    // Three voters may be the better choice, unless the cluster was created with five or more replicas per partition.
     if max_voters == 5 && map.replication() < 5 {
-        let three = choose(3);
-        let undrained =
+        let three_voters = choose(3);
+        let undrained_hosts =
             map.nodes().count_hosts(members.iter().copied().filter(|node| !map.is_drained(*node)));
-        let prefers_three = undrained < 5
-            || !map.nodes().survives_zone_loss(&voters) && map.nodes().survives_zone_loss(&three);
+        let prefers_three = undrained_hosts < 5
+            || !map.nodes().survives_zone_loss(&voters) && map.nodes().survives_zone_loss(&three_voters);
         // Shrinking to three voters of which one is down would leave the core one failure closer to losing its quorum.
-        if prefers_three && (current.voters.len() <= 3 || three.iter().all(is_connected)) {
-            voters = three;
+        if prefers_three && (current.voters.len() <= 3 || three_voters.iter().all(is_connected)) {
+            voters = three_voters;
         }
     }
     if voters.is_empty() {
@@ -125,6 +127,8 @@ fn choose_voters(
     while voters.len() < count {
         let voters_on_same_host =
             |node: &NodeId| voters.iter().filter(|other| map.nodes().share_host(*node, **other)).count();
+        // Costs are compared field by field, and the lowest wins: avoid shared hosts, unreachable nodes and drained
+        // nodes, then spread over zones, and then prefer current voters, connected nodes and low ids.
         let cost = |node: &&NodeId| {
             let same_zone_pairs = map.nodes().same_zone_pairs(voters.iter().copied().chain([**node]));
             let penalty = (
@@ -163,7 +167,8 @@ mod tests {
         CoreMembers { voters: nodes(voters), learners: nodes(learners) }
     }
 
-    /// Applies steps until the members are stable.
+    /// Applies `next_core_members` until the members are stable. Nodes 1 to 9 are connected unless `overrides` says
+    /// otherwise.
     fn settle(
         map: &PartitionMap,
         mut current: CoreMembers,
@@ -190,9 +195,9 @@ mod tests {
     fn every_node_is_member_and_voter_count_is_odd() {
         assert_eq!(initial_voters(&nodes(&[4, 2, 3, 1])), nodes(&[1, 2, 3]));
         assert_eq!(initial_voters(&nodes(&[2, 1])), nodes(&[1, 2]));
-        let first = members(&[1, 2, 3], &[]);
-        assert_eq!(settle(&map(), first.clone(), &[1, 2, 3, 4], &[]), members(&[1, 2, 3], &[4]));
-        assert_eq!(settle(&map(), first, &[1, 2, 3, 4, 5, 6], &[]), members(&[1, 2, 3, 4, 5], &[6]));
+        let first_members = members(&[1, 2, 3], &[]);
+        assert_eq!(settle(&map(), first_members.clone(), &[1, 2, 3, 4], &[]), members(&[1, 2, 3], &[4]));
+        assert_eq!(settle(&map(), first_members, &[1, 2, 3, 4, 5, 6], &[]), members(&[1, 2, 3, 4, 5], &[6]));
         assert_eq!(settle(&map(), members(&[1], &[2]), &[1], &[]), members(&[1], &[2]));
         assert_eq!(settle(&map(), members(&[1], &[2, 3]), &[1], &[]), members(&[1, 2, 3], &[]));
     }
@@ -205,7 +210,11 @@ mod tests {
         }
         let initial_members = [1, 2, 3, 4, 5, 6, 7];
         let current = settle(&map, members(&[1, 2, 3, 4, 5], &[6, 7]), &initial_members, &[]);
-        assert_eq!(current, members(&[1, 2, 4, 5, 6], &[3, 7]), "two, two and one");
+        assert_eq!(
+            current,
+            members(&[1, 2, 4, 5, 6], &[3, 7]),
+            "zones a and b have two voters each, and zone c has one"
+        );
         let after_failure = settle(&map, current, &initial_members, &[(6, Presence::Unreachable)]);
         assert_eq!(after_failure, members(&[1, 2, 4, 5, 7], &[3, 6]));
         let one_zone = settle(&map, members(&[1, 2, 3], &[]), &[1, 2, 3], &[]);
@@ -215,6 +224,7 @@ mod tests {
     #[test]
     fn unreachable_voter_is_replaced_by_node_on_same_host() {
         let mut map = map();
+        // Nodes 1 and 4 share a host, as do 2 and 5, and 3 and 6.
         for node in 1..=6 {
             let topology = crate::Topology { host: (node % 3).to_string(), ..Default::default() };
             crate::registry::tests::set_topology(&mut map, NodeId(node), topology);
@@ -244,12 +254,12 @@ mod tests {
         map.apply(Command::Drain { node: NodeId(1), drained: true });
         assert_eq!(settle(&map, members(&[1, 2, 3], &[4]), &[1, 2, 3, 4], &[]), members(&[2, 3, 4], &[1]));
         assert_eq!(settle(&map, members(&[1, 2, 3], &[]), &[1, 2, 3], &[]), members(&[1, 2, 3], &[]));
-        let (all, five) = ([1, 2, 3, 4, 5], members(&[1, 2, 3, 4, 5], &[]));
+        let (all_nodes, five_voters) = ([1, 2, 3, 4, 5], members(&[1, 2, 3, 4, 5], &[]));
         map.apply(Command::Drain { node: NodeId(2), drained: true });
-        assert_eq!(settle(&map, five.clone(), &all, &[]), members(&[3, 4, 5], &[1, 2]));
+        assert_eq!(settle(&map, five_voters.clone(), &all_nodes, &[]), members(&[3, 4, 5], &[1, 2]));
         assert_eq!(
-            settle(&map, five.clone(), &all, &[(3, Presence::Offline)]),
-            five,
+            settle(&map, five_voters.clone(), &all_nodes, &[(3, Presence::Offline)]),
+            five_voters,
             "four of the five voters are connected"
         );
     }
@@ -258,17 +268,18 @@ mod tests {
     #[test]
     fn majority_survives_zone_loss_whenever_possible() {
         for (count, layout) in (3..=7u32).flat_map(|count| (0..3u64.pow(count)).map(move |n| (count, n))) {
+            // The digits of `layout` in base 3 are the zones of the nodes.
             let zone = |node: u64| layout / 3u64.pow(u32::try_from(node).unwrap() - 1) % 3;
-            let (mut map, all) = (map(), Vec::from_iter(1..=u64::from(count)));
-            for node in &all {
+            let (mut map, all_nodes) = (map(), Vec::from_iter(1..=u64::from(count)));
+            for node in &all_nodes {
                 set_zone(&mut map, NodeId(*node), &zone(*node).to_string());
             }
-            let voters = settle(&map, members(&[1, 2, 3], &[]), &all, &[]).voters;
-            let survivors = |lost| voters.iter().filter(|node| zone(node.0) != lost).count();
-            let possible = (0..3).all(|zone_id| all.iter().any(|node| zone(*node) == zone_id));
+            let voters = settle(&map, members(&[1, 2, 3], &[]), &all_nodes, &[]).voters;
+            let survivors = |lost_zone| voters.iter().filter(|node| zone(node.0) != lost_zone).count();
+            let uses_all_zones = (0..3).all(|zone_id| all_nodes.iter().any(|node| zone(*node) == zone_id));
             assert_eq!(
-                (0..3).all(|lost| 2 * survivors(lost) > voters.len()),
-                possible,
+                (0..3).all(|lost_zone| 2 * survivors(lost_zone) > voters.len()),
+                uses_all_zones,
                 "{map:?}: {voters:?}"
             );
         }
@@ -305,13 +316,13 @@ mod tests {
         map.apply(Command::Remove { node: NodeId(3), force: false });
         let current = settle(&map, members(&[1, 2, 3], &[4]), &[1, 2, 3, 4], &[]);
         assert_eq!(current, members(&[1, 2, 4], &[3]), "the node still holds replicas");
-        let mut empty = PartitionMap::bootstrap(vec![nodes(&[1, 2, 4]); 2], 3);
-        empty.apply(Command::Remove { node: NodeId(3), force: false });
-        assert_eq!(settle(&empty, current, &[1, 2, 3, 4], &[]), members(&[1, 2, 4], &[]));
-        let mut last = PartitionMap::bootstrap(vec![nodes(&[1]); 2], 3);
-        last.apply(Command::Remove { node: NodeId(1), force: false });
+        let mut map_without_replicas = PartitionMap::bootstrap(vec![nodes(&[1, 2, 4]); 2], 3);
+        map_without_replicas.apply(Command::Remove { node: NodeId(3), force: false });
+        assert_eq!(settle(&map_without_replicas, current, &[1, 2, 3, 4], &[]), members(&[1, 2, 4], &[]));
+        let mut single_node_map = PartitionMap::bootstrap(vec![nodes(&[1]); 2], 3);
+        single_node_map.apply(Command::Remove { node: NodeId(1), force: false });
         assert_eq!(
-            settle(&last, members(&[1], &[]), &[1], &[]),
+            settle(&single_node_map, members(&[1], &[]), &[1], &[]),
             members(&[1], &[]),
             "the last voter must stay"
         );

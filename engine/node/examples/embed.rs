@@ -55,8 +55,9 @@ fn put(log: &Partition, key: &str, value: &str) -> Result<String, Box<dyn std::e
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut args = std::env::args().skip(1);
     let config = Config::single(args.next().ok_or("usage: embed DIR [KEY=VALUE...]")?);
+    // The closure creates the state machine for each partition.
     let engine = Engine::open_with(config, tidelog::machines(|_| Some(Store::default())))?;
-    // Older records are removed once a snapshot covers them.
+    // Retain about 1 MiB of records. Older records are removed once a snapshot covers them.
     let options = LogOptions::until_trimmed().retention_bytes(1 << 20);
     let log = engine.cluster().create_log("store", options).wait()?.partition(0);
     for pair in args {

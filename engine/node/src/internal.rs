@@ -16,7 +16,7 @@ pub mod address_book {
     pub use crate::model::address_book::*;
 }
 
-/// Adoption of a data directory that was moved.
+/// Adoption: making a node accept a data directory that was moved, which it would otherwise reject as a copy.
 pub mod adoption {
     pub use crate::node::adoption::*;
 }

@@ -18,8 +18,8 @@
 //! # let dir = tempfile::tempdir()?;
 //! let engine = Engine::open(Config::single(dir.path()))?;
 //! let orders = engine.cluster().create_log("orders", LogOptions::until_trimmed()).wait()?.partition(0);
-//! let done = orders.append(Batch::from_iter(["two apples", "three pears"])).wait()?; // both or none
-//! assert_eq!(orders.read(done.offsets).wait()?[1].payload, "three pears");
+//! let appended = orders.append(Batch::from_iter(["two apples", "three pears"])).wait()?; // both or none
+//! assert_eq!(orders.read(appended.offsets).wait()?[1].payload, "three pears");
 //! engine.close()?;
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
@@ -34,7 +34,7 @@
 //! let mut writer = orders.acquire_writer().wait()?;
 //! let sent = writer.send("put a 1").wait()?; // waits for buffer space
 //! sent.wait()?; // waits until it is durable
-//! let checkpoint = writer.token().to_string(); // flush the database with this text, then trim
+//! let checkpoint = writer.token().to_string(); // store this with the flushed database, then trim
 //! writer.trim(writer.end()).wait()?;
 //! writer.send("put b 2").wait()?.wait()?;
 //!
@@ -46,8 +46,8 @@
 //! ```
 //!
 //! # 3. A queue
-//! A [tail](Partition::tail) follows the log. A cursor stores the consumer's progress, and protects the unread records
-//! from being trimmed.
+//! A [tail](Partition::tail) follows the log. A cursor stores the consumer's progress (like a committed offset in
+//! Kafka), and protects the unread records from being trimmed.
 //! ```
 //! # let dir = tempfile::tempdir()?;
 //! # let engine = tidelog::Engine::open(tidelog::Config::single(dir.path()))?;
@@ -95,8 +95,8 @@
 //! let machines = tidelog::machines(|name| (name.log.as_str() == "visits").then_some(Count(0)));
 //! let engine = Engine::open_with(Config::single(dir.path()), machines)?;
 //! let visits = engine.cluster().create_log("visits", LogOptions::until_trimmed()).wait()?.partition(0);
-//! let done = visits.writer().wait()?.send("Ada").wait()?.wait()?;
-//! assert_eq!(done.result?, "1");
+//! let appended = visits.writer().wait()?.send("Ada").wait()?.wait()?;
+//! assert_eq!(appended.result?, "1");
 //! assert_eq!(visits.query("", ConsistencyLevel::Linearizable).wait()?, "1");
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```

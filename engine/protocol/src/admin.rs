@@ -1,4 +1,7 @@
-//! Administrative requests to a node or a replica, and their responses.
+//! Administrative requests to a node or to its replica of a partition (a Raft group), and their responses.
+//!
+//! A *generation* is Raft's term, and a *position* is an entry's index and generation. The *consistent core* is the
+//! Raft group that stores the cluster's metadata.
 //!
 //! The order of variants and fields is part of the wire format (`docs/formats/wire.md`), so add new variants at the
 //! end.
@@ -19,7 +22,8 @@ pub enum Admin {
     Reconfigure {
         /// The partition.
         partition: PartitionId,
-        /// The id of the configuration that the new one must replace: [`crate::PartitionStatus::configuration`].
+        /// The id of the configuration that the new one must replace, which is the index of its log entry:
+        /// [`crate::PartitionStatus::configuration`].
         expected_configuration: Index,
         /// The desired voters, in ascending order. A new voter must be a learner that has caught up.
         voters: Vec<NodeId>,
@@ -28,9 +32,9 @@ pub enum Admin {
         /// Whether the number of voters may fall below the cluster's replication factor.
         force: bool,
     },
-    /// Ask the consistent core to admit the node that is waiting at an address to the cluster. The core completes the
-    /// admission by itself. Until the node is a member, the response is an error that says why the request should be
-    /// retried.
+    /// Ask the consistent core to add a new node to the cluster. The node has been started, and is waiting at
+    /// `address`. Once requested, the core completes the admission by itself. Until the node is a member, the response
+    /// is an error that says why the request should be retried.
     Admit {
         /// The node's id.
         node: NodeId,
@@ -46,9 +50,10 @@ pub enum Admin {
         /// The new leader, or `None` to choose the most suitable voter.
         to: Option<NodeId>,
     },
-    /// Confirm that the receiving node's wall clock is correct, however far it has jumped.
+    /// Confirm that the receiving node's wall clock is correct, however far it has jumped. Without this confirmation,
+    /// the node's time does not follow a large jump of its clock.
     AcceptTime,
-    /// Drain the receiving node of all leaderships that other nodes can take, or end the drain.
+    /// Drain the receiving node, so that it transfers all leaderships that other nodes can take, or end the drain.
     Drain {
         /// `true` to drain the node, or `false` to end the drain.
         drained: bool,
@@ -59,15 +64,15 @@ pub enum Admin {
         /// The partition.
         partition: PartitionId,
     },
-    /// Persist a generation on the receiving node, in preparation for recovering a partition that has no leader. The
-    /// node responds with `Busy` until the hard state is durable.
+    /// The first step of recovering a partition that has lost its quorum: persist a generation in the hard state of the
+    /// receiving node's replica. The node responds with `Busy` until the hard state is durable.
     PrepareRecovery {
         /// The partition.
         partition: PartitionId,
         /// The generation to persist.
         generation: Generation,
-        /// The node on which the partition will be recovered. Every other node waits for it from now on, and ignores
-        /// replicas from before the recovery.
+        /// The node that will receive `Recover`, and whose log will survive. From now on, every other node waits for
+        /// that node, and ignores replicas from before the recovery.
         chosen: NodeId,
     },
     /// Recover a partition that has permanently lost its quorum. The response identifies the entry that makes the
@@ -85,18 +90,21 @@ pub enum Admin {
         retained: Vec<NodeId>,
     },
     /// Raise the receiving node's feature level to the highest that its version supports, if every member of its
-    /// partitions supports it too.
+    /// partitions supports it too. The feature level determines which on-disk and wire formats the node may use, so it
+    /// is raised after a rolling upgrade.
     RaiseFeatureLevel,
 }
 
 impl Admin {
-    /// The part of [`crate::Request::profile`] that covers administrative requests.
+    /// The part of [`crate::Request::profile`] that covers administrative requests: their description in messages, the
+    /// required permission, the audit logging, the estimated cost, and the partition that they are routed to.
     #[inline]
     pub(crate) fn profile(&self) -> RequestProfile<'static> {
         use AuditPolicy::{Always, Once};
         let (verb, audited, partition) = match *self {
             Admin::Snapshot { partition } => ("take a snapshot", Always, Some(partition)),
             Admin::Reconfigure { partition, .. } => ("change members", Always, Some(partition)),
+            // The client repeats this request until the node is admitted, so it is audited once per connection.
             Admin::Admit { .. } => ("admit a node", Once, Some(PartitionId::CORE)),
             Admin::Transfer { partition, .. } => ("transfer a leadership", Always, Some(partition)),
             Admin::AcceptTime => ("accept the time", Always, None),
@@ -107,11 +115,13 @@ impl Admin {
             }
             Admin::RaiseFeatureLevel => ("raise the feature level", Always, None),
         };
-        RequestProfile { verb, permission: Permission::Admin, audited, cost: Cost::call(20), partition }
+        let work_us = 20;
+        RequestProfile { verb, permission: Permission::Admin, audited, cost: Cost::call(work_us), partition }
     }
 
-    /// Whether a decoded request may be passed to a shard. Its lists are not checked here, because the frame size
-    /// bounds them and the replica validates them.
+    /// Whether a decoded request may be passed to a shard (a thread of the node). Only the node id 0, which no node
+    /// has, is rejected here. The lists of nodes are not checked, because the frame size bounds them and the replica
+    /// validates them.
     pub(crate) fn is_valid(&self) -> bool {
         !matches!(self, Admin::Admit { node: NodeId(0), .. })
     }
@@ -152,13 +162,13 @@ pub enum AdminReply {
         /// How far the node's time has jumped, in milliseconds. It is negative if the time went backwards.
         step_ms: i64,
     },
-    /// The node is dropping its replica.
+    /// The response to `Forget`: the node is dropping its replica.
     Forgotten,
-    /// The generation requested for a recovery is durable in the hard state.
+    /// The response to `PrepareRecovery`: the requested generation is durable in the hard state.
     Prepared,
-    /// The node's current feature level. The node switches to the requested level shortly afterwards.
+    /// The node has accepted the request to raise its feature level, and switches to the new level shortly afterwards.
     FeatureLevelRaised {
-        /// The level.
+        /// The node's feature level at the time of the response, which may still be the old one.
         level: u32,
     },
 }

@@ -17,13 +17,17 @@ use tidelog_types::{BatchHead, BatchRecords, frame_record};
 /// ```
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Batch {
-    // The fields of `BatchHead` are stored inline next to the flags, which keeps a request small enough to be moved in
-    // registers.
+    // `format` and `count` are the fields of `BatchHead`. Storing them separately lets the flags fill what would be its
+    // padding, which keeps a request small enough to be moved in registers.
+    /// How `payload` is encoded: as one bare record, *framed* (each record with a length prefix), or in Kafka's format.
     format: u8,
     /// Whether each record is an independent append that the client coalesced into this batch.
     is_coalesced: bool,
+    /// The number of records.
     count: u32,
+    /// Whether a node in this process may use `payload` without copying it.
     is_in_place: bool,
+    /// Whether the checksum of the payload has been deferred, because the batch has not left this process yet.
     pub(crate) is_checksum_missing: bool,
     payload: Bytes,
 }
@@ -44,7 +48,7 @@ impl Batch {
     /// Lets a node in this process write the batch to its disk and send it to its peers directly from the payload's
     /// memory, without a copy. The node does so if the payload is at least 16 KiB and page-aligned, as a buffer from a
     /// `BufferPool` is. It then keeps the payload, and with it the whole underlying buffer, alive for as long as the
-    /// batch is in its cache (`wal.cache`).
+    /// batch is in the node's cache of recent WAL entries, whose size is the setting `wal.cache`.
     #[must_use]
     pub fn in_place(self) -> Batch {
         Batch { is_in_place: true, ..self }
@@ -87,7 +91,7 @@ impl Batch {
         &self.payload
     }
 
-    /// Returns the encoded records.
+    /// Consumes the batch, and returns the encoded records.
     pub fn into_payload(self) -> Bytes {
         self.payload
     }
@@ -116,8 +120,8 @@ impl<R: AsRef<[u8]>> FromIterator<R> for Batch {
             count = count.saturating_add(1);
         }
         if let (1, Some(record)) = (count, BatchHead::framed(1).records(&payload).next()) {
-            // Strip the framing from a single record, so that it has only one encoding and a retry has the same
-            // checksum however its batch was built.
+            // Strip the length prefix from a single record, so that a batch of one record has only one encoding. A
+            // retry then has the same checksum, regardless of how its batch was built.
             let prefix_bytes = payload.len() - record.len();
             return Bytes::from(payload).slice(prefix_bytes..).into();
         }
@@ -125,6 +129,7 @@ impl<R: AsRef<[u8]>> FromIterator<R> for Batch {
     }
 }
 
+/// Implements `From` for each of these types, as a batch of one record.
 macro_rules! one_record {
     ($($record:ty),*) => {$(
         impl From<$record> for Batch {

@@ -1,5 +1,6 @@
-//! Coalesced appends: several non-idempotent, single-record appends that a client sends as one request
-//! (`docs/design/clients.md`).
+//! Coalesced appends: several independent, single-record appends that a client sends as one request, to save the
+//! overhead of a request for each (`docs/design/clients.md`). Only non-idempotent appends are coalesced, that is, those
+//! without a session and a sequence number.
 
 use crate::{Batch, Request, Write};
 use tidelog_types::{AppendOptions, BatchHead, PartitionId};
@@ -7,10 +8,10 @@ use tidelog_types::{checksum, frame_record, framed_bytes};
 
 /// The maximum number of appends in a coalesced request.
 pub const COALESCED_APPENDS_MAX: usize = 128;
-/// The maximum payload size of a coalesced request. It is small because reads return entire entries, and corruption
-/// loses an entire entry.
+/// The maximum payload size of a coalesced request. It is small because the request may be stored as one log entry: a
+/// read of one record returns the entire entry, and corruption loses the entire entry.
 pub const COALESCED_BYTES_MAX: usize = 32 << 10;
-/// The largest record that a client coalesces. Larger records are sent individually, which avoids a copy.
+/// The largest record that a client coalesces. Coalescing copies the record, so larger records are sent individually.
 pub const COALESCED_RECORD_BYTES_MAX: usize = 4 << 10;
 
 impl Request {
@@ -20,6 +21,7 @@ impl Request {
         let mut payload = Vec::with_capacity(records.clone().map(|record| framed_bytes(record.len())).sum());
         let mut count = 0;
         for record in records {
+            // Each record is stored with a length prefix (its frame).
             frame_record(&mut payload, record);
             count += 1;
         }
@@ -37,8 +39,8 @@ impl Request {
         }
     }
 
-    /// Splits a coalesced request into its individual appends. Returns `None` for a corrupt request, which is then
-    /// rejected like any other corrupt batch.
+    /// Splits a coalesced request into its individual appends. Returns `None` if the request is not coalesced, or is
+    /// corrupt. A corrupt request stays unsplit, and is then rejected like any other corrupt batch.
     #[doc(hidden)]
     pub fn split_coalesced(&self) -> Option<impl Iterator<Item = Request>> {
         let Request::Write(Write::Append { partition, ref batch, payload_crc, principal, .. }) = *self else {

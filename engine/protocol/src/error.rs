@@ -1,4 +1,16 @@
 //! The errors that a node responds with, and whether the request took effect in each case.
+//!
+//! The errors refer to these concepts:
+//!
+//! - A *session* makes appends idempotent, like Kafka's producer id: the client gives each append a sequence number.
+//! - A *lease* makes a client the holder of a named *resource*. Leases are kept by the *consistent core*, the Raft
+//!   group that stores the cluster's metadata. Each lease has a *fencing token*, and later leases have higher ones.
+//! - A *fence* is a resource and a token that an append carries. A partition rejects a token that is lower than the
+//!   highest that it has seen for the resource. A client can also *acquire the writer* of a partition, which fences all
+//!   other writers.
+//! - A *trim* removes the records below an offset. A *cursor* is a durable, named offset, like a consumer offset, and
+//!   records at or after it are never trimmed.
+//! - A partition's *recovery epoch* changes when a disaster recovery may have discarded committed records.
 
 use crate::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 use core::time::Duration;
@@ -51,13 +63,14 @@ pub enum RequestError {
         /// ended.
         newest: u64,
     },
-    /// The partition's limit of fenced resources is reached. Nothing was appended.
+    /// The partition already tracks the fencing tokens of as many resources as it may. Nothing was appended.
     #[error("the partition has fences of {limit} resources, as many as it may have: use another partition")]
     FencesFull {
         /// The limit.
         limit: u64,
     },
-    /// The log does not end where the append expected it to end. Nothing was appended.
+    /// The append was conditional on the log's end offset (compare-and-set), and the log ends elsewhere. Nothing was
+    /// appended.
     #[error(
         "the log ends at offset {end}, not where the batch was to be appended: read what came since, and decide again"
     )]
@@ -81,15 +94,15 @@ pub enum RequestError {
         /// The offset after the last committed record.
         end: Offset,
     },
-    /// The log has lost records before the position in the request, and their offsets may since have been assigned to
-    /// other records. A position with a recovery epoch that the log does not know also gets this error, with offset 0.
-    /// Nothing was changed.
+    /// A disaster recovery has discarded records before the position (offset and recovery epoch) in the request, and
+    /// their offsets may since have been assigned to other records. A position with a recovery epoch that the log does
+    /// not know also gets this error, with offset 0. Nothing was changed.
     #[error("{}", diverged_message(*from))]
     Diverged {
         /// The first offset whose record is lost.
         from: Offset,
     },
-    /// The partition is sealed. Nothing was appended.
+    /// The partition is sealed: it has been permanently closed for appends. Nothing was appended.
     #[error("the log is sealed at offset {end} and takes no more records: append to another log")]
     Sealed {
         /// The offset after the last record.
@@ -108,9 +121,9 @@ pub enum RequestError {
         /// The quota in bytes.
         limit: u64,
     },
-    /// The request needs a valid fence but has none: the log requires fences, a client has acquired the partition's
-    /// writer, or the cursor was set with a token. After a restore, the writer must be acquired again. Nothing was
-    /// changed.
+    /// The request needs a valid fence but has none. A fence is needed if the log's settings require one, if a client
+    /// has acquired the partition's writer, or if the request changes a cursor that was set with a fencing token. After
+    /// a restore from a backup, the writer must be acquired again. Nothing was changed.
     #[error(
         "the request needs the current fence: take the partition over, or name the fence of its newest append"
     )]
@@ -187,14 +200,15 @@ pub enum RequestError {
     /// The partition does not exist, or has no replica on this node.
     #[error("this node has no partition {0}: `tidelog status --partitions` lists the partitions")]
     NoSuchPartition(PartitionId),
-    /// The node has not yet committed the entry that the read's consistency level or read token requires.
+    /// The node has not yet committed the entry that the read requires, either by its consistency level or by its read
+    /// token (a position from an earlier response, which the read must reflect).
     #[error(
         "index {requested} is not committed yet: the last committed index is {high_water}. Try again later or at another node, or ask for less"
     )]
     Ahead {
         /// The index that the read requires.
         requested: Index,
-        /// The node's high-water mark.
+        /// The node's high-water mark (Raft's commit index).
         high_water: Index,
     },
     /// Leadership was not transferred as requested.
@@ -214,8 +228,8 @@ pub enum RequestError {
         /// A human-readable explanation, with advice.
         message: String,
     },
-    /// The client does not have the required permission, has reached a quota, or has referred to another principal's
-    /// session or lease.
+    /// The client does not have the required permission, has reached a quota, or has referred to a session or lease of
+    /// another principal (authenticated identity).
     #[error("denied: {reason}")]
     Denied {
         /// A human-readable explanation, with advice.
@@ -232,7 +246,7 @@ pub enum RequestError {
     /// The membership of the partition was not changed.
     #[error("the members were not changed: {reason}")]
     MembersUnchanged {
-        /// The id of the current configuration.
+        /// The id of the partition's current Raft configuration, which is the index of its log entry.
         current: Index,
         /// Whether the same request may succeed later.
         retryable: bool,
@@ -241,8 +255,8 @@ pub enum RequestError {
     },
 }
 
-/// Returns the message for `Diverged`. At offset 0, a log cannot distinguish a recovery epoch that never existed from
-/// one whose records it has all lost.
+/// Returns the message for `Diverged`, in which "era" means the recovery epoch. Offset 0 has its own message, because a
+/// log cannot distinguish a recovery epoch that never existed from one whose records it has all lost.
 fn diverged_message(from: Offset) -> String {
     match from {
         Offset::ZERO => "the position is not from this log's history: check its era. If the era is right, the log has lost \

@@ -1,13 +1,15 @@
-//! A histogram with fixed buckets, so that histograms can be summed across shards and subtracted to get an interval.
+//! A histogram with fixed buckets, so that the histograms of a node's threads can be summed, and two readings of one
+//! histogram can be subtracted to get the values of an interval.
 
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
-/// The number of buckets per doubling of the value.
+/// The number of buckets per octave, which is a doubling of the value.
 const BUCKETS_PER_OCTAVE: usize = 2;
 /// The base-2 logarithm of the first bucket's upper bound.
 const FIRST_BOUND_LOG2: u32 = 3;
-/// The number of buckets. The last one is unbounded, and the others reach up to 2²³, which is 8 seconds or 8 MiB.
+/// The number of buckets: one for the values up to 2³, then 20 octaves that reach up to 2²³ (about 8 seconds, or 8
+/// MiB), and an unbounded last bucket.
 const BUCKETS: usize = 2 + 20 * BUCKETS_PER_OCTAVE;
 
 /// A histogram of microseconds or bytes. A bucket's upper bound is at most 1.5 times its lower bound, so a quantile is
@@ -37,9 +39,12 @@ impl Histogram {
     /// Records `count` occurrences of `value`.
     #[inline]
     pub fn add(&mut self, value: u64, count: u64) {
+        // Upper bounds are inclusive, so subtract 1 to keep a power of two in the bucket that ends with it.
         let predecessor = value.saturating_sub(1);
         let index = match predecessor.checked_ilog2() {
             Some(octave) if octave >= FIRST_BOUND_LOG2 => {
+                // Skip the first bucket and the lower octaves. The bit after the leading one selects the half of the
+                // octave.
                 1 + (octave - FIRST_BOUND_LOG2) as usize * BUCKETS_PER_OCTAVE
                     + ((predecessor >> (octave - 1)) & 1) as usize
             }
@@ -86,22 +91,22 @@ impl Histogram {
     /// Returns an upper bound for the quantile `q`, such as 0.99, or `None` if the histogram is empty. [`u64::MAX`]
     /// means that the quantile is above 2²³.
     pub fn quantile(&self, q: f64) -> Option<u64> {
-        let mut rank = (self.count() as f64 * q.clamp(0.0, 1.0)).ceil().max(1.0) as u64;
+        let mut remaining_rank = (self.count() as f64 * q.clamp(0.0, 1.0)).ceil().max(1.0) as u64;
         self.buckets().find_map(|(upper_bound, count)| {
-            rank = rank.saturating_sub(count);
-            (rank == 0).then_some(upper_bound)
+            remaining_rank = remaining_rank.saturating_sub(count);
+            (remaining_rank == 0).then_some(upper_bound)
         })
     }
 
     /// Returns the inclusive upper bound and the count of each bucket.
     pub fn buckets(&self) -> impl Iterator<Item = (u64, u64)> {
         self.buckets.iter().enumerate().map(|(index, count)| {
-            let octave = 1u64 << (FIRST_BOUND_LOG2 as usize + index / BUCKETS_PER_OCTAVE);
+            let octave_start = 1u64 << (FIRST_BOUND_LOG2 as usize + index / BUCKETS_PER_OCTAVE);
             (
                 if index == BUCKETS - 1 {
                     u64::MAX
                 } else {
-                    octave + octave / 2 * (index % BUCKETS_PER_OCTAVE) as u64
+                    octave_start + octave_start / 2 * (index % BUCKETS_PER_OCTAVE) as u64
                 },
                 *count,
             )
@@ -141,17 +146,24 @@ mod tests {
     fn quantile_overestimates_by_at_most_half() {
         assert_eq!(Histogram::default().quantile(0.5), None);
         for value in [8, 9, 11, 12, 13, 15, 16, 17, 100, 1_000, 33_333, 8_000_000] {
-            let mut one = Histogram::default();
-            one.add(value, 1);
-            let estimate = one.quantile(0.5).unwrap();
+            let mut single_value = Histogram::default();
+            single_value.add(value, 1);
+            let estimate = single_value.quantile(0.5).unwrap();
             assert!(estimate >= value && estimate <= value * 3 / 2, "{value} was estimated as {estimate}");
         }
-        let mut many = Histogram::default();
-        many.add(5, 99);
-        let earlier = many;
-        many.add_time(Duration::from_secs(20));
-        assert_eq!((many.quantile(0.99), many.quantile(1.0)), (Some(8), Some(u64::MAX)));
-        assert_eq!((many.count(), many.since(&earlier).count(), many.sum()), (100, 1, 20_000_495));
-        assert_eq!(serde_json::from_str::<Histogram>(&serde_json::to_string(&many).unwrap()).unwrap(), many);
+        let mut histogram = Histogram::default();
+        histogram.add(5, 99);
+        let earlier = histogram;
+        // 20 seconds fall into the unbounded last bucket.
+        histogram.add_time(Duration::from_secs(20));
+        assert_eq!((histogram.quantile(0.99), histogram.quantile(1.0)), (Some(8), Some(u64::MAX)));
+        assert_eq!(
+            (histogram.count(), histogram.since(&earlier).count(), histogram.sum()),
+            (100, 1, 20_000_495)
+        );
+        assert_eq!(
+            serde_json::from_str::<Histogram>(&serde_json::to_string(&histogram).unwrap()).unwrap(),
+            histogram
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! Decodes batch format 2: a [Kafka record batch](https://kafka.apache.org/documentation/#recordbatch), starting at its
-//! `attributes` field.
+//! Decodes the batches that Kafka producers write (`BatchHead::KAFKA`). Tidelog stores such a batch as a [Kafka record
+//! batch](https://kafka.apache.org/documentation/#recordbatch), starting at its `attributes` field.
 //!
 //! The decoder accepts arbitrary bytes. Its memory use is bounded by [`DECOMPRESSED_BYTES_MAX`], and it never allocates
 //! based on a count in the input.
@@ -9,6 +9,14 @@ use tidelog_types::limits::KAFKA_RECORDS_MAX;
 
 /// Maximum size of a batch's records after decompression.
 pub const DECOMPRESSED_BYTES_MAX: usize = 16 << 20;
+/// The size of a batch's header, from its `attributes` field up to its first record.
+const HEADER_BYTES: usize = 40;
+/// The maximum encoded size of Kafka's 32-bit `varint`.
+const VARINT_BYTES_MAX: u32 = 5;
+/// The maximum encoded size of Kafka's 64-bit `varlong`.
+const VARLONG_BYTES_MAX: u32 = 10;
+/// The bits of a batch's attributes that hold its compression codec.
+const CODEC_MASK: u16 = 7;
 
 /// The reason why a Kafka batch cannot be decoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -41,6 +49,7 @@ pub struct KafkaBatch {
     pub count: u32,
     base_timestamp_ms: i64,
     max_timestamp_ms: i64,
+    /// The encoded records after the header, which may be compressed.
     body: Bytes,
 }
 
@@ -53,6 +62,7 @@ pub struct KafkaRecord {
     pub key: Option<Bytes>,
     /// The value. A tombstone has none.
     pub value: Option<Bytes>,
+    /// The encoded headers, which the method `headers` decodes on demand.
     headers: Bytes,
 }
 
@@ -74,6 +84,7 @@ pub struct RecordView<'a> {
     /// The value.
     pub value: Option<&'a [u8]>,
     headers: &'a [u8],
+    /// The batch's uncompressed records, from which the other fields borrow.
     body: &'a Bytes,
 }
 
@@ -98,7 +109,7 @@ impl KafkaBatch {
     /// # Errors
     /// If the header is truncated, or its record count and last offset delta disagree.
     pub fn parse(mut body: Bytes) -> Result<KafkaBatch, KafkaBatchError> {
-        if body.len() < 40 {
+        if body.len() < HEADER_BYTES {
             return Err(Malformed);
         }
         let (attributes, last_offset_delta, base_timestamp_ms, max_timestamp_ms) =
@@ -126,7 +137,8 @@ impl KafkaBatch {
     /// # Errors
     /// If the records do not match the header exactly. Some of them may already have been visited.
     pub fn visit(&self, mut visit: impl FnMut(u32, RecordView<'_>)) -> Result<usize, KafkaBatchError> {
-        let body = match self.attributes & 7 {
+        // Codec 0 is uncompressed, and `decompress` handles the others.
+        let body = match self.attributes & CODEC_MASK {
             0 => self.body.clone(),
             #[cfg(feature = "compression")]
             codec @ 1..=4 => decompress(codec, &self.body)?.into(),
@@ -139,13 +151,21 @@ impl KafkaBatch {
         if rest.is_empty() { Ok(body.len()) } else { Err(Malformed) }
     }
 
+    /// Consumes one record from `input`, the unread part of `body`. Returns `None` if the record is malformed, or if
+    /// its offset delta is not `index`.
     #[inline]
     fn read_record<'a>(&self, index: u32, body: &'a Bytes, input: &mut &'a [u8]) -> Option<RecordView<'a>> {
+        // Take the length-prefixed record, and skip its unused `attributes` byte.
         let rest = &mut nullable_bytes(input)??.get(1..)?;
-        let (time_delta, offset_delta, key, value) =
-            (varint(rest, 10)?, varint(rest, 5)?, nullable_bytes(rest)?, nullable_bytes(rest)?);
-        let (count, headers) = (u32::try_from(varint(rest, 5)?).ok()?, *rest);
-        (0..count).try_for_each(|_| nullable_bytes(rest)?.and(nullable_bytes(rest)).map(drop))?;
+        let (time_delta, offset_delta, key, value) = (
+            varint(rest, VARLONG_BYTES_MAX)?,
+            varint(rest, VARINT_BYTES_MAX)?,
+            nullable_bytes(rest)?,
+            nullable_bytes(rest)?,
+        );
+        let (header_count, headers) = (u32::try_from(varint(rest, VARINT_BYTES_MAX)?).ok()?, *rest);
+        // Validate and skip the headers. Each has a name, which must not be null, and a nullable value.
+        (0..header_count).try_for_each(|_| nullable_bytes(rest)?.and(nullable_bytes(rest)).map(drop))?;
         let timestamp_ms = if self.attributes & Self::APPEND_TIME == 0 {
             self.base_timestamp_ms.wrapping_add(time_delta)
         } else {
@@ -162,7 +182,7 @@ impl KafkaBatch {
 }
 
 /// Reads a zigzag-encoded varint of at most `bytes_max` bytes. Java consumers reject a varint that is longer than its
-/// type needs, so this does too.
+/// type allows, so this function does too.
 #[inline]
 fn varint(rest: &mut &[u8], bytes_max: u32) -> Option<i64> {
     let mut number = 0;
@@ -179,20 +199,23 @@ fn varint(rest: &mut &[u8], bytes_max: u32) -> Option<i64> {
 /// Reads a length-prefixed byte string. The outer `None` means malformed input, and the inner `None` means null.
 #[inline]
 fn nullable_bytes<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
-    match varint(rest, 5)? {
+    match varint(rest, VARINT_BYTES_MAX)? {
         -1 => Some(None),
         length => rest.split_off(..usize::try_from(length).ok()?).map(Some),
     }
 }
 
+/// Decompresses the records of a batch, up to `DECOMPRESSED_BYTES_MAX` bytes. The codec is 1 for gzip, 2 for Snappy,
+/// 3 for LZ4 or 4 for Zstandard.
 #[cfg(feature = "compression")]
 fn decompress(codec: u16, mut body: &[u8]) -> Result<Vec<u8>, KafkaBatchError> {
-    fn read(stream: &mut dyn std::io::Read, out: &mut Vec<u8>) -> Result<(), KafkaBatchError> {
+    /// Appends all of `stream` to `out`. Reads one byte more than the limit allows, to detect oversized input.
+    fn read_bounded(stream: &mut dyn std::io::Read, out: &mut Vec<u8>) -> Result<(), KafkaBatchError> {
         use std::io::Read;
         stream.take((DECOMPRESSED_BYTES_MAX + 1 - out.len()) as u64).read_to_end(out).or(Err(Malformed))?;
         if out.len() > DECOMPRESSED_BYTES_MAX { Err(TooLarge) } else { Ok(()) }
     }
-    fn snappy(block: &[u8], out: &mut Vec<u8>) -> Result<(), KafkaBatchError> {
+    fn decompress_snappy_block(block: &[u8], out: &mut Vec<u8>) -> Result<(), KafkaBatchError> {
         let (start, length) = (out.len(), snap::raw::decompress_len(block).or(Err(Malformed))?);
         out.resize(
             start.checked_add(length).filter(|end| *end <= DECOMPRESSED_BYTES_MAX).ok_or(TooLarge)?,
@@ -202,16 +225,18 @@ fn decompress(codec: u16, mut body: &[u8]) -> Result<Vec<u8>, KafkaBatchError> {
     }
     let mut out = Vec::new();
     match codec {
-        1 => read(&mut flate2::bufread::GzDecoder::new(&mut body), &mut out)?,
-        // Java producers wrap their Snappy blocks in their own framing.
+        1 => read_bounded(&mut flate2::bufread::GzDecoder::new(&mut body), &mut out)?,
+        // Java producers wrap their Snappy blocks in their own framing: a 16-byte header, and then length-prefixed
+        // blocks.
         2 if body.starts_with(b"\x82SNAPPY\0") => {
             body = body.get(16..).ok_or(Malformed)?;
             while let Ok(length) = body.try_get_u32() {
-                snappy(body.split_off(..length as usize).ok_or(Malformed)?, &mut out)?;
+                decompress_snappy_block(body.split_off(..length as usize).ok_or(Malformed)?, &mut out)?;
             }
         }
-        2 => snappy(std::mem::take(&mut body), &mut out)?,
-        3 => read(&mut lz4_flex::frame::FrameDecoder::new(&mut body), &mut out)?,
+        2 => decompress_snappy_block(std::mem::take(&mut body), &mut out)?,
+        3 => read_bounded(&mut lz4_flex::frame::FrameDecoder::new(&mut body), &mut out)?,
+        // Zstandard, whose input may consist of several frames.
         _ => {
             while !body.is_empty() {
                 let mut frame = ruzstd::decoding::StreamingDecoder::new_with_max_window_size(
@@ -219,11 +244,11 @@ fn decompress(codec: u16, mut body: &[u8]) -> Result<Vec<u8>, KafkaBatchError> {
                     DECOMPRESSED_BYTES_MAX as u64,
                 )
                 .or(Err(Malformed))?;
-                read(&mut frame, &mut out)?;
+                read_bounded(&mut frame, &mut out)?;
                 if frame
                     .decoder
                     .get_checksum_from_data()
-                    .is_some_and(|sum| Some(sum) != frame.decoder.get_calculated_checksum())
+                    .is_some_and(|checksum| Some(checksum) != frame.decoder.get_calculated_checksum())
                 {
                     return Err(Malformed);
                 }

@@ -1,4 +1,13 @@
 //! Operations on the state of a partition, and their responses. Every operation is safe to retry.
+//!
+//! - A *fence* is a resource together with the caller's fencing token for it. A partition rejects a token that is lower
+//!   than one it has already seen.
+//! - A partition's *writer* is the resource for exclusive write access. Acquiring it fences all earlier writers.
+//! - A *session* numbers a client's appends, which makes them idempotent.
+//! - A *cursor* is a named offset that protects the records from there on against trimming and retention.
+//! - The *recovery epoch* rises whenever a partition recovers in a way that may lose records, such as from a lost
+//!   quorum.
+//! - *Replicated time* is the time that the leader stamps on log entries, so it is the same on all replicas.
 
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
@@ -25,11 +34,12 @@ pub enum Operation {
     /// Acquires the partition's writer: opens a session, and fences all earlier writers so that their appends are
     /// rejected from now on. The response is [`WriterAcquired`].
     AcquireWriter {
-        /// A random key for this acquisition, by which a retry finds the original.
+        /// A random key for the new session. A retry with the same key finds the session that the first attempt opened.
         key: SessionKey,
         /// The new fencing token, which must be higher than every earlier one. `None` lets the leader choose it.
         token: Option<u64>,
-        /// See [`tidelog_types::SessionTerms::window`]. It is sent in the frame header.
+        /// The number of appends that the client may have in flight: see [`tidelog_types::SessionTerms::window`]. It is
+        /// sent in the frame header.
         #[serde(skip)]
         window: u16,
     },
@@ -56,8 +66,9 @@ pub enum Operation {
     },
     /// Changes nothing. The response is a linearizable [`Description`].
     Describe,
-    /// Moves the consistent core, or a partition that is being restored, to this recovery epoch or a later one. This
-    /// requires an election. The response is [`Bounds`].
+    /// Moves the consistent core (the Raft group that stores the cluster's metadata), or a partition that is being
+    /// restored from a backup, to this recovery epoch or a later one. This requires an election. The response is
+    /// [`Bounds`].
     BeginRecoveryEpoch(RecoveryEpoch),
     /// Closes a session, if it is open with this key. The response is [`Bounds`].
     CloseSession {
@@ -92,6 +103,7 @@ pub struct Expiry(pub u64);
 
 impl From<Option<Duration>> for Expiry {
     fn from(time: Option<Duration>) -> Expiry {
+        // Round up to 1 ms, because 0 would mean that the cursor never expires.
         Expiry(time.map_or(0, |time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1)))
     }
 }

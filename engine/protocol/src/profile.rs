@@ -1,5 +1,9 @@
 //! Maps every request to the permission it requires, its cost for admission control, and the partition it is routed to.
 //!
+//! Admission control charges each request's cost to the *account* of the client that sent it, which limits the client's
+//! share of the memory and CPU time of a shard (a thread that owns partitions). The *consistent core* is the Raft group
+//! that stores the cluster's metadata.
+//!
 //! The matches have no wildcard arms, so a new request or operation does not compile until it has been classified here.
 #![deny(clippy::wildcard_enum_match_arm)]
 
@@ -37,7 +41,8 @@ pub struct Cost {
     pub response_bytes: usize,
     /// An estimate of the shard's processing time for the request, excluding the time for the bytes of its response.
     pub work_ns: u64,
-    /// Whether the request renews or frees something, and so may use the account's reserve.
+    /// Whether the request renews or frees something. Even a throttled client may send a limited number of such
+    /// requests, which draw on a small reserve in its account.
     pub is_urgent: bool,
 }
 
@@ -46,9 +51,10 @@ pub struct Cost {
 pub enum AdmissionPool {
     /// Writes whose records are on their way to disk.
     Write,
-    /// Requests that get a prompt response.
+    /// Other requests that get a prompt response.
     Call,
-    /// Tail reads and watches, which may wait for a minute.
+    /// Long polls, which may wait for a minute: reads at the end of a log, and watches (queries that wait for a
+    /// result).
     Wait,
 }
 
@@ -69,6 +75,7 @@ impl Cost {
         }
     }
 
+    /// Returns the cost of a write: 1.5 µs of work, plus 1 ns for each byte of memory that it holds.
     #[inline]
     const fn write(appends: usize, payload_bytes: usize) -> Cost {
         let bytes = appends.wrapping_mul(Cost::APPEND_BYTES).wrapping_add(payload_bytes); // the frame size bounds both values
@@ -80,7 +87,8 @@ impl Cost {
         }
     }
 
-    /// Adds the cost of a payload that the shard has to decode, which is much slower than copying it.
+    /// Adds the cost of a payload that the shard has to decode. Decoding is estimated at 20 ns per byte, because it is
+    /// much slower than copying.
     const fn decoding(self, bytes: usize) -> Cost {
         Cost { bytes: self.bytes + bytes, work_ns: self.work_ns + 20 * bytes as u64, ..self }
     }
@@ -132,13 +140,19 @@ impl Request {
     pub fn profile(&self) -> RequestProfile<'_> {
         use AuditPolicy::{Always, Never, Once};
         use Permission::*;
+        // Each arm yields the request's access rule (its verb, permission and audit policy), its cost and its
+        // partition.
         let ((verb, permission, audited), cost, partition) = match self {
             Request::Write(write) => {
                 let (access, cost) = match write {
                     Write::Append { conditions, .. } => {
-                        let access = match conditions.and_then(|it| it.fence).map(|it| it.resource) {
-                            // With a numbered fence the writer chooses its own token, so it can fence all other
-                            // writers.
+                        let access = match conditions
+                            .and_then(|conditions| conditions.fence)
+                            .map(|fence| fence.resource)
+                        {
+                            // The fencing tokens of an application-numbered resource are not granted by the cluster.
+                            // The client chooses its own token and could fence all other writers with it, so it must
+                            // own the log.
                             Some(resource) if !resource.is_named() && resource != ResourceId::WRITER => {
                                 ("append under a numbered fence", OwnLog, Never)
                             }
@@ -146,7 +160,7 @@ impl Request {
                         };
                         (access, Cost::write(self.as_coalesced().map_or(1, Batch::len), write.bytes()))
                     }
-                    // Opening is expensive, because the leader may have to search a full session table.
+                    // Opening a session is expensive, because the leader may have to search a full session table.
                     Write::OpenSession { .. } => (("open a session", AppendLog, Never), Cost::call(200)),
                     Write::Command { command } => (
                         ("send this command", OfCommand(command), Never),
@@ -161,12 +175,15 @@ impl Request {
                             Operation::Describe => {
                                 (("describe a log", SeeLog, Never), Cost { bytes: RESULT_BYTES_MAX, ..cost })
                             }
+                            // A cursor is a named offset that protects records from removal, and a hold is the cursor
+                            // of a running backup.
                             Operation::SetCursor { name, .. } if name.unpack().is_hold() => {
                                 (("hold records for a backup", Admin, Once), cost.urgent())
                             }
                             Operation::DeleteCursor { name, .. } if name.is_hold() => {
                                 (("release the hold of a backup", Admin, Once), cost.urgent())
                             }
+                            // `Authority::Admin` also overrides the cursors that retain records for backups.
                             Operation::Trim { by: Authority::Admin, .. }
                             | Operation::Seal { by: Authority::Admin }
                             | Operation::SetCursor { by: Authority::Admin, .. }
@@ -205,6 +222,8 @@ impl Request {
                     PartitionId::CORE => ("read the log of the core", Admin, Once),
                     PartitionId(_) => ("read", ReadLog, Never),
                 };
+                // A read that waits for an event reserves no memory for its response, because idle readers would
+                // otherwise use up the pool.
                 let cost = if wait_policy.until == Until::Fresh {
                     Cost { response_bytes: (*bytes_max as usize).clamp(1, APPEND_BYTES_MAX), ..Cost::call(5) }
                 } else {
@@ -228,8 +247,8 @@ impl Request {
                 let cost = Cost { response_bytes: Import::CHUNK_BYTES, ..Cost::call(20) };
                 (("back up", Admin, Once), cost, Some(*partition))
             }
-            // The client library sends this request on its own, so it is urgent: it must not delay a lease renewal or
-            // release that is queued after it.
+            // The client library sends this request without the application asking for it. It is urgent because
+            // throttling it would delay a lease renewal or release that is queued after it.
             Request::Read(Read::Routes { .. }) => (
                 ("ask for routes", Any, Never),
                 Cost { bytes: RESULT_BYTES_MAX, ..Cost::call(50).urgent() },

@@ -23,11 +23,11 @@ const PREFIX: &str = "t1";
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReadToken {
-    /// The cluster's tag, a digest of its id that every record also carries.
+    /// The cluster's tag: a 32-bit digest of the cluster ID.
     pub cluster: u32,
     /// The partition.
     pub partition: PartitionId,
-    /// The record's position.
+    /// The index and generation (Raft's term) of the log entry that holds the record.
     pub position: Position,
 }
 
@@ -66,10 +66,11 @@ impl FromStr for ReadToken {
         if parts.next() != Some(PREFIX) {
             return Err(InvalidReadToken);
         }
-        let mut number =
+        let mut next_number =
             || u64::from_str_radix(parts.next().unwrap_or_default(), 16).map_err(|_| InvalidReadToken);
-        let (cluster, partition) = (number()?, PartitionId(number()?));
-        let (generation, index, checksum) = (Generation(number()?), Index(number()?), number()?);
+        let (cluster, partition) = (next_number()?, PartitionId(next_number()?));
+        let (generation, index, checksum) =
+            (Generation(next_number()?), Index(next_number()?), next_number()?);
         let cluster = u32::try_from(cluster).map_err(|_| InvalidReadToken)?;
         let token = ReadToken::new(cluster, partition, Position::new(index, generation));
         let is_intact = parts.next().is_none() && u64::from(token.checksum()) == checksum;
@@ -87,6 +88,7 @@ mod tests {
         let token = ReadToken::new(u32::MAX, PartitionId(3), Position::new(Index(u64::MAX), Generation(2)));
         let text = token.to_string();
         assert_eq!(text.parse(), Ok(token));
+        // Truncate the text at each position, and change the character at that position.
         for i in 0..text.len() {
             assert_eq!(text[..i].parse::<ReadToken>(), Err(InvalidReadToken));
             let mut changed = text.clone();

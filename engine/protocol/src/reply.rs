@@ -1,4 +1,9 @@
 //! Replies to clients, and the records that reads return.
+//!
+//! A client appends a *batch* of records, which is stored in one Raft log *entry*. Records are numbered by offset,
+//! while an entry is identified by its `Position`: its index and generation (Raft's term). An `OffsetAndEpoch` adds the
+//! partition's *recovery epoch* to an offset. That epoch rises whenever a recovery may have lost records, so a later
+//! request can detect such a loss.
 
 use crate::kafka::{DECOMPRESSED_BYTES_MAX, KafkaBatch, KafkaBatchError, KafkaRecord};
 use crate::{
@@ -28,7 +33,7 @@ pub enum Reply {
         /// The result that the partition's state machine returned for the batch.
         result: Result<Bytes, NoResult>,
     },
-    /// The session is open.
+    /// The session, which makes the client's appends idempotent, is open.
     SessionOpened {
         /// The ID of the session.
         session: SessionId,
@@ -37,7 +42,8 @@ pub enum Reply {
     },
     /// Committed records.
     Records(Box<Records>),
-    /// A trim, a seal or a cursor update is committed. Holds the resulting bounds of the partition.
+    /// An operation is committed, such as a trim, a seal (which closes the log to appends) or the update of a cursor (a
+    /// named offset that holds back trims). Holds the partition's resulting range of committed records.
     Bounds(Bounds),
     /// The client has acquired the partition's writer role, and the entry that fences earlier writers is committed.
     WriterAcquired(WriterAcquired),
@@ -60,7 +66,8 @@ pub enum Reply {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NoResult {
-    /// The partition has no state machine, or had none when a writer packed this send into one batch with other sends.
+    /// The partition has no state machine. This is also reported if it had none at the time when a `Writer` packed
+    /// these records into one batch with the records of other calls.
     #[error("the records are in the log, and have no result: the partition has no state machine")]
     NoStateMachine = 0,
     /// The result is larger than 32 KiB.
@@ -78,8 +85,9 @@ pub enum NoResult {
         "the records are applied, but the node had no memory for their result: have fewer appends in flight"
     )]
     NoMemory = 3,
-    /// The request is a retry, and the leader no longer has the result. Each shard caches the newest 16 MiB of results
-    /// in memory. After a restart, the cache only holds the results of entries that the shard has applied again.
+    /// The request is a retry, and the leader no longer has the result. Each shard (a thread that owns partitions)
+    /// caches the newest 16 MiB of results in memory. After a restart, the cache only holds the results of entries that
+    /// the shard has applied again.
     #[error(
         "the records were applied earlier, and their result is no longer kept: query the state for their effect"
     )]
@@ -138,8 +146,8 @@ pub struct Records {
     pub offsets: Offsets,
     /// The bounds of the partition on the responding node.
     pub bounds: Bounds,
-    /// The responding node's high-water mark (commit index). A linearizable read is valid as of this mark or a lower
-    /// one.
+    /// The responding node's high-water mark (commit index). The result of a linearizable read reflects the log at this
+    /// index or at a lower one.
     pub high_water: Index,
     /// The response reflects every write that was acknowledged longer ago than this. `None` if the node does not know
     /// its staleness.
@@ -169,17 +177,18 @@ impl Records {
     /// # Errors
     /// Fails if the bytes were corrupted between the node's WAL and this process.
     pub fn decode(&self) -> Result<Vec<Record>, CorruptResponse> {
-        let (mut decoded, mut next_offset, mut inflated_bytes) = (Vec::new(), self.offsets.start, 0);
+        let (mut decoded, mut next_offset, mut decompressed_bytes) = (Vec::new(), self.offsets.start, 0);
         for entry in records_in_buffers(&self.records) {
             let (header, chunk, payload) = entry?;
             header.verify_payload(payload)?;
             if header.batch.format == BatchHead::KAFKA {
-                inflated_bytes += self.decode_kafka(&header, chunk.slice_ref(payload), &mut decoded)?;
+                decompressed_bytes += self.decode_kafka(&header, chunk.slice_ref(payload), &mut decoded)?;
                 next_offset = self.offsets.start.plus(decoded.len() as u64);
-                if inflated_bytes >= DECOMPRESSED_BYTES_MAX && !decoded.is_empty() {
+                if decompressed_bytes >= DECOMPRESSED_BYTES_MAX && !decoded.is_empty() {
                     return Ok(decoded);
                 }
             }
+            // This yields nothing for a Kafka batch, which was decoded above, or for an entry without user records.
             let payloads = header.batch.records(payload).filter(|_| header.kind == RecordKind::Data);
             for (offset, payload) in header.offsets().into_iter().zip(payloads) {
                 if offset == next_offset && next_offset < self.offsets.end {
@@ -199,8 +208,8 @@ impl Records {
         if next_offset < self.offsets.end { Err(CorruptResponse::Missing(next_offset)) } else { Ok(decoded) }
     }
 
-    /// Appends the records of a Kafka batch that come after those already in `decoded`. Returns the batch's decoded
-    /// size in bytes.
+    /// Appends the records of a Kafka batch that come after those already in `decoded`. Returns the memory in bytes
+    /// that the decoded batch needs.
     fn decode_kafka(
         &self,
         header: &RecordHeader,
@@ -208,7 +217,7 @@ impl Records {
         decoded: &mut Vec<Record>,
     ) -> Result<usize, KafkaBatchError> {
         let RecordHeader { index, generation, timestamp, .. } = *header;
-        let inflated_bytes = KafkaBatch::parse(payload)?.visit(|offset_delta, view| {
+        let decompressed_bytes = KafkaBatch::parse(payload)?.visit(|offset_delta, view| {
             let offset = header.offset.plus(offset_delta.into());
             if offset == self.offsets.start.plus(decoded.len() as u64) && offset < self.offsets.end {
                 let kafka = Box::new(KafkaRecord::from(view));
@@ -222,7 +231,7 @@ impl Records {
                 });
             }
         })?;
-        Ok(inflated_bytes + header.batch.count as usize * size_of::<(Record, KafkaRecord)>())
+        Ok(decompressed_bytes + header.batch.count as usize * size_of::<(Record, KafkaRecord)>())
     }
 
     /// Returns the location at which the next read continues.
@@ -242,7 +251,8 @@ pub struct Record {
     pub index: Index,
     /// The generation (Raft's term) of the leader that appended the record.
     pub generation: Generation,
-    /// The time at which the record was appended, in the partition's replicated time.
+    /// The time at which the record was appended. The leader assigns it, so it is the same on all replicas, and it
+    /// never goes backwards within a partition.
     pub timestamp: ReplicatedMs,
     /// The record's payload.
     pub payload: Bytes,
@@ -287,11 +297,11 @@ impl TryFrom<&Records> for Page {
 
     /// Fails if a record does not decode, which means that it was corrupted between the node's WAL and this process.
     fn try_from(response: &Records) -> Result<Page, RequestError> {
-        let records = response.decode().map_err(|e| {
-            if let CorruptResponse::Kafka(reason) = e {
+        let records = response.decode().map_err(|error| {
+            if let CorruptResponse::Kafka(reason) = error {
                 return RequestError::invalid(crate::InvalidReason::Batch, reason.to_string());
             }
-            let reason = format!("a record of the answer is damaged: {e}");
+            let reason = format!("a record of the answer is damaged: {error}");
             RequestError::unavailable(UnavailableReason::Unreadable, reason)
         })?;
         let Records { bounds, high_water, staleness, .. } = *response;
@@ -308,6 +318,7 @@ mod tests {
     use crate::Batch;
     use tidelog_types::{PartitionId, checksum};
 
+    /// Encodes a data entry whose first record has this offset.
     fn entry(offset: u64, records: &[&str]) -> Bytes {
         let batch = Batch::from_iter(records);
         let header = RecordHeader {
@@ -325,11 +336,13 @@ mod tests {
 
     #[test]
     fn decode_clips_batches_to_range_and_detects_gaps() {
+        // The entries hold the offsets 4 to 9, but the response covers only 5 to 8.
         let records = vec![entry(4, &["a", "b", ""]), entry(7, &["d"]), entry(8, &["e", "f"])];
         let mut response = Records { offsets: Offsets::new(Offset(5), 4), records, ..Records::default() };
         let decoded: Vec<_> =
-            response.decode().unwrap().into_iter().map(|r| (r.offset.0, r.payload)).collect();
+            response.decode().unwrap().into_iter().map(|record| (record.offset.0, record.payload)).collect();
         assert_eq!(decoded, [(5, "b".into()), (6, "".into()), (7, "d".into()), (8, "e".into())]);
+        // Without the middle entry, offset 7 is missing.
         response.records.remove(1);
         assert_eq!(response.decode(), Err(CorruptResponse::Missing(Offset(7))));
     }

@@ -1,4 +1,9 @@
 //! Per-shard metrics and alarms for operators. The number of metrics does not depend on the number of partitions.
+//!
+//! A *shard* is one thread of a node. It has its own event loop, whose iterations are called *ticks*, and one
+//! write-ahead log (WAL) for all its partitions. Two background jobs read the WAL's segment files: *scrubbing* looks
+//! for corruption, and *segment rewrites* copy the live entries of old segments into *sorted segments*, in which each
+//! partition's entries are contiguous.
 
 use crate::{Histogram, QueueStatus};
 use serde::{Deserialize, Serialize};
@@ -35,7 +40,8 @@ macro_rules! metrics {
 }
 
 metrics! {
-    /// Records written to the WAL, including those received from a leader and the node's own control records.
+    /// Records written to the WAL, including those received from a leader and the node's own control records (such as
+    /// Raft's hard state).
     records,
     /// Payload bytes of the records written to the WAL.
     payload_bytes,
@@ -76,8 +82,8 @@ metrics! {
 }
 
 impl Metrics {
-    /// Combines the metrics of two shards. Metrics of the disk and the process are not summed, because shards share
-    /// both.
+    /// Combines the metrics of two shards. Most are summed, except for free space, the current stall and pauses,
+    /// because all shards share the disk and the process.
     #[must_use]
     pub fn merge(&self, other: &Metrics) -> Metrics {
         let (words, other_words) = (self.to_words(), other.to_words());
@@ -92,7 +98,8 @@ impl Metrics {
 
 /// The report that a shard publishes about once a second. Counters and histograms start when the node is opened.
 ///
-/// In a status that was sent over the network, reports omit `peers`, `queues`, `alarms` and the request counts by kind.
+/// In a status that was sent over the network, reports omit the fields that serde skips, such as `peers`, `queues`,
+/// `alarms` and the request counts by kind.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -114,8 +121,8 @@ pub struct ShardReport {
     pub replicas: ReplicaCounts,
     /// Statistics of the shard's WAL files.
     pub storage: Storage,
-    /// Commit latency on leaders. Each advance of a high-water mark records the time since the oldest newly committed
-    /// entry was proposed.
+    /// Commit latency on leaders. Each advance of a high-water mark (commit index) records the time since the oldest
+    /// newly committed entry was proposed.
     pub commit_us: Histogram,
     /// Latency of durable WAL writes, from submission to completion.
     pub write_us: Histogram,
@@ -129,7 +136,7 @@ pub struct ShardReport {
     /// Number of times corruption was found by WAL recovery, a read or scrubbing.
     #[serde(rename = "damage_found")]
     pub corruption_found: u64,
-    /// How far the host's clock is certain to be ahead of the clocks of most peers; negative if it is behind.
+    /// A lower bound on how far the host's clock is ahead of the clocks of most peers; negative if it is behind.
     pub clock_skew_ms: i64,
     /// The time since the cluster's last complete backup began, or `None` if there has been no backup.
     pub backup_age_ms: Option<u64>,
@@ -144,8 +151,8 @@ pub struct ShardReport {
     pub alarms: Vec<Alarm>,
 }
 
-/// Statistics of the older entries in a shard's WAL and of segment rewrites, the background job that copies live
-/// entries into segments sorted by partition. The counters restart whenever the WAL is reopened.
+/// Statistics of the older entries in a shard's WAL, and of segment rewrites. The counters restart whenever the WAL is
+/// reopened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -154,8 +161,8 @@ pub struct Storage {
     pub live_bytes: u64,
     /// Bytes of garbage in the files that hold those entries. Segment rewrites can reclaim them.
     pub garbage_bytes: u64,
-    /// Bytes of old segments in which partitions are still interleaved. Segment rewrites keep this close to
-    /// `wal.budget`.
+    /// Bytes of old segments in which partitions are still interleaved. Segment rewrites keep this close to the
+    /// configuration key `wal.budget`.
     pub unsorted_bytes: u64,
     /// Number of sorted segments.
     #[serde(rename = "sorted_files")]
@@ -172,7 +179,7 @@ pub struct Storage {
     /// Bytes written by segment rewrites.
     #[serde(rename = "pass_written_bytes")]
     pub rewrite_written_bytes: u64,
-    /// Bytes of the newest checkpoint.
+    /// Size of the newest WAL checkpoint, the saved state from which WAL recovery starts.
     pub checkpoint_bytes: u64,
 }
 
@@ -199,22 +206,23 @@ pub struct Traffic {
     pub denials: u64,
     /// The time at which the node's certificate expires, in milliseconds since 1970, if it has one.
     pub certificate_expiry_ms: Option<u64>,
-    /// The time from which that certificate is valid.
+    /// The time from which the node's certificate is valid, in milliseconds since 1970.
     #[serde(skip)]
     pub certificate_start_ms: u64,
     /// Whether the node is in `tls` mode but still accepts plaintext connections.
     #[serde(skip)]
     pub accepts_plaintext: bool,
-    /// Number of times clients were throttled, by the account limit that they hit.
+    /// Number of times clients were throttled, by the name of the per-client limit that they hit.
     #[serde(skip)]
     pub throttles: Vec<(&'static str, u64)>,
-    /// The 64 highest throttle counts, by principal and limit.
+    /// The 64 highest throttle counts, each as the client's name, the limit's name and the count.
     #[serde(skip)]
     pub top_throttled: Vec<(String, &'static str, u64)>,
 }
 
-/// Counts of a shard's replicas, including its replica of the consistent core. A shard counts 4,000 replicas per
-/// second.
+/// Counts of a shard's replicas, including its replica of the consistent core (the Raft group that stores the cluster's
+/// metadata). The shard scans 4,000 replicas per second to count them, so with more replicas the figures are older than
+/// a second.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 #[non_exhaustive]
@@ -230,7 +238,8 @@ pub struct ReplicaCounts {
     /// Corrupt entries in these replicas that are not repaired yet.
     #[serde(rename = "damaged_entries")]
     pub corrupt_entries: u64,
-    /// The largest number of bytes that a single cursor retains in any partition that this shard leads.
+    /// The largest number of bytes that a single cursor (a named offset that holds back trims) retains in any partition
+    /// that this shard leads.
     pub cursor_bytes: u64,
 }
 
@@ -240,8 +249,9 @@ pub struct ReplicaCounts {
 pub struct PeerReport {
     /// The peer's node ID.
     pub node: NodeId,
-    /// The round-trip time of the last shard heartbeat, or `None` while the peer is unreachable. While linearizable
-    /// reads are being served, it may be overstated by up to a quarter of `replication.heartbeat`.
+    /// The round-trip time of the last heartbeat that the shard exchanged with the peer, or `None` while the peer is
+    /// unreachable. While linearizable reads are being served, it may be overstated by up to a quarter of
+    /// `replication.heartbeat`.
     pub round_trip_us: Option<u64>,
     /// Committed entries that the peer has not acknowledged, in the partitions that this shard leads.
     pub lag_entries: u64,

@@ -1,4 +1,10 @@
 //! Client requests, which are the same in process and over the network.
+//!
+//! - A *session* numbers a client's appends, so that a retried append enters the log only once.
+//! - A *fence* is a resource together with the writer's fencing token for it. A partition rejects a token that is lower
+//!   than one it has already seen.
+//! - An `OffsetAndEpoch` is an offset with an optional *recovery epoch*, a number that rises whenever a recovery may
+//!   have lost records. It lets the node detect that records which the client saw are gone.
 
 use crate::{Admin, Batch, Operation, ReadToken};
 use bytes::Bytes;
@@ -21,12 +27,12 @@ pub enum ConsistencyLevel {
     /// This relies on clocks: see the configuration key `replication.lease_reads`. Without a lease, and on other
     /// replicas, it behaves like [`ConsistencyLevel::Linearizable`].
     Lease,
-    /// The read reflects the node's own log up to its own high-water mark. No other node is contacted.
+    /// The read reflects the node's own log up to its own high-water mark (commit index). No other node is contacted.
     Local,
     /// Like [`ConsistencyLevel::Local`], but with bounded staleness: the read reflects every write that was
     /// acknowledged longer ago than this.
     Stale(Duration),
-    /// The read reflects the record that this read token identifies, and everything before it.
+    /// Read-your-writes: the read reflects the record that this read token identifies, and everything before it.
     Session(ReadToken),
 }
 
@@ -83,7 +89,7 @@ pub enum Start {
     First,
     /// The record with this offset.
     At(OffsetAndEpoch),
-    /// The first record that was appended at this replicated time or later.
+    /// The first record whose timestamp, which the leader assigned when it appended the record, is this time or later.
     Time(ReplicatedMs),
     /// The end of the committed records.
     End,
@@ -113,7 +119,8 @@ pub struct Conditions {
 /// The state of a partition that a backup must export separately, because it cannot be read as records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Export {
-    /// The cursors, the writer's fencing token, and the highest fencing token of each application-numbered resource.
+    /// The cursors (named offsets that hold back trims), the fencing token of the partition's exclusive writer, and the
+    /// highest fencing token of each resource whose ID the application chose.
     Tokens,
     /// The state machine's progress. The response holds no entries, and its offsets end after the last applied record.
     /// The request is rejected if the state machine cannot continue.
@@ -183,8 +190,8 @@ pub enum Write {
         partition: PartitionId,
         /// The client's name for the session.
         key: SessionKey,
-        /// The terms that the client commits to, such as its window of unacknowledged appends. A session that is
-        /// already open keeps its original terms.
+        /// The guarantees that the client gives about its use of the session, such as its maximum number of
+        /// unacknowledged appends. A session that is already open keeps its original guarantees.
         terms: SessionTerms,
     },
     /// Change or describe the partition's state on its leader.
@@ -255,7 +262,8 @@ pub enum Read {
         /// The part of the state to export.
         part: Export,
     },
-    /// Request the cluster's nodes and the partitions' leaders, as far as the receiving shard knows them.
+    /// Request the cluster's nodes and the partitions' leaders, as far as the receiving shard (one thread of a node)
+    /// knows them.
     Routes {
         /// A partition that the response must cover. The response covers up to [`crate::Routes::PARTITIONS_MAX`]
         /// partitions around it.
@@ -274,7 +282,7 @@ pub enum Read {
 pub fn read_bounds(range: &impl RangeBounds<Offset>) -> (Start, Option<Offset>) {
     let from = match range.start_bound() {
         Bound::Included(first) => (*first).into(),
-        Bound::Excluded(before) => before.next().into(),
+        Bound::Excluded(excluded) => excluded.next().into(),
         Bound::Unbounded => Start::First,
     };
     let to = match range.end_bound() {
@@ -285,7 +293,8 @@ pub fn read_bounds(range: &impl RangeBounds<Offset>) -> (Start, Option<Offset>) 
     (from, to)
 }
 
-// A request is moved several times per append, and the compiler would call `memcpy` to move a larger type.
+// A request is moved several times per append. The compiler moves a type of up to 128 bytes inline, but calls `memcpy`
+// for a larger type.
 const _: () = assert!(size_of::<Request>() <= 128);
 
 impl Request {
@@ -306,6 +315,7 @@ impl Request {
         Request::append_with(partition, options, None, batch)
     }
 
+    /// Builds an append request. A `crc` of `None` defers the checksum of the payload.
     #[inline]
     fn append_with(
         partition: PartitionId,

@@ -1,4 +1,12 @@
-//! The state of a node, as reported to clients. It is sent as JSON, so fields are only ever added.
+//! The state of a node, as reported to clients. It is sent as JSON, so fields are only ever added. A node with many
+//! partitions returns its status in several *pages*, each for a range of partitions.
+//!
+//! - A *shard* is one thread of a node, with its own write-ahead log (WAL) for the partitions that it owns.
+//! - The *consistent core* is the Raft group that stores the cluster's metadata. That includes the *partition map*,
+//!   which assigns partitions to nodes.
+//! - A *generation* is Raft's term, and the *high-water mark* is Raft's commit index.
+//! - *Scrubbing* reads the WAL in the background to find corruption.
+//! - In a *lost-quorum recovery*, an operator lets one replica continue after a majority is permanently lost.
 
 use crate::{Alarm, ShardReport};
 use serde::{Deserialize, Serialize};
@@ -34,8 +42,8 @@ pub struct NodeStatus {
     pub uptime_ms: u64,
     /// The Tidelog version that the node runs.
     pub version: String,
-    /// The cluster's tag in hex, which is the same on all its nodes. Empty before bootstrap. The cluster ID itself is
-    /// never disclosed to clients.
+    /// The cluster's tag (a 32-bit digest of the cluster ID) in hex, which is the same on all its nodes. Empty before
+    /// bootstrap. The cluster ID itself is never disclosed to clients.
     pub cluster: String,
     /// The name of the cluster. Empty before bootstrap, because an unauthenticated client could then use it to pose as
     /// an initial member.
@@ -50,7 +58,8 @@ pub struct NodeStatus {
     /// The number of partitions with which the log `default` was created.
     #[serde(default)]
     pub cluster_partitions: u64,
-    /// The feature level that the node uses.
+    /// The feature level that the node uses. It determines which record and message formats are allowed, so that two
+    /// versions can run together during a rolling upgrade.
     #[serde(default)]
     pub feature_level: u32,
     /// The highest feature level that the node's version supports.
@@ -73,7 +82,8 @@ pub struct NodeStatus {
     /// The node's wall clock when it responded, in milliseconds since 1970.
     #[serde(default)]
     pub wall_ms: u64,
-    /// How far that clock is ahead of the time that the node uses for timestamps; negative if it is behind.
+    /// How far the wall clock is ahead of the smoothed clock that the node uses for timestamps; negative if it is
+    /// behind.
     #[serde(default)]
     pub time_step_ms: i64,
     /// How long the oldest record has waited for the disk, or 0 if the disk is not stalled.
@@ -82,10 +92,12 @@ pub struct NodeStatus {
     /// Whether an operator has drained the node, so that it leads no partition that another node can lead.
     #[serde(default)]
     pub drained: bool,
-    /// Whether the node is in maintenance, as far as it knows.
+    /// Whether an operator has put the node in maintenance, as far as the node knows. Its replicas are then not
+    /// re-replicated elsewhere while it is offline.
     #[serde(default)]
     pub in_maintenance: bool,
-    /// Whether the cluster has marked the node as failed for being offline, and does not trust it again yet.
+    /// Whether the cluster has marked the node as failed because it was offline for too long, and does not place
+    /// replicas on it again yet.
     #[serde(default)]
     pub has_failed: bool,
     /// How much longer the node is deprioritized in elections because its disk stalled recently.
@@ -102,8 +114,8 @@ pub struct NodeStatus {
     /// measurement.
     #[serde(default)]
     pub disk_free_bytes: Option<u64>,
-    /// The percentage of its disk that the node needs for its replicas. Garbage counts as free space, and files of
-    /// other programs reduce the capacity. `None` before the first measurement.
+    /// The percentage of its disk that the node needs for its replicas. Removed entries whose space is not reclaimed
+    /// yet count as free, and files of other programs reduce the capacity. `None` before the first measurement.
     #[serde(default)]
     pub disk_used_percent: Option<u8>,
     /// Bytes that the configuration requires on that file system, including the current WAL. With less space, the node
@@ -122,7 +134,8 @@ pub struct NodeStatus {
     /// The slow WAL batches of all shards since their WALs were opened, grouped by likely cause.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub slow_batches: Vec<SlowBatchStatus>,
-    /// The fill levels of the node's queues. Only the page that begins with partition 0 includes them.
+    /// The fill levels and limits of the node's bounded queues. Only the page that begins with partition 0 includes
+    /// them.
     #[serde(default)]
     pub bounds: Vec<QueueStatus>,
     /// Waits that may need an operator to resolve them. Each page of a status lists the waits of its range of
@@ -132,15 +145,15 @@ pub struct NodeStatus {
     /// The number of partitions in the node's copy of the partition map, excluding the consistent core.
     #[serde(default)]
     pub map_partitions: u64,
-    /// The node's active alarms, at most one per kind and peer. Only the first page of a status has this field and the
-    /// next two.
+    /// The node's active alarms, at most one per kind and peer. Only the first page of a status has `alarms`, `reports`
+    /// and `settings`.
     #[serde(default)]
     #[serde(rename = "symptoms")]
     pub alarms: Vec<Alarm>,
     /// The latest report of each shard that has responded.
     #[serde(default)]
     pub reports: Vec<ShardReport>,
-    /// The node's values of the keys in the sections `replication`, `limits` and `admin`.
+    /// The node's values of the configuration keys in the sections `replication`, `limits` and `admin`.
     #[serde(default)]
     pub settings: BTreeMap<String, String>,
 }
@@ -148,6 +161,7 @@ pub struct NodeStatus {
 impl NodeStatus {
     /// Whether every shard has responded and has an open WAL. Otherwise replicas may be missing from the status.
     pub fn has_all_shards(&self) -> bool {
+        // `scrub` has one element for each such shard.
         self.scrub.len() >= self.shards.max(1) as usize
     }
 
@@ -155,8 +169,8 @@ impl NodeStatus {
     /// more than 1,024, the waits of the node and of the lowest partitions take priority.
     pub fn trim_waits(&mut self, first: PartitionId) {
         const WAITS_MAX: usize = 1024;
-        let next = self.next_partition;
-        let is_in_page = |partition| first <= partition && next.is_none_or(|next| partition < next);
+        let next_page_start = self.next_partition;
+        let is_in_page = |partition| first <= partition && next_page_start.is_none_or(|end| partition < end);
         self.waits.retain(|wait| wait.partition.map_or(first == PartitionId(0), is_in_page));
         self.waits.sort_by_key(|wait| wait.partition);
         self.waits.truncate(WAITS_MAX);
@@ -228,9 +242,10 @@ pub struct ScrubStatus {
     pub bytes: u64,
     /// Entries that were found corrupt and queued for repair, or that were found in a corrupt range and rewritten.
     pub repaired: u64,
-    /// Corrupt ranges that held no entry that is still needed.
+    /// Corrupt ranges that needed no repair, because they held no entry that is still needed.
     pub superseded: u64,
-    /// Segment summaries and copies of segment headers that were corrupt and were rewritten.
+    /// Segment summaries (the per-segment indexes of entries) and copies of segment headers that were corrupt and were
+    /// rewritten.
     #[serde(default)]
     pub rewritten: u64,
     /// A description of the last corrupt range. Empty if none was found.
@@ -268,7 +283,8 @@ pub struct SnapshotProgress {
     pub from: NodeId,
     /// Bytes received so far.
     pub received_bytes: u64,
-    /// The total size of the snapshot, or 0 while it is unknown, because an on-disk state is streamed as it is read.
+    /// The total size of the snapshot, or 0 while it is unknown. The sender does not know the size in advance if the
+    /// state machine keeps its state on disk, because that state is streamed as it is read.
     pub bytes: u64,
     /// Time since the replica began to fetch the snapshot.
     #[serde(default)]
@@ -284,8 +300,8 @@ pub struct CorruptionStatus {
     pub index: Index,
     /// The entry's generation, or 0 if the entry is no longer retained.
     pub generation: Generation,
-    /// The generation of the preceding entry, if a recovery may truncate the log here. `None` if the entry is known to
-    /// be committed.
+    /// The generation of the preceding entry, if a lost-quorum recovery may truncate the log just before the corrupt
+    /// entry. `None` if the corrupt entry is known to be committed.
     pub generation_before: Option<Generation>,
     /// Nodes from which the entry was requested and that do not have its bytes.
     #[serde(rename = "lacked_by")]
@@ -330,8 +346,8 @@ pub struct PartitionStatus {
     /// The partition's number in its log.
     #[serde(default)]
     pub number: u32,
-    /// The nodes of the partition's initial replicas, with the tags of their data directories. Only set if the
-    /// partition is missing from the node's partition map.
+    /// The nodes of the partition's initial replicas, each with a 32-bit tag that identifies its data directory. Only
+    /// set if the partition is missing from the node's partition map.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub initial: Vec<(NodeId, u32)>,
     /// The first offset that can be read.
@@ -358,7 +374,7 @@ pub struct PartitionStatus {
     pub generation: Generation,
     /// Highest index that the replica knows to be committed.
     pub high_water: Index,
-    /// First index that the node retains, for itself and for its peers.
+    /// The low-water mark: the first index that the node retains, for itself and for its peers.
     pub low_water: Index,
     /// First index that can be read from this node: the later of low-water mark and log start.
     #[serde(default)]
@@ -414,8 +430,8 @@ pub struct PartitionStatus {
     /// The ID of the configuration: the index of its entry, or 0 for the initial configuration.
     #[serde(default)]
     pub configuration: Index,
-    /// Nodes that report that this replica was removed from the partition. A single report is not enough
-    /// ([`Admin::Forget`]).
+    /// Nodes that report that this replica was removed from the partition. A single report is not enough for the node
+    /// to drop the replica, but an operator can confirm the removal with [`Admin::Forget`].
     ///
     /// [`Admin::Forget`]: crate::Admin::Forget
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -428,7 +444,7 @@ pub struct PartitionStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "damage")]
     pub corruption: Option<CorruptionStatus>,
-    /// The newest generation whose hard state is durable on this node.
+    /// The newest generation whose hard state (generation and vote) is durable on this node.
     #[serde(default)]
     #[serde(rename = "promised")]
     pub durable_generation: Generation,
@@ -444,8 +460,9 @@ pub struct PartitionStatus {
     /// follow such a leader.
     #[serde(default)]
     pub contradicted: bool,
-    /// Whether the replica was prepared for a lost-quorum recovery by another replica, and has no entry from after that
-    /// recovery yet. Meanwhile it does not campaign, and it ignores replicas from before the recovery.
+    /// Whether this replica was prepared for a lost-quorum recovery in which another replica continues, and has no
+    /// entry from after that recovery yet. Meanwhile it does not campaign, and it ignores replicas from before the
+    /// recovery.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub awaits_recovery: bool,
     /// Whether the replica is excluded: it neither votes nor acknowledges entries, because its node has lost entries
@@ -465,7 +482,9 @@ mod tests {
 
     #[test]
     fn each_wait_appears_in_exactly_one_status_page() {
-        let page = |first, next: Option<u64>| {
+        // Returns the partitions of the waits that remain in the page from `first` up to `next`. `None` is the node's
+        // wait.
+        let waits_in_page = |first, next: Option<u64>| {
             let next_partition = next.map(PartitionId);
             let waits = [Some(9), None, Some(0), Some(5)]
                 .map(|id| WaitStatus { partition: id.map(PartitionId), ..WaitStatus::default() });
@@ -473,7 +492,7 @@ mod tests {
             status.trim_waits(PartitionId(first));
             status.waits.iter().map(|wait| wait.partition.map(PartitionId::get)).collect::<Vec<_>>()
         };
-        assert_eq!(page(0, Some(5)), [None, Some(0)]);
-        assert_eq!(page(5, None), [Some(5), Some(9)]);
+        assert_eq!(waits_in_page(0, Some(5)), [None, Some(0)]);
+        assert_eq!(waits_in_page(5, None), [Some(5), Some(9)]);
     }
 }

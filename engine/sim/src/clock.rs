@@ -1,5 +1,8 @@
 //! The clocks of a simulated node. They are derived from the world's true time, but the monotonic clock starts at an
 //! arbitrary value, both clocks drift, and the wall clock can jump.
+//!
+//! *True time* is the simulation's global time, in nanoseconds since its start, which no node can observe. In this file
+//! `now` is a true time, and a *local* time is a reading of the node's monotonic clock.
 
 use tidelog_types::{Clock, Monotonic, WallMs};
 
@@ -22,17 +25,19 @@ impl NodeClock {
     }
 
     fn monotonic_at(&self, now: u64) -> u64 {
-        let elapsed = i128::from(now.saturating_sub(self.true_base));
-        let drifted = elapsed + (elapsed * i128::from(self.drift_ppm)).div_euclid(1_000_000);
-        self.local_base.saturating_add(u64::try_from(drifted).unwrap_or(0))
+        let true_elapsed_ns = i128::from(now.saturating_sub(self.true_base));
+        let local_elapsed_ns =
+            true_elapsed_ns + (true_elapsed_ns * i128::from(self.drift_ppm)).div_euclid(1_000_000);
+        self.local_base.saturating_add(u64::try_from(local_elapsed_ns).unwrap_or(0))
     }
 
     /// Returns the first true time at which the monotonic clock reads `local` or more.
     pub(crate) fn true_time(&self, local: Monotonic) -> u64 {
-        let ahead = i128::from(local.0.saturating_sub(self.local_base));
-        let rate = i128::from(1_000_000 + self.drift_ppm);
-        let estimate = u64::try_from(ahead * 1_000_000 / rate).unwrap_or(u64::MAX);
-        let mut at = self.true_base.saturating_add(estimate);
+        let local_elapsed_ns = i128::from(local.0.saturating_sub(self.local_base));
+        let local_rate_ppm = i128::from(1_000_000 + self.drift_ppm);
+        let true_elapsed_ns =
+            u64::try_from(local_elapsed_ns * 1_000_000 / local_rate_ppm).unwrap_or(u64::MAX);
+        let mut at = self.true_base.saturating_add(true_elapsed_ns);
         // The two conversions round differently, by a few nanoseconds at most.
         while at < u64::MAX && self.monotonic_at(at) < local.0 {
             at += 1;
@@ -42,6 +47,7 @@ impl NodeClock {
 
     /// Returns the node's monotonic and wall-clock readings at true time `now`.
     pub(crate) fn at(&self, now: u64) -> Clock {
+        // The divisor removes the factor of a million from the drift, and converts nanoseconds to milliseconds.
         let elapsed_ms = i128::from(now) * i128::from(1_000_000 + self.drift_ppm) / 1_000_000_000_000;
         let wall = WALL_START_MS + elapsed_ms + i128::from(self.wall_offset_ms);
         Clock { now: Monotonic(self.monotonic_at(now)), wall: WallMs(u64::try_from(wall).unwrap_or(0)) }
@@ -72,10 +78,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn true_time_is_first_instant_that_meets_deadline(start in 0u64..1 << 40, ppm in -1000i64..1000, ahead in 0u64..1 << 45) {
+        fn true_time_is_first_instant_that_meets_deadline(start in 0u64..1 << 40, ppm in -1000i64..1000, delay_ns in 0u64..1 << 45) {
             let mut clock = NodeClock::new(start, 77);
             clock.set_drift(start, ppm);
-            let deadline = Monotonic(77 + ahead);
+            let deadline = Monotonic(77 + delay_ns);
             let at = clock.true_time(deadline);
             prop_assert!(clock.at(at).now >= deadline);
             prop_assert!(at == start || clock.at(at - 1).now < deadline);
@@ -84,14 +90,14 @@ mod tests {
         #[test]
         fn monotonic_clock_never_goes_backwards(steps in proptest::collection::vec((0u64..1 << 30, -1000i64..1000), 1..20)) {
             let mut clock = NodeClock::new(0, 5);
-            let (mut now, mut last) = (0, Monotonic(0));
+            let (mut now, mut last_reading) = (0, Monotonic(0));
             for (step, ppm) in steps {
                 now += step;
                 clock.jump_wall_clock(-ppm);
-                prop_assert!(clock.at(now).now >= last);
-                last = clock.at(now).now;
+                prop_assert!(clock.at(now).now >= last_reading);
+                last_reading = clock.at(now).now;
                 clock.set_drift(now, ppm);
-                prop_assert!(clock.at(now).now >= last);
+                prop_assert!(clock.at(now).now >= last_reading);
             }
         }
     }

@@ -18,7 +18,8 @@ pub struct WorldConfig {
     pub network_ns: (u64, u64),
     /// The latency of a packet that a node sends to itself.
     pub loopback_ns: (u64, u64),
-    /// Whether some packets are slow or tiny, and some receives are short. Benchmarks turn this off.
+    /// Whether some packets are slow or tiny, and some receives return fewer bytes than are available. Benchmarks turn
+    /// this off.
     pub uneven_network: bool,
     /// The throughput of a link, in bytes per microsecond.
     pub network_bytes_per_us: u64,
@@ -28,7 +29,8 @@ pub struct WorldConfig {
     pub backlog: usize,
     /// The timeout of a connection attempt that gets no response.
     pub connect_timeout_ns: u64,
-    /// The duration of one poll. It makes time advance even for a node that only polls.
+    /// The duration of one poll for I/O completions. Without this cost, time would stand still for a node that
+    /// busy-polls.
     pub poll_ns: (u64, u64),
     /// The limit on one node's operations in flight. Exceeding it is a bug in the node.
     pub in_flight_max: usize,

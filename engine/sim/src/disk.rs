@@ -16,8 +16,8 @@ use tidelog_types::limits::PAGE_BYTES;
 pub(crate) type Inode = u64;
 
 const ROOT: Inode = 1;
-/// The number of distinct inode numbers that the simulated file system reports. It is small, so that numbers are
-/// reused.
+/// The number of distinct inode numbers that the simulated file system reports. It is small, so that reported
+/// numbers are reused, as they are on a real file system.
 const REPORTED_INODES: u64 = 7;
 
 /// The capacity that a disk without a limit reports.
@@ -43,6 +43,7 @@ impl DiskError {
     pub(crate) const NO_SPACE: DiskError = DiskError::new(IoErrorKind::NoSpace, "no space left on device");
 }
 
+/// The object that an inode number refers to.
 #[derive(Clone, Debug)]
 enum FsNode {
     File(File),
@@ -54,9 +55,9 @@ struct Directory {
     /// The entries that a process sees.
     entries: BTreeMap<String, Inode>,
     /// The entries as of the last fsync of the directory.
-    durable: BTreeMap<String, Inode>,
+    durable_entries: BTreeMap<String, Inode>,
     /// The changes since the last fsync, each with its sequence number.
-    pending: Vec<(u64, DirectoryChange)>,
+    unsynced_changes: Vec<(u64, DirectoryChange)>,
 }
 
 #[derive(Clone, Debug)]
@@ -85,7 +86,8 @@ impl DirectoryChange {
     }
     fn touches(&self, name: &str) -> bool {
         match self {
-            DirectoryChange::Link { name: n, .. } | DirectoryChange::Unlink { name: n } => n == name,
+            DirectoryChange::Link { name: changed_name, .. }
+            | DirectoryChange::Unlink { name: changed_name } => changed_name == name,
             DirectoryChange::Rename { from, to, .. } => from == name || to == name,
         }
     }
@@ -100,10 +102,10 @@ impl DirectoryChange {
 impl Directory {
     /// Maps every entry to a new inode number.
     fn renumber(&mut self, new_inode: &impl Fn(Inode) -> Inode) {
-        for inode in self.entries.values_mut().chain(self.durable.values_mut()) {
+        for inode in self.entries.values_mut().chain(self.durable_entries.values_mut()) {
             *inode = new_inode(*inode);
         }
-        for (_, change) in &mut self.pending {
+        for (_, change) in &mut self.unsynced_changes {
             match change {
                 DirectoryChange::Link { inode, .. } | DirectoryChange::Rename { inode, .. } => {
                     *inode = new_inode(*inode)
@@ -115,7 +117,7 @@ impl Directory {
 
     fn apply_change(&mut self, seq: u64, change: DirectoryChange) {
         change.apply(&mut self.entries);
-        self.pending.push((seq, change));
+        self.unsynced_changes.push((seq, change));
     }
 }
 
@@ -129,7 +131,7 @@ pub(crate) struct PowerLossCounts {
 /// The disk of one node.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
-    nodes: BTreeMap<Inode, FsNode>,
+    inodes: BTreeMap<Inode, FsNode>,
     next_inode: Inode,
     /// The sequence number of the last applied change. It determines which changes an fsync covers.
     seq: u64,
@@ -157,7 +159,7 @@ impl Disk {
     /// An empty disk with the directory `/data`.
     pub(crate) fn new() -> Disk {
         let mut disk = Disk {
-            nodes: BTreeMap::from([(ROOT, FsNode::Directory(Directory::default()))]),
+            inodes: BTreeMap::from([(ROOT, FsNode::Directory(Directory::default()))]),
             next_inode: ROOT + 1,
             seq: 0,
             capacity: None,
@@ -179,7 +181,7 @@ impl Disk {
     }
 
     fn directory(&self, inode: Inode) -> Result<&Directory, DiskError> {
-        match self.nodes.get(&inode) {
+        match self.inodes.get(&inode) {
             Some(FsNode::Directory(directory)) => Ok(directory),
             Some(FsNode::File(_)) => Err(DiskError::NOT_A_DIRECTORY),
             None => Err(DiskError::NOT_FOUND),
@@ -187,7 +189,7 @@ impl Disk {
     }
 
     fn directory_mut(&mut self, inode: Inode) -> Result<&mut Directory, DiskError> {
-        match self.nodes.get_mut(&inode) {
+        match self.inodes.get_mut(&inode) {
             Some(FsNode::Directory(directory)) => Ok(directory),
             Some(FsNode::File(_)) => Err(DiskError::NOT_A_DIRECTORY),
             None => Err(DiskError::NOT_FOUND),
@@ -216,14 +218,14 @@ impl Disk {
     }
 
     pub(crate) fn file(&self, inode: Inode) -> Option<&File> {
-        match self.nodes.get(&inode) {
+        match self.inodes.get(&inode) {
             Some(FsNode::File(file)) => Some(file),
             _ => None,
         }
     }
 
     pub(crate) fn file_mut(&mut self, inode: Inode) -> Option<&mut File> {
-        match self.nodes.get_mut(&inode) {
+        match self.inodes.get_mut(&inode) {
             Some(FsNode::File(file)) => Some(file),
             _ => None,
         }
@@ -238,13 +240,14 @@ impl Disk {
     /// Returns a file's identity as a file system reports it. Inode numbers are reused, so some files differ only in
     /// their birth time.
     pub(crate) fn identity(&self, inode: Inode) -> FileIdentity {
+        // The internal inode number is never reused, so it can stand in for the birth time.
         FileIdentity { inode: inode % REPORTED_INODES, created_ns: self.has_birth_times.then_some(inode) }
     }
 
     /// Fails if the file is unlinked, so that no directory has an entry for it.
     pub(crate) fn check_linked(&self, inode: Inode) -> Result<(), DiskError> {
-        let links_to_file = |node: &FsNode| matches!(node, FsNode::Directory(it) if it.entries.values().any(|entry| *entry == inode));
-        if self.nodes.values().any(links_to_file) { Ok(()) } else { Err(DiskError::NOT_FOUND) }
+        let links_to_file = |fs_node: &FsNode| matches!(fs_node, FsNode::Directory(directory) if directory.entries.values().any(|entry| *entry == inode));
+        if self.inodes.values().any(links_to_file) { Ok(()) } else { Err(DiskError::NOT_FOUND) }
     }
 
     /// Returns a disk with the same names and bytes but new inodes, as after a copy or a restore.
@@ -252,13 +255,13 @@ impl Disk {
         let mut copy = self.clone();
         let inode_offset = self.next_inode;
         let new_inode = |inode: Inode| if inode == ROOT { ROOT } else { inode + inode_offset };
-        copy.nodes = std::mem::take(&mut copy.nodes)
+        copy.inodes = std::mem::take(&mut copy.inodes)
             .into_iter()
-            .map(|(inode, mut node)| {
-                if let FsNode::Directory(directory) = &mut node {
+            .map(|(inode, mut fs_node)| {
+                if let FsNode::Directory(directory) = &mut fs_node {
                     directory.renumber(&new_inode);
                 }
-                (new_inode(inode), node)
+                (new_inode(inode), fs_node)
             })
             .collect();
         copy.next_inode = inode_offset + inode_offset;
@@ -273,14 +276,14 @@ impl Disk {
     pub(crate) fn wiped(&self) -> Disk {
         let mut disk =
             Disk { next_inode: self.next_inode, has_birth_times: self.has_birth_times, ..Disk::new() };
-        disk.nodes.retain(|inode, _| *inode == ROOT);
-        disk.nodes.insert(ROOT, FsNode::Directory(Directory::default()));
+        disk.inodes.retain(|inode, _| *inode == ROOT);
+        disk.inodes.insert(ROOT, FsNode::Directory(Directory::default()));
         (disk.seq, disk.capacity, disk.written_bytes) = (self.seq, self.capacity, self.written_bytes);
         disk.make_durable_directory(Path::new("/data"));
         disk
     }
 
-    fn add(&mut self, path: &Path, node: FsNode) -> Result<Inode, DiskError> {
+    fn add(&mut self, path: &Path, fs_node: FsNode) -> Result<Inode, DiskError> {
         let (parent, name) = self.parent(path)?;
         if self.directory(parent)?.entries.contains_key(&name) {
             return Err(DiskError::EXISTS);
@@ -289,7 +292,7 @@ impl Disk {
         self.next_inode += 1;
         let seq = self.next_seq();
         self.directory_mut(parent)?.apply_change(seq, DirectoryChange::Link { name, inode });
-        self.nodes.insert(inode, node);
+        self.inodes.insert(inode, fs_node);
         Ok(inode)
     }
 
@@ -333,7 +336,8 @@ impl Disk {
         }
         let directory = self.directory(parent)?;
         let inode = *directory.entries.get(&old_name).ok_or(DiskError::NOT_FOUND)?;
-        if let Some(FsNode::Directory(_)) = directory.entries.get(&new_name).and_then(|i| self.nodes.get(i)) {
+        if let Some(FsNode::Directory(_)) = directory.entries.get(&new_name).and_then(|i| self.inodes.get(i))
+        {
             return Err(DiskError::IS_A_DIRECTORY);
         }
         if old_name != new_name {
@@ -359,11 +363,12 @@ impl Disk {
         Ok(self.directory(self.lookup(path)?)?.entries.keys().cloned().collect())
     }
 
+    /// Makes the directory's changes with sequence numbers up to `up_to_seq` durable.
     pub(crate) fn sync_directory(&mut self, path: &Path, up_to_seq: u64) -> Result<(), DiskError> {
         let inode = self.lookup(path)?;
         let directory = self.directory_mut(inode)?;
-        for (_, change) in directory.pending.extract_if(.., |(seq, _)| *seq <= up_to_seq) {
-            change.apply(&mut directory.durable);
+        for (_, change) in directory.unsynced_changes.extract_if(.., |(seq, _)| *seq <= up_to_seq) {
+            change.apply(&mut directory.durable_entries);
         }
         Ok(())
     }
@@ -381,8 +386,12 @@ impl Disk {
         Space { free_bytes: total_bytes.saturating_sub(self.used()), total_bytes }
     }
 
+    /// Returns the total size of all files, in bytes.
     pub(crate) fn used(&self) -> u64 {
-        self.nodes.values().map(|node| if let FsNode::File(file) = node { file.size() } else { 0 }).sum()
+        self.inodes
+            .values()
+            .map(|fs_node| if let FsNode::File(file) = fs_node { file.size() } else { 0 })
+            .sum()
     }
 
     /// Applies a completed write that is not durable. `mask` returns, for each page, the sectors that reached the disk.
@@ -422,7 +431,7 @@ impl Disk {
         }
     }
 
-    /// Applies a completed durable write.
+    /// Applies a completed durable write, and returns the pages that became durable.
     pub(crate) fn write_durable(&mut self, inode: Inode, offset: u64, data: &[Bytes]) -> Vec<PageRange> {
         self.next_seq();
         self.written_bytes += crate::file::total_len(data);
@@ -431,41 +440,47 @@ impl Disk {
 
     /// Simulates a power loss, in which a random subset of the unsynced writes and directory changes survives.
     pub(crate) fn power_loss(&mut self, random: &mut Random) -> PowerLossCounts {
-        let mut lost = PowerLossCounts::default();
-        for node in self.nodes.values_mut() {
-            match node {
-                FsNode::File(file) => lost.sectors += file.power_loss(random),
+        let mut losses = PowerLossCounts::default();
+        for fs_node in self.inodes.values_mut() {
+            match fs_node {
+                FsNode::File(file) => losses.sectors += file.power_loss(random),
                 FsNode::Directory(directory) => {
+                    // Each change survives with a probability of `survival_quarters / 4`. The probability itself is
+                    // random, so that losing all changes and losing none are both common.
                     let survival_quarters = *random.pick(&[0, 1, 2, 3, 4]).unwrap_or(&2);
-                    for (_, change) in std::mem::take(&mut directory.pending) {
+                    for (_, change) in std::mem::take(&mut directory.unsynced_changes) {
                         if random.below(4) < survival_quarters {
-                            change.apply(&mut directory.durable);
+                            change.apply(&mut directory.durable_entries);
                         } else {
-                            lost.directory_changes += 1;
+                            losses.directory_changes += 1;
                         }
                     }
-                    directory.entries = directory.durable.clone();
+                    directory.entries = directory.durable_entries.clone();
                 }
             }
         }
         self.free_unreachable(&BTreeSet::new());
-        lost
+        losses
     }
 
     /// Frees the inodes that are not open and that no directory entry refers to, either now or after a possible power
     /// loss.
-    pub(crate) fn free_unreachable(&mut self, open: &BTreeSet<Inode>) {
-        let mut reached = BTreeSet::from([ROOT]);
-        let mut todo = vec![ROOT];
-        reached.extend(open);
-        while let Some(inode) = todo.pop() {
-            if let Some(FsNode::Directory(directory)) = self.nodes.get(&inode) {
-                let pending = directory.pending.iter().filter_map(|(_, change)| change.inode());
-                let names = directory.entries.values().chain(directory.durable.values()).copied();
-                todo.extend(names.chain(pending).filter(|inode| reached.insert(*inode)));
+    pub(crate) fn free_unreachable(&mut self, open_inodes: &BTreeSet<Inode>) {
+        let mut reachable_inodes = BTreeSet::from([ROOT]);
+        let mut to_visit = vec![ROOT];
+        reachable_inodes.extend(open_inodes);
+        while let Some(inode) = to_visit.pop() {
+            if let Some(FsNode::Directory(directory)) = self.inodes.get(&inode) {
+                let pending_inodes =
+                    directory.unsynced_changes.iter().filter_map(|(_, change)| change.inode());
+                let linked_inodes =
+                    directory.entries.values().chain(directory.durable_entries.values()).copied();
+                to_visit.extend(
+                    linked_inodes.chain(pending_inodes).filter(|inode| reachable_inodes.insert(*inode)),
+                );
             }
         }
-        self.nodes.retain(|inode, _| reached.contains(inode));
+        self.inodes.retain(|inode, _| reachable_inodes.contains(inode));
     }
 
     /// Returns the file that `path` is certain to refer to after a power loss.
@@ -473,31 +488,31 @@ impl Disk {
         let mut inode = ROOT;
         for name in path_components(path).ok()? {
             let directory = self.directory(inode).ok()?;
-            if directory.pending.iter().any(|(_, change)| change.touches(&name)) {
+            if directory.unsynced_changes.iter().any(|(_, change)| change.touches(&name)) {
                 return None;
             }
-            inode = *directory.durable.get(&name)?;
+            inode = *directory.durable_entries.get(&name)?;
         }
         self.file(inode)
     }
 
     /// Returns the path and inode of every file, sorted by path.
     pub(crate) fn files(&self) -> Vec<(String, Inode)> {
-        let mut out = Vec::new();
-        let mut todo = vec![(String::new(), ROOT)];
-        while let Some((path, inode)) = todo.pop() {
-            match self.nodes.get(&inode) {
-                Some(FsNode::File(_)) => out.push((path, inode)),
+        let mut files = Vec::new();
+        let mut to_visit = vec![(String::new(), ROOT)];
+        while let Some((path, inode)) = to_visit.pop() {
+            match self.inodes.get(&inode) {
+                Some(FsNode::File(_)) => files.push((path, inode)),
                 Some(FsNode::Directory(directory)) => {
-                    todo.extend(
+                    to_visit.extend(
                         directory.entries.iter().map(|(name, inode)| (format!("{path}/{name}"), *inode)),
                     );
                 }
                 None => {}
             }
         }
-        out.sort();
-        out
+        files.sort();
+        files
     }
 
     /// Returns the current path of a file, or `None` if it has no name.
@@ -506,10 +521,10 @@ impl Disk {
     }
 
     fn path_below(&self, directory: Inode, file: Inode) -> Option<String> {
-        let Some(FsNode::Directory(directory)) = self.nodes.get(&directory) else { return None };
+        let Some(FsNode::Directory(directory)) = self.inodes.get(&directory) else { return None };
         directory.entries.iter().rev().find_map(|(name, inode)| {
-            let rest = if *inode == file { String::new() } else { self.path_below(*inode, file)? };
-            Some(["/", name, &rest].concat())
+            let subpath = if *inode == file { String::new() } else { self.path_below(*inode, file)? };
+            Some(["/", name, &subpath].concat())
         })
     }
 }
@@ -529,6 +544,7 @@ pub(crate) fn is_aligned(offset: u64, data: &[Bytes]) -> bool {
 mod tests {
     use super::*;
 
+    /// Runs `script` and then a power loss with many seeds, and returns the distinct listings of `/data` that result.
     fn listings_after_power_loss(script: impl Fn(&mut Disk)) -> BTreeSet<Vec<String>> {
         (0..200)
             .map(|seed| {
@@ -585,7 +601,7 @@ mod tests {
 
     #[test]
     fn losing_directory_loses_its_files() {
-        let mut lost = false;
+        let mut was_ever_lost = false;
         for seed in 0..50 {
             let mut disk = Disk::new();
             disk.create_directory(Path::new("/data/d")).unwrap();
@@ -597,12 +613,12 @@ mod tests {
                 Ok(names) => assert_eq!(names, ["f"]),
                 Err(e) => {
                     assert_eq!(e, DiskError::NOT_FOUND);
-                    assert_eq!(disk.nodes.len(), 2);
-                    lost = true;
+                    assert_eq!(disk.inodes.len(), 2, "only the root and /data remain");
+                    was_ever_lost = true;
                 }
             }
         }
-        assert!(lost);
+        assert!(was_ever_lost);
     }
 
     #[test]

@@ -1,9 +1,13 @@
-//! Executes operations on a node's disk: draws their durations and faults, and applies their effects.
+//! Executes operations on a node's disk: draws their random durations and faults, and applies their effects.
+//!
+//! Every change to a disk gets a sequence number, and an fsync covers the changes up to `up_to_seq`, the number at its
+//! submission. The *subject* of an operation is the path that its error messages name, and `at` is the simulation's
+//! global time in nanoseconds.
 
 use crate::completion::{cancelled_completion, failed_completion};
 use crate::disk::DiskError;
 use crate::fault::{self, DiskFault};
-use crate::file::{FileAccess, SyncFailure, total_len};
+use crate::file::{ALL_SECTORS, FileAccess, SyncFailure, total_len};
 use crate::node::{DiskOp, DiskRequest, InFlight, Node, OpenFile};
 use crate::page::SECTOR_BYTES;
 use crate::random::Random;
@@ -41,7 +45,7 @@ fn applies_to(fault: DiskFault, request: &DiskRequest) -> bool {
     }
 }
 
-/// Returns the default fault for this kind of operation.
+/// Returns the fault that replaces an injected fault which cannot occur in this kind of operation.
 const fn default_fault(request: &DiskRequest) -> DiskFault {
     match request {
         DiskRequest::Write { .. } => DiskFault::WriteError,
@@ -53,7 +57,7 @@ const fn default_fault(request: &DiskRequest) -> DiskFault {
 
 /// Chooses the fault of an operation, if any. Explicitly injected faults take precedence over random ones.
 fn draw_fault(node: &mut Node, op: &DiskOp, random: &mut Random) -> Option<DiskFault> {
-    if let Some(fault) = op.number.and_then(|n| node.faults_at.remove(&n)) {
+    if let Some(fault) = op.number.and_then(|op_number| node.faults_at.remove(&op_number)) {
         return Some(if applies_to(fault, &op.request) { fault } else { default_fault(&op.request) });
     }
     let is_applicable = |f: &DiskFault| !matches!(f, DiskFault::Stall(_)) && applies_to(*f, &op.request);
@@ -76,15 +80,15 @@ fn draw_fault(node: &mut Node, op: &DiskOp, random: &mut Random) -> Option<DiskF
 
 /// The first `bytes` bytes of `data`.
 fn prefix(data: &[Bytes], mut bytes: usize) -> Vec<Bytes> {
-    let mut out = Vec::new();
+    let mut buffers = Vec::new();
     for buffer in data {
-        let take = buffer.len().min(bytes);
-        if take > 0 {
-            out.push(buffer.slice(..take));
+        let take_bytes = buffer.len().min(bytes);
+        if take_bytes > 0 {
+            buffers.push(buffer.slice(..take_bytes));
         }
-        bytes -= take;
+        bytes -= take_bytes;
     }
-    out
+    buffers
 }
 
 impl WorldState {
@@ -92,11 +96,11 @@ impl WorldState {
     /// failure.
     pub(crate) fn build_disk_request(
         &mut self,
-        id: u64,
+        node_id: u64,
         tag: IoTag,
         op: Op,
     ) -> Result<(String, DiskRequest), Completion> {
-        let Some(node) = self.nodes.get_mut(&id) else {
+        let Some(node) = self.nodes.get_mut(&node_id) else {
             return Err(cancelled_completion(tag, "no such node"));
         };
         let up_to_seq = node.disk.seq();
@@ -109,13 +113,13 @@ impl WorldState {
             Err(failed_completion(tag, IoErrorKind::Other, operation, subject, message))
         };
         let display = |path: &std::path::Path| path.display().to_string();
-        let unaligned = "offset, length or memory is not a multiple of a page, or too many pieces";
+        let unaligned_message = "offset, length or memory is not a multiple of a page, or too many pieces";
         let durable = matches!(op, Op::WriteDurable { .. });
         Ok(match op {
             Op::Write { file, offset, data } | Op::WriteDurable { file, offset, data } => {
                 let OpenFile { inode, path, writable } = open_file(file, "write")?;
                 if !crate::disk::is_aligned(offset, &data) {
-                    return misuse("write", &path, unaligned);
+                    return misuse("write", &path, unaligned_message);
                 }
                 if !writable {
                     return Err(failed_completion(
@@ -162,7 +166,7 @@ impl WorldState {
                     || buffer.is_empty()
                     || !buffer.len().is_multiple_of(page)
                 {
-                    return misuse("read", &path, unaligned);
+                    return misuse("read", &path, unaligned_message);
                 }
                 (path, DiskRequest::Read { inode, offset, buffer })
             }
@@ -185,46 +189,52 @@ impl WorldState {
     pub(crate) fn start_disk_op(
         &mut self,
         at: u64,
-        id: u64,
+        node_id: u64,
         tag: IoTag,
         subject: String,
         request: DiskRequest,
     ) {
-        let latency_ns = self.draw_disk_latency(id, &request);
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let latency_ns = self.draw_disk_latency(node_id, &request);
+        let Some(node) = self.nodes.get_mut(&node_id) else { return };
         if let DiskRequest::Write { inode, offset, .. } = request {
             node.record_overwrite(inode, offset, request.bytes());
         }
         let Some(process) = &mut node.process else { return };
+        // Operations that change the disk are numbered, so that a test can inject a fault or a crash at a chosen one.
         let number = request.changes_disk().then(|| {
             process.disk_ops += 1;
             process.disk_ops - 1
         });
-        self.add_in_flight(id, at + latency_ns, InFlight::Disk(DiskOp { tag, number, subject, request }));
+        self.add_in_flight(
+            node_id,
+            at + latency_ns,
+            InFlight::Disk(DiskOp { tag, number, subject, request }),
+        );
     }
 
-    /// Resumes the operations of a hung disk.
-    pub(crate) fn resume_disk(&mut self, id: u64) {
+    /// Resumes a hung disk. Its operations were postponed to the end of the hang, so the node's events at that time are
+    /// moved to the present.
+    pub(crate) fn resume_disk(&mut self, node_id: u64) {
         let now = self.now;
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&node_id) else { return };
         let hung_until = std::mem::take(&mut node.hung_until);
         if hung_until <= now {
             return;
         }
-        let waiting: Vec<(u64, u64)> =
+        let hung_event_keys: Vec<(u64, u64)> =
             node.queue.range((hung_until, 0)..=(hung_until, u64::MAX)).map(|(key, _)| *key).collect();
-        for key in waiting {
-            if let Some(event) = self.nodes.get_mut(&id).and_then(|node| node.queue.remove(&key)) {
-                self.schedule(id, now, event);
+        for key in hung_event_keys {
+            if let Some(event) = self.nodes.get_mut(&node_id).and_then(|node| node.queue.remove(&key)) {
+                self.schedule(node_id, now, event);
             }
         }
-        self.trace.note(now, id, "thaw", &[]);
+        self.trace.note(now, node_id, "thaw", &[]);
     }
 
     /// Draws the duration of an operation, in nanoseconds.
-    pub(crate) fn draw_disk_latency(&mut self, id: u64, request: &DiskRequest) -> u64 {
+    pub(crate) fn draw_disk_latency(&mut self, node_id: u64, request: &DiskRequest) -> u64 {
         let WorldState { config, nodes, random, fault_counts, .. } = self;
-        let Some(node) = nodes.get_mut(&id) else { return 0 };
+        let Some(node) = nodes.get_mut(&node_id) else { return 0 };
         let base_ns = match request {
             DiskRequest::Read { .. } => random.between(config.read_ns),
             DiskRequest::Write { durable: false, .. } => random.between(config.write_ns),
@@ -253,30 +263,30 @@ impl WorldState {
     }
 
     /// Applies the effect of an operation and queues its completion.
-    pub(crate) fn complete_disk_op(&mut self, at: u64, id: u64, op: DiskOp) {
+    pub(crate) fn complete_disk_op(&mut self, at: u64, node_id: u64, op: DiskOp) {
         let WorldState { nodes, random, .. } = self;
-        let Some(node) = nodes.get_mut(&id) else { return };
+        let Some(node) = nodes.get_mut(&node_id) else { return };
         let fault = draw_fault(node, &op, random);
         let DiskOp { tag, number, subject, request } = op;
         let operation = request.name();
         // The `Debug` name of the fault is part of the trace hash.
         if let Some(fault) = fault {
-            let code = crc32c::crc32c(format!("{fault:?}").as_bytes());
-            self.trace.note(at, id, "disk fault", &[number.unwrap_or(u64::MAX), u64::from(code)]);
+            let fault_hash = crc32c::crc32c(format!("{fault:?}").as_bytes());
+            self.trace.note(at, node_id, "disk fault", &[number.unwrap_or(u64::MAX), u64::from(fault_hash)]);
         }
-        let result = self.apply_disk_op(id, fault, &subject, request);
+        let result = self.apply_disk_op(node_id, fault, &subject, request);
         let completion = match result {
             Ok(output) => Completion { tag, result: Ok(output) },
             Err(error) => failed_completion(tag, error.kind, operation, &subject, error.message),
         };
-        if let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) {
+        if let Some(process) = self.nodes.get_mut(&node_id).and_then(|node| node.process.as_mut()) {
             process.ready.push_back(completion);
         }
     }
 
     fn apply_disk_op(
         &mut self,
-        id: u64,
+        node_id: u64,
         fault: Option<DiskFault>,
         subject: &str,
         request: DiskRequest,
@@ -285,18 +295,18 @@ impl WorldState {
             self.fault_counts.add(fault::NAME_ERROR, 1);
             // The operation may have taken effect. The caller cannot know.
             if self.random.coin() && !matches!(request, DiskRequest::SyncDir { .. }) {
-                let _ = self.apply_disk_op(id, None, subject, request);
+                let _ = self.apply_disk_op(node_id, None, subject, request);
             }
             return Err(DEVICE_ERROR);
         }
         let WorldState { nodes, random, fault_counts, .. } = self;
-        let node = nodes.get_mut(&id).ok_or(DEVICE_ERROR)?;
+        let node = nodes.get_mut(&node_id).ok_or(DEVICE_ERROR)?;
         if is_denied(node, &request) {
             return Err(DiskError::new(IoErrorKind::Denied, "permission denied"));
         }
         match request {
             DiskRequest::Write { inode, offset, data, durable } => {
-                self.apply_write(id, fault, inode, offset, &data, durable)
+                self.apply_write(node_id, fault, inode, offset, &data, durable)
             }
             DiskRequest::Sync { inode, up_to_seq } => {
                 if fault == Some(DiskFault::SyncError) {
@@ -352,9 +362,13 @@ impl WorldState {
                 match metadata_request {
                     DiskRequest::Rename { from, to } => {
                         node.disk.rename(&from, &to)?;
+                        // Later errors on an open file must name its new path.
                         let (from, to) = (from.display().to_string(), to.display().to_string());
-                        let open = node.process.iter_mut().flat_map(|process| process.files.values_mut());
-                        open.filter(|file| file.path == from).for_each(|file| file.path.clone_from(&to));
+                        let open_files =
+                            node.process.iter_mut().flat_map(|process| process.files.values_mut());
+                        open_files
+                            .filter(|file| file.path == from)
+                            .for_each(|file| file.path.clone_from(&to));
                     }
                     DiskRequest::Remove { path } => node.disk.remove(&path)?,
                     DiskRequest::CreateDir { path } => node.disk.create_directory(&path)?,
@@ -378,7 +392,7 @@ impl WorldState {
 
     fn apply_write(
         &mut self,
-        id: u64,
+        node_id: u64,
         fault: Option<DiskFault>,
         inode: u64,
         offset: u64,
@@ -386,9 +400,10 @@ impl WorldState {
         durable: bool,
     ) -> Result<Output, DiskError> {
         let WorldState { nodes, random, fault_counts, .. } = self;
-        let Some(node) = nodes.get_mut(&id) else { return Err(DEVICE_ERROR) };
+        let Some(node) = nodes.get_mut(&node_id) else { return Err(DEVICE_ERROR) };
         let bytes = total_len(data);
         match fault {
+            // A random subset of the sectors is written, and a later fsync may be unable to make them durable.
             Some(DiskFault::WriteError) => {
                 fault_counts.add(fault::WRITE_ERROR, 1);
                 let unsyncable = random.coin();
@@ -398,12 +413,13 @@ impl WorldState {
             Some(DiskFault::ShortWrite) => {
                 fault_counts.add(fault::SHORT_WRITE, 1);
                 let pages = random.below(bytes / PAGE);
-                let written = prefix(data, usize::try_from(pages * PAGE).unwrap_or(0));
-                node.disk.write(inode, offset, &written, false, |_| 0xFF);
+                let written_data = prefix(data, usize::try_from(pages * PAGE).unwrap_or(0));
+                node.disk.write(inode, offset, &written_data, false, |_| ALL_SECTORS);
                 return Err(DiskError::new(IoErrorKind::ShortWrite, "fewer bytes written than asked"));
             }
+            // The write half of a durable write succeeds, and its fsync fails.
             Some(DiskFault::SyncError) => {
-                node.disk.write(inode, offset, data, false, |_| 0xFF);
+                node.disk.write(inode, offset, data, false, |_| ALL_SECTORS);
                 let up_to_seq = node.disk.seq();
                 fail_sync(node, inode, up_to_seq, random, fault_counts);
                 return Err(DEVICE_ERROR);
@@ -428,7 +444,7 @@ impl WorldState {
             let ranges = node.disk.write_durable(inode, offset, data);
             node.record_durable(inode, ranges);
         } else {
-            node.disk.write(inode, offset, data, false, |_| 0xFF);
+            node.disk.write(inode, offset, data, false, |_| ALL_SECTORS);
         }
         Ok(Output::Done)
     }
@@ -437,7 +453,9 @@ impl WorldState {
 /// Whether the [`FileAccess`] of a file forbids the operation.
 fn is_denied(node: &Node, request: &DiskRequest) -> bool {
     let has_access = |path: &std::path::Path, access| {
-        node.disk.lookup(path).is_ok_and(|inode| node.disk.file(inode).is_some_and(|it| it.access == access))
+        node.disk
+            .lookup(path)
+            .is_ok_and(|inode| node.disk.file(inode).is_some_and(|file| file.access == access))
     };
     match request {
         DiskRequest::Open { path, mode } => {
@@ -473,30 +491,31 @@ fn fail_sync(
 }
 
 /// Gives a read that races with writes in flight either the old or the new content of each sector.
-fn race_with_writes(node: &Node, inode: u64, offset: u64, out: &mut [u8], random: &mut Random) {
+fn race_with_writes(node: &Node, inode: u64, offset: u64, read_buffer: &mut [u8], random: &mut Random) {
     let Some(process) = &node.process else { return };
-    for slot in process.slots.values() {
+    for in_flight in process.slots.values() {
         let InFlight::Disk(DiskOp {
-            request: DiskRequest::Write { inode: i, offset: start, data, .. }, ..
-        }) = slot
+            request: DiskRequest::Write { inode: write_inode, offset: write_offset, data, .. },
+            ..
+        }) = in_flight
         else {
             continue;
         };
-        if *i != inode {
+        if *write_inode != inode {
             continue;
         }
-        let mut at = *start;
+        let mut sector_offset = *write_offset;
         for sector in data.iter().flat_map(|buffer| buffer.chunks(SECTOR_BYTES)) {
-            let target = at
+            let target = sector_offset
                 .checked_sub(offset)
-                .and_then(|from| usize::try_from(from).ok())
-                .and_then(|from| out.get_mut(from..from + SECTOR_BYTES));
+                .and_then(|buffer_offset| usize::try_from(buffer_offset).ok())
+                .and_then(|buffer_offset| read_buffer.get_mut(buffer_offset..buffer_offset + SECTOR_BYTES));
             if let Some(target) = target
                 && random.coin()
             {
                 target.copy_from_slice(sector);
             }
-            at += SECTOR_BYTES as u64;
+            sector_offset += SECTOR_BYTES as u64;
         }
     }
 }
@@ -507,14 +526,11 @@ pub(crate) fn apply_interrupted_op(node: &mut Node, op: &DiskOp, random: &mut Ra
     match &op.request {
         DiskRequest::Write { inode, offset, data, .. } => {
             let is_complete = random.coin();
-            disk.write(
-                *inode,
-                *offset,
-                data,
-                false,
-                |_| if is_complete { 0xFF } else { random.bits() as u8 },
-            );
+            disk.write(*inode, *offset, data, false, |_| {
+                if is_complete { ALL_SECTORS } else { random.bits() as u8 }
+            });
         }
+        // Every other operation is atomic, and has no effect in half of the cases.
         _ if random.coin() => {}
         DiskRequest::Locate { .. } => {}
         DiskRequest::Allocate { inode, bytes } => drop(disk.allocate(*inode, *bytes)),

@@ -41,7 +41,7 @@ pub struct DiskFaults {
     pub name_error: Rate,
     /// An operation takes `stall_ns` longer.
     pub stall: Rate,
-    /// The range of a stall's duration.
+    /// The inclusive range of a stall's duration, in nanoseconds.
     pub stall_ns: (u64, u64),
     /// The factor by which every operation is slower.
     pub slow_factor: u64,
@@ -62,7 +62,8 @@ impl DiskFaults {
     };
 }
 
-/// The fault rates of the network between nodes. Loopback connections never fail.
+/// The fault rates of the network between nodes. Loopback connections never fail. A *frame* is one message of the
+/// protocol on a connection; the world knows its boundaries only after [`crate::World::set_framing`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NetFaults {
     /// An entire frame is dropped from a connection (only with [`crate::World::set_framing`]).
@@ -113,7 +114,7 @@ pub struct Nemesis {
     pub jump_every_ns: u64,
     /// The largest jump in milliseconds, forward or back.
     pub jump_ms_max: u64,
-    /// A disk becomes slow, and stays slow until another one is chosen.
+    /// A disk becomes slow, and stays slow until this fault chooses another disk.
     pub slow_every_ns: u64,
     /// The range of the slowdown factor.
     pub slow_factor: (u64, u64),
@@ -173,58 +174,62 @@ impl FaultPlan {
     /// some faults out lets the others reach states that they otherwise would not.
     pub fn from_seed(seed: u64, nodes: &[u64]) -> FaultPlan {
         const SECOND: u64 = 1_000_000_000;
-        let r = &mut Random::new(seed ^ 0xFA17_91A4_5EED_0001);
-        fn random_rate(r: &mut Random, per_million_max: u64) -> Rate {
-            if r.coin() {
-                Rate(u32::try_from(r.between((1, per_million_max))).unwrap_or(1))
+        // The arbitrary constant keeps these numbers distinct from those of a world with the same seed.
+        let random = &mut Random::new(seed ^ 0xFA17_91A4_5EED_0001);
+        // Both helpers disable their fault in half of the plans.
+        fn random_rate(random: &mut Random, per_million_max: u64) -> Rate {
+            if random.coin() {
+                Rate(u32::try_from(random.between((1, per_million_max))).unwrap_or(1))
             } else {
                 Rate::NEVER
             }
         }
-        fn random_interval(r: &mut Random, seconds: (u64, u64)) -> u64 {
-            if r.coin() { r.between((seconds.0 * SECOND, seconds.1 * SECOND)) } else { 0 }
+        fn random_interval(random: &mut Random, seconds: (u64, u64)) -> u64 {
+            if random.coin() { random.between((seconds.0 * SECOND, seconds.1 * SECOND)) } else { 0 }
         }
         // Errors that take a node out of service must be rare among the many thousands of operations in a run. The
         // other faults may be frequent.
         let mut disk = DiskFaults {
             no_space: Rate::NEVER,
-            write_error: random_rate(r, 100),
-            short_write: random_rate(r, 100),
-            sync_error: random_rate(r, 100),
-            read_error: random_rate(r, 1_000),
-            name_error: random_rate(r, 20_000),
-            stall: random_rate(r, 500),
-            stall_ns: (10_000_000, r.between((20_000_000, 10 * SECOND))),
+            write_error: random_rate(random, 100),
+            short_write: random_rate(random, 100),
+            sync_error: random_rate(random, 100),
+            read_error: random_rate(random, 1_000),
+            name_error: random_rate(random, 20_000),
+            stall: random_rate(random, 500),
+            stall_ns: (10_000_000, random.between((20_000_000, 10 * SECOND))),
             slow_factor: 1,
         };
         let net = NetFaults {
-            drop: random_rate(r, 20_000),
-            duplicate: random_rate(r, 20_000),
-            delay: random_rate(r, 20_000),
-            delay_ns: (1_000_000, r.between((2_000_000, SECOND / 2))),
-            break_connection: random_rate(r, 500),
+            drop: random_rate(random, 20_000),
+            duplicate: random_rate(random, 20_000),
+            delay: random_rate(random, 20_000),
+            delay_ns: (1_000_000, random.between((2_000_000, SECOND / 2))),
+            break_connection: random_rate(random, 500),
         };
         let nemesis = Nemesis {
-            crash_every_ns: random_interval(r, (3, 12)),
-            kill_every_ns: random_interval(r, (3, 12)),
-            down_max: if r.below(4) == 0 { nodes.len() } else { nodes.len().saturating_sub(1) / 2 },
-            partition_every_ns: random_interval(r, (4, 15)),
-            partition_for_ns: (100_000_000, r.between((SECOND, 6 * SECOND))),
-            pause_every_ns: random_interval(r, (4, 15)),
-            pause_for_ns: (10_000_000, r.between((SECOND, 4 * SECOND))),
-            jump_every_ns: random_interval(r, (4, 15)),
-            jump_ms_max: r.between((10, 3_600_000)),
-            slow_every_ns: random_interval(r, (8, 25)),
-            slow_factor: (2, r.between((5, 100))),
-            full_every_ns: random_interval(r, (10, 30)),
-            full_for_ns: (200_000_000, r.between((SECOND, 4 * SECOND))),
+            crash_every_ns: random_interval(random, (3, 12)),
+            kill_every_ns: random_interval(random, (3, 12)),
+            // One plan in four may take down all nodes. The other plans always leave a majority running.
+            down_max: if random.below(4) == 0 { nodes.len() } else { nodes.len().saturating_sub(1) / 2 },
+            partition_every_ns: random_interval(random, (4, 15)),
+            partition_for_ns: (100_000_000, random.between((SECOND, 6 * SECOND))),
+            pause_every_ns: random_interval(random, (4, 15)),
+            pause_for_ns: (10_000_000, random.between((SECOND, 4 * SECOND))),
+            jump_every_ns: random_interval(random, (4, 15)),
+            jump_ms_max: random.between((10, 3_600_000)),
+            slow_every_ns: random_interval(random, (8, 25)),
+            slow_factor: (2, random.between((5, 100))),
+            full_every_ns: random_interval(random, (10, 30)),
+            full_for_ns: (200_000_000, random.between((SECOND, 4 * SECOND))),
         };
-        let drift_ppm_max = if r.coin() { r.between((1, 500)) } else { 0 };
-        disk.no_space = random_rate(r, 200);
+        let drift_ppm_max = if random.coin() { random.between((1, 500)) } else { 0 };
+        disk.no_space = random_rate(random, 200);
         FaultPlan { disk, net, drift_ppm_max, nemesis, nodes: nodes.to_vec() }
     }
 }
 
+/// Declares a constant for the name of each fault counter, and the list `FAULT_NAMES`.
 macro_rules! faults {
     ($($name:ident = $text:literal),* $(,)?) => {
         $(pub(crate) const $name: &str = $text;)*
@@ -294,19 +299,19 @@ mod tests {
         assert_ne!(plans[5], plans[6]);
         type IsEnabled = fn(&FaultPlan) -> bool;
         let faults: [IsEnabled; 10] = [
-            |p| p.disk.write_error != Rate::NEVER,
-            |p| p.disk.short_write != Rate::NEVER,
-            |p| p.disk.sync_error != Rate::NEVER,
-            |p| p.net.drop != Rate::NEVER,
-            |p| p.net.duplicate != Rate::NEVER,
-            |p| p.nemesis.crash_every_ns != 0,
-            |p| p.nemesis.partition_every_ns != 0,
-            |p| p.nemesis.pause_every_ns != 0,
-            |p| p.nemesis.jump_every_ns != 0,
-            |p| p.drift_ppm_max != 0,
+            |plan| plan.disk.write_error != Rate::NEVER,
+            |plan| plan.disk.short_write != Rate::NEVER,
+            |plan| plan.disk.sync_error != Rate::NEVER,
+            |plan| plan.net.drop != Rate::NEVER,
+            |plan| plan.net.duplicate != Rate::NEVER,
+            |plan| plan.nemesis.crash_every_ns != 0,
+            |plan| plan.nemesis.partition_every_ns != 0,
+            |plan| plan.nemesis.pause_every_ns != 0,
+            |plan| plan.nemesis.jump_every_ns != 0,
+            |plan| plan.drift_ppm_max != 0,
         ];
         for (i, is_enabled) in faults.iter().enumerate() {
-            let enabled_count = plans.iter().filter(|p| is_enabled(p)).count();
+            let enabled_count = plans.iter().filter(|plan| is_enabled(plan)).count();
             assert!((10..54).contains(&enabled_count), "fault {i} is enabled in {enabled_count} of 64 plans");
         }
     }

@@ -5,6 +5,9 @@
 //! content. A power loss chooses at random, for each sector, whether the durable content or one of the writes remains.
 //! A failed fsync may make a write *unsyncable*: readers still see it, but no later fsync makes it durable, and a power
 //! loss removes it.
+//!
+//! Each unsynced write has a sequence number (`seq`), which determines whether an fsync covers it. A *sector mask* has
+//! one bit for each sector, with the lowest bit for the first sector.
 
 use crate::page::{Page, SECTORS};
 use crate::random::Random;
@@ -15,6 +18,8 @@ use tidelog_types::limits::PAGE_BYTES;
 /// The maximum number of unsynced file sizes that are remembered.
 const UNSYNCED_SIZES_MAX: usize = 64;
 const PAGE: u64 = PAGE_BYTES as u64;
+/// The sector mask that selects all eight sectors of a page.
+pub(crate) const ALL_SECTORS: u8 = 0xFF;
 
 /// The granularity at which a power loss tears writes.
 #[derive(Clone, Copy)]
@@ -44,14 +49,14 @@ pub(crate) struct PageRange {
 
 /// Merges consecutive page numbers into ranges.
 fn coalesce(pages: impl Iterator<Item = u64>) -> Vec<PageRange> {
-    let mut out: Vec<PageRange> = Vec::new();
+    let mut ranges: Vec<PageRange> = Vec::new();
     for page in pages {
-        match out.last_mut() {
+        match ranges.last_mut() {
             Some(range) if range.first + range.count == page => range.count += 1,
-            _ => out.push(PageRange { first: page, count: 1 }),
+            _ => ranges.push(PageRange { first: page, count: 1 }),
         }
     }
-    out
+    ranges
 }
 
 /// A file's contents and their durability.
@@ -121,15 +126,15 @@ impl File {
         mut mask: impl FnMut(u64) -> u8,
     ) {
         let mut end = 0;
-        for_each_page(offset, data, |number, bytes| {
-            let mask = mask(number);
+        for_each_page(offset, data, |page_number, bytes| {
+            let mask = mask(page_number);
             if mask == 0 {
                 return;
             }
-            end = (number + 1) * PAGE;
-            self.pages.entry(number).or_insert_with(Page::new).write(seq, bytes, mask, unsyncable);
-            self.dirty.insert(number);
-            self.unreadable.remove(&number);
+            end = (page_number + 1) * PAGE;
+            self.pages.entry(page_number).or_insert_with(Page::new).write(seq, bytes, mask, unsyncable);
+            self.dirty.insert(page_number);
+            self.unreadable.remove(&page_number);
         });
         self.grow(seq, end);
     }
@@ -145,16 +150,16 @@ impl File {
         }
     }
 
-    /// Applies a completed durable write.
+    /// Applies a completed durable write, and returns the pages that became durable.
     pub(crate) fn write_durable(&mut self, offset: u64, data: &[Bytes]) -> Vec<PageRange> {
         let end = offset + total_len(data);
-        for_each_page(offset, data, |number, bytes| {
-            let page = self.pages.entry(number).or_insert_with(Page::new);
-            page.write_durable(bytes, 0xFF);
-            self.dirty.remove(&number);
-            self.unreadable.remove(&number);
+        for_each_page(offset, data, |page_number, bytes| {
+            let page = self.pages.entry(page_number).or_insert_with(Page::new);
+            page.write_durable(bytes, ALL_SECTORS);
+            self.dirty.remove(&page_number);
+            self.unreadable.remove(&page_number);
             if page.is_hole() {
-                self.pages.remove(&number);
+                self.pages.remove(&page_number);
             }
         });
         self.size = self.size.max(end);
@@ -165,15 +170,15 @@ impl File {
 
     /// Durably writes exactly the sectors in `mask`. Bit n stands for the write's n-th sector.
     pub(crate) fn write_sectors(&mut self, offset: u64, data: &[Bytes], mask: u64) {
-        let (first, mut end) = (offset / PAGE, 0);
-        for_each_page(offset, data, |number, bytes| {
-            let mask = page_mask(mask, number - first);
+        let (first_page, mut end) = (offset / PAGE, 0);
+        for_each_page(offset, data, |page_number, bytes| {
+            let mask = page_mask(mask, page_number - first_page);
             if mask == 0 {
                 return;
             }
-            end = (number + 1) * PAGE;
-            self.pages.entry(number).or_insert_with(Page::new).write_durable(bytes, mask);
-            self.unreadable.remove(&number);
+            end = (page_number + 1) * PAGE;
+            self.pages.entry(page_number).or_insert_with(Page::new).write_durable(bytes, mask);
+            self.unreadable.remove(&page_number);
         });
         self.size = self.size.max(end);
         self.durable_size = self.durable_size.max(end);
@@ -181,57 +186,58 @@ impl File {
 
     /// Returns the sectors of a write that may differ from the disk, as a mask for [`File::write_sectors`].
     pub(crate) fn changed_sectors(&self, offset: u64, data: &[Bytes]) -> u64 {
-        let (first, mut changed) = (offset / PAGE, 0u64);
-        for_each_page(offset, data, |number, bytes| {
-            let bits = self
+        let (first_page, mut write_mask) = (offset / PAGE, 0u64);
+        for_each_page(offset, data, |page_number, bytes| {
+            let changed_in_page = self
                 .pages
-                .get(&number)
+                .get(&page_number)
                 .map_or_else(|| Page::new().changed_sectors(bytes), |page| page.changed_sectors(bytes));
-            changed |= u32::try_from((number - first) * SECTORS as u64)
+            write_mask |= u32::try_from((page_number - first_page) * SECTORS as u64)
                 .ok()
-                .and_then(|shift| u64::from(bits).checked_shl(shift))
+                .and_then(|shift| u64::from(changed_in_page).checked_shl(shift))
                 .unwrap_or(0);
         });
-        changed
+        write_mask
     }
 
     /// Makes the writes with sequence numbers up to `up_to_seq` durable, and returns the pages that they cover.
     pub(crate) fn sync(&mut self, up_to_seq: u64) -> Vec<PageRange> {
-        let mut promoted = Vec::new();
-        let numbers: Vec<u64> = self.dirty.iter().copied().collect();
-        for number in numbers {
-            let Some(page) = self.pages.get_mut(&number) else { continue };
+        let mut synced_pages = Vec::new();
+        let dirty_pages: Vec<u64> = self.dirty.iter().copied().collect();
+        for page_number in dirty_pages {
+            let Some(page) = self.pages.get_mut(&page_number) else { continue };
             if page.promote(up_to_seq) {
-                promoted.push(number);
+                synced_pages.push(page_number);
             }
-            self.prune_page(number);
+            self.prune_page(page_number);
         }
         for (_, end) in self.unsynced_sizes.iter().filter(|(seq, _)| *seq <= up_to_seq) {
             self.durable_size = self.durable_size.max(*end);
         }
         self.unsynced_sizes.retain(|(seq, _)| *seq > up_to_seq);
-        coalesce(promoted.into_iter())
+        coalesce(synced_pages.into_iter())
     }
 
     /// Removes a page from `dirty` if it has no unsynced writes, and from `pages` if it is also all zero.
-    fn prune_page(&mut self, number: u64) {
-        if let Some(page) = self.pages.get(&number) {
+    fn prune_page(&mut self, page_number: u64) {
+        if let Some(page) = self.pages.get(&page_number) {
             if page.is_clean() {
-                self.dirty.remove(&number);
+                self.dirty.remove(&page_number);
             }
             if page.is_hole() {
-                self.pages.remove(&number);
+                self.pages.remove(&page_number);
             }
         }
     }
 
+    /// Applies `failure` to the writes that the failed fsync should have covered: those up to `up_to_seq`.
     pub(crate) fn on_sync_failure(&mut self, up_to_seq: u64, failure: SyncFailure, random: &mut Random) {
         if failure == SyncFailure::Retryable {
             return;
         }
-        let numbers: Vec<u64> = self.dirty.iter().copied().collect();
-        for number in numbers {
-            let Some(page) = self.pages.get_mut(&number) else { continue };
+        let dirty_pages: Vec<u64> = self.dirty.iter().copied().collect();
+        for page_number in dirty_pages {
+            let Some(page) = self.pages.get_mut(&page_number) else { continue };
             page.update_versions(|version| {
                 if version.seq <= up_to_seq {
                     version.unsyncable = true;
@@ -240,7 +246,7 @@ impl File {
                     }
                 }
             });
-            self.prune_page(number);
+            self.prune_page(page_number);
         }
     }
 
@@ -253,66 +259,67 @@ impl File {
             .pick(&[TearGranularity::Sector, TearGranularity::Page, TearGranularity::Write])
             .unwrap_or(&TearGranularity::Sector);
         let mut surviving_writes: BTreeMap<u64, bool> = BTreeMap::new();
-        let mut lost = 0;
-        for number in std::mem::take(&mut self.dirty) {
-            let Some(page) = self.pages.get_mut(&number) else { continue };
-            lost += page.power_loss(|version| {
+        let mut lost_sectors = 0;
+        for page_number in std::mem::take(&mut self.dirty) {
+            let Some(page) = self.pages.get_mut(&page_number) else { continue };
+            lost_sectors += page.power_loss(|version| {
                 let mut survives = || random.below(8) < survival_eighths;
                 match granularity {
                     TearGranularity::Sector => {
-                        (0..SECTORS).fold(0, |mask, s| mask | (u8::from(survives()) << s))
+                        (0..SECTORS).fold(0, |mask, sector| mask | (u8::from(survives()) << sector))
                     }
-                    TearGranularity::Page => u8::from(survives()) * 0xFF,
+                    TearGranularity::Page => u8::from(survives()) * ALL_SECTORS,
                     TearGranularity::Write => {
-                        u8::from(*surviving_writes.entry(version.seq).or_insert_with(survives)) * 0xFF
+                        u8::from(*surviving_writes.entry(version.seq).or_insert_with(survives)) * ALL_SECTORS
                     }
                 }
             });
-            self.prune_page(number);
+            self.prune_page(page_number);
         }
+        // The file keeps either its durable size or one of its later sizes, and loses the pages beyond that size.
         let sizes: Vec<u64> = self.unsynced_sizes.drain(..).map(|(_, end)| end).collect();
         let size = if random.coin() { self.durable_size } else { random.pick(&sizes).copied().unwrap_or(0) };
         self.size = size.max(self.durable_size);
         self.durable_size = self.size;
         self.pages.split_off(&(self.size / PAGE));
-        lost
+        lost_sectors
     }
 
     /// Reads as a process would. Returns the number of bytes read, or `None` if a page is unreadable.
     pub(crate) fn read(&self, offset: u64, out: &mut [u8]) -> Option<usize> {
         let bytes = usize::try_from(self.size.saturating_sub(offset)).unwrap_or(usize::MAX).min(out.len());
-        let mut at = 0;
-        while at < bytes {
-            let position = offset + at as u64;
-            let number = position / PAGE;
+        let mut copied_bytes = 0;
+        while copied_bytes < bytes {
+            let position = offset + copied_bytes as u64;
+            let page_number = position / PAGE;
             let page_offset = (position % PAGE) as usize;
-            let count = (PAGE_BYTES - page_offset).min(bytes - at);
-            if self.unreadable.contains(&number) {
+            let count = (PAGE_BYTES - page_offset).min(bytes - copied_bytes);
+            if self.unreadable.contains(&page_number) {
                 return None;
             }
-            let target = &mut out[at..at + count];
-            match self.pages.get(&number) {
+            let target = &mut out[copied_bytes..copied_bytes + count];
+            match self.pages.get(&page_number) {
                 None => target.fill(0),
                 Some(page) => page.read(page_offset, target),
             }
-            at += count;
+            copied_bytes += count;
         }
         Some(bytes)
     }
 
-    /// Returns the bytes of a range that are certain to survive a power loss, and [`UNCERTAIN`] for the others.
+    /// Returns the bytes of a range that are certain to survive a power loss, and `UNCERTAIN` for the others.
     pub(crate) fn durable_bytes(&self, offset: u64, len: usize) -> Vec<u8> {
         let end = offset.saturating_add(len as u64).min(self.durable_size);
         let mut out = Vec::with_capacity(usize::try_from(end.saturating_sub(offset)).unwrap_or(0));
-        let mut at = offset;
-        while at < end {
-            let page_offset = (at % PAGE) as usize;
-            let count = (PAGE_BYTES - page_offset).min(usize::try_from(end - at).unwrap_or(usize::MAX));
-            match self.pages.get(&(at / PAGE)) {
+        let mut position = offset;
+        while position < end {
+            let page_offset = (position % PAGE) as usize;
+            let count = (PAGE_BYTES - page_offset).min(usize::try_from(end - position).unwrap_or(usize::MAX));
+            match self.pages.get(&(position / PAGE)) {
                 None => out.resize(out.len() + count, 0),
                 Some(page) => page.append_durable(page_offset..page_offset + count, &mut out),
             }
-            at += count as u64;
+            position += count as u64;
         }
         out
     }
@@ -362,6 +369,9 @@ mod tests {
     use crate::page::{SECTOR_BYTES, UNCERTAIN};
     use proptest::prelude::*;
 
+    // The arguments of `File::write` are: sequence number, offset, data, `unsyncable`, and each page's sector mask.
+
+    /// Returns one page in which every byte is `fill`.
     fn page(fill: u8) -> Vec<Bytes> {
         vec![Bytes::from(vec![fill; PAGE_BYTES])]
     }
@@ -377,10 +387,10 @@ mod tests {
     fn synced_bytes_survive_every_power_loss() {
         for seed in 0..200 {
             let mut file = File::default();
-            file.write(1, 0, &page(1), false, |_| 0xFF);
+            file.write(1, 0, &page(1), false, |_| ALL_SECTORS);
             file.sync(1);
             file.write_durable(PAGE, &page(2));
-            file.write(2, 2 * PAGE, &page(3), false, |_| 0xFF);
+            file.write(2, 2 * PAGE, &page(3), false, |_| ALL_SECTORS);
             file.power_loss(&mut Random::new(seed));
             assert_eq!(read(&file, 0), vec![1; PAGE_BYTES]);
             assert_eq!(read(&file, PAGE), vec![2; PAGE_BYTES]);
@@ -389,47 +399,50 @@ mod tests {
 
     #[test]
     fn unsynced_write_may_survive_vanish_or_tear_between_sectors() {
-        let (mut all, mut none, mut torn) = (0, 0, 0);
+        let (mut survived_count, mut vanished_count, mut torn_count) = (0, 0, 0);
         for seed in 0..300 {
             let mut file = File::default();
             file.write_durable(0, &page(1));
-            file.write(1, 0, &page(2), false, |_| 0xFF);
+            file.write(1, 0, &page(2), false, |_| ALL_SECTORS);
             file.power_loss(&mut Random::new(seed));
             let bytes = read(&file, 0);
             for sector in bytes.chunks(SECTOR_BYTES) {
                 assert!(sector.iter().all(|b| *b == sector[0]), "a sector is written atomically");
             }
             match bytes.iter().filter(|b| **b == 2).count() {
-                0 => none += 1,
-                PAGE_BYTES => all += 1,
-                _ => torn += 1,
+                0 => vanished_count += 1,
+                PAGE_BYTES => survived_count += 1,
+                _ => torn_count += 1,
             }
         }
-        assert!(all > 20 && none > 20 && torn > 20, "{all} {none} {torn}");
+        assert!(
+            survived_count > 20 && vanished_count > 20 && torn_count > 20,
+            "survived: {survived_count}, vanished: {vanished_count}, torn: {torn_count}"
+        );
     }
 
     #[test]
     fn fsync_covers_only_earlier_writes() {
-        let mut lost = false;
+        let mut second_write_was_lost = false;
         for seed in 0..50 {
             let mut file = File::default();
             file.write_durable(0, &page(0));
-            file.write(1, 0, &page(1), false, |_| 0xFF);
-            file.write(2, 0, &page(2), false, |_| 0xFF);
+            file.write(1, 0, &page(1), false, |_| ALL_SECTORS);
+            file.write(2, 0, &page(2), false, |_| ALL_SECTORS);
             file.sync(1);
             assert_eq!(read(&file, 0), vec![2; PAGE_BYTES]);
             file.power_loss(&mut Random::new(seed));
             assert!(read(&file, 0).iter().all(|b| *b == 1 || *b == 2));
-            lost |= read(&file, 0).contains(&1);
+            second_write_was_lost |= read(&file, 0).contains(&1);
         }
-        assert!(lost);
+        assert!(second_write_was_lost);
     }
 
     #[test]
     fn unsyncable_write_is_readable_but_never_durable() {
         let mut file = File::default();
         file.write_durable(0, &page(1));
-        file.write(1, 0, &page(2), false, |_| 0xFF);
+        file.write(1, 0, &page(2), false, |_| ALL_SECTORS);
         file.on_sync_failure(1, SyncFailure::Unsyncable, &mut Random::new(1));
         file.sync(9);
         assert_eq!(read(&file, 0), vec![2; PAGE_BYTES]);
@@ -441,9 +454,9 @@ mod tests {
     #[test]
     fn overwriting_unsyncable_write_allows_fsync_again() {
         let mut file = File::default();
-        file.write(1, 0, &page(2), false, |_| 0xFF);
+        file.write(1, 0, &page(2), false, |_| ALL_SECTORS);
         file.on_sync_failure(1, SyncFailure::Unsyncable, &mut Random::new(1));
-        file.write(2, 0, &page(3), false, |_| 0xFF);
+        file.write(2, 0, &page(3), false, |_| ALL_SECTORS);
         file.sync(2);
         assert_eq!(read(&file, 0), vec![3; PAGE_BYTES]);
         assert_eq!(file.durable_bytes(0, PAGE_BYTES), vec![3; PAGE_BYTES]);
@@ -468,8 +481,8 @@ mod tests {
         for seed in 0..100 {
             let mut file = File::default();
             file.write_durable(0, &page(1));
-            file.write(1, PAGE, &page(2), false, |_| 0xFF);
-            file.write(2, 2 * PAGE, &page(2), false, |_| 0xFF);
+            file.write(1, PAGE, &page(2), false, |_| ALL_SECTORS);
+            file.write(2, 2 * PAGE, &page(2), false, |_| ALL_SECTORS);
             file.power_loss(&mut Random::new(seed));
             sizes.insert(file.size());
         }
@@ -511,34 +524,34 @@ mod tests {
         ) {
             let mut file = File::default();
             let mut seq = 0;
-            let mut newest = [0u8; 4];
+            let mut newest_fill = [0u8; 4];
             for step in script {
                 seq += 1;
                 match step {
-                    FileOp::Write { page: at, fill } => {
-                        file.write(seq, at * PAGE, &page(fill), false, |_| 0xFF);
-                        newest[at as usize] = fill;
+                    FileOp::Write { page: page_number, fill } => {
+                        file.write(seq, page_number * PAGE, &page(fill), false, |_| ALL_SECTORS);
+                        newest_fill[page_number as usize] = fill;
                     }
-                    FileOp::Durable { page: at, fill } => {
-                        file.write_durable(at * PAGE, &page(fill));
-                        newest[at as usize] = fill;
+                    FileOp::Durable { page: page_number, fill } => {
+                        file.write_durable(page_number * PAGE, &page(fill));
+                        newest_fill[page_number as usize] = fill;
                     }
                     FileOp::Sync => {
                         file.sync(seq);
                     }
                 }
-                for at in 0..file.size() / PAGE {
-                    prop_assert_eq!(read(&file, at * PAGE), vec![newest[at as usize]; PAGE_BYTES]);
+                for page_number in 0..file.size() / PAGE {
+                    prop_assert_eq!(read(&file, page_number * PAGE), vec![newest_fill[page_number as usize]; PAGE_BYTES]);
                 }
             }
             let certain = file.durable_bytes(0, 4 * PAGE_BYTES);
             let durable_size = file.durable_size();
             file.power_loss(&mut Random::new(seed));
             prop_assert!(file.size() >= durable_size);
-            let mut after = vec![0; certain.len()];
-            prop_assert_eq!(file.read(0, &mut after), Some(certain.len()));
-            for (certain, after) in certain.iter().zip(&after) {
-                prop_assert!(*certain == UNCERTAIN || certain == after);
+            let mut after_power_loss = vec![0; certain.len()];
+            prop_assert_eq!(file.read(0, &mut after_power_loss), Some(certain.len()));
+            for (certain, after_power_loss) in certain.iter().zip(&after_power_loss) {
+                prop_assert!(*certain == UNCERTAIN || certain == after_power_loss);
             }
         }
     }

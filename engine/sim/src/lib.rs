@@ -5,6 +5,10 @@
 //! and the same code give the same [`World::trace_hash`]. The product's crates depend on this crate only for their
 //! tests.
 //!
+//! A test acts as the *driver*: it steps the world, and runs a node's code whenever the world reports that the node is
+//! due for a *tick* (one iteration of its event loop). Random faults come from a [`FaultPlan`], whose [`Nemesis`] (as
+//! in Jepsen) crashes, pauses and partitions entire nodes.
+//!
 //! # What a disk may do
 //! - **Power loss** ([`World::crash`]). Of writes that completed but were not fsynced, and of writes in progress, any
 //!   subset of their 512-byte sectors survives. Each sector is entirely old or entirely new. Of several unsynced writes
@@ -31,8 +35,8 @@
 //!
 //! # What a disk may not do
 //! A disk does not lose or change durable data, except by injected corruption. It does not tear a write within a
-//! sector, and never contains a write that was not submitted. Changes that completed before an fsync are not lost after
-//! it.
+//! sector, and never contains a write that was not submitted. Changes that completed before an fsync are not lost once
+//! that fsync has succeeded.
 //!
 //! # What the network may do
 //! Connections are ordered byte streams that can be split into packets at any byte. Each direction buffers up to

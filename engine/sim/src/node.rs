@@ -1,4 +1,7 @@
 //! A simulated node: a machine with a disk and a clock, which runs at most one process at a time.
+//!
+//! Times are in nanoseconds of *true time*, the global simulation time from which each node's drifting clock is
+//! derived. The *driver* is the test or simulator that calls [`crate::World::step`] and runs the nodes' code.
 
 use crate::clock::NodeClock;
 use crate::completion::cancelled_completion;
@@ -12,6 +15,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use tidelog_io::{AlignedBuf, Completion, ConnId, FileId, IoTag, ListenerId, OpenMode, QuietSends};
+
+/// The first of the ports that a node assigns to outgoing connections and to listeners that ask for port 0.
+pub(crate) const FIRST_EPHEMERAL_PORT: u16 = 40_000;
 
 /// When a crash happens, relative to the effect of a disk operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -152,6 +158,7 @@ pub(crate) struct Process {
     pub(crate) slots: BTreeMap<u64, InFlight>,
     pub(crate) files: BTreeMap<FileId, OpenFile>,
     pub(crate) conns: BTreeMap<ConnId, Endpoint>,
+    /// The `Connect` operations that wait for an answer, with the address of each.
     pub(crate) connecting: BTreeMap<ConnId, (IoTag, SocketAddr)>,
     pub(crate) listeners: BTreeMap<ListenerId, Listener>,
     /// The number of disk-changing operations so far.
@@ -178,8 +185,9 @@ impl Process {
         self.slots.len() + self.connecting.len() + self.ready.len()
     }
 
+    /// Returns the inodes that an open file or an operation in flight still uses.
     pub(crate) fn open_inodes(&self) -> BTreeSet<Inode> {
-        let in_use = self.slots.values().filter_map(|slot| match slot {
+        let inodes_in_flight = self.slots.values().filter_map(|slot| match slot {
             InFlight::Disk(DiskOp { request, .. }) => match request {
                 DiskRequest::Write { inode, .. }
                 | DiskRequest::Sync { inode, .. }
@@ -190,7 +198,7 @@ impl Process {
             },
             InFlight::Done(_) => None,
         });
-        self.files.values().map(|f| f.inode).chain(in_use).collect()
+        self.files.values().map(|f| f.inode).chain(inodes_in_flight).collect()
     }
 }
 
@@ -202,7 +210,7 @@ pub(crate) struct Node {
     pub(crate) faults: DiskFaults,
     /// Injected faults. Each one hits the next operation to which it applies.
     pub(crate) next_faults: Vec<DiskFault>,
-    /// Injected faults by operation number.
+    /// Injected faults, by the number of the disk-changing operation that they hit.
     pub(crate) faults_at: BTreeMap<u64, DiskFault>,
     /// A scheduled power loss: the number of the operation, and the point within it.
     pub(crate) crash_at: Option<(u64, CrashPoint)>,
@@ -229,6 +237,7 @@ pub(crate) struct Node {
     pub(crate) orphaned_completions: BTreeMap<u64, VecDeque<Completion>>,
     /// Packets that wait for a blocked link to heal, by sender.
     pub(crate) stalled: BTreeMap<u64, VecDeque<Packet>>,
+    /// The next ephemeral port to assign.
     pub(crate) next_port: u16,
     /// The ranges that became durable, if `World::watch_durable` was called.
     pub(crate) durable_log: Option<Vec<(Inode, PageRange)>>,
@@ -259,7 +268,7 @@ impl Node {
             random,
             orphaned_completions: BTreeMap::new(),
             stalled: BTreeMap::new(),
-            next_port: 40_000,
+            next_port: FIRST_EPHEMERAL_PORT,
             durable_log: None,
             write_log: None,
         }
@@ -275,6 +284,7 @@ impl Node {
         if self.tick_pending {
             return None;
         }
+        // If completions are waiting that wake the process, it ticks as early as possible.
         let earliest = if process.quiet_sends.ends_wait(process.ready.len()) { 0 } else { self.deadline? };
         Some(earliest.max(self.busy_until).max(self.paused_until))
     }
@@ -290,19 +300,18 @@ impl Node {
     /// would find the new bytes there, complete or torn, and mistake them for durable.
     pub(crate) fn record_overwrite(&mut self, inode: Inode, offset: u64, bytes: u64) {
         let Some(log) = &mut self.durable_log else { return };
-        let page = tidelog_types::limits::PAGE_BYTES as u64;
-        let (from, to) = (offset / page, (offset + bytes).div_ceil(page));
-        for (file, range) in std::mem::take(log) {
+        let page_bytes = tidelog_types::limits::PAGE_BYTES as u64;
+        let (first_page, end_page) = (offset / page_bytes, (offset + bytes).div_ceil(page_bytes));
+        for (logged_inode, range) in std::mem::take(log) {
             let end = range.first + range.count;
-            let remaining = match file == inode {
-                true => [range.first..end.min(from), range.first.max(to)..end],
+            let untouched_ranges = match logged_inode == inode {
+                true => [range.first..end.min(first_page), range.first.max(end_page)..end],
                 false => [range.first..end, 0..0],
             };
-            let remaining = remaining.into_iter().filter(|pages| !pages.is_empty());
-            log.extend(
-                remaining
-                    .map(|pages| (file, PageRange { first: pages.start, count: pages.end - pages.start })),
-            );
+            let untouched_ranges = untouched_ranges.into_iter().filter(|pages| !pages.is_empty());
+            log.extend(untouched_ranges.map(|pages| {
+                (logged_inode, PageRange { first: pages.start, count: pages.end - pages.start })
+            }));
         }
     }
 

@@ -7,6 +7,8 @@ use tidelog_types::limits::PAGE_BYTES;
 pub const SECTOR_BYTES: usize = 512;
 pub(crate) const SECTORS: usize = PAGE_BYTES / SECTOR_BYTES;
 const _: () = assert!(SECTORS == 8, "a sector mask has one bit for each sector of a page");
+/// The sector mask of a whole page. In a sector mask, bit n stands for the n-th sector of the page.
+const ALL_SECTORS: u8 = 0xFF;
 /// The fill byte that [`crate::World::durable_contents`] shows for a sector whose content after a power loss is not
 /// certain.
 pub const UNCERTAIN: u8 = 0xDB;
@@ -46,7 +48,7 @@ impl PageContent {
     }
     /// Copies the sectors in `mask` from `newer`.
     fn overlay(&mut self, newer: &PageContent, mask: u8) {
-        if mask == 0xFF {
+        if mask == ALL_SECTORS {
             *self = newer.clone();
         } else if mask != 0 {
             let mut bytes = *self.bytes();
@@ -62,6 +64,7 @@ impl PageContent {
 /// An unsynced write to a page, which a power loss may discard.
 #[derive(Clone, Debug)]
 pub(crate) struct Version {
+    /// The disk's sequence number for this write, which decides whether an fsync covers the write.
     pub(crate) seq: u64,
     content: PageContent,
     /// The written sectors, one bit for each.
@@ -139,8 +142,8 @@ impl Page {
             // Merge the sectors that only the evicted write covers into the durable content, because otherwise a reader
             // would see old bytes there.
             if !oldest.unsyncable {
-                let covered = self.versions.iter().fold(0, |m, v| m | v.mask);
-                self.synced.overlay(&oldest.content, oldest.mask & !covered);
+                let newer_sectors = self.versions.iter().fold(0, |sectors, version| sectors | version.mask);
+                self.synced.overlay(&oldest.content, oldest.mask & !newer_sectors);
             }
         }
     }
@@ -160,13 +163,13 @@ impl Page {
     /// Applies a power loss. `surviving` returns the sectors of each write that survive. Returns the number of lost
     /// sectors.
     pub(crate) fn power_loss(&mut self, mut surviving: impl FnMut(&Version) -> u8) -> u64 {
-        let mut lost = 0;
+        let mut lost_sectors = 0;
         for version in std::mem::take(&mut self.versions) {
-            let surviving = if version.unsyncable { 0 } else { surviving(&version) };
-            lost += u64::from((version.mask & !surviving).count_ones());
-            self.synced.overlay(&version.content, version.mask & surviving);
+            let surviving_mask = if version.unsyncable { 0 } else { surviving(&version) };
+            lost_sectors += u64::from((version.mask & !surviving_mask).count_ones());
+            self.synced.overlay(&version.content, version.mask & surviving_mask);
         }
-        lost
+        lost_sectors
     }
 
     /// Modifies a byte in the durable content and in every unsynced write.
@@ -185,7 +188,7 @@ impl Page {
     }
 
     /// Merges the writes with sequence numbers up to `up_to_seq` into the durable content, except for unsyncable
-    /// writes. Returns whether there were any.
+    /// writes. Returns whether any write was merged.
     pub(crate) fn promote(&mut self, up_to_seq: u64) -> bool {
         let mut promoted = false;
         let mut i = 0;
@@ -202,6 +205,7 @@ impl Page {
                 older.mask &= !version.mask;
             }
             self.versions.retain(|v| v.mask != 0);
+            // Start over, because `retain` may have shifted the remaining writes.
             i = 0;
         }
         promoted

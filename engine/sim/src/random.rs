@@ -40,7 +40,7 @@ impl Random {
 
     /// Returns a number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
-        // The bias of a 64-bit multiply is far below what a simulation could notice.
+        // Scaling 64 random bits to the bound is slightly biased, but far less than a simulation could notice.
         ((u128::from(self.bits()) * u128::from(bound)) >> 64) as u64
     }
 
@@ -73,42 +73,42 @@ mod tests {
     #[test]
     fn seed_determines_stream() {
         let draw = |seed| {
-            let mut r = Random::new(seed);
-            (0..10).map(|_| r.bits()).collect::<Vec<_>>()
+            let mut random = Random::new(seed);
+            (0..10).map(|_| random.bits()).collect::<Vec<_>>()
         };
         assert_eq!(draw(7), draw(7));
         assert_ne!(draw(7), draw(8));
     }
 
-    /// An update of the library must not change the run that a seed produces.
+    /// An update of `rand_xoshiro` must not change the run that a seed produces.
     #[test]
     fn stream_matches_pinned_values() {
-        let mut r = Random::new(7);
+        let mut random = Random::new(7);
         assert_eq!(
-            [r.bits(), r.bits(), r.bits()],
+            [random.bits(), random.bits(), random.bits()],
             [0x0E2C_1A00_2AAE_913D, 0x2C0F_C8DD_FA4E_9E14, 0xB7B3_11B3_B0D4_5872]
         );
     }
 
     #[test]
     fn draws_stay_within_their_bounds_and_reach_them() {
-        let mut r = Random::new(1);
+        let mut random = Random::new(1);
         let mut seen = [false; 4];
         for _ in 0..200 {
-            seen[usize::try_from(r.between((3, 6)) - 3).unwrap()] = true;
+            seen[usize::try_from(random.between((3, 6)) - 3).unwrap()] = true;
         }
         assert_eq!(seen, [true; 4]);
-        assert_eq!(r.below(0), 0);
-        assert_eq!(r.between((5, 5)), 5);
-        assert_eq!(r.pick::<u8>(&[]), None);
+        assert_eq!(random.below(0), 0);
+        assert_eq!(random.between((5, 5)), 5);
+        assert_eq!(random.pick::<u8>(&[]), None);
     }
 
     #[test]
     fn chance_approximates_its_rate() {
-        let mut r = Random::new(2);
-        let hits = (0..100_000).filter(|_| r.chance(Rate::percent(10))).count();
+        let mut random = Random::new(2);
+        let hits = (0..100_000).filter(|_| random.chance(Rate::percent(10))).count();
         assert!((9_000..11_000).contains(&hits), "{hits}");
-        assert!(!(0..1000).any(|_| r.chance(Rate::NEVER)));
-        assert!((0..1000).all(|_| r.chance(Rate::ALWAYS)));
+        assert!(!(0..1000).any(|_| random.chance(Rate::NEVER)));
+        assert!((0..1000).all(|_| random.chance(Rate::ALWAYS)));
     }
 }

@@ -62,7 +62,8 @@ impl Io for SimIo {
         if self.is_alive() {
             self.clock = self.world.clock(self.node);
         } else if let Wait::Until(deadline) | Wait::Briefly(deadline) = wait {
-            // No completion will arrive, but a loop that waits for a deadline must end.
+            // The process is dead, so no completion will arrive. Advance its clock, because otherwise a loop that waits
+            // for the deadline would never end.
             self.clock.now = self.clock.now.max(deadline);
         }
         count

@@ -8,6 +8,7 @@ use tidelog_io::{Completion, ConnId, IoErrorKind, IoTag, QuietPoll, RecvBuffer};
 
 #[derive(Debug)]
 pub(crate) struct Packet {
+    /// The ID of the sending node.
     pub(crate) from: u64,
     pub(crate) from_conn: ConnId,
     pub(crate) to_conn: ConnId,
@@ -33,7 +34,9 @@ pub(crate) enum PacketBody {
 #[derive(Debug)]
 pub(crate) enum SendAction {
     Bytes(Bytes),
+    /// Delays the data after this point by so many nanoseconds.
     Delay(u64),
+    /// Resets the connection.
     Break,
 }
 
@@ -58,10 +61,12 @@ pub(crate) struct Endpoint {
     pub(crate) peer_node: u64,
     pub(crate) peer_conn: ConnId,
     pub(crate) peer_address: SocketAddr,
+    /// The send in flight, which completes when `outbox` is empty.
     pub(crate) sending: Option<(IoTag, QuietPoll)>,
     pub(crate) outbox: VecDeque<SendAction>,
     /// The bytes of a frame that has only been sent in part so far.
     pub(crate) partial_frame: Vec<u8>,
+    /// Whether the stream is split into frames (whole messages), which faults may drop or duplicate.
     pub(crate) framed: bool,
     /// The number of sent bytes that the peer's process has not read yet.
     pub(crate) unacked: usize,
@@ -69,13 +74,20 @@ pub(crate) struct Endpoint {
     pub(crate) last_arrival: u64,
     pub(crate) inbox: VecDeque<Bytes>,
     pub(crate) receiving: Option<PendingReceive>,
+    /// Whether the peer's FIN has arrived, so that the stream ends after the data in `inbox`.
     pub(crate) fin: bool,
+    /// Whether the connection was reset, so that all sends and receives fail.
     pub(crate) broken: bool,
 }
 
 impl Endpoint {
+    /// Returns the tags of the send and the receive that are in flight.
     pub(crate) fn tags(&self) -> Vec<IoTag> {
-        self.sending.iter().map(|(tag, _)| *tag).chain(self.receiving.iter().map(|r| r.tag)).collect()
+        self.sending
+            .iter()
+            .map(|(tag, _)| *tag)
+            .chain(self.receiving.iter().map(|receive| receive.tag))
+            .collect()
     }
 
     /// Marks the connection as broken and fails its pending operations.
@@ -85,9 +97,12 @@ impl Endpoint {
         self.outbox.clear();
         self.partial_frame = Vec::new();
         let subject = self.peer_address.to_string();
-        let send = self.sending.take().map(|(t, _)| failed_completion(t, kind, "send", &subject, message));
-        let recv =
-            self.receiving.take().map(|r| failed_completion(r.tag, kind, "receive", &subject, message));
+        let send =
+            self.sending.take().map(|(tag, _)| failed_completion(tag, kind, "send", &subject, message));
+        let recv = self
+            .receiving
+            .take()
+            .map(|receive| failed_completion(receive.tag, kind, "receive", &subject, message));
         send.into_iter().chain(recv).collect()
     }
 }

@@ -1,5 +1,7 @@
 //! The state of the world: its nodes, its time and its queues of scheduled events. The network, the disks, the nemesis
-//! and the event loop all operate on this state, which depends on none of them.
+//! (the injector of random faults) and the event loop all operate on this state, which depends on none of them.
+//!
+//! In the functions below, `id` is a node's ID and `at` is a global simulation time in nanoseconds.
 
 use crate::config::WorldConfig;
 use crate::event::{SimEvent, WorldEvent};
@@ -29,6 +31,7 @@ pub(crate) struct WorldState {
     /// The counter for ids of files, connections and listeners.
     pub(crate) next_handle: u64,
     pub(crate) nodes: BTreeMap<u64, Node>,
+    /// The scheduled events that belong to no node, by true time and sequence number.
     pub(crate) world_queue: BTreeMap<(u64, u64), WorldEvent>,
     /// The blocked links, as (from, to).
     pub(crate) blocked: BTreeSet<(u64, u64)>,
@@ -37,11 +40,12 @@ pub(crate) struct WorldState {
     pub(crate) frame_length: Option<FrameLength>,
     /// Selects the frames that are never dropped.
     pub(crate) is_frame_protected: fn(&[u8]) -> bool,
+    /// The nodes among which connections carry frames (whole messages), which faults may drop or duplicate.
     pub(crate) framed_nodes: BTreeSet<u64>,
     pub(crate) random: Random,
     pub(crate) trace: Trace,
     pub(crate) fault_counts: FaultCounts,
-    /// Events that `step` returns to the driver before it runs anything else.
+    /// Events that `step` returns to the driver (the test or simulator) before it runs anything else.
     pub(crate) driver_events: VecDeque<SimEvent>,
 }
 
@@ -96,7 +100,7 @@ impl WorldState {
         self.nodes.get(&id).map_or_else(Clock::default, |node| node.clock.at(self.node_now(id)))
     }
 
-    /// Delivers a completion after a short delay.
+    /// Delivers a completion after a random delay of 0.2 to 2 microseconds.
     pub(crate) fn complete_soon(&mut self, at: u64, id: u64, completion: Completion) {
         let at = at + self.random.between((200, 2_000));
         self.add_in_flight(id, at, InFlight::Done(completion));
@@ -124,6 +128,7 @@ impl WorldState {
             "a node's ID must be within 1 to 2^24 - 1, because it determines the IP address"
         );
         if !self.nodes.contains_key(&id) {
+            // Each node's clock starts somewhere between 1 and 1,000 seconds.
             let boot_clock = self.random.between((1_000_000_000, 1_000_000_000_000));
             let random = Random::new(self.random.bits());
             let mut node = Node::new(id, self.now, random, boot_clock);
@@ -131,15 +136,15 @@ impl WorldState {
             self.nodes.insert(id, node);
             self.draw_drift(id);
         }
-        self.nodes.get_mut(&id).expect("inserted if it was absent")
+        self.nodes.get_mut(&id).expect("a missing node was just inserted")
     }
 
     /// Gives the node's clocks a random drift within the bound of the fault plan.
     pub(crate) fn draw_drift(&mut self, id: u64) {
-        let max = self.plan.drift_ppm_max;
-        if max > 0 {
-            let ppm =
-                i64::try_from(self.random.below(2 * max + 1)).unwrap_or(0) - i64::try_from(max).unwrap_or(0);
+        let ppm_max = self.plan.drift_ppm_max;
+        if ppm_max > 0 {
+            let ppm = i64::try_from(self.random.below(2 * ppm_max + 1)).unwrap_or(0)
+                - i64::try_from(ppm_max).unwrap_or(0);
             let now = self.node_now(id);
             self.node_mut(id).clock.set_drift(now, ppm);
             self.fault_counts.add(fault::DRIFT, 1);

@@ -46,6 +46,7 @@ impl Trace {
     pub(crate) const fn events(&self) -> u64 {
         self.events
     }
+    /// Sets how many of the most recent events are retained as text.
     pub(crate) fn retain_lines(&mut self, lines_max: usize) {
         self.lines_max = lines_max;
         self.lines.truncate(lines_max);

@@ -36,6 +36,7 @@ pub struct DurableRange {
 /// world.
 ///
 /// # How a driver uses it
+/// The *driver* is the test or simulator that runs the nodes' code, one *tick* (event-loop iteration) at a time.
 /// ```
 /// use tidelog_sim::{SimEvent, World};
 /// use tidelog_io::{Io, Op, IoTag, Wait};
@@ -85,43 +86,47 @@ impl World {
 
     /// Returns the world's seed.
     pub fn seed(&self) -> u64 {
-        self.with_state(|s| s.seed)
+        self.with_state(|state| state.seed)
     }
 
     /// Returns the true time, which is the global simulation time, in nanoseconds.
     pub fn now(&self) -> u64 {
-        self.with_state(|s| s.now)
+        self.with_state(|state| state.now)
     }
 
     // Nodes.
 
     /// Whether the node's process is running.
     pub fn is_up(&self, id: u64) -> bool {
-        self.with_state(|s| s.nodes.get(&id).is_some_and(|n| n.process.is_some()))
+        self.with_state(|state| state.nodes.get(&id).is_some_and(|node| node.process.is_some()))
     }
 
     /// Returns how often the node was booted.
     pub fn boot_count(&self, id: u64) -> u64 {
-        self.with_state(|s| s.nodes.get(&id).map_or(0, |n| n.boot_count))
+        self.with_state(|state| state.nodes.get(&id).map_or(0, |node| node.boot_count))
     }
 
     /// Whether the node was booted before and is down now.
     pub fn is_crashed(&self, id: u64) -> bool {
-        self.with_state(|s| s.nodes.get(&id).is_some_and(|n| n.process.is_none() && n.boot_count > 0))
+        self.with_state(|state| {
+            state.nodes.get(&id).is_some_and(|node| node.process.is_none() && node.boot_count > 0)
+        })
     }
 
     /// Simulates a power loss of the node's machine. An arbitrary part of the unsynced data survives. After a
     /// [`World::kill`], this affects the unsynced data that the killed process left behind.
     pub fn crash(&self, id: u64) {
-        self.with_state(|s| s.end_process(id, true));
+        let power_lost = true;
+        self.with_state(|state| state.end_process(id, power_lost));
     }
 
     /// Kills the process, while the machine keeps running. Completed writes remain, and so does an arbitrary part of
     /// the writes in progress. A later power loss can still lose unsynced data.
     pub fn kill(&self, id: u64) {
-        self.with_state(|s| {
-            if s.nodes.get(&id).is_some_and(|n| n.process.is_some()) {
-                s.end_process(id, false);
+        self.with_state(|state| {
+            if state.nodes.get(&id).is_some_and(|node| node.process.is_some()) {
+                let power_lost = false;
+                state.end_process(id, power_lost);
             }
         });
     }
@@ -131,16 +136,16 @@ impl World {
     /// directory creations and directory fsyncs are counted, in order of submission. [`SimEvent::Down`] reports the
     /// crash.
     pub fn crash_at(&self, id: u64, op_number: u64, crash_point: CrashPoint) {
-        self.with_state(|s| s.node_mut(id).crash_at = Some((op_number, crash_point)));
+        self.with_state(|state| state.node_mut(id).crash_at = Some((op_number, crash_point)));
     }
 
     /// Returns the number of disk-changing operations of the node's current process, or of its last process if the node
     /// is down. These are the operations that [`World::crash_at`] and [`World::fail_at`] can target.
     pub fn disk_ops(&self, id: u64) -> u64 {
-        self.with_state(|s| {
-            s.nodes
-                .get(&id)
-                .map_or(0, |n| n.process.as_ref().map_or(n.disk_ops_last, |process| process.disk_ops))
+        self.with_state(|state| {
+            state.nodes.get(&id).map_or(0, |node| {
+                node.process.as_ref().map_or(node.disk_ops_last, |process| process.disk_ops)
+            })
         })
     }
 
@@ -148,19 +153,19 @@ impl World {
 
     /// Runs the world up to the next event for the driver. Returns `None` if nothing will ever happen again.
     pub fn step(&self) -> Option<SimEvent> {
-        self.with_state(|s| s.step(u64::MAX))
+        self.with_state(|state| state.step(u64::MAX))
     }
 
     /// Like `step`, but stops at true time `limit_ns`. Returns `None` when that time is reached.
     pub fn step_until(&self, limit_ns: u64) -> Option<SimEvent> {
-        self.with_state(|s| s.step(limit_ns))
+        self.with_state(|state| state.step(limit_ns))
     }
 
     /// Schedules the node's next tick for `deadline` on its own clock. The node ticks earlier if an operation
     /// completes. Each tick clears the deadline.
     pub fn sleep_until(&self, id: u64, deadline: Option<Monotonic>) {
-        self.with_state(|s| {
-            if let Some(node) = s.nodes.get_mut(&id) {
+        self.with_state(|state| {
+            if let Some(node) = state.nodes.get_mut(&id) {
                 node.deadline = deadline.map(|d| node.clock.true_time(d));
             }
         });
@@ -168,9 +173,9 @@ impl World {
 
     /// Schedules a tick of the node immediately, as a wake-up by another thread would.
     pub fn wake(&self, id: u64) {
-        self.with_state(|s| {
-            let now = s.now;
-            if let Some(node) = s.nodes.get_mut(&id) {
+        self.with_state(|state| {
+            let now = state.now;
+            if let Some(node) = state.nodes.get_mut(&id) {
                 node.deadline = Some(now);
                 node.tick_pending = false;
             }
@@ -179,36 +184,36 @@ impl World {
 
     /// Schedules [`SimEvent::Alarm`] for true time `at_ns`, or immediately if that time has passed.
     pub fn set_alarm(&self, at_ns: u64, tag: u64) {
-        self.with_state(|s| s.schedule_world_event(at_ns, WorldEvent::Alarm { tag }));
+        self.with_state(|state| state.schedule_world_event(at_ns, WorldEvent::Alarm { tag }));
     }
 
     /// Reads the node's clocks.
     pub fn clock(&self, id: u64) -> Clock {
-        self.with_state(|s| s.clock(id))
+        self.with_state(|state| state.clock(id))
     }
 
     /// Pauses the node's process, so that it gets no tick for `duration`. Its disk, clock and kernel keep running.
     pub fn pause(&self, id: u64, duration: Duration) {
-        self.with_state(|s| s.pause(id, duration));
+        self.with_state(|state| state.pause(id, duration));
     }
 
     /// Ends the node's pause.
     pub fn resume(&self, id: u64) {
-        self.with_state(|s| s.node_mut(id).paused_until = 0);
+        self.with_state(|state| state.node_mut(id).paused_until = 0);
     }
 
     /// Makes the node's clocks gain `ppm` parts per million from now on.
     pub fn set_drift(&self, id: u64, ppm: i64) {
-        self.with_state(|s| {
-            let now = s.node_now(id);
-            s.node_mut(id).clock.set_drift(now, ppm);
-            s.fault_counts.add(fault::DRIFT, 1);
+        self.with_state(|state| {
+            let now = state.node_now(id);
+            state.node_mut(id).clock.set_drift(now, ppm);
+            state.fault_counts.add(fault::DRIFT, 1);
         });
     }
 
     /// Moves the node's wall clock by `ms` milliseconds.
     pub fn jump_wall_clock(&self, id: u64, ms: i64) {
-        self.with_state(|s| s.jump_wall_clock(id, ms));
+        self.with_state(|state| state.jump_wall_clock(id, ms));
     }
 
     // Network.
@@ -220,62 +225,62 @@ impl World {
 
     /// Makes a host name resolve to this node. With `None`, lookups of the name fail.
     pub fn set_host_name(&self, host_name: &str, node: Option<u64>) {
-        self.with_state(|s| match node {
-            Some(node) => _ = s.host_names.insert(host_name.to_owned(), node),
-            None => _ = s.host_names.remove(host_name),
+        self.with_state(|state| match node {
+            Some(node) => _ = state.host_names.insert(host_name.to_owned(), node),
+            None => _ = state.host_names.remove(host_name),
         });
     }
 
     /// Declares that connections among `nodes` carry frames, whose boundaries `frame_length` finds. Entire frames are
     /// then dropped and duplicated at the rates of the fault plan.
     pub fn set_framing(&self, nodes: &[u64], frame_length: FrameLength) {
-        self.with_state(|s| {
-            s.frame_length = Some(frame_length);
-            s.framed_nodes = nodes.iter().copied().collect();
+        self.with_state(|state| {
+            state.frame_length = Some(frame_length);
+            state.framed_nodes = nodes.iter().copied().collect();
         });
     }
 
     /// Exempts the frames that `is_protected` selects from being dropped. They are still lost if their connection
     /// breaks.
     pub fn protect_frames(&self, is_protected: fn(&[u8]) -> bool) {
-        self.with_state(|s| s.is_frame_protected = is_protected);
+        self.with_state(|state| state.is_frame_protected = is_protected);
     }
 
     /// Blocks the link from `from` to `to`. Streams stall, and attempts to connect time out.
     pub fn partition_one_way(&self, from: u64, to: u64) {
-        self.with_state(|s| {
-            s.block(from, to);
-            s.fault_counts.add(fault::ONE_WAY, 1);
+        self.with_state(|state| {
+            state.block(from, to);
+            state.fault_counts.add(fault::ONE_WAY, 1);
         });
     }
 
     /// Blocks both directions between two nodes.
-    pub fn partition(&self, a: u64, h: u64) {
-        self.with_state(|s| {
-            s.block(a, h);
-            s.block(h, a);
-            s.fault_counts.add(fault::PARTITION, 1);
+    pub fn partition(&self, first_node: u64, second_node: u64) {
+        self.with_state(|state| {
+            state.block(first_node, second_node);
+            state.block(second_node, first_node);
+            state.fault_counts.add(fault::PARTITION, 1);
         });
     }
 
     /// Blocks all links between a node and the other existing nodes.
     pub fn isolate(&self, id: u64) {
-        self.with_state(|s| {
-            let others: Vec<u64> = s.nodes.keys().copied().filter(|other| *other != id).collect();
+        self.with_state(|state| {
+            let others: Vec<u64> = state.nodes.keys().copied().filter(|other| *other != id).collect();
             for other in others {
-                s.block(id, other);
-                s.block(other, id);
+                state.block(id, other);
+                state.block(other, id);
             }
-            s.fault_counts.add(fault::PARTITION, 1);
+            state.fault_counts.add(fault::PARTITION, 1);
         });
     }
 
     /// Restores both directions between two nodes. Each connection, at random, either delivers its stalled data or
     /// breaks.
-    pub fn heal(&self, a: u64, h: u64) {
-        self.with_state(|s| {
-            s.unblock(a, h);
-            s.unblock(h, a);
+    pub fn heal(&self, first_node: u64, second_node: u64) {
+        self.with_state(|state| {
+            state.unblock(first_node, second_node);
+            state.unblock(second_node, first_node);
         });
     }
 
@@ -285,33 +290,33 @@ impl World {
     }
 
     /// Breaks every connection between two nodes. Data in transit is lost.
-    pub fn break_connections(&self, a: u64, h: u64) {
-        self.with_state(|s| s.break_between(a, h));
+    pub fn break_connections(&self, first_node: u64, second_node: u64) {
+        self.with_state(|state| state.break_between(first_node, second_node));
     }
 
     // Faults.
 
     /// Replaces the fault plan, which configures all random faults.
     pub fn set_plan(&self, plan: FaultPlan) {
-        self.with_state(|s| {
-            s.plan = plan;
-            let ids: Vec<u64> = s.nodes.keys().copied().collect();
+        self.with_state(|state| {
+            state.plan = plan;
+            let ids: Vec<u64> = state.nodes.keys().copied().collect();
             for id in ids {
-                let disk = if s.plan.nodes.contains(&id) { s.plan.disk } else { DiskFaults::NONE };
-                s.node_mut(id).faults = disk;
-                s.draw_drift(id);
+                let disk = if state.plan.nodes.contains(&id) { state.plan.disk } else { DiskFaults::NONE };
+                state.node_mut(id).faults = disk;
+                state.draw_drift(id);
             }
-            s.start_plan();
+            state.start_plan();
         });
     }
 
     /// Ends all faults: random and injected faults, partitions, pauses, and full, slow and hung disks. Nodes that are
     /// down stay down, and clocks keep their drift and offset.
     pub fn clear_faults(&self) {
-        self.with_state(|s| {
-            s.plan = FaultPlan::none();
-            s.start_plan();
-            for node in s.nodes.values_mut() {
+        self.with_state(|state| {
+            state.plan = FaultPlan::none();
+            state.start_plan();
+            for node in state.nodes.values_mut() {
                 node.faults = DiskFaults::NONE;
                 node.next_faults.clear();
                 node.faults_at.clear();
@@ -319,97 +324,97 @@ impl World {
                 node.paused_until = 0;
                 node.disk.capacity = None;
             }
-            s.heal_all();
-            let ids: Vec<u64> = s.nodes.keys().copied().collect();
-            ids.into_iter().for_each(|id| s.resume_disk(id));
+            state.heal_all();
+            let ids: Vec<u64> = state.nodes.keys().copied().collect();
+            ids.into_iter().for_each(|id| state.resume_disk(id));
         });
     }
 
     /// Sets the fault rates of one node's disk.
     pub fn set_disk_faults(&self, id: u64, faults: DiskFaults) {
-        self.with_state(|s| s.node_mut(id).faults = faults);
+        self.with_state(|state| state.node_mut(id).faults = faults);
     }
 
     /// Sets the fault rates of the network.
     pub fn set_net_faults(&self, faults: NetFaults) {
-        self.with_state(|s| s.plan.net = faults);
+        self.with_state(|state| state.plan.net = faults);
     }
 
     /// Injects `fault` into the node's next operation that can fail in this way. Injected faults queue up, and are
     /// dropped when the process ends.
     pub fn fail_next(&self, id: u64, fault: DiskFault) {
-        self.with_state(|s| s.node_mut(id).next_faults.push(fault));
+        self.with_state(|state| state.node_mut(id).next_faults.push(fault));
     }
 
     /// Injects `fault` into the node's disk-changing operation `number` (counted from 0, as in [`World::crash_at`]). If
     /// that operation cannot fail in this way, it gets the default fault for its kind.
     pub fn fail_at(&self, id: u64, number: u64, fault: DiskFault) {
-        self.with_state(|s| s.node_mut(id).faults_at.insert(number, fault));
+        self.with_state(|state| state.node_mut(id).faults_at.insert(number, fault));
     }
 
     /// Sets the capacity of the node's disk in bytes. `None` means unlimited.
     pub fn set_capacity(&self, id: u64, bytes: Option<u64>) {
-        self.with_state(|s| s.node_mut(id).disk.capacity = bytes);
+        self.with_state(|state| state.node_mut(id).disk.capacity = bytes);
     }
 
     /// Returns the space that the node's file system reports.
     pub fn disk_space(&self, id: u64) -> Option<tidelog_io::Space> {
-        self.with_state(|s| s.nodes.get(&id).map(|n| n.disk.space()))
+        self.with_state(|state| state.nodes.get(&id).map(|node| node.disk.space()))
     }
 
     /// Returns the bytes that the node's files occupy.
     pub fn disk_used(&self, id: u64) -> u64 {
-        self.with_state(|s| s.nodes.get(&id).map_or(0, |n| n.disk.used()))
+        self.with_state(|state| state.nodes.get(&id).map_or(0, |node| node.disk.used()))
     }
 
     /// Returns the total bytes that were ever written to the node's disk.
     pub fn disk_written(&self, id: u64) -> u64 {
-        self.with_state(|s| s.nodes.get(&id).map_or(0, |n| n.disk.written_bytes))
+        self.with_state(|state| state.nodes.get(&id).map_or(0, |node| node.disk.written_bytes))
     }
 
     /// Returns the number of files that the node's process has open.
     pub fn open_files(&self, id: u64) -> usize {
         let count_open =
-            |s: &mut crate::state::WorldState| Some(s.nodes.get(&id)?.process.as_ref()?.files.len());
-        self.with_state(|s| count_open(s).unwrap_or(0))
+            |state: &mut crate::state::WorldState| Some(state.nodes.get(&id)?.process.as_ref()?.files.len());
+        self.with_state(|state| count_open(state).unwrap_or(0))
     }
 
     /// Slows every operation of the node's disk by `factor`.
     pub fn slow_disk(&self, id: u64, factor: u64) {
-        self.with_state(|s| s.node_mut(id).faults.slow_factor = factor);
+        self.with_state(|state| state.node_mut(id).faults.slow_factor = factor);
     }
 
     /// Hangs the node's disk. For `duration`, no operation completes or fails, including reads.
     pub fn hang_disk(&self, id: u64, duration: Duration) {
-        self.with_state(|s| {
-            let until = s.now.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
-            s.resume_disk(id);
-            s.node_mut(id).hung_until = until;
-            s.fault_counts.add(fault::HANG, 1);
-            s.trace.note(s.now, id, "hang", &[until]);
+        self.with_state(|state| {
+            let until = state.now.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
+            state.resume_disk(id);
+            state.node_mut(id).hung_until = until;
+            state.fault_counts.add(fault::HANG, 1);
+            state.trace.note(state.now, id, "hang", &[until]);
         });
     }
 
     /// Ends the hang of the node's disk early.
     pub fn resume_disk(&self, id: u64) {
-        self.with_state(|s| s.resume_disk(id));
+        self.with_state(|state| state.resume_disk(id));
     }
 
     /// Returns how often each fault has occurred, including faults with a count of zero.
     pub fn fault_counts(&self) -> BTreeMap<&'static str, u64> {
-        self.with_state(|s| s.fault_counts.all())
+        self.with_state(|state| state.fault_counts.all())
     }
 
     // Direct access to disks, bypassing the node's process.
 
     /// Creates a directory and its ancestors durably, as if they existed before the simulation. `/data` always exists.
     pub fn make_directory(&self, id: u64, path: impl AsRef<Path>) {
-        self.with_state(|s| s.node_mut(id).disk.make_durable_directory(path.as_ref()));
+        self.with_state(|state| state.node_mut(id).disk.make_durable_directory(path.as_ref()));
     }
 
     /// Takes a snapshot of the node's disk, which can be restored later.
     pub fn disk_image(&self, id: u64) -> DiskImage {
-        self.with_state(|s| DiskImage(s.node_mut(id).disk.clone()))
+        self.with_state(|state| DiskImage(state.node_mut(id).disk.clone()))
     }
 
     /// Replaces the disk of a machine that is down with an image, like a rollback to a device snapshot. The files keep
@@ -439,8 +444,8 @@ impl World {
     }
 
     fn replace_disk(&self, id: u64, replacement: impl FnOnce(&crate::disk::Disk) -> crate::disk::Disk) {
-        self.with_state(|s| {
-            let node = s.node_mut(id);
+        self.with_state(|state| {
+            let node = state.node_mut(id);
             assert!(node.process.is_none(), "node {id} is running, so its disk cannot be replaced");
             node.disk = replacement(&node.disk);
         });
@@ -448,13 +453,13 @@ impl World {
 
     /// Sets whether the node's file system records birth times of files.
     pub fn set_birth_times(&self, id: u64, enabled: bool) {
-        self.with_state(|s| s.node_mut(id).disk.has_birth_times = enabled);
+        self.with_state(|state| state.node_mut(id).disk.has_birth_times = enabled);
     }
 
     /// Returns the path and size of every file of a node.
     pub fn files(&self, id: u64) -> Vec<(String, u64)> {
-        self.with_state(|s| {
-            let disk = &s.node_mut(id).disk;
+        self.with_state(|state| {
+            let disk = &state.node_mut(id).disk;
             let size = |inode: Inode| disk.file(inode).map_or(0, crate::file::File::size);
             disk.files().into_iter().map(|(path, inode)| (path, size(inode))).collect()
         })
@@ -462,8 +467,8 @@ impl World {
 
     /// Returns a file's contents as a reader sees them now, except for unreadable parts.
     pub fn read_raw(&self, id: u64, path: impl AsRef<Path>) -> Option<Vec<u8>> {
-        self.with_state(|s| {
-            let disk = &s.node_mut(id).disk;
+        self.with_state(|state| {
+            let disk = &state.node_mut(id).disk;
             let (inode, bytes) = disk.open(path.as_ref()).ok()?;
             let mut out = vec![0; usize::try_from(bytes).ok()?];
             for (page, chunk) in out.chunks_mut(PAGE_BYTES).enumerate() {
@@ -475,9 +480,9 @@ impl World {
 
     /// Applies `f` to a file and counts that as injected corruption. Returns false if the file does not exist.
     fn tamper_with_file(&self, id: u64, path: &Path, f: impl FnOnce(&mut crate::file::File)) -> bool {
-        self.with_state(|s| {
-            s.fault_counts.add(fault::CORRUPTION, 1);
-            let node = s.node_mut(id);
+        self.with_state(|state| {
+            state.fault_counts.add(fault::CORRUPTION, 1);
+            let node = state.node_mut(id);
             let Ok((inode, _)) = node.disk.open(path) else { return false };
             node.disk.file_mut(inode).map(f).is_some()
         })
@@ -508,9 +513,9 @@ impl World {
     /// it.
     pub fn remove(&self, id: u64, path: impl AsRef<Path>) -> bool {
         let path = path.as_ref();
-        self.with_state(|s| {
-            s.fault_counts.add(fault::CORRUPTION, 1);
-            let node = s.node_mut(id);
+        self.with_state(|state| {
+            state.fault_counts.add(fault::CORRUPTION, 1);
+            let node = state.node_mut(id);
             let parent = path.parent().unwrap_or(path);
             node.disk.remove(path).and_then(|()| node.disk.sync_directory(parent, u64::MAX)).is_ok()
         })
@@ -529,8 +534,8 @@ impl World {
 
     /// Like `durable_contents`, for a range of the file. The result stops at the file's durable size.
     pub fn durable_range(&self, id: u64, path: impl AsRef<Path>, offset: u64, len: usize) -> Option<Vec<u8>> {
-        self.with_state(|s| {
-            let file = s.node_mut(id).disk.durable_lookup(path.as_ref())?;
+        self.with_state(|state| {
+            let file = state.node_mut(id).disk.durable_lookup(path.as_ref())?;
             let remaining = usize::try_from(file.durable_size().saturating_sub(offset)).ok()?;
             Some(file.durable_bytes(offset, len.min(remaining)))
         })
@@ -538,16 +543,16 @@ impl World {
 
     /// Starts collecting the ranges that become durable, for [`World::take_durable`].
     pub fn watch_durable(&self, id: u64) {
-        self.with_state(|s| {
-            s.node_mut(id).durable_log.get_or_insert_default();
+        self.with_state(|state| {
+            state.node_mut(id).durable_log.get_or_insert_default();
         });
     }
 
     /// Returns the ranges that became durable since the last call, in order. Unlinked files are left out. So are pages
     /// that a later write has begun to change; those pages are reported when that write is durable.
     pub fn take_durable(&self, id: u64) -> Vec<DurableRange> {
-        self.with_state(|s| {
-            let node = s.node_mut(id);
+        self.with_state(|state| {
+            let node = state.node_mut(id);
             let Some(log) = node.durable_log.as_mut().map(std::mem::take) else { return Vec::new() };
             if log.is_empty() {
                 return Vec::new();
@@ -563,40 +568,40 @@ impl World {
 
     /// Starts collecting the shapes of completed writes, for [`World::take_writes`].
     pub fn watch_writes(&self, id: u64) {
-        self.with_state(|s| {
-            s.node_mut(id).write_log.get_or_insert_default();
+        self.with_state(|state| {
+            state.node_mut(id).write_log.get_or_insert_default();
         });
     }
 
     /// Returns the writes that completed since the last call, in order of completion.
     pub fn take_writes(&self, id: u64) -> Vec<WriteShape> {
-        self.with_state(|s| s.node_mut(id).write_log.as_mut().map(std::mem::take).unwrap_or_default())
+        self.with_state(|state| state.node_mut(id).write_log.as_mut().map(std::mem::take).unwrap_or_default())
     }
 
     // The trace.
 
     /// Returns a hash of everything that has happened so far. Two runs with the same hash behaved identically.
     pub fn trace_hash(&self) -> u64 {
-        self.with_state(|s| s.trace.hash())
+        self.with_state(|state| state.trace.hash())
     }
 
     /// Returns the number of events so far.
     pub fn event_count(&self) -> u64 {
-        self.with_state(|s| s.trace.events())
+        self.with_state(|state| state.trace.events())
     }
 
     /// Adds an event of the driver to the trace. Both `label` and `values` go into the trace hash.
     pub fn note(&self, node: u64, label: &str, values: &[u64]) {
-        self.with_state(|s| s.trace.note(s.now, node, label, values));
+        self.with_state(|state| state.trace.note(state.now, node, label, values));
     }
 
     /// Retains the last `lines` events of the trace as text. The default is 0.
     pub fn retain_trace_lines(&self, lines: usize) {
-        self.with_state(|s| s.trace.retain_lines(lines));
+        self.with_state(|state| state.trace.retain_lines(lines));
     }
 
     /// Returns the events that were retained as text.
     pub fn trace_lines(&self) -> Vec<String> {
-        self.with_state(|s| s.trace.lines())
+        self.with_state(|state| state.trace.lines())
     }
 }

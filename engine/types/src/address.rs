@@ -100,18 +100,19 @@ impl FromStr for Address {
             return Ok(Address(AddressForm::Socket(socket)));
         }
         let (name, port) = text.rsplit_once(':').ok_or(InvalidAddress)?;
-        let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+        let is_number = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit());
         let is_label = |label: &str| {
             !label.is_empty()
                 && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         };
+        // The labels in reverse order, without the optional trailing dot.
         let mut labels = name.strip_suffix('.').unwrap_or(name).rsplit('.');
-        // Reject a name that ends in a number, because it is a mistyped IP address that the system's resolver would
-        // expand to a different one.
+        // Reject a name whose last label is a number. It is a mistyped IP address, such as `10.0.1`, which the system's
+        // resolver would expand to a different address.
         let is_name = labels.clone().all(is_label) && labels.next().is_some_and(|last| !is_number(last));
         match port.parse() {
-            Ok(number) if is_name && is_number(port) && name.len() <= NAME_BYTES_MAX => {
-                Ok(Address(AddressForm::Name(name.to_ascii_lowercase().into(), number)))
+            Ok(port_number) if is_name && is_number(port) && name.len() <= NAME_BYTES_MAX => {
+                Ok(Address(AddressForm::Name(name.to_ascii_lowercase().into(), port_number)))
             }
             _ => Err(InvalidAddress),
         }
@@ -163,9 +164,9 @@ mod tests {
 
     #[test]
     fn malformed_addresses_are_rejected() {
-        let long = format!("{}:1", "a".repeat(NAME_BYTES_MAX + 1));
+        let too_long = format!("{}:1", "a".repeat(NAME_BYTES_MAX + 1));
         for text in
-            ["", "db", "db:", ":1", "db:+1", "db:65536", "a..b:1", "10.0.1:7", "::1:7", "d b:1", &long]
+            ["", "db", "db:", ":1", "db:+1", "db:65536", "a..b:1", "10.0.1:7", "::1:7", "d b:1", &too_long]
         {
             assert_eq!(text.parse::<Address>(), Err(InvalidAddress), "{text}");
         }

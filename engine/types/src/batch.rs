@@ -1,4 +1,5 @@
-//! The payload of a data entry: a batch of user records. `docs/formats/record.md` describes the encoding.
+//! The payload of a data entry (a Raft log entry that holds user records): a batch of records. `docs/formats/record.md`
+//! describes the encoding.
 
 use crate::limits::{KAFKA_RECORDS_MAX, RECORDS_MAX};
 
@@ -62,7 +63,7 @@ impl BatchHead {
         let mut records = self.records(payload);
         let largest = records.by_ref().map(<[u8]>::len).max();
         largest
-            .filter(|_| records.remaining == 0 && records.rest.is_empty())
+            .filter(|_| records.remaining_records == 0 && records.unread_payload.is_empty())
             .ok_or(BatchError::Framing(self.count))
     }
 
@@ -74,12 +75,13 @@ impl BatchHead {
     #[inline]
     pub fn check_stored(self, payload: &[u8]) -> Result<(), BatchError> {
         match self.check(payload) {
+            // Bytes 36 to 39 are the record count in Kafka's own batch header.
             Err(BatchError::Format(Self::KAFKA))
                 if self.has_valid_count() && payload.get(36..40) == Some(&self.count.to_be_bytes()) =>
             {
                 Ok(())
             }
-            checked => checked.map(drop),
+            result => result.map(drop),
         }
     }
 
@@ -92,7 +94,7 @@ impl BatchHead {
 
     /// Returns the records of `payload`. The iterator ends early if the payload does not pass [`Self::check`].
     pub fn records(self, payload: &[u8]) -> BatchRecords<'_> {
-        BatchRecords { head: self, remaining: self.count, rest: payload }
+        BatchRecords { head: self, remaining_records: self.count, unread_payload: payload }
     }
 }
 
@@ -100,8 +102,8 @@ impl BatchHead {
 #[derive(Clone, Debug)]
 pub struct BatchRecords<'a> {
     head: BatchHead,
-    remaining: u32,
-    rest: &'a [u8],
+    remaining_records: u32,
+    unread_payload: &'a [u8],
 }
 
 impl<'a> Iterator for BatchRecords<'a> {
@@ -109,16 +111,16 @@ impl<'a> Iterator for BatchRecords<'a> {
 
     #[inline]
     fn next(&mut self) -> Option<&'a [u8]> {
-        let remaining = self.remaining.checked_sub(1)?;
+        let remaining_records = self.remaining_records.checked_sub(1)?;
         let (record, rest) = match self.head {
-            BatchHead::ONE => (self.rest, &[][..]),
+            BatchHead::ONE => (self.unread_payload, &[][..]),
             BatchHead { format: BatchHead::FRAMED, .. } => {
-                let (len, rest) = read_length(self.rest)?;
+                let (len, rest) = read_length(self.unread_payload)?;
                 rest.split_at_checked(len)?
             }
             _ => return None,
         };
-        (self.remaining, self.rest) = (remaining, rest);
+        (self.remaining_records, self.unread_payload) = (remaining_records, rest);
         Some(record)
     }
 }
@@ -159,6 +161,7 @@ pub fn frame_records<'r>(payload: &mut [u8], records: impl Iterator<Item = &'r [
     assert_eq!(offset, payload.len(), "the records fill the payload");
 }
 
+/// Writes `len` as an unsigned LEB128 number, one byte at a time.
 #[inline]
 fn write_length(mut len: usize, mut write_byte: impl FnMut(u8)) {
     while len >= 0x80 {
@@ -171,6 +174,7 @@ fn write_length(mut len: usize, mut write_byte: impl FnMut(u8)) {
 /// Returns the number of bytes that [`frame_record`] appends for a record of `len` bytes.
 #[inline]
 pub const fn framed_bytes(len: usize) -> usize {
+    // The length prefix takes one byte for every 7 bits. `| 1` avoids the logarithm of 0.
     len + (len | 1).ilog2() as usize / 7 + 1
 }
 
@@ -181,11 +185,12 @@ mod tests {
 
     #[test]
     fn framed_records_round_trip_with_small_overhead() {
+        // The lengths at which the prefix grows from one byte to two, and from two to three.
         let records = [0, 1, 127, 128, 16_383, 16_384].map(|len| vec![7; len]);
         let mut payload = Vec::new();
         records.iter().for_each(|record| frame_record(&mut payload, record));
-        let bytes: usize = records.iter().map(Vec::len).sum();
-        assert_eq!(payload.len(), bytes + 1 + 1 + 1 + 2 + 2 + 3);
+        let record_bytes: usize = records.iter().map(Vec::len).sum();
+        assert_eq!(payload.len(), record_bytes + 1 + 1 + 1 + 2 + 2 + 3);
         assert_eq!(payload.len(), records.iter().map(|record| framed_bytes(record.len())).sum::<usize>());
         assert_eq!(BatchHead::framed(6).check(&payload), Ok(16_384));
         assert!(BatchHead::framed(6).records(&payload).eq(records.iter().map(Vec::as_slice)));
@@ -193,15 +198,18 @@ mod tests {
 
     #[test]
     fn check_rejects_head_that_mismatches_payload() {
-        let two = [1, b'a', 1, b'b'];
+        let two_records = [1, b'a', 1, b'b'];
         for count in [1, 3] {
-            assert_eq!(BatchHead::framed(count).check(&two), Err(BatchError::Framing(count)));
+            assert_eq!(BatchHead::framed(count).check(&two_records), Err(BatchError::Framing(count)));
         }
-        assert_eq!(BatchHead::framed(2).check(&two[..3]), Err(BatchError::Framing(2)));
-        assert_eq!(BatchHead { count: 2, ..BatchHead::ONE }.check(&two), Err(BatchError::Framing(2)));
+        assert_eq!(BatchHead::framed(2).check(&two_records[..3]), Err(BatchError::Framing(2)));
+        assert_eq!(BatchHead { count: 2, ..BatchHead::ONE }.check(&two_records), Err(BatchError::Framing(2)));
         assert_eq!(BatchHead::NONE.check(&[]), Err(BatchError::Count(0)));
-        assert_eq!(BatchHead::framed(u32::MAX).check(&two), Err(BatchError::Count(u32::MAX)));
-        assert_eq!(BatchHead { format: 2, count: 1 }.check(&two), Err(BatchError::Format(2)));
+        assert_eq!(BatchHead::framed(u32::MAX).check(&two_records), Err(BatchError::Count(u32::MAX)));
+        assert_eq!(
+            BatchHead { format: BatchHead::KAFKA, count: 1 }.check(&two_records),
+            Err(BatchError::Format(BatchHead::KAFKA))
+        );
     }
 
     proptest! {
@@ -210,8 +218,8 @@ mod tests {
             payload in proptest::collection::vec(prop_oneof![0u8..3, any::<u8>()], 0..8), format in 0u8..3, count in 0u32..5,
         ) {
             let head = BatchHead { format, count };
-            let found = head.records(&payload).count();
-            prop_assert!(found <= count as usize && (head.check(&payload).is_err() || found == count as usize));
+            let yielded = head.records(&payload).count();
+            prop_assert!(yielded <= count as usize && (head.check(&payload).is_err() || yielded == count as usize));
         }
     }
 }

@@ -7,8 +7,9 @@
 /// The input lengths at which deriving the constants costs `crc-fast` more time than its faster loop saves.
 const MEDIUM_LENGTHS: core::ops::Range<usize> = 257..4096;
 
-/// Four bytes that leave the CRC in its initial state. Substituting them for a leading checksum field lets a header be
-/// checksummed in complete, aligned words.
+/// Four bytes that leave the CRC in its initial state, so that prepending them does not change a checksum. A header
+/// that begins with its own checksum field can substitute them for that field, and is then checksummed in complete,
+/// aligned words, which is fastest.
 pub const CHECKSUM_NEUTRAL: [u8; 4] = [0xab, 0x9b, 0xe0, 0x9b];
 
 /// Returns the CRC-32C of `bytes`.
@@ -22,6 +23,7 @@ pub fn checksum(bytes: &[u8]) -> u32 {
     }
 }
 
+/// Whether `crc-fast` derives its constants on every long call on this CPU.
 fn crc_fast_derives_constants() -> bool {
     #[cfg(target_arch = "x86_64")]
     return !(is_x86_feature_detected!("avx512vl") && is_x86_feature_detected!("vpclmulqdq"));
@@ -37,6 +39,7 @@ mod tests {
     #[test]
     fn checksum_matches_crc32c_at_every_length() {
         assert_eq!(checksum(b"123456789"), 0xE306_9283, "the check value of CRC-32C");
+        // Pseudo-random bytes, long enough to cover all lengths at which `checksum` switches implementations.
         let bytes: Vec<u8> =
             (0..24_653u64).map(|i| (i.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8).collect();
         for length in (0..2200).chain((2200..bytes.len()).step_by(13)).chain([bytes.len()]) {

@@ -4,7 +4,8 @@
 use crate::ids::id;
 use core::time::Duration;
 
-/// Bounds the slew rate: replicated time runs faster or slower than monotonic time by at most `1 / SLEW_DIVISOR`.
+/// Bounds how fast replicated time is adjusted towards the wall clock (the slew rate): it runs faster or slower than
+/// monotonic time by at most `1 / SLEW_DIVISOR`.
 pub const SLEW_DIVISOR: u32 = 20;
 
 /// Nanoseconds on this machine's boot clock, which keeps running during suspend. It orders events within one boot.
@@ -52,7 +53,8 @@ id!(
 pub struct Clock {
     /// The monotonic clock.
     pub now: Monotonic,
-    /// The wall clock. A shard smooths out its jumps before passing the reading to its replicas.
+    /// The wall clock. A shard (the thread that runs a group of replicas) smooths out this clock's jumps before passing
+    /// the reading to its replicas.
     pub wall: WallMs,
 }
 
@@ -62,8 +64,8 @@ mod tests {
 
     #[test]
     fn earliest_ignores_missing_and_infinite_deadlines() {
-        let at = |ns| Some(Monotonic(ns));
-        assert_eq!(Monotonic::earliest([None, at(7), at(0), None, at(3)]), at(0));
-        assert_eq!(Monotonic::earliest([None, at(u64::MAX)]), None);
+        let deadline = |ns| Some(Monotonic(ns));
+        assert_eq!(Monotonic::earliest([None, deadline(7), deadline(0), None, deadline(3)]), deadline(0));
+        assert_eq!(Monotonic::earliest([None, deadline(u64::MAX)]), None);
     }
 }

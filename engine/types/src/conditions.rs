@@ -18,15 +18,16 @@ use core::num::NonZeroU128;
 #[repr(C, packed(8))]
 pub struct ResourceId(NonZeroU128);
 
-// Every entry has room for a fence, so the size and alignment of `Fence` also affect unfenced appends.
+// The metadata of every log entry has room for a fence, so a larger `Fence` would also slow down appends without one.
 const _: () = assert!(size_of::<Option<Fence>>() == 24 && align_of::<Fence>() <= 8);
 
 impl ResourceId {
     /// The lowest id of a named resource.
     pub const NAMED_MIN: ResourceId = ResourceId::named(0);
 
-    /// The resource that represents exclusive write access to a partition. Only acquiring the writer raises its token.
-    pub const WRITER: ResourceId = ResourceId::new((1 << 127) - 1).expect("bits are set");
+    /// The resource that represents exclusive write access to a partition. Its token is raised only when a client
+    /// *acquires the writer*, which fences all earlier writers.
+    pub const WRITER: ResourceId = ResourceId::new((1 << 127) - 1).expect("the id is not 0");
 
     /// Returns the resource with this id, or `None` for 0.
     pub const fn new(number: u128) -> Option<ResourceId> {
@@ -46,7 +47,7 @@ impl ResourceId {
 
     /// Returns the named resource of the consistent core whose name has this hash.
     pub const fn named(hash: u128) -> ResourceId {
-        ResourceId::new(hash | 1 << 127).expect("a bit is set")
+        ResourceId::new(hash | 1 << 127).expect("the top bit is set, so the id is not 0")
     }
 
     /// Builds an id from its low and high 64 bits. Returns `None` if both are 0.
@@ -112,8 +113,8 @@ impl Fence {
     }
 }
 
-/// The authority under which a caller trims or seals a partition, or changes a cursor. Each partition validates it
-/// against its own log.
+/// The authority under which a caller trims a partition, seals it (closes it to appends for good), or changes a cursor
+/// (a named offset that holds back trims). Each partition validates the authority against its own log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub enum Authority {
     /// The caller has no fencing token. It cannot trim or seal a partition that requires fences or whose writer has

@@ -4,6 +4,12 @@
 //! it, and the simulator reports the branches that a campaign (a series of seeds) never reached. This module lists all
 //! of them.
 //!
+//! The branch names use these terms: a *generation* is Raft's term, a *snapshot point* is the last entry before a
+//! replica's retained log, and an *excluded* replica may no longer vote because it has lost entries. A *lease promise*
+//! is a follower's promise to elect no other leader for a while. The *core* is the Raft group that stores the cluster's
+//! metadata, including applications' keys, watches on them, leases, and tasks (units of work that it assigns to lease
+//! holders).
+//!
 //! - **Guarantees.** A mark does not change behaviour, because production code never reads a counter. It costs one
 //!   thread-local increment, and is never placed on the path of an ordinary append or read.
 //! - **Out of scope.** Counts per node or partition. Each thread has one counter per branch, and a seed runs on one
@@ -19,6 +25,7 @@
 
 use core::cell::Cell;
 
+/// Declares the enum `Branch` from a list of variants and their names.
 macro_rules! branches {
     ($($branch:ident: $name:literal,)*) => {
         /// A rarely taken branch of the protocol. A test checks that production code marks each branch at least once.
@@ -114,17 +121,17 @@ mod tests {
     use super::*;
     use std::path::Path;
 
-    /// Appends the source of all Rust files under `folder` to `text`, without their tests.
-    fn read_sources(folder: &Path, text: &mut String) {
+    /// Appends the source of all Rust files under `folder` to `sources`, without their tests.
+    fn read_sources(folder: &Path, sources: &mut String) {
         for entry in std::fs::read_dir(folder).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                read_sources(&path, text);
+                read_sources(&path, sources);
             } else if path.extension().is_some_and(|extension| extension == "rs")
                 && !path.ends_with("tests.rs")
             {
                 let source = std::fs::read_to_string(&path).unwrap();
-                text.extend(source.split("#[cfg(test)]\nmod tests {").next());
+                sources.extend(source.split("#[cfg(test)]\nmod tests {").next());
             }
         }
     }
@@ -132,12 +139,12 @@ mod tests {
     /// A branch without a mark would always be reported as never reached, whichever seeds are run.
     #[test]
     fn every_branch_is_marked_in_production_code() {
-        let (engine, mut text) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), String::new());
+        let (engine_dir, mut sources) = (Path::new(env!("CARGO_MANIFEST_DIR")).join(".."), String::new());
         for folder in ["node/src", "consensus/src", "metadata/src"] {
-            read_sources(&engine.join(folder), &mut text);
+            read_sources(&engine_dir.join(folder), &mut sources);
         }
         let unmarked =
-            Branch::ALL.iter().filter(|branch| !text.contains(&format!("Branch::{branch:?}.mark")));
+            Branch::ALL.iter().filter(|branch| !sources.contains(&format!("Branch::{branch:?}.mark")));
         assert_eq!(unmarked.copied().collect::<Vec<Branch>>(), []);
     }
 }

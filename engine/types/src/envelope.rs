@@ -88,23 +88,26 @@ fn encode_body(value: &impl Serialize) -> Vec<u8> {
     postcard::to_allocvec(value).expect("formats contain only numbers, strings and sequences of known length")
 }
 
+/// Returns `magic`, checksum, version, length and `body`, padded with zeros to a multiple of `pad_to`. The checksum
+/// covers everything after itself, including the padding.
 fn wrap(magic: &[u8], version: u32, body: &[u8], pad_to: usize) -> Vec<u8> {
-    let length = u32::try_from(body.len()).expect("every format is bounded");
+    let length = u32::try_from(body.len()).expect("an encoded value is smaller than 4 GiB");
     let mut out = [magic, [0, version, length].map(u32::to_le_bytes).as_flattened(), body].concat();
     out.resize(out.len().next_multiple_of(pad_to), 0);
-    let (crc, covered) = out[magic.len()..].split_at_mut(4);
-    crc.copy_from_slice(&checksum(covered).to_le_bytes());
+    let (crc, checksummed_bytes) = out[magic.len()..].split_at_mut(4);
+    crc.copy_from_slice(&checksum(checksummed_bytes).to_le_bytes());
     out
 }
 
+/// Verifies an envelope's checksum, version and padding, and returns the encoded value.
 fn checked_body(version: u32, bytes: &[u8]) -> Result<&[u8], EnvelopeError> {
-    let (stored, covered) = take_u32(bytes)?;
-    let computed = checksum(covered);
-    if stored != computed {
-        return Err(EnvelopeError::Checksum { found: stored, computed });
+    let (stored_checksum, checksummed_bytes) = take_u32(bytes)?;
+    let computed = checksum(checksummed_bytes);
+    if stored_checksum != computed {
+        return Err(EnvelopeError::Checksum { found: stored_checksum, computed });
     }
     // Check the version before reading the length, because files written by release 0.1 have no length field.
-    let (stored_version, rest) = take_u32(covered)?;
+    let (stored_version, rest) = take_u32(checksummed_bytes)?;
     if stored_version != version {
         return Err(EnvelopeError::Version(stored_version));
     }
@@ -129,6 +132,7 @@ mod tests {
 
     #[test]
     fn envelope_matches_documented_bytes() {
+        // The checksum, version 3, length 5, and then 300 as a varint and "ab" with its length.
         assert_eq!(
             encode(3, &(300u64, "ab")),
             [0x72, 0x3, 0x3f, 0x74, 0x3, 0x0, 0x0, 0x0, 0x5, 0x0, 0x0, 0x0, 0xac, 0x2, 0x2, 0x61, 0x62]
@@ -150,12 +154,14 @@ mod tests {
 
     #[test]
     fn wrong_length_with_valid_checksum_is_rejected() {
+        // The envelope has version 3 and a body of two bytes, but claims a different length.
         for length in [0, 1, 3, u32::MAX] {
-            let covered = [&[3, 0, 0, 0], &length.to_le_bytes()[..], &[7, 7]].concat();
-            let bytes = [&checksum(&covered).to_le_bytes()[..], &covered].concat();
+            let checksummed_bytes = [&[3, 0, 0, 0], &length.to_le_bytes()[..], &[7, 7]].concat();
+            let bytes = [&checksum(&checksummed_bytes).to_le_bytes()[..], &checksummed_bytes].concat();
             assert_eq!(decode::<u8>(3, &bytes), Err(EnvelopeError::Content));
             assert_eq!(decode::<u8>(4, &bytes), Err(EnvelopeError::Version(3)));
         }
+        // The value is read as the length of a sequence, which the body is too short for.
         assert_eq!(decode::<Vec<u64>>(3, &encode(3, &u64::MAX)), Err(EnvelopeError::Content));
     }
 
@@ -171,6 +177,7 @@ mod tests {
             "the old reader ignores the tail"
         );
         let new_reader = |file: Vec<u8>| {
+            // Skip the 8 bytes of magic.
             let (value, tail) = decode::<OldFormat>(3, &file[8..]).unwrap();
             (value, (!tail.is_empty()).then(|| postcard::from_bytes::<Vec<u32>>(tail).unwrap()))
         };

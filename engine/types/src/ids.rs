@@ -1,5 +1,7 @@
 //! Identifiers. Each is a newtype around an integer.
 
+/// Declares a newtype around an integer. With `, CONSTANT as "word"`, that constant is displayed as the word instead of
+/// its number.
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident($raw:ty) $(, $special:ident as $word:literal)?) => {
         $(#[$doc])*
@@ -37,11 +39,12 @@ id!(
 );
 
 impl NodeId {
-    /// The highest valid node id. The next value is [`NodeId::NOBODY`], and `u64::MAX` cannot be represented in the
-    /// footer of a WAL batch.
+    /// The highest valid node id. The two values above it are reserved: the first is [`NodeId::NOBODY`], and `u64::MAX`
+    /// cannot be encoded in the footer of a WAL batch.
     pub const MAX: NodeId = NodeId(u64::MAX - 2);
-    /// The placeholder vote of a replica that is waiting for recovery from a lost quorum. Because it is stored as a
-    /// vote, it is durable with the replica's hard state.
+    /// A placeholder for the vote of a replica that is waiting for an operator's recovery from a lost quorum. The
+    /// replica records that it is waiting by voting for this id, so the fact is durable with its hard state (Raft's
+    /// term and vote).
     pub const NOBODY: NodeId = NodeId(u64::MAX - 1);
 }
 
@@ -85,7 +88,7 @@ impl SessionId {
     /// # Examples
     /// ```
     /// use tidelog_types::{Generation, Index, Position, SessionId};
-    /// let [lost, later] = [2, 65_538].map(|at| SessionId::of(Position::new(Index(7), Generation(at))));
+    /// let [lost, later] = [2, 65_538].map(|term| SessionId::of(Position::new(Index(7), Generation(term))));
     /// assert!(lost == SessionId(7) && lost < later && later.without_recovery_epoch() == SessionId(7));
     /// ```
     pub fn of(open_entry: crate::Position) -> SessionId {
@@ -110,9 +113,9 @@ id!(
     SessionKey(u128)
 );
 id!(
-    /// The sequence number of a replica's storage write (an append, a truncation or a hard state). Tickets strictly
-    /// increase while the process runs. Durability is reported by ticket rather than by index, because an index can be
-    /// truncated and reused while its first write is still in flight.
+    /// The sequence number of a replica's write to its WAL (an append, a truncation or a hard state). Tickets strictly
+    /// increase while the process runs. Durability is reported by ticket rather than by log index, because an index can
+    /// be truncated and reused while its first write is still in flight.
     Ticket(u64)
 );
 

@@ -1,4 +1,5 @@
-//! Import entries, which are written only while restoring a backup. `docs/design/backup.md` describes their rules.
+//! Import entries: log entries that restore the parts of a backup other than user records. They are written only during
+//! a restore. `docs/design/backup.md` describes their rules.
 
 use crate::record::Extension;
 use crate::{Fence, Offset, RecoveryEpoch, ResourceId};
@@ -12,8 +13,8 @@ pub enum Import {
         /// The offset after the entry, at which the log now starts.
         end: Offset,
     },
-    /// Raises the fencing token of a resource or of the writer. An imported writer token does not allow any appends
-    /// until a client acquires the writer again.
+    /// Raises the fencing token of a resource, or of the partition's exclusive writer. An imported writer token does
+    /// not allow any appends until a client becomes the exclusive writer again.
     Token(Fence),
     /// Announces a state machine snapshot. Its chunks come after the records that the snapshot covers.
     SnapshotStart {
@@ -33,13 +34,16 @@ impl Import {
     /// The size of a snapshot chunk in bytes. The last chunk is shorter.
     pub const CHUNK_BYTES: usize = 1 << 20;
     /// How far an imported record's timestamp may be ahead of the leader's clock, in milliseconds. It is limited
-    /// because the timestamp becomes the partition's replicated time.
+    /// because the timestamp advances the partition's replicated time, which never goes backwards and drives retention.
     pub const AHEAD_MS_MAX: u64 = 60_000;
-    /// The highest recovery epoch that a restore may request. Fencing tokens have 16 bits for the epoch, and the upper
-    /// half of that range is reserved for recoveries.
+    /// The highest recovery epoch that a restore may request. The epoch is a number that rises whenever a partition may
+    /// have lost records. Fencing tokens have 16 bits for it, and the upper half of that range is reserved for later
+    /// recoveries.
     pub const RECOVERY_EPOCH_MAX: RecoveryEpoch = RecoveryEpoch(1 << 15);
 
-    /// Encodes the import as a header extension. A fence occupies the same words as in a data entry.
+    /// Encodes the import as a header extension, the seven extra words after a WAL record's header. The first word
+    /// identifies the variant. A fence (the two halves of a resource's id, and its token) occupies the same words as in
+    /// a data entry.
     pub(crate) fn extension(self) -> Extension {
         Extension(match self {
             Import::Gap { end } => [1, end.0, 0, 0, 0, 0, 0],
@@ -52,6 +56,7 @@ impl Import {
         })
     }
 
+    /// The inverse of `extension`. Returns `None` if the words are not a valid import.
     pub(crate) fn decode(extension: &Extension) -> Option<Import> {
         Some(match extension.0 {
             [1, end, 0, 0, 0, 0, 0] => Import::Gap { end: Offset(end) },

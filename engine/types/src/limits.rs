@@ -1,4 +1,8 @@
 //! Size limits shared by formats and buffers. The relations between them are asserted at compile time.
+//!
+//! A node consists of *shards*: threads that each have one write-ahead log (WAL) for all their partitions. A *WAL
+//! batch* is what a shard writes with one fsync. It is unrelated to the batch of user records that a client appends,
+//! which is the payload of one log entry.
 
 /// The alignment for direct I/O: the buffers, offsets and lengths of WAL writes are multiples of it.
 pub const PAGE_BYTES: usize = 4096;
@@ -6,16 +10,16 @@ pub const PAGE_BYTES: usize = 4096;
 pub const RECORD_ALIGN: usize = 64;
 /// Maximum payload size of one entry: a single record, or a batch of records including their length prefixes.
 pub const PAYLOAD_BYTES_MAX: usize = 2 << 20;
-/// Maximum number of records in one batch.
+/// Maximum number of user records in one appended batch.
 pub const RECORDS_MAX: u32 = 1 << 16;
 /// Maximum number of records in a batch from a Kafka producer.
 pub const KAFKA_RECORDS_MAX: u32 = 1 << 20;
-/// Maximum number of cursors per partition.
+/// Maximum number of cursors (named offsets that hold back trims) per partition.
 pub const CURSORS_MAX: usize = 64;
-/// Maximum number of backup [holds](crate::CursorName::is_hold) per partition. They do not count towards the cursor
-/// limit.
+/// Maximum number of [holds](crate::CursorName::is_hold), the cursors of running backups, per partition. They do not
+/// count towards the cursor limit.
 pub const HOLDS_MAX: usize = 16;
-/// Maximum number of application-numbered resources whose fencing tokens a partition tracks.
+/// Maximum number of resources with application-chosen ids whose fencing tokens a partition tracks.
 pub const NUMBERED_FENCES_MAX: usize = 8 << 10;
 /// Maximum size of a state machine result that is returned to the client that appended the entry.
 pub const RESULT_BYTES_MAX: usize = 32 << 10;
@@ -32,7 +36,8 @@ pub const SEGMENT_BYTES_MAX: u64 = 4 << 30;
 pub const APPEND_BYTES_MAX: usize = 3 << 20;
 /// Maximum number of voters per partition.
 pub const VOTERS_MAX: usize = 9;
-/// Maximum number of nodes in a cluster. Every node is a member of the consistent core.
+/// Maximum number of nodes in a cluster. Every node is a voter or learner of the consistent core, the Raft group that
+/// stores the cluster's metadata.
 pub const NODES_MAX: usize = 120;
 /// Maximum number of channels (TCP connections) from one shard to the shards of other nodes.
 pub const CHANNELS_MAX: usize = 512;
@@ -45,6 +50,7 @@ pub const ZONE_BYTES_MAX: usize = 64;
 /// Maximum number of partitions across all logs of a cluster.
 pub const PARTITIONS_MAX: u64 = 1 << 16;
 
+// The added 64 KiB and 256 KiB leave room for headers.
 const _: () = assert!(PAYLOAD_BYTES_MAX + 64 * 1024 <= APPEND_BYTES_MAX, "any record fits an append message");
 const _: () =
     assert!(APPEND_BYTES_MAX + 256 * 1024 <= BATCH_BYTES_MAX, "any append message fits an empty batch");

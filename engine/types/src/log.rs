@@ -1,4 +1,7 @@
 //! The identity and the settings of a log, and the names that users give to logs and cursors.
+//!
+//! A *log* is a named set of partitions, like a Kafka topic. A *cursor* is a named offset in a partition that protects
+//! the records from there on against removal.
 
 use crate::limits::PAYLOAD_BYTES_MAX;
 use core::fmt;
@@ -31,14 +34,16 @@ impl fmt::Debug for LogId {
 pub struct InvalidName {
     /// The invalid name, shortened for display.
     excerpt: String,
+    /// What the name is for: "log" or "cursor".
     kind: &'static str,
     bytes_max: usize,
 }
 
 /// Validates a name. The allowed characters are safe in paths, URLs, shells and metric labels.
 fn check_name(name: &str, kind: &'static str, bytes_max: usize) -> Result<(), InvalidName> {
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    if (1..=bytes_max).contains(&name.len()) && name.bytes().all(allowed) && !name.starts_with(['.', '-']) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    if (1..=bytes_max).contains(&name.len()) && name.bytes().all(is_allowed) && !name.starts_with(['.', '-'])
+    {
         return Ok(());
     }
     let mut excerpt: String = name.chars().take(48).collect();
@@ -48,7 +53,8 @@ fn check_name(name: &str, kind: &'static str, bytes_max: usize) -> Result<(), In
     Err(InvalidName { excerpt, kind, bytes_max })
 }
 
-macro_rules! name {
+/// Implements the string conversions and formatting of a name type, in terms of its `as_str` and `FromStr`.
+macro_rules! impl_name_traits {
     ($name:ident) => {
         impl TryFrom<String> for $name {
             type Error = InvalidName;
@@ -91,7 +97,7 @@ macro_rules! name {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct LogName(Box<str>);
-name!(LogName);
+impl_name_traits!(LogName);
 
 impl LogName {
     /// Maximum length of a name in bytes.
@@ -121,12 +127,12 @@ impl FromStr for LogName {
     }
 }
 
-/// The name of a cursor, a named offset that protects records from removal. The name is short enough to fit in an
-/// entry's header extension, and long enough for a UUID.
+/// The name of a cursor, padded with NUL bytes. The name is short enough to fit in an entry's header extension (the
+/// seven extra words after its header), and long enough for a UUID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct CursorName([u8; CursorName::BYTES_MAX]);
-name!(CursorName);
+impl_name_traits!(CursorName);
 
 impl CursorName {
     /// Maximum length of a name in bytes.
@@ -155,6 +161,8 @@ impl CursorName {
 
     /// Returns the compact form that log entries store.
     pub fn pack(&self) -> PackedName {
+        // Each group of ten characters becomes one number in base `RADIX`, with its first character as the lowest
+        // digit.
         let digit = |byte: &u8| DIGITS.partition_point(|digit| digit < byte) as u64;
         let word = |part: &[u8]| part.iter().rev().fold(0, |word, byte| word * RADIX + digit(byte));
         PackedName(core::array::from_fn(|i| word(&self.0[10 * i..][..10])))
@@ -216,7 +224,8 @@ impl FromStr for CursorName {
 /// records. The default settings neither remove records nor reject appends.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct LogSettings {
-    /// Records that are older than this many milliseconds of replicated time are removed.
+    /// Records that are older than this many milliseconds are removed. Age is measured by the timestamps that leaders
+    /// assign to entries, so all replicas agree on it.
     pub retention_age_ms: Option<NonZeroU64>,
     /// The oldest records are removed while the partition is larger than this many bytes.
     pub retention_bytes: Option<NonZeroU64>,
@@ -224,9 +233,9 @@ pub struct LogSettings {
     pub quota_bytes: Option<NonZeroU64>,
     /// The maximum size of a record in bytes, at most [`PAYLOAD_BYTES_MAX`].
     pub record_bytes_max: u32,
-    /// Whether appends, trims and seals without a fence are rejected.
+    /// Whether appends, trims and seals (which close the log to appends) without a fencing token are rejected.
     pub require_fence: bool,
-    /// Which functions of the log a restore has suspended.
+    /// Which functions of the log a restore from a backup has suspended.
     pub suspended: Suspended,
 }
 
@@ -280,7 +289,7 @@ impl LogSettings {
     }
 
     /// The inverse of [`Self::to_words`]. Returns `None` if a value is out of range.
-    pub fn from_words([age, bytes, quota, record, flags]: [u64; 5]) -> Option<LogSettings> {
+    pub fn from_words([age, bytes, quota, record_bytes_max, flags]: [u64; 5]) -> Option<LogSettings> {
         let suspended = match flags >> 1 {
             0 => Suspended::Nothing,
             1 => Suspended::Retention,
@@ -291,7 +300,7 @@ impl LogSettings {
             retention_age_ms: NonZeroU64::new(age),
             retention_bytes: NonZeroU64::new(bytes),
             quota_bytes: NonZeroU64::new(quota),
-            record_bytes_max: record.try_into().ok()?,
+            record_bytes_max: record_bytes_max.try_into().ok()?,
             require_fence: flags & 1 == 1,
             suspended,
         })
@@ -327,6 +336,7 @@ mod tests {
                 (name, Some(cursor))
             );
         }
+        // Invalid words: an empty name, a name with padding in the middle, the name "-", and a word with an 11th digit.
         for words in [[0; 4], [40, 40, 0, 0], [1, 0, 0, 0], [40 + RADIX.pow(10), 0, 0, 0]] {
             assert_eq!(PackedName::from_words(words), None);
         }

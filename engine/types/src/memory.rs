@@ -1,11 +1,11 @@
-//! Memory helpers for per-partition state, of which a shard holds thousands of instances: fields that are allocated
-//! only on first use.
+//! Memory helpers for per-partition state: fields that are allocated only on first use. They matter because a shard
+//! (one thread of a node) holds the state of thousands of partitions.
 
 use core::ops::{Deref, DerefMut};
 use std::collections::{BTreeMap, VecDeque};
 
-/// The capacity to which a shard shrinks a queue when it releases memory. Simultaneous elections in thousands of
-/// partitions make the queues far longer.
+/// The capacity to which a shard shrinks a queue when it releases memory. Shrinking is needed because bursts, such as
+/// simultaneous elections in thousands of partitions, make the queues far longer.
 pub const RETAINED_QUEUE_CAPACITY: usize = 256;
 
 /// A type whose default value is available as a static reference, so that reading it needs no allocation.

@@ -1,4 +1,5 @@
-//! Positions: of an entry in a partition's log, and of a byte in a shard's WAL.
+//! Positions: of an entry in a partition's Raft log, and of a byte in a WAL. Each shard (one thread of a node) has one
+//! WAL, which all its partitions share.
 
 use crate::ids::id;
 
@@ -36,9 +37,10 @@ impl Index {
     }
 }
 
-/// Whether a recovery took place between `generation` and `later`. A recovery skips a whole [recovery
-/// epoch](Generation::PER_RECOVERY_EPOCH) of generations. The lost replicas may have held elections since then, so a
-/// gap of half that size already counts.
+/// Whether a recovery that may have lost entries, such as from a lost quorum, took place between `generation` and
+/// `later`. Such a recovery skips a whole [recovery epoch](Generation::PER_RECOVERY_EPOCH) of generations. The replicas
+/// that were given up as lost may have raised their own generation in elections since then, which narrows the gap, so a
+/// gap of half an epoch already counts.
 #[inline]
 pub fn is_before_recovery(generation: Generation, later: Generation) -> bool {
     later.0.saturating_sub(generation.0) >= Generation::PER_RECOVERY_EPOCH / 2
@@ -47,9 +49,10 @@ pub fn is_before_recovery(generation: Generation, later: Generation) -> bool {
 impl Generation {
     /// Before any leader.
     pub const ZERO: Generation = Generation(0);
-    /// The number of generations in one *recovery epoch*. A log that may have lost its tail skips this many
-    /// generations. Session ids, fencing tokens and key versions carry the epoch in their high bits, so they are never
-    /// issued twice even though indexes are reused.
+    /// The number of generations in one *recovery epoch*, a period in which the log has lost no acknowledged entry. A
+    /// log that may have lost its tail skips this many generations, and so begins a new epoch. Session ids, fencing
+    /// tokens and the versions of metadata keys are derived from indexes. They carry the epoch in their high bits, so
+    /// they are never issued twice even though the lost indexes are reused.
     pub const PER_RECOVERY_EPOCH: u64 = 1 << 16;
     /// Returns this generation advanced by the given number of recovery epochs.
     #[must_use]
@@ -71,8 +74,8 @@ impl Lsn {
     }
 }
 
-/// The index and generation that identify an entry. By invariant 3 (Raft's log matching property), they determine the
-/// entry's bytes and all entries before it.
+/// The index and generation that identify an entry. By Raft's log matching property (invariant 3 in
+/// `docs/INVARIANTS.md`), they determine the entry's bytes and all entries before it.
 ///
 /// Positions are ordered the way elections compare logs: by generation, then by index.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug, serde::Serialize, serde::Deserialize)]

@@ -40,8 +40,9 @@ impl core::fmt::Display for Principal {
 }
 
 id!(
-    /// Identifies a client as the owner of sessions, leases, keys and logs. The id is a hash of the name, so the
-    /// consistent core grants no permissions to a name whose id collides with that of another name.
+    /// Identifies a client as the owner of sessions, leases, metadata keys and logs. The id is a hash of the client's
+    /// name, so two names can collide. The consistent core (the Raft group that stores the cluster's metadata)
+    /// therefore grants no permissions to a name whose id collides with that of another name.
     PrincipalId(u32)
 );
 
@@ -56,10 +57,12 @@ impl PrincipalId {
         PrincipalId(crate::checksum(name.as_bytes()).max(1))
     }
 
-    /// Returns the key under which a partition stores this client's session. The high bits are the client's id, so
-    /// different clients cannot collide.
+    /// Returns the key under which a partition stores this client's session (its state for idempotent appends), given
+    /// the key that the client chose. The high bits are the client's id, so the keys of different clients cannot
+    /// collide.
     pub fn session_key(self, client_key: SessionKey) -> SessionKey {
         const HASH_MULTIPLIER: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c061;
+        // The id replaces the high 32 bits of the client's key, so mix those into the low bits first.
         let folded = client_key.0 ^ ((client_key.0 >> Self::KEY_BITS) * HASH_MULTIPLIER);
         SessionKey(u128::from(self.0) << Self::KEY_BITS | folded & ((1 << Self::KEY_BITS) - 1))
     }
@@ -70,6 +73,7 @@ impl PrincipalId {
     }
 }
 
-/// The public key of the Ed25519 key pair that a data directory generates the first time it starts with a certificate.
+/// The public key of the Ed25519 key pair that a node generates for its data directory the first time it starts with a
+/// certificate. The node uses the pair to prove to its peers which data directory it runs on.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct DirectoryKey(pub [u8; 32]);

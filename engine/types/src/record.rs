@@ -2,13 +2,22 @@
 //! partition's log or a control record local to one WAL, and it has exactly one encoding. User records are stored in
 //! the payloads of data entries ([`BatchHead`]).
 //!
-//! A WAL record starts at a multiple of 64 bytes within its batch. It consists of a 64-byte header, a 64-byte extension
-//! if a flag is set, the payload, and zero padding up to the next multiple of 64. Integers are little-endian.
-//! `docs/formats/record.md` has the field table and a worked example.
+//! A WAL record starts at a multiple of 64 bytes within its WAL batch (one group commit). It consists of a 64-byte
+//! header, a 64-byte extension if a flag is set, the payload, and zero padding up to the next multiple of 64. Integers
+//! are little-endian. `docs/formats/record.md` has the field table and a worked example.
 //!
 //! Nothing in a record depends on its location, so followers write exactly the bytes that the leader encoded. A header
 //! is valid if and only if its CRC-32C matches, its version and flags are known, and all reserved bytes are zero. The
 //! payload is valid if and only if its own CRC-32C matches.
+//!
+//! The record kinds use these terms:
+//!
+//! - A *shard* is one thread of a node. It has one WAL, which all its partitions share.
+//! - A *generation* is Raft's term. *Replicated time* is the timestamp that a leader assigns to each entry.
+//! - A *session* numbers a client's appends, which makes them idempotent.
+//! - A *fence* is a resource together with the writer's fencing token for it.
+//! - A *cursor* is a named offset that protects the records from there on against removal.
+//! - The *consistent core* is the Raft group that stores the cluster's metadata.
 
 use crate::checksum::CHECKSUM_NEUTRAL;
 use crate::limits::{PAYLOAD_BYTES_MAX, RECORD_ALIGN};
@@ -27,6 +36,28 @@ const FLAG_EXTENDED: u8 = 1;
 const FLAG_PREV_GENERATION: u8 = 2;
 /// The sentinel offset in a cursor entry that deletes its cursor.
 const NO_OFFSET: u64 = u64::MAX;
+/// The word of a data entry's extension that holds a Kafka producer's sequence number.
+const PRODUCER_SEQUENCE_WORD: usize = 5;
+
+/// The byte offsets of the fields in an encoded header.
+mod field_offset {
+    pub(super) const HEADER_CRC: usize = 0;
+    pub(super) const PAYLOAD_CRC: usize = 4;
+    pub(super) const PAYLOAD_LEN: usize = 8;
+    pub(super) const KIND: usize = 12;
+    pub(super) const VERSION: usize = 13;
+    pub(super) const FLAGS: usize = 14;
+    pub(super) const BATCH_FORMAT: usize = 15;
+    pub(super) const PARTITION: usize = 16;
+    pub(super) const INDEX: usize = 24;
+    pub(super) const GENERATION: usize = 32;
+    pub(super) const FIRST_OFFSET: usize = 40;
+    pub(super) const TIMESTAMP: usize = 48;
+    pub(super) const CLUSTER: usize = 56;
+    pub(super) const RECORD_COUNT: usize = 60;
+    /// Relative to the start of the extension, where it follows the seven words.
+    pub(super) const PREV_GENERATION_IN_EXTENSION: usize = 56;
+}
 
 /// The kind of a WAL record. Kinds below 64 are log entries, which have an index and are replicated. The others are
 /// control records, which are local to one shard's WAL; their docs say what the header's `index` and `generation`
@@ -49,7 +80,7 @@ pub enum RecordKind {
     Configuration = 5,
     /// Entry that opens a session and makes its client the only writer: [`Control::AcquireWriter`].
     AcquireWriter = 6,
-    /// Entry that seals the partition, which then accepts no more records.
+    /// Entry that seals the partition: it permanently accepts no more records.
     Seal = 7,
     /// Entry after which the partition serves no requests, because its log has been deleted.
     Delete = 8,
@@ -57,12 +88,12 @@ pub enum RecordKind {
     Settings = 9,
     /// Entry that sets or deletes a cursor: [`Control::Cursor`].
     Cursor = 10,
-    /// Entry that only a restore writes: [`Control::Import`].
+    /// Entry that restores a part of a backup: [`Control::Import`].
     Import = 11,
     /// The hard state: the generation and the vote, which must be durable before any message relies on them. `index`
     /// holds the node voted for, or 0 for none.
     HardState = 64,
-    /// A truncation, which removes all entries with a higher index that were written at lower LSNs. `index` and
+    /// A truncation, which removes all entries with a higher index that were written earlier in the WAL. `index` and
     /// `generation` identify the last retained entry.
     Truncate = 65,
     /// A hint of the high-water mark (commit index), which is stored in `index`.
@@ -71,18 +102,18 @@ pub enum RecordKind {
     LowWater = 67,
     /// The commit point of a snapshot. `index` and `generation` identify the last entry that it covers.
     SnapshotMark = 68,
-    /// One chunk of a WAL checkpoint.
+    /// One chunk of a WAL checkpoint, the saved state from which WAL recovery starts.
     CheckpointChunk = 69,
     /// The end of a WAL checkpoint.
     CheckpointEnd = 70,
     /// Announces that the next `index` records are live records relocated from older segments.
     Moved = 71,
-    /// A segment's summary.
+    /// One chunk of a segment's summary, which lists where the entries lie in the segment.
     Summary = 72,
     /// Padding before a record, so that the record's payload starts on a page boundary.
     Pad = 73,
-    /// The log continues with entries of `generation` whose bytes are lost. `index` is the first of them, and
-    /// `timestamp` holds their number.
+    /// The log continues with entries of `generation` whose bytes are lost to corruption. `index` is the first of these
+    /// entries, and the `timestamp` field is reused for their count.
     Lost = 74,
     /// No intact copy remains of some entries that are in the log: both the newest and all older copies are lost.
     LostCopies = 75,
@@ -105,11 +136,11 @@ pub enum RecordKind {
     Removed = 81,
     /// The partition was deleted. All its state is dropped, including the hard state.
     Forget = 82,
-    /// Records in `index` and `generation` how far the shard has applied the catalog of logs. It belongs to no
-    /// partition.
+    /// Records in `index` and `generation` how far the shard has applied the catalog, the consistent core's list of
+    /// logs and their partitions. It belongs to no partition.
     CatalogMark = 83,
-    /// An initial replica of a newly created partition starts. The payload describes how the partition was created (its
-    /// *origin*), and is opaque to the WAL.
+    /// A replica starts that is one of the first replicas of a newly created partition. The payload describes how the
+    /// partition was created, and is opaque to the WAL.
     Created = 84,
 }
 
@@ -224,8 +255,9 @@ impl Extension {
     }
 }
 
-/// The content of a control entry, which changes the state of its partition. It fits in the header extension, so the
-/// replication protocol never has to read a payload.
+/// The content of a control entry, which changes the state of its partition. Unlike a control record, a control entry
+/// is part of the replicated log. The content fits in the header extension, so the replication protocol never has to
+/// read a payload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Control {
     /// The entry is data, a no-op or a configuration.
@@ -245,8 +277,8 @@ pub enum Control {
     /// Closes a session at its client's request. It is encoded as a no-op rather than as a new record kind, because
     /// reads return raw entries and an older client stops at a kind that it does not know.
     SessionClose(SessionId),
-    /// Acquires the writer: opens a session and raises the token of [`ResourceId::WRITER`], which fences all earlier
-    /// writers.
+    /// Makes the client the partition's exclusive writer: opens a session and raises the fencing token of
+    /// [`ResourceId::WRITER`], which fences all earlier writers.
     AcquireWriter {
         /// The client-chosen session key.
         key: SessionKey,
@@ -254,7 +286,7 @@ pub enum Control {
         expiry_ms: u64,
         /// The fencing token that every later append must carry.
         token: u64,
-        /// See [`SessionTerms::window`].
+        /// The number of appends that the client may have in flight: see [`SessionTerms::window`].
         window: u16,
     },
     /// Advances the start of the log.
@@ -330,8 +362,9 @@ impl Control {
     /// Encodes the content as a header extension. Returns `None` only for [`Control::None`].
     pub fn extension(&self) -> Option<Extension> {
         // The truncating casts are intended: they split the key into its two halves.
-        let session_words =
-            |key: SessionKey, [c, d, e]: [u64; 3]| [key.0 as u64, (key.0 >> 64) as u64, c, d, e, 0, 0];
+        let session_words = |key: SessionKey, [word2, word3, word4]: [u64; 3]| {
+            [key.0 as u64, (key.0 >> 64) as u64, word2, word3, word4, 0, 0]
+        };
         Some(Extension(match *self {
             Control::None => return None,
             Control::Session { key, expiry_ms, terms, evicts } => {
@@ -345,12 +378,12 @@ impl Control {
             Control::Seal | Control::Delete => [0; 7],
             Control::Import(import) => import.extension().0,
             Control::Settings { version, settings } => {
-                let [a, b, c, d, e] = settings.to_words();
-                [version, a, b, c, d, e, 0]
+                let [age, bytes, quota, record_max, flags] = settings.to_words();
+                [version, age, bytes, quota, record_max, flags, 0]
             }
             Control::Cursor { name, offset, expiry_ms, token } => {
-                let [a, b, c, d] = name.to_words();
-                [offset.map_or(NO_OFFSET, Offset::get), expiry_ms, a, b, c, d, token]
+                let [name0, name1, name2, name3] = name.to_words();
+                [offset.map_or(NO_OFFSET, Offset::get), expiry_ms, name0, name1, name2, name3, token]
             }
         }))
     }
@@ -358,31 +391,33 @@ impl Control {
     /// The inverse of [`Self::extension`]. Returns `None` if `kind` is not a control entry, or if the words are
     /// invalid.
     pub fn decode(kind: RecordKind, extension: &Extension) -> Option<Control> {
-        let [a, b, c, d, e, f, g] = extension.0;
-        let key = SessionKey(u128::from(b) << 64 | u128::from(a));
+        // The meaning of each word depends on the kind, as `extension` lays it out.
+        let [word0, word1, word2, word3, word4, word5, word6] = extension.0;
+        let key = SessionKey(u128::from(word1) << 64 | u128::from(word0));
         Some(match kind {
             RecordKind::SessionOpen => Control::Session {
                 key,
-                expiry_ms: c,
-                terms: SessionTerms::from_word(e)?,
-                evicts: (d > 0).then_some(SessionId(d)),
+                expiry_ms: word2,
+                terms: SessionTerms::from_word(word4)?,
+                evicts: (word3 > 0).then_some(SessionId(word3)),
             },
-            RecordKind::Noop if a > 0 => Control::SessionClose(SessionId(a)),
+            RecordKind::Noop if word0 > 0 => Control::SessionClose(SessionId(word0)),
             RecordKind::AcquireWriter => {
-                Control::AcquireWriter { key, expiry_ms: c, token: d, window: e.try_into().ok()? }
+                Control::AcquireWriter { key, expiry_ms: word2, token: word3, window: word4.try_into().ok()? }
             }
-            RecordKind::LogStart => Control::LogStart { index: Index(a), offset: Offset(b) },
+            RecordKind::LogStart => Control::LogStart { index: Index(word0), offset: Offset(word1) },
             RecordKind::Seal => Control::Seal,
             RecordKind::Delete => Control::Delete,
             RecordKind::Import => Control::Import(Import::decode(extension)?),
-            RecordKind::Settings => {
-                Control::Settings { version: a, settings: LogSettings::from_words([b, c, d, e, f])? }
-            }
+            RecordKind::Settings => Control::Settings {
+                version: word0,
+                settings: LogSettings::from_words([word1, word2, word3, word4, word5])?,
+            },
             RecordKind::Cursor => Control::Cursor {
-                name: PackedName::from_words([c, d, e, f])?,
-                offset: (a != NO_OFFSET).then_some(Offset(a)),
-                expiry_ms: b,
-                token: g,
+                name: PackedName::from_words([word2, word3, word4, word5])?,
+                offset: (word0 != NO_OFFSET).then_some(Offset(word0)),
+                expiry_ms: word1,
+                token: word6,
             },
             _ => return None,
         })
@@ -453,7 +488,7 @@ pub struct EntryMeta {
     /// The content of a control entry. A malformed entry from a peer or a disk may have [`Control::None`] even though
     /// its kind requires content.
     pub control: Control,
-    /// Replicated time.
+    /// The replicated time that the leader assigned to the entry.
     pub timestamp: ReplicatedMs,
     /// The size of the encoded WAL record in bytes, including padding.
     pub record_bytes: u32,
@@ -469,7 +504,8 @@ impl EntryMeta {
 }
 
 /// Returns the number of bytes that a record occupies in a batch or a message: header, extension, payload and padding.
-/// The first entry of a generation is always `extended`.
+/// `extended` says whether the record has an extension. The first entry of a generation always has one, because it
+/// stores the generation of the previous entry there.
 #[inline]
 pub const fn record_bytes(payload_len: usize, extended: bool) -> usize {
     let header_bytes = if extended { 2 * HEADER_BYTES } else { HEADER_BYTES };
@@ -495,14 +531,16 @@ fn u64_at(bytes: &[u8; HEADER_BYTES], offset: usize) -> u64 {
     u64::from_le_bytes(word)
 }
 
-/// Returns the first eight bytes of a header as they are while its checksum is computed: `CHECKSUM_NEUTRAL` in place of
-/// the header checksum, followed by the payload checksum.
+/// Returns the first eight bytes of a header as they are while its checksum is computed: `CHECKSUM_NEUTRAL`, which does
+/// not affect a CRC, in place of the header checksum, followed by the payload checksum.
 #[inline]
 fn neutral_word(payload_crc: u32) -> [u8; 8] {
     (u64::from(payload_crc) << 32 | u64::from(u32::from_le_bytes(CHECKSUM_NEUTRAL))).to_le_bytes()
 }
 
-/// Computes the checksum of `header[4..]`, which begins with `payload_crc`. The header includes its extension, if any.
+/// Computes the checksum of `header[4..]`, the bytes after the checksum field, which begin with `payload_crc`. The
+/// header includes its extension, if any. It works on an aligned copy, because full, aligned words are checksummed
+/// fastest.
 #[inline]
 fn header_checksum<const N: usize>(header: &[u8; N], payload_crc: u32) -> u32 {
     #[repr(align(8))]
@@ -517,6 +555,7 @@ fn header_checksum<const N: usize>(header: &[u8; N], payload_crc: u32) -> u32 {
 #[derive(Clone, Copy, Debug)]
 pub struct TrustedHeader<'a> {
     header: &'a [u8; HEADER_BYTES],
+    /// The bytes after the header, starting with the extension if there is one.
     rest: &'a [u8],
 }
 
@@ -530,31 +569,34 @@ impl<'a> TrustedHeader<'a> {
     /// Whether the record is the entry of `partition` at `position`.
     #[inline]
     pub fn is_entry_at(self, partition: PartitionId, position: Position) -> bool {
-        u64_at(self.header, 16) == partition.0
-            && u64_at(self.header, 24) == position.index.0
-            && u64_at(self.header, 32) == position.generation.0
-            && self.header[12] < RecordKind::HardState.code()
+        u64_at(self.header, field_offset::PARTITION) == partition.0
+            && u64_at(self.header, field_offset::INDEX) == position.index.0
+            && u64_at(self.header, field_offset::GENERATION) == position.generation.0
+            && self.header[field_offset::KIND] < RecordKind::HardState.code()
     }
 
     /// The range of the payload within the record.
     #[inline]
     pub fn payload(self) -> core::ops::Range<usize> {
-        let start = record_bytes(0, self.header[14] != 0);
-        start..start + u32_at(self.header, 8) as usize
+        let start = record_bytes(0, self.header[field_offset::FLAGS] != 0);
+        start..start + u32_at(self.header, field_offset::PAYLOAD_LEN) as usize
     }
 
     /// The size of the encoded record in bytes, including padding.
     #[inline]
     pub fn record_bytes(self) -> usize {
-        record_bytes(u32_at(self.header, 8) as usize, self.header[14] != 0)
+        record_bytes(
+            u32_at(self.header, field_offset::PAYLOAD_LEN) as usize,
+            self.header[field_offset::FLAGS] != 0,
+        )
     }
 
     /// The generation of the previous entry, or `None` if the extension that holds it is missing.
     #[inline]
     pub fn prev_generation(self) -> Option<Generation> {
-        Some(Generation(match self.header[14] & FLAG_PREV_GENERATION {
-            0 => u64_at(self.header, 32),
-            _ => u64_at(self.rest.first_chunk()?, 56),
+        Some(Generation(match self.header[field_offset::FLAGS] & FLAG_PREV_GENERATION {
+            0 => u64_at(self.header, field_offset::GENERATION),
+            _ => u64_at(self.rest.first_chunk()?, field_offset::PREV_GENERATION_IN_EXTENSION),
         }))
     }
 }
@@ -587,7 +629,8 @@ impl RecordHeader {
         }
     }
 
-    /// Returns the header of a control entry that has not been assigned to a log yet.
+    /// Returns the header of a control entry that has not been assigned to a log yet, so its partition, index and
+    /// generation are 0.
     pub fn of_control(control: Control, offset: Offset) -> RecordHeader {
         let kind = control.kind().unwrap_or(RecordKind::Noop);
         RecordHeader { offset, extension: control.extension(), ..RecordHeader::new(kind, PartitionId(0)) }
@@ -611,9 +654,10 @@ impl RecordHeader {
 
     #[inline]
     const fn flags(&self) -> u8 {
-        let differs = self.prev_generation.0 != Self::implicit_prev_generation(self.kind, self.generation).0;
+        let stores_prev_generation =
+            self.prev_generation.0 != Self::implicit_prev_generation(self.kind, self.generation).0;
         (if self.extension.is_some() { FLAG_EXTENDED } else { 0 })
-            | if differs { FLAG_PREV_GENERATION } else { 0 }
+            | if stores_prev_generation { FLAG_PREV_GENERATION } else { 0 }
     }
 
     /// The length of the header in bytes, including the extension if there is one.
@@ -635,30 +679,34 @@ impl RecordHeader {
     pub fn encode(&self, out: &mut [u8]) {
         let header_bytes = self.header_bytes();
         let out = &mut out[..header_bytes];
-        put(out, 0, &neutral_word(self.payload_crc));
-        put(out, 8, &self.payload_len.to_le_bytes());
-        out[12] = self.kind.code();
-        out[13] = RECORD_VERSION;
-        out[14] = self.flags();
-        out[15] = self.batch.format;
-        put(out, 16, &self.partition.0.to_le_bytes());
-        put(out, 24, &self.index.0.to_le_bytes());
-        put(out, 32, &self.generation.0.to_le_bytes());
-        put(out, 40, &self.offset.0.to_le_bytes());
-        put(out, 48, &self.timestamp.0.to_le_bytes());
-        put(out, 56, &self.cluster.to_le_bytes());
-        put(out, 60, &self.batch.count.to_le_bytes());
+        put(out, field_offset::HEADER_CRC, &neutral_word(self.payload_crc));
+        put(out, field_offset::PAYLOAD_LEN, &self.payload_len.to_le_bytes());
+        out[field_offset::KIND] = self.kind.code();
+        out[field_offset::VERSION] = RECORD_VERSION;
+        out[field_offset::FLAGS] = self.flags();
+        out[field_offset::BATCH_FORMAT] = self.batch.format;
+        put(out, field_offset::PARTITION, &self.partition.0.to_le_bytes());
+        put(out, field_offset::INDEX, &self.index.0.to_le_bytes());
+        put(out, field_offset::GENERATION, &self.generation.0.to_le_bytes());
+        put(out, field_offset::FIRST_OFFSET, &self.offset.0.to_le_bytes());
+        put(out, field_offset::TIMESTAMP, &self.timestamp.0.to_le_bytes());
+        put(out, field_offset::CLUSTER, &self.cluster.to_le_bytes());
+        put(out, field_offset::RECORD_COUNT, &self.batch.count.to_le_bytes());
         if header_bytes > HEADER_BYTES {
             put(out, HEADER_BYTES, &[0; HEADER_BYTES]);
         }
         if let Some(extension) = &self.extension {
-            put(out, 64, extension.0.map(u64::to_le_bytes).as_flattened());
+            put(out, HEADER_BYTES, extension.0.map(u64::to_le_bytes).as_flattened());
         }
         if self.flags() & FLAG_PREV_GENERATION != 0 {
-            put(out, 120, &self.prev_generation.0.to_le_bytes());
+            put(
+                out,
+                HEADER_BYTES + field_offset::PREV_GENERATION_IN_EXTENSION,
+                &self.prev_generation.0.to_le_bytes(),
+            );
         }
         let crc = crate::checksum(out);
-        put(out, 0, &crc.to_le_bytes());
+        put(out, field_offset::HEADER_CRC, &crc.to_le_bytes());
     }
 
     /// Reads and verifies header and extension from the start of `bytes`, which may be arbitrary. The payload is not
@@ -668,45 +716,51 @@ impl RecordHeader {
     /// If the bytes are not a valid header.
     #[inline]
     pub fn decode(bytes: &[u8]) -> Result<RecordHeader, RecordError> {
-        let short = |need| RecordError::Short { have: bytes.len(), need };
-        let header: &[u8; HEADER_BYTES] = bytes.first_chunk().ok_or(short(HEADER_BYTES))?;
-        let flags = header[14];
+        let too_short = |need| RecordError::Short { have: bytes.len(), need };
+        let header: &[u8; HEADER_BYTES] = bytes.first_chunk().ok_or(too_short(HEADER_BYTES))?;
+        let flags = header[field_offset::FLAGS];
         let extended = flags & (FLAG_EXTENDED | FLAG_PREV_GENERATION) != 0;
         let header_bytes = if extended { 2 * HEADER_BYTES } else { HEADER_BYTES };
         let computed = match extended {
             true => header_checksum::<{ 2 * HEADER_BYTES }>(
-                bytes.first_chunk().ok_or(short(header_bytes))?,
-                u32_at(header, 4),
+                bytes.first_chunk().ok_or(too_short(header_bytes))?,
+                u32_at(header, field_offset::PAYLOAD_CRC),
             ),
-            false => header_checksum(header, u32_at(header, 4)),
+            false => header_checksum(header, u32_at(header, field_offset::PAYLOAD_CRC)),
         };
-        let stored = u32_at(header, 0);
+        let stored = u32_at(header, field_offset::HEADER_CRC);
         if stored != computed {
             return Err(RecordError::HeaderChecksum { found: stored, computed });
         }
-        if header[13] != RECORD_VERSION {
-            return Err(RecordError::Version(header[13]));
+        if header[field_offset::VERSION] != RECORD_VERSION {
+            return Err(RecordError::Version(header[field_offset::VERSION]));
         }
-        let kind = RecordKind::from_code(header[12]).ok_or(RecordError::Kind(header[12]))?;
-        let payload_len = u32_at(header, 8);
+        let kind = RecordKind::from_code(header[field_offset::KIND])
+            .ok_or(RecordError::Kind(header[field_offset::KIND]))?;
+        let payload_len = u32_at(header, field_offset::PAYLOAD_LEN);
         if payload_len as usize > PAYLOAD_BYTES_MAX {
             return Err(RecordError::TooLarge(payload_len));
         }
         if flags & !(FLAG_EXTENDED | FLAG_PREV_GENERATION) != 0 {
             return Err(RecordError::Reserved);
         }
-        let generation = Generation(u64_at(header, 32));
+        let generation = Generation(u64_at(header, field_offset::GENERATION));
         let (mut extension, mut prev_generation) = (None, Self::implicit_prev_generation(kind, generation));
         if extended {
             let extension_bytes: &[u8; HEADER_BYTES] =
-                bytes.get(HEADER_BYTES..).and_then(<[u8]>::first_chunk).ok_or(short(header_bytes))?;
+                bytes.get(HEADER_BYTES..).and_then(<[u8]>::first_chunk).ok_or(too_short(header_bytes))?;
             let words = Extension(core::array::from_fn(|i| u64_at(extension_bytes, 8 * i)));
+            // A record has exactly one encoding, so a part of the extension whose flag is clear must be zero, and the
+            // previous generation may be stored only if it differs from the implied value.
             match flags & FLAG_EXTENDED {
                 0 if words != Extension::default() => return Err(RecordError::Reserved),
                 0 => {}
                 _ => extension = Some(words),
             }
-            match (flags & FLAG_PREV_GENERATION, Generation(u64_at(extension_bytes, 56))) {
+            match (
+                flags & FLAG_PREV_GENERATION,
+                Generation(u64_at(extension_bytes, field_offset::PREV_GENERATION_IN_EXTENSION)),
+            ) {
                 (0, Generation::ZERO) => {}
                 (FLAG_PREV_GENERATION, previous) if previous != prev_generation => prev_generation = previous,
                 _ => return Err(RecordError::Reserved),
@@ -714,16 +768,19 @@ impl RecordHeader {
         }
         Ok(RecordHeader {
             kind,
-            partition: PartitionId(u64_at(header, 16)),
-            index: Index(u64_at(header, 24)),
+            partition: PartitionId(u64_at(header, field_offset::PARTITION)),
+            index: Index(u64_at(header, field_offset::INDEX)),
             generation,
             prev_generation,
-            offset: Offset(u64_at(header, 40)),
-            batch: BatchHead { format: header[15], count: u32_at(header, 60) },
-            timestamp: ReplicatedMs(u64_at(header, 48)),
-            cluster: u32_at(header, 56),
+            offset: Offset(u64_at(header, field_offset::FIRST_OFFSET)),
+            batch: BatchHead {
+                format: header[field_offset::BATCH_FORMAT],
+                count: u32_at(header, field_offset::RECORD_COUNT),
+            },
+            timestamp: ReplicatedMs(u64_at(header, field_offset::TIMESTAMP)),
+            cluster: u32_at(header, field_offset::CLUSTER),
             payload_len,
-            payload_crc: u32_at(header, 4),
+            payload_crc: u32_at(header, field_offset::PAYLOAD_CRC),
             extension,
         })
     }
@@ -809,7 +866,9 @@ impl RecordHeader {
             kind: self.kind,
             session: self.session(),
             producer_sequence: match &self.extension {
-                Some(Extension(words)) if self.batch.format == BatchHead::KAFKA => words[5] as u32,
+                Some(Extension(words)) if self.batch.format == BatchHead::KAFKA => {
+                    words[PRODUCER_SEQUENCE_WORD] as u32
+                }
                 _ => 0,
             },
             fence: self.fence(),
@@ -826,9 +885,9 @@ impl RecordHeader {
     #[inline]
     pub fn of_meta(meta: &EntryMeta, partition: PartitionId, cluster: u32) -> RecordHeader {
         let extension = match &meta.control {
-            Control::None => Extension::of_data(meta.session, meta.fence).map(|mut it| {
-                it.0[5] = meta.producer_sequence.into();
-                it
+            Control::None => Extension::of_data(meta.session, meta.fence).map(|mut extension| {
+                extension.0[PRODUCER_SEQUENCE_WORD] = meta.producer_sequence.into();
+                extension
             }),
             control => control.extension(),
         };
@@ -865,44 +924,46 @@ fn check_padding(padding: &[u8]) -> Result<(), RecordError> {
 pub fn records_in_buffers<P: AsRef<[u8]>>(
     buffers: &[P],
 ) -> impl Iterator<Item = Result<(RecordHeader, &P, &[u8]), RecordError>> {
-    let mut cursor = buffers.split_first().map(|(buffer, remaining_buffers)| BufferCursor {
+    let mut reader = buffers.split_first().map(|(buffer, remaining_buffers)| BufferReader {
         buffer,
         rest: buffer.as_ref(),
         remaining_buffers,
     });
     core::iter::from_fn(move || {
-        let record = cursor.as_mut().and_then(|cursor| cursor.has_more().then(|| cursor.record()))?;
-        Some(record.inspect_err(|_| cursor = None))
+        let record =
+            reader.as_mut().and_then(|reader| reader.advance_to_data().then(|| reader.next_record()))?;
+        Some(record.inspect_err(|_| reader = None))
     })
 }
 
 /// A read position in a list of buffers.
-struct BufferCursor<'a, P> {
+struct BufferReader<'a, P> {
     buffer: &'a P,
     /// The bytes of `buffer` that have not been consumed yet.
     rest: &'a [u8],
     remaining_buffers: &'a [P],
 }
 
-impl<'a, P: AsRef<[u8]>> BufferCursor<'a, P> {
+impl<'a, P: AsRef<[u8]>> BufferReader<'a, P> {
     /// Advances to the next buffer with unconsumed bytes, and returns whether there is one.
-    fn has_more(&mut self) -> bool {
+    fn advance_to_data(&mut self) -> bool {
         while self.rest.is_empty()
             && let Some((buffer, remaining_buffers)) = self.remaining_buffers.split_first()
         {
-            *self = BufferCursor { buffer, rest: buffer.as_ref(), remaining_buffers };
+            *self = BufferReader { buffer, rest: buffer.as_ref(), remaining_buffers };
         }
         !self.rest.is_empty()
     }
 
     /// Consumes `need` bytes, which must be contiguous in one buffer.
     fn take(&mut self, need: usize) -> Result<&'a [u8], RecordError> {
-        self.has_more();
+        self.advance_to_data();
         let short = RecordError::Short { have: self.rest.len(), need };
         self.rest.split_off(..need).ok_or(short)
     }
 
-    fn record(&mut self) -> Result<(RecordHeader, &'a P, &'a [u8]), RecordError> {
+    /// Consumes one record, and returns its header, the buffer that contains its payload, and the payload.
+    fn next_record(&mut self) -> Result<(RecordHeader, &'a P, &'a [u8]), RecordError> {
         let header = RecordHeader::decode(self.rest)?;
         self.take(header.header_bytes())?;
         let (payload, buffer) = (self.take(header.payload_len as usize)?, self.buffer);
@@ -938,9 +999,9 @@ impl<'a> Iterator for Records<'a> {
                 self.rest = &self.rest[header.record_bytes()..];
                 Some(Ok((offset, header, payload)))
             }
-            Err(e) => {
+            Err(error) => {
                 self.rest = &[];
-                Some(Err(e))
+                Some(Err(error))
             }
         }
     }

@@ -1,13 +1,16 @@
 //! The terms of a session: what a client declares about its behaviour when it opens the session. They are unrelated to
 //! Raft terms.
+//!
+//! A *session* makes appends idempotent. The client numbers its appends, and the partition's *session table* remembers
+//! the sequence numbers, so that it can recognise a retry. The client opens a session with a *key* that identifies it.
 
 use crate::Sequence;
 
 /// How a session's key was chosen. It determines whether the session may be evicted when the session table is full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum KeyKind {
-    /// The client did not specify the kind. The session may be evicted, and its key is then rejected until the session
-    /// would have expired.
+    /// The client did not specify the kind. The session may be evicted. An attempt to open a session with its key is
+    /// then rejected until the evicted session would have expired.
     #[default]
     Unspecified = 0,
     /// The user chose the key, and may reopen the session with it to retry appends. The session is never evicted.
@@ -15,8 +18,8 @@ pub enum KeyKind {
     /// The key is random and is never reused once the session has been used. The session may be evicted.
     Random = 2,
     /// The key identifies a Kafka producer, with the producer epoch in the low 16 bits. Opening the session closes the
-    /// session of a lower epoch. A producer would not notice an eviction, so the session is retained for 15 minutes
-    /// after its last use.
+    /// same producer's session of a lower epoch. A producer would not notice an eviction, so the session is not evicted
+    /// for 15 minutes after its last use.
     Producer = 3,
 }
 
@@ -61,8 +64,8 @@ impl SessionTerms {
     }
 }
 
-/// The sequence number that a Kafka producer gives a batch. A request carries it in its [`Sequence`] field, and the
-/// leader assigns the entry's session sequence number itself.
+/// The sequence number that a Kafka producer gives a batch. An append request carries it in place of a session's
+/// [`Sequence`], because the leader assigns the entry's sequence number within the session itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProducerSequence {
     /// The producer's sequence number of the first record, below 2³¹.

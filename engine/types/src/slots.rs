@@ -1,8 +1,9 @@
 //! A hash table keyed by partition id, optimised for the append path.
 //!
-//! Partition ids are never reused, so they grow without bound and cannot index a vector. But a shard's ids form a few
-//! arithmetic sequences, which Fibonacci hashing spreads evenly for most shard counts, so most lookups compare a single
-//! id. Collisions are resolved by linear probing (Knuth, "The Art of Computer Programming", volume 3, 6.4).
+//! Partition ids are never reused, so they grow without bound and cannot index a vector. But the ids of the partitions
+//! that one shard (one thread of a node) owns form a few arithmetic sequences, which Fibonacci hashing spreads evenly
+//! for most shard counts. So most lookups compare a single id. Collisions are resolved by linear probing (Knuth, "The
+//! Art of Computer Programming", volume 3, 6.4).
 
 use crate::PartitionId;
 
@@ -13,8 +14,8 @@ const FIBONACCI_MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 /// colliding keys.
 #[derive(Clone, Debug)]
 pub struct PartitionSlots<T> {
-    /// At least half of the slots are free. There is no free slot between a partition's home slot and the slot that it
-    /// occupies.
+    /// At least half of the slots are free. There is no free slot between a partition's home slot (the slot that its id
+    /// hashes to) and the slot that it occupies.
     slots: Vec<Option<(PartitionId, T)>>,
     len: usize,
 }
@@ -45,11 +46,11 @@ impl<T> PartitionSlots<T> {
             return Some(core::mem::replace(existing, value));
         }
         if self.len == self.capacity() {
-            let larger = (0..4 * self.len.max(4)).map(|_| None).collect();
-            core::mem::replace(&mut self.slots, larger)
+            let larger_table = (0..4 * self.len.max(4)).map(|_| None).collect();
+            core::mem::replace(&mut self.slots, larger_table)
                 .into_iter()
                 .flatten()
-                .for_each(|it| self.insert_new(it));
+                .for_each(|entry| self.insert_new(entry));
         }
         self.len += 1;
         self.insert_new((id, value));
@@ -79,9 +80,11 @@ impl<T> PartitionSlots<T> {
         self.slots.len() / 2
     }
 
-    /// Returns the slot at which probing for a partition starts. The consistent core maps to slot 0.
+    /// Returns the slot at which probing for a partition starts. The partition of the consistent core (the Raft group
+    /// that stores the cluster's metadata) maps to slot 0.
     #[inline]
     fn home_slot(&self, id: PartitionId) -> usize {
+        // The hash is a fixed-point fraction in [0, 1), which is then scaled to the number of slots.
         let fraction = id.0.wrapping_sub(PartitionId::CORE.0).wrapping_mul(FIBONACCI_MULTIPLIER);
         ((u128::from(fraction) * self.slots.len() as u128) >> 64) as usize
     }
@@ -95,8 +98,8 @@ impl<T> PartitionSlots<T> {
     #[inline]
     fn find(&self, id: PartitionId) -> Result<usize, usize> {
         let mut slot = self.home_slot(id);
-        while let Some(Some((found, _))) = self.slots.get(slot) {
-            if *found == id {
+        while let Some(Some((occupant, _))) = self.slots.get(slot) {
+            if *occupant == id {
                 return Ok(slot);
             }
             slot = self.next_slot(slot);
@@ -104,9 +107,10 @@ impl<T> PartitionSlots<T> {
         Err(slot)
     }
 
+    /// Stores a partition that is not in the table yet, without changing `len`. The table must have a free slot.
     fn insert_new(&mut self, (id, value): (PartitionId, T)) {
-        let free = self.find(id).expect_err("the partition is not in the table yet");
-        self.slots[free] = Some((id, value));
+        let free_slot = self.find(id).expect_err("the partition is not in the table yet");
+        self.slots[free_slot] = Some((id, value));
     }
 }
 
@@ -133,29 +137,31 @@ mod tests {
 
     #[test]
     fn colliding_partitions_are_found_after_any_removal() {
-        // Multiples of a Fibonacci number have adjacent home slots. These ids wrap around the end of the table.
-        let id = |n: u64| PartitionId(n.wrapping_sub(12).wrapping_mul(89).wrapping_sub(1));
+        // Multiples of a Fibonacci number, here 89, have adjacent home slots. These 24 ids lie around the id with home
+        // slot 0, so their probe sequences wrap around the end of the table.
+        let colliding_id = |n: u64| PartitionId(n.wrapping_sub(12).wrapping_mul(89).wrapping_sub(1));
         let (mut slots, mut model, mut random) = (PartitionSlots::default(), BTreeMap::new(), 1u64);
         for value in 0..5000 {
             random = random.wrapping_mul(FIBONACCI_MULTIPLIER).wrapping_add(1);
-            let partition = id((random >> 32) % 24);
+            let partition = colliding_id((random >> 32) % 24);
             match random >> 63 {
                 0 => assert_eq!(slots.insert(partition, value), model.insert(partition, value)),
                 _ => assert_eq!(slots.remove(partition), model.remove(&partition)),
             }
-            (0..24).map(id).for_each(|id| assert_eq!(slots.get(id), model.get(&id)));
+            (0..24).map(colliding_id).for_each(|id| assert_eq!(slots.get(id), model.get(&id)));
         }
     }
 
     #[test]
     fn shard_partition_ids_need_few_probes() {
         for shards in (1..=16).chain([24, 32, 48, 64]) {
+            // Partitions are assigned to shards round-robin, so one shard's ids are `shards` apart.
             let ids = (0..1000).map(|n| PartitionId(65_536 + n * shards));
             let mut slots = PartitionSlots::default();
             ids.clone().for_each(|id| _ = slots.insert(id, ()));
             let distance = |id| slots.find(id).unwrap().wrapping_sub(slots.home_slot(id)) % slots.slots.len();
-            let probes: usize = ids.map(distance).sum();
-            assert!(probes < 2000, "{probes} extra probes with {shards} shards");
+            let extra_probes: usize = ids.map(distance).sum();
+            assert!(extra_probes < 2000, "{extra_probes} extra probes with {shards} shards");
         }
     }
 }

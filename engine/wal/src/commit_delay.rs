@@ -51,6 +51,7 @@ impl CommitDelay {
     /// records durable.
     #[inline]
     pub fn record_acks(&mut self, now: Monotonic, write_time: Duration, writers: u64) {
+        // Acknowledgements at the same instant belong to one round of writers. A later instant begins a new round.
         if now > self.acked_at {
             if self.expected_writers > 0 {
                 self.record_miss();
@@ -94,6 +95,7 @@ impl CommitDelay {
             .then_some(until)
     }
 
+    /// Records that the expected writers did not all return in time, and stops waiting for them.
     #[inline]
     fn record_miss(&mut self) {
         self.expected_writers = 0;
@@ -107,6 +109,7 @@ mod tests {
 
     const DELAY_MAX: Duration = Duration::from_micros(100);
     const NO_DELAY_BYTES: usize = 64 << 10;
+    const SMALL_BATCH_BYTES: usize = 1000;
     const WRITE_TIME: Duration = Duration::from_micros(60);
 
     fn at(micros: u64) -> Monotonic {
@@ -114,67 +117,73 @@ mod tests {
     }
 
     /// Runs `count` rounds of three writers that are acknowledged together. The slowest returns after `slowest_us`
-    /// microseconds.
-    fn run_rounds(delay: &mut CommitDelay, from: u64, count: u64, slowest_us: u64) -> u64 {
+    /// microseconds. A round takes 1,000 microseconds, and the function returns the time at which the last one ends.
+    fn run_rounds(delay: &mut CommitDelay, start_us: u64, count: u64, slowest_us: u64) -> u64 {
         for round in 0..count {
-            let start = from + round * 1000;
-            delay.record_acks(at(start), WRITE_TIME, 3);
-            [1, 2, slowest_us].into_iter().for_each(|after| delay.record_arrival(at(start + after), 1));
+            let round_start_us = start_us + round * 1000;
+            delay.record_acks(at(round_start_us), WRITE_TIME, 3);
+            [1, 2, slowest_us]
+                .into_iter()
+                .for_each(|after_us| delay.record_arrival(at(round_start_us + after_us), 1));
         }
-        from + count * 1000
+        start_us + count * 1000
     }
 
     #[test]
     fn batch_waits_for_writers_that_return_promptly() {
         let mut delay = CommitDelay::new(DELAY_MAX, NO_DELAY_BYTES);
-        let next = run_rounds(&mut delay, 0, u64::from(CONFIDENCE_THRESHOLD) - 1, 20);
-        delay.record_acks(at(next), WRITE_TIME, 1);
-        assert_eq!(delay.delay_until(at(next), 1000), None, "confidence is still too low");
-        delay.record_arrival(at(next + 1), 1);
-        let next = next + 1000;
-        delay.record_acks(at(next), WRITE_TIME, 2);
-        assert_eq!(delay.delay_until(at(next + 1), 1000), Some(at(next + 60)));
-        delay.record_arrival(at(next + 2), 1);
-        assert_eq!(delay.delay_until(at(next + 59), 1000), Some(at(next + 60)), "one writer is missing");
-        assert_eq!(delay.delay_until(at(next + 59), NO_DELAY_BYTES), None, "a large batch is not delayed");
-        assert_eq!(delay.delay_until(at(next + 60), 1000), None, "the delay has elapsed");
-        delay.record_arrival(at(next + 59), 1);
-        assert_eq!(delay.delay_until(at(next + 59), 1000), None, "all writers have returned");
+        let now_us = run_rounds(&mut delay, 0, u64::from(CONFIDENCE_THRESHOLD) - 1, 20);
+        delay.record_acks(at(now_us), WRITE_TIME, 1);
+        assert_eq!(delay.delay_until(at(now_us), SMALL_BATCH_BYTES), None, "confidence is still too low");
+        delay.record_arrival(at(now_us + 1), 1);
+        let now_us = now_us + 1000;
+        delay.record_acks(at(now_us), WRITE_TIME, 2);
+        assert_eq!(delay.delay_until(at(now_us + 1), SMALL_BATCH_BYTES), Some(at(now_us + 60)));
+        delay.record_arrival(at(now_us + 2), 1);
+        assert_eq!(
+            delay.delay_until(at(now_us + 59), SMALL_BATCH_BYTES),
+            Some(at(now_us + 60)),
+            "one writer is missing"
+        );
+        assert_eq!(delay.delay_until(at(now_us + 59), NO_DELAY_BYTES), None, "a large batch is not delayed");
+        assert_eq!(delay.delay_until(at(now_us + 60), SMALL_BATCH_BYTES), None, "the delay has elapsed");
+        delay.record_arrival(at(now_us + 59), 1);
+        assert_eq!(delay.delay_until(at(now_us + 59), SMALL_BATCH_BYTES), None, "all writers have returned");
     }
 
     #[test]
     fn batch_does_not_wait_for_late_or_absent_writers() {
         let mut delay = CommitDelay::new(DELAY_MAX, NO_DELAY_BYTES);
-        let next = run_rounds(&mut delay, 0, 100, 5);
+        let now_us = run_rounds(&mut delay, 0, 100, 5);
         // Each writer returns, but late.
-        let next = run_rounds(&mut delay, next, 3, 61);
-        delay.record_acks(at(next), WRITE_TIME, 1);
-        assert_eq!(delay.delay_until(at(next), 1000), None);
+        let now_us = run_rounds(&mut delay, now_us, 3, 61);
+        delay.record_acks(at(now_us), WRITE_TIME, 1);
+        assert_eq!(delay.delay_until(at(now_us), SMALL_BATCH_BYTES), None);
         // The writers do not return at all.
-        let next = run_rounds(&mut delay, next + 1000, 100, 5);
-        (0..4).for_each(|round| delay.record_acks(at(next + round * 1000), WRITE_TIME, 1));
-        assert_eq!(delay.delay_until(at(next + 3000), 1000), None);
+        let now_us = run_rounds(&mut delay, now_us + 1000, 100, 5);
+        (0..4).for_each(|round| delay.record_acks(at(now_us + round * 1000), WRITE_TIME, 1));
+        assert_eq!(delay.delay_until(at(now_us + 3000), SMALL_BATCH_BYTES), None);
     }
 
     #[test]
     fn arrivals_may_be_grouped_and_exceed_expected_writers() {
         let mut delay = CommitDelay::new(DELAY_MAX, NO_DELAY_BYTES);
-        let next = run_rounds(&mut delay, 0, 10, 5);
-        delay.record_acks(at(next), WRITE_TIME, 3);
+        let now_us = run_rounds(&mut delay, 0, 10, 5);
+        delay.record_acks(at(now_us), WRITE_TIME, 3);
         for (writers, waits) in [(0, true), (2, true), (5, false)] {
-            delay.record_arrival(at(next + 1), writers);
-            assert_eq!(delay.delay_until(at(next + 1), 1000).is_some(), waits);
+            delay.record_arrival(at(now_us + 1), writers);
+            assert_eq!(delay.delay_until(at(now_us + 1), SMALL_BATCH_BYTES).is_some(), waits);
         }
     }
 
     #[test]
     fn delay_is_bounded_by_write_time_and_maximum() {
         let mut delay = CommitDelay::new(DELAY_MAX, NO_DELAY_BYTES);
-        let next = run_rounds(&mut delay, 0, 10, 5);
-        delay.record_acks(at(next), Duration::from_millis(20), 1);
-        assert_eq!(delay.delay_until(at(next), 1000), Some(at(next).after(DELAY_MAX)));
-        delay.record_arrival(at(next + 1), 1);
-        delay.record_acks(at(next + 1000), Duration::from_micros(8), 1);
-        assert_eq!(delay.delay_until(at(next + 1000), 1000), Some(at(next + 1008)));
+        let now_us = run_rounds(&mut delay, 0, 10, 5);
+        delay.record_acks(at(now_us), Duration::from_millis(20), 1);
+        assert_eq!(delay.delay_until(at(now_us), SMALL_BATCH_BYTES), Some(at(now_us).after(DELAY_MAX)));
+        delay.record_arrival(at(now_us + 1), 1);
+        delay.record_acks(at(now_us + 1000), Duration::from_micros(8), 1);
+        assert_eq!(delay.delay_until(at(now_us + 1000), SMALL_BATCH_BYTES), Some(at(now_us + 1008)));
     }
 }

@@ -1,9 +1,15 @@
 //! The WAL's errors, distinguished by what the caller should do next.
+//!
+//! A *WAL epoch* lasts from one open of the WAL to the next. A *sorted segment* is a file of entries that garbage
+//! collection has ordered by partition, and a *summary* is the on-disk index of a segment.
 
 use crate::format::{FormatError, Span};
 use std::path::PathBuf;
 use tidelog_io::IoError;
 use tidelog_types::{Index, Lsn, PartitionId, Position, RecordError};
+
+/// The maximum number of spans that the text of a [`Finding`] lists.
+const DISPLAYED_SPANS_MAX: usize = 8;
 
 /// The description of a file that belongs to another WAL.
 pub(crate) const FOREIGN_FILE: &str = "the file is not the one that this data directory wrote";
@@ -27,7 +33,8 @@ pub enum WalBusyReason {
     BatchFull,
     /// The next segment is not prepared yet. Retry after a few I/O completions.
     SegmentNotReady,
-    /// Backpressure: the segment rewrite lags far behind the appends. Retry after a few I/O completions.
+    /// Backpressure: the segment rewrite (garbage collection) lags far behind the appends. Retry after a few I/O
+    /// completions.
     RewriteLagging,
     /// The disk is full. Retry after `WalEvent::SpaceAvailable`. Control records, such as hard state and truncations,
     /// are still accepted.
@@ -109,8 +116,8 @@ pub enum Classification {
     /// The write never completed, so nothing in it was acknowledged. The batch is truncated.
     Torn,
     /// The batch is not known durable, but its contents are known. This disk alone cannot show whether it is torn or
-    /// corrupt. It is quarantined, and then truncated if the partition has a single voter, or treated as corrupt
-    /// otherwise.
+    /// corrupt. It is copied to a quarantine file, and then truncated if the partition has a single voter, or treated
+    /// as corrupt otherwise.
     Suspect,
     /// The batch is known durable and corrupt, but a later truncation or the end of its WAL epoch made it obsolete.
     Superseded,
@@ -228,7 +235,7 @@ impl core::fmt::Display for Finding {
             self.reason
         )?;
         for (i, span) in self.spans.iter().enumerate() {
-            if i == 8 {
+            if i == DISPLAYED_SPANS_MAX {
                 return write!(f, "; and {} more", self.spans.len() - i);
             }
             match span.kind {
@@ -260,7 +267,7 @@ pub enum OpenError {
     /// The I/O backend failed. Nothing is known about the state of the WAL, and the caller may try to open it again.
     #[error("{0}")]
     Io(#[from] IoError),
-    /// There is no disk space for a new segment, and no spare segment.
+    /// There is no disk space for a new segment, and no spare (already prepared) segment.
     #[error("no space for a segment of {segment_bytes} bytes in {}: {error}. Make room on that disk; the WAL is left as it is", dir.display())]
     NoSpace {
         /// The directory.

@@ -1,4 +1,8 @@
 //! What the WAL reports to its shard: events, read results, statistics, and the result of closing.
+//!
+//! A *ticket* is the sequence number that a replica gives each of its writes. *Scrubbing* reads old segments in the
+//! background to find corruption. A *segment rewrite* is the WAL's garbage collection: it copies the live entries of
+//! old segments into *sorted segments*, which are ordered by partition.
 
 use crate::error::{ReadError, WalError};
 use bytes::Bytes;
@@ -114,7 +118,7 @@ pub struct Stats {
     pub segments: usize,
     /// Sorted segments in use.
     pub sorted_segments: usize,
-    /// Segments and spares ready to be written.
+    /// Prepared segment files that are ready to be written: the next segment and the spare segments.
     pub spares: usize,
     /// Batches in flight.
     pub in_flight: usize,
@@ -124,13 +128,13 @@ pub struct Stats {
     pub disk_read_bytes: u64,
     /// Reads in flight.
     pub reads: usize,
-    /// Memory held by the tail cache.
+    /// Memory held by the cache of recent batches (the tail cache).
     pub cache_bytes: usize,
     /// Checkpoints that were written, read back and referenced by a batch header.
     pub checkpoints: u64,
     /// Bytes of the newest checkpoint.
     pub checkpoint_bytes: u64,
-    /// Bytes that the last checkpoint encoded in its first tick: spans and replica states.
+    /// Bytes that the last checkpoint encoded in its first event-loop iteration: index spans and replica states.
     pub checkpoint_first_tick_bytes: u64,
     /// Bytes of all checkpoints that were put into batches.
     pub checkpoint_written_bytes: u64,

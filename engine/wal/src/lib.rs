@@ -19,13 +19,13 @@
 //! - After a failed write or fsync, nothing more is reported ([`WalEvent::Failed`]).
 //!
 //! The WAL knows nothing about elections, quorums, peers, clients or state machines. It performs I/O only through the
-//! [`tidelog_io::Io`] that it is given, and marks its operations with their own token class to distinguish them from
-//! others on that ring.
+//! [`tidelog_io::Io`] that it is given, and gives its operations their own class of [`tidelog_io::IoTag`] to
+//! distinguish them from other operations on the same io_uring.
 //!
 //! # Start reading here
 //!
-//! [`Wal`] (`wal/mod.rs`) has the public API and the order of the steps in a tick. The table lists the modules from the
-//! lowest layer to the highest, and each module imports only those listed before it:
+//! [`Wal`] (`wal/mod.rs`) has the public API and the order of the steps in a tick (an iteration of the event loop). The
+//! table lists the modules from the lowest layer to the highest, and each module imports only those listed before it:
 //!
 //! | Module | Content |
 //! |---|---|
@@ -76,6 +76,9 @@
 //!
 //! # Terminology
 //!
+//! - *LSN* (log sequence number): a byte position in the WAL, counted across all of its files.
+//! - *Checkpoint*: a copy of the index and of the replicas' state, written into the WAL. Recovery starts from it.
+//! - *Tail cache*: the most recent batches, which stay in memory for readers and peers.
 //! - *Known durable*: a later batch records that the batch was fsynced.
 //! - *Corrupt*: bytes that were durable and are no longer intact. Some public names say *lost* or *bad* instead
 //!   ([`LostEntries`], [`BatchDefect`]).
@@ -93,8 +96,8 @@
 //!     ShardId, Ticket,
 //! };
 //!
-//! struct Nothing;
-//! impl Replay for Nothing {
+//! struct IgnoreReplay;
+//! impl Replay for IgnoreReplay {
 //!     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
 //!     fn truncate(&mut self, _: PartitionId, _: Position) {}
 //!     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
@@ -107,7 +110,7 @@
 //! let world = tidelog_sim::World::new(1); // or a real back-end
 //! let mut io = world.boot(1);
 //! let options = Options::new("/data/wal", NodeId(1), ShardId(0), Incarnation(7));
-//! let (mut wal, report, _others) = Wal::open(&mut io, options, &mut Nothing)?;
+//! let (mut wal, report, _other_completions) = Wal::open(&mut io, options, &mut IgnoreReplay)?;
 //! assert!(report.fresh);
 //!
 //! let partition = PartitionId(0);

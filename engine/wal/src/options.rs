@@ -18,7 +18,7 @@ pub const IN_FLIGHT_LIMIT: usize = 4;
 pub const BATCH_BYTES_MIN: usize = 64 << 10;
 /// Checkpoints make up at most one part in this many of the bytes written.
 pub const CHECKPOINT_SHARE: u64 = 16;
-/// The upper limit for the number of spare segments.
+/// The upper limit for the number of spare segments, which are files that are prepared ahead of their use.
 pub const SPARES_LIMIT: usize = 64;
 
 /// The configuration of one shard's WAL.
@@ -30,14 +30,14 @@ pub struct Options {
     pub node: NodeId,
     /// This shard's id. Another shard's files are rejected.
     pub shard: ShardId,
-    /// The incarnation of the data directory. Files of another incarnation are rejected.
+    /// The incarnation (unique ID) of the data directory. Files of another incarnation are rejected.
     pub incarnation: Incarnation,
-    /// The [`tidelog_types::ClusterId::tag`] that control records carry.
+    /// The [`tidelog_types::ClusterId::tag`] that control records, such as hard state and truncations, carry.
     pub cluster_tag: u32,
     /// The length of a new segment. It must be a multiple of the page size, and hold at least two batches of the
     /// maximum size.
     pub segment_bytes: u64,
-    /// Whether recovery creates short segments ([`Options::small_segment_bytes`]) as long as the WAL has no longer one.
+    /// Whether recovery creates short segments ([`Options::small_segment_bytes`]) while all existing ones are short.
     /// The segments that a running WAL prepares always have the full length.
     pub starts_small: bool,
     /// The mean batch size, in bytes, from which a new segment's space is only allocated instead of being filled with
@@ -71,8 +71,8 @@ pub struct Options {
     /// Minimum time between the starts of two scrubbing passes.
     pub scrub_every: Duration,
     /// Recovery raises the generation of every partition by this many [recovery
-    /// epochs](tidelog_types::Generation::PER_RECOVERY_EPOCH). The value is 0 unless this WAL may be an older copy of
-    /// itself.
+    /// epochs](tidelog_types::Generation::PER_RECOVERY_EPOCH). The value is 0 unless this WAL may have been replaced
+    /// by an older copy, in which case the skip keeps fencing tokens and session IDs from being issued twice.
     pub skip_recovery_epochs: u64,
     /// A WAL epoch (one per open) that the WAL is known to have begun, or 0 if there may be none yet. A WAL without
     /// that epoch is rejected, because it has lost the epoch or was replaced by an older copy.

@@ -4,15 +4,16 @@
 //!
 //! The store reads commands from standard input, and responds to each with one line:
 //!
-//! | Command | Answer |
+//! | Command | Response |
 //! |---|---|
 //! | `put TABLE KEY=VALUE ...` | `ok`, when all pairs are durable. They are written all or none |
 //! | `get TABLE KEY` | the value, or an empty line |
 //! | `scan TABLE` | all pairs |
 //!
 //! A table consists of a memtable and flushed files in DIR, which stands for shared storage. After a flush, the store
-//! trims the table's log. A second process with the same DIR acquires a table's writer with its first command for that
-//! table. This fences the first process, which then fails at its next `put`, even if it was only paused.
+//! trims the table's log. A log has one exclusive *writer* at a time. A second process with the same DIR acquires a
+//! table's writer with its first command for that table. This fences the first process, which then fails at its next
+//! `put`, even if it was only paused.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -54,16 +55,20 @@ impl Table {
         File::open(dir.join(".."))?.sync_all()?;
         let (flushed, memtable) = (Pairs::new(), Pairs::new());
         let mut table = Table { dir, wal, writer, flushed, files: Vec::new(), memtable, memtable_bytes: 0 };
-        // A position identifies the log and its recovery epoch, so the replay fails if the log has lost records since
+        // The files record a log position. Besides the offset, it identifies the log and its *recovery epoch*, a number
+        // that advances whenever the log may have lost its tail. So the replay fails if the log has lost records since
         // the flush.
-        let from = table.load_files()?.map(|checkpoint| table.wal.resolve(checkpoint)).transpose()?;
-        for record in table.wal.read_from(from.map_or(Start::First, Start::At)).until(table.writer.end()) {
+        let replay_start = table.load_files()?.map(|checkpoint| table.wal.resolve(checkpoint)).transpose()?;
+        for record in
+            table.wal.read_from(replay_start.map_or(Start::First, Start::At)).until(table.writer.end())
+        {
             table.insert(std::str::from_utf8(&record?.payload)?);
         }
         Ok(table)
     }
 
-    /// Reads the flushed files, oldest first. Returns the log position up to which they contain all pairs.
+    /// Reads the flushed files, oldest first. Returns the log position up to which they contain all pairs. A `Token` is
+    /// such a position in a form that can be stored, and is unrelated to fencing tokens.
     fn load_files(&mut self) -> Result<Option<Token>> {
         self.files = fs::read_dir(&self.dir)?.map(|file| Ok(file?.path())).collect::<io::Result<_>>()?;
         self.files.retain(|file| file.extension().is_some_and(|extension| extension == "table"));
@@ -72,12 +77,14 @@ impl Table {
         for file in &self.files {
             let text = fs::read_to_string(file)?;
             let mut lines = text.lines();
+            // The first line of a file is its log position.
             checkpoint = Some(lines.next().unwrap_or_default().parse()?);
             self.flushed.extend(lines.map(parse_pair));
         }
         Ok(checkpoint)
     }
 
+    /// Adds a `KEY=VALUE` pair to the memtable.
     fn insert(&mut self, pair: &str) {
         self.memtable_bytes += pair.len();
         self.memtable.extend([parse_pair(pair)]);
@@ -93,14 +100,15 @@ impl Table {
 
     /// Writes the memtable to a file, and then trims its records from the log.
     fn flush(&mut self) -> Result<()> {
-        let end = self.writer.end_at();
-        let merged = if self.files.len() >= FILES_MAX { std::mem::take(&mut self.files) } else { Vec::new() };
+        let log_end = self.writer.end_at();
+        let merged_files =
+            if self.files.len() >= FILES_MAX { std::mem::take(&mut self.files) } else { Vec::new() };
         self.flushed.extend(self.memtable.clone());
-        let pairs = if merged.is_empty() { &self.memtable } else { &self.flushed };
+        let pairs = if merged_files.is_empty() { &self.memtable } else { &self.flushed };
         let lines = pairs.iter().map(|(key, value)| format!("{key}={value}\n"));
-        let text = format!("{}\n{}", self.wal.token(end), lines.collect::<String>());
+        let text = format!("{}\n{}", self.wal.token(log_end), lines.collect::<String>());
 
-        let path = self.dir.join(format!("{:020}.table", end.offset.get()));
+        let path = self.dir.join(format!("{:020}.table", log_end.offset.get()));
         let temporary = path.with_extension("tmp");
         let mut file = File::create(&temporary)?;
         file.write_all(text.as_bytes())?;
@@ -109,9 +117,10 @@ impl Table {
         File::open(&self.dir)?.sync_all()?;
 
         // The trim carries the writer's fencing token, so a fenced process fails here and removes no file.
-        self.writer.trim(end).wait()?;
-        for file in merged {
-            // An earlier process may have been paused exactly here, and may remove its merged files late.
+        self.writer.trim(log_end).wait()?;
+        for file in merged_files {
+            // The file may be gone already: an earlier process that was paused exactly here removes its merged files
+            // late.
             fs::remove_file(file)
                 .or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })?;
         }
@@ -145,7 +154,7 @@ fn main() -> Result<()> {
         let line = line?;
         let [command, name, rest @ ..] = &line.split_whitespace().collect::<Vec<_>>()[..] else { continue };
         let table = match tables.entry(name.to_string()) {
-            Entry::Occupied(open) => open.into_mut(),
+            Entry::Occupied(occupied) => occupied.into_mut(),
             Entry::Vacant(vacant) => vacant.insert(Table::open(&cluster, Path::new(dir), name)?),
         };
         match (*command, rest) {

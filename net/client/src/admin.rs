@@ -5,6 +5,10 @@
 //! [`RecoveryPlan`] compares the replicas that a [`Survey`] of the nodes has found. Once the operator has accepted the
 //! plan, [`Recovery`] yields the requests for each step, and [`Admin`] sends them to the nodes.
 //!
+//! The *consistent core* is the Raft group that stores the cluster's metadata. This includes the *partition map*, which
+//! assigns the replicas of each partition to nodes. If the core itself is recovered, it may have lost the creation of
+//! partitions whose replicas still exist. Such a partition is an *orphan*.
+//!
 //! # Examples
 //! ```no_run
 //! use tidelog_client::admin::{Consent, RecoveryPlan};
@@ -46,7 +50,7 @@ use tidelog_types::LogId;
 /// The timeout of a single request to a node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The maximum number of orphan partitions in one command, which has to fit into a frame.
+/// The maximum number of orphans in one command to the core, which has to fit into one frame of the wire protocol.
 const ORPHANS_PER_COMMAND_MAX: usize = 128;
 
 /// A set of node IDs.
@@ -86,7 +90,7 @@ impl RecoveryError {
 /// use tidelog_client::{Admin, Client, ClientOptions, NodeId};
 /// let client = Client::connect(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]))?;
 /// let admin = Admin::new(client).on_progress(|progress| println!("waiting: {}", progress.reason));
-/// admin.replace(NodeId(3), "127.0.0.1:7301".parse()?).wait()?; // a task: .await
+/// admin.replace(NodeId(3), "127.0.0.1:7301".parse()?).wait()?; // or `.await` in async code
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone)]
@@ -110,9 +114,9 @@ impl Admin {
         Admin { client, timeout: Duration::from_secs(3600), group: Vec::new(), on_progress: Arc::new(|_| {}) }
     }
 
-    /// Sets the timeout after which a change to the nodes fails with [`Error::Unknown`](crate::Error::Unknown). The
-    /// default is one hour. The cluster continues with a request that it has already accepted, and the call can be
-    /// repeated.
+    /// Sets the timeout after which adding, removing, replacing or draining a node fails with
+    /// [`Error::Unknown`](crate::Error::Unknown). The default is one hour. The cluster continues with a request that it
+    /// has already accepted, and the call can be repeated.
     #[must_use]
     pub fn with_timeout(self, timeout: Duration) -> Admin {
         Admin { timeout, ..self }
@@ -126,7 +130,8 @@ impl Admin {
         Admin { group, ..self }
     }
 
-    /// Sets a callback that reports, about ten times a second, what a change to the nodes is waiting for.
+    /// Sets a callback that reports, about ten times a second, what the addition, removal, replacement or drain of a
+    /// node is waiting for.
     #[must_use]
     pub fn on_progress(self, on_progress: impl Fn(&ChangeProgress) + Send + Sync + 'static) -> Admin {
         Admin { on_progress: Arc::new(on_progress), ..self }
@@ -155,12 +160,14 @@ impl Admin {
     /// `status` contains the pages that have arrived.
     #[doc(hidden)]
     pub async fn complete_status(&self, target: Target, status: &mut NodeStatus) -> Result<(), crate::Error> {
-        while let Some(first) = status.next_partition.take() {
-            let request = ClientRequest::status_from(target.clone(), first).within(REQUEST_TIMEOUT);
+        while let Some(page_start) = status.next_partition.take() {
+            let request = ClientRequest::status_from(target.clone(), page_start).within(REQUEST_TIMEOUT);
             let Reply::Status(page) = self.client.request(request).await? else {
                 return Err(crate::Error::unexpected_reply());
             };
-            status.next_partition = page.next_partition.filter(|next| *next > first);
+            // Each page must advance, because otherwise this loop would never end.
+            status.next_partition =
+                page.next_partition.filter(|next_page_start| *next_page_start > page_start);
             status.partitions.extend(page.partitions);
             status.waits.extend(page.waits);
         }
@@ -174,13 +181,15 @@ impl Admin {
         Pending::from_future(async move {
             let statuses = admin.statuses(unreachable.clone()).await?;
             let (mut survey, core) = (Survey::default(), admin.client.consistent_core());
-            for node in &statuses {
-                unreachable.remove(&node.node.get());
-                if node.partitions.iter().any(|p| Some(p.partition) == node.core_partition) {
-                    survey.add_map(core.partitions_known_by(node.node).await?);
+            for status in &statuses {
+                unreachable.remove(&status.node.get());
+                // Only a node with a replica of the core has a copy of the partition map.
+                if status.partitions.iter().any(|replica| Some(replica.partition) == status.core_partition) {
+                    survey.add_map(core.partitions_known_by(status.node).await?);
                 }
             }
             let mut survey = Survey { statuses, unreachable, ..survey };
+            // Ask one node's copy of the core whether the partitions are live, deleted or unknown to it.
             if let Some((node, partitions)) = survey.lifecycle_query() {
                 for ids in partitions.chunks(ITEMS_MAX) {
                     let lifecycles = core.lifecycles_known_by(node, ids.to_vec()).await?;
@@ -196,20 +205,24 @@ impl Admin {
     ///
     /// Fails with [`Error::Log`](crate::Error::Log) unless the log has exactly `first` partitions so far.
     pub fn name_orphans(&self, name: &str, first: u32, orphans: &[Orphan]) -> Pending<LogInfo> {
-        let to_partition = |it: &Orphan| OrphanPartition {
-            id: PartitionId(it.partition),
-            initial_replicas: it.initial_replicas.clone(),
+        let to_partition = |orphan: &Orphan| OrphanPartition {
+            id: PartitionId(orphan.partition),
+            initial_replicas: orphan.initial_replicas.clone(),
         };
         let (cluster, name, orphans) =
             (self.client.cluster(), name.to_owned(), Vec::from_iter(orphans.iter().map(to_partition)));
         Pending::from_future(async move {
-            let (log, mut log_info) = (LogId(cluster.backend().clock().unique_id()), None);
-            for (chunk, first) in orphans
+            let (log_id, mut log_info) = (LogId(cluster.backend().clock().unique_id()), None);
+            for (chunk, chunk_first) in orphans
                 .chunks(ORPHANS_PER_COMMAND_MAX)
                 .zip((first..=u32::MAX).step_by(ORPHANS_PER_COMMAND_MAX))
             {
-                let command =
-                    Command::NameOrphans { log, name: name.clone(), first, orphans: chunk.to_vec() };
+                let command = Command::NameOrphans {
+                    log: log_id,
+                    name: name.clone(),
+                    first: chunk_first,
+                    orphans: chunk.to_vec(),
+                };
                 log_info = cluster.execute_log_command(command).await?;
             }
             log_info.ok_or(LogRejection::NotFound.into())

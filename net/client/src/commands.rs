@@ -1,5 +1,5 @@
-//! [`CommandQueue`] is the queue from the client's handles to its worker. Each tick of the worker takes all commands at
-//! once by swapping two buffers.
+//! [`CommandQueue`] is the queue from the client's handles to its worker, which runs the event loop. In each iteration
+//! of that loop, the worker takes all commands at once by swapping two buffers.
 
 use crate::ClientRequest;
 use crate::placement::RoutingStats;
@@ -15,6 +15,7 @@ const RETAINED_CAPACITY_MAX: usize = 4096;
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant)] // nearly every command is a request, and a box would cost each an allocation
 pub(crate) enum WorkerCommand {
+    /// A request to send, and the handle through which its result reaches the caller.
     Request(ClientRequest, Responder),
     /// A caller has dropped a read, so the worker should cancel it.
     ReadDropped,
@@ -47,17 +48,18 @@ impl CommandQueue {
         self.lock().as_ref().is_none_or(Vec::is_empty)
     }
 
-    /// Exchanges an empty buffer for the queued commands.
-    pub(crate) fn swap(&self, empty: &mut Vec<WorkerCommand>) {
-        empty.shrink_to(RETAINED_CAPACITY_MAX);
+    /// Exchanges `buffer`, which must be empty, for the queued commands.
+    pub(crate) fn swap(&self, buffer: &mut Vec<WorkerCommand>) {
+        buffer.shrink_to(RETAINED_CAPACITY_MAX);
         if let Some(queued) = &mut *self.lock() {
-            std::mem::swap(queued, empty);
+            std::mem::swap(queued, buffer);
         }
     }
 
     /// Closes the queue, which drops the queued commands and all later ones.
     pub(crate) fn close(&self) {
-        // Dropping a command wakes its task, so the lock is released first.
+        // Dropping a command wakes the task that waits for it, which may run arbitrary code. So the lock is released
+        // first.
         let queued = self.lock().take();
         drop(queued);
     }

@@ -1,5 +1,6 @@
-//! [`ConsistentCore`] is the client API of the consistent core, the replicated metadata partition that records the
-//! nodes of a cluster and the placement of its partitions.
+//! [`ConsistentCore`] is the client API of the consistent core, the replicated metadata partition. The core stores the
+//! nodes of a cluster, the *catalog* (which logs and partitions exist) and the *partition map* (which nodes host the
+//! replicas of each partition). A *move* transfers a replica from one node to another.
 
 use crate::reads::Target;
 use crate::{Client, ClientRequest, Error, Pending};
@@ -9,20 +10,21 @@ use tidelog_metadata::{
     QueryResponse,
 };
 use tidelog_protocol::{
-    ConsistencyLevel, InvalidReason, Outcome as Effect, Reply, RequestError, UnavailableReason,
+    ConsistencyLevel, InvalidReason, Outcome as RequestOutcome, Reply, RequestError, UnavailableReason,
 };
 use tidelog_types::{Index, NodeId, PartitionId, PrincipalId};
 
 /// The maximum number of attempts for a [retryable](Command::is_retryable) command whose outcome is unknown.
 const ATTEMPTS_MAX: usize = 4;
-/// The longest time that one long-poll query waits at a node. The node must reach the leader for each query, so the
-/// client moves away from an isolated node after twice this time.
+/// The longest time that one long-poll query waits at a node. A node must reach the leader at the start of each query,
+/// so a client whose node is cut off from the leader switches to another node after twice this time.
 const LONG_POLL_WAIT: Duration = Duration::from_secs(1);
 
 /// A handle to the consistent core, the cluster's replicated metadata store. See [`Client::consistent_core`].
 ///
-/// A change to a key, an account, a node or a move is applied at most once. After [`Error::Unknown`], read the state to
-/// find out whether it took effect.
+/// A change to a metadata key, a client's account, a node or a replica move is applied at most once. After
+/// [`Error::Unknown`], read the state to find out whether it took effect. Methods that return a `u64` return the
+/// version of the metadata after the change.
 #[derive(Clone, Debug)]
 pub struct ConsistentCore {
     pub(crate) client: Client,
@@ -95,6 +97,7 @@ impl ConsistentCore {
 
     /// Returns the settings of the cluster.
     pub fn settings(&self) -> Pending<ClusterSettings> {
+        // The settings come with every page of the list of nodes, so request the page after the last node.
         self.query(Query::Nodes(NodeId::MAX), ConsistencyLevel::Linearizable, |response| match response {
             QueryResponse::Nodes { settings, .. } => Some(settings),
             _ => None,
@@ -121,8 +124,8 @@ impl ConsistentCore {
         self.command(Command::SetMaintenance { nodes, duration_ms: millis(duration) })
     }
 
-    /// Returns the nodes with their topology, disks and flags, such as drained or leaving. A single node on which no
-    /// flag was ever set is not listed.
+    /// Returns the nodes with their topology, disks and flags, such as drained or leaving. The node of a single-node
+    /// cluster is not listed until a flag has been set on it.
     pub fn nodes(&self) -> Pending<Vec<NodeView>> {
         self.query_all(Query::Nodes(NodeId(0)), |response| match response {
             QueryResponse::Nodes { nodes, next, .. } => Some((nodes, next.map(Query::Nodes))),
@@ -168,8 +171,8 @@ impl ConsistentCore {
         self.command(Command::Move { partition, from, to })
     }
 
-    /// Declares that a partition no longer feeds a state machine, so that moves, trims and backups stop protecting its
-    /// state. A replica that still runs a state machine registers it again.
+    /// Declares that a partition no longer feeds an application's state machine, so that moves, trims and backups stop
+    /// protecting that state. If a replica still runs a state machine, it registers the partition as having one again.
     pub fn forget_state(&self, partition: PartitionId) -> Pending<u64> {
         self.command(Command::ForgetStateMachine(partition))
     }
@@ -186,8 +189,8 @@ impl ConsistentCore {
     }
 
     /// Makes the core skip an entry that its state machine fails to apply, together with all commands appended after it
-    /// so far. The [waits](crate::status::NodeStatus::waits) in the nodes' statuses identify the entry. The command is
-    /// rejected unless the leader has failed at that entry.
+    /// so far. The nodes report the index of that entry in the [`waits`](crate::status::NodeStatus::waits) field of
+    /// their status. The command is rejected unless the leader has failed at that entry.
     ///
     /// Use this only if no node has applied the entry. A node that has applied it replaces its state with that of the
     /// other nodes.
@@ -213,26 +216,27 @@ impl ConsistentCore {
     /// `None` for a response of the wrong kind.
     pub(crate) fn query_all<T: Send + 'static>(
         &self,
-        first: Query,
+        first_query: Query,
         extract: impl Fn(QueryResponse) -> Option<(Vec<T>, Option<Query>)> + Send + 'static,
     ) -> Pending<Vec<T>> {
-        self.query_all_at((ConsistencyLevel::Linearizable, Target::Leader), first, extract)
+        self.query_all_at((ConsistencyLevel::Linearizable, Target::Leader), first_query, extract)
     }
 
+    /// Like `query_all`, but at the given consistency level and target node.
     fn query_all_at<T: Send + 'static>(
         &self,
         (consistency, target): (ConsistencyLevel, Target),
-        first: Query,
+        first_query: Query,
         extract: impl Fn(QueryResponse) -> Option<(Vec<T>, Option<Query>)> + Send + 'static,
     ) -> Pending<Vec<T>> {
         let client = self.client.clone();
         Pending::from_future(async move {
-            let (mut items, mut next) = (Vec::new(), Some(first));
-            while let Some(query) = next {
+            let (mut items, mut pending_query) = (Vec::new(), Some(first_query));
+            while let Some(query) = pending_query {
                 let response = send_query(&client, &query, consistency, target.clone()).await?;
                 let (page, next_query) = extract(response).ok_or_else(Error::unexpected_reply)?;
                 items.extend(page);
-                next = next_query;
+                pending_query = next_query;
             }
             Ok(items)
         })
@@ -250,7 +254,7 @@ impl ConsistentCore {
     }
 
     /// Executes a command, and returns its outcome. A rejection becomes an error, and `NotYet` becomes
-    /// [`RequestError::Unavailable`].
+    /// [`RequestError::Unavailable`]. A command that is safe to repeat is retried if its outcome is unknown.
     #[doc(hidden)]
     pub async fn execute(&self, command: Command) -> Result<Outcome, Error> {
         let mut earlier_error = None;
@@ -264,7 +268,7 @@ impl ConsistentCore {
                 Ok(Some(outcome)) => return Ok(outcome),
                 Err(error) => error,
             };
-            if error.outcome() != Effect::Unknown || !command.is_retryable() {
+            if error.outcome() != RequestOutcome::Unknown || !command.is_retryable() {
                 // An earlier attempt may still have taken effect, so its unknown outcome takes precedence.
                 return Err(earlier_error.unwrap_or(error));
             }

@@ -11,7 +11,7 @@ use tidelog_api::backend::Clock;
 use tidelog_io::{Io, Wait};
 use tidelog_types::Monotonic;
 
-/// Does the work of the client's thread and of the lease renewal thread, one tick at a time.
+/// Does the work of the client's thread and of the lease renewal thread, one tick (event-loop iteration) at a time.
 ///
 /// The caller polls the futures that the client's handles return. It must not block on them, because no other thread
 /// makes progress. [`Client::nodes`] and [`Client::routing`] would have to block, so they return empty results instead.
@@ -29,15 +29,15 @@ impl Driver {
     /// Creates a client that takes its connections, its time and its random numbers from `io`.
     pub fn new(mut io: Box<dyn Io>, options: ClientOptions) -> Driver {
         let clock = Clock::manual(io.clock().now, io.random());
-        let inbox = Arc::new(CommandQueue::new());
+        let commands = Arc::new(CommandQueue::new());
         let handle = WorkerHandle {
-            commands: Arc::clone(&inbox),
+            commands: Arc::clone(&commands),
             waker: io.waker(),
             send_waker: io.waker(),
             thread: None,
         };
         let client = Client::new(vec![handle], Arc::default(), clock.clone(), &options);
-        let worker = Worker::new(options, inbox, Arc::clone(&client.shared.cluster_tag));
+        let worker = Worker::new(options, commands, Arc::clone(&client.shared.cluster_tag));
         // The client starts no renewal thread if a renewer is already set.
         let renewer = Arc::new(LeaseRenewer::new(clock));
         *client.lock_renewer() = Arc::downgrade(&renewer);
@@ -56,9 +56,9 @@ impl Driver {
 
     /// Whether a handle has submitted work that needs a tick now.
     pub fn has_work(&self) -> bool {
-        let timer = self.client.shared.clock.next_timer();
-        let has_new_timer =
-            timer.is_some_and(|timer| self.next_tick.is_none_or(|next_tick| timer < next_tick));
+        let next_timer = self.client.shared.clock.next_timer();
+        let has_new_timer = next_timer
+            .is_some_and(|next_timer| self.next_tick.is_none_or(|next_tick| next_timer < next_tick));
         self.worker.has_commands() || self.renewer.has_changed() || has_new_timer
     }
 
@@ -71,12 +71,12 @@ impl Driver {
         self.worker.wake();
         self.renewer.poll_responses(&mut self.pending_renewals, &mut Context::from_waker(Waker::noop()));
         let renew_after = self.renewer.tick(&self.client.consistent_core(), &mut self.pending_renewals);
-        let due = [
+        let deadlines = [
             self.worker.deadline(),
             renew_after.map(|delay| now.after(delay)),
             self.client.shared.clock.next_timer(),
         ];
-        self.next_tick = due.into_iter().flatten().min();
+        self.next_tick = deadlines.into_iter().flatten().min();
         self.next_tick
     }
 }
@@ -85,7 +85,8 @@ impl Driver {
 mod tests {
     use super::*;
 
-    /// Regression test: one in 1,800 random holder names of `tidelog lease grant` was rejected.
+    /// The name of a lease holder must not be a number. With this seed, the random part has only decimal digits.
+    /// Regression test: for this reason, one in 1,800 random holder names of `tidelog lease grant` was rejected.
     #[test]
     fn random_name_is_never_numeric() {
         let name = crate::worker::random_name(&Clock::manual(Monotonic(0), 0x1234));

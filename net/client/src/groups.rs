@@ -1,5 +1,6 @@
-//! Task groups: the consistent core assigns a fixed set of numbered tasks to the members of a group. [`Membership`] is
-//! an application's membership in such a group, with the tasks that it holds.
+//! Task groups: the consistent core (the cluster's replicated metadata store) assigns a fixed set of numbered tasks to
+//! the members of a group, as Kafka assigns partitions to a consumer group. [`Membership`] is an application's
+//! membership in such a group, with the tasks that it holds. It lasts as long as a lease that the client renews.
 
 use crate::consistent_core::{ConsistentCore, long_poll};
 use crate::coordination::ResourceHeld;
@@ -15,7 +16,8 @@ use tidelog_types::Fence;
 pub struct HeldTask {
     /// The task's number in the group, from 0.
     pub number: u32,
-    /// The fence for appends that rely on holding the task.
+    /// The fencing token for appends that rely on holding the task. It lets a partition reject the appends of an
+    /// earlier holder.
     pub fence: Fence,
 }
 
@@ -38,6 +40,7 @@ pub struct Membership {
     core: ConsistentCore,
     group: String,
     lease: Lease,
+    /// The version of the group's state that `tasks` reflects.
     seen_version: u64,
     /// The held tasks by number, each with a flag that says whether its release was requested.
     tasks: BTreeMap<u32, (HeldTask, bool)>,
@@ -60,11 +63,11 @@ impl ConsistentCore {
     /// use std::time::Duration;
     /// use tidelog_client::{Client, ClientOptions, coordination::TaskEvent};
     /// let client = Client::connect(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]))?;
-    /// let mut part = client.consistent_core().join("index", 16, Duration::from_secs(10)).wait()?;
+    /// let mut membership = client.consistent_core().join("index", 16, Duration::from_secs(10)).wait()?;
     /// loop {
-    ///     match part.wait_next()? {
+    ///     match membership.wait_next()? {
     ///         TaskEvent::Assigned(task) => println!("start task {}", task.number),
-    ///         TaskEvent::ReleaseRequested(task) => part.release_task(task).wait()?,
+    ///         TaskEvent::ReleaseRequested(task) => membership.release_task(task).wait()?,
     ///         _ => break,
     ///     }
     /// }
@@ -146,6 +149,7 @@ impl Membership {
                 Some(Ok(Some(QueryResponse::Group(Some(group))))) => self.apply_view(&group),
                 // The core has lost the group, and the lease with it.
                 Some(Ok(Some(QueryResponse::Group(None)))) => self.ended = true,
+                // The lease has ended, which the next iteration reports, or the long poll found no change.
                 None | Some(Ok(None)) => {}
                 Some(Ok(Some(_))) => return Err(Error::unexpected_reply()),
                 Some(Err(error)) if error.is_transient() || self.lease.remaining().is_zero() => {}
@@ -170,6 +174,7 @@ impl Membership {
         for (number, assignment) in (0..).zip(&group.tasks) {
             if assignment.lease != self.lease.token() {
                 self.released.remove(&number);
+                // Losing a task without having released it means that the lease has ended.
                 self.ended |= self.tasks.remove(&number).is_some();
                 continue;
             }
@@ -179,9 +184,10 @@ impl Membership {
                 continue;
             }
             let previous = self.tasks.insert(number, (task, assignment.release_requested));
-            if previous.is_none_or(|(known, _)| known != task) {
+            if previous.is_none_or(|(previous_task, _)| previous_task != task) {
                 self.pending_events.push_back(TaskEvent::Assigned(task));
             }
+            // Report the release request only once.
             if assignment.release_requested && previous != Some((task, true)) {
                 self.pending_events.push_back(TaskEvent::ReleaseRequested(task));
             }
@@ -196,11 +202,11 @@ impl Membership {
         }
         let (core, group) = (self.core.clone(), self.group.clone());
         let command = Command::ReleaseTask { group, task: task.number, token: task.fence.token };
-        let remaining = self.lease.remaining_fn();
+        let lease_remaining = self.lease.remaining_fn();
         Pending::from_future(async move {
             loop {
                 match core.command(command.clone()).await {
-                    Err(error) if error.is_transient() && !remaining().is_zero() => {}
+                    Err(error) if error.is_transient() && !lease_remaining().is_zero() => {}
                     result => return result.map(|_| ()),
                 }
             }

@@ -43,8 +43,8 @@ const RING_CONNECTIONS_MIN: usize = 1024;
 /// use tidelog_client::LogOptions;
 /// let cluster = tidelog_client::connect([address])?;
 /// let orders = cluster.create_log("orders", LogOptions::until_trimmed()).wait()?.partition(0); // a task: .await
-/// let at = orders.append("two apples").wait()?;
-/// assert_eq!(orders.read(at.offsets).wait()?[0].payload, "two apples");
+/// let appended = orders.append("two apples").wait()?;
+/// assert_eq!(orders.read(appended.offsets).wait()?[0].payload, "two apples");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub fn connect(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Cluster, Error> {
@@ -79,7 +79,7 @@ pub fn connect(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Result<C
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<ClientShared>,
-    /// The seed addresses from the options.
+    /// The addresses that the client was configured with.
     pub(crate) seeds: Arc<[Address]>,
     in_flight_max: usize,
     /// The timeout of requests that do not set their own.
@@ -107,20 +107,22 @@ impl Client {
     /// # Errors
     /// If the backend cannot be opened.
     pub fn connect_over(back_end: BackEnd, options: ClientOptions) -> Result<Client, BackEndError> {
-        let cluster = Arc::default();
-        let start = |_| start_worker(back_end, options.clone(), Arc::clone(&cluster));
+        let cluster_tag = Arc::default();
+        let start = |_| start_worker(back_end, options.clone(), Arc::clone(&cluster_tag));
         let workers = (0..options.threads.clamp(1, THREADS_MAX)).map(start).collect::<Result<_, _>>()?;
-        Ok(Client::new(workers, cluster, Clock::default(), &options))
+        Ok(Client::new(workers, cluster_tag, Clock::default(), &options))
     }
 
+    /// Creates a handle to running workers. The first worker that connects sets `cluster_tag` to a digest of the
+    /// cluster's ID, which keeps the others in the same cluster.
     pub(crate) fn new(
         workers: Vec<WorkerHandle>,
-        cluster: Arc<OnceLock<u32>>,
+        cluster_tag: Arc<OnceLock<u32>>,
         clock: Clock,
         options: &ClientOptions,
     ) -> Client {
         let (renewer, open_logs) = Default::default();
-        let shared = Arc::new(ClientShared { workers, cluster_tag: cluster, renewer, clock, open_logs });
+        let shared = Arc::new(ClientShared { workers, cluster_tag, renewer, clock, open_logs });
         Client {
             shared,
             seeds: options.addresses[..].into(),
@@ -130,7 +132,7 @@ impl Client {
     }
 
     /// Drops this handle. If it is the last one, blocks until the requests in flight have finished or timed out. Long
-    /// polls, and reads that no caller waits for, end immediately.
+    /// polls (reads that wait for new data), and reads that no caller waits for, end immediately.
     pub fn close(mut self) {
         Arc::get_mut(&mut self.shared).into_iter().for_each(ClientShared::join);
     }
@@ -200,6 +202,7 @@ impl Client {
         .read_only()
     }
 
+    /// Queues a request with this handle's default timeout. `map` converts the reply into the result.
     fn submit<T>(&self, request: ClientRequest, map: fn(Reply) -> Result<T, Error>) -> Pending<T> {
         let (request, mut send_options): (_, SendOptions) = request.into();
         send_options.timeout.get_or_insert(self.timeout);
@@ -243,16 +246,17 @@ impl Client {
 fn start_worker(
     back_end: BackEnd,
     options: ClientOptions,
-    cluster: Arc<OnceLock<u32>>,
+    cluster_tag: Arc<OnceLock<u32>>,
 ) -> Result<WorkerHandle, BackEndError> {
-    // The connection table of the blocking backend grows on demand, but that of an io_uring is allocated up front.
+    // The connection table of the blocking backend grows on demand, but that of an io_uring is allocated up front. It
+    // also needs room for connects that the client has given up on but that are still pending in the kernel.
     let ring_connections =
         RING_CONNECTIONS_MIN.max(options.connections_per_node as usize * 8) + ABANDONED_TOTAL_MAX;
     let connections_max =
         u16::try_from(ring_connections).ok().filter(|_| back_end != BackEnd::Blocking).unwrap_or(u16::MAX);
     let io_options = filled!(IoOptions { connections_max, ..IoOptions::small() });
     let commands = Arc::new(CommandQueue::new());
-    let inbox = Arc::clone(&commands);
+    let worker_commands = Arc::clone(&commands);
     let (started_tx, started_rx) = bounded(1);
     let start_error =
         |message: String| BackEndError::System { operation: "starting the client's thread", message };
@@ -260,9 +264,12 @@ fn start_worker(
         .name("tidelog-client".into())
         .spawn(move || {
             let on_started = |wakers| drop(started_tx.send(Ok(wakers)));
-            if let Err(error) =
-                run_thread(back_end, &io_options, Worker::new(options, inbox, cluster), on_started)
-            {
+            if let Err(error) = run_thread(
+                back_end,
+                &io_options,
+                Worker::new(options, worker_commands, cluster_tag),
+                on_started,
+            ) {
                 drop(started_tx.send(Err(error)));
             }
         })

@@ -1,4 +1,6 @@
-//! The key-value store of the consistent core, for small values that the applications of a cluster must agree on.
+//! The key-value store of the consistent core (the Raft group that stores the cluster's metadata), for small values
+//! that the applications of a cluster must agree on. As in etcd, each change gets a new version from one increasing
+//! sequence, and a key's version is that of its last change.
 
 use crate::consistent_core::{ConsistentCore, unknown_outcome_error};
 use crate::{ConsistencyLevel, Error, Pending};
@@ -29,8 +31,9 @@ impl ConsistentCore {
         let prefix = prefix.into();
         self.query_all(Query::List { prefix: prefix.clone(), after: None }, move |response| match response {
             QueryResponse::Keys { keys, more, .. } => {
-                let last = keys.last().filter(|_| more).map(|last| last.key.clone());
-                let next_query = last.map(|last| Query::List { prefix: prefix.clone(), after: Some(last) });
+                let last_key = keys.last().filter(|_| more).map(|view| view.key.clone());
+                let next_query =
+                    last_key.map(|last_key| Query::List { prefix: prefix.clone(), after: Some(last_key) });
                 Some((keys, next_query))
             }
             _ => None,
@@ -40,6 +43,7 @@ impl ConsistentCore {
     /// Returns the version of the latest change to any key. The read is linearizable: it reflects every change that was
     /// acknowledged before the call.
     pub fn version(&self) -> Pending<u64> {
+        // Every response carries the current version, so it does not matter which key is requested.
         self.query(Query::Get(Vec::new()), ConsistencyLevel::Linearizable, |response| match response {
             QueryResponse::Keys { version, .. } => Some(version),
             _ => None,
@@ -51,6 +55,7 @@ impl ConsistentCore {
     /// The change is applied at most once. After [`Error::Unknown`], it may already have been applied, or may still be
     /// applied later. Use [`ConsistentCore::put_if`] for keys that several applications change.
     pub fn put(&self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) -> Pending<u64> {
+        // A `lease` of 0 attaches the key to no lease.
         self.command(Command::Put { key: key.into(), value: value.into(), expected: None, lease: 0 })
     }
 
@@ -70,9 +75,9 @@ impl ConsistentCore {
     /// let client = Client::connect(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]))?;
     /// let core = client.consistent_core();
     /// loop {
-    ///     let before = core.get("jobs/next").wait()?;
-    ///     let version = before.as_ref().map_or(0, |key| key.version);
-    ///     let next = before.map_or(1, |key| key.value[0] + 1);
+    ///     let current = core.get("jobs/next").wait()?;
+    ///     let version = current.as_ref().map_or(0, |key| key.version);
+    ///     let next = current.map_or(1, |key| key.value[0] + 1);
     ///     match core.put_if("jobs/next", [next], version).wait()? {
     ///         Ok(_) => break println!("job {next} is ours"),
     ///         Err(_) => continue, // somebody else was faster

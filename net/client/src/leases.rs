@@ -1,5 +1,6 @@
 //! [`Lease`] is an application's claim on a named resource, which lasts as long as the application stays alive and
-//! reachable.
+//! reachable. Leases are granted by the consistent core (the Raft group that stores the cluster's metadata). A lease's
+//! ID is also its fencing token.
 //!
 //! One background thread renews all leases of a client. It renews a lease after a third of its time to live (TTL), and
 //! includes other leases that are due soon in the same request.
@@ -61,6 +62,7 @@ fn expiry_and_renewal(sent_at: Monotonic, ttl: Duration) -> (Monotonic, Monotoni
 /// Renews leases on its own thread, which exits when no leases are left.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseRenewer {
+    /// The leases, by token.
     leases: Mutex<BTreeMap<u64, LeaseState>>,
     thread: OnceLock<Thread>,
     /// Set when the leases have changed, so the thread must check them again.
@@ -70,6 +72,7 @@ pub(crate) struct LeaseRenewer {
 
 /// A renewal or revocation in flight.
 pub(crate) struct PendingRenewal {
+    /// The tokens of the leases that the request covers.
     leases: Vec<u64>,
     sent_at: Monotonic,
     response: Pending<Reply>,
@@ -106,6 +109,8 @@ impl LeaseRenewer {
             let wait = match renewer.tick(core, &mut pending) {
                 Some(wait) => wait,
                 None => {
+                    // There are no leases. Unless a handle could still add one, exit while holding the lock that new
+                    // handles need.
                     let _guard = core.client.lock_renewer();
                     if renewer.is_finished() {
                         drop(renewer);
@@ -122,8 +127,8 @@ impl LeaseRenewer {
 
     /// Whether the thread may exit. The caller holds the client's lock on the renewer, so no new handle can appear.
     ///
-    /// A lease may have been granted and dropped since the last tick. Such a lease has no handle, but must still be
-    /// revoked.
+    /// A lease may have been granted and dropped since the last call of `tick`. Such a lease has no handle, but must
+    /// still be revoked.
     fn is_finished(self: &Arc<LeaseRenewer>) -> bool {
         Arc::strong_count(self) == 1 && self.lock().is_empty()
     }
@@ -131,51 +136,55 @@ impl LeaseRenewer {
     /// Handles the responses that have arrived. Returns `true` if there were any, or if the leases have changed.
     pub(crate) fn poll_responses(&self, pending: &mut Vec<PendingRenewal>, cx: &mut Context<'_>) -> bool {
         let pending_before = pending.len();
-        pending.retain_mut(|pending| {
-            let response = Pin::new(&mut pending.response).poll(cx);
-            response.map(|response| self.on_response(pending, response.ok())).is_pending()
+        pending.retain_mut(|renewal| {
+            let response = Pin::new(&mut renewal.response).poll(cx);
+            response.map(|response| self.on_response(renewal, response.ok())).is_pending()
         });
         self.changed.swap(false, Ordering::Acquire) || pending.len() < pending_before
     }
 
-    /// Sends the renewals and revocations that are due. Returns the time until the next tick, or `None` if there are no
-    /// leases.
+    /// Sends the renewals and revocations that are due. Returns the time until this must be called again, or `None` if
+    /// there are no leases.
     pub(crate) fn tick(&self, core: &ConsistentCore, pending: &mut Vec<PendingRenewal>) -> Option<Duration> {
         let mut leases = self.lock();
         let now = self.clock.now();
         // Remove expired leases first, so that the holder learns of the expiry before another application can get the
         // lease.
         leases.retain(|_, lease| lease.expires_at > now);
-        for (id, lease) in leases.iter_mut().filter(|(_, lease)| lease.released && lease.renew_at <= now) {
+        for (token, lease) in leases.iter_mut().filter(|(_, lease)| lease.released && lease.renew_at <= now) {
             lease.renew_at = now.after(REVOKE_RETRY_INTERVAL);
-            let response = core.client.request(ClientRequest::command(&Command::Revoke(*id)));
-            pending.push(PendingRenewal { leases: vec![*id], sent_at: now, response });
+            let response = core.client.request(ClientRequest::command(&Command::Revoke(*token)));
+            pending.push(PendingRenewal { leases: vec![*token], sent_at: now, response });
         }
         if leases.values().any(|lease| !lease.released && lease.renew_at <= now) {
-            let mut due = Vec::new();
+            let mut due_tokens = Vec::new();
             let first_expiry = leases.values().map(|lease| lease.expires_at).min().unwrap_or(now);
             // Leases that are due soon join the same request.
             let is_due_soon = |lease: &LeaseState| {
                 !lease.released && lease.renew_at <= now.after(lease.ttl / (2 * RENEWALS_PER_TTL))
             };
-            for (id, lease) in leases.iter_mut().filter(|(_, lease)| is_due_soon(lease)).take(ITEMS_MAX) {
-                due.push(*id);
+            for (token, lease) in leases.iter_mut().filter(|(_, lease)| is_due_soon(lease)).take(ITEMS_MAX) {
+                due_tokens.push(*token);
+                // This is the time of the retry. A successful response postpones it.
                 lease.renew_at = now.after(RENEW_RETRY_INTERVAL_MIN.max(lease.ttl / 10));
             }
-            let mut renewal = ClientRequest::command(&Command::Renew(due.clone()))
+            let mut renewal = ClientRequest::command(&Command::Renew(due_tokens.clone()))
                 .within(first_expiry.since(now).max(RENEW_RETRY_INTERVAL_MIN));
             // The first renewal is sent after a third of the TTL, so with less than 60% left an earlier attempt has
-            // failed or is still pending.
-            let is_late = due.iter().any(|id| leases[id].expires_at.since(now) < leases[id].ttl * 3 / 5);
+            // failed or is still pending. A late renewal uses the urgent lane, a separate connection that other
+            // requests cannot delay.
+            let is_late = due_tokens
+                .iter()
+                .any(|token| leases[token].expires_at.since(now) < leases[token].ttl * 3 / 5);
             renewal.lane = is_late.then_some(crate::request::URGENT_LANE);
             pending.push(PendingRenewal {
-                leases: due,
+                leases: due_tokens,
                 sent_at: now,
                 response: core.client.request(renewal),
             });
         }
-        let next = leases.values().map(|lease| lease.renew_at.min(lease.expires_at)).min();
-        next.map(|next| next.since(now).max(Duration::from_millis(1)))
+        let next_event_at = leases.values().map(|lease| lease.renew_at.min(lease.expires_at)).min();
+        next_event_at.map(|next_event_at| next_event_at.since(now).max(Duration::from_millis(1)))
     }
 
     /// Handles the response to a renewal or revocation. With `None` the outcome is unknown, and the request is retried
@@ -186,15 +195,15 @@ impl LeaseRenewer {
             _ => None,
         };
         let mut leases = self.lock();
-        let lost = match result.as_deref().and_then(Outcome::decode) {
-            Some(Outcome::LostLeases(lost)) => lost,
+        let ended_tokens = match result.as_deref().and_then(Outcome::decode) {
+            Some(Outcome::LostLeases(ended_tokens)) => ended_tokens,
             Some(Outcome::Done { .. }) => renewal.leases.clone(), // they were revoked
             _ => return,
         };
-        for id in &renewal.leases {
-            if lost.contains(id) {
-                leases.remove(id);
-            } else if let Some(lease) = leases.get_mut(id) {
+        for token in &renewal.leases {
+            if ended_tokens.contains(token) {
+                leases.remove(token);
+            } else if let Some(lease) = leases.get_mut(token) {
                 let (expires_at, renew_at) = expiry_and_renewal(renewal.sent_at, lease.ttl);
                 (lease.expires_at, lease.renew_at) =
                     (lease.expires_at.max(expires_at), lease.renew_at.max(renew_at));
@@ -243,6 +252,7 @@ impl ConsistentCore {
     pub fn lease_when_free(&self, resource: impl Into<String>, ttl: Duration) -> Pending<Lease> {
         let (core, resource) = (self.clone(), resource.into());
         Pending::from_future(async move {
+            // A transient error is returned only from the first attempt.
             let mut has_waited = false;
             loop {
                 match core.lease(resource.clone(), ttl).await {
@@ -281,7 +291,7 @@ impl ConsistentCore {
         let sent_at = self.client.shared.clock.now();
         let fence = match self.request_grant(command).await? {
             Ok((resource, token)) => Fence { resource, token },
-            Err(conflict) => return Ok(Err(conflict)),
+            Err(held_by_other) => return Ok(Err(held_by_other)),
         };
         let (expires_at, renew_at) = expiry_and_renewal(sent_at, ttl);
         let renewer = self.renewer()?;
@@ -307,8 +317,9 @@ impl ConsistentCore {
         }
     }
 
-    /// Acquires a lease that the caller renews itself, with [`ConsistentCore::renew`]. Returns its fence. `holder` must
-    /// be unique to this application, because another request with the same name gets the same lease.
+    /// Acquires a lease that the caller renews itself, with [`ConsistentCore::renew`]. Returns its resource ID and
+    /// fencing token. `holder` must be unique to this application, because another request with the same name gets the
+    /// same lease.
     pub fn grant(
         &self,
         resource: impl Into<String>,
@@ -348,15 +359,15 @@ impl ConsistentCore {
     pub fn leases(&self) -> Pending<Vec<LeaseView>> {
         self.query_all(Query::Leases(0), |response| match response {
             QueryResponse::Leases { leases, more } => {
-                let last = leases.last().filter(|_| more).map(|last| Query::Leases(last.lease));
-                Some((leases, last))
+                let next_query = leases.last().filter(|_| more).map(|last| Query::Leases(last.lease));
+                Some((leases, next_query))
             }
             _ => None,
         })
     }
 
-    /// Returns the ID that fences use for the named resource, or `None` if the core does not know the name. The name
-    /// `jobs#3` means task 3 of the group `jobs`.
+    /// Returns the ID that identifies the named resource in a `Fence`, or `None` if the core does not know the name.
+    /// The name `jobs#3` means task 3 of the task group `jobs`.
     ///
     /// IDs never change, so a node that knows the name responds from its local state, even while the core has no
     /// leader.
@@ -398,7 +409,7 @@ pub(crate) fn milliseconds(duration: Duration) -> u32 {
 }
 
 impl Lease {
-    /// Returns the fence for appends that rely on this lease.
+    /// Returns the resource ID and fencing token for appends that rely on this lease.
     pub fn fence(&self) -> Fence {
         self.fence
     }
@@ -466,8 +477,8 @@ impl Drop for Lease {
 mod tests {
     use super::*;
 
-    /// Regression test: the thread exited after a tick without leases, although a lease had been granted and dropped
-    /// since that tick.
+    /// Regression test: the thread exited after `tick` had found no leases, although a lease had been granted and
+    /// dropped since then.
     #[test]
     fn renewer_keeps_running_until_dropped_lease_is_revoked() {
         let renewer = Arc::new(LeaseRenewer::default());

@@ -22,18 +22,21 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! # Guarantees (R4)
+//! # Guarantees
+//! These implement requirement R4 in `docs/requirements.md`.
+//!
 //! - A non-idempotent append is resent only if the node responded that nothing was appended. If its connection breaks
 //!   or it times out after it was sent, the result is [`Error::Unknown`].
-//! - An append within a session is resent with the same session and sequence number until it times out. It is in the
-//!   log at most once.
+//! - An append within a session is idempotent: it is resent with the same session and sequence number until it times
+//!   out, and is in the log at most once.
 //! - Requests for the same partition on the same lane (one of the connections to a node) are sent in submission order,
 //!   and are retried in that order, even after a redirect. If a node temporarily rejects some of them and accepts
 //!   others, or stops responding, only a session preserves their order in the log.
 //! - Retries stop at the request's timeout, and use exponential backoff with jitter.
-//! - A node that does not respond for longer than its share of a request's timeout becomes *suspected*. The client then
-//!   tries other nodes as well, but never resends a non-idempotent append that the suspected node may have accepted.
-//!   When another node turns out to be the leader, those appends end with an unknown outcome.
+//! - A request's timeout is divided among the known nodes, and a node that does not respond within its share becomes
+//!   *suspected*. The client then tries other nodes as well, but never resends a non-idempotent append that the
+//!   suspected node may have accepted. When another node turns out to be the leader, those appends end with an unknown
+//!   outcome.
 
 pub mod admin;
 mod commands;
@@ -80,7 +83,7 @@ pub use tidelog_io::{BackEnd, BackEndError};
 #[cfg(feature = "tls")]
 pub use tidelog_tls as tls;
 
-/// The keys, watches, leases and task groups of the [`ConsistentCore`].
+/// The keys, watches, leases and task groups of the [`ConsistentCore`], the cluster's replicated metadata store.
 pub mod coordination {
     pub use crate::groups::{HeldTask, Membership, TaskEvent};
     pub use crate::key_space::Conflict;

@@ -1,5 +1,6 @@
 //! A link is one of the client's connections to a node, with the requests that are queued for it. The client may have
-//! several links to an address, one for each *lane*.
+//! several links to an address, and a request's *lane* number selects one of them. Each connection begins with a
+//! *hello* frame from both sides.
 
 use crate::route::AddressId;
 use core::time::Duration;
@@ -16,6 +17,7 @@ pub(super) enum LinkState {
     Connecting,
     /// The client's hello was sent. Requests wait for the node's hello.
     AwaitingHello,
+    /// The node's hello has arrived, so requests can be sent.
     Up,
     /// The connection is closed, and waits for its last completions.
     Closed,
@@ -26,7 +28,9 @@ pub(super) struct Link {
     pub(super) address: AddressId,
     pub(super) lane: u32,
     pub(super) state: LinkState,
+    /// The time from which the timeout for connecting or for the hello is measured.
     pub(super) state_since: Monotonic,
+    /// The framed socket, once the connect has succeeded.
     pub(super) pipe: Option<Pipe>,
     pub(super) send_buffer: SendBuffer,
     /// Requests that wait to be sent.
@@ -40,14 +44,15 @@ pub(super) struct Link {
     pub(super) in_flight_since: Monotonic,
     /// The maximum number of requests in flight that the node accepts.
     pub(super) in_flight_max: usize,
-    /// Whether the node's hello named a cluster. A node without one may join any cluster while the connection lasts.
+    /// Whether the node's hello named a cluster. A node that is not bootstrapped yet may join any cluster while the
+    /// connection lasts.
     pub(super) is_bootstrapped: bool,
     /// Whether the connection is in the client's list of connections to flush.
     pub(super) dirty: bool,
-    /// Whether the node has rejected this client's principal.
+    /// Whether the node has denied access to this client's authenticated identity.
     pub(super) is_denied: bool,
-    /// The time since which a response or a hello has been awaited, and the period of silence after which the node
-    /// becomes suspected.
+    /// The time since which a response or a hello has been awaited, and the period of silence after which the client
+    /// suspects that the node has failed and tries other nodes.
     pub(super) suspicion_timer: Option<(Monotonic, Duration)>,
 }
 

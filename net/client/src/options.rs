@@ -27,8 +27,9 @@ pub struct ClientOptions {
     /// The cluster's name. Nodes of other clusters are rejected. If it is empty, the client uses the first cluster that
     /// it reaches.
     pub cluster: String,
-    /// The number of connections to each node in use. Each request has a lane, by default chosen by its partition, that
-    /// selects one of them. Tails and watches use the same number of additional connections.
+    /// The number of connections to each node in use. Each request has a lane number, by default derived from its
+    /// partition, that selects one of them. Long polls (tails of a log, and watches on metadata keys) use the same
+    /// number of additional connections.
     pub connections_per_node: u32,
     /// The number of threads that send and receive, from 1 to 256. A partition's ID modulo this number selects its
     /// thread, so the appends to a partition stay in order. Each thread connects on demand, and the limits below apply

@@ -21,8 +21,8 @@ const READ_BYTES_MAX: u32 = 1 << 20;
 /// The timeout of a long-poll query, in addition to the time that it waits at the node.
 const LONG_POLL_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 
-/// The lane for overdue lease renewals. It has its own connection, because a node reads the regular connections of a
-/// throttled client slowly.
+/// The lane for overdue renewals of the client's leases. It has its own connection, because a node reads the regular
+/// connections of a throttled client slowly.
 pub(crate) const URGENT_LANE: u32 = u32::MAX;
 
 /// A request with its target, lane and timeout.
@@ -87,7 +87,8 @@ impl ClientRequest {
         ClientRequest::append_with(partition, AppendOptions::new(), batch)
     }
 
-    /// Creates an idempotent append within a session, which enters the log at most once.
+    /// Creates an idempotent append within a session, which enters the log at most once. As with Kafka's idempotent
+    /// producer, the leader detects duplicates by session and sequence number.
     pub fn append_once(
         partition: PartitionId,
         session: SessionRef,
@@ -96,7 +97,7 @@ impl ClientRequest {
         ClientRequest::append_with(partition, AppendOptions::new().session(session), batch)
     }
 
-    /// Creates an append with options, such as a session, a fence or an expected end offset.
+    /// Creates an append with options, such as a session, a fencing token or an expected end offset.
     pub fn append_with(
         partition: PartitionId,
         options: AppendOptions,
@@ -105,13 +106,13 @@ impl ClientRequest {
         ClientRequest::new(Request::append(partition, options, batch.into()))
     }
 
-    /// Creates a command for the consistent core. [`ConsistentCore`](crate::ConsistentCore) has a method for each
-    /// command.
+    /// Creates a command for the consistent core, the Raft group that stores the cluster's metadata.
+    /// [`ConsistentCore`](crate::ConsistentCore) has a method for each command.
     pub fn command(command: &Command) -> ClientRequest {
         ClientRequest::new(Request::Write(Write::Command { command: command.encode().into() }))
     }
 
-    /// Opens a session, or finds the one that is open under `key`.
+    /// Opens a session for idempotent appends, or finds the session that is already open under `key`.
     pub fn open_session(partition: PartitionId, key: SessionKey) -> ClientRequest {
         ClientRequest::new(Request::Write(Write::OpenSession { partition, key, terms: SessionTerms::NAMED }))
     }
@@ -203,17 +204,17 @@ impl ClientRequest {
     }
 
     /// Changes the members of a partition to `voters` and `learners`, provided that the current configuration has the
-    /// ID `expect` ([`PartitionStatus::configuration`](crate::status::PartitionStatus)).
+    /// ID `expected_configuration` ([`PartitionStatus::configuration`](crate::status::PartitionStatus)).
     pub fn change_members(
         partition: PartitionId,
-        expect: Index,
+        expected_configuration: Index,
         voters: impl Into<Vec<NodeId>>,
         learners: impl Into<Vec<NodeId>>,
     ) -> ClientRequest {
         let (voters, learners) = (voters.into(), learners.into());
         ClientRequest::new(Request::Admin(Admin::Reconfigure {
             partition,
-            expected_configuration: expect,
+            expected_configuration,
             voters,
             learners,
             force: false,
@@ -249,14 +250,16 @@ impl ClientRequest {
     }
 
     /// Raises a node to the highest feature level that its binary supports, if every member of its partitions supports
-    /// that level too.
+    /// that level too. The feature level determines which disk and wire formats the node may use, so it is raised after
+    /// a rolling upgrade.
     pub fn raise_feature_level(node: NodeId) -> ClientRequest {
         ClientRequest::new(Request::Admin(Admin::RaiseFeatureLevel)).at(Target::Node(node))
     }
 
-    /// Requests that a node persist a generation in preparation for [`ClientRequest::recover`]. All surviving replicas
-    /// must get the same generation, which is 131,072 above the highest that any of them has, so that a later recovery
-    /// cannot be mistaken for this one.
+    /// Requests that a node persist a generation (Raft's term) in preparation for [`ClientRequest::recover`]. All
+    /// surviving replicas must get the same generation, which is 131,072 above the highest that any of them has. A
+    /// recovery skips blocks of 65,536 generations, and a gap of two blocks ensures that a later recovery cannot be
+    /// mistaken for this one.
     ///
     /// `chosen` is the node that will continue the partition, and it must be prepared first. The other nodes wait for
     /// it from then on. A node stops waiting when it is itself named as `chosen`, with a higher generation.
@@ -293,8 +296,8 @@ impl ClientRequest {
         ClientRequest::new(Request::Admin(Admin::Drain { drained })).at(Target::Node(node))
     }
 
-    /// Confirms that a node's wall clock is correct. The node's time then jumps to the wall clock, even by more than
-    /// `replication.time_step`.
+    /// Confirms that a node's wall clock is correct. The smoothed clock that the node uses for timestamps then jumps to
+    /// the wall clock, even by more than the configuration key `replication.time_step` allows.
     pub fn accept_time(node: NodeId) -> ClientRequest {
         ClientRequest::new(Request::Admin(Admin::AcceptTime)).at(Target::Node(node))
     }

@@ -53,12 +53,13 @@ pub(super) enum RouteKey {
 pub(super) struct Route {
     /// The partition's leader, as far as known.
     pub(super) leader: Option<AddressId>,
-    /// Selects the known address to try, round-robin, while no leader is known.
+    /// The index of the known address to try next, round-robin, while no leader is known.
     next_candidate: usize,
-    /// Requests that have no connection yet, in the order in which they were submitted.
+    /// Requests that have no connection yet, keyed by their position in submission order.
     pub(super) waiting: BTreeMap<u64, SlabKey>,
     /// The end of the backoff of the waiting requests.
     pub(super) backoff_until: Monotonic,
+    /// The number of consecutive failures, which determines the next backoff.
     failed_attempts: u32,
     /// The time of the last request, or of the last update about the leader.
     pub(super) used_at: Monotonic,
@@ -81,19 +82,20 @@ impl Route {
         self.waiting.is_empty() && self.ready_at() <= now
     }
 
-    /// Starts a backoff after a failure, which grows exponentially with consecutive failures. Several failures of the
-    /// same attempt count once.
+    /// Starts a backoff after a failure. The delay doubles with each consecutive failure, from `initial_delay` up to
+    /// `delay_max`, but is at least `delay_min`. Further failures during the backoff belong to the same attempt, and
+    /// are ignored.
     pub(super) fn start_backoff(
         &mut self,
         now: Monotonic,
-        back_off: (Duration, Duration),
+        (initial_delay, delay_max): (Duration, Duration),
         delay_min: Duration,
         random: u64,
     ) {
         if self.backoff_until > now {
             return;
         }
-        let delay = (back_off.0 * (1 << self.failed_attempts.min(16))).min(back_off.1);
+        let delay = (initial_delay * (1 << self.failed_attempts.min(16))).min(delay_max);
         self.failed_attempts += 1;
         self.backoff_until = now.after(jittered(delay, random).max(delay_min));
     }
@@ -104,36 +106,41 @@ impl Route {
     }
 
     /// Returns the known addresses, beginning with the one to try next.
-    pub(super) fn candidates<'a>(&self, known: &'a [AddressId]) -> impl Iterator<Item = AddressId> + use<'a> {
-        let (earlier, later) = known.split_at(self.next_candidate % known.len().max(1));
+    pub(super) fn candidates<'a>(
+        &self,
+        known_addresses: &'a [AddressId],
+    ) -> impl Iterator<Item = AddressId> + use<'a> {
+        let (earlier, later) = known_addresses.split_at(self.next_candidate % known_addresses.len().max(1));
         later.iter().chain(earlier).copied()
     }
 
     /// Makes the address after `address` the next candidate, even if `address` could be retried earlier.
-    pub(super) fn rotate_past(&mut self, address: AddressId, known: &[AddressId]) {
-        if let Some(index) = known.iter().position(|a| *a == address) {
+    pub(super) fn rotate_past(&mut self, address: AddressId, known_addresses: &[AddressId]) {
+        if let Some(index) = known_addresses.iter().position(|a| *a == address) {
             self.next_candidate = index + 1;
         }
     }
 
-    /// Records that the node at `address` is not the leader or does not respond. Repeated calls count once. The node
-    /// that reported it as the leader is not tried next, because it would report the same leader again.
-    pub(super) fn record_miss(&mut self, address: AddressId, known: &[AddressId]) {
+    /// Records that the node at `address` is not the leader or does not respond. Repeated calls count once. If
+    /// `address` was the known leader, the current candidate is skipped too, because that node reported the leader and
+    /// would report the same one again.
+    pub(super) fn record_miss(&mut self, address: AddressId, known_addresses: &[AddressId]) {
         let was_leader = self.leader == Some(address);
         if was_leader {
             self.leader = None;
         }
-        if was_leader || self.leader.is_none() && self.candidates(known).next() == Some(address) {
+        if was_leader || self.leader.is_none() && self.candidates(known_addresses).next() == Some(address) {
             self.next_candidate = self.next_candidate.wrapping_add(1);
         }
-        if was_leader && self.candidates(known).next() == Some(address) {
+        if was_leader && self.candidates(known_addresses).next() == Some(address) {
             self.next_candidate = self.next_candidate.wrapping_add(1);
         }
     }
 
-    /// Records a redirect from `address` to `leader`.
+    /// Records a redirect from `address` to `leader`. It is ignored if another node is already known as the leader,
+    /// because the redirect may be stale.
     pub(super) fn record_redirect(&mut self, address: AddressId, leader: AddressId) {
-        if self.leader.is_none_or(|known| known == address) {
+        if self.leader.is_none_or(|known_leader| known_leader == address) {
             self.leader = Some(leader);
         }
     }
@@ -144,10 +151,13 @@ impl Route {
 pub(super) struct AddressState {
     /// The client does not connect to it before this time.
     pub(super) retry_at: Monotonic,
+    /// The number of consecutive connection failures.
     failures: u32,
-    /// Whether the node was silent for longer than its share of a request's timeout. Other nodes are then tried first.
+    /// Whether the node is suspected of having failed, because it was silent for longer than its share of a request's
+    /// timeout. Other nodes are then tried first.
     pub(super) is_suspected: bool,
-    /// The number of abandoned connects to this address that have not completed yet.
+    /// The number of connects to this address that the client has given up on, but that the kernel has not completed
+    /// yet.
     pub(super) abandoned_connects: usize,
     /// A description of the last response or failure, for error messages.
     pub(super) last_outcome: String,
@@ -155,7 +165,8 @@ pub(super) struct AddressState {
     pub(super) redirects: u32,
     /// The earliest time at which routes may be requested again.
     pub(super) next_routes_request_at: Monotonic,
-    /// Whether the last connection ended before the hello because of a certificate error or a revoked account.
+    /// Whether the last connection ended before the node's hello (its first frame) because of a certificate error or a
+    /// revoked client account.
     pub(super) denies_client: bool,
     /// The node that a redirect has named for this address. With TLS, no other node is accepted there.
     pub(super) expected_node: Option<tidelog_types::NodeId>,
@@ -173,8 +184,13 @@ impl AddressState {
         self.failures > 0 || self.is_suspected
     }
 
-    pub(super) fn record_failure(&mut self, now: Monotonic, back_off: (Duration, Duration), random: u64) {
-        let delay = (back_off.0 * (1 << self.failures.min(16))).min(back_off.1);
+    pub(super) fn record_failure(
+        &mut self,
+        now: Monotonic,
+        (initial_delay, delay_max): (Duration, Duration),
+        random: u64,
+    ) {
+        let delay = (initial_delay * (1 << self.failures.min(16))).min(delay_max);
         self.failures += 1;
         self.retry_at = now.after(jittered(delay, random));
     }
@@ -183,22 +199,19 @@ impl AddressState {
         (self.retry_at, self.failures) = (Monotonic(0), 0);
     }
 
-    /// Returns the earliest time of the next connect, given the number of known addresses.
+    /// Returns the earliest time of the next connect, given the number of known addresses. The connect is postponed
+    /// while this address has too many abandoned connects.
     pub(super) fn next_connect_at(
         &self,
         now: Monotonic,
-        back_off: (Duration, Duration),
+        (_, delay_max): (Duration, Duration),
         address_count: usize,
     ) -> Monotonic {
         if self.abandoned_connects == 0 {
             return self.retry_at;
         }
         let limit = (ABANDONED_TOTAL_MAX / address_count.max(1)).clamp(1, ABANDONED_PER_ADDRESS_MAX);
-        if self.abandoned_connects >= limit {
-            self.retry_at.max(now.after(back_off.1))
-        } else {
-            self.retry_at
-        }
+        if self.abandoned_connects >= limit { self.retry_at.max(now.after(delay_max)) } else { self.retry_at }
     }
 }
 
@@ -208,47 +221,49 @@ mod tests {
 
     #[test]
     fn backoff_is_bounded_and_counts_each_attempt_once() {
-        let back_off = (Duration::from_millis(5), Duration::from_millis(200));
+        let (initial_delay, delay_max) = (Duration::from_millis(5), Duration::from_millis(200));
+        let back_off = (initial_delay, delay_max);
         let (mut route, mut now) = (Route::default(), Monotonic(0));
-        let mut last = Duration::ZERO;
+        let mut previous_wait = Duration::ZERO;
         for _ in 0..40 {
             assert!(route.is_ready(now));
             route.start_backoff(now, back_off, Duration::ZERO, u64::MAX / 3);
             let until = route.backoff_until;
+            // A second failure during the backoff must not extend it.
             route.start_backoff(now, back_off, Duration::from_secs(9), 0);
             assert_eq!(route.backoff_until, until);
             let wait = until.since(now);
-            assert!(wait >= last / 4 && wait <= back_off.1 && wait >= back_off.0 / 2);
-            (now, last) = (until, wait);
+            assert!(wait >= previous_wait / 4 && wait <= delay_max && wait >= initial_delay / 2);
+            (now, previous_wait) = (until, wait);
         }
         route.record_success();
         route.start_backoff(now, back_off, Duration::ZERO, 0);
-        assert!(route.backoff_until.since(now) <= back_off.0);
+        assert!(route.backoff_until.since(now) <= initial_delay);
     }
 
     #[test]
     fn stale_redirects_do_not_override_known_leader() {
-        let at = AddressId;
+        let address = AddressId;
         let mut route = Route::default();
-        route.record_redirect(at(1), at(2));
-        assert_eq!(route.leader, Some(at(2)));
-        route.record_redirect(at(3), at(1));
-        let known = [at(1), at(2), at(3)];
-        route.record_miss(at(1), &known);
-        assert_eq!(route.leader, Some(at(2)), "only a miss at the known leader clears it");
-        route.record_miss(at(2), &known);
+        route.record_redirect(address(1), address(2));
+        assert_eq!(route.leader, Some(address(2)));
+        route.record_redirect(address(3), address(1));
+        let known = [address(1), address(2), address(3)];
+        route.record_miss(address(1), &known);
+        assert_eq!(route.leader, Some(address(2)), "only a miss at the known leader clears it");
+        route.record_miss(address(2), &known);
         let next = route.candidates(&known).next();
         assert_eq!(
             (route.leader, next),
-            (None, Some(at(3))),
+            (None, Some(address(3))),
             "skips both the failed leader and the node that reported it"
         );
         for _ in 0..5 {
-            route.record_miss(at(3), &known);
+            route.record_miss(address(3), &known);
         }
         assert_eq!(
             route.candidates(&known).collect::<Vec<_>>(),
-            [at(1), at(2), at(3)],
+            [address(1), address(2), address(3)],
             "repeated misses count once"
         );
         assert_eq!(route.candidates(&[]).count(), 0);

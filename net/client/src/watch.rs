@@ -1,4 +1,5 @@
-//! [`Watch`] streams the changes to the consistent core's key-value store, in order.
+//! [`Watch`] streams the changes to the key-value store of the consistent core (the Raft group that stores the
+//! cluster's metadata), in order. Each change has a version, which is higher than that of every earlier change.
 
 use crate::consistent_core::{ConsistentCore, long_poll};
 use crate::reads::{Blocking, Stream};
@@ -33,8 +34,10 @@ pub enum WatchError {
 pub struct Watch {
     core: ConsistentCore,
     prefix: Vec<u8>,
+    /// The version from which the next long poll requests changes.
     from: u64,
     buffered: VecDeque<Change>,
+    /// The long poll in flight: a query that waits at a node until there is a change.
     pending_poll: Option<Pending<Option<QueryResponse>>>,
 }
 
@@ -49,9 +52,9 @@ impl ConsistentCore {
     /// ```no_run
     /// use tidelog_client::{Client, ClientOptions};
     /// let core = Client::connect(ClientOptions::new(vec!["127.0.0.1:7101".parse()?]))?.consistent_core();
-    /// let now = core.version().wait()?;
+    /// let version = core.version().wait()?;
     /// println!("{:?}", core.list("jobs/").wait()?);
-    /// let mut watch = core.watch("jobs/", now + 1);
+    /// let mut watch = core.watch("jobs/", version + 1);
     /// loop {
     ///     println!("{:?}", watch.wait_next()?);
     /// }

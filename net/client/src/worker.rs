@@ -1,5 +1,8 @@
-//! The worker is the body of the client's event loop. Each tick takes commands from the handles, drives the thread-free
-//! `ClientCore`, and delivers the results. This module also has the state that the handles share.
+//! The worker is the body of the client's event loop. Each tick (iteration of the loop) takes commands from the
+//! handles, drives the thread-free `ClientCore`, and delivers the results. This module also has the state that the
+//! handles share.
+//!
+//! A *long poll* is a read that waits at a node until there is new data, as when tailing a log or watching keys.
 
 use crate::commands::{CommandQueue, WorkerCommand};
 use crate::leases::LeaseRenewer;
@@ -15,7 +18,8 @@ use tidelog_io::{Completion, Io, IoClass, Wait, Waker};
 use tidelog_protocol::{Read, Request};
 use tidelog_types::{Monotonic, PartitionId};
 
-/// The shortest interval between two scans for dropped long polls, unless their limit is reached.
+/// The shortest interval between two scans for reads that no caller waits for, unless the limit on long polls is
+/// reached.
 const CANCEL_SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// State that all handles share. After the last handle is dropped, each thread exits once its requests in flight have
@@ -24,7 +28,8 @@ const CANCEL_SCAN_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) struct ClientShared {
     /// One worker per thread. Never empty.
     pub(crate) workers: Vec<WorkerHandle>,
-    /// The tag of the first cluster that any worker has connected to.
+    /// The tag (a digest of the cluster ID) of the first cluster that any worker has connected to. All workers stay
+    /// with that cluster.
     pub(crate) cluster_tag: Arc<OnceLock<u32>>,
     /// Renews the leases, if there are any.
     pub(crate) renewer: Mutex<Weak<LeaseRenewer>>,
@@ -45,7 +50,7 @@ pub(crate) struct WorkerHandle {
 
 /// Returns a random lease holder name that no other application has.
 pub(crate) fn random_name(clock: &Clock) -> String {
-    // Without the leading letter, all digits could be decimal, and the core rejects a number as a name.
+    // Without the leading letter, all digits could be decimal, and the nodes reject a number as a name.
     format!("h{:032x}", clock.unique_id())
 }
 
@@ -63,6 +68,7 @@ impl Drop for WorkerHandle {
 }
 
 impl ClientShared {
+    /// Returns the worker that handles a partition. `partition` is only called if there are several workers.
     #[inline]
     fn worker_for(&self, partition: impl FnOnce() -> Option<PartitionId>) -> &WorkerHandle {
         match &self.workers[..] {
@@ -108,11 +114,11 @@ impl Backend for ClientShared {
         self
     }
 
-    fn submit(&self, request: Request, via: &SendOptions, responder: Responder) -> Option<&Waker> {
+    fn submit(&self, request: Request, send_options: &SendOptions, responder: Responder) -> Option<&Waker> {
         let worker = self.worker_for(|| request.partition());
         worker
             .commands
-            .push(WorkerCommand::Request(ClientRequest::with_send_options(request, via), responder));
+            .push(WorkerCommand::Request(ClientRequest::with_send_options(request, send_options), responder));
         Some(&worker.send_waker)
     }
 
@@ -147,7 +153,7 @@ struct ResultSink {
 }
 
 impl ResultSink {
-    /// Whether the request has no side effect, and no caller waits for its response.
+    /// Whether the request is a read that no caller waits for. It can be cancelled, because it has no side effect.
     fn is_dropped(&self) -> bool {
         self.is_read && !self.responder.is_awaited()
     }
@@ -156,11 +162,12 @@ impl ResultSink {
 /// The state of one client event loop.
 pub(crate) struct Worker {
     core: ClientCore,
-    inbox: Arc<CommandQueue>,
+    command_queue: Arc<CommandQueue>,
     /// See [`ClientShared::cluster_tag`].
     cluster_tag: Arc<OnceLock<u32>>,
     /// A reusable buffer for the commands of one tick. It is empty between ticks.
     command_buffer: Vec<WorkerCommand>,
+    /// The destinations of the requests in flight. A request's key here is its tag in `core`.
     sinks: Slab<ResultSink>,
     /// The tasks to wake after the results of a tick are stored.
     pending_wakers: Vec<std::task::Waker>,
@@ -177,12 +184,12 @@ pub(crate) struct Worker {
 impl Worker {
     pub(crate) fn new(
         options: ClientOptions,
-        inbox: Arc<CommandQueue>,
+        command_queue: Arc<CommandQueue>,
         cluster_tag: Arc<OnceLock<u32>>,
     ) -> Worker {
         Worker {
             core: ClientCore::new(options),
-            inbox,
+            command_queue,
             cluster_tag,
             command_buffer: Vec::new(),
             sinks: Slab::new(),
@@ -214,6 +221,7 @@ impl Worker {
     /// Sends new requests to the nodes, and stores the results. It wakes no task.
     pub(crate) fn send(&mut self, io: &mut dyn Io) {
         let now = io.clock().now;
+        // Share the cluster with the client's other workers, or adopt the one that they have found.
         match (self.core.cluster(), self.cluster_tag.get()) {
             (Some(tag), None) => drop(self.cluster_tag.set(tag)),
             (None, Some(tag)) => self.core.pin_cluster(*tag),
@@ -266,12 +274,12 @@ impl Worker {
     }
 
     pub(crate) fn has_commands(&self) -> bool {
-        !self.inbox.is_empty()
+        !self.command_queue.is_empty()
     }
 
     fn take_commands(&mut self, io: &mut dyn Io) {
         let mut commands = std::mem::take(&mut self.command_buffer);
-        self.inbox.swap(&mut commands);
+        self.command_queue.swap(&mut commands);
         for command in commands.drain(..) {
             match command {
                 WorkerCommand::Request(request, responder) => self.submit(io, request, responder),
@@ -287,6 +295,7 @@ impl Worker {
     /// Submits a request to the `ClientCore`.
     fn submit(&mut self, io: &mut dyn Io, request: ClientRequest, responder: Responder) {
         let is_long_poll = request.is_long_poll();
+        // Cancelling dropped long polls may make room for this one.
         if is_long_poll && !self.core.has_room_for_long_poll() && self.last_cancel_scan != io.clock().now {
             self.cancel_dropped(io.clock().now);
         }
@@ -307,6 +316,7 @@ impl Worker {
         }
     }
 
+    /// Hands the finished requests' results to their callers, and collects the wakers of the waiting tasks.
     fn deliver(&mut self, now: Monotonic) {
         self.core.drain(&mut self.finished);
         for finished in self.finished.drain(..) {
@@ -318,7 +328,7 @@ impl Worker {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        self.inbox.close();
+        self.command_queue.close();
         self.wake();
         for key in self.sinks.keys() {
             let error = Error::Unknown { reason: "the client's thread has ended".into() };

@@ -6,11 +6,12 @@ use core::ops::Range;
 use std::path::Path;
 use tidelog_types::{DirectoryKey, NodeId, Principal, WallMs};
 
-/// The application protocol (ALPN) that a node offers when it dials.
+/// The application protocol (ALPN) that a node offers when it connects to a peer.
 pub const NODE_PROTOCOL: &[u8] = b"tidelog-node/1";
 
 /// Whether the first bytes of a connection are those of a TLS handshake.
 pub fn is_tls_handshake(bytes: &[u8]) -> bool {
+    // The record type "handshake", followed by the major protocol version.
     bytes.starts_with(&[0x16, 0x03])
 }
 
@@ -19,7 +20,8 @@ pub fn is_tls_handshake(bytes: &[u8]) -> bool {
 pub struct VerifiedIdentity {
     /// The name in the remote end's certificate.
     pub principal: Principal,
-    /// The key of the remote end's data directory, if both ends are running nodes.
+    /// The public key with which the remote node proves which data directory it runs on, if both ends are running
+    /// nodes.
     pub key: Option<DirectoryKey>,
 }
 
@@ -66,7 +68,8 @@ pub trait LayerFactory: Debug + Send + Sync {
     /// Creates the layer for an outgoing connection to a node.
     fn client_layer(&self) -> Box<dyn ByteLayer>;
 
-    /// Reads or creates the key of a node's data directory, possession of which later connections prove. Only the first
+    /// Reads or creates the key pair in a node's data directory, and returns its public key. On later connections, the
+    /// node proves that it has the private key, so that peers can tell which data directory it runs on. Only the first
     /// call blocks.
     ///
     /// # Errors

@@ -1,4 +1,5 @@
-//! Framing: splits the bytes that a connection receives into frames, mostly without copying them.
+//! Framing: splits the bytes that a connection receives into frames, mostly without copying them. A frame consists of a
+//! *head* (a 64-byte header and optional metadata) and an optional payload.
 //!
 //! **Small frames** share a buffer, and their payloads are slices of that buffer. Two such buffers alternate, so a
 //! connection allocates nothing as long as each payload is dropped before the receive after the next one. Only the
@@ -20,7 +21,8 @@ use tidelog_types::limits::LARGE_PAYLOAD_BYTES;
 
 /// The buffer is halved after this many consecutive receives that left most of it empty.
 const SHRINK_AFTER_RECEIVES: u32 = 16;
-/// After each large frame, this many more frames are received one at a time, up to `ONE_BY_ONE_MAX` in total.
+/// After each large frame, this many more frames are received one at a time, up to `ONE_BY_ONE_MAX` in total. Such a
+/// receive ends before the next payload, in case that payload is large too and needs its own buffer.
 const ONE_BY_ONE_PER_LARGE_FRAME: u8 = 4;
 const ONE_BY_ONE_MAX: u8 = 16;
 
@@ -47,10 +49,10 @@ pub struct Inbound {
     header: FrameHeader,
     /// The length of the awaited part, with its padding.
     awaited_bytes: usize,
-    /// The received bytes from the start of the awaited part, or those that follow the contents of `aligned`. A frame
-    /// without a payload is read in place.
+    /// The shared buffer for small frames. It holds the received bytes from the start of the awaited part, or those
+    /// that follow the contents of `aligned`. A frame without a payload is read in place.
     bytes: BytesMut,
-    /// The other buffer for small frames. It is empty, but payloads may still refer to its memory.
+    /// The shared buffer that alternates with `bytes`. It is empty, but payloads may still refer to its memory.
     spare: BytesMut,
     /// The buffer of the large payload that is arriving, and the number of bytes in it.
     aligned: Option<(AlignedBuf, usize)>,
@@ -59,16 +61,18 @@ pub struct Inbound {
     payload: Option<Bytes>,
     /// The number of upcoming frames that are received one at a time, because a large payload may follow.
     one_by_one_remaining: u8,
-    /// The bytes before the payload in the last large frame.
+    /// The size of the head of the last large frame, which is the guess for the size of the next head.
     last_head_bytes: usize,
     /// The bytes of the largest payload that has arrived.
     largest_payload_bytes: usize,
     /// The size of the largest buffer that was lent to the most recent receive.
     lent_bytes: usize,
     /// The current target size of a buffer for small frames, in bytes. It adapts to the traffic.
-    size: usize,
+    target_size: usize,
+    /// The bounds of `target_size`.
     size_min: usize,
     size_max: usize,
+    /// The number of consecutive receives that left most of the buffer empty.
     underfilled_receives: u32,
     /// The number of frames consumed so far.
     frames_consumed: u64,
@@ -96,7 +100,7 @@ impl Inbound {
             last_head_bytes: HEADER_BYTES,
             largest_payload_bytes: 0,
             lent_bytes: 0,
-            size: size_min,
+            target_size: size_min,
             size_min,
             size_max,
             underfilled_receives: 0,
@@ -107,7 +111,7 @@ impl Inbound {
     /// Sets new bounds for the size of the small-frame buffers.
     pub fn resize(&mut self, size_min: usize, size_max: usize) {
         (self.size_min, self.size_max) = (size_min, size_max);
-        self.size = self.size.clamp(size_min, size_max);
+        self.target_size = self.target_size.clamp(size_min, size_max);
     }
 
     // --- frames ------------------------------------------------------------------------------------------
@@ -203,6 +207,7 @@ impl Inbound {
     fn complete_with_payload(&mut self, mut payload: Bytes) -> Result<(), WireError> {
         let len = self.header.payload_len as usize;
         if payload.len() > len {
+            // The padding is shorter than a header, and must consist of zeros.
             if ![0; HEADER_BYTES].starts_with(&payload[len..]) {
                 return Err(WireError::Field("padding of the payload"));
             }
@@ -233,6 +238,7 @@ impl Inbound {
         if self.awaited_part != AwaitedPart::Nothing {
             return;
         }
+        // A frame with a payload was already removed from `bytes` when it was parsed.
         match self.header.payload_len {
             0 if self.bytes.len() > self.awaited_bytes => self.bytes.advance(self.awaited_bytes),
             // Clearing instead of advancing lets the next receive reuse the same memory.
@@ -263,26 +269,31 @@ impl Inbound {
         self.aligned.as_ref().map_or(0, |(_, filled)| *filled) + self.bytes.len()
     }
 
-    fn awaits_large(&self) -> bool {
+    fn awaits_large_payload(&self) -> bool {
         self.awaited_part == AwaitedPart::LargePayload
     }
 
     /// Returns the size of the largest buffer that the next [`Self::lend_buffer`] will return.
     #[inline]
     pub fn next_buffer_bytes(&self) -> usize {
-        if self.is_partial() { self.next_buffer_bytes_mid_frame() } else { self.size.max(HEADER_BYTES) }
+        if self.is_partial() {
+            self.next_buffer_bytes_mid_frame()
+        } else {
+            self.target_size.max(HEADER_BYTES)
+        }
     }
 
     fn next_buffer_bytes_mid_frame(&self) -> usize {
         let arrived = self.arrived_bytes();
-        let bounded = |seen_bytes: usize| {
-            self.awaited_bytes.min(BUFFER_GROWTH_FACTOR * seen_bytes.max(arrived).max(self.size))
+        let growth_limited_size = |largest_seen_bytes: usize| {
+            self.awaited_bytes
+                .min(BUFFER_GROWTH_FACTOR * largest_seen_bytes.max(arrived).max(self.target_size))
         };
         match &self.aligned {
             Some((buffer, _)) if buffer.len() > arrived => buffer.len(),
-            _ if self.awaits_large() => bounded(self.largest_payload_bytes),
+            _ if self.awaits_large_payload() => growth_limited_size(self.largest_payload_bytes),
             _ if self.fits_in_buffer() => self.bytes.capacity(),
-            _ => bounded(0).max(self.size),
+            _ => growth_limited_size(0).max(self.target_size),
         }
     }
 
@@ -296,16 +307,19 @@ impl Inbound {
     /// the buffer was already grown for it.
     fn fits_in_buffer(&self) -> bool {
         let (len, capacity) = (self.bytes.len(), self.bytes.capacity());
-        0 < len && len < capacity && (capacity >= self.awaited_bytes || capacity > self.size)
+        0 < len && len < capacity && (capacity >= self.awaited_bytes || capacity > self.target_size)
     }
 
-    /// Lends out the buffers for the next receive. All complete frames must have been consumed.
+    /// Lends out the buffers for the next receive, which returns them through `return_buffer`. All complete frames must
+    /// have been consumed.
     #[inline]
     pub fn lend_buffer(&mut self) -> RecvBuffer {
         self.lent_bytes = self.next_buffer_bytes();
         let limit = self.receive_limit();
-        let aligned = self.awaits_large().then(|| self.take_aligned_buffer(self.lent_bytes));
-        let len = if aligned.is_some() { self.size } else { self.lent_bytes };
+        let aligned = self.awaits_large_payload().then(|| self.take_aligned_buffer(self.lent_bytes));
+        let len = if aligned.is_some() { self.target_size } else { self.lent_bytes };
+        // Replace the shared buffer if it is too small or more than twice as large as needed, unless a frame can
+        // continue in it.
         if !(len..=2 * len).contains(&self.bytes.capacity()) && !self.fits_in_buffer() {
             self.replace_buffer(len);
         }
@@ -330,8 +344,8 @@ impl Inbound {
     fn take_aligned_buffer(&mut self, len: usize) -> (AlignedBuf, usize) {
         let (mut buffer, filled) = match self.aligned.take() {
             Some((buffer, filled)) if buffer.len() == len => (buffer, filled),
-            smaller => {
-                let arrived = smaller.as_ref().map_or(&[][..], |(buffer, filled)| &buffer[..*filled]);
+            smaller_buffer => {
+                let arrived = smaller_buffer.as_ref().map_or(&[][..], |(buffer, filled)| &buffer[..*filled]);
                 let mut buffer = self.pool.take(len);
                 buffer.truncate(len);
                 buffer[..arrived.len()].copy_from_slice(arrived);
@@ -345,19 +359,19 @@ impl Inbound {
 
     /// Gives `bytes` a capacity of at least `len` and not much more, in memory that no payload refers to.
     fn replace_buffer(&mut self, len: usize) {
-        let reclaim =
+        let try_reuse =
             |bytes: &mut BytesMut| bytes.try_reclaim(len - bytes.len()) && bytes.capacity() <= 2 * len;
-        if reclaim(&mut self.bytes) {
+        if try_reuse(&mut self.bytes) {
             return;
         }
-        let mut next = take(&mut self.spare);
-        if !reclaim(&mut next) {
-            next = BytesMut::with_capacity(len);
+        let mut next_buffer = take(&mut self.spare);
+        if !try_reuse(&mut next_buffer) {
+            next_buffer = BytesMut::with_capacity(len);
         }
         if !self.bytes.is_empty() {
-            next.extend_from_slice(&self.bytes);
+            next_buffer.extend_from_slice(&self.bytes);
         }
-        self.spare = replace(&mut self.bytes, next);
+        self.spare = replace(&mut self.bytes, next_buffer);
         self.spare.clear();
     }
 
@@ -371,9 +385,10 @@ impl Inbound {
     /// Appends bytes that a byte layer (TLS) has decoded. They may exceed the free space in the buffers, because the
     /// layer releases an entire record when its last byte arrives.
     pub(crate) fn push(&mut self, decoded: &[u8]) {
-        let mut large = RecvBuffer { aligned: self.aligned.take(), bytes: BytesMut::new(), room: 0 };
-        self.bytes.extend_from_slice(&decoded[large.put(decoded)..]);
-        self.aligned = large.aligned;
+        // Fill the aligned buffer of a large payload first, if there is one. The rest goes to the shared buffer.
+        let mut aligned_target = RecvBuffer { aligned: self.aligned.take(), bytes: BytesMut::new(), room: 0 };
+        self.bytes.extend_from_slice(&decoded[aligned_target.put(decoded)..]);
+        self.aligned = aligned_target.aligned;
     }
 
     /// Allocates space for [`Self::push`], as [`Self::lend_buffer`] does for a receive.
@@ -392,12 +407,12 @@ impl Inbound {
     #[inline]
     pub(crate) fn adapt_size(&mut self, bytes: usize, is_full: bool) {
         if is_full {
-            self.size = (self.size * 2).min(self.size_max);
+            self.target_size = (self.target_size * 2).min(self.size_max);
             self.underfilled_receives = 0;
-        } else if bytes < self.size / 4 && self.size > self.size_min {
+        } else if bytes < self.target_size / 4 && self.target_size > self.size_min {
             self.underfilled_receives += 1;
             if self.underfilled_receives >= SHRINK_AFTER_RECEIVES {
-                self.size = (self.size / 2).max(self.size_min);
+                self.target_size = (self.target_size / 2).max(self.size_min);
                 self.underfilled_receives = 0;
             }
         } else {
@@ -413,18 +428,21 @@ mod tests {
     use tidelog_protocol::frame::{put_frame, put_frame_head};
     use tidelog_types::limits::PAGE_BYTES;
 
+    /// The metadata and the payload of a frame.
     type Frame = (Vec<u8>, Vec<u8>);
 
     fn inbound(size_max: usize) -> Inbound {
         Inbound::new(BufferPool::new(0), 4096, size_max)
     }
 
-    /// Returns a frame with about `meta` bytes of metadata and `payload` bytes of payload.
+    /// Returns a frame with `payload` bytes of payload and `meta` bytes of metadata. With a payload, the metadata is
+    /// reduced to at most 128 bytes.
     fn frame(meta: usize, payload: usize) -> Frame {
         let pattern = |len| (0..len).map(|i| ((i + len) % 251) as u8).collect();
         (pattern(if payload > 0 { meta % 129 } else { meta }), pattern(payload))
     }
 
+    /// Encodes frames as they would arrive on a connection.
     fn stream(frames: &[Frame]) -> Vec<u8> {
         let mut out = Vec::new();
         for (meta, payload) in frames {
@@ -445,6 +463,7 @@ mod tests {
         inbound.return_buffer(buffer, bytes);
     }
 
+    /// Consumes the complete frames, and returns the metadata and the payload of each.
     fn complete_frames(inbound: &mut Inbound) -> Vec<(Vec<u8>, Bytes)> {
         let next = || {
             inbound.frame().unwrap()?;
@@ -458,10 +477,12 @@ mod tests {
     proptest! {
             #[test]
             fn frames_are_intact_for_any_stream_split(
+                // The metadata size and the payload size of each frame.
                 sizes in prop::collection::vec(
                     (prop_oneof![0usize..300, 0usize..40_000], prop_oneof![0usize..2, 0usize..20_000, 16_000usize..90_000]),
                     1..12,
                 ),
+                // The size limit of each receive, and a selector that passes one in eight through `push`, as TLS does.
                 splits in prop::collection::vec((prop_oneof![1usize..200, 1usize..90_000], 0u8..8), 1..50),
             ) {
                 let frames: Vec<Frame> = sizes.into_iter().map(|(meta, payload)| frame(meta, payload)).collect();
@@ -480,8 +501,8 @@ mod tests {
                 }
                 prop_assert!(received.len() == frames.len() && !inbound.is_partial());
                 // Later receives must not have overwritten the payloads.
-                for ((meta, payload), sent) in received.iter().zip(&frames) {
-                    prop_assert!(*meta == sent.0 && *payload == sent.1);
+                for ((meta, payload), (sent_meta, sent_payload)) in received.iter().zip(&frames) {
+                    prop_assert!(*meta == *sent_meta && *payload == *sent_payload);
                     prop_assert!(payload.len() < LARGE_PAYLOAD_BYTES || payload.as_ptr().addr() % PAGE_BYTES == 0);
                 }
             }
@@ -499,22 +520,23 @@ mod tests {
         let (large, small) = (|bytes| frame(64, bytes), frame(64, 0));
         let frames = [large(20_000), large(16_384), small.clone(), small, large(60_000), large(200_000)];
         let (mut inbound, bytes) = (inbound(65536), stream(&frames));
-        let (mut rest, mut copied, mut payloads) = (&bytes[..], 0, Vec::new());
+        let (mut rest, mut copied_bytes, mut payloads) = (&bytes[..], 0, Vec::new());
         while !rest.is_empty() {
             let mut buffer = inbound.lend_buffer();
-            let received_at = buffer.aligned.as_ref().map(|(aligned, _)| aligned.as_ptr());
+            let aligned_address = buffer.aligned.as_ref().map(|(aligned, _)| aligned.as_ptr());
+            // Any bytes that are in a newly lent aligned buffer were copied there from the shared buffer.
             if !payloads.is_empty() {
-                copied += buffer.aligned.as_ref().map_or(0, |(_, filled)| *filled);
+                copied_bytes += buffer.aligned.as_ref().map_or(0, |(_, filled)| *filled);
             }
             let bytes = buffer.put(rest);
             rest.advance(bytes);
             inbound.return_buffer(buffer, bytes);
             for (_, payload) in complete_frames(&mut inbound) {
-                assert!(payload.is_empty() || Some(payload.as_ptr()) == received_at);
+                assert!(payload.is_empty() || Some(payload.as_ptr()) == aligned_address);
                 payloads.push(payload);
             }
         }
-        assert_eq!((payloads.len(), copied), (frames.len(), 0));
+        assert_eq!((payloads.len(), copied_bytes), (frames.len(), 0));
     }
 
     #[test]
@@ -546,7 +568,7 @@ mod tests {
             assert!(
                 inbound.lent_bytes() == buffer_bytes
                     && buffer_bytes <= BUFFER_GROWTH_FACTOR * arrived.max(8192),
-                "{buffer_bytes} for {arrived}"
+                "a buffer of {buffer_bytes} bytes after {arrived} bytes have arrived"
             );
             frames.extend(complete_frames(&mut inbound));
         }
@@ -557,6 +579,7 @@ mod tests {
     fn buffers_grow_and_shrink_with_traffic() {
         let (mut inbound, mut frames) = (inbound(65536), Vec::new());
         (0..1024).for_each(|_| put_frame(&mut frames, FrameKind::Keepalive, [0; 5], &[]));
+        // Returns the buffer size after `receives` receives of up to `bytes` bytes each.
         let mut size_after = |receives, bytes| {
             for _ in 0..receives {
                 receive(&mut inbound, &mut &frames[..], bytes);

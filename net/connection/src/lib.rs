@@ -11,15 +11,16 @@
 //! This crate is internal to `tidelog-net` and `tidelog-client`. Applications should use those crates instead.
 //!
 //! # Examples
-//! Sending two frames at once, and receiving them at the other end:
+//! Sending two frames at once, and receiving them at the other end. Each frame has a kind, five numeric header fields,
+//! and optional metadata:
 //! ```
 //! use tidelog_connection::{SendBuffer, Inbound};
 //! use tidelog_io::BufferPool;
 //! use tidelog_protocol::frame::FrameKind;
-//! let mut gather = SendBuffer::new();
-//! gather.frame(FrameKind::Keepalive, [0; 5], &[]);
-//! gather.frame(FrameKind::ClientHello, [0; 5], b"orders");
-//! let sent = gather.finish().concat();
+//! let mut send_buffer = SendBuffer::new();
+//! send_buffer.frame(FrameKind::Keepalive, [0; 5], &[]);
+//! send_buffer.frame(FrameKind::ClientHello, [0; 5], b"orders");
+//! let sent = send_buffer.finish().concat();
 //!
 //! let mut inbound = Inbound::new(BufferPool::new(0), 4096, 4096);
 //! let mut buffer = inbound.lend_buffer();

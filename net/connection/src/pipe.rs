@@ -1,20 +1,20 @@
 //! A `Pipe` submits the I/O operations of one TCP connection (receive, send and close) and handles their completions.
 //!
-//! At most one receive and one send are in flight. Completions find their pipe by its slab key, so a closed pipe may
-//! only be removed once none of its operations is in flight ([`Pipe::is_finished`]). Otherwise its key would be reused
-//! too early.
+//! At most one receive and one send are in flight. The owner stores its pipes in a slab, and each operation's I/O tag
+//! carries the pipe's slab key, by which the completion finds the pipe. So a closed pipe may only be removed once none
+//! of its operations is in flight ([`Pipe::is_finished`]). Otherwise its key would be reused too early.
 
 use crate::{ByteLayer, Inbound, KEY_BITS, SlabKey, VerifiedIdentity};
 use bytes::{Bytes, BytesMut};
 use tidelog_io::{BufferList, Completion, ConnId, Io, IoError, IoErrorKind, IoTag, Op, Output, RecvBuffer};
 use tidelog_types::Monotonic;
 
-/// The maximum bytes in one send, unless a single frame is larger. This bounds how much data an urgent message waits
-/// behind.
+/// The maximum bytes in one send, unless a single frame is larger. This bounds how much data is sent before an urgent
+/// message gets its turn.
 pub const SEND_BYTES_MAX: usize = 512 << 10;
 /// The maximum number of buffers in one vectored send.
 pub const SEND_BUFFERS_MAX: usize = 512;
-/// The maximum bytes that one receive passes to a byte layer.
+/// The maximum bytes that one receive passes to a byte layer (TLS).
 const LAYER_BUFFER_MAX: usize = 256 << 10;
 
 /// The kind of a network operation. It is encoded in the operation's I/O tag.
@@ -72,11 +72,14 @@ pub struct Pipe {
     receiving: bool,
     /// Whether the frames of the last `send` call have not been completely sent yet.
     sending: bool,
+    /// Whether the close was submitted.
     closing: bool,
+    /// Whether the close has completed.
     closed: bool,
     /// The time at which bytes last arrived, or at which the connection was established.
     pub last_received: Monotonic,
-    /// The time at which the incomplete frame began to arrive, and the number of frames before it.
+    /// The time at which the incomplete frame began to arrive, and the number of frames before it, which identifies the
+    /// frame.
     partial_frame: Option<(Monotonic, u64)>,
     /// The time at which the last send began.
     pub last_sent: Monotonic,
@@ -88,7 +91,8 @@ struct LayerState {
     layer: Box<dyn ByteLayer>,
     /// Outgoing frames that wait for the handshake, or for a send of the layer's own bytes to complete.
     pending_frames: BufferList,
-    /// Whether a send is in flight on the socket.
+    /// Whether a send is in flight on the socket. Unlike `Pipe::sending`, this includes sends of the layer's own bytes,
+    /// such as handshake messages.
     writing: bool,
     /// The socket's receive buffer, which is stored here between receives.
     recv_buffer: BytesMut,
@@ -147,7 +151,7 @@ impl Pipe {
 
     /// Whether the byte layer has failed, for example in the TLS handshake.
     pub fn has_layer_failed(&self) -> bool {
-        self.layer_state.as_ref().is_some_and(|layered| layered.failed)
+        self.layer_state.as_ref().is_some_and(|state| state.failed)
     }
 
     /// Returns the authenticated identity of the other end. A pipe with a layer knows it before its first frame.
@@ -171,7 +175,7 @@ impl Pipe {
         !self.closing && io.is_peer_closed(self.conn)
     }
 
-    /// See [`Io::limit_unsent`].
+    /// Limits the unsent bytes that the kernel buffers for the connection. See [`Io::limit_unsent`].
     pub fn limit_unsent(&self, io: &dyn Io, bytes: u32) {
         io.limit_unsent(self.conn, bytes);
     }
@@ -188,14 +192,13 @@ impl Pipe {
         }
         let buffer = match &mut self.layer_state {
             None => self.inbound.lend_buffer(),
-            Some(layered) => {
+            Some(state) => {
                 self.inbound.prepare_push();
-                let (bytes, room) = (
-                    std::mem::take(&mut layered.recv_buffer),
-                    self.inbound.lent_bytes().min(LAYER_BUFFER_MAX),
-                );
-                let fits = (room..=2 * room).contains(&bytes.capacity());
-                if fits { RecvBuffer { aligned: None, bytes, room } } else { RecvBuffer::new(room) }
+                let (bytes, room) =
+                    (std::mem::take(&mut state.recv_buffer), self.inbound.lent_bytes().min(LAYER_BUFFER_MAX));
+                // Reuse the previous buffer unless it is too small or more than twice as large as needed.
+                let is_reusable = (room..=2 * room).contains(&bytes.capacity());
+                if is_reusable { RecvBuffer { aligned: None, bytes, room } } else { RecvBuffer::new(room) }
             }
         };
         self.receiving = true;
@@ -217,7 +220,7 @@ impl Pipe {
     /// If a send is in flight.
     #[inline]
     pub fn send_with(&mut self, io: &mut dyn Io, data: BufferList, is_quiet: bool) {
-        assert!(!self.sending, "one send in flight on a connection");
+        assert!(!self.sending, "a connection must not start a send while another is in flight");
         if self.closing || data.is_empty() {
             return;
         }
@@ -225,8 +228,8 @@ impl Pipe {
         self.last_sent = io.clock().now;
         match &mut self.layer_state {
             None => self.submit_send(io, data, is_quiet),
-            Some(layered) => {
-                layered.pending_frames = data;
+            Some(state) => {
+                state.pending_frames = data;
                 self.send_through_layer(io, is_quiet);
             }
         }
@@ -235,16 +238,15 @@ impl Pipe {
     /// Sends the layer's own bytes, followed by the pending frames if the other end is authenticated. Does nothing
     /// while a send is in flight on the socket.
     fn send_through_layer(&mut self, io: &mut dyn Io, is_quiet: bool) {
-        let Some(layered) = self.layer_state.as_mut().filter(|layered| !layered.writing && !self.closing)
-        else {
+        let Some(state) = self.layer_state.as_mut().filter(|state| !state.writing && !self.closing) else {
             return;
         };
-        let accepts_frames = layered.layer.verified_identity().is_some() && !layered.failed;
+        let accepts_frames = state.layer.verified_identity().is_some() && !state.failed;
         let frames =
-            if accepts_frames { std::mem::take(&mut layered.pending_frames) } else { BufferList::new() };
-        let data = layered.layer.encode(&frames);
+            if accepts_frames { std::mem::take(&mut state.pending_frames) } else { BufferList::new() };
+        let data = state.layer.encode(&frames);
         if !data.is_empty() {
-            layered.writing = true;
+            state.writing = true;
             self.submit_send(io, [Bytes::from(data)].into(), is_quiet && accepts_frames);
         }
     }
@@ -284,7 +286,7 @@ impl Pipe {
                 } else {
                     self.inbound.adapt_size(bytes, buffer.free() == 0);
                     self.receive_through_layer(io, buffer.bytes)?;
-                    if self.layer_state.as_ref().is_some_and(|layered| layered.layer.is_remote_closed()) {
+                    if self.layer_state.as_ref().is_some_and(|state| state.layer.is_remote_closed()) {
                         return Ok(0);
                     }
                 }
@@ -299,12 +301,12 @@ impl Pipe {
 
     /// Decodes received bytes into the frame buffer, and sends any response of the layer.
     fn receive_through_layer(&mut self, io: &mut dyn Io, mut bytes: BytesMut) -> Result<(), IoError> {
-        let Some(layered) = self.layer_state.as_mut().filter(|it| !it.failed && !self.closing) else {
+        let Some(state) = self.layer_state.as_mut().filter(|state| !state.failed && !self.closing) else {
             return Ok(());
         };
-        let decoded = layered.layer.decode(&bytes, &mut |frames| self.inbound.push(frames));
+        let decoded = state.layer.decode(&bytes, &mut |frames| self.inbound.push(frames));
         bytes.clear();
-        (layered.recv_buffer, layered.failed) = (bytes, decoded.is_err());
+        (state.recv_buffer, state.failed) = (bytes, decoded.is_err());
         self.send_through_layer(io, false);
         decoded.map_err(|message| IoError {
             kind: IoErrorKind::Other,
@@ -320,7 +322,7 @@ impl Pipe {
         let frame_number = self.inbound.frames_consumed();
         self.partial_frame = match self.partial_frame {
             _ if !self.inbound.is_partial() => None,
-            Some((since, tracked)) if tracked == frame_number => Some((since, tracked)),
+            Some((since, tracked_frame)) if tracked_frame == frame_number => Some((since, tracked_frame)),
             _ => Some((now, frame_number)),
         };
     }
@@ -345,12 +347,12 @@ impl Pipe {
     /// If the connection is broken.
     #[inline]
     pub fn complete_send(&mut self, io: &mut dyn Io, completion: Completion) -> Result<bool, IoError> {
-        let Some(layered) = &mut self.layer_state else {
+        let Some(state) = &mut self.layer_state else {
             self.sending = false;
             return completion.result.map(|_| true);
         };
-        layered.writing = false;
-        let frames_sent = self.sending && layered.pending_frames.is_empty();
+        state.writing = false;
+        let frames_sent = self.sending && state.pending_frames.is_empty();
         self.sending &= !frames_sent;
         completion.result?;
         self.send_through_layer(io, false);
@@ -367,6 +369,6 @@ impl Pipe {
     pub fn is_finished(&self) -> bool {
         self.closed
             && !self.receiving
-            && !self.layer_state.as_ref().map_or(self.sending, |layered| layered.writing)
+            && !self.layer_state.as_ref().map_or(self.sending, |state| state.writing)
     }
 }

@@ -1,5 +1,8 @@
 //! Batches many frames into one vectored send. Headers and small payloads are copied into one buffer, while large
 //! payloads are sent without copying.
+//!
+//! A frame consists of a 64-byte header with five numeric `fields`, optional metadata (`meta`), and an optional
+//! payload. The metadata and the payload are each padded to a multiple of 64 bytes.
 
 use bytes::{Bytes, BytesMut};
 use tidelog_io::BufferList;
@@ -14,11 +17,13 @@ const COPY_BYTES_MAX: usize = 4096;
 /// send has completed. Large payloads are not copied.
 #[derive(Debug, Default)]
 pub struct SendBuffer {
+    /// The headers, metadata and small payloads of all frames.
     copied: BytesMut,
     /// The payload chunks that are not copied, each with the offset in `copied` at which it is inserted.
     chunks: Vec<(usize, Bytes)>,
     /// The number of distinct offsets at which these chunks split `copied`.
     splits: usize,
+    /// The total size of `chunks`.
     chunk_bytes: usize,
 }
 
@@ -74,7 +79,7 @@ impl SendBuffer {
             if chunk.len() <= copied_max {
                 self.copied.extend_from_slice(chunk);
             } else {
-                self.insert(chunk);
+                self.insert_uncopied(chunk);
             }
         }
         if padded(len) > len {
@@ -87,9 +92,9 @@ impl SendBuffer {
         self.frame_with(kind, fields, meta, std::slice::from_ref(payload));
     }
 
-    fn insert(&mut self, chunk: &Bytes) {
+    fn insert_uncopied(&mut self, chunk: &Bytes) {
         let offset = self.copied.len();
-        self.splits += usize::from(self.chunks.last().is_none_or(|(last, _)| *last < offset));
+        self.splits += usize::from(self.chunks.last().is_none_or(|(last_offset, _)| *last_offset < offset));
         self.chunk_bytes += chunk.len();
         self.chunks.push((offset, chunk.clone()));
     }
@@ -130,19 +135,21 @@ mod tests {
     #[test]
     fn payload_chunks_are_interleaved_at_their_frame_offsets() {
         let mut send_buffer = SendBuffer::new();
-        let (a, b) = (Bytes::from(vec![1u8; 6500]), Bytes::from(vec![2u8; 28]));
+        let (large_chunk, small_chunk) = (Bytes::from(vec![1u8; 6500]), Bytes::from(vec![2u8; 28]));
         send_buffer.frame(FrameKind::Keepalive, [0; 5], &[]);
-        send_buffer.frame_with(FrameKind::Append, [0; 5], &[7; 64], [a, b]);
+        send_buffer.frame_with(FrameKind::Append, [0; 5], &[7; 64], [large_chunk, small_chunk]);
         send_buffer.frame_copying(FrameKind::AppendRequest, [0; 5], &[], &Bytes::from_static(b"xyz"));
+        // The keepalive, the header and metadata of the append, its payload, and the last frame with its padding.
         assert_eq!(send_buffer.bytes(), 64 + 128 + 6528 + 128);
         let buffers = send_buffer.finish();
-        assert_eq!(buffers.len(), 3, "only the small chunk is copied");
-        let all = buffers.concat();
-        assert_eq!(all.len(), 6848);
-        let header = FrameHeader::decode(&all[64..]).unwrap().unwrap();
+        assert_eq!(buffers.len(), 3, "the large chunk is sent on its own, between two copied parts");
+        let sent = buffers.concat();
+        assert_eq!(sent.len(), 6848);
+        let header = FrameHeader::decode(&sent[64..]).unwrap().unwrap();
         assert_eq!((header.meta_len, header.payload_len), (64, 6528));
-        assert_eq!(all[192..6720], [vec![1u8; 6500], vec![2u8; 28]].concat());
-        assert_eq!(&all[6720 + HEADER_BYTES..][..4], b"xyz\0");
+        // The append's payload follows the keepalive, its own header and its metadata, of 64 bytes each.
+        assert_eq!(sent[192..6720], [vec![1u8; 6500], vec![2u8; 28]].concat());
+        assert_eq!(&sent[6720 + HEADER_BYTES..][..4], b"xyz\0");
     }
 
     #[test]
@@ -150,6 +157,7 @@ mod tests {
         let (mut send_buffer, payload) =
             (SendBuffer::new(), [64, LARGE_PAYLOAD_BYTES].map(|len| Bytes::from(vec![1; len])));
         send_buffer.frame_with(FrameKind::Append, [0; 5], &[], &payload);
+        // The first buffer holds the header, and the others must be the original chunks.
         assert!(
             send_buffer.finish()[1..]
                 .iter()

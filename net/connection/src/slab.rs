@@ -1,7 +1,10 @@
-//! A slab with short generational keys, which are not reused soon.
+//! A slab (a vector whose free slots are reused) with generational keys. A slot gets a new key each time it is reused,
+//! so a stale key, such as that of a late I/O completion for a closed connection, does not find the new entry. The keys
+//! of a slot repeat only after 2^24 uses.
 
 /// The key of an entry: its slot (the low 24 bits) and the number of earlier uses of that slot (the next 24 bits). It
-/// fits into an I/O tag together with the kind of an operation.
+/// is short enough to fit, together with the kind of operation, into the tag that identifies an I/O operation when it
+/// completes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SlabKey(pub u64);
 
@@ -38,7 +41,7 @@ struct SlabSlot<T> {
 #[derive(Debug)]
 pub struct Slab<T> {
     slots: Vec<SlabSlot<T>>,
-    free: Vec<usize>,
+    free_slots: Vec<usize>,
 }
 
 impl<T> Default for Slab<T> {
@@ -50,12 +53,12 @@ impl<T> Default for Slab<T> {
 impl<T> Slab<T> {
     /// Creates an empty slab.
     pub fn new() -> Slab<T> {
-        Slab { slots: Vec::new(), free: Vec::new() }
+        Slab { slots: Vec::new(), free_slots: Vec::new() }
     }
 
     /// Returns the number of entries.
     pub fn len(&self) -> usize {
-        self.slots.len() - self.free.len()
+        self.slots.len() - self.free_slots.len()
     }
 
     /// Whether the slab is empty.
@@ -69,15 +72,19 @@ impl<T> Slab<T> {
     /// If the slab already has 2^24 entries. The limits on connections and requests keep it far below that.
     #[inline]
     pub fn insert(&mut self, value: T) -> SlabKey {
-        let slot = self.free.pop().unwrap_or_else(|| self.grow());
+        let slot = self.free_slots.pop().unwrap_or_else(|| self.grow());
         let entry = &mut self.slots[slot];
         entry.value = Some(value);
         entry.key
     }
 
+    /// Adds an empty slot, and returns its index.
     fn grow(&mut self) -> usize {
         let slot = self.slots.len();
-        assert!(slot as u64 <= SLOT_MASK, "bounds elsewhere keep a slab below 2^{SLOT_BITS} entries");
+        assert!(
+            slot as u64 <= SLOT_MASK,
+            "the limits on connections and requests must keep a slab below 2^{SLOT_BITS} entries"
+        );
         self.slots.push(SlabSlot { key: SlabKey(slot as u64), value: None });
         slot
     }
@@ -99,8 +106,9 @@ impl<T> Slab<T> {
     pub fn remove(&mut self, key: SlabKey) -> Option<T> {
         self.get(key)?;
         let entry = self.slots.get_mut(key.slot())?;
+        // Increment the slot's use count, wrapping around, so that the removed key no longer matches.
         entry.key = SlabKey((key.0 + (1 << SLOT_BITS)) & ((1 << KEY_BITS) - 1));
-        self.free.push(key.slot());
+        self.free_slots.push(key.slot());
         entry.value.take()
     }
 
@@ -118,7 +126,8 @@ impl<T> Slab<T> {
 /// A side table with additional state for some entries of a [`Slab`]. Lookup by key takes constant time.
 #[derive(Debug)]
 pub struct KeyMap<T> {
-    /// The values are boxed to save memory, because the slots of the slab's other entries stay empty.
+    /// Indexed by the slot of the key. Entries of the slab without a value leave their element empty, so the values are
+    /// boxed to keep empty elements small.
     slots: Vec<Option<(SlabKey, Box<T>)>>,
     len: usize,
 }
@@ -150,7 +159,7 @@ impl<T> KeyMap<T> {
             self.slots.resize_with(key.slot() + 1, || None);
         }
         let previous = self.slots[key.slot()].replace((key, Box::new(value)));
-        assert!(previous.is_none(), "a value is removed before its slab reuses the slot");
+        assert!(previous.is_none(), "a value must be removed from the map before the slab reuses its slot");
         self.len += 1;
     }
 
@@ -212,13 +221,13 @@ mod tests {
     #[test]
     fn key_map_distinguishes_reuses_of_a_slot() {
         let (mut slab, mut map) = (Slab::new(), KeyMap::default());
-        let (other, old) = (slab.insert(()), slab.insert(()));
-        map.insert(old, 'a');
-        assert_eq!((map.remove(old), slab.remove(old)), (Some('a'), Some(())));
-        let new = slab.insert(());
-        map.insert(new, 'b');
-        assert_eq!(map.remove(old), None);
-        assert_eq!((map.get(other), map.get(old), map.get(new)), (None, None, Some(&'b')));
-        assert_eq!((map.keys(), map.len()), (vec![new], 1));
+        let (unmapped_key, old_key) = (slab.insert(()), slab.insert(()));
+        map.insert(old_key, 'a');
+        assert_eq!((map.remove(old_key), slab.remove(old_key)), (Some('a'), Some(())));
+        let new_key = slab.insert(());
+        map.insert(new_key, 'b');
+        assert_eq!(map.remove(old_key), None);
+        assert_eq!((map.get(unmapped_key), map.get(old_key), map.get(new_key)), (None, None, Some(&'b')));
+        assert_eq!((map.keys(), map.len()), (vec![new_key], 1));
     }
 }

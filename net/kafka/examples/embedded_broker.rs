@@ -1,13 +1,14 @@
-//! A node embedded in an application, with the Kafka gateway and a state machine for the log `digest`.
+//! A node embedded in an application. It runs the gateway, which serves Kafka clients, and a state machine for the log
+//! named `digest`.
 //!
-//! Run it as `embedded_broker NODE.toml [SEED...]`. If seeds are given, the node joins their cluster. The chaos
-//! scenario `together` runs five of these nodes.
+//! Run it as `embedded_broker NODE.toml [SEED...]`. A seed is the address of a node of an existing cluster, which this
+//! node then joins. The chaos test scenario named `together` (see `tools/test/chaos`) runs five of these nodes.
 
 use std::io::{self, Read};
 use tidelog::config::Config;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
 
-/// A checksum over all records. Any query returns it.
+/// A state machine that maintains a running checksum over all records. It responds to any query with that checksum.
 struct Digest([u8; 4]);
 
 impl StateMachine for Digest {
@@ -38,12 +39,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut config = Config::load(arguments.next().ok_or("usage: embedded_broker NODE.toml [SEED...]")?)?;
     config.seeds = arguments.map(|seed| seed.parse()).collect::<Result<_, _>>()?;
     config.joins = !config.seeds.is_empty();
-    let port = tidelog_kafka::Port::bind(&config)?.ok_or("the configuration needs kafka.listen")?;
+    let kafka_port = tidelog_kafka::Port::bind(&config)?.ok_or("the configuration needs kafka.listen")?;
     let engine = tidelog_net::open_with(
         config,
-        tidelog::machines(|it| (it.log.as_str() == "digest").then_some(Digest([0; 4]))),
+        // Only the partitions of the log `digest` get a state machine.
+        tidelog::machines(|partition| (partition.log.as_str() == "digest").then_some(Digest([0; 4]))),
     )?;
     engine.wait_serving(|reason| tracing::info!("{reason}")).wait()?;
-    println!(r#"{{"event":"ready","kafka":"{}"}}"#, port.start(&engine)?);
+    println!(r#"{{"event":"ready","kafka":"{}"}}"#, kafka_port.start(&engine)?);
     Ok(engine.join()?)
 }

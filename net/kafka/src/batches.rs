@@ -16,7 +16,12 @@ use tidelog_types::{BatchHead, RecordHeader, RecordKind, checksum};
 pub(crate) const FRAMING_BYTES: usize = 21;
 /// The position of the max timestamp field in a payload.
 const MAX_TIMESTAMP_RANGE: std::ops::Range<usize> = 14..22;
+/// Kafka's code for zstd in the low three bits of a batch's attributes.
 const ZSTD: u8 = 4;
+/// The size of the base offset and the length field, which a batch's length does not include.
+const LOG_OVERHEAD_BYTES: usize = 12;
+/// The only supported version of the record batch format.
+const MAGIC: u8 = 2;
 
 pub(crate) fn is_zstd(payload: &[u8]) -> bool {
     payload.get(1).is_some_and(|attributes| attributes & 7 == ZSTD)
@@ -43,7 +48,7 @@ pub(crate) fn validate(
     }
     let (_offset, length, _epoch, magic, crc) =
         (bytes.get_i64(), bytes.get_u32(), bytes.get_i32(), bytes.get_u8(), bytes.get_u32());
-    if magic != 2 || length as usize != total_bytes - 12 {
+    if magic != MAGIC || length as usize != total_bytes - LOG_OVERHEAD_BYTES {
         return Err(invalid("a partition takes exactly one batch of version 2"));
     } else if total_bytes > bytes_max {
         return Err(too_large());
@@ -55,6 +60,7 @@ pub(crate) fn validate(
             .with_message(error)
     };
     let batch = KafkaBatch::parse(bytes.clone()).map_err(to_rejection)?;
+    // `APPEND_TIME` and all higher attribute bits, which include the transactional and control flags, must be clear.
     if batch.attributes >= KafkaBatch::APPEND_TIME {
         return Err(invalid(
             "transactional and control batches are not supported, and only a broker sets the append time",
@@ -78,16 +84,17 @@ pub(crate) fn validate(
     } else if keyless_records.is_some_and(|errors| !errors.is_empty()) {
         return Err(invalid("each record of a compacted topic needs a key"));
     }
-    if let Some(now) = append_ms {
+    if let Some(append_time_ms) = append_ms {
         let mut stamped = bytes.to_vec();
         stamped[1] |= KafkaBatch::APPEND_TIME as u8;
-        stamped[MAX_TIMESTAMP_RANGE].copy_from_slice(&now.to_be_bytes());
+        stamped[MAX_TIMESTAMP_RANGE].copy_from_slice(&append_time_ms.to_be_bytes());
         bytes = stamped.into();
     }
     Ok(Batch::from_parts(BatchHead { format: BatchHead::KAFKA, count: batch.count }, bytes))
 }
 
-/// Returns the header and payload of each data entry in a read response.
+/// Returns the header and payload of each entry in a read response that holds requested records. Internal entries, such
+/// as Raft's, are skipped.
 pub(crate) fn data_entries(response: &Records) -> Result<Vec<(RecordHeader, Bytes)>, Code> {
     let mut entries = Vec::new();
     for entry in records_in_buffers(&response.records) {
@@ -111,28 +118,31 @@ pub(crate) fn encode_entry(out: &mut Vec<u8>, header: &RecordHeader, payload: &[
         (&converted[..], checksum(&converted))
     };
     out.put_u64(header.offset.0);
-    out.put_u32((FRAMING_BYTES - 12 + payload.len()) as u32);
-    out.put_i32(-1);
-    out.put_u8(2);
+    out.put_u32((FRAMING_BYTES - LOG_OVERHEAD_BYTES + payload.len()) as u32);
+    out.put_i32(-1); // no partition leader epoch
+    out.put_u8(MAGIC);
     out.put_u32(crc);
     out.put_slice(payload);
     Ok(())
 }
 
-/// Converts native records to a payload in Kafka's format, with null keys and the log append time as their timestamp.
+/// Converts records that were appended through Tidelog's native protocol to a payload in Kafka's format, with null keys
+/// and the log append time as their timestamp.
 fn convert_native(header: &RecordHeader, payload: &[u8]) -> Vec<u8> {
     let (mut out, mut fields) = (Vec::with_capacity(payload.len() + 64), Vec::new());
-    out.put_u16(KafkaBatch::APPEND_TIME);
-    out.put_u32(header.batch.count - 1);
-    (0..2).for_each(|_| out.put_u64(header.timestamp.0));
+    out.put_u16(KafkaBatch::APPEND_TIME); // attributes
+    out.put_u32(header.batch.count - 1); // last offset delta
+    (0..2).for_each(|_| out.put_u64(header.timestamp.0)); // base and max timestamp
     out.put_bytes(0xff, 8 + 2 + 4); // no producer, epoch or sequence
     out.put_u32(header.batch.count);
     // Varints are zigzag encoded: a non-negative value is multiplied by two, and 1 stands for -1 (null).
     for (offset_delta, value) in (0..).zip(header.batch.records(payload)) {
         fields.clear();
+        // The attributes, timestamp delta, offset delta, key length and value length.
         [0, 0, 2 * offset_delta, 1, 2 * value.len() as u64]
             .into_iter()
             .for_each(|field| put_varint(&mut fields, field));
+        // The record's length and contents. Its last byte is the number of headers, 0.
         put_varint(&mut out, 2 * (fields.len() + value.len() + 1) as u64);
         [&fields, value, &[0]].into_iter().for_each(|part| out.put_slice(part));
     }

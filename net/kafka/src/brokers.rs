@@ -1,6 +1,9 @@
 //! [`Brokers`] tracks which nodes are reachable and which node leads each partition, by polling the other nodes' shards
 //! for their routes. All of this is only a hint for clients, because a broker that is not the leader rejects their
 //! requests.
+//!
+//! A *probe* is one such request, and its response, the *routes*, lists the cluster's nodes and the leaders that the
+//! shard knows. In that response, a `Host` is a node with its addresses.
 
 use crate::lock;
 use crate::node::LocalNode;
@@ -26,6 +29,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Default)]
 pub(crate) struct Brokers(Mutex<Observations>);
 
+/// The results of the latest probes.
 #[derive(Default)]
 struct Observations {
     hosts: Vec<Host>,
@@ -53,8 +57,10 @@ impl Brokers {
             .filter(|host| !observations.unreachable.contains(&host.node))
             .filter_map(|Host { node, address, .. }| {
                 let address = local_node.options.advertised_address(*node, address)?;
-                let host =
-                    address.name().map(String::from).or(address.socket().map(|it| it.ip().to_string()))?;
+                let host = address
+                    .name()
+                    .map(String::from)
+                    .or(address.socket().map(|socket| socket.ip().to_string()))?;
                 Some((
                     *node,
                     Broker {
@@ -77,11 +83,11 @@ impl Brokers {
         partition: PartitionId,
     ) -> Option<NodeId> {
         let entry = map.entry(partition)?;
-        let local = entry
+        let local_leader = entry
             .members
             .contains(local_node.id)
             .then(|| local_node.handles.replica(partition).leadership()?.leader);
-        local
+        local_leader
             .flatten()
             .or_else(|| lock(&self.0).leaders.get(&partition).copied())
             .or(Some(entry.preferred_leader))
@@ -91,14 +97,14 @@ impl Brokers {
     /// node, and at least one shard of each node. Rounds are longer while the number of `connections` is 0.
     pub(crate) async fn run(&self, local_node: &LocalNode, connections: &AtomicUsize) {
         let (mut in_flight, mut responses) = (BTreeSet::new(), FuturesUnordered::new());
-        let (mut version, mut probes) = (None, BTreeMap::new());
+        let (mut planned_version, mut probes) = (None, BTreeMap::new());
         loop {
             let (map, local_routes) = (
                 local_node.catalog().map,
                 request_routes(&local_node.handles.replica(PartitionId::CORE)).await,
             );
             let hosts = local_routes.map_or(Vec::new(), |local_routes| local_routes.hosts.clone());
-            if version.replace(map.version()) != Some(map.version()) || hosts != lock(&self.0).hosts {
+            if planned_version.replace(map.version()) != Some(map.version()) || hosts != lock(&self.0).hosts {
                 probes = plan_probes(local_node.id, &hosts, &map);
                 let mut observations = lock(&self.0);
                 observations.leaders.retain(|partition, _| map.entry(*partition).is_some());
@@ -115,6 +121,7 @@ impl Brokers {
                     in_flight.remove(&key);
                     lock(&self.0).record(key.0, response.ok().as_deref());
                 }
+                // Only the timeout ends a round, even if all responses have arrived.
                 std::future::pending::<()>().await;
             };
             let is_idle = map.is_bootstrapped() && connections.load(Ordering::Relaxed) == 0;
@@ -129,6 +136,8 @@ impl Brokers {
 }
 
 impl Observations {
+    /// Records the response to a probe, or its failure if `routes` is `None`. Only a node's claim that it is itself the
+    /// leader is recorded.
     fn record(&mut self, node: NodeId, routes: Option<&Routes>) {
         let Some(routes) = routes else {
             self.unreachable.insert(node);
@@ -145,21 +154,22 @@ impl Observations {
     }
 }
 
-/// Returns the routes requests to send: one for each node, shard and page of partitions.
+/// Returns the probes to send. Each key is a node, one of its shards and a page of partitions (as many as fit into one
+/// response). Each value is that shard's address and a partition on the page.
 fn plan_probes(
     local_node: NodeId,
     hosts: &[Host],
     map: &PartitionMap,
 ) -> BTreeMap<(NodeId, u64, u64), (Target, PartitionId)> {
-    let others = BTreeMap::from_iter(
+    let other_hosts = BTreeMap::from_iter(
         hosts.iter().filter(|host| host.node != local_node).map(|host| (host.node, host)),
     );
     let remote_partitions =
         map.entries().filter(|(id, entry)| *id != PartitionId::CORE && !entry.members.contains(local_node));
     let replicas = remote_partitions.flat_map(|(id, entry)| entry.members.all().map(move |node| (node, id)));
     let mut probes = BTreeMap::new();
-    for (node, id) in others.keys().map(|node| (*node, PartitionId(0))).chain(replicas) {
-        let Some(host) = others.get(&node) else { continue };
+    for (node, id) in other_hosts.keys().map(|node| (*node, PartitionId(0))).chain(replicas) {
+        let Some(host) = other_hosts.get(&node) else { continue };
         let key = (node, id.0 % (1 + host.ports.len() as u64), id.0 / Routes::PARTITIONS_MAX as u64);
         probes.entry(key).or_insert_with(|| (Target::Address(host.address(id)), id));
     }

@@ -15,10 +15,10 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
-    /// Returns the error code for something that is missing from this catalog: `definite` if the catalog is fresh, and
-    /// a retriable code otherwise.
-    pub(crate) fn code_for_missing(&self, definite: Code) -> Code {
-        if self.is_fresh { definite } else { Code::NOT_LEADER }
+    /// Returns the error code for something that is missing from this catalog: `not_found_code` if the catalog is
+    /// fresh. Otherwise it may only be missing from this copy, so the code is retriable.
+    pub(crate) fn code_for_missing(&self, not_found_code: Code) -> Code {
+        if self.is_fresh { not_found_code } else { Code::NOT_LEADER }
     }
 
     pub(crate) fn topic(&self, name: &str) -> Option<&LogInfo> {

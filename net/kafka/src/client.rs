@@ -1,5 +1,8 @@
 //! [`Client`] holds the permissions and the resource account of one connection. The account tracks the memory, CPU time
 //! and bytes that the client uses, so that one client cannot starve the others.
+//!
+//! The gateway's *gate* (`PortGate`) stores the accounts and permissions of all clients. Memory is divided into
+//! *pools*, for example for requests and for responses, and a [`Reservation`] is a client's use of one pool.
 
 use crate::catalog::Catalog;
 use crate::gateway::Gateway;
@@ -27,6 +30,7 @@ pub(crate) const DESCRIBE_TOPIC: &[PermissionKind] =
 pub(crate) struct Client<'a> {
     pub(crate) gateway: &'a Gateway,
     pub(crate) remote: SocketAddr,
+    /// The gate's handle for this connection, which identifies the client and its account.
     port_client: RefCell<PortClient>,
     /// CPU time that has been used but not yet charged to the account.
     uncharged_time: Cell<Duration>,
@@ -40,15 +44,17 @@ impl<'a> Client<'a> {
         remote: SocketAddr,
     ) -> Result<Client<'a>, String> {
         let mut gate = gateway.gate();
-        let free =
+        let free_connections =
             gateway.node.options.connections.saturating_sub(gateway.connections.load(Ordering::Relaxed));
-        let remaining =
-            free.checked_sub(1).ok_or("the Kafka port has all its connections: raise kafka.connections")?;
-        let port_client = RefCell::new(gate.connect(identity, remote, remaining as u64)?);
+        let free_after_connect = free_connections
+            .checked_sub(1)
+            .ok_or("the Kafka port has all its connections: raise kafka.connections")?;
+        let port_client = RefCell::new(gate.connect(identity, remote, free_after_connect as u64)?);
         gateway.connections.fetch_add(1, Ordering::Relaxed);
         Ok(Client { gateway, remote, port_client, uncharged_time: Cell::default() })
     }
 
+    /// The client's principal. It is `PrincipalId::NONE` for a plaintext client, which has all permissions.
     pub(crate) fn id(&self) -> PrincipalId {
         self.port_client.borrow().id()
     }
@@ -163,27 +169,32 @@ pub(crate) struct Reservation<'a> {
 }
 
 impl Reservation<'_> {
-    pub(crate) fn try_grow(&mut self, additional: usize) -> bool {
+    /// Grows the reservation if the pool has room for this client. Returns whether it has grown.
+    pub(crate) fn try_grow(&mut self, additional_bytes: usize) -> bool {
         let (mut gate, port_client) = (self.client.gateway.gate(), &*self.client.port_client.borrow());
-        let has_room = gate.has_room(port_client, self.pool, additional);
+        let has_room = gate.has_room(port_client, self.pool, additional_bytes);
         if has_room {
-            gate.update_usage(port_client, self.pool, [0, additional]);
-            self.bytes += additional;
+            gate.update_usage(port_client, self.pool, [0, additional_bytes]);
+            self.bytes += additional_bytes;
         }
         has_room
     }
 
     /// Waits until the pool has room, and then grows. The wait ends eventually, because an empty pool admits any amount
     /// and every other reservation has a deadline.
-    pub(crate) async fn grow(&mut self, additional: usize) {
-        self.client.wait_until(&mut || self.try_grow(additional)).await;
+    pub(crate) async fn grow(&mut self, additional_bytes: usize) {
+        self.client.wait_until(&mut || self.try_grow(additional_bytes)).await;
     }
 
     /// Sets the size without checking for room, to account for memory that is already allocated.
     pub(crate) fn set(&mut self, bytes: usize) {
         if bytes != self.bytes {
-            let sizes = [std::mem::replace(&mut self.bytes, bytes), bytes];
-            self.client.gateway.gate().update_usage(&self.client.port_client.borrow(), self.pool, sizes);
+            let old_and_new_bytes = [std::mem::replace(&mut self.bytes, bytes), bytes];
+            self.client.gateway.gate().update_usage(
+                &self.client.port_client.borrow(),
+                self.pool,
+                old_and_new_bytes,
+            );
         }
     }
 }

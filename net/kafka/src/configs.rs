@@ -17,6 +17,7 @@ const RESOURCE_TOPIC: i8 = 2;
 const RESOURCE_BROKER: i8 = 4;
 
 fn broker_configs(gateway: &Gateway) -> Vec<Config> {
+    // A topic gets three replicas by default, or one on each broker if there are fewer brokers.
     let defaults = TopicConfig::new(gateway.brokers.count().min(3) as u32);
     let node_configs = [
         ("broker.id", gateway.node.id.to_string()),
@@ -51,10 +52,12 @@ pub(crate) async fn describe(
     let (catalog, mut seen) = (client.gateway.node.fresh_catalog().await, BTreeSet::new());
     let resources = request.resources.into_iter().map(|describe_configs::Resource { kind, name, keys }| {
         let result = match kind {
+            // The request names this resource twice.
             _ if !seen.insert((kind, name.clone())) => Err(Code::INVALID_REQUEST),
             RESOURCE_TOPIC => client
                 .partition(&catalog, DESCRIBE_TOPIC, &name, 0)
                 .map(|(log, _)| TopicConfig::from_log(log).describe().collect()),
+            // An empty name requests the cluster-wide dynamic defaults, and there are none.
             RESOURCE_BROKER if name.is_empty() => Ok(Vec::new()),
             RESOURCE_BROKER if name == client.gateway.node.id.to_string() => {
                 Ok(broker_configs(client.gateway))
@@ -83,6 +86,7 @@ pub(crate) async fn alter(client: &Client<'_>, request: alter_configs::Request) 
             changes.iter().try_for_each(|change| config.apply_change(change))?;
             let (settings, properties) = config.to_log_settings(log.settings);
             if !request.validate_only {
+                // This request has no timeout field, so pass 0, which selects the minimum timeout.
                 execute(
                     client,
                     Command::AlterTopic { log: log.id, expected: log.version, settings, properties },

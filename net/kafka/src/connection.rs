@@ -2,6 +2,9 @@
 //!
 //! Consecutive Produce requests are pipelined. Every other request runs alone, as in Kafka. Responses are sent in
 //! request order.
+//!
+//! Each client has an *account* that limits its memory and CPU time (see `client`). Requests and responses are charged
+//! to the account, and a connection reads no further request while the account is exhausted.
 
 use crate::client::{Client, Reservation};
 use crate::fetch::Fetcher;
@@ -28,11 +31,15 @@ use tidelog_net::internal::Pool;
 /// The maximum size of a Produce request (the same as in Kafka), and of any other request.
 const PRODUCE_BYTES_MAX: usize = 100 << 20;
 const REQUEST_BYTES_MAX: usize = 16 << 20;
+/// The size of a request header's API key, version and correlation ID, which follow the length of the frame.
+const FIXED_HEADER_BYTES: usize = 8;
 /// The buffer size that a connection may use without charging its account.
 const BUFFER_BYTES: usize = 32 << 10;
-/// Estimates of the memory and CPU time for one element of a request, including its response.
+/// Estimates of the memory and CPU time for one array element of a request, such as a partition, including its part of
+/// the response.
 const ELEMENT_BYTES: usize = 512;
 const ELEMENT_CPU_TIME: Duration = Duration::from_micros(2);
+/// The maximum number of pipelined Produce requests on one connection.
 const IN_FLIGHT_MAX: usize = 16;
 /// The timeouts for a handshake, for transferring the rest of a frame, and for the wait between requests.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,7 +57,9 @@ pub trait Socket {
 
 /// The reason why a connection ends.
 enum CloseReason {
+    /// The client disconnected or timed out, or the gateway closes the connection without an audit record.
     Closed,
+    /// The gateway rejected the client or its request, for this reason, which is written to the audit log.
     Rejected(String),
 }
 
@@ -78,16 +87,18 @@ impl Channel<'_> {
                 || CloseReason::Rejected("the Kafka port needs TLS: set security.protocol=SSL".into());
             return self.gateway.accepts_plaintext.then_some(None).ok_or_else(reason);
         }
-        let (mut tls, mut raw) = (credentials.server_layer(), buffer.split());
+        let (mut tls, mut ciphertext) = (credentials.server_layer(), buffer.split());
         loop {
-            let decoded = tls.decode(&raw.split(), &mut |plaintext| buffer.extend_from_slice(plaintext));
+            let decoded =
+                tls.decode(&ciphertext.split(), &mut |plaintext| buffer.extend_from_slice(plaintext));
+            // Send the TLS layer's output before checking for an error, so that the client receives the alert.
             self.send(&[tls.encode(&[]).into()]).await?;
             decoded?;
             if let Some(identity) = tls.verified_identity().cloned() {
                 self.tls = Some(RefCell::new(tls));
                 return Ok(Some(identity));
             }
-            self.fill(&mut raw, 1).await?;
+            self.fill(&mut ciphertext, 1).await?;
         }
     }
 
@@ -98,29 +109,31 @@ impl Channel<'_> {
             let old_buffer = std::mem::replace(buffer, BytesMut::with_capacity(bytes + BUFFER_BYTES));
             buffer.extend_from_slice(&old_buffer);
         }
-        let mut raw = BytesMut::with_capacity(if self.tls.is_some() { BUFFER_BYTES / 2 } else { 0 });
+        let mut ciphertext = BytesMut::with_capacity(if self.tls.is_some() { BUFFER_BYTES / 2 } else { 0 });
         while buffer.len() < bytes {
-            let target = if self.tls.is_some() { &mut raw } else { &mut *buffer };
+            let target = if self.tls.is_some() { &mut ciphertext } else { &mut *buffer };
             let Ok(1..) = std::future::poll_fn(|cx| self.socket.poll_read(cx, target)).await else {
                 return Err(CloseReason::Closed);
             };
             if let Some(tls) = &self.tls {
-                tls.borrow_mut().decode(&raw, &mut |plaintext| buffer.extend_from_slice(plaintext))?;
-                raw.clear();
+                tls.borrow_mut().decode(&ciphertext, &mut |plaintext| buffer.extend_from_slice(plaintext))?;
+                ciphertext.clear();
             }
         }
         Ok(())
     }
 
     async fn send(&self, buffers: &[Bytes]) -> Result<(), CloseReason> {
-        let mut slices =
-            Vec::from_iter(buffers.iter().filter(|it| !it.is_empty()).map(|it| IoSlice::new(it)));
+        let mut slices = Vec::from_iter(
+            buffers.iter().filter(|buffer| !buffer.is_empty()).map(|buffer| IoSlice::new(buffer)),
+        );
         let mut unsent = &mut slices[..];
         while !unsent.is_empty() {
-            let Ok(sent @ 1..) = std::future::poll_fn(|cx| self.socket.poll_write(cx, unsent)).await else {
+            let Ok(sent_bytes @ 1..) = std::future::poll_fn(|cx| self.socket.poll_write(cx, unsent)).await
+            else {
                 return Err(CloseReason::Closed);
             };
-            IoSlice::advance_slices(&mut unsent, sent);
+            IoSlice::advance_slices(&mut unsent, sent_bytes);
         }
         Ok(())
     }
@@ -136,6 +149,7 @@ impl Channel<'_> {
         self.gateway.node.with_timeout(FRAME_TIMEOUT, self.send(&frame)).await.ok_or(CloseReason::Closed)?
     }
 
+    /// Receives the next request. Memory for a large request is reserved before its body is read.
     async fn receive<'c>(
         &self,
         client: &'c Client<'c>,
@@ -143,11 +157,12 @@ impl Channel<'_> {
     ) -> Result<Frame<'c>, CloseReason> {
         self.gateway
             .node
-            .with_timeout(IDLE_TIMEOUT, self.fill(buffer, 12))
+            .with_timeout(IDLE_TIMEOUT, self.fill(buffer, size_of::<u32>() + FIXED_HEADER_BYTES))
             .await
             .ok_or(CloseReason::Closed)??;
         let (length, key, version, correlation_id) =
             (buffer.get_u32() as usize, buffer.get_i16(), buffer.get_i16(), buffer.get_i32());
+        // ApiVersions is accepted in any version, because its response tells the client which versions to use.
         let api = APIS
             .iter()
             .find(|api| api.key == key && (api.versions.contains(&version) || key == m::api_versions::KEY));
@@ -155,8 +170,8 @@ impl Channel<'_> {
             .ok_or_else(|| format!("the Kafka port does not serve the request {key} in version {version}"))?;
         let bytes_max = if key == m::produce::KEY { PRODUCE_BYTES_MAX } else { REQUEST_BYTES_MAX };
         let length = length
-            .checked_sub(8)
-            .filter(|it| *it <= bytes_max)
+            .checked_sub(FIXED_HEADER_BYTES)
+            .filter(|body_bytes| *body_bytes <= bytes_max)
             .ok_or_else(|| format!("a Kafka request has {length} bytes, and the limit is {bytes_max}"))?;
         client.await_admission().await;
         let mut memory = [Pool::Uploads, Pool::Requests].map(|pool| client.new_reservation(pool));
@@ -171,6 +186,7 @@ impl Channel<'_> {
         client.charge_traffic(length)?;
         let mut body = Decoder::new(buffer.split_to(length).freeze());
         if length > BUFFER_BYTES {
+            // Copy the bytes that follow the frame, so that the connection does not keep the large allocation alive.
             *buffer = BytesMut::from(&buffer[..]);
         }
         let client_id = Option::<String>::read(&mut body).ok_or_else(|| malformed(api))?.unwrap_or_default();
@@ -195,10 +211,12 @@ struct Frame<'a> {
 }
 
 impl Frame<'_> {
-    /// Decodes the body. Its elements are charged without waiting; if they exceed the client's share, its next request
-    /// waits.
+    /// Decodes the body. The memory for its elements is charged without waiting, because it is already allocated. If
+    /// that exceeds the client's share, the client's next request waits.
     fn decode<C: ApiRequest>(&mut self) -> Result<C, CloseReason> {
         let request = self.body.body(self.api, self.version);
+        // The request itself counts as four elements. The count is capped at the decoder's limit, because a rejected
+        // request may claim any number.
         self.client.charge_cpu(ELEMENT_CPU_TIME * (4 + self.body.elements.min(1 << 18) as u32));
         let request = request.ok_or_else(|| malformed(self.api))?;
         self.memory[1].set(self.body.elements * ELEMENT_BYTES);
@@ -299,11 +317,11 @@ impl Gateway {
 /// Registers a pending handshake. The returned receiver completes when too many newer handshakes have started, which
 /// evicts this one, so unauthenticated connections cannot use up the slots of real clients.
 fn begin_handshake(gateway: &Gateway) -> oneshot::Receiver<()> {
-    let ((slot, evicted), mut slots) = (oneshot::channel(), lock(&gateway.handshakes));
+    let ((slot, eviction_receiver), mut slots) = (oneshot::channel(), lock(&gateway.handshakes));
     slots.retain(|slot| !slot.is_canceled());
     slots.insert(0, slot);
     slots.truncate(KafkaSection::HANDSHAKES_MAX);
-    evicted
+    eviction_receiver
 }
 
 async fn run_connection(mut channel: Channel<'_>, remote: SocketAddr) -> Result<(), CloseReason> {
@@ -348,13 +366,20 @@ async fn run_connection(mut channel: Channel<'_>, remote: SocketAddr) -> Result<
             let request: m::produce::Request = frame.decode()?;
             let expects_response = request.acks != 0;
             let append_future = producer.begin(client, request, frame.version).await;
-            in_flight.push_back(Box::pin(append_future.map(move |response| match expects_response {
-                true => Ok(frame.encode(&response)),
-                false if crate::wire::flatten(&response.topics).all(|(_, it)| it.code == Code::NONE) => {
-                    drop(frame);
-                    Ok(Vec::new())
+            in_flight.push_back(Box::pin(append_future.map(move |response| {
+                match expects_response {
+                    true => Ok(frame.encode(&response)),
+                    false
+                        if crate::wire::flatten(&response.topics)
+                            .all(|(_, partition)| partition.code == Code::NONE) =>
+                    {
+                        drop(frame);
+                        Ok(Vec::new())
+                    }
+                    // With `acks=0` there is no response, so closing the connection is the only way to report an error.
+                    // Kafka does the same.
+                    false => Err(CloseReason::Closed),
                 }
-                false => Err(CloseReason::Closed),
             })));
         } else {
             channel.send_response(client, frame.handle(&mut fetcher).await?).await?;

@@ -1,7 +1,8 @@
 //! The Fetch API. Only a partition's leader serves fetches, and it returns only complete batches.
 //!
 //! A consumer skips records after `OFFSET_OUT_OF_RANGE`, and trusts the end offset that it receives. Therefore the
-//! first read under each leadership is linearizable, and so is the read that confirms that error.
+//! first read in each generation (Raft term) is linearizable, and so is the read that confirms that error. Otherwise a
+//! deposed leader could report a stale end.
 
 use crate::client::{Client, Reservation};
 use crate::node::leader_generation;
@@ -38,6 +39,7 @@ struct CachedBounds {
 #[derive(Default)]
 pub(crate) struct Fetcher {
     bounds_cache: BTreeMap<PartitionId, CachedBounds>,
+    /// The number of requests so far, which determines the partition that is read first.
     request_count: usize,
 }
 
@@ -54,62 +56,73 @@ struct PartitionFetch {
 
 /// The size of a response so far, its limit, and the memory reserved for it.
 struct Budget<'a> {
-    used: usize,
-    max: usize,
+    used_bytes: usize,
+    bytes_max: usize,
     memory: Reservation<'a>,
 }
 
 impl Fetcher {
     pub(crate) async fn fetch(&mut self, client: &Client<'_>, request: fetch::Request) -> fetch::Response {
+        // Incremental fetch sessions (KIP-227) are not supported, so clients must send full requests.
         if request.session_epoch > 0 {
             return fetch::Response { code: Code::FETCH_SESSION_ID_NOT_FOUND, ..Default::default() };
         }
-        let (node, size, mut seen) =
+        let (node, to_bytes, mut seen) =
             (&client.gateway.node, |bytes: i32| usize::try_from(bytes).unwrap_or(0), BTreeSet::new());
-        let catalog = node.catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index))).await;
+        let catalog = node
+            .catalog_with(flatten(&request.topics).map(|(name, partition)| (name, partition.index)))
+            .await;
         let mut fetches = Vec::from_iter(flatten(&request.topics).map(|(name, requested)| {
             let (_, id) = client.partition(&catalog, &[PermissionKind::ReadLogs], name, requested.index)?;
             let replica = seen.insert(id).then(|| node.handles.replica(id)).ok_or(Code::INVALID_REQUEST)?;
             let generation = leader_generation(&replica).ok_or(Code::NOT_LEADER)?;
             let next_offset = Offset(requested.offset.try_into().or(Err(Code::OFFSET_OUT_OF_RANGE))?);
-            let cached_bounds = self.bounds_cache.get(&id).filter(|it| it.generation == generation).copied();
+            let cached_bounds =
+                self.bounds_cache.get(&id).filter(|cached| cached.generation == generation).copied();
             Ok(PartitionFetch {
                 replica,
                 generation,
                 cached_bounds,
                 next_offset,
-                bytes_max: size(requested.max_bytes),
+                bytes_max: to_bytes(requested.max_bytes),
                 records: Vec::new(),
                 code: Code::NONE,
             })
         }));
+        // An error in any partition is returned without waiting for records.
         let wait = if fetches.iter().all(Result::is_ok) {
             millis(request.max_wait_ms).min(WAIT_MAX)
         } else {
             Duration::ZERO
         };
-        let (deadline, mut active) = (node.now().after(wait), Vec::from_iter(fetches.iter_mut().flatten()));
+        let (deadline, mut valid_fetches) =
+            (node.now().after(wait), Vec::from_iter(fetches.iter_mut().flatten()));
         // Rotate the partitions round-robin, so that each gets to go first and none starves.
-        let first = self.request_count.checked_rem(active.len()).unwrap_or(0);
-        active.rotate_left(first);
+        let first_index = self.request_count.checked_rem(valid_fetches.len()).unwrap_or(0);
+        valid_fetches.rotate_left(first_index);
         let budget = &mut Budget {
-            used: 0,
-            max: size(request.max_bytes).min(RESPONSE_BYTES_MAX),
+            used_bytes: 0,
+            bytes_max: to_bytes(request.max_bytes).min(RESPONSE_BYTES_MAX),
             memory: client.new_reservation(Pool::Responses),
         };
         loop {
-            read_partitions(&mut active, budget).await;
+            read_partitions(&mut valid_fetches, budget).await;
             let remaining = deadline.since(node.now());
-            if budget.used >= size(request.min_bytes)
+            if budget.used_bytes >= to_bytes(request.min_bytes)
                 || remaining.is_zero()
-                || active.iter().any(|it| it.code != Code::NONE || !it.is_at_end())
+                || valid_fetches
+                    .iter()
+                    .any(|fetch_state| fetch_state.code != Code::NONE || !fetch_state.is_at_end())
             {
                 break;
             }
-            await_records(client, &mut active, budget, remaining).await;
+            await_records(client, &mut valid_fetches, budget, remaining).await;
         }
         (self.bounds_cache, self.request_count) = (
-            active.iter().filter_map(|it| Some((it.replica.id(), it.cached_bounds?))).collect(),
+            valid_fetches
+                .iter()
+                .filter_map(|fetch_state| Some((fetch_state.replica.id(), fetch_state.cached_bounds?)))
+                .collect(),
             self.request_count + 1,
         );
         let responses = flatten(&request.topics).zip(fetches).map(|((_, requested), fetch_state)| {
@@ -125,45 +138,50 @@ impl Fetcher {
 /// Reads the partitions that have new records or outdated bounds. Memory is reserved before each read. If there is none
 /// for a partition, only its bounds are read.
 async fn read_partitions(fetches: &mut [&mut PartitionFetch], budget: &mut Budget<'_>) {
-    let mut to_read = fetches
+    let mut unread_fetches = fetches
         .iter_mut()
-        .filter(|it| it.code == Code::NONE && !(it.is_at_end() && it.is_current()))
+        .filter(|fetch_state| {
+            fetch_state.code == Code::NONE && !(fetch_state.is_at_end() && fetch_state.has_current_bounds())
+        })
         .peekable();
-    while to_read.peek().is_some() {
-        let (mut reads, mut expected_bytes) = (Vec::new(), budget.used);
+    while unread_fetches.peek().is_some() {
+        let (mut reads, mut expected_bytes) = (Vec::new(), budget.used_bytes);
         while reads.len() < CONCURRENT_READS_MAX
-            && let Some(fetch_state) = to_read.peek()
+            && let Some(fetch_state) = unread_fetches.peek()
         {
             let bytes = fetch_state
                 .bytes_max
                 .saturating_sub(fetch_state.records.len())
-                .min(budget.max.saturating_sub(expected_bytes))
+                .min(budget.bytes_max.saturating_sub(expected_bytes))
                 .min(APPEND_BYTES_MAX);
+            // A read can return an entry of the maximum size whatever its limit, so that much is reserved. Only the
+            // first read waits for memory, because the request holds none yet.
             if expected_bytes == 0 {
                 budget.memory.grow(APPEND_BYTES_MAX).await;
             }
             let has_room = expected_bytes == 0 || bytes > 0 && budget.memory.try_grow(APPEND_BYTES_MAX);
             // The reads already started may return less than expected, so finish them first.
-            if !has_room && expected_bytes > budget.used {
+            if !has_room && expected_bytes > budget.used_bytes {
                 break;
             }
             expected_bytes += if has_room { bytes.max(1) } else { 0 };
             reads.extend(
-                to_read
+                unread_fetches
                     .next()
-                    .filter(|fetch_state| has_room || !fetch_state.is_current())
+                    .filter(|fetch_state| has_room || !fetch_state.has_current_bounds())
                     .map(|fetch_state| (fetch_state.read(has_room.then_some(bytes)), fetch_state)),
             );
         }
         for (pending_read, fetch_state) in reads {
             let mut result = pending_read.await.map_err(read_error_code);
+            // Confirm the error. Without cached bounds, the second read is linearizable.
             if result == Err(Code::OFFSET_OUT_OF_RANGE) && fetch_state.cached_bounds.take().is_some() {
                 result = fetch_state.read(Some(1)).await.map_err(read_error_code);
             }
             fetch_state.code =
                 result.and_then(|result| fetch_state.add_batches(&result, budget)).err().unwrap_or_default();
         }
-        budget.memory.set(budget.used);
+        budget.memory.set(budget.used_bytes);
     }
 }
 
@@ -174,23 +192,26 @@ async fn await_records(
     budget: &mut Budget<'_>,
     timeout: Duration,
 ) {
-    let mut unsealed =
-        Vec::from_iter(fetches.iter_mut().filter(|it| it.cached_bounds.is_some_and(|it| !it.bounds.sealed)));
-    if unsealed.is_empty() {
+    // A sealed partition accepts no more appends, so there is nothing to wait for.
+    let mut unsealed_fetches = Vec::from_iter(
+        fetches
+            .iter_mut()
+            .filter(|fetch_state| fetch_state.cached_bounds.is_some_and(|cached| !cached.bounds.sealed)),
+    );
+    if unsealed_fetches.is_empty() {
         return client.gateway.node.time.sleep(timeout).await;
     }
     let policy = WaitPolicy { time: timeout, until: Until::FirstRecord };
-    let (result, i, _) = select_all(
-        unsealed
-            .iter()
-            .map(|it| read_with(&it.replica, it.next_offset.into(), 1, ConsistencyLevel::Local, policy)),
-    )
+    let (result, ready_index, _) = select_all(unsealed_fetches.iter().map(|fetch_state| {
+        read_with(&fetch_state.replica, fetch_state.next_offset.into(), 1, ConsistencyLevel::Local, policy)
+    }))
     .await;
     match result {
         // The records share their buffers with the shard's cache, so memory is needed only for the copy.
-        Ok(result) if budget.memory.try_grow(result.records.iter().map(|it| it.len()).sum()) => {
-            unsealed[i].code = unsealed[i].add_batches(&result, budget).err().unwrap_or_default();
-            budget.memory.set(budget.used);
+        Ok(result) if budget.memory.try_grow(result.records.iter().map(|buffer| buffer.len()).sum()) => {
+            unsealed_fetches[ready_index].code =
+                unsealed_fetches[ready_index].add_batches(&result, budget).err().unwrap_or_default();
+            budget.memory.set(budget.used_bytes);
         }
         _ => client.gateway.node.time.sleep(BACKOFF.min(timeout)).await,
     }
@@ -198,11 +219,12 @@ async fn await_records(
 
 impl PartitionFetch {
     fn is_at_end(&self) -> bool {
-        self.cached_bounds.is_some_and(|it| it.bounds.end == self.next_offset)
+        self.cached_bounds.is_some_and(|cached| cached.bounds.end == self.next_offset)
     }
 
-    fn is_current(&self) -> bool {
-        self.cached_bounds.is_some_and(|it| it.high_water >= self.replica.watermarks().high_water)
+    /// Whether nothing has been committed since the bounds were cached.
+    fn has_current_bounds(&self) -> bool {
+        self.cached_bounds.is_some_and(|cached| cached.high_water >= self.replica.watermarks().high_water)
     }
 
     /// Reads up to `bytes` bytes of records, or only the bounds if `bytes` is `None`.
@@ -228,17 +250,19 @@ impl PartitionFetch {
             high_water: page.high_water,
             bounds: page.bounds,
         });
-        self.records.reserve(page.records.iter().map(|it| it.len()).sum());
+        self.records.reserve(page.records.iter().map(|buffer| buffer.len()).sum());
         for (header, payload) in batches::data_entries(page)? {
             let old_len = self.records.len();
             batches::encode_entry(&mut self.records, &header, &payload)?;
-            let used = budget.used + self.records.len() - old_len;
-            if budget.used > 0 && (used > budget.max || self.records.len() > self.bytes_max) {
+            let used_bytes = budget.used_bytes + self.records.len() - old_len;
+            if budget.used_bytes > 0 && (used_bytes > budget.bytes_max || self.records.len() > self.bytes_max)
+            {
                 self.records.truncate(old_len);
                 break;
             }
-            (self.next_offset, budget.used) = (header.offsets().end, used);
+            (self.next_offset, budget.used_bytes) = (header.offsets().end, used_bytes);
         }
+        // Release most of the capacity that was reserved for batches that did not fit.
         self.records.shrink_to(self.records.len() * 5 / 4);
         Ok(())
     }

@@ -19,6 +19,7 @@ pub struct Gateway {
     pub(crate) node: LocalNode,
     pub(crate) tls: Option<Arc<dyn LayerFactory>>,
     pub(crate) accepts_plaintext: bool,
+    /// The number of admitted connections.
     pub(crate) connections: AtomicUsize,
     /// The connections that are not yet authenticated, newest first. Dropping a sender evicts its connection.
     pub(crate) handshakes: Mutex<Vec<futures_channel::oneshot::Sender<()>>>,
@@ -57,7 +58,8 @@ impl Gateway {
         })
     }
 
-    /// Locks the gate, which authorizes and throttles clients, and updates it with the current time and metadata.
+    /// Locks the gate, which stores each client's permissions and its usage of memory and CPU time. The gate is first
+    /// updated with the current time and the cluster's current permissions.
     pub(crate) fn gate(&self) -> MutexGuard<'_, PortGate> {
         let mut gate = lock(&self.gate);
         gate.update(self.node.now(), self.node.handles.catalog());

@@ -1,8 +1,8 @@
 //! The Kafka protocol gateway. A node acts as a broker and a log as a topic, with the same offsets in both protocols.
 //!
 //! - **Guarantees.** An acknowledged batch or committed offset is durable on a quorum. Every request is checked against
-//!   its client's permissions, and its memory is charged to the client's account. A malformed request closes its
-//!   connection.
+//!   its client's permissions, and its memory is charged to the client's account, which limits each client's share of
+//!   memory and CPU time. A malformed request closes its connection.
 //! - **Scope.** The gateway knows nothing about shards and disks, because it uses the node's client handles. Only
 //!   [`Port`] uses threads and sockets, so tests run everything else in simulated time.
 //!

@@ -1,5 +1,8 @@
 //! [`LocalNode`] is the node in which the gateway runs, as the rest of this crate sees it: handles for its replicas and
 //! for the cluster, its clocks, and its catalog. It knows nothing about connections, brokers or groups.
+//!
+//! The [`Catalog`] is the node's copy of the cluster's metadata, which the consistent core (the metadata Raft group)
+//! owns.
 
 use crate::catalog::Catalog;
 use futures_util::future::{Either, LocalBoxFuture, select};
@@ -25,6 +28,7 @@ pub trait Time: Send + Sync {
 
 pub(crate) struct LocalNode {
     pub(crate) id: NodeId,
+    /// Handles for the replicas on this node.
     pub(crate) handles: Handles,
     /// A handle that, unlike `handles`, also reaches the other nodes.
     pub(crate) cluster: Cluster,
@@ -53,6 +57,7 @@ impl LocalNode {
         }
     }
 
+    /// Returns the local catalog, which may be stale.
     pub(crate) fn catalog(&self) -> Catalog {
         Catalog { map: self.handles.catalog().map.unwrap_or_default(), is_fresh: false }
     }
@@ -61,6 +66,8 @@ impl LocalNode {
     /// respond in time, returns the local copy, marked as not fresh.
     pub(crate) fn fresh_catalog(&self) -> LocalBoxFuture<'_, Catalog> {
         let catch_up = async {
+            // The page that starts at the highest partition ID is empty, so this query only returns the current
+            // version.
             let query = self
                 .cluster
                 .clone()
@@ -93,5 +100,8 @@ impl LocalNode {
 
 /// Returns the replica's generation (Raft term) if it is the leader.
 pub(crate) fn leader_generation(replica: &LocalReplica) -> Option<Generation> {
-    replica.leadership().filter(|it| it.role == Role::Leader).map(|it| it.generation)
+    replica
+        .leadership()
+        .filter(|leadership| leadership.role == Role::Leader)
+        .map(|leadership| leadership.generation)
 }

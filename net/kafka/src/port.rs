@@ -22,6 +22,8 @@ pub struct Port {
     config: Config,
 }
 
+/// Returns the reason why the gateway must not listen on `address`, if any. Without TLS every client has all
+/// permissions, so only loopback is allowed unless the operator has chosen plaintext mode.
 fn bind_rejection(config: &Config, address: SocketAddr) -> Option<&'static str> {
     let may_expose = config.security.certificate.is_some() || config.security.mode == SecurityMode::Plaintext;
     (!may_expose && !address.ip().to_canonical().is_loopback())
@@ -44,11 +46,11 @@ impl Port {
             io::Error::other(format!("cannot listen on {address} (kafka.listen): {reason}"))
         };
         let listener = TcpListener::bind(address.to_string()).map_err(|error| to_error(&error))?;
-        let (bound, mut config) = (listener.local_addr()?, config.clone());
-        if let Some(reason) = bind_rejection(&config, bound) {
+        let (bound_address, mut config) = (listener.local_addr()?, config.clone());
+        if let Some(reason) = bind_rejection(&config, bound_address) {
             return Err(to_error(&reason));
         }
-        config.kafka.listen = Some(bound.into());
+        config.kafka.listen = Some(bound_address.into());
         Ok(Some(Port { listener, config }))
     }
 
@@ -57,18 +59,18 @@ impl Port {
     /// # Errors
     /// If the certificates cannot be read, or a thread cannot be started.
     pub fn start(self, engine: &Engine) -> io::Result<SocketAddr> {
-        let (Port { listener, config }, mut threads) = (self, Vec::new());
+        let (Port { listener, config }, mut thread_queues) = (self, Vec::new());
         let (tls, address) =
             (tidelog_net::internal::credentials(&config).map_err(io::Error::other)?, listener.local_addr()?);
         let gateway =
             Arc::new(Gateway::new(&config, engine.handles(), engine.cluster(), tls, Box::new(SystemTime)));
         for _ in 0..config.kafka.threads {
-            let (gateway, (sender, accepted)) = (Arc::clone(&gateway), futures_channel::mpsc::channel(16));
-            threads.push(sender);
+            let (gateway, (sender, connections)) = (Arc::clone(&gateway), futures_channel::mpsc::channel(16));
+            thread_queues.push(sender);
             spawn(
                 "kafka",
                 Box::new(move || {
-                    Box::pin(accepted.for_each(move |(socket, remote)| {
+                    Box::pin(connections.for_each(move |(socket, remote)| {
                         tokio::task::spawn_local(serve(Arc::clone(&gateway), socket, remote));
                         std::future::ready(())
                     }))
@@ -78,10 +80,12 @@ impl Port {
         spawn("kafka-groups", Box::new(move || Box::pin(async move { gateway.run().await })))?;
         let acceptor = tokio::runtime::Builder::new_current_thread().build()?;
         std::thread::Builder::new().name("kafka-accept".into()).spawn(move || {
-            for thread_index in (0..threads.len()).cycle() {
-                _ = acceptor.block_on(std::future::poll_fn(|cx| threads[thread_index].poll_ready(cx)));
+            // Hand the connections to the threads round-robin, and accept one only when the next thread's queue has
+            // room.
+            for thread_index in (0..thread_queues.len()).cycle() {
+                _ = acceptor.block_on(std::future::poll_fn(|cx| thread_queues[thread_index].poll_ready(cx)));
                 match listener.accept() {
-                    Ok(accepted) => drop(threads[thread_index].try_send(accepted)),
+                    Ok(connection) => drop(thread_queues[thread_index].try_send(connection)),
                     Err(_) => std::thread::park_timeout(ACCEPT_BACKOFF),
                 }
             }
@@ -90,6 +94,7 @@ impl Port {
     }
 }
 
+/// Starts a thread that runs the future from `main` on its own single-threaded runtime.
 fn spawn(name: &str, main: Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     std::thread::Builder::new()

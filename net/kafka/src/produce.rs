@@ -1,5 +1,5 @@
-//! The Produce and InitProducerId APIs. An idempotent producer maps to one engine session for each partition and
-//! producer epoch, which deduplicates its batches by sequence number.
+//! The Produce and InitProducerId APIs. An idempotent producer has one *session* for each partition and producer
+//! epoch: the replicated state with which the partition deduplicates the producer's batches by sequence number.
 //!
 //! The engine may reject one append and accept the next. To preserve order, a batch therefore waits for the outcome of
 //! the previous batch on its connection and partition. Only a batch with a session is also attempted immediately,
@@ -33,8 +33,9 @@ const QUEUES_MAX: usize = 4096;
 
 /// Returns the session key and base sequence of a batch, if its producer is idempotent.
 fn producer_sequence_of(client: &Client<'_>, partition: &produce::Partition) -> Option<(SessionKey, u32)> {
-    let records = partition.records.as_ref().filter(|it| it.len() > batches::FRAMING_BYTES)?;
+    let records = partition.records.as_ref().filter(|records| records.len() > batches::FRAMING_BYTES)?;
     let batch = KafkaBatch::parse(records.slice(batches::FRAMING_BYTES..)).ok()?;
+    // The key is the producer ID, with the epoch in the low 16 bits. A producer without idempotence has the ID -1.
     let key =
         u128::try_from(batch.producer_id).ok()? << 16 | u128::from(batch.producer_epoch.cast_unsigned());
     Some((client.id().session_key(SessionKey(key)), batch.first_sequence.cast_unsigned()))
@@ -67,7 +68,7 @@ impl Producer {
         let catalog = client
             .gateway
             .node
-            .catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index)))
+            .catalog_with(flatten(&request.topics).map(|(name, partition)| (name, partition.index)))
             .await;
         let deadline = client
             .gateway
@@ -75,6 +76,7 @@ impl Producer {
             .now()
             .after(millis(request.timeout_ms).clamp(TIMEOUT_RANGE.0, TIMEOUT_RANGE.1));
         if self.queues.len() > QUEUES_MAX {
+            // A queue is idle if no batch holds a reference to it.
             self.queues.retain(|_, queue| Rc::strong_count(queue) > 1);
         }
         let mut responses = Vec::new();
@@ -85,6 +87,7 @@ impl Producer {
                     Err(Code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED.into())
                 }
                 _ if started_at > deadline => Err(Code::REQUEST_TIMED_OUT.into()),
+                // Every valid value of `acks` is treated alike: an append completes when it is durable on a quorum.
                 -1..=1 => self.enqueue(client, &catalog, name, partition, version, &mut record_errors),
                 _ => Err(Code::INVALID_REQUIRED_ACKS.into()),
             };
@@ -135,9 +138,11 @@ impl Producer {
             return Err(Code::INVALID_TOPIC.with_message("only coordinators write this topic"));
         }
         let append_ms = has_append_time(log).then(|| gateway.node.time.wall_ms().cast_signed());
-        let (records, limit) =
+        let (records, bytes_max) =
             (partition.records.clone().unwrap_or_default(), log.settings.record_bytes_max as usize);
-        let batch = batches::validate(records, limit, needs_keys(log).then_some(record_errors), append_ms)?;
+        let batch =
+            batches::validate(records, bytes_max, needs_keys(log).then_some(record_errors), append_ms)?;
+        // Kafka allows zstd from version 7 of Produce.
         if version < 7 && batches::is_zstd(batch.payload()) {
             return Err(Code::UNSUPPORTED_COMPRESSION_TYPE.into());
         }
@@ -162,11 +167,14 @@ impl Producer {
             early_attempt: None,
             _done_sender,
         };
+        // The early attempt must not be its session's first batch, because a new session accepts any sequence number
+        // and the previous batch may still fail.
         queued.early_attempt = queued.session().map(|session| queued.append_in_session(session, false));
         Ok(queued)
     }
 }
 
+/// A validated batch that waits for its turn to be appended.
 struct QueuedBatch {
     queue: Rc<PartitionQueue>,
     batch: Batch,
@@ -189,13 +197,13 @@ impl QueuedBatch {
         if let Some(previous_done) = self.previous_done.take() {
             _ = previous_done.await;
         }
-        let stored = gateway
+        let append_result = gateway
             .node
             .with_timeout(deadline.since(gateway.node.now()), self.append(client))
             .await
             .unwrap_or(Err(Code::REQUEST_TIMED_OUT.into()));
         if let Some(producer_sequence) = self.producer_sequence {
-            let code = stored.as_ref().map_or_else(|rejection| rejection.code, |_| Code::NONE);
+            let code = append_result.as_ref().map_or_else(|rejection| rejection.code, |_| Code::NONE);
             lock(&gateway.failed_batches).record_outcome(
                 self.partition_hash,
                 producer_sequence,
@@ -203,13 +211,16 @@ impl QueuedBatch {
                 gateway.node.now(),
             );
         }
-        Ok((stored?, self.append_ms.unwrap_or(-1)))
+        Ok((append_result?, self.append_ms.unwrap_or(-1)))
     }
 
+    /// Appends the batch and returns its base offset. Opens the producer's session if necessary, and retries after
+    /// temporary rejections.
     async fn append(&mut self, client: &Client<'_>) -> Result<Offset, Rejection> {
         loop {
             let (is_early, follows_failure) =
                 (self.early_attempt.is_some(), self.follows_failed_batch(client.gateway));
+            // `Ok(None)` means that a session was opened, so the batch has yet to be appended.
             let result = match (self.early_attempt.take(), self.producer_sequence, self.session()) {
                 (Some(attempt), ..) => attempt.await.map(Some),
                 (_, None, _) => self.queue.replica.append(self.batch.clone()).await.map(Some),
@@ -225,6 +236,7 @@ impl QueuedBatch {
                     client.gateway.node.time.sleep(retry_after).await
                 }
                 Err(Error::Rejected(RequestError::SessionExpired)) => self.queue.session.set(None),
+                // The early attempt may have overtaken the previous batch, which has its outcome by now, so try again.
                 Err(Error::Rejected(RequestError::SequenceGap { .. })) if is_early => {}
                 // `OUT_OF_ORDER_SEQUENCE` would make the producer bump its epoch, so that the failed batch could be
                 // stored twice.
@@ -246,12 +258,13 @@ impl QueuedBatch {
         })
     }
 
+    /// Returns the queue's session if it belongs to this batch's producer.
     fn session(&self) -> Option<SessionId> {
         self.queue
             .session
             .get()
             .zip(self.producer_sequence)
-            .filter(|((known, _), (key, _))| known == key)
+            .filter(|((session_key, _), (key, _))| session_key == key)
             .map(|((_, session), _)| session)
     }
 
@@ -271,11 +284,11 @@ impl QueuedBatch {
             terms: SessionTerms::PRODUCER,
         });
         client.charge_cpu(Duration::from_nanos(request.profile().cost.work_ns));
-        let opened = self.queue.replica.request(request, |reply| match reply {
+        let pending_session = self.queue.replica.request(request, |reply| match reply {
             Reply::SessionOpened { session, .. } => Ok(session),
             _ => Err(Error::unexpected_reply()),
         });
-        opened.await.map(|session| self.queue.session.set(Some((key, session))))
+        pending_session.await.map(|session| self.queue.session.set(Some((key, session))))
     }
 }
 

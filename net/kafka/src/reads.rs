@@ -19,6 +19,7 @@ pub(crate) fn read(
     read_with(partition, from, bytes_max, consistency, WaitPolicy::of(READ_TIMEOUT))
 }
 
+/// Reads records, and waits for new ones as `wait_policy` says.
 pub(crate) fn read_with(
     partition: &Partition,
     from: Start,
@@ -44,6 +45,6 @@ pub(crate) fn read_with(
 /// Returns the error code for a failed read. Only codes that Kafka itself would send are used, because consumers treat
 /// any other as fatal.
 pub(crate) fn read_error_code(error: Error) -> Code {
-    let known = [Code::OFFSET_OUT_OF_RANGE, Code::STORAGE_ERROR];
-    Some(error.into()).filter(|code| known.contains(code)).unwrap_or(Code::NOT_LEADER)
+    let reportable_codes = [Code::OFFSET_OUT_OF_RANGE, Code::STORAGE_ERROR];
+    Some(error.into()).filter(|code| reportable_codes.contains(code)).unwrap_or(Code::NOT_LEADER)
 }

@@ -12,6 +12,12 @@ use tidelog_types::LogSettings;
 const SOURCE_TOPIC: i8 = 1;
 pub(crate) const SOURCE_DEFAULT: i8 = 5;
 
+/// Kafka's codes for the operations of IncrementalAlterConfigs.
+const OPERATION_SET: i8 = 0;
+const OPERATION_DELETE: i8 = 1;
+const OPERATION_APPEND: i8 = 2;
+const OPERATION_SUBTRACT: i8 = 3;
+
 pub(crate) const CLEANUP_POLICY: &str = "cleanup.policy";
 pub(crate) const RETENTION_MS: &str = "retention.ms";
 pub(crate) const RETENTION_BYTES: &str = "retention.bytes";
@@ -19,6 +25,7 @@ pub(crate) const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
 const TIMESTAMP_TYPE: &str = "message.timestamp.type";
 const MIN_INSYNC_REPLICAS: &str = "min.insync.replicas";
 const COMPACTION_LAG: &str = "min.compaction.lag.ms";
+/// `i64::MAX`, which Kafka uses for "no limit".
 const UNLIMITED: &str = "9223372036854775807";
 
 #[derive(Clone, Copy)]
@@ -31,8 +38,8 @@ enum ValidValues {
 use ValidValues::{Between, OneOf, Ratio};
 const NON_NEGATIVE: ValidValues = Between(0, i64::MAX);
 
-/// The accepted configs, with their defaults and valid values. Those from `compression.type` onwards concern only
-/// Kafka's own storage, so they have no effect.
+/// The accepted configs, each as its name, default and valid values. The configs from `compression.type` onwards
+/// concern only Kafka's own storage, so they have no effect.
 const SETTINGS: &[(&str, &str, ValidValues)] = &[
     (CLEANUP_POLICY, "delete", OneOf(&["delete", "compact", "compact,delete", "delete,compact"])),
     (RETENTION_MS, "604800000", Between(-1, i64::MAX)),
@@ -57,11 +64,11 @@ const SETTINGS: &[(&str, &str, ValidValues)] = &[
 ];
 
 pub(crate) fn has_append_time(log: &LogInfo) -> bool {
-    log.properties.get(TIMESTAMP_TYPE).is_some_and(|it| it == "LogAppendTime")
+    log.properties.get(TIMESTAMP_TYPE).is_some_and(|value| value == "LogAppendTime")
 }
 
 pub(crate) fn needs_keys(log: &LogInfo) -> bool {
-    log.properties.get(CLEANUP_POLICY).is_some_and(|it| it.contains("compact"))
+    log.properties.get(CLEANUP_POLICY).is_some_and(|policy| policy.contains("compact"))
 }
 
 /// A topic's configuration as Kafka clients see it.
@@ -94,27 +101,32 @@ impl TopicConfig {
     }
 
     pub(crate) fn get(&self, name: &str) -> &str {
-        self.overrides
-            .get(name)
-            .map_or_else(|| SETTINGS.iter().find(|it| it.0 == name).map_or("", |it| it.1), String::as_str)
+        self.overrides.get(name).map_or_else(
+            || SETTINGS.iter().find(|setting| setting.0 == name).map_or("", |(_, default, _)| *default),
+            String::as_str,
+        )
     }
 
     /// Validates and sets a config, or resets it to its default if `value` is `None`.
     pub(crate) fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), Rejection> {
         let reject = |reason: String| Err(Code::INVALID_CONFIG.with_message(format!("{name:.64} {reason}")));
-        let Some((.., values)) = SETTINGS.iter().find(|it| it.0 == name) else {
+        let Some((.., valid_values)) = SETTINGS.iter().find(|setting| setting.0 == name) else {
             return reject("is no setting that Tidelog supports".into());
         };
-        let Some(value) = value.map(|it| it.replace(' ', "")) else {
+        let Some(value) = value.map(|value| value.replace(' ', "")) else {
             self.overrides.remove(name);
             return Ok(());
         };
         // An append always waits for exactly a quorum, so a higher minimum cannot be honoured.
-        match if name == MIN_INSYNC_REPLICAS { Between(1, (self.replicas / 2 + 1).into()) } else { *values } {
-            Between(min, max) if !value.parse().is_ok_and(|it| (min..=max).contains(&it)) => {
+        match if name == MIN_INSYNC_REPLICAS {
+            Between(1, (self.replicas / 2 + 1).into())
+        } else {
+            *valid_values
+        } {
+            Between(min, max) if !value.parse().is_ok_and(|number| (min..=max).contains(&number)) => {
                 reject(format!("must be a number from {min} to {max}"))
             }
-            Ratio if !value.parse().is_ok_and(|it: f64| (0.0..=1.0).contains(&it)) => {
+            Ratio if !value.parse().is_ok_and(|number: f64| (0.0..=1.0).contains(&number)) => {
                 reject("must be a number from 0 to 1".into())
             }
             OneOf(choices) if !choices.contains(&&*value) => reject(format!("must be one of {choices:?}")),
@@ -125,21 +137,24 @@ impl TopicConfig {
         }
     }
 
-    /// Applies one IncrementalAlterConfigs operation: 0 is set, 1 delete, 2 append and 3 subtract.
+    /// Applies one IncrementalAlterConfigs operation. Only `cleanup.policy` is a list, so only it supports append and
+    /// subtract.
     pub(crate) fn apply_change(
         &mut self,
         alter_configs::Change { name, operation, value }: &alter_configs::Change,
     ) -> Result<(), Rejection> {
         match (operation, value) {
-            (0, Some(value)) => self.set(name, Some(value)),
-            (1, _) => self.set(name, None),
-            (2 | 3, Some(value)) if name == CLEANUP_POLICY => {
+            (&OPERATION_SET, Some(value)) => self.set(name, Some(value)),
+            (&OPERATION_DELETE, _) => self.set(name, None),
+            (&OPERATION_APPEND | &OPERATION_SUBTRACT, Some(value)) if name == CLEANUP_POLICY => {
                 let other_policies = self
                     .get(CLEANUP_POLICY)
                     .split(',')
-                    .filter(|policy| value.split(',').all(|it| it != *policy));
-                let policies =
-                    Vec::from_iter(other_policies.chain((*operation == 2).then_some(&**value))).join(",");
+                    .filter(|policy| value.split(',').all(|named_policy| named_policy != *policy));
+                let policies = Vec::from_iter(
+                    other_policies.chain((*operation == OPERATION_APPEND).then_some(&**value)),
+                )
+                .join(",");
                 self.set(name, Some(&policies))
             }
             _ => Err(Code::INVALID_CONFIG.with_message(format!("{name:.64} does not take this operation"))),
@@ -153,6 +168,7 @@ impl TopicConfig {
         properties.retain(|name, _| {
             name != MAX_MESSAGE_BYTES && (is_compact || name != RETENTION_MS && name != RETENTION_BYTES)
         });
+        // A negative value does not parse, and so means no limit. 0 becomes 1, the smallest limit that a log can have.
         let limit = |name| {
             self.get(name)
                 .parse()
@@ -176,6 +192,7 @@ impl TopicConfig {
         SETTINGS.iter().map(|&(name, ..)| {
             let source = if self.overrides.contains_key(name) { SOURCE_TOPIC } else { SOURCE_DEFAULT };
             let value = match name {
+                // Records are never compacted, whichever lag was set.
                 COMPACTION_LAG => UNLIMITED.into(),
                 MIN_INSYNC_REPLICAS if source == SOURCE_DEFAULT => (self.replicas / 2 + 1).to_string(),
                 _ => self.get(name).into(),

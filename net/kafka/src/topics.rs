@@ -1,5 +1,8 @@
 //! The Metadata and DescribeCluster APIs, and the creation, expansion and deletion of topics. Every broker acts as the
 //! controller.
+//!
+//! The topics are stored in the consistent core (the cluster's metadata Raft group), and a [`Catalog`] is this node's
+//! copy of them. A catalog is *fresh* if the core has confirmed it during the current request.
 
 use crate::brokers::broker_id;
 use crate::catalog::Catalog;
@@ -67,6 +70,7 @@ pub(crate) fn admin_timeout(timeout_ms: i32) -> Duration {
 /// Authorizes a command, and returns a cluster handle that sends it on the client's behalf.
 async fn authorize(client: &Client<'_>, command: &Command, timeout_ms: i32) -> Result<Cluster, Rejection> {
     client.authorize(Request::Write(Write::Command { command: command.encode().into() })).await?;
+    // An admin's command has no author, so that ownership checks and quotas do not apply to it.
     let author =
         if client.has_permission(&[PermissionKind::Admin], None) { PrincipalId::NONE } else { client.id() };
     Ok(client.gateway.node.cluster.clone().within(admin_timeout(timeout_ms)).on_behalf_of(author))
@@ -87,6 +91,7 @@ pub(crate) fn execute<'a>(
 
 async fn refresh_if_committed(client: &Client<'_>, result: Result<(), Error>) -> Result<Catalog, Rejection> {
     match result {
+        // `Incomplete` means that the core has committed the change, and only some partitions have yet to commit it.
         Ok(()) | Err(Error::Incomplete { .. }) => Ok(client.gateway.node.fresh_catalog().await),
         Err(error) => Err(error.into()),
     }
@@ -115,15 +120,16 @@ pub(crate) async fn metadata(
     request: metadata::Request,
     version: i16,
 ) -> metadata::Response {
+    // No list requests all topics. In version 0, so does an empty list.
     let (gateway, requested) =
         (client.gateway, request.topics.filter(|topics| version > 0 || !topics.is_empty()));
     let mut catalog = gateway.node.catalog();
-    let (mut names, mut seen, mut rejected) = (Vec::new(), BTreeSet::new(), BTreeMap::new());
+    let (mut names, mut seen, mut creation_errors) = (Vec::new(), BTreeSet::new(), BTreeMap::new());
     match requested {
         Some(requested) => names.extend(
             requested
                 .into_iter()
-                .map(|it| it.name.unwrap_or_default())
+                .map(|topic| topic.name.unwrap_or_default())
                 .filter(|name| seen.insert(name.clone())),
         ),
         None => names.extend(
@@ -134,6 +140,7 @@ pub(crate) async fn metadata(
                 .filter(|name| catalog.topic(name).is_some() && is_visible(client, name)),
         ),
     }
+    // Every topic has a partition 0, so this refreshes the catalog if any topic is missing.
     catalog = gateway.node.catalog_with(names.iter().map(|name| (&**name, 0))).await;
     for name in names.iter().filter(|_| request.allow_auto_topic_creation && gateway.node.options.auto_create)
     {
@@ -142,7 +149,7 @@ pub(crate) async fn metadata(
             && client.has_permission(&[PermissionKind::OwnLogs], Some(name))
         {
             let requested = create_topics::CreatableTopic { name: name.clone(), ..Default::default() };
-            rejected.extend(
+            creation_errors.extend(
                 create_one(client, &catalog, &requested, &Default::default())
                     .await
                     .err()
@@ -175,7 +182,8 @@ pub(crate) async fn metadata(
             }
             _ if name.parse::<LogName>().is_err() => Code::INVALID_TOPIC,
             Err(code)
-                if code == Code::NOT_LEADER || rejected.get(name).is_some_and(|it| it.is_retriable()) =>
+                if code == Code::NOT_LEADER
+                    || creation_errors.get(name).is_some_and(|code| code.is_retriable()) =>
             {
                 Code::LEADER_NOT_AVAILABLE
             }
@@ -201,6 +209,8 @@ pub(crate) async fn metadata(
     }
 }
 
+/// Whether the client may see a topic that it has not requested by name. `__consumer_offsets` is shown only to clients
+/// that may read it.
 fn is_visible(client: &Client<'_>, name: &str) -> bool {
     client.has_permission(
         if name == LogName::GROUPS { &[PermissionKind::ReadLogs] } else { DESCRIBE_TOPIC },
@@ -270,11 +280,9 @@ pub(crate) async fn describe_cluster(
 pub(crate) async fn create(client: &Client<'_>, request: create_topics::Request) -> create_topics::Response {
     let catalog = client.gateway.node.fresh_catalog().await;
     let responses = stream::iter(&request.topics).map(async |requested| {
-        let created = create_one(client, &catalog, requested, &request).await;
-        let response = created.unwrap_or_else(|Rejection { code, message }| create_topics::TopicResult {
-            code,
-            message,
-            ..Default::default()
+        let create_result = create_one(client, &catalog, requested, &request).await;
+        let response = create_result.unwrap_or_else(|Rejection { code, message }| {
+            create_topics::TopicResult { code, message, ..Default::default() }
         });
         create_topics::TopicResult { name: requested.name.clone(), ..response }
     });
@@ -300,6 +308,7 @@ async fn create_one(
     } else if !requested.assignments.is_empty() {
         return Err(Code::INVALID_REPLICA_ASSIGNMENT.with_message(NO_ASSIGNMENT_MESSAGE));
     }
+    // -1 selects the default, for both the number of partitions and the number of replicas.
     let partitions = match requested.partitions {
         -1 => client.gateway.node.options.partitions,
         count @ 1.. => count.cast_unsigned(),
@@ -315,7 +324,10 @@ async fn create_one(
         }
     };
     let mut config = TopicConfig::new(replicas.unwrap_or(replicas_max.min(3)));
-    requested.configs.iter().try_for_each(|it| config.set(&it.name, it.value.as_deref()))?;
+    requested
+        .configs
+        .iter()
+        .try_for_each(|topic_config| config.set(&topic_config.name, topic_config.value.as_deref()))?;
     let (settings, properties) = config.to_log_settings(Default::default());
     let mut response = create_topics::TopicResult {
         partitions: partitions.cast_signed(),
@@ -334,10 +346,10 @@ async fn create_one(
         let catalog = execute(client, command, request.timeout_ms).await?;
         (response.id, response.replicas) =
             (log.0, catalog.topic(name).map_or(response.replicas, |log| log.replicas as i16));
-        response.configs.extend(config.describe().map(|it| create_topics::Config {
-            name: it.name,
-            value: it.value,
-            source: it.source,
+        response.configs.extend(config.describe().map(|topic_config| create_topics::Config {
+            name: topic_config.name,
+            value: topic_config.value,
+            source: topic_config.source,
             ..Default::default()
         }));
     }
@@ -346,11 +358,13 @@ async fn create_one(
 
 pub(crate) async fn delete(client: &Client<'_>, request: delete_topics::Request) -> delete_topics::Response {
     let catalog = client.gateway.node.fresh_catalog().await;
-    let by_id = BTreeMap::from_iter(catalog.map.logs().map(|log| (log.topic_id(), &log.name)));
-    let by_name = request.names.into_iter().map(|name| (Some(name), 0));
-    let requested = request.topics.into_iter().map(|it| (it.name, it.id)).chain(by_name);
+    // From version 6, a request may identify a topic by its ID. Earlier versions have only a list of names.
+    let names_by_id = BTreeMap::from_iter(catalog.map.logs().map(|log| (log.topic_id(), &log.name)));
+    let requested_by_name = request.names.into_iter().map(|name| (Some(name), 0));
+    let requested = request.topics.into_iter().map(|topic| (topic.name, topic.id)).chain(requested_by_name);
     let responses = stream::iter(requested).map(async |(name, id)| {
-        let name = name.or_else(|| by_id.get(&id).copied().filter(|name| is_visible(client, name)).cloned());
+        let name =
+            name.or_else(|| names_by_id.get(&id).copied().filter(|name| is_visible(client, name)).cloned());
         let delete = async {
             let log = owned_topic(
                 client,
@@ -380,16 +394,16 @@ pub(crate) async fn create_partitions(
             if partitions <= log.partitions.len() {
                 return Err(Code::INVALID_PARTITIONS
                     .with_message(format!("the topic has {} partitions already", log.partitions.len())));
-            } else if assignments.is_some_and(|it| !it.is_empty()) {
+            } else if assignments.is_some_and(|assignments| !assignments.is_empty()) {
                 return Err(Code::INVALID_REPLICA_ASSIGNMENT.with_message(NO_ASSIGNMENT_MESSAGE));
             } else if request.validate_only {
                 return Ok(());
             }
             let command = Command::alter_log(log.id, None, LogSpec { partitions, ..log.spec() });
-            let pending = authorize(client, &command, request.timeout_ms)
+            let pending_change = authorize(client, &command, request.timeout_ms)
                 .await?
                 .alter_log(&name, LogChange::new().partitions(partitions));
-            refresh_if_committed(client, pending.await.map(drop)).await.map(drop)
+            refresh_if_committed(client, pending_change.await.map(drop)).await.map(drop)
         };
         let Rejection { code, message } = add_partitions.await.err().unwrap_or_default();
         topics.push(create_partitions::CreatePartitionsResult { name, code, message });

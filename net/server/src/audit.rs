@@ -1,9 +1,9 @@
 //! The audit log of a shard, which records who did or attempted what, and from where. Its lines are `tracing` events
 //! with the target `audit`.
 //!
-//! Every action of an admin is logged. The lines of every other principal are rate-limited, yet none of its actions
-//! goes unrecorded: repeated actions are counted, and if there are too many distinct actions, further ones have to wait
-//! for the next period.
+//! Every action of an admin is logged. The lines of every other *principal* (the client or node that a TLS certificate
+//! names) are rate-limited, yet none of its actions goes unrecorded: repeated actions are counted, and if there are too
+//! many distinct actions, further actions have to wait for the next one-second period.
 
 use core::time::Duration;
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +33,7 @@ struct PrincipalActivity {
 pub struct Audit {
     period_end: Monotonic,
     by_principal: BTreeMap<String, PrincipalActivity>,
+    /// The total number of rejections, including those that were not logged.
     pub(crate) rejections: u64,
 }
 
@@ -113,6 +114,7 @@ mod tests {
             })
         };
         assert!((0..1000).all(|_| action(&mut audit, "trim (a)")));
+        // The repeated action above counts as one of the distinct actions of this period.
         assert_eq!(
             (0..1000).filter(|n| action(&mut audit, &format!("delete a log ({n})"))).count(),
             ACTIONS_MAX - 1

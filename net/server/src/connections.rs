@@ -4,6 +4,9 @@
 //! its I/O tags, when the listener hands it to its next owner. The table does the work that is common to all owners: it
 //! flushes queued frames at the end of each event-loop iteration, and it delivers a rejection before it closes a
 //! connection. It does not interpret frames.
+//!
+//! Each connection has a [`Pipe`], which frames the bytes of its socket and has an optional TLS *layer*. A connection
+//! is *dirty* while its owner has frames for the next flush.
 
 use crate::audit::Audit;
 use crate::options::Tls;
@@ -152,6 +155,7 @@ pub(crate) struct Connections {
     lingering_max: usize,
     /// The number of this shard, which is included in every rejection.
     shard: u32,
+    /// An encoded keepalive frame, which all connections share.
     keepalive: Bytes,
     /// The subjects and reasons of the warnings that were logged, so that each is logged once.
     warnings: BTreeSet<(String, String)>,
@@ -210,8 +214,9 @@ impl Connections {
         role: ConnectionRole,
     ) -> SlabKey {
         let now = io.clock().now;
-        let (min, max) = if role == ConnectionRole::Peer { PEER_BUFFER } else { CLIENT_BUFFER };
-        let pipe = Pipe::new(conn, SlabKey(0), Inbound::new(io.buffers(), min, max), now);
+        let (bytes_min, bytes_max) = if role == ConnectionRole::Peer { PEER_BUFFER } else { CLIENT_BUFFER };
+        // The key is a placeholder until the table has assigned the real key below.
+        let pipe = Pipe::new(conn, SlabKey(0), Inbound::new(io.buffers(), bytes_min, bytes_max), now);
         let key = self.table.insert(Connection {
             pipe,
             claims_node: false,
@@ -333,7 +338,7 @@ impl Connections {
     pub(crate) fn audit_rejection(&mut self, key: SlabKey, reason: &str) {
         if let Some(connection) = self.table.get(key) {
             self.audit.log_rejection(
-                connection.pipe.peer_identity().map(|it| &it.principal),
+                connection.pipe.peer_identity().map(|identity| &identity.principal),
                 connection.remote,
                 reason,
             );
@@ -413,15 +418,19 @@ mod tests {
         frame.extend([7; 64]);
         let frame = Bytes::from(frame);
 
-        let Some((_, Op::Recv { buffer, .. })) = harness.io.submitted.last() else { panic!("no receive") };
-        let received_at = buffer.bytes.as_ptr().wrapping_add(wire::HEADER_BYTES);
+        let Some((_, Op::Recv { buffer, .. })) = harness.io.submitted.last() else {
+            panic!("no receive is in flight")
+        };
+        let payload_address = buffer.bytes.as_ptr().wrapping_add(wire::HEADER_BYTES);
         harness.receive(key, &frame);
         let pipe = &mut harness.connections.get_mut(key).unwrap().pipe;
         assert!(pipe.inbound.frame().unwrap().is_some());
-        assert_eq!(pipe.inbound.payload().as_ptr(), received_at);
+        assert_eq!(pipe.inbound.payload().as_ptr(), payload_address);
 
         pipe.send(&mut harness.io, [frame.clone()].into());
-        let Some(Op::Send { data, .. }) = harness.take_op(NetOp::Send, key) else { panic!("no send") };
+        let Some(Op::Send { data, .. }) = harness.take_op(NetOp::Send, key) else {
+            panic!("no send is in flight")
+        };
         assert_eq!(data[0].as_ptr(), frame.as_ptr());
     }
 

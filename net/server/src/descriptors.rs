@@ -12,7 +12,7 @@ use tidelog_io::Limit;
 
 /// Descriptors for the io_uring instance, listener, lock file, snapshots and standard streams, and for the application.
 const OTHER_DESCRIPTORS: u64 = 96;
-/// The maximum number of segments that a WAL keeps open, not counting spare segments.
+/// The maximum number of segments that a WAL keeps open, not counting the spare segments that it prepares in advance.
 const SEGMENTS_MAX: u64 = 512;
 /// The connections of a shard to its peers: two for each node of the largest cluster.
 const PEER_CONNECTIONS: u64 = 2 * tidelog_types::limits::NODES_MAX as u64;
@@ -24,8 +24,9 @@ const CLIENTS_MIN: u64 = 128;
 struct DescriptorBudget {
     shards: u64,
     clients: u64,
+    /// For accepted connections whose first frame has not arrived (`limits.unspoken_connections`).
     unidentified: u64,
-    /// For peer connections, and for rejected connections that are lingering.
+    /// For peer connections, and for rejected connections that stay open to deliver the rejection.
     peers: u64,
     wal: u64,
     others: u64,
@@ -71,19 +72,21 @@ pub(crate) fn check(config: &Config, limit: Limit) -> Result<usize, EngineError>
     let (budget @ DescriptorBudget { shards, clients, unidentified, peers, wal, others }, available) =
         (DescriptorBudget::from_config(config), limit.soft.max(limit.hard));
     let total = budget.total();
-    let suggestion = available.saturating_sub(total - clients) / shards;
+    let clients_per_shard = available.saturating_sub(total - clients) / shards;
     if total <= available {
         return Ok(config.limits.client_connections);
-    } else if suggestion >= CLIENTS_MIN && *config.origin("limits.client_connections") == Origin::Default {
-        return Ok(suggestion as usize); // below the default
+    } else if clients_per_shard >= CLIENTS_MIN
+        && *config.origin("limits.client_connections") == Origin::Default
+    {
+        return Ok(clients_per_shard as usize); // the operator has not set the limit, so lower the default
     }
-    let remaining = available.saturating_sub(total - clients - unidentified);
-    let suggestion = match remaining / shards {
-        // Clients get three quarters, as with the defaults.
+    let connection_descriptors = available.saturating_sub(total - clients - unidentified);
+    let suggestion = match connection_descriptors / shards {
+        // Suggest limits only if each shard can have at least 64 connections. Clients get three quarters of them.
         64.. => format!(
             "set [limits] client_connections = {} and unspoken_connections = {}, or",
-            (remaining - remaining / 4) / shards,
-            remaining / 4
+            (connection_descriptors - connection_descriptors / 4) / shards,
+            connection_descriptors / 4
         ),
         _ => "no number of clients fits beside the WAL:".to_owned(),
     };
@@ -121,8 +124,8 @@ mod tests {
         assert_eq!(rejection_reason(&config, 4096), None);
         let reason = rejection_reason(&config, 1024).expect("1024 clients do not fit 1024 descriptors");
         let number = |key: &str| -> usize {
-            let rest = reason.split(key).nth(1).unwrap_or_else(|| panic!("{key} in {reason}"));
-            rest.chars().take_while(char::is_ascii_digit).collect::<String>().parse().unwrap()
+            let text_after_key = reason.split(key).nth(1).unwrap_or_else(|| panic!("{key} in {reason}"));
+            text_after_key.chars().take_while(char::is_ascii_digit).collect::<String>().parse().unwrap()
         };
         config.limits.client_connections = number("client_connections = ");
         config.limits.unspoken_connections = number("unspoken_connections = ");

@@ -1,5 +1,7 @@
 //! Rate limiting for the TLS handshakes of accepted connections.
 //!
+//! A *step* is the processing of the handshake bytes that one receive has delivered.
+//!
 //! One handshake step costs as much CPU time as hundreds of appends, and any unauthenticated client can trigger one. So
 //! each event-loop iteration runs at most one step, and both the rate of steps and their share of the shard's time are
 //! bounded. Peers have the highest priority, followed by handshakes in progress and then new ones, but no class can
@@ -19,24 +21,25 @@ const BURST: Duration = Duration::from_millis(256);
 const TIME_SHARE_DIVISOR: u32 = 5;
 /// The maximum time charged for one step. A step that takes longer must have been preempted.
 const STEP_TIME_MAX: Duration = Duration::from_millis(50);
-/// The weighted round-robin schedule: the queue that is tried first for each step of a round.
+/// The weighted round-robin schedule: the index of the queue that is tried first for each step of a round. Peers get
+/// three steps, handshakes in progress two, and new handshakes one.
 const SCHEDULE: [usize; 6] = [0, 1, 0, 1, 0, 2];
 
 /// The pending handshake work of one connection.
 #[derive(Debug)]
 pub(crate) struct HandshakeStep {
     pub(crate) key: SlabKey,
-    /// A completed receive, or `None` for the first step, whose bytes are already in the pipe. The pipe has no TLS
-    /// layer yet in that case.
+    /// A completed receive, or `None` for the first step, whose bytes are already in the connection's receive buffer.
+    /// The connection has no TLS layer yet in that case.
     pub(crate) received: Option<Completion>,
 }
 
-#[derive(Debug, Default)]
 /// The queued handshake steps of a shard, and their rate limiter.
+#[derive(Debug, Default)]
 pub(crate) struct Handshakes {
     /// The queues in order of priority: peers, handshakes in progress, new handshakes.
     queues: [VecDeque<HandshakeStep>; 3],
-    queued: usize,
+    queued_steps: usize,
     steps_run: usize,
     /// The time at which the steps run so far are paid off at the allowed rate.
     paid_off_at: Monotonic,
@@ -47,28 +50,28 @@ impl Handshakes {
     pub(crate) fn push(&mut self, step: HandshakeStep, is_peer: bool) {
         let priority = if is_peer { 0 } else { 1 + usize::from(step.received.is_none()) };
         self.queues[priority].push_back(step);
-        self.queued += 1;
+        self.queued_steps += 1;
     }
 
     /// Takes a step from the front of a queue if its connection has been closed in the meantime. Such a step does not
     /// count against the rate.
     pub(crate) fn pop_closed(&mut self, is_closed: impl Fn(SlabKey) -> bool) -> Option<HandshakeStep> {
         let step = self.queues.iter_mut().find_map(|queue| queue.pop_front_if(|step| is_closed(step.key)));
-        step.inspect(|_| self.queued -= 1)
+        step.inspect(|_| self.queued_steps -= 1)
     }
 
     /// Takes the step to run in this event-loop iteration, if the rate limit allows one.
     pub(crate) fn pop(&mut self, now: Monotonic) -> Option<HandshakeStep> {
         self.deadline().filter(|at| *at <= now)?;
         self.paid_off_at = self.paid_off_at.max(now).after(STEP_INTERVAL);
-        self.queued -= 1;
+        self.queued_steps -= 1;
         self.steps_run = self.steps_run.wrapping_add(1);
         self.queues[SCHEDULE[self.steps_run % SCHEDULE.len()]]
             .pop_front()
             .or_else(|| self.queues.iter_mut().find_map(VecDeque::pop_front))
     }
 
-    /// Charges the measured duration of the last step.
+    /// Charges the measured duration of the last step, less the `STEP_INTERVAL` that [`Self::pop`] has already charged.
     pub(crate) fn record_duration(&mut self, elapsed: Duration) {
         self.paid_off_at = self
             .paid_off_at
@@ -78,7 +81,7 @@ impl Handshakes {
     /// The time at which the next step may run, if any step is queued.
     #[inline]
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
-        (self.queued > 0).then(|| Monotonic(self.paid_off_at.0.saturating_sub(BURST.as_nanos() as u64)))
+        (self.queued_steps > 0).then(|| Monotonic(self.paid_off_at.0.saturating_sub(BURST.as_nanos() as u64)))
     }
 }
 
@@ -90,12 +93,13 @@ mod tests {
     fn handshake_flood_is_rate_limited_and_peers_have_priority() {
         let (mut handshakes, now) = (Handshakes::default(), Monotonic(1 << 40));
         (0..1000).for_each(|key| handshakes.push(HandshakeStep { key: SlabKey(key), received: None }, false));
+        // One step, plus a burst of 256 ms at 2 ms per step.
         assert_eq!(std::iter::from_fn(|| handshakes.pop(now)).count(), 129);
         handshakes.push(HandshakeStep { key: SlabKey(5000), received: None }, true);
         assert_eq!(handshakes.deadline(), Some(now.after(STEP_INTERVAL)));
-        let next: Vec<_> =
+        let next_keys: Vec<_> =
             std::iter::from_fn(|| handshakes.pop(now.after(STEP_INTERVAL))).map(|step| step.key).collect();
-        assert_eq!(next, [SlabKey(5000)]);
+        assert_eq!(next_keys, [SlabKey(5000)]);
         assert_eq!(std::iter::from_fn(|| handshakes.pop_closed(|_| true)).count(), 871);
         assert_eq!(handshakes.deadline(), None);
     }
@@ -109,6 +113,7 @@ mod tests {
         let steps = (0..1000).filter_map(|tick| {
             handshakes.pop(Monotonic(0).after(step * tick)).map(|_| handshakes.record_duration(step))
         });
+        // One fifth of the 1,000 intervals of 10 ms, plus the initial burst.
         assert_eq!(steps.count(), 205);
     }
 

@@ -64,7 +64,7 @@ impl Harness {
         NetContext { io: &mut self.io, connections: &mut self.connections, events: &mut self.events }
     }
 
-    /// Adds an unidentified connection.
+    /// Adds an accepted connection whose first frame has not arrived yet.
     pub(crate) fn open(&mut self) -> SlabKey {
         let remote = SocketAddr::from(([10, 0, 0, 9], 9));
         self.connections.open(&mut self.io, ConnId(1), remote, ConnectionRole::Unidentified)
@@ -78,7 +78,9 @@ impl Harness {
 
     /// Completes the receive of a connection with `bytes`.
     pub(crate) fn receive(&mut self, key: SlabKey, bytes: &[u8]) {
-        let Some(Op::Recv { mut buffer, .. }) = self.take_op(NetOp::Recv, key) else { panic!("no receive") };
+        let Some(Op::Recv { mut buffer, .. }) = self.take_op(NetOp::Recv, key) else {
+            panic!("no receive is in flight")
+        };
         assert_eq!(buffer.put(bytes), bytes.len(), "the bytes fit into one receive");
         let result = Ok(Output::Received { buffer, bytes: bytes.len() });
         let completion = Completion { tag: io_tag(NetOp::Recv, key), result };
@@ -89,7 +91,7 @@ impl Harness {
     pub(crate) fn complete_send(&mut self, key: SlabKey) -> FrameKind {
         let Some(Op::Send { data, .. } | Op::SendQuietly { data, .. }) = self.take_op(NetOp::Send, key)
         else {
-            panic!("no send")
+            panic!("no send is in flight")
         };
         let completion = Completion { tag: io_tag(NetOp::Send, key), result: Ok(Output::Done) };
         self.connections.get_mut(key).unwrap().pipe.complete_send(&mut self.io, completion).unwrap();

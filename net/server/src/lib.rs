@@ -26,17 +26,18 @@
 //! ```
 //!
 //! # The network
-//! A node has one long-lived connection to each peer shard, which all partitions share (R6). It accepts clients on the
-//! same port. `NetTransport` implements the engine's transport trait on the shard's io_uring. Its `Listener`
-//! distinguishes peers from clients, and passes each connection to the `PeerNetwork` or to the `ClientServer`.
+//! A node has one long-lived connection to each peer shard, which all partitions share (requirement R6 in
+//! `docs/requirements.md`). It accepts clients on the same port. `NetTransport` implements the engine's transport trait
+//! on the shard's io_uring. Its `Listener` distinguishes peers from clients, and passes each connection to the
+//! `PeerNetwork` or to the `ClientServer`.
 //! `docs/formats/wire.md` describes the wire format.
 //!
 //! - **Guarantees.** Bytes from the network never cause a panic. Memory is bounded, both per connection and in total.
-//!   Urgent messages do not wait behind bulk data.
+//!   Messages without records, such as votes and heartbeats, do not wait behind bulk data.
 //! - **Out of scope.** The transport does not retry, order or acknowledge messages, and does not elect leaders. The
 //!   replicas do that.
 //! - **Failures.** A peer or client that violates the wire format only loses its connection. The replicas notice a lost
-//!   channel and resend.
+//!   connection and resend.
 
 mod access;
 mod accounts;

@@ -36,9 +36,9 @@ pub(crate) struct Listener {
     socket: Option<ListenerId>,
     /// Whether an accept is in flight.
     accepting: bool,
-    /// The unidentified connections of each remote host, oldest first. `unidentified` is their total number.
+    /// The unidentified connections of each remote host, oldest first. `unidentified_count` is their total number.
     by_host: BTreeMap<IpAddr, VecDeque<SlabKey>>,
-    unidentified: usize,
+    unidentified_count: usize,
     unidentified_max: usize,
     first_frame_timeout: Duration,
     pub(crate) handshakes: Handshakes,
@@ -50,7 +50,7 @@ impl Listener {
             socket: None,
             accepting: false,
             by_host: BTreeMap::new(),
-            unidentified: 0,
+            unidentified_count: 0,
             unidentified_max: limits.unidentified_connections_max,
             first_frame_timeout: limits.first_frame_timeout,
             handshakes: Handshakes::default(),
@@ -64,7 +64,7 @@ impl Listener {
     }
 
     pub(crate) fn queue_level(&self) -> QueueLevel {
-        QueueLevel::new("unspoken_connections", self.unidentified, self.unidentified_max)
+        QueueLevel::new("unspoken_connections", self.unidentified_count, self.unidentified_max)
     }
 
     /// Submits an accept, unless one is already in flight.
@@ -81,12 +81,12 @@ impl Listener {
         self.accepting = false;
         match result {
             Ok(Output::Connected { conn, peer }) => {
-                if self.unidentified >= self.unidentified_max {
+                if self.unidentified_count >= self.unidentified_max {
                     self.evict_oldest(cx);
                 }
                 let key = cx.connections.open(cx.io, conn, peer, ConnectionRole::Unidentified);
                 self.by_host.entry(peer.ip()).or_default().push_back(key);
-                self.unidentified += 1;
+                self.unidentified_count += 1;
                 self.accept(cx.io);
             }
             // The next tick tries again.
@@ -103,11 +103,11 @@ impl Listener {
     /// Evicts the oldest unidentified connection of the host that has the most of them.
     fn evict_oldest(&mut self, cx: &mut NetContext<'_>) {
         let now = cx.io.clock().now;
-        let oldest = self
+        let oldest_per_host = self
             .by_host
             .values()
             .filter_map(|keys| Some((keys.len(), cx.connections.get(keys[0])?.age(now), keys[0])));
-        let Some((.., key)) = oldest.max() else { return };
+        let Some((.., key)) = oldest_per_host.max() else { return };
         let max = self.unidentified_max;
         let reason = format!(
             "{max} connections have not identified themselves yet, which is the limit (limits.unspoken_connections)"
@@ -120,8 +120,9 @@ impl Listener {
         };
     }
 
+    /// Stops counting a connection as unidentified.
     fn untrack(&mut self, connections: &Connections, key: SlabKey) {
-        self.unidentified -= 1;
+        self.unidentified_count -= 1;
         let Some(host) = connections.get(key).map(|connection| connection.remote().ip()) else { return };
         let keys = self.by_host.entry(host).or_default();
         keys.retain(|other| *other != key);
@@ -133,20 +134,24 @@ impl Listener {
     /// Returns the first frame of a connection if it is complete, and otherwise receives more. If a frame is returned,
     /// the listener no longer owns the connection, and the caller must hand it to a new owner.
     pub(crate) fn identify(&mut self, cx: &mut NetContext<'_>, key: SlabKey) -> Option<FirstFrame> {
+        // `None` if this node has no certificate.
         let requires_tls = cx.connections.tls.as_ref().map(|tls| tls.is_required);
         let connection = cx.connections.get_mut(key)?;
         let pipe = &mut connection.pipe;
         let accepts_frames = pipe.has_layer() || requires_tls != Some(true);
-        let Some(first) = take_first_frame(&mut pipe.inbound, accepts_frames).transpose() else {
+        let Some(first_frame) = take_first_frame(&mut pipe.inbound, accepts_frames).transpose() else {
             pipe.receive(cx.io);
             return None;
         };
         let bytes = pipe.inbound.first_bytes();
-        let is_handshake = matches!(first, Err(WireError::Magic)) && is_tls_handshake(bytes);
+        let is_handshake = matches!(first_frame, Err(WireError::Magic)) && is_tls_handshake(bytes);
         let denial = match (is_handshake, requires_tls) {
             _ if pipe.has_layer() => None,
             (true, Some(_)) => {
-                connection.claims_node = bytes.windows(NODE_PROTOCOL.len()).any(|it| it == NODE_PROTOCOL);
+                // A TLS ClientHello lists its application protocols (ALPN) in plaintext, so a byte search is enough.
+                // The result only sets the priority of the handshake.
+                connection.claims_node =
+                    bytes.windows(NODE_PROTOCOL.len()).any(|window| window == NODE_PROTOCOL);
                 self.handshakes.push(HandshakeStep { key, received: None }, connection.claims_node);
                 return None;
             }
@@ -161,7 +166,9 @@ impl Listener {
             return None;
         }
         self.untrack(cx.connections, key);
-        first.inspect_err(|error| _ = cx.connections.reject_invalid(cx.io, key, "connection", error)).ok()
+        first_frame
+            .inspect_err(|error| _ = cx.connections.reject_invalid(cx.io, key, "connection", error))
+            .ok()
     }
 
     /// Runs the first step of a handshake.
@@ -202,7 +209,7 @@ fn is_unidentified(connections: &Connections, key: SlabKey) -> bool {
 }
 
 /// Takes the hello frame if it is complete. A frame of another kind is rejected by its header, without waiting for the
-/// rest of it.
+/// rest of it. `accepts_frames` is false if the connection must start with a TLS handshake instead.
 fn take_first_frame(inbound: &mut Inbound, accepts_frames: bool) -> Result<Option<FirstFrame>, WireError> {
     let Some(header) = inbound.frame()? else {
         let is_expected =
@@ -212,13 +219,13 @@ fn take_first_frame(inbound: &mut Inbound, accepts_frames: bool) -> Result<Optio
             .filter(|kind| !is_expected(kind))
             .map_or(Ok(None), |kind| Err(WireError::Unexpected(kind)));
     };
-    let first = match header.kind {
+    let first_frame = match header.kind {
         FrameKind::Hello => FirstFrame::Peer(Box::new(PeerHello::decode(&header, inbound.meta())?)),
         FrameKind::ClientHello => FirstFrame::Client(wire::decode_client_hello(&header, inbound.meta())?),
         kind => return Err(WireError::Unexpected(kind)),
     };
     inbound.advance();
-    Ok(Some(first))
+    Ok(Some(first_frame))
 }
 
 /// Listens, and retries for a while if the address is in use. When a killed node restarts at once, the kernel may not
@@ -227,10 +234,10 @@ pub(crate) fn listen(io: &mut dyn Io, address: &Address) -> Result<(ListenerId, 
     let mut attempts = 0;
     loop {
         let mut foreground = Foreground::new(io);
-        let listening = foreground.run(Op::Listen { address: address.clone() });
+        let listen_result = foreground.run(Op::Listen { address: address.clone() });
         attempts += 1;
         let should_retry = attempts < LISTEN_ATTEMPTS_MAX
-            && matches!(&listening, Err(e) if e.kind == IoErrorKind::AddressInUse);
+            && matches!(&listen_result, Err(e) if e.kind == IoErrorKind::AddressInUse);
         if should_retry {
             let until = foreground.io().clock().now.after(LISTEN_RETRY_INTERVAL);
             foreground.sleep_until(until);
@@ -243,7 +250,7 @@ pub(crate) fn listen(io: &mut dyn Io, address: &Address) -> Result<(ListenerId, 
         if should_retry {
             continue;
         }
-        let reason = match listening {
+        let reason = match listen_result {
             Ok(Output::Listening { listener, address }) => return Ok((listener, address)),
             Ok(_) => unreachable!("a listen returns a listener or an error"),
             Err(error) if error.kind == IoErrorKind::AddressInUse => {
@@ -273,11 +280,12 @@ mod tests {
         wire::put_client_hello(&mut hello, "orders");
         wire::put_frame(&mut keepalive, FrameKind::Keepalive, [0; 5], &[]);
 
+        // The hello arrives in two parts.
         harness.receive(client, &hello[..70]);
         assert!(listener.identify(&mut harness.cx(), client).is_none());
         harness.receive(client, &hello[70..]);
-        let first = listener.identify(&mut harness.cx(), client);
-        assert!(matches!(first, Some(FirstFrame::Client(name)) if name == "orders"));
+        let first_frame = listener.identify(&mut harness.cx(), client);
+        assert!(matches!(first_frame, Some(FirstFrame::Client(name)) if name == "orders"));
 
         harness.receive(unknown, &keepalive);
         assert!(listener.identify(&mut harness.cx(), unknown).is_none());

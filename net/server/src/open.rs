@@ -84,6 +84,7 @@ pub fn hosted(
     machines: MachineFactory,
 ) -> Result<(Opening, Vec<UnstartedShard>), EngineError> {
     let clients = descriptors::check(&config, descriptor_limit())?;
+    // Apply the number of clients per shard that fits the descriptor limit, and warn if that lowers the setting.
     if clients < std::mem::replace(&mut config.limits.client_connections, clients) {
         tracing::warn!(
             clients,
@@ -114,7 +115,7 @@ pub fn hosted(
 /// the node's certificate.
 fn enable_forwarding(engine: &Engine, tls: Option<&Tls>, started_as_single_node: bool) {
     let Some(local_address) = engine.ready().address else { return };
-    // The local address is enough as a seed, because the node's hello lists the other nodes.
+    // The client needs only the local address, because this node tells every new client about the other nodes.
     let mut options = ClientOptions::new(vec![local_address]);
     options.tls = tls.map(|tls| Arc::clone(&tls.layer_factory));
     let connect = move || match Client::connect(options.clone()) {
@@ -149,9 +150,11 @@ pub fn config_errors(config: &Config) -> Vec<EngineError> {
         let resolved = std::net::ToSocketAddrs::to_socket_addrs(&address.to_string());
         !resolved.into_iter().flatten().next().is_some_and(|socket| socket.ip().to_canonical().is_loopback())
     };
-    let exposed = config.listen_address(tidelog_types::ShardId(0)).filter(is_exposed);
+    let exposed_address = config.listen_address(tidelog_types::ShardId(0)).filter(is_exposed);
     let security_error = match load_security(config) {
-        Ok(security) => exposed.filter(|_| security.loopback_only).as_ref().map(insecure_address_error),
+        Ok(security) => {
+            exposed_address.filter(|_| security.loopback_only).as_ref().map(insecure_address_error)
+        }
         Err(error) => Some(error),
     };
     descriptors::check(config, descriptor_limit()).err().into_iter().chain(security_error).collect()
@@ -177,8 +180,8 @@ pub fn credentials(config: &Config) -> Result<Option<Arc<dyn LayerFactory>>, Eng
 }
 
 fn load_security(config: &Config) -> Result<Security, EngineError> {
-    let tls = credentials(config)?.map(|layers| Tls {
-        layer_factory: layers,
+    let tls = credentials(config)?.map(|layer_factory| Tls {
+        layer_factory,
         data_dir: config.node.data_dir.clone(),
         dials_with_tls: config.security.dials_tls(),
         is_required: !config.security.accepts_plaintext(),
@@ -205,8 +208,10 @@ fn transport_factory(config: &Config, security: Security) -> MakeTransport {
     let channel_timeout = config.replication.channel_timeout;
     let node_config = config.clone();
     Box::new(move |options| {
-        let net = NetOptions::new(options.node, options.nodes.clone(), options.replication.heartbeat);
-        let listen = node_config.listen_address(options.shard).unwrap_or_else(|| net.listen.clone());
+        let default_options =
+            NetOptions::new(options.node, options.nodes.clone(), options.replication.heartbeat);
+        let listen =
+            node_config.listen_address(options.shard).unwrap_or_else(|| default_options.listen.clone());
         Ok(Box::new(NetTransport::new(NetOptions {
             listen,
             security: security.clone(),
@@ -214,7 +219,7 @@ fn transport_factory(config: &Config, security: Security) -> MakeTransport {
             channel_timeout,
             election_timeout: options.replication.election_timeout,
             limits: limits.clone().per_shard(options.shards),
-            ..net
+            ..default_options
         })))
     })
 }

@@ -21,7 +21,8 @@ pub struct Limits {
     pub client_bytes_max: usize,
     /// Maximum bytes queued to one peer before further bulk data is rejected.
     pub peer_bytes_max: usize,
-    /// Maximum number of messages queued to one peer in each of its two lanes, urgent and bulk.
+    /// Maximum number of messages queued to one peer in each of its two queues: one for messages without records, and
+    /// one for bulk data.
     pub peer_messages_max: usize,
     /// Maximum number of connections that have not identified themselves.
     pub unidentified_connections_max: usize,
@@ -112,7 +113,8 @@ pub struct Tls {
     pub is_required: bool,
     /// The clients that have all permissions without a grant.
     pub admins: Vec<String>,
-    /// A node that is trusted on its certificate alone, even if it does not match the peer allowlist.
+    /// A node that is trusted on its certificate alone, even if it does not match the peer allowlist, which lists the
+    /// members and the keys of their data directories.
     pub vouch_for: Option<NodeId>,
 }
 
@@ -123,14 +125,14 @@ pub struct NetOptions {
     pub node: NodeId,
     /// The nodes of the configuration with their addresses, this node included.
     pub nodes: Vec<(NodeId, Address)>,
-    /// Addresses of further nodes, whose ids are not known.
+    /// Addresses of further nodes, whose ids are not known. The node asks them for the addresses of its peers.
     pub seeds: Vec<Address>,
     /// The address on which this node listens. Port 0: any free port.
     pub listen: Address,
     /// The idle time after which a channel (a connection to a peer) sends a keepalive.
     pub heartbeat: Duration,
     /// A channel that has received nothing for this long is considered down. The default is ten heartbeat intervals. If
-    /// the peer's hello announces a longer interval, ten of the peer's intervals apply instead.
+    /// the peer announces a longer interval when it connects, ten of the peer's intervals apply instead.
     pub channel_timeout: Duration,
     /// A connection from a second process of a node is accepted once the first process's channel has been silent for
     /// this long.
@@ -149,7 +151,7 @@ impl NetOptions {
     pub fn new(node: NodeId, nodes: Vec<(NodeId, impl Into<Address>)>, heartbeat: Duration) -> NetOptions {
         let nodes: Vec<(NodeId, Address)> =
             nodes.into_iter().map(|(node, address)| (node, address.into())).collect();
-        let listen = nodes.iter().find(|(n, _)| *n == node).map(|(_, address)| address.clone());
+        let listen = nodes.iter().find(|(id, _)| *id == node).map(|(_, address)| address.clone());
         NetOptions {
             node,
             listen: listen.expect("the configuration lists the node itself"),
@@ -164,5 +166,6 @@ impl NetOptions {
     }
 }
 
-/// The number of heartbeat intervals without any received bytes after which a channel is down (R7).
+/// The number of heartbeat intervals without any received bytes after which a channel is down (requirement R7 in
+/// `docs/requirements.md`).
 pub(crate) const CHANNEL_TIMEOUT_HEARTBEATS: u32 = 10;

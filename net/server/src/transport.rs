@@ -4,6 +4,9 @@
 //! The [`Listener`] accepts a connection and reads its first frame. The connection then belongs to the [`PeerNetwork`]
 //! or to the [`ClientServer`]. These three components are independent of each other, and share only the table of
 //! [`Connections`].
+//!
+//! A *hello* is the first frame of a connection, in which the other end identifies itself. A send is *quiet* if its
+//! successful completion need not wake the event loop.
 
 use crate::access::AccessGate;
 use crate::clients::ClientServer;
@@ -33,7 +36,7 @@ use tidelog_types::{Address, DirectoryKey, Monotonic, NodeId, PartitionId, fille
 /// client can be.
 const TICK_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(150));
 /// A gap of more than this many intervals between two ticks means that the process was suspended.
-const PAUSE_TICKS: u32 = 6;
+const SUSPENSION_TICKS: u32 = 6;
 
 /// The network transport of a shard, which runs on the shard's own io_uring.
 pub struct NetTransport {
@@ -118,8 +121,8 @@ impl NetTransport {
         if !self.ticker.is_due(now) {
             return;
         }
-        let paused = self.ticker.tick(now);
-        self.check_timeouts(io, paused, events);
+        let was_suspended = self.ticker.tick(now);
+        self.check_timeouts(io, was_suspended, events);
         let cx = &mut NetContext { io, connections: &mut self.connections, events };
         cx.connections.tick();
         cx.connections.audit.tick(now);
@@ -222,7 +225,7 @@ impl NetTransport {
         let Some(connection) = self.connections.get_mut(key) else { return };
         match connection.pipe.complete_send(io, completion) {
             Ok(true) => {}
-            Ok(false) => return,
+            Ok(false) => return, // the send carried only the TLS layer's own bytes
             Err(error) => return self.on_disconnect(io, key, Some(&error), events),
         }
         let role = connection.role();
@@ -270,13 +273,13 @@ impl NetTransport {
     }
 
     /// Checks the timeouts of all connections. Every connection is checked before any is closed.
-    fn check_timeouts(&mut self, io: &mut dyn Io, paused: bool, events: &mut Vec<TransportEvent>) {
+    fn check_timeouts(&mut self, io: &mut dyn Io, was_suspended: bool, events: &mut Vec<TransportEvent>) {
         let now = io.clock().now;
         let cx = &mut NetContext { io, connections: &mut self.connections, events };
         let mut timed_out = Vec::new();
         for key in cx.connections.keys() {
             let Some(connection) = cx.connections.get_mut(key) else { continue };
-            if paused {
+            if was_suspended {
                 connection.reset_timeouts(now);
             }
             let remote = connection.remote();
@@ -303,11 +306,11 @@ impl Transport for NetTransport {
     /// Listens briefly and then closes the socket, so that connection attempts during WAL recovery are refused
     /// immediately instead of waiting.
     fn check_address(&mut self, io: &mut dyn Io) -> Result<(), EngineError> {
-        let (listener, bound) = listen(io, &self.address)?;
+        let (listener, bound_address) = listen(io, &self.address)?;
         let mut foreground = Foreground::new(io);
         foreground.run(Op::CloseListener { listener })?;
         drop(foreground.finish());
-        if self.loopback_only && !bound.ip().to_canonical().is_loopback() {
+        if self.loopback_only && !bound_address.ip().to_canonical().is_loopback() {
             return Err(insecure_address_error(&self.address));
         }
         Ok(())
@@ -338,8 +341,8 @@ impl Transport for NetTransport {
             peer_sent_bytes,
             peer_received_bytes,
             denials: self.connections.audit.rejections,
-            certificate_start_ms: validity.as_ref().map_or(0, |it| it.start.get()),
-            certificate_expiry_ms: validity.map(|it| it.end.get()),
+            certificate_start_ms: validity.as_ref().map_or(0, |period| period.start.get()),
+            certificate_expiry_ms: validity.map(|period| period.end.get()),
             accepts_plaintext: tls.is_some_and(|tls| tls.dials_with_tls && !tls.is_required),
             throttles: self.clients.accounts.throttle_counts(),
             top_throttled: self.clients.accounts.top_throttled(),
@@ -354,7 +357,8 @@ impl Transport for NetTransport {
         match op {
             NetOp::Recv
                 if cx.connections.tls.is_some()
-                    && let Some(connection) = cx.connections.get(key).filter(|it| it.is_in_handshake()) =>
+                    && let Some(connection) =
+                        cx.connections.get(key).filter(|connection| connection.is_in_handshake()) =>
             {
                 self.listener
                     .handshakes
@@ -447,7 +451,8 @@ impl MembershipTransport for NetTransport {
     }
 
     fn probe(&mut self, io: &mut dyn Io, node: NodeId, address: Address) {
-        self.peers.probe_for_admission(io, node, address, false);
+        let is_advertised = false; // the address comes from the operator
+        self.peers.probe_for_admission(io, node, address, is_advertised);
     }
 
     fn report_violation(&mut self, io: &mut dyn Io, peer: NodeId, partition: PartitionId, reason: &str) {
@@ -468,21 +473,21 @@ struct Ticker {
     /// The time at which the shard is woken for the next tick, or `None` until the transport has started.
     wakes_at: Option<Monotonic>,
     last_tick: Monotonic,
-    /// The time of the last reported pause, and the minimum time between two reported pauses.
-    last_pause: Monotonic,
-    pause_interval_min: Duration,
+    /// The time at which a suspension of the process was last reported, and the minimum time between two such reports.
+    last_suspension: Monotonic,
+    suspension_interval_min: Duration,
 }
 
 impl Ticker {
-    fn new(heartbeat: Duration, pause_interval_min: Duration) -> Ticker {
+    fn new(heartbeat: Duration, suspension_interval_min: Duration) -> Ticker {
         let interval = (heartbeat / 2).clamp(TICK_INTERVAL_BOUNDS.0, TICK_INTERVAL_BOUNDS.1);
         Ticker {
             interval,
             due_at: Monotonic(0).after(interval),
             wakes_at: None,
             last_tick: Monotonic(0),
-            last_pause: Monotonic(0),
-            pause_interval_min,
+            last_suspension: Monotonic(0),
+            suspension_interval_min,
         }
     }
 
@@ -496,21 +501,26 @@ impl Ticker {
     }
 
     /// Records a tick, and returns whether the process was suspended since the previous tick. The node then skips one
-    /// round of timeouts (R7). Reports are rate-limited, so a node that pauses constantly does not skip every round.
+    /// round of timeouts, because the silence of its connections is its own fault. Reports are rate-limited, so that a
+    /// node that is suspended constantly does not skip every round.
     fn tick(&mut self, now: Monotonic) -> bool {
-        let paused = now.since(self.last_tick) > self.interval * PAUSE_TICKS
-            && now.since(self.last_pause) >= self.pause_interval_min;
+        let was_suspended = now.since(self.last_tick) > self.interval * SUSPENSION_TICKS
+            && now.since(self.last_suspension) >= self.suspension_interval_min;
         (self.last_tick, self.due_at) = (now, now.after(self.interval));
-        if paused {
-            self.last_pause = now;
+        if was_suspended {
+            self.last_suspension = now;
         }
-        paused
+        was_suspended
     }
 
-    /// Schedules the next wakeup. When all peers are connected (`relaxed`), the tick can piggyback on the wakeup for
-    /// the next shard heartbeat, two intervals from now.
-    fn schedule_wakeup(&mut self, relaxed: bool) {
-        let delay = if relaxed { (self.interval * 5 / 2).min(TICK_INTERVAL_BOUNDS.1) } else { self.interval };
+    /// Schedules the next wakeup. When all peers are connected, the shard wakes up anyway for its next heartbeat, two
+    /// intervals from now. The tick can run then, so its own wakeup is scheduled slightly later as a fallback.
+    fn schedule_wakeup(&mut self, is_fully_connected: bool) {
+        let delay = if is_fully_connected {
+            (self.interval * 5 / 2).min(TICK_INTERVAL_BOUNDS.1)
+        } else {
+            self.interval
+        };
         self.wakes_at = self.wakes_at.and(Some(self.last_tick.after(delay)));
     }
 
@@ -530,7 +540,8 @@ mod tests {
     #[test]
     fn constantly_pausing_node_does_not_skip_every_timeout_round() {
         let mut ticker = Ticker::new(Duration::from_millis(50), Duration::from_millis(500));
-        let paused = [1000, 1025, 1200, 1400, 1600].map(|ms| ticker.tick(Monotonic(ms * 1_000_000)));
-        assert_eq!(paused, [true, false, false, false, true]);
+        // The interval is 25 ms, so every gap over 150 ms is a suspension, but at most one is reported per 500 ms.
+        let was_suspended = [1000, 1025, 1200, 1400, 1600].map(|ms| ticker.tick(Monotonic(ms * 1_000_000)));
+        assert_eq!(was_suspended, [true, false, false, false, true]);
     }
 }

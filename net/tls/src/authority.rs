@@ -58,13 +58,13 @@ impl Authority {
         Ok(Authority { dir: dir.to_owned(), cluster, key })
     }
 
-    /// Returns the paths of a principal's files in the CA directory `dir`.
+    /// Returns the paths of the files of a principal (a node or a client) in the CA directory `dir`.
     pub fn files(dir: &Path, principal: &Principal) -> Files {
         let file = |extension| dir.join(format!("{principal}.{extension}").replace(' ', "-"));
         Files { ca: dir.join("ca.pem"), certificate: file("pem"), key: file("key") }
     }
 
-    /// Writes a new key and certificate for `principal`, replacing any earlier ones. `valid` is the validity period,
+    /// Writes a new key and certificate for `principal`, replacing any earlier ones. `validity` is the validity period,
     /// measured from the Unix epoch. `hosts` are host names and addresses for tools that verify them, such as curl.
     ///
     /// # Errors
@@ -76,7 +76,7 @@ impl Authority {
         &self,
         principal: &Principal,
         hosts: &[String],
-        valid: Range<Duration>,
+        validity: Range<Duration>,
     ) -> Result<Files, TlsError> {
         let uri = CertificateName {
             cluster: self.cluster.clone(),
@@ -92,8 +92,8 @@ impl Authority {
                 (KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?, CertificateParams::new(hosts)?);
             params.subject_alt_names.push(SanType::URI(uri.try_into()?));
             params.distinguished_name = common_name(principal.to_string());
-            [params.not_before, params.not_after] =
-                [valid.start, valid.end].map(|at| rcgen::date_time_ymd(1970, 1, 1) + at);
+            [params.not_before, params.not_after] = [validity.start, validity.end]
+                .map(|since_epoch| rcgen::date_time_ymd(1970, 1, 1) + since_epoch);
             (params.is_ca, params.use_authority_key_identifier_extension) = (IsCa::ExplicitNoCa, true);
             params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];

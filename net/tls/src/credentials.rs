@@ -28,6 +28,7 @@ pub struct Credentials {
     /// The node that the certificate must be valid for.
     node: Option<NodeId>,
     endpoint: Mutex<Arc<TlsEndpoint>>,
+    /// The key with which a node proves to its peers which data directory it runs on. It is never set for a client.
     directory_secret: OnceLock<Result<Arc<DirectorySecret>, TlsError>>,
 }
 
@@ -48,7 +49,7 @@ impl Credentials {
         Credentials::start(files, Some(node))
     }
 
-    /// Returns the principal that the certificate identifies.
+    /// Returns the principal (the node or client) that the certificate identifies.
     pub fn principal(&self) -> Principal {
         self.endpoint().name.principal.clone()
     }
@@ -72,10 +73,10 @@ impl Credentials {
         self.directory_secret.get()?.clone().ok()
     }
 
-    /// Rereads the files, and switches to them if their contents differ from `in_use`.
-    fn reload(&self, in_use: &mut Pems) -> Result<(), TlsError> {
+    /// Rereads the files, and switches to them if their contents differ from `current_pems`.
+    fn reload(&self, current_pems: &mut Pems) -> Result<(), TlsError> {
         let pems = self.files.read()?;
-        if pems != *in_use {
+        if pems != *current_pems {
             let (new, old) = (TlsEndpoint::new(&self.files, &pems, self.node)?, self.endpoint());
             if new.name != old.name {
                 return Err(TlsError::for_file(&self.files.certificate)(format!(
@@ -84,7 +85,7 @@ impl Credentials {
                 )));
             }
             *self.endpoint.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
-            *in_use = pems;
+            *current_pems = pems;
             tracing::info!(certificate = %self.files.certificate.display(), "the certificates are reloaded");
         }
         Ok(())
@@ -116,12 +117,12 @@ impl core::fmt::Debug for Credentials {
     }
 }
 
-fn reload_loop(credentials: &Weak<Credentials>, mut in_use: Pems) {
+fn reload_loop(credentials: &Weak<Credentials>, mut current_pems: Pems) {
     let mut last_failure = None;
     loop {
         std::thread::park_timeout(RELOAD_INTERVAL);
         let Some(credentials) = credentials.upgrade() else { return };
-        let failure = credentials.reload(&mut in_use).err();
+        let failure = credentials.reload(&mut current_pems).err();
         if let Some(error) = failure.as_ref().filter(|_| failure != last_failure) {
             tracing::warn!("certificate reload failed, so the previous certificates stay in use: {error}");
         }

@@ -75,6 +75,7 @@ pub(crate) fn replace_file(path: &Path, content: &[u8], mode: u32) -> Result<(),
         file.write_all(content)?;
         file.sync_all()?;
         std::fs::rename(&temp_path, path)?;
+        // Fsync the parent directory, so that the rename is durable.
         File::open(path.with_file_name("."))?.sync_all()
     };
     write().map_err(TlsError::for_file(path))

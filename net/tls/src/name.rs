@@ -1,4 +1,4 @@
-//! The identity (cluster and principal) in a certificate's subject alternative name.
+//! The identity in a certificate's subject alternative name: a cluster, and a *principal*, which is a node or a client.
 
 use tidelog_types::{NodeId, Principal};
 
@@ -24,8 +24,8 @@ impl CertificateName {
         let name =
             match (&Vec::from_iter(uris.iter().filter_map(|uri| uri.strip_prefix(SCHEME)))[..], &uris[..]) {
                 ([tidelog_uri], _) => CertificateName::parse(tidelog_uri)
-                    .filter(|it| !it.is_workload && !it.cluster.contains('/')),
-                (_, [only]) => only.strip_prefix(SPIFFE).and_then(CertificateName::parse),
+                    .filter(|name| !name.is_workload && !name.cluster.contains('/')),
+                (_, [only_uri]) => only_uri.strip_prefix(SPIFFE).and_then(CertificateName::parse),
                 _ => None,
             };
         name.ok_or_else(|| {
@@ -93,8 +93,8 @@ mod tests {
             ("spiffe://example.org", None),
             ("tidelog://example.org/admin", None),
         ] {
-            let accepted = name(uris).filter(|it| it.shares_cluster(&node) && node.shares_cluster(it));
-            assert_eq!(accepted.map(|it| it.principal.to_string()).as_deref(), expected, "{uris}");
+            let accepted = name(uris).filter(|name| name.shares_cluster(&node) && node.shares_cluster(name));
+            assert_eq!(accepted.map(|name| name.principal.to_string()).as_deref(), expected, "{uris}");
         }
         assert_eq!(
             name("spiffe://example.org/a tidelog://c/node/3").unwrap().principal,

@@ -58,17 +58,20 @@ impl TrustedRoots {
         let algorithms = Vec::from_iter(
             self.algorithms.iter().map(|&algorithm| UnmaskingAlgorithm { algorithm, originals: &originals }),
         );
-        let algorithms =
-            Vec::from_iter(algorithms.iter().map(|it| it as &dyn SignatureVerificationAlgorithm));
-        let (allowed, excluded): (Vec<_>, Vec<_>) =
+        let algorithms = Vec::from_iter(
+            algorithms.iter().map(|algorithm| algorithm as &dyn SignatureVerificationAlgorithm),
+        );
+        let (allowed_roots, excluded_roots): (Vec<_>, Vec<_>) =
             self.roots.iter().partition(|(_, constraints)| allows(constraints));
         let verify_against = |roots: &[&(TrustAnchor<'static>, UriConstraints)]| {
             let anchors = Vec::from_iter(roots.iter().map(|(anchor, _)| anchor.clone()));
             leaf.verify_for_usage(&algorithms, &anchors, &masked, now, usage, None, None).map(drop)
         };
-        // The excluded roots are only tried in order to report the real cause of a failure.
-        match verify_against(&allowed) {
-            Err(Error::UnknownIssuer) if !excluded.is_empty() && verify_against(&excluded).is_ok() => {
+        // The roots whose constraints exclude the leaf are tried only in order to report the real cause of a failure.
+        match verify_against(&allowed_roots) {
+            Err(Error::UnknownIssuer)
+                if !excluded_roots.is_empty() && verify_against(&excluded_roots).is_ok() =>
+            {
                 Err(Error::NameConstraintViolation)
             }
             result => result,
@@ -116,6 +119,7 @@ mod tests {
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.custom_extensions.extend(constraint.map(|(list, host)| {
+            // Nest the host in DER elements, from the inside out: URI, subtree, list of subtrees, `NameConstraints`.
             let wrap = |content: Vec<u8>, tag| [vec![tag, content.len() as u8], content].concat();
             CustomExtension::from_oid_content(
                 &[2, 5, 29, 30],
@@ -191,11 +195,12 @@ mod tests {
         let der = ca("root", None, Some((PERMITTED, "c.example"))).der().to_vec();
         for offset in 0..der.len() {
             assert!(UriConstraints::extract_from_certificate(&mut der[..offset].to_vec()).is_none());
+            // These values have special meanings in a DER length.
             for byte in [0, 0x7f, 0x81, 0x82, 0xff] {
                 let mut corrupt = der.clone();
                 corrupt[offset] = byte;
                 let parsed = UriConstraints::extract_from_certificate(&mut corrupt);
-                assert!(parsed.is_none_or(|(_, signed)| signed.end <= der.len()));
+                assert!(parsed.is_none_or(|(_, signed_range)| signed_range.end <= der.len()));
             }
         }
     }

@@ -38,6 +38,7 @@ const INTERMEDIATES_MAX: usize = 4;
 const SUPPORTED_KEYS: &str =
     "use ECDSA on P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits (P-521 is not supported)";
 
+/// Returns ring's algorithms, with AES-128-GCM as the preferred cipher.
 pub(crate) fn provider() -> CryptoProvider {
     #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds without further tools")]
     let mut provider = rustls::crypto::ring::default_provider();
@@ -74,12 +75,10 @@ impl TlsEndpoint {
             if name.principal != Principal::Node(node) {
                 return Err(certificate_error(format!("names {}, and this is node {node}", name.principal)));
             }
-            let valid = verifier.verify_node_cert(leaf, intermediates, now).and(verifier.verify_client_cert(
-                leaf,
-                intermediates,
-                now,
-            ));
-            valid.map_err(|error| certificate_error(describe_rejection(&error)))?;
+            let verification = verifier
+                .verify_node_cert(leaf, intermediates, now)
+                .and(verifier.verify_client_cert(leaf, intermediates, now));
+            verification.map_err(|error| certificate_error(describe_rejection(&error)))?;
         }
         let validity = verifier.validity(leaf, intermediates);
         let key = PrivateKeyDer::from_pem_slice(key)
@@ -118,6 +117,8 @@ impl TlsEndpoint {
         TlsSession::boxed(tls.expect("the settings are valid").into(), secret)
     }
 
+    /// Returns the TLS layer for an outbound connection. Only a node has a `secret`. It offers the node protocol
+    /// (ALPN), which obliges both ends to prove possession of their data directory's key after the handshake.
     pub(crate) fn dial(&self, secret: Option<Arc<DirectorySecret>>) -> Box<dyn ByteLayer> {
         let protocols = secret.iter().map(|_| NODE_PROTOCOL.to_vec()).collect();
         let tls = ClientConnection::new_with_alpn(
@@ -218,6 +219,7 @@ impl CertificateVerifier {
             Err(webpki::Error::CertExpired { not_after, .. }) => Some(not_after),
             _ => None,
         };
+        // Start in the far future. Each error reveals an earlier expiry, until no certificate in the chain has expired.
         let first_expiry =
             std::iter::successors(earlier_expiry(&UnixTime::since_unix_epoch(Duration::MAX)), earlier_expiry)
                 .last();
@@ -275,7 +277,7 @@ fn check_chain_length(intermediates: &[CertificateDer<'_>]) -> Result<(), Reject
 }
 
 /// Defines the methods that the client and server verifier traits have in common.
-macro_rules! signatures {
+macro_rules! signature_methods {
     () => {
         fn verify_tls12_signature(
             &self,
@@ -313,7 +315,7 @@ impl ServerCertVerifier for CertificateVerifier {
         self.verify_node_cert(leaf, intermediates, now).map(|()| ServerCertVerified::assertion())
     }
 
-    signatures!();
+    signature_methods!();
 }
 
 impl ClientCertVerifier for CertificateVerifier {
@@ -332,7 +334,7 @@ impl ClientCertVerifier for CertificateVerifier {
         &[]
     }
 
-    signatures!();
+    signature_methods!();
 }
 
 /// The TLS state of one end of a connection.
@@ -341,7 +343,8 @@ struct TlsSession {
     tls: Connection,
     secret: Option<Arc<DirectorySecret>>,
     stage: TlsStage,
-    has_ended: bool,
+    /// Whether the other end has sent `close_notify`.
+    is_remote_closed: bool,
     /// The number of bytes that arrived before the other end was authenticated.
     unauthenticated_bytes: usize,
 }
@@ -357,12 +360,12 @@ enum TlsStage {
 
 impl TlsSession {
     fn boxed(mut tls: Connection, secret: Option<Arc<DirectorySecret>>) -> Box<dyn ByteLayer> {
-        tls.set_buffer_limit(None); // the pipe already limits itself to one bounded send at a time
+        tls.set_buffer_limit(None); // the connection already limits itself to one bounded send at a time
         Box::new(TlsSession {
             tls,
             secret,
             stage: TlsStage::Handshake,
-            has_ended: false,
+            is_remote_closed: false,
             unauthenticated_bytes: 0,
         })
     }
@@ -427,7 +430,7 @@ impl ByteLayer for TlsSession {
         while !received.is_empty()
             && let bytes @ 1.. = self.tls.read_tls(&mut received).map_err(|error| format!("TLS: {error}"))?
         {
-            self.has_ended =
+            self.is_remote_closed =
                 self.tls.process_new_packets().map_err(|error| describe_error(&error))?.peer_has_closed();
             if matches!(self.stage, TlsStage::Handshake) && !self.tls.is_handshaking() {
                 self.stage = self.finish_handshake()?;
@@ -455,7 +458,11 @@ impl ByteLayer for TlsSession {
             assert!(self.verified_identity().is_some(), "frames wait until the other end is authenticated");
             let slices: Vec<_> = frames.iter().map(|buffer| IoSlice::new(buffer)).collect();
             let written = self.tls.writer().write_vectored(&slices).ok();
-            assert_eq!(written, Some(frames.iter().map(Bytes::len).sum()), "the buffer has no limit");
+            assert_eq!(
+                written,
+                Some(frames.iter().map(Bytes::len).sum()),
+                "rustls accepts all bytes, because its buffer has no limit"
+            );
         }
         while self.tls.wants_write() {
             self.tls.write_tls(&mut out).expect("writing to a vector cannot fail");
@@ -464,7 +471,7 @@ impl ByteLayer for TlsSession {
     }
 
     fn is_remote_closed(&self) -> bool {
-        self.has_ended
+        self.is_remote_closed
     }
 
     fn verified_identity(&self) -> Option<&VerifiedIdentity> {

@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 
+// The DER tags of the X.509 elements that lead to a URI constraint.
 const SEQUENCE: u8 = 0x30;
 const EXTENSIONS: u8 = 0xa3;
 const PERMITTED: u8 = 0xa0;
@@ -29,12 +30,14 @@ impl UriConstraints {
     /// (`tbsCertificate`).
     pub(crate) fn extract_from_certificate(der: &mut [u8]) -> Option<(UriConstraints, Range<usize>)> {
         let certificate = elements(der, 0..der.len()).next()?;
-        let signed = certificate.children(der).next()?;
-        let extensions = signed.children(der).find(|it| it.tag == EXTENSIONS)?.children(der).next()?;
-        let extension =
-            extensions.children(der).find(|it| der[it.content.clone()].starts_with(NAME_CONSTRAINTS))?;
+        let signed_part = certificate.children(der).next()?;
+        let extensions =
+            signed_part.children(der).find(|element| element.tag == EXTENSIONS)?.children(der).next()?;
+        let extension = extensions
+            .children(der)
+            .find(|element| der[element.content.clone()].starts_with(NAME_CONSTRAINTS))?;
         let subtrees = extension.children(der).last()?.children(der).next()?.content;
-        Some((UriConstraints::extract(&mut der[subtrees]), signed.start..signed.content.end))
+        Some((UriConstraints::extract(&mut der[subtrees]), signed_part.start..signed_part.content.end))
     }
 
     /// Masks the URI constraints in the content of a `NameConstraints` sequence, and returns them.
@@ -46,9 +49,11 @@ impl UriConstraints {
                 EXCLUDED => &mut constraints.excluded,
                 _ => continue,
             };
-            let names =
-                list.children(der).filter(|it| it.tag == SEQUENCE).filter_map(|it| it.children(der).next());
-            for name in names.filter(|it| it.tag == URI) {
+            let names = list
+                .children(der)
+                .filter(|element| element.tag == SEQUENCE)
+                .filter_map(|element| element.children(der).next());
+            for name in names.filter(|element| element.tag == URI) {
                 hosts.push(der[name.content].to_ascii_lowercase());
                 tag_offsets.push(name.start);
             }
@@ -80,9 +85,9 @@ fn host_of(uri: &str) -> Option<Vec<u8>> {
     let authority = uri.split_once(':')?.1.strip_prefix("//")?.split(['/', '?', '#']).next()?;
     let (host, port) = authority.split_once(':').unwrap_or((authority, ""));
     let is_label = |label: &str| {
-        !label.is_empty() && label.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it))
+        !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
-    (host.split('.').all(is_label) && port.bytes().all(|it| it.is_ascii_digit()))
+    (host.split('.').all(is_label) && port.bytes().all(|byte| byte.is_ascii_digit()))
         .then(|| host.to_ascii_lowercase().into())
 }
 

@@ -1,15 +1,16 @@
 //! The backup chunks of one partition, which form chains through their file names. A chunk is a file that holds a range
 //! of log entries.
 //!
-//! A manifest identifies only the partition's last entry. The name of the chunk that ends with this entry identifies
-//! the entry before the chunk's first one, which leads to the previous chunk, and so on. Chunks that end with the same
-//! entry are interchangeable, and chunks from a divergent history are never reached.
+//! An entry is identified by its *link*, a hash of its header. A manifest has only the link of the partition's last
+//! entry. The name of the chunk that ends with this entry has the link of the entry before the chunk's first one, which
+//! leads to the previous chunk, and so on. Chunks that end with the same entry are interchangeable. Chunks from a
+//! divergent history (records that the partition has since lost and replaced) are never reached.
 
 use crate::file::{BackupFile, Chunk, Link};
 use std::collections::BTreeMap;
 use tidelog_types::Offset;
 
-/// The end of a chain: the offset after its last entry, and the hash that identifies this entry.
+/// The end of a chain: the offset after its last entry, and the link of this entry.
 pub(crate) type Tip = (Offset, Link);
 
 /// Maps each tip to the lowest offset that a chain from this tip reaches, and to the last chunk of that chain.
@@ -18,11 +19,13 @@ pub(crate) struct Chains(BTreeMap<Tip, (Offset, Chunk)>);
 impl Chains {
     pub(crate) fn new<'a>(files: impl IntoIterator<Item = &'a BackupFile>) -> Chains {
         let mut chunks = Vec::from_iter(files.into_iter().filter_map(Chunk::parse));
+        // In this order, each chunk comes after the chunks that precede it in its chain.
         chunks.sort_by_key(|chunk| chunk.offsets.end);
         let mut chains = Chains(BTreeMap::new());
         for chunk in chunks {
             let (tip, chain_start) =
                 ((chunk.offsets.end, chunk.last), chains.chain_start((chunk.offsets.start, chunk.previous)));
+            // Of the chunks with the same tip, keep the one whose chain reaches back furthest.
             if chain_start < chains.chain_start(tip) {
                 chains.0.insert(tip, (chain_start, chunk));
             }
@@ -30,7 +33,8 @@ impl Chains {
         chains
     }
 
-    /// Returns the lowest offset from which all records up to `tip` are stored.
+    /// Returns the lowest offset from which all records up to `tip` are stored. If no chunk ends at `tip`, that is the
+    /// tip's own offset.
     pub(crate) fn chain_start(&self, tip: Tip) -> Offset {
         self.0.get(&tip).map_or(tip.0, |(chain_start, _)| *chain_start)
     }
@@ -56,15 +60,17 @@ mod tests {
 
     #[test]
     fn chain_skips_dead_ends_and_divergent_histories() {
-        // The chunk that starts at 7 is from a killed backup, and the chunk with link 99 is from a lost history.
+        // The fields of a name are: start, end, recovery epoch, timestamp, link of the previous entry, link of the last
+        // entry. The chunk that starts at 7 is from a killed backup, and the chunk with link 99 is from a divergent
+        // history.
         let names = ["7-9-0-0-17-19", "0-5-0-0-0-99", "5-9-0-0-15-19", "2-5-0-0-12-15"];
         let files = names.map(|name| BackupFile(format!("dir/records-{name}")));
         let (chains, tip) = (Chains::new(&files), (Offset(9), Link(19)));
-        let starts = |min_offset| {
+        let chunk_starts = |min_offset| {
             Vec::from_iter(chains.walk_back(tip, Offset(min_offset)).map(|it| it.offsets.start.0))
         };
         assert_eq!(
-            (starts(0), starts(5), starts(9), chains.chain_start(tip)),
+            (chunk_starts(0), chunk_starts(5), chunk_starts(9), chains.chain_start(tip)),
             (vec![5, 2], vec![5], vec![], Offset(2))
         );
     }

@@ -31,8 +31,8 @@ impl std::fmt::Debug for Recipient {
 
 /// Compresses `content`, and encrypts it if there are recipients. This fails only if the recipients cannot be combined.
 pub(crate) fn encode(content: &[u8], recipients: &[Recipient]) -> io::Result<EncodedFile> {
-    let frame = FrameInfo::new().block_size(BlockSize::Max256KB);
-    let mut compressor = FrameEncoder::with_frame_info(frame, Vec::with_capacity(content.len()));
+    let frame_info = FrameInfo::new().block_size(BlockSize::Max256KB);
+    let mut compressor = FrameEncoder::with_frame_info(frame_info, Vec::with_capacity(content.len()));
     compressor.write_all(content)?;
     let mut bytes = compressor.finish()?;
     if !recipients.is_empty() {
@@ -45,13 +45,15 @@ pub(crate) fn encode(content: &[u8], recipients: &[Recipient]) -> io::Result<Enc
     })
 }
 
-/// A set of age secret keys.
+/// A set of age secret keys, which age calls identities.
 #[derive(Default)]
 pub struct Identities(Vec<encryption::SecretKey>);
 
 /// The reason why a file with a valid checksum cannot be decoded.
 pub(crate) enum DecodeError {
+    /// None of the secret keys can decrypt the file.
     NoKey,
+    /// Decryption or decompression failed, or the content does not have the length that the file's name gives.
     Malformed,
 }
 
@@ -69,6 +71,7 @@ impl Identities {
         self.0.is_empty()
     }
 
+    /// Decrypts and decompresses the `bytes` of `file`, as far as the file's name says that this is necessary.
     pub(crate) fn decode(&self, file: &BackupFile, bytes: Bytes) -> Result<Bytes, DecodeError> {
         if !file.is_compressed() {
             return Ok(bytes);
@@ -80,9 +83,10 @@ impl Identities {
                 Err(_) => return Err(DecodeError::Malformed),
             };
         }
-        let (mut content, length) = (Vec::new(), file.content_bytes());
-        match FrameDecoder::new(frame).take(length + 1).read_to_end(&mut content) {
-            Ok(read) if read as u64 == length => Ok(content.into()),
+        let (mut content, expected_len) = (Vec::new(), file.content_bytes());
+        // Read at most one byte too many, which detects longer content without decompressing all of it.
+        match FrameDecoder::new(frame).take(expected_len + 1).read_to_end(&mut content) {
+            Ok(read_len) if read_len as u64 == expected_len => Ok(content.into()),
             _ => Err(DecodeError::Malformed),
         }
     }

@@ -1,4 +1,11 @@
 //! Copies one partition into a backup. [`crate::create`] calls the steps in order.
+//!
+//! Records are stored in *chunks*: files that hold a range of log entries. The name of a chunk has the *links* (hashes)
+//! of its last entry and of the entry before its first, so chunks form *chains*, and the end of a chain is its *tip*. A
+//! copy reuses the chains that match the partition's history, and reads only the remaining ranges.
+//!
+//! A *cursor* is a named offset, at or after which no record is trimmed. A partition's *recovery epoch* increases with
+//! each disaster recovery, which may lose records.
 
 use crate::chain::{Chains, Tip};
 use crate::codec::{self, Recipient};
@@ -17,8 +24,7 @@ use tidelog_client::Client;
 use tidelog_protocol::{Bounds, BusyReason, Export, InvalidReason, RequestError};
 use tidelog_types::{Control, Monotonic, Offset, Offsets, RecordHeader, RecordKind, RecoveryEpoch};
 
-/// The target size of a chunk, which is a backup file that holds a range of entries. A chunk ends with the read that
-/// brings it to this size.
+/// The target size of a chunk. A chunk ends with the read that brings it to this size.
 const CHUNK_BYTES: usize = 8 << 20;
 /// The size of one read. It is limited because the node's appends wait while the node verifies the bytes.
 const READ_BYTES: u32 = 512 << 10;
@@ -30,10 +36,13 @@ pub(crate) struct Uploader<'a> {
     pub(crate) client: &'a Client,
     pub(crate) store: &'a Store,
     pub(crate) progress: &'a dyn Progress,
+    /// The public keys for which files are encrypted.
     pub(crate) recipients: &'a [Recipient],
+    /// The maximum read rate, in bytes per second.
     pub(crate) rate_limit: Option<NonZeroU64>,
     /// The number that the backup will get, unless a concurrent backup or prune takes it first.
     pub(crate) tentative_number: Cell<u64>,
+    /// The total size of the files written so far.
     pub(crate) new_bytes: Cell<u64>,
     /// The earliest time at which the rate limit allows the next read.
     pub(crate) next_read_at: Cell<Monotonic>,
@@ -50,9 +59,10 @@ impl Uploader<'_> {
             .map_err(|error| Error::Rejected(format!("cannot encrypt: {error}")))
     }
 
+    /// Uploads a file whose path begins with `stem`. Each upload attempt uses a new random name.
     pub(crate) async fn write(&self, stem: &str, encoded: EncodedFile) -> Result<BackupFile> {
-        let name = || BackupFile::new(stem, self.tentative_number.get(), random(self.client), &encoded);
-        let file = self.store.put(stem, &name, &encoded.bytes).await?;
+        let new_name = || BackupFile::new(stem, self.tentative_number.get(), random(self.client), &encoded);
+        let file = self.store.put(stem, &new_name, &encoded.bytes).await?;
         self.new_bytes.update(|bytes| bytes + file.bytes());
         self.progress.on_transferred(file.content_bytes());
         Ok(file)
@@ -63,8 +73,9 @@ impl Uploader<'_> {
         let (Some(rate), now) = (self.rate_limit, self.client.cluster().backend().clock().now()) else {
             return;
         };
-        self.next_read_at
-            .update(|at| at.after(Duration::from_secs_f64(bytes as f64 / rate.get() as f64)).max(now));
+        self.next_read_at.update(|read_at| {
+            read_at.after(Duration::from_secs_f64(bytes as f64 / rate.get() as f64)).max(now)
+        });
         sleep(self.client, self.next_read_at.get().since(now)).await;
     }
 }
@@ -73,11 +84,11 @@ impl Uploader<'_> {
 pub(crate) struct PartitionCopy<'a> {
     pub(crate) remote: RemotePartition,
     uploader: &'a Uploader<'a>,
-    /// The partition's manifest entry. Each step fills in its part.
+    /// The partition's part of the manifest. Each step fills in some of its fields.
     pub(crate) saved: SavedPartition,
     /// The offset ranges that the destination already has, latest first.
     stored_ranges: Vec<Offsets>,
-    /// For each offset at which a new chunk may have to begin, the hash that identifies the entry before it.
+    /// For each offset at which a new chunk may have to begin, the link of the entry before that offset.
     links: RefCell<BTreeMap<Offset, Link>>,
     /// An estimate of the bytes to copy.
     pub(crate) missing_bytes: u64,
@@ -104,15 +115,18 @@ impl<'a> PartitionCopy<'a> {
             missing_bytes: 0,
         };
         for tip @ (end, link) in chains.tips().take_while(|(end, _)| *end > bounds.start) {
+            // Skip a chain that ends beyond the partition or overlaps an accepted range, or that is from another
+            // history.
             if end > copy.stored_ranges.last().map_or(bounds.end, |next_range| next_range.start)
                 || !copy.contains_entry(tip).await?
             {
                 continue;
             }
             let chunks = Vec::from_iter(chains.walk_back(tip, bounds.start));
-            let (start, previous) = chunks.last().map_or(tip, |first| (first.offsets.start, first.previous));
+            let (start, previous_link) =
+                chunks.last().map_or(tip, |first| (first.offsets.start, first.previous));
             // A new chunk before this chain must end with the entry that the chain's first chunk links to.
-            if start <= bounds.start || copy.contains_entry((start, previous)).await? {
+            if start <= bounds.start || copy.contains_entry((start, previous_link)).await? {
                 copy.stored_ranges.push(Offsets { start, end });
                 copy.links.get_mut().insert(end, link);
                 copy.saved.chain_bytes += chunks.iter().map(|chunk| chunk.file.bytes()).sum::<u64>();
@@ -120,6 +134,8 @@ impl<'a> PartitionCopy<'a> {
         }
         if let Some(last_backup) = last_backup.filter(|it| it.bounds.recovery_epoch == bounds.recovery_epoch)
         {
+            // If the last backup belongs to the same history, its snapshot can be reused, provided that all its files
+            // still exist.
             if copy.link_before(last_backup.bounds.end) == last_backup.last
                 && last_backup.last != Link::default()
             {
@@ -128,18 +144,18 @@ impl<'a> PartitionCopy<'a> {
                     .clone()
                     .filter(|it| it.chunk_files.iter().all(|file| files.contains(file)));
             }
-            // The previous backup's last entry may have been trimmed by now. Only a point-in-time restore follows this
-            // link.
+            // The last backup's final entry may have been trimmed by now, so take its link from that backup's manifest.
+            // Only a point-in-time restore follows this link.
             copy.links.get_mut().entry(last_backup.bounds.end).or_insert(last_backup.last);
         }
         Ok(copy)
     }
 
-    /// Whether the partition contains the given entry, and therefore the history that leads to it. After a recovery or
-    /// a restart from an older copy of a data directory, the entry's offsets may belong to different records, in the
-    /// latter case even within one recovery epoch.
+    /// Whether the partition contains the entry at the given tip, and therefore the history that leads to it. The
+    /// offset alone does not prove this, because it may belong to a different record after a disaster recovery, or
+    /// after a restart from an older copy of a data directory. The latter does not even change the recovery epoch.
     async fn contains_entry(&self, (end, link): Tip) -> Result<bool> {
-        let response = match self.remote.read(Offset(end.0 - 1).into(), Some(end), 1).await {
+        let response = match self.remote.read(Offset(end.0 - 1).into(), Some(end), /* bytes_max */ 1).await {
             Err(error) if error.is_trimmed() => return Ok(false),
             response => response?,
         };
@@ -147,18 +163,23 @@ impl<'a> PartitionCopy<'a> {
         Ok(entry.is_some_and(|entry| Link::from_entry(&entry.header, &self.uploader.public_keys()) == link))
     }
 
+    /// Returns the link of the entry that ends at `end`, or the default link if that entry is unknown.
     fn link_before(&self, end: Offset) -> Link {
         self.links.borrow().get(&end).copied().unwrap_or_default()
     }
 
     /// Returns the first range of offsets at or after `from` that is missing from the destination.
     fn missing_from(&self, from: Offset) -> Offsets {
-        let stored = self.stored_ranges.iter().rev();
-        let start =
-            stored.clone().fold(from, |next, it| if it.start <= next { next.max(it.end) } else { next });
+        let ascending_ranges = self.stored_ranges.iter().rev();
+        let start = ascending_ranges
+            .clone()
+            .fold(from, |offset, range| if range.start <= offset { offset.max(range.end) } else { offset });
         Offsets {
             start,
-            end: stored.map(|it| it.start).find(|it| *it > start).unwrap_or(self.saved.bounds.end),
+            end: ascending_ranges
+                .map(|range| range.start)
+                .find(|offset| *offset > start)
+                .unwrap_or(self.saved.bounds.end),
         }
     }
 
@@ -187,6 +208,8 @@ impl<'a> PartitionCopy<'a> {
         Ok(())
     }
 
+    /// Saves the partition's cursors, except for holds. The bytes that this backup's own hold retains are the estimate
+    /// of the bytes to copy.
     pub(crate) async fn read_cursors(&mut self, holds: &Holds) -> Result<()> {
         let mut cursors = self.remote.cursors().await?;
         self.missing_bytes = cursors.iter().find(|it| it.name == holds.name()).map_or(0, |it| it.bytes);
@@ -202,19 +225,20 @@ impl<'a> PartitionCopy<'a> {
         if end == self.saved.state.as_ref().map_or(Offset::ZERO, |state| state.end) {
             return Ok(());
         }
-        let write = async |(number, VerifiedEntry { header, bytes })| {
+        let upload_snapshot_chunk = async |(number, VerifiedEntry { header, bytes })| {
             uploader.throttle(bytes.len()).await;
             let stem = format!("{}/state-{}-{number}", self.saved.dir, header.offset);
             uploader.write(&stem, uploader.encode(&bytes)?).await.map(|file| (header.offset, file))
         };
-        let copy = || {
+        let copy_snapshot = || {
             remote
                 .snapshot(end)
-                .map_ok(&write)
+                .map_ok(&upload_snapshot_chunk)
                 .try_buffered(WRITES_MAX)
                 .try_collect::<(Vec<Offset>, Vec<_>)>()
         };
-        self.saved.state = match remote.retry_snapshot(copy).await {
+        self.saved.state = match remote.retry_snapshot(copy_snapshot).await {
+            // Every chunk of a snapshot carries the same offset: the end of the records that the snapshot covers.
             Ok((ends, files)) => Some(SavedState { end: ends[0], chunk_files: files }),
             Err(error) if !error.is_invalid(InvalidReason::NoStateMachine) => return Err(error),
             Err(_) if has_state_machine => {
@@ -226,14 +250,15 @@ impl<'a> PartitionCopy<'a> {
         Ok(())
     }
 
-    /// Reads the end offset first and the fencing tokens afterwards, so that no saved record has a higher token than
-    /// the saved ones.
+    /// Reads the end offset first and the fencing tokens afterwards, so that no saved record was written with a higher
+    /// token than the saved tokens.
     pub(crate) async fn read_end(&mut self) -> Result<()> {
         let bounds = self.remote.bounds().await?;
         self.check_recovery_epoch(bounds.recovery_epoch)?;
         self.saved.bounds = Bounds { start: self.saved.bounds.start, ..bounds };
         for VerifiedEntry { header, .. } in self.remote.export(bounds.end, Export::Tokens).await? {
             match header.control() {
+                // Token 0 means that the cursor has no fencing token.
                 Control::Cursor { name, token: token @ 1.., .. } => {
                     _ = self.saved.cursor_tokens.insert(name.unpack(), token)
                 }
@@ -248,22 +273,24 @@ impl<'a> PartitionCopy<'a> {
         self.missing_from(self.saved.bounds.start).start < self.saved.bounds.end
     }
 
+    /// Copies the missing ranges as new chunks. Advances the partition's hold on the way, and releases it at the end.
     pub(crate) async fn copy_records(&mut self, holds: &Holds) -> Result<()> {
-        let chunks = stream::try_unfold(self.saved.bounds.start, async |next| {
-            let missing = self.missing_from(next);
+        let chunks = stream::try_unfold(self.saved.bounds.start, async |next_offset| {
+            let missing = self.missing_from(next_offset);
             holds.advance(self.remote.id, missing.start);
             if missing.start >= self.saved.bounds.end {
                 return Ok(None);
             }
-            let (start, last, content) = self.read_chunk(missing).await?;
-            let (end, link) = (last.offsets().end, Link::from_entry(&last, &self.uploader.public_keys()));
+            let (start, last_header, content) = self.read_chunk(missing).await?;
+            let (end, link) =
+                (last_header.offsets().end, Link::from_entry(&last_header, &self.uploader.public_keys()));
             self.links.borrow_mut().insert(end, link);
-            let stem = Chunk::stem(&self.saved.dir, start, &last, [self.link_before(start), link]);
+            let stem = Chunk::stem(&self.saved.dir, start, &last_header, [self.link_before(start), link]);
             Ok(Some(((stem, self.uploader.encode(&content)?), end)))
         });
-        let written = chunks
+        let uploads = chunks
             .map_ok(async |(stem, file): (String, _)| Ok(self.uploader.write(&stem, file).await?.bytes()));
-        let sizes: Result<Vec<u64>> = written.try_buffered(WRITES_MAX).try_collect().await;
+        let sizes: Result<Vec<u64>> = uploads.try_buffered(WRITES_MAX).try_collect().await;
         self.saved.chain_bytes += sizes?.iter().sum::<u64>();
         self.saved.last = self.link_before(self.saved.bounds.end);
         drop(holds.release(self.remote.id).await);
@@ -271,25 +298,28 @@ impl<'a> PartitionCopy<'a> {
     }
 
     /// Reads one chunk of data entries, starting with the entry that contains the first `requested` record. Returns the
-    /// first offset, the last header and the bytes.
+    /// chunk's first offset, the header of its last entry, and its bytes.
     async fn read_chunk(&self, requested: Offsets) -> Result<(Offset, RecordHeader, Vec<u8>)> {
         let remote = &self.remote;
         let read = |from: Offset| remote.read(from.into(), Some(requested.end), READ_BYTES);
         let mut content = Vec::with_capacity(CHUNK_BYTES + READ_BYTES as usize);
+        // `extent` holds the first offset and the last header of the entries that have been read so far.
         let (mut extent, mut pending_read) = (None::<(Offset, RecordHeader)>, Some(read(requested.start)));
         'chunk: while let Some(response) = pending_read {
             let response = response.await?;
             self.check_recovery_epoch(response.bounds.recovery_epoch)?;
-            let (bytes, next) =
+            let (response_bytes, next_offset) =
                 (response.records.iter().map(Bytes::len).sum::<usize>(), response.offsets.end);
-            self.uploader.throttle(bytes).await;
-            let should_continue =
-                next < requested.end && content.len() + bytes < CHUNK_BYTES && !response.offsets.is_empty();
-            pending_read = should_continue.then(|| read(next));
+            self.uploader.throttle(response_bytes).await;
+            let should_continue = next_offset < requested.end
+                && content.len() + response_bytes < CHUNK_BYTES
+                && !response.offsets.is_empty();
+            pending_read = should_continue.then(|| read(next_offset));
             for entry in remote.entries(response) {
                 let VerifiedEntry { header, bytes } = entry?;
                 match extent {
                     _ if header.kind != RecordKind::Data => continue,
+                    // A chunk holds entries of only one recovery epoch.
                     Some((_, last))
                         if last.generation.recovery_epoch() != header.generation.recovery_epoch() =>
                     {
@@ -303,6 +333,7 @@ impl<'a> PartitionCopy<'a> {
                 content.extend_from_slice(&bytes);
             }
         }
+        // The chunk must contain the first requested record, and must not reach past the requested end.
         let is_valid_range = |(start, last): &(Offset, RecordHeader)| {
             [*start, requested.start].is_sorted()
                 && [requested.start.next(), last.offsets().end, requested.end].is_sorted()

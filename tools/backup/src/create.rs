@@ -1,14 +1,17 @@
 //! Creates a backup. Each of the following steps completes for all partitions before the next step begins:
 //!
-//! 1. Read the start offsets, and place a *hold* (an expiring cursor that blocks trims) on the records that the
-//!    destination does not have yet.
+//! 1. Read the start offsets, and place a *hold* on the records that the destination does not have yet. A hold is an
+//!    expiring *cursor*: a named offset, at or after which no record is trimmed.
 //! 2. Read the cursors.
-//! 3. Read the metadata keys, the accounts and the log settings, all as of one entry of the consistent core.
+//! 3. Read the metadata keys, the accounts and the log settings, all as of one entry of the consistent core (the Raft
+//!    group that stores the cluster's metadata, "the core" for short).
 //! 4. Copy the snapshots of the state machines.
 //! 5. Read the end offsets and the fencing tokens.
 //!
 //! Because of this order, any cursor, key or snapshot that refers to a log is newer than the log's saved start and
-//! older than its saved end. After these steps, the records are copied and the manifest is written.
+//! older than its saved end. After these steps, the records are copied and the *manifest*, which describes the backup,
+//! is written. It takes the next number in the destination's *history*, the sequence of its backups and *prunes*
+//! (removals of old backups).
 
 use crate::codec::Recipient;
 use crate::copy::{PartitionCopy, Uploader};
@@ -49,7 +52,8 @@ pub struct BackupOptions {
     pub skip: Vec<String>,
     /// The public keys for which the files are encrypted.
     pub recipients: Vec<Recipient>,
-    /// Whether to take a [stale](BackupKind::Stale) backup, which needs no quorum and writes nothing to the cluster.
+    /// Whether to take a [stale](BackupKind::Stale) backup, which reads from the most up-to-date reachable replicas. It
+    /// needs no quorum and writes nothing to the cluster.
     pub stale: bool,
     /// Whether to skip recording the backup in the cluster. If set, trims that wait for the next backup keep waiting,
     /// and the age of the cluster's last backup is not reset.
@@ -85,7 +89,7 @@ pub async fn create(
 ) -> Result<BackupOutcome> {
     let (recipients, rate, holds) = (&options.recipients, options.rate, &Holds::new(client));
     let (tentative_number, new_bytes) = (Cell::default(), Cell::default());
-    let read_at = Cell::new(client.cluster().backend().clock().now());
+    let now = Cell::new(client.cluster().backend().clock().now());
     let uploader = &Uploader {
         client,
         store,
@@ -94,10 +98,10 @@ pub async fn create(
         rate_limit: rate,
         tentative_number,
         new_bytes,
-        next_read_at: read_at,
+        next_read_at: now,
     };
     let attempts = async {
-        let (mut last_error, first_starts) = (Error::too_many_conflicts(store), &mut BTreeMap::new());
+        let (mut last_error, earliest_starts) = (Error::too_many_conflicts(store), &mut BTreeMap::new());
         for _ in 0..ATTEMPTS_MAX {
             let (nodes, history) = (ReachableNodes::query(client).await?, BackupHistory::read(store).await?);
             uploader.tentative_number.set(history.next_number());
@@ -113,10 +117,11 @@ pub async fn create(
                 lost_partitions,
                 warnings,
             })
-            .run(first_starts)
+            .run(earliest_starts)
             .await
             {
                 Ok(Some(outcome)) => return Ok(outcome),
+                // The attempt lost a race with another backup or a prune.
                 Ok(None) => {}
                 // An admin has trimmed past a hold, so the backup must start again.
                 Err(error) if error.is_trimmed() => last_error = error,
@@ -142,6 +147,7 @@ struct BackupAttempt<'a> {
     history: BackupHistory<'a>,
     /// The earlier manifests, oldest first, starting at the last complete backup.
     earlier_manifests: Vec<Manifest>,
+    /// The state of each partition's copy.
     copies: PartitionCopies<'a>,
     /// The partitions for which a stale backup found no reachable replica.
     lost_partitions: BTreeSet<PartitionId>,
@@ -175,8 +181,9 @@ impl<'a> PartitionCopies<'a> {
 impl BackupAttempt<'_> {
     /// Runs the attempt. Returns `None` if it lost a race with another backup or a prune and must be retried.
     ///
-    /// `first_starts` maps each partition's directory to the start offset that the earliest attempt recorded for it.
-    async fn run(mut self, first_starts: &mut BTreeMap<String, Offset>) -> Result<Option<BackupOutcome>> {
+    /// `earliest_starts` maps each partition's directory to the start offset that the earliest attempt recorded for it.
+    /// If a later attempt finds a higher start, the records in between were trimmed and are reported as a gap.
+    async fn run(mut self, earliest_starts: &mut BTreeMap<String, Offset>) -> Result<Option<BackupOutcome>> {
         let (began_ms, holds, mut core_source) =
             (self.nodes.now_ms(), self.holds, RemotePartition::core(self.uploader.client));
         if self.options.stale {
@@ -187,6 +194,7 @@ impl BackupAttempt<'_> {
                 .unwrap_or(core_source);
         }
         let (mut core, mut snapshot_header) = core_source.read_core().await?;
+        // The cluster's tag in hexadecimal, which names the cluster's directory in the destination.
         let cluster = format!("{:08x}", snapshot_header.cluster);
         self.read_destination(&cluster).await?;
         if core.map().logs().count() > 0 && core.map().logs().all(|log| log.settings.is_restoring()) {
@@ -202,7 +210,7 @@ impl BackupAttempt<'_> {
             (core, snapshot_header) = core_source.read_core().await?;
         }
         for PartitionCopy { saved, .. } in self.copies.0.values().flatten() {
-            first_starts.entry(saved.dir.clone()).or_insert(saved.bounds.start);
+            earliest_starts.entry(saved.dir.clone()).or_insert(saved.bounds.start);
         }
         self.uploader
             .progress
@@ -212,6 +220,7 @@ impl BackupAttempt<'_> {
         self.copies
             .run_step(COPIES_MAX, async |copy| copy.copy_state(has_state_machine(copy.remote.id)).await)
             .await?;
+        // The time by which everything except the end offsets had been read.
         let fixed_ms = self.nodes.now_ms();
         let read_end = async |copy: &mut PartitionCopy<'_>| {
             copy.read_end().await?;
@@ -230,6 +239,7 @@ impl BackupAttempt<'_> {
             false => BackupKind::Complete,
         };
         let mut manifest = Manifest {
+            // `publish` assigns these two numbers.
             number: 0,
             after_prune: 0,
             kind,
@@ -248,6 +258,7 @@ impl BackupAttempt<'_> {
         if let Err(error) = self.notify_cluster(&manifest).await {
             self.warnings.push(format!("the backup is whole, but the cluster has not noted it: {error}"));
         }
+        // The backup exists now. The remaining code only finds gaps and warnings to report.
         let mut coverage = Coverage::default();
         self.earlier_manifests.iter().for_each(|earlier_manifest| _ = coverage.add(earlier_manifest));
         self.warnings.extend(manifest.lost_partition_warnings());
@@ -258,12 +269,16 @@ impl BackupAttempt<'_> {
                 .iter()
                 .flat_map(|it| it.partitions().map(|saved| (&saved.dir, (it.number, saved.bounds)))),
         );
-        let is_first_complete = self.earlier_manifests.iter().all(|it| it.kind != BackupKind::Complete);
+        let has_no_earlier_complete = self.earlier_manifests.iter().all(|it| it.kind != BackupKind::Complete);
         for (log, partition, SavedPartition { dir, bounds, .. }) in
             manifest.named_partitions().filter(|_| !self.options.stale)
         {
-            match (previous_bounds.get(dir), first_starts.get(dir)) {
-  (None, Some(&start)) if is_first_complete && start < bounds.start => gaps.push(Gap { log: log.into(), partition, start, end: bounds.start }),
+            // The first arm is for a partition's first backup, where `coverage` has nothing to compare with: it reports
+            // the records that were trimmed since the earliest attempt. The second arm finds partitions that may have
+            // lost records since an earlier backup: their end has moved back, or they have a new recovery epoch (the
+            // number that a disaster recovery increases).
+            match (previous_bounds.get(dir), earliest_starts.get(dir)) {
+  (None, Some(&start)) if has_no_earlier_complete && start < bounds.start => gaps.push(Gap { log: log.into(), partition, start, end: bounds.start }),
   (Some((backup, old_bounds)), _) if old_bounds.end > Offset::ZERO && old_bounds.recovery_epoch != bounds.recovery_epoch || old_bounds.end > bounds.end => self.warnings.push(format!(
    "partition {partition} of the log {log} was recovered or set back: backup {backup} may have the only copy of its lost records")),
   _ => {}
@@ -276,15 +291,15 @@ impl BackupAttempt<'_> {
     async fn read_destination(&mut self, cluster: &str) -> Result<()> {
         let store = self.history.store;
         let reject = |reason: String| Err(Error::Rejected(format!("{} has {reason}", store.destination())));
-        // A restore uses the newest backup in the destination, so a new, empty cluster must not be able to add a backup
-        // there.
-        let owners = match self.history.cluster.clone() {
+        // A destination belongs to one cluster. A restore uses its newest backup, so a new, empty cluster must not be
+        // able to add a backup there.
+        let existing_clusters = match self.history.cluster.clone() {
             Some(owner) => [owner].into(),
             None => store.clusters().await?,
         };
-        if let Some(other) = owners.iter().find(|owner| *owner != cluster) {
+        if let Some(other_cluster) = existing_clusters.iter().find(|owner| *owner != cluster) {
             return reject(format!(
-                "the backups of another cluster ({other}): give this one a destination of its own"
+                "the backups of another cluster ({other_cluster}): give this one a destination of its own"
             ));
         }
         for &number in self.history.backups.iter().rev().take(EARLIER_MANIFESTS_MAX) {
@@ -296,13 +311,15 @@ impl BackupAttempt<'_> {
                 break;
             }
         }
+        // Reject a plaintext backup after an encrypted one. Otherwise, encode an empty file to find out early whether
+        // the recipients can be combined.
         match self
             .earlier_manifests
             .last()
             .filter(|it| !it.recipients.is_empty() && self.options.recipients.is_empty())
         {
-            Some(last) => {
-                reject(format!("encrypted backups: add --encrypt-to {}", last.recipients.join(",")))
+            Some(last_manifest) => {
+                reject(format!("encrypted backups: add --encrypt-to {}", last_manifest.recipients.join(",")))
             }
             None => self.uploader.encode(&[]).map(drop),
         }
@@ -323,8 +340,9 @@ impl BackupAttempt<'_> {
             .iter()
             .filter(|it| it.recipients == recipients)
             .flat_map(Manifest::partitions);
-        let previous = BTreeMap::from_iter(earlier_partitions.filter(|it| !it.lost).map(|it| (&it.dir, it)));
-        let full_nodes = BTreeSet::from_iter(map.nodes().full_nodes());
+        let last_backups =
+            BTreeMap::from_iter(earlier_partitions.filter(|it| !it.lost).map(|it| (&it.dir, it)));
+        let nodes_with_full_disk = BTreeSet::from_iter(map.nodes().full_nodes());
         let begin_copy = async |mut remote: RemotePartition, dir: String| {
             let members = Vec::from_iter(map.entry(remote.id).into_iter().flat_map(|it| it.members.all()));
             if self.options.stale {
@@ -333,11 +351,12 @@ impl BackupAttempt<'_> {
                 };
                 remote = replica;
             }
-            let (files, previous) = (self.history.list_files(&dir).await?.0, previous.get(&dir).copied());
-            let mut copy = PartitionCopy::begin(self.uploader, remote, dir, &files, previous).await?;
-            // Skip the hold if a replica's disk is full, because that node needs its reserved space, and needs trims to
-            // go through.
-            if !self.options.stale && !members.iter().any(|node| full_nodes.contains(node)) {
+            let (files, _unusable) = self.history.list_files(&dir).await?;
+            let last_backup = last_backups.get(&dir).copied();
+            let mut copy = PartitionCopy::begin(self.uploader, remote, dir, &files, last_backup).await?;
+            // Skip the hold if a replica's disk is full. Writing the hold would use up some of the space that this node
+            // has reserved for emergencies, and the hold would block the trims that free space.
+            if !self.options.stale && !members.iter().any(|node| nodes_with_full_disk.contains(node)) {
                 copy.acquire_hold(self.holds).await?;
             }
             Ok(Some(copy))
@@ -347,12 +366,13 @@ impl BackupAttempt<'_> {
             RemotePartition::for_log(self.uploader.client, log).zip(partition_dirs(cluster, log))
         });
         let new_partitions = partitions.filter(|(remote, _)| !self.copies.0.contains_key(&remote.id));
-        let started = new_partitions.map(async |(remote, dir)| {
+        let begin_tasks = new_partitions.map(async |(remote, dir)| {
             Ok((remote.id, Error::none_if_deleted(begin_copy(remote, dir).await)?))
         });
-        let started = run_concurrently(LISTINGS_MAX, started).await?;
-        let has_new = !started.is_empty();
-        for (partition, copy) in started {
+        let new_copies = run_concurrently(LISTINGS_MAX, begin_tasks).await?;
+        let has_new = !new_copies.is_empty();
+        for (partition, copy) in new_copies {
+            // `None` means that the log was deleted, and `Some(None)` that a stale backup found no replica.
             self.lost_partitions.extend(matches!(copy, Some(None)).then_some(partition));
             self.copies.0.insert(partition, copy.flatten());
         }
@@ -363,14 +383,16 @@ impl BackupAttempt<'_> {
     fn saved_logs(&self, core: &Core, cluster: &str) -> (Vec<SavedLog>, Vec<String>) {
         let (mut logs, mut left_out) = (Vec::new(), Vec::new());
         for log @ &LogInfo { owner, replicas, settings, .. } in core.map().logs() {
+            // Partitions that were created too late to be copied are cut off. A partition of a deleted log yields
+            // `None`, which leaves the entire log out.
             let saved_partitions =
                 log.partitions.iter().zip(partition_dirs(cluster, log)).map_while(|(id, dir)| {
-                    let lost = self.lost_partitions.contains(&id).then(|| SavedPartition {
+                    let empty_if_lost = self.lost_partitions.contains(&id).then(|| SavedPartition {
                         dir,
                         lost: true,
                         ..Default::default()
                     });
-                    Some(self.copies.0.get(&id)?.as_ref().map(|copy| copy.saved.clone()).or(lost))
+                    Some(self.copies.0.get(&id)?.as_ref().map(|copy| copy.saved.clone()).or(empty_if_lost))
                 });
             match saved_partitions
                 .collect::<Option<Vec<_>>>()
@@ -390,14 +412,15 @@ impl BackupAttempt<'_> {
         (logs, left_out)
     }
 
-    /// Writes the file with the unleased metadata keys and the accounts. If the previous backup's file is identical and
-    /// intact, it is reused.
+    /// Writes the file with the accounts and the metadata keys that are not attached to a lease. If the previous
+    /// backup's file is identical and intact, it is reused.
     async fn save_core(&self, core: &Core, cluster: &str) -> Result<BackupFile> {
         let keys =
             core.unleased_keys().map(|(key, value, owner)| (key.into(), (value.into(), owner))).collect();
         let saved = SavedCore { keys, accounts: core.map().access().accounts().cloned().collect() };
-        let encoded =
-            self.uploader.encode(&postcard::to_allocvec(&saved).expect("keys are lists of bytes"))?;
+        let encoded = self
+            .uploader
+            .encode(&postcard::to_allocvec(&saved).expect("serializing into a vector cannot fail"))?;
         if let Some(Manifest { keys, .. }) =
             self.earlier_manifests.last().filter(|last| last.keys.matches(&encoded.bytes))
             && self
@@ -418,8 +441,8 @@ impl BackupAttempt<'_> {
         if self.options.stale || self.options.copy_only {
             return Ok(());
         }
-        let name: CursorName = CursorName::NEXT_BACKUP.parse().expect("the name is valid");
-        let release = async |PartitionCopy { remote, saved, .. }: &mut PartitionCopy<'_>| {
+        let name: CursorName = CursorName::NEXT_BACKUP.parse().expect("`NEXT_BACKUP` is a valid cursor name");
+        let advance_cursor = async |PartitionCopy { remote, saved, .. }: &mut PartitionCopy<'_>| {
             let is_waiting = |it: &tidelog_protocol::Cursor| it.name == name && it.offset < saved.bounds.end;
             // The cursor may have been deleted or moved since it was saved.
             if saved.cursors.iter().any(is_waiting) && remote.cursors().await?.iter().any(is_waiting) {
@@ -427,13 +450,13 @@ impl BackupAttempt<'_> {
                     .set_cursor(
                         name,
                         OffsetAndEpoch::new(saved.bounds.end, saved.bounds.recovery_epoch),
-                        None,
+                        /* expiry */ None,
                     )
                     .await?;
             }
             Ok(())
         };
-        self.copies.run_step(REQUESTS_MAX, release).await?;
+        self.copies.run_step(REQUESTS_MAX, advance_cursor).await?;
         if manifest.kind == BackupKind::Complete {
             let core = self.uploader.client.consistent_core();
             core.execute(Command::RecordBackup { began_ms: manifest.began_ms })
@@ -464,6 +487,8 @@ async fn publish(history: &mut BackupHistory<'_>, manifest: &mut Manifest) -> Re
         } else if history.append(manifest).await? {
             return Ok(true);
         }
+        // Another backup or a prune took the number, and `history` now includes it. After a prune, try the next number,
+        // provided that all files of this backup are still usable.
         let has_missing_files = requirements.0.iter().map(async |(dir, requirements)| {
             Ok(DirectoryListing::new(dir, requirements, &history.list_files(dir).await?.0)
                 .missing_files(history.store)

@@ -7,6 +7,7 @@ use std::sync::Arc;
 pub(crate) type PublicKey = Arc<dyn age::Recipient + Send + Sync>;
 pub(crate) type SecretKey = Box<dyn age::Identity + Send + Sync>;
 
+/// Parses an X25519 or a post-quantum public key.
 #[allow(deprecated, reason = "age-keygen makes keys of X25519 by default")]
 pub(crate) fn public_key(text: &str) -> Result<PublicKey, &'static str> {
     match (text.parse::<age::x25519::Recipient>(), text.parse::<age::pq::Recipient>()) {
@@ -16,6 +17,7 @@ pub(crate) fn public_key(text: &str) -> Result<PublicKey, &'static str> {
     }
 }
 
+/// Parses the content of a key file, as `age-keygen` writes it.
 pub(crate) fn secret_keys(file: &[u8]) -> io::Result<Vec<SecretKey>> {
     age::IdentityFile::from_buffer(file)?.into_identities().map_err(io::Error::other)
 }

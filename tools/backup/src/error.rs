@@ -6,7 +6,7 @@ use tidelog_protocol::{InvalidReason, RequestError};
 /// The reason why a backup or a restore failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The directory or the bucket cannot be accessed.
+    /// The destination (the directory or S3 bucket that holds the backups) cannot be accessed.
     #[error("{destination}: {reason}")]
     Store {
         /// The destination, or a file in it.
@@ -41,7 +41,8 @@ impl Error {
         |error| Error::Cluster { subject: subject.to_owned(), error }
     }
 
-    /// Returns the error for a call that has repeatedly lost races with other backups or prunes.
+    /// Returns the error for a call that has repeatedly lost races with other backups or prunes (removals of old
+    /// backups).
     pub(crate) fn too_many_conflicts(store: &Store) -> Error {
         Error::Rejected(format!(
             "other backups or prunes of {} have ended first, again and again: repeat the command",
@@ -63,10 +64,12 @@ impl Error {
         }
     }
 
+    /// Whether a node rejected the request as invalid, for the reason `expected`.
     pub(crate) fn is_invalid(&self, expected: InvalidReason) -> bool {
         matches!(self.rejection(), Some(RequestError::Invalid { reason, .. }) if *reason == expected)
     }
 
+    /// Whether the request failed because its records have been trimmed, that is, removed from the start of the log.
     pub(crate) fn is_trimmed(&self) -> bool {
         matches!(self.rejection(), Some(RequestError::Truncated { .. }))
     }

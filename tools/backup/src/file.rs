@@ -1,5 +1,8 @@
 //! The names of backup files. Each name describes the file's content, so a directory listing is enough and no index is
 //! needed.
+//!
+//! A name is a *stem*, which says what the file holds, followed by `-NUMBER-SALT-CONTENT_BYTES-BYTES-CRC.lz4`, and by
+//! `.age` if the file is encrypted.
 
 use serde::{Deserialize, Serialize};
 use tidelog_types::{Offset, Offsets, RecordHeader, RecoveryEpoch, checksum};
@@ -15,13 +18,14 @@ pub(crate) struct BackupFile(pub(crate) String);
 /// The bytes of a file, after compression and optional encryption.
 pub(crate) struct EncodedFile {
     pub(crate) bytes: bytes::Bytes,
+    /// The size of the content before it was encoded.
     pub(crate) content_bytes: usize,
     pub(crate) is_encrypted: bool,
 }
 
 impl BackupFile {
-    /// Builds the name for `file`. `tentative_number` is the backup number that the writing run expects to get, and
-    /// `salt` is random.
+    /// Builds the name for `file`. `tentative_number` is the number that the backup being written expects to get.
+    /// `salt` is random, so that a delayed upload cannot bring back a path that has been deleted.
     pub(crate) fn new(stem: &str, tentative_number: u64, salt: u64, file: &EncodedFile) -> BackupFile {
         let (content_bytes, bytes, crc) = (file.content_bytes, file.bytes.len(), checksum(&file.bytes));
         let age_suffix = if file.is_encrypted { ".age" } else { "" };
@@ -30,7 +34,8 @@ impl BackupFile {
         ))
     }
 
-    /// Parses the dash-separated numeric field of the name that is `from_end` positions before the last one.
+    /// Parses the dash-separated numeric field of the name that is `from_end` positions before the last one: 0 is the
+    /// checksum, 1 the file's size, 2 the content's size, 3 the salt and 4 the tentative number.
     fn name_field(&self, from_end: usize, radix: u32) -> Option<u64> {
         u64::from_str_radix(self.0.rsplit('-').nth(from_end)?.split('.').next()?, radix).ok()
     }
@@ -53,13 +58,13 @@ impl BackupFile {
         self.name_field(1, 10).unwrap_or(0).min(FILE_BYTES_MAX)
     }
 
-    /// The size of the decoded content according to the file's name.
+    /// The size of the decoded content according to the file's name. For an uncompressed file, this is the file's size.
     pub(crate) fn content_bytes(&self) -> u64 {
         self.name_field(1 + usize::from(self.is_compressed()), 10).unwrap_or(0).min(FILE_BYTES_MAX)
     }
 
-    /// The backup number that the writing run expected to get; see [`Self::new`]. Returns `None` if the name is not in
-    /// this version's format.
+    /// The number that the backup which wrote this file expected to get; see [`Self::new`]. Returns `None` if the name
+    /// is not in this version's format.
     pub(crate) fn tentative_number(&self) -> Option<u64> {
         self.name_field(4, 10).filter(|_| self.is_compressed())
     }
@@ -69,31 +74,33 @@ impl BackupFile {
         self.bytes() == bytes.len() as u64 && self.name_field(0, 16) == Some(checksum(bytes).into())
     }
 
-    /// A hash of the path, which identifies the file in a prune's list of files that are marked for deletion.
+    /// A hash of the path. A prune (the removal of old backups) uses it to list the files that it marks for deletion.
     pub(crate) fn id(&self) -> u64 {
         XxHash64::oneshot(0, self.0.as_bytes())
     }
 }
 
-/// A fingerprint of a log entry, which also identifies the history that leads to the entry. Chunk names contain links,
-/// so that chunks can be chained. The default value stands for an unknown entry.
+/// A fingerprint of a log entry, which also identifies the history that leads to the entry. The names of chunks (files
+/// of log entries) contain links, so that chunks can be chained. The default value, 0, stands for an unknown entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Link(pub(crate) u64);
 
 impl Link {
-    /// Computes the link of `entry`. The hash is seeded with `recipients`, so files that are encrypted for other keys
-    /// get different links. It does not cover the payload's checksum, because file names are not encrypted.
+    /// Computes the link of `entry`. The hash is seeded with `recipients`, the backup's public keys, so files that are
+    /// encrypted for other keys get different links. It does not cover the payload's checksum, because file names are
+    /// not encrypted and must not reveal anything about payloads.
     pub(crate) fn from_entry(entry: &RecordHeader, recipients: &[String]) -> Link {
         let (end, payload_len) = (entry.offsets().end.0, entry.payload_len.into());
         let fields =
             [end, entry.index.0, entry.generation.0, entry.timestamp.0, payload_len].map(u64::to_le_bytes);
         let seed = XxHash64::oneshot(0, recipients.concat().as_bytes());
-        // Many JSON parsers preserve only 53 bits of a number.
+        // Keep the upper 53 bits, because many JSON parsers preserve no more of a number. 0 is reserved.
         Link((XxHash64::oneshot(seed, fields.as_flattened()) >> 11).max(1))
     }
 }
 
-/// A backup file that contains consecutive data entries of one recovery epoch.
+/// A backup file that contains consecutive data entries of one recovery epoch, that is, without a disaster recovery of
+/// the partition between them.
 #[derive(Clone, Debug)]
 pub(crate) struct Chunk {
     pub(crate) offsets: Offsets,
@@ -108,16 +115,17 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
-    /// Returns the path prefix for a chunk that starts at `start` and ends with `entry`.
+    /// Returns the path prefix for a chunk that starts at `start` and ends with `last_entry`. The links are those of
+    /// the entry before the chunk and of `last_entry`.
     pub(crate) fn stem(
         dir: &str,
         start: Offset,
-        entry: &RecordHeader,
-        [previous, last]: [Link; 2],
+        last_entry: &RecordHeader,
+        [previous_link, last_link]: [Link; 2],
     ) -> String {
         let (end, recovery_epoch, time) =
-            (entry.offsets().end, entry.generation.recovery_epoch(), entry.timestamp.0);
-        format!("{dir}/records-{start}-{end}-{recovery_epoch}-{time}-{}-{}", previous.0, last.0)
+            (last_entry.offsets().end, last_entry.generation.recovery_epoch(), last_entry.timestamp.0);
+        format!("{dir}/records-{start}-{end}-{recovery_epoch}-{time}-{}-{}", previous_link.0, last_link.0)
     }
 
     /// Parses a file's name. Returns `None` if the file is not a chunk. In files written by version 0.1, the links are
@@ -140,10 +148,10 @@ impl Chunk {
 
     /// Whether `entries` are the entries that the chunk's name describes.
     pub(crate) fn matches_entries(&self, entries: &[RecordHeader]) -> bool {
-        let belongs_to_chunk = |it: &RecordHeader| {
-            it.kind == tidelog_types::RecordKind::Data
-                && it.generation.recovery_epoch() == self.recovery_epoch
-                && it.offset < self.offsets.end
+        let belongs_to_chunk = |entry: &RecordHeader| {
+            entry.kind == tidelog_types::RecordKind::Data
+                && entry.generation.recovery_epoch() == self.recovery_epoch
+                && entry.offset < self.offsets.end
         };
         entries.iter().all(belongs_to_chunk)
             && entries.is_sorted_by(|entry, next| {

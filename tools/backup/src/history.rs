@@ -1,12 +1,14 @@
-//! The history of a destination: a numbered sequence of entries, each of which is the manifest of a backup or the
-//! record of a prune.
+//! The history of a destination (the directory or bucket that holds backups): a numbered sequence of entries. Each
+//! entry is a file, and is either the manifest that describes a backup or the record of a *prune*, which removes old
+//! backups.
 //!
 //! Each backup or prune claims the next number with a conditional write, so it has seen every earlier entry. A prune
 //! first lists the backups that it retains and the files that it *condemns* (marks for deletion), and deletes only
 //! afterwards. From then on no backup uses a condemned file, so it does not matter how late the deletion takes effect.
 //!
-//! A slow run could write an entry under a number that a prune has already deleted. Such an entry is below the last
-//! prune, which does not list it as retained, so it is ignored. Its writer finds this out by reading the history again.
+//! A slow backup or prune could write an entry under a number whose original entry a prune has already deleted. The
+//! late entry is below the last prune, which does not list it as retained, so it is ignored. Its writer finds this out
+//! by reading the history again.
 
 use crate::file::BackupFile;
 use crate::manifest::Manifest;
@@ -29,6 +31,7 @@ const MISSING_ENTRIES_MAX: u64 = 1000;
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct PruneEntry {
     pub(crate) number: u64,
+    /// The tag (short id) of the cluster that the backups belong to, in hexadecimal.
     pub(crate) cluster: String,
     /// The numbers of the earlier backups that the prune retains.
     pub(crate) kept: BTreeSet<u64>,
@@ -45,7 +48,7 @@ enum Entry {
 /// The backups and the last prune of a destination, as of its newest entry.
 pub(crate) struct BackupHistory<'a> {
     pub(crate) store: &'a Store,
-    /// The numbers of the entry files, and the numbers of the receipts.
+    /// The numbers of the entry files (index 0), and the numbers of the receipts (index 1).
     listing: [BTreeSet<u64>; 2],
     /// The last prune. Its number is 0 if there has been none.
     pub(crate) last_prune: PruneEntry,
@@ -78,21 +81,29 @@ impl<'a> BackupHistory<'a> {
         listing: [BTreeSet<u64>; 2],
     ) -> Result<(BackupHistory<'a>, bool)> {
         let (mut prune, mut cluster, mut is_intact) = (PruneEntry::default(), None, true);
-        let written = &listing[0] | &listing[1];
-        for &number in written.iter().rev() {
+        let [entry_numbers, receipt_numbers] = &listing;
+        let written_numbers = entry_numbers | receipt_numbers;
+        // Find the newest readable entry. It is either the last prune, or a backup that has the number of that prune.
+        for &number in written_numbers.iter().rev() {
             match Error::catch_corruption(read_entry(store, number).await)? {
-                Ok(Entry::Prune(last)) => (cluster, prune) = (Some(last.cluster.clone()), last),
+                Ok(Entry::Prune(prune_entry)) => {
+                    (cluster, prune) = (Some(prune_entry.cluster.clone()), prune_entry)
+                }
                 Ok(Entry::Backup(Manifest { after_prune: 0, cluster: entry_cluster, .. })) => {
                     cluster = Some(entry_cluster)
                 }
-                Ok(Entry::Backup(Manifest { after_prune: number, cluster: entry_cluster, .. })) => {
+                Ok(Entry::Backup(Manifest { after_prune: prune_number, cluster: entry_cluster, .. })) => {
                     cluster = Some(entry_cluster);
-                    if let Ok(Entry::Prune(last)) = Error::catch_corruption(read_entry(store, number).await)?
+                    if let Ok(Entry::Prune(prune_entry)) =
+                        Error::catch_corruption(read_entry(store, prune_number).await)?
                     {
-                        prune = last;
+                        prune = prune_entry;
                     } else {
-                        let kept = listing[0].range(..number).copied().chain([number]).collect();
-                        (prune, is_intact) = (PruneEntry { number, kept, ..prune }, false);
+                        // The prune's entry is lost, so assume that the prune retained every earlier entry that still
+                        // exists. Its own number then counts as a corrupt backup.
+                        let kept =
+                            entry_numbers.range(..prune_number).copied().chain([prune_number]).collect();
+                        (prune, is_intact) = (PruneEntry { number: prune_number, kept, ..prune }, false);
                     }
                 }
                 Err(_) => is_intact = false,
@@ -101,10 +112,11 @@ impl<'a> BackupHistory<'a> {
                 break;
             }
         }
-        let (mut backups, mut previous) = (prune.kept.clone(), prune.number);
-        for &number in written.range(previous + 1..) {
-            backups.extend(number.saturating_sub(MISSING_ENTRIES_MAX).max(previous + 1)..=number);
-            previous = number;
+        // Every number after the last prune is a backup, including numbers whose entry and receipt are both lost.
+        let (mut backups, mut previous_number) = (prune.kept.clone(), prune.number);
+        for &number in written_numbers.range(previous_number + 1..) {
+            backups.extend(number.saturating_sub(MISSING_ENTRIES_MAX).max(previous_number + 1)..=number);
+            previous_number = number;
         }
         Ok((BackupHistory { store, listing, last_prune: prune, backups, cluster }, is_intact))
     }
@@ -131,6 +143,7 @@ impl<'a> BackupHistory<'a> {
     pub(crate) async fn manifest(&self, number: u64) -> Result<Result<Manifest>> {
         Ok(Error::catch_corruption(read_entry(self.store, number).await)?.and_then(|entry| match entry {
             Entry::Backup(manifest) if self.cluster.as_ref() == Some(&manifest.cluster) => Ok(manifest),
+            // The entry is a prune, or belongs to another cluster.
             _ => Err(self.store.corruption_error(&entry_path(number), "is no manifest of this cluster")),
         }))
     }
@@ -190,16 +203,17 @@ fn receipt_path(number: u64) -> String {
 /// Lists the entries and the receipts. A receipt is written after its entry, so the receipts must be listed first.
 async fn list_entries(store: &Store) -> Result<[BTreeSet<u64>; 2]> {
     let list_numbers = async |dir, path_of: fn(u64) -> String| -> Result<BTreeSet<u64>> {
-        let number = |it: &object_store::ObjectMeta| {
-            let number = it.location.filename()?.trim_end_matches(".json").parse::<u32>().ok()?.into();
-            (path_of(number) == it.location.as_ref()).then_some(number)
+        let parse_number = |object: &object_store::ObjectMeta| {
+            let number = object.location.filename()?.trim_end_matches(".json").parse::<u32>().ok()?.into();
+            (path_of(number) == object.location.as_ref()).then_some(number)
         };
-        Ok(store.list(dir).await?.iter().filter_map(number).collect())
+        Ok(store.list(dir).await?.iter().filter_map(parse_number).collect())
     };
     let receipts = list_numbers(RECEIPTS_DIR, receipt_path).await?;
     Ok([list_numbers(ENTRIES_DIR, entry_path).await?, receipts])
 }
 
+/// Returns the first line of an entry file, with the format version and the checksum of the rest of the file.
 fn header_line(format: u32, body: &[u8]) -> String {
     format!("{{\"format\":{format},\"crc32c\":\"{:08x}\"}}\n", checksum(body))
 }

@@ -1,5 +1,7 @@
-//! Holds: cursors that keep records from being trimmed until the current backup run has copied them. The cursors
-//! expire, so a run that is killed cannot fill up a disk.
+//! Holds keep records from being trimmed (removed from the start of the log) until the running backup has copied them.
+//!
+//! A hold is a *cursor*: a named offset in a partition, at or after which no record is trimmed. These cursors expire
+//! unless they are renewed, so a backup that is killed cannot fill up a disk.
 
 use crate::remote::{RemotePartition, random, sleep};
 use crate::{REQUESTS_MAX, Result, run_concurrently};
@@ -24,10 +26,13 @@ pub(crate) struct Holds {
 impl Holds {
     pub(crate) fn new(client: &Client) -> Holds {
         let name = format!("{}{:016x}", CursorName::HOLD_PREFIX, random(client));
-        Holds { name: name.parse().expect("the name is valid"), active: RefCell::default() }
+        Holds {
+            name: name.parse().expect("a hold's name is a valid cursor name"),
+            active: RefCell::default(),
+        }
     }
 
-    async fn set(&self, remote: &RemotePartition, from: Offset) -> Result<Bounds> {
+    async fn set_cursor_at(&self, remote: &RemotePartition, from: Offset) -> Result<Bounds> {
         remote.set_cursor(self.name, from.into(), Some(HOLD_EXPIRY)).await
     }
 
@@ -35,7 +40,7 @@ impl Holds {
     /// partition's bounds at that moment.
     pub(crate) async fn hold(&self, remote: &RemotePartition, from: Offset) -> Result<Bounds> {
         self.active.borrow_mut().insert(remote.id, (remote.clone(), from));
-        self.set(remote, from).await
+        self.set_cursor_at(remote, from).await
     }
 
     pub(crate) fn name(&self) -> CursorName {
@@ -57,7 +62,7 @@ impl Holds {
             drop(
                 run_concurrently(
                     REQUESTS_MAX,
-                    holds.map(async |(remote, from)| Ok(self.set(&remote, from).await)),
+                    holds.map(async |(remote, from)| Ok(self.set_cursor_at(&remote, from).await)),
                 )
                 .await,
             );
@@ -67,8 +72,8 @@ impl Holds {
     /// Deletes the partition's cursor. If the request fails, the cursor expires on its own.
     pub(crate) async fn release(&self, partition: PartitionId) -> Result<()> {
         let Some((remote, _)) = self.active.borrow_mut().remove(&partition) else { return Ok(()) };
-        let deleted = remote.execute(Operation::DeleteCursor { name: self.name, by: Authority::None }).await;
-        crate::Error::none_if_deleted(deleted).map(drop)
+        let result = remote.execute(Operation::DeleteCursor { name: self.name, by: Authority::None }).await;
+        crate::Error::none_if_deleted(result).map(drop)
     }
 
     /// Deletes the remaining cursors, and gives up at the first error.

@@ -1,4 +1,7 @@
-//! Lists and verifies backups. Neither needs a cluster.
+//! Lists and verifies the backups in a destination (a directory or an S3 bucket). Neither needs a cluster.
+//!
+//! Each backup is described by its *manifest*. A *complete* backup covers all logs and was read from a quorum, unlike a
+//! partial or a stale one.
 
 use crate::history::BackupHistory;
 use crate::manifest::{BackupKind, Manifest, Summary};
@@ -9,7 +12,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use tidelog_types::{LogName, Offset, RecoveryEpoch};
 
-/// The maximum number of faults that are reported for one backup.
+/// The maximum number of faults (missing or corrupt files) that are reported for one backup.
 const FAULTS_MAX: usize = 1000;
 
 /// One backup in a destination.
@@ -71,32 +74,40 @@ pub struct Span {
 /// Accumulates the spans that a series of backups covers. The backups must be added oldest first.
 #[derive(Default)]
 pub(crate) struct Coverage {
-    /// The latest span of each partition, with its recovery epoch, keyed by the partition's directory.
-    open: BTreeMap<String, (Span, RecoveryEpoch)>,
-    closed: Vec<Span>,
+    /// The latest span of each partition, which the next backup may extend, keyed by the partition's directory. A span
+    /// cannot continue across a disaster recovery, so it is stored with its recovery epoch, which each recovery
+    /// increases.
+    open_spans: BTreeMap<String, (Span, RecoveryEpoch)>,
+    /// The spans that a gap or a recovery has ended.
+    closed_spans: Vec<Span>,
     /// Whether a complete backup has been added. Any partition that is missing from that backup was created later.
-    has_complete: bool,
+    has_complete_backup: bool,
 }
 
 impl Coverage {
     /// Adds the next backup, and returns the gaps before it.
     pub(crate) fn add(&mut self, manifest: &Manifest) -> Vec<Gap> {
         let (mut gaps, is_complete) = (Vec::new(), manifest.kind == BackupKind::Complete);
+        // A partition is `lost` if a stale backup found no replica of it.
         for (log, partition, saved) in manifest.named_partitions().filter(|(.., it)| !it.lost) {
-            let (mut previous, start, end) =
-                (self.open.remove(&saved.dir), saved.bounds.start, saved.bounds.end);
-            let covered_end =
-                previous.as_ref().map(|(span, _)| span.end).or(self.has_complete.then_some(Offset::ZERO));
+            let (mut previous_span, start, end) =
+                (self.open_spans.remove(&saved.dir), saved.bounds.start, saved.bounds.end);
+            let covered_end = previous_span
+                .as_ref()
+                .map(|(span, _)| span.end)
+                .or(self.has_complete_backup.then_some(Offset::ZERO));
+            // The log of Kafka's consumer groups is exempt, because it rewrites its rows before it removes the old
+            // ones.
             if let Some(covered_end) =
                 covered_end.filter(|covered_end| *covered_end < start && log != LogName::GROUPS)
             {
                 gaps.push(Gap { log: log.into(), partition, start: covered_end, end: start });
             }
-            let covers_from_zero = previous.is_none() && start == Offset::ZERO;
-            let ended = previous.take_if(|(span, recovery_epoch)| {
+            let covers_from_zero = previous_span.is_none() && start == Offset::ZERO;
+            let ended_span = previous_span.take_if(|(span, recovery_epoch)| {
                 span.end < start || *recovery_epoch != saved.bounds.recovery_epoch
             });
-            self.closed.extend(ended.map(|(span, _)| span));
+            self.closed_spans.extend(ended_span.map(|(span, _)| span));
             let new_span = || Span {
                 log: log.into(),
                 partition,
@@ -105,22 +116,26 @@ impl Coverage {
                 backups: [manifest.number; 2],
                 until_ms: None,
             };
-            let mut span = previous.map_or_else(new_span, |(span, _)| span);
+            let mut span = previous_span.map_or_else(new_span, |(span, _)| span);
+            // Index 1 of `backups` and of `until_ms` is the latest value.
             (span.end, span.backups[1]) = (span.end.max(end), manifest.number);
             if is_complete {
                 let earliest_ms = if covers_from_zero { 0 } else { manifest.ended_ms() };
                 span.until_ms.get_or_insert([earliest_ms; 2])[1] = manifest.began_ms;
             }
-            self.open.insert(saved.dir.clone(), (span, saved.bounds.recovery_epoch));
+            self.open_spans.insert(saved.dir.clone(), (span, saved.bounds.recovery_epoch));
         }
-        self.has_complete |= is_complete;
+        self.has_complete_backup |= is_complete;
         gaps
     }
 
     fn into_spans(self) -> Vec<Span> {
-        let mut spans = self.closed;
-        spans.extend(self.open.into_values().map(|(span, _)| span));
-        spans.iter_mut().for_each(|span| _ = span.until_ms.take_if(|[first, last]| first >= last));
+        let mut spans = self.closed_spans;
+        spans.extend(self.open_spans.into_values().map(|(span, _)| span));
+        // Drop the time ranges that are empty.
+        spans
+            .iter_mut()
+            .for_each(|span| _ = span.until_ms.take_if(|[earliest_ms, latest_ms]| earliest_ms >= latest_ms));
         spans.sort_by(|a, b| (&a.log, a.partition).cmp(&(&b.log, b.partition)));
         spans
     }
@@ -150,7 +165,7 @@ pub async fn verify(
         history.manifest(*number).await?.iter().for_each(|manifest| requirements.add(manifest));
     }
     let sizes = requirements.0.iter().map(async |(dir, requirements)| {
-        let files = history.list_files(dir).await?.0;
+        let (files, _unusable) = history.list_files(dir).await?;
         Ok(DirectoryListing::new(dir, requirements, &files)
             .required_files()
             .into_iter()
@@ -165,29 +180,31 @@ pub async fn verify(
         faults.extend((faults.len() < FAULTS_MAX).then(|| fault.to_string()));
     };
     for (dir, requirements) in &requirements.0 {
-        let files = history.list_files(dir).await?.0;
-        let dir = DirectoryListing::new(dir, requirements, &files);
-        dir.missing_files(store).for_each(|(backup, fault)| record_fault(backup, &fault));
-        let checks = dir.required_files().into_iter().map(async |file| {
+        let (files, _unusable) = history.list_files(dir).await?;
+        let listing = DirectoryListing::new(dir, requirements, &files);
+        listing.missing_files(store).for_each(|(backup, fault)| record_fault(backup, &fault));
+        let checks = listing.required_files().into_iter().map(async |file| {
             let result = Error::catch_corruption(store.check(file).await)?;
             progress.on_transferred(file.bytes());
             Ok(result.err().map(|fault| (file, fault)))
         });
         for (file, fault) in run_concurrently(COPIES_MAX, checks).await?.into_iter().flatten() {
-            dir.backups_requiring(file).for_each(|backup| record_fault(backup, &fault));
+            listing.backups_requiring(file).for_each(|backup| record_fault(backup, &fault));
         }
     }
     describe_backups(&history, &numbers, faults).await
 }
 
+/// Reads the manifests of the backups in `numbers`, and describes each with its gaps and spans. `faults` has the faults
+/// that were already found, by backup number.
 async fn describe_backups(
     history: &BackupHistory<'_>,
     numbers: &[u64],
     mut faults: BTreeMap<u64, Vec<String>>,
 ) -> Result<Vec<ListedBackup>> {
     let (mut listed, mut coverage) = (BTreeMap::<u64, ListedBackup>::new(), Coverage::default());
-    let read = async |number: &u64| (*number, history.manifest(*number).await);
-    let mut manifests = stream::iter(numbers).map(read).buffered(COPIES_MAX);
+    let read_manifest = async |number: &u64| (*number, history.manifest(*number).await);
+    let mut manifests = stream::iter(numbers).map(read_manifest).buffered(COPIES_MAX);
     while let Some((number, manifest)) = manifests.next().await {
         let backup = listed.entry(number).or_default();
         (backup.summary.backup, backup.faults) = (number, faults.remove(&number).unwrap_or_default());
@@ -203,10 +220,11 @@ async fn describe_backups(
         .into_spans()
         .into_iter()
         .for_each(|span| listed.entry(span.backups[1]).or_default().restorable.push(span));
-    // A backup that was pruned in the meantime must not be reported as corrupt.
-    let remaining = BackupHistory::read(history.store).await?.backups;
+    // A backup that a concurrent prune has removed must not be reported as corrupt. It stays in the list only if it is
+    // the single backup that was requested.
+    let current_backups = BackupHistory::read(history.store).await?.backups;
     listed.retain(|number, backup| {
-        backup.faults.is_empty() || remaining.contains(number) || numbers.len() == 1
+        backup.faults.is_empty() || current_backups.contains(number) || numbers.len() == 1
     });
     Ok(listed.into_values().collect())
 }

@@ -3,17 +3,18 @@
 //! | Module | Content |
 //! |---|---|
 //! | `file`, `codec`, `store` | the names of files; their compression and encryption; the requests to a destination |
-//! | `chain`, `manifest` | the chunks that lead to a partition's end; the description of one backup |
-//! | `history`, `requirements` | the order of a destination's backups and prunes; the files that backups need |
-//! | `remote`, `nodes` | the requests to a partition; the nodes that answer, and their time |
-//! | `create`, `copy`, `holds` | taking a backup; one partition of it; the cursors that keep its records meanwhile |
+//! | `chain`, `manifest` | the chunks (files of log entries) that lead to a partition's end; the description of one backup |
+//! | `history`, `requirements` | the order of a destination's backups and prunes (removals of old backups); the files that backups need |
+//! | `remote`, `nodes` | the requests to a partition; the reachable nodes, and the cluster's time |
+//! | `create`, `copy`, `holds` | taking a backup; copying one partition; the cursors (named offsets) that keep records from being trimmed meanwhile |
 //! | `inventory`, `prune` | listing and verifying backups; removing them |
 //! | `plan`, `preflight`, `restore` | the records that are restored; the checks before any change; the import |
 //!
 //! - **Guarantees.** A backup exists only once all of its files do, and a restore changes nothing until it has verified
 //!   those files. Every operation can be killed at any point, and resumes when it is run again.
-//! - **Not known here.** Shards and WALs, because this crate is an ordinary client. It reads the time from the client's
-//!   clock, so it also runs in a simulated cluster. Only the directory and S3 destinations need [`block_on`].
+//! - **Only a client.** This crate knows nothing of a node's internals, such as its WAL files. It reads the time from
+//!   the client's clock, so it also runs in a simulated cluster. Only the directory and S3 destinations need
+//!   [`block_on`].
 //!
 //! `docs/design/backup.md` explains the design, and `docs/formats/backup.md` specifies the file formats.
 
@@ -73,7 +74,8 @@ pub trait Progress {
     fn on_transferred(&self, bytes: u64);
 }
 
-/// Returns the backoff delays between retries during an outage. They add up to two minutes.
+/// Returns the backoff delays between retries during an outage. They double from 50 ms up to 4 s, and add up to two
+/// minutes.
 fn retry_delays() -> impl Iterator<Item = Duration> {
     (0..36).map(|attempt| Duration::from_millis(4000.min(50 << attempt)))
 }

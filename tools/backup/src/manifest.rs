@@ -1,6 +1,11 @@
-//! The manifest, which describes one backup. Its size does not depend on the number of chunks or of earlier backups.
-//! `docs/formats/backup.md` specifies the format. Fields with a serde default are absent from manifests written by
-//! version 0.1.
+//! The manifest, which describes one backup. `docs/formats/backup.md` specifies the format. Fields with a serde default
+//! are absent from manifests written by version 0.1.
+//!
+//! A partition's records are stored in *chunks*: files whose names chain each chunk to the one before it. The manifest
+//! identifies only the end of each chain, so its size does not depend on the number of chunks or of earlier backups.
+//!
+//! The *consistent core* is the Raft group that stores the cluster's metadata. The *recovery epoch* of the core or of a
+//! partition is a number that increases with each disaster recovery.
 
 use crate::chain::Tip;
 use crate::file::{BackupFile, Chunk, Link};
@@ -18,7 +23,7 @@ use tidelog_types::{
 /// have gone through two recoveries since.
 pub(crate) const RECOVERY_EPOCHS_SKIPPED: u64 = 8;
 /// The highest offset that a manifest may contain. At ten million records per second, a partition reaches it after
-/// fourteen years. A restore writes one entry for every 2³² trimmed records.
+/// fourteen years. The limit bounds the work of a restore, which writes one entry for every 2³² trimmed records.
 const OFFSET_MAX: Offset = Offset(1 << 52);
 
 /// What a backup is guaranteed to contain. Only a complete backup can be restored without specifying its number.
@@ -36,19 +41,22 @@ pub enum BackupKind {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
+    /// The backup's number within its destination.
     pub(crate) number: u64,
-    /// The number of the last prune before this backup, or 0 if there was none.
+    /// The number of the last prune (removal of old backups) before this backup, or 0 if there was none.
     #[serde(default)]
     pub(crate) after_prune: u64,
     #[serde(default)]
     pub(crate) kind: BackupKind,
-    /// The tag of the cluster, in hexadecimal.
+    /// The tag (short id) of the cluster, in hexadecimal.
     pub(crate) cluster: String,
     pub(crate) cluster_name: String,
+    /// The cluster time at which the backup began, in milliseconds since the Unix epoch.
     pub(crate) began_ms: u64,
     /// The time by which everything except the partitions' end offsets had been read.
     #[serde(default)]
     pub(crate) fixed_ms: u64,
+    /// The public keys for which the files are encrypted, sorted.
     #[serde(default)]
     pub(crate) recipients: Vec<String>,
     /// The recovery epoch of the consistent core.
@@ -90,8 +98,9 @@ pub(crate) struct SavedPartition {
     /// The total size of the chain of chunks that leads to the last entry.
     #[serde(default)]
     pub(crate) chain_bytes: u64,
-    /// The fencing tokens, including the writer's.
+    /// The highest fencing token of each resource, including that of the partition's exclusive writer.
     pub(crate) tokens: Vec<Fence>,
+    /// The partition's cursors: named offsets, at or after which no record is trimmed.
     pub(crate) cursors: Vec<Cursor>,
     /// The fencing token of each cursor that has one.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -99,6 +108,7 @@ pub(crate) struct SavedPartition {
     /// Only in manifests of version 0.1, which list the chunks instead of chaining them by name.
     #[serde(default, skip_serializing)]
     pub(crate) chunks: Vec<ListedChunk>,
+    /// The snapshot of the partition's state machine, if it has one.
     pub(crate) state: Option<SavedState>,
     /// Whether a stale backup found no replica, and therefore saved the partition as empty.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -144,7 +154,8 @@ pub struct Summary {
 }
 
 impl Manifest {
-    /// The earliest time for which this backup can serve as the base of a point-in-time restore.
+    /// The earliest time for which this backup can serve as the base of a point-in-time restore, that is, provide the
+    /// start offsets, cursors and keys. All of those had been read by then.
     pub(crate) fn ended_ms(&self) -> u64 {
         self.fixed_ms.max(self.began_ms)
     }
@@ -165,8 +176,8 @@ impl Manifest {
     }
 
     pub(crate) fn summary(&self) -> Summary {
-        let listed = self.partitions().flat_map(SavedPartition::listed_files).chain([&self.keys]);
-        let bytes = listed.map(BackupFile::bytes).chain(self.partitions().map(|it| it.chain_bytes));
+        let listed_files = self.partitions().flat_map(SavedPartition::listed_files).chain([&self.keys]);
+        let sizes = listed_files.map(BackupFile::bytes).chain(self.partitions().map(|it| it.chain_bytes));
         Summary {
             backup: self.number,
             kind: self.kind,
@@ -179,7 +190,7 @@ impl Manifest {
                 .partitions()
                 .map(|it| it.bounds.end.0 - it.bounds.start.0)
                 .fold(0, u64::saturating_add),
-            bytes: bytes.fold(0, u64::saturating_add),
+            bytes: sizes.fold(0, u64::saturating_add),
         }
     }
 
@@ -205,6 +216,7 @@ impl Manifest {
     /// Reads and decodes the file with the metadata keys and accounts.
     pub(crate) async fn read_core(&self, store: &Store) -> Result<SavedCore> {
         let content = store.read_content(&self.keys).await?;
+        // Version 0.1 saved neither the owners of keys nor accounts.
         let without_owners = |keys: Vec<_>| SavedCore {
             keys: keys.into_iter().map(|(key, value)| (key, (value, PrincipalId::NONE))).collect(),
             accounts: Vec::new(),
@@ -224,6 +236,7 @@ fn is_restorable_epoch(recovery_epoch: RecoveryEpoch) -> bool {
 }
 
 impl SavedPartition {
+    /// The end of the partition's chain of chunks: the end offset, and the link of the last entry.
     pub(crate) fn tip(&self) -> Tip {
         (self.bounds.end, self.last)
     }
@@ -240,10 +253,11 @@ impl SavedPartition {
 
     fn is_valid(&self) -> bool {
         let (Bounds { start, end, recovery_epoch, .. }, chunks) = (self.bounds, self.listed_chunks());
-        let first = chunks.first().map_or(start, |chunk| chunk.offsets.start);
-        let is_valid_state =
-            |it: &SavedState| (first.max(Offset(1))..=end).contains(&it.end) && !it.chunk_files.is_empty();
-        [first, start, end, OFFSET_MAX].is_sorted()
+        let first_offset = chunks.first().map_or(start, |chunk| chunk.offsets.start);
+        let is_valid_state = |it: &SavedState| {
+            (first_offset.max(Offset(1))..=end).contains(&it.end) && !it.chunk_files.is_empty()
+        };
+        [first_offset, start, end, OFFSET_MAX].is_sorted()
             && is_restorable_epoch(recovery_epoch)
             && chunks.len() == self.chunks.len()
             && chunks.is_sorted_by(|chunk, next| chunk.offsets.end == next.offsets.start)
@@ -251,6 +265,8 @@ impl SavedPartition {
             && self.state.iter().all(is_valid_state)
             && self.listed_files().all(|file| file.dir() == self.dir)
             && self.cursors.len() <= CURSORS_MAX
+            // A manifest never contains holds (the temporary cursors of running backups), or the tokens of leases
+            // (named resources).
             && self.cursors.iter().all(|cursor| !cursor.name.is_hold())
             && self.tokens.iter().filter(|it| it.resource != ResourceId::WRITER).count()
                 <= NUMBERED_FENCES_MAX

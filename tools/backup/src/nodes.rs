@@ -14,6 +14,7 @@ use tidelog_types::{NodeId, PartitionId};
 /// How long to wait for a node's status, provided that some other node responds in that time.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The nodes that responded to a status request, and the cluster's time according to them.
 pub(crate) struct ReachableNodes {
     client: Client,
     /// The status of each node that responded.
@@ -26,6 +27,7 @@ impl ReachableNodes {
     /// Requests the status of every node. If none responds within `STATUS_TIMEOUT`, tries again with the client's own
     /// timeout.
     pub(crate) async fn query(client: &Client) -> Result<ReachableNodes> {
+        // The routing table lists the nodes of the cluster.
         let routes =
             client.request(ClientRequest::new(Request::Read(Read::Routes { around: PartitionId::CORE })));
         let Reply::Routes(routes) = routes.await.map_err(Error::with_subject("the cluster"))? else {
@@ -40,6 +42,8 @@ impl ReachableNodes {
             for (status, received_ms) in run_concurrently(REQUESTS_MAX, requests).await? {
                 match status {
                     Ok(status) => {
+                        // `time_step_ms` is how far the wall clock is ahead of the smoothed clock that the node uses
+                        // for timestamps, so subtracting it yields that smoothed clock.
                         clock_offsets.push(
                             status
                                 .wall_ms
@@ -65,7 +69,8 @@ impl ReachableNodes {
         monotonic_ms(&self.client).saturating_add(self.clock_offset_ms).max(0).cast_unsigned()
     }
 
-    /// Returns the members of the consistent core, according to its most up-to-date replica.
+    /// Returns the members of the consistent core (the Raft group that stores the cluster's metadata), according to its
+    /// most up-to-date replica. They include learners, and the outgoing voters of a membership change.
     pub(crate) async fn core_members(&self) -> Result<Vec<NodeId>> {
         let requests = self.statuses.keys().map(async |node| {
             self.client
@@ -94,16 +99,20 @@ impl ReachableNodes {
     ) -> Result<Option<RemotePartition>> {
         let requests = members.filter(|node| self.statuses.contains_key(node)).map(async |node| {
             let replica = partition.replica_on(node);
+            // A disaster recovery starts a new recovery epoch and may discard records, so the epoch takes precedence
+            // over the end offset.
             Ok(replica.bounds().await.map(|bounds| ((bounds.recovery_epoch, bounds.end), replica)))
         });
         let best = run_concurrently(REQUESTS_MAX, requests)
             .await?
             .into_iter()
-            .max_by_key(|it| it.as_ref().ok().map(|(end, _)| *end));
+            // A failed request has the key `None`, which is less than the key of any response.
+            .max_by_key(|result| result.as_ref().ok().map(|(epoch_and_end, _)| *epoch_and_end));
         Ok(best.transpose()?.map(|(_, replica)| replica))
     }
 }
 
+/// Reads the client's monotonic clock, which counts nanoseconds, in milliseconds.
 fn monotonic_ms(client: &Client) -> i64 {
     (client.cluster().backend().clock().now().0 / 1_000_000).cast_signed()
 }

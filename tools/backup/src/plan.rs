@@ -4,6 +4,16 @@
 //! A point-in-time restore combines two backups. The *base* is the last backup before the target time, and provides the
 //! start offsets, cursors, metadata keys and state machine snapshots. The first backup after that time provides the
 //! records since the base, the fencing tokens and the accounts.
+//!
+//! Terms:
+//!
+//! - A *manifest* describes one backup. A *prune* removes old backups.
+//! - A *chunk* is a backup file with a range of a partition's entries. Its name has the *links* (hashes) of its last
+//!   entry and of the entry before its first, so chunks form a *chain*, whose end is its *tip*.
+//! - A *cursor* is a named offset, at or after which no record is trimmed. A *sealed* partition accepts no more
+//!   appends.
+//! - A *recovery epoch* is a number that increases with each disaster recovery, which may lose records.
+//! - The *consistent core* is the Raft group that stores the cluster's metadata.
 
 use crate::chain::Chains;
 use crate::file::{BackupFile, Chunk, Link};
@@ -25,7 +35,8 @@ use tidelog_types::{
 /// own.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 const BATCH_ENTRIES_MAX: usize = 1024;
-/// The maximum number of trimmed records that one gap entry stands for, and the size of such an entry.
+/// The maximum number of trimmed records that one gap entry stands for, and the size of such an entry. A gap entry
+/// takes up offsets without holding records, so that the imported records get their original offsets.
 const GAP_RECORDS_MAX: u64 = u32::MAX as u64;
 const GAP_ENTRY_BYTES: u64 = 128;
 
@@ -62,6 +73,7 @@ impl RestoreOptions {
 
 /// Everything that a restore will write to the cluster.
 pub(crate) struct Plan {
+    /// The number of the backup that provides the newest records.
     pub(crate) backup: u64,
     /// For a point-in-time restore, the number of the base backup.
     pub(crate) base_backup: Option<u64>,
@@ -122,9 +134,9 @@ impl Plan {
             } else {
                 String::new()
             };
-            let intact_backup = base.as_ref().map_or(backup, |base| base.number);
+            let suggested_backup = base.as_ref().map_or(backup, |base| base.number);
             return Err(Error::Rejected(format!(
-                "{gap}{suffix}. Nothing was changed. Use --backup {intact_backup} without --until, or accept the loss with --allow-gaps"
+                "{gap}{suffix}. Nothing was changed. Use --backup {suggested_backup} without --until, or accept the loss with --allow-gaps"
             )));
         } else if let Some((name, _)) = options.log.as_ref().filter(|_| logs.is_empty()) {
             return Err(Error::Rejected(format!(
@@ -171,7 +183,7 @@ impl Plan {
         let notices = notices
             .into_iter()
             .filter(|(applies, _)| *applies)
-            .map(|(_, it)| format!("backup {backup} {it}"));
+            .map(|(_, notice)| format!("backup {backup} {notice}"));
         let warnings = notices.chain(manifest.lost_partition_warnings()).chain(gaps).collect();
         Ok(Plan {
             backup,
@@ -222,9 +234,13 @@ async fn choose_backups(
             "backup {number} has all records only up to {time}. Choose an earlier time, leave --until out, or take a backup first"
         )));
     }
+    // Walk back through the earlier backups. `intermediate_logs` collects the logs of those that lie between the base
+    // and the chosen backup: by the directory of its partition 0, each log's name and a backup that has it.
     let (mut base, mut gaps, mut intermediate_logs) = (None, Vec::new(), std::collections::BTreeMap::new());
     for &number in history.backups.range(..chosen.number).rev() {
+        // The boolean says whether the backup is complete.
         match history.manifest(number).await?.map(|it| (it.kind == BackupKind::Complete, it)) {
+            // An earlier backup also began after the target time, so it is the better choice.
             Ok((true, earlier)) if earlier.began_ms >= until && options.backup.is_none() => {
                 (chosen, gaps, intermediate_logs) = (earlier, Vec::new(), Default::default());
             }
@@ -240,6 +256,7 @@ async fn choose_backups(
                 .push(format!("backup {number} may have the logs and keys of that time, and {corruption}")),
         }
     }
+    // A log that only an intermediate backup has cannot be restored, so it counts as a gap.
     base.iter()
         .chain([&chosen])
         .flat_map(Manifest::partitions)
@@ -253,8 +270,10 @@ async fn choose_backups(
 struct Planner<'a> {
     history: BackupHistory<'a>,
     options: &'a RestoreOptions,
+    /// The backup that provides the newest records.
     manifest: &'a Manifest,
     base: Option<&'a Manifest>,
+    /// Whether the backup has the log in which Kafka's consumer groups store their offsets.
     has_consumer_groups: bool,
 }
 
@@ -263,6 +282,7 @@ impl Planner<'_> {
     async fn plan_logs(&self, gaps: &mut Vec<String>) -> Result<Vec<LogPlan>> {
         let is_selected = |log: &&SavedLog| self.options.includes(log);
         let base_logs = self.base.into_iter().flat_map(|base| &base.logs).filter(is_selected);
+        // The directory of partition 0 identifies a log, because its path contains the log's id. A name can be reused.
         let mut base_logs =
             std::collections::BTreeMap::from_iter(base_logs.map(|log| (&log.partitions[0].dir, log)));
         let mut logs = Vec::new();
@@ -290,9 +310,9 @@ impl Planner<'_> {
                 partition_gaps
                     .map(|(number, gap)| format!("partition {number} of the log {} {gap}", log.name)),
             );
-            let is_pruned =
+            let base_may_be_pruned =
                 self.options.until.is_some() && self.base.is_none() && self.history.last_prune.number > 0;
-            if is_pruned
+            if base_may_be_pruned
                 && self.options.log.is_some()
                 && plans.iter().all(|it| it.saved.bounds.end == Offset::ZERO)
             {
@@ -300,11 +320,12 @@ impl Planner<'_> {
             }
             logs.push(self.plan_log(log, plans));
         }
+        // The remaining logs of the base were deleted before the later backup.
         for log in base_logs.into_values() {
             let plans = log.partitions.iter().map(|saved| self.plan_as_saved(saved, saved.bounds.start));
             let plan = self.plan_log(log, run_concurrently(COPIES_MAX, plans).await?);
             // If a later log of the same name had been appended to by the target time, then this log had already been
-            // deleted.
+            // deleted. Otherwise this log takes the later log's place.
             logs.retain(|it: &LogPlan| {
                 it.name != plan.name || it.partitions.iter().any(PartitionPlan::has_appended_record)
             });
@@ -322,9 +343,12 @@ impl Planner<'_> {
     fn plan_log(&self, saved: &SavedLog, partitions: Vec<PartitionPlan>) -> LogPlan {
         let name = self.options.log.as_ref().map_or(&saved.name, |(_, name)| name).clone();
         let saved_partitions = Vec::from_iter(partitions.iter().map(|it| &it.saved));
+        // The same backup and options yield the same prefix, so a repeated restore continues its own log and no other.
         let identity =
             serde_json::to_vec(&(self.manifest.began_ms, self.options.log.is_some(), saved_partitions));
-        let id_prefix = twox_hash::XxHash64::oneshot(0, &identity.expect("these are numbers and texts"));
+        let id_prefix =
+            twox_hash::XxHash64::oneshot(0, &identity.expect("numbers and strings always serialize to JSON"));
+        // The log rejects reads and ordinary writes until the restore is finished.
         let settings = LogSettings { suspended: Suspended::Everything, ..saved.settings };
         let spec = LogSpec { partitions: partitions.len() as u32, replicas: Some(saved.replicas), settings };
         // A copy that an operator restores under another name does not count against the owner's quota.
@@ -333,7 +357,8 @@ impl Planner<'_> {
         if self.options.log.is_some() {
             properties.remove(LogInfo::TOPIC_ID);
         } else if self.has_consumer_groups {
-            // The committed offsets of consumer groups refer to topics by id, so the original id must be preserved.
+            // The committed offsets of consumer groups refer to topics by id, so the original id must be preserved. It
+            // is the second component of the directory `CLUSTER/LOG/PARTITION`.
             properties
                 .entry(LogInfo::TOPIC_ID.into())
                 .or_insert(saved.partitions[0].dir.split('/').nth(1).unwrap_or_default().into());
@@ -362,8 +387,8 @@ impl Planner<'_> {
         {
             return Err(requirements::broken_chain_error(self.history.store, &saved.dir, chain_start));
         }
-        // A partition cannot have holes, so it gets only the records on one side of the missing file: the last
-        // contiguous range of chunks that begins before the target time.
+        // A file is missing, and gaps are allowed. A partition cannot have holes, so it gets only the records on one
+        // side of the missing file: the last contiguous range of chunks that begins before the target time.
         while let Some(until) = self.options.until
             && plan.chunks.first().is_none_or(|chunk| chunk.time_ms > until.0)
             && let Some(tip) =
@@ -379,7 +404,8 @@ impl Planner<'_> {
         })
     }
 
-    /// Plans a partition as it was at the time `until`. `base_partition` is the same partition in the base backup.
+    /// Plans a partition as it was at the time `until`. `saved` is the partition in the first backup after that time,
+    /// and `base_partition` is the same partition in the base backup.
     async fn plan_until(
         &self,
         until: ReplicatedMs,
@@ -388,8 +414,10 @@ impl Planner<'_> {
         base_partition: Option<&SavedPartition>,
     ) -> Result<PartitionPlan> {
         let empty = SavedPartition::default();
-        let earlier = base_partition.or(self.base.map(|_| &empty)).unwrap_or(saved);
-        let start = earlier.bounds.start.min(saved.bounds.start);
+        // The source of the start offset, the cursors and the seal. A partition that the base does not have was created
+        // later, so it starts out empty. Without a base, the later backup has to serve.
+        let at_base = base_partition.or(self.base.map(|_| &empty)).unwrap_or(saved);
+        let start = at_base.bounds.start.min(saved.bounds.start);
         let mut plan = self.plan_as_saved(saved, start).await?;
         let keys_rotated = self.base.is_some_and(|base| base.recipients != self.manifest.recipients);
         if let Some(base_partition) = base_partition.filter(|it| {
@@ -402,21 +430,27 @@ impl Planner<'_> {
                 (plan.first_offset(), self.plan_as_saved(base_partition, start).await?.chunks);
             older_chunks.retain(|chunk| chunk.offsets.start < boundary);
             if let Some(last) = older_chunks.last_mut().filter(|last| last.offsets.end >= boundary) {
+                // Cut the last old chunk at the boundary. Its timestamp no longer applies, and 0 keeps the search for
+                // the target time from stopping at this chunk.
                 (last.offsets.end, last.time_ms) = (boundary, 0);
                 plan.chunks.splice(..0, older_chunks);
             }
         }
-        let (first, mut end) = (plan.first_offset(), plan.saved.bounds.end);
+        let (first_offset, mut end) = (plan.first_offset(), plan.saved.bounds.end);
+        // End before the first record that is newer than the target time.
         if let Some(chunk) = plan.chunks.iter().find(|chunk| chunk.time_ms > until.0) {
             let headers = self.history.store.read_headers(&chunk.file).await?;
-            end = headers.iter().find(|it| it.timestamp > until).map_or(end, |later| later.offset);
+            end = headers
+                .iter()
+                .find(|it| it.timestamp > until)
+                .map_or(end, |newer_header| newer_header.offset);
         }
         let gap = match base_partition {
             _ if plan.gap_reason.is_some() => plan.gap_reason.take(),
-            _ if first > start => {
+            _ if first_offset > start => {
                 let covered_end =
-                    base_partition.map(|it| it.bounds.end).filter(|end| *end < first).unwrap_or(start);
-                Some(format!("has no backup that leads from the offset {covered_end} to {first}"))
+                    base_partition.map(|it| it.bounds.end).filter(|end| *end < first_offset).unwrap_or(start);
+                Some(format!("has no backup that leads from the offset {covered_end} to {first_offset}"))
             }
             _ if end < start || end == start && start > Offset::ZERO && self.base.is_none() => {
                 Some(format!("has no backup of its records of that time, which lie below the offset {start}"))
@@ -426,13 +460,23 @@ impl Planner<'_> {
             }
             _ => None,
         };
-        let candidate_states =
-            [saved.state.as_ref().filter(|_| first < end), earlier.state.as_ref().filter(|_| gap.is_none())];
-        let state =
-            candidate_states.into_iter().flatten().find(|state| (first..=end).contains(&state.end)).cloned();
-        let is_state_missing = saved.state.is_some() && state.is_none() && first > Offset::ZERO;
-        if let Some(base_partition) =
-            base_partition.filter(|it| gap.is_some() && (is_state_missing || end <= first.max(it.bounds.end)))
+        // Prefer the later backup's snapshot to that of the base. Either is usable only if it ends within the imported
+        // records.
+        let candidate_states = [
+            saved.state.as_ref().filter(|_| first_offset < end),
+            at_base.state.as_ref().filter(|_| gap.is_none()),
+        ];
+        let state = candidate_states
+            .into_iter()
+            .flatten()
+            .find(|state| (first_offset..=end).contains(&state.end))
+            .cloned();
+        // Without a snapshot, a state can be rebuilt only by replaying from offset 0.
+        let is_state_missing = saved.state.is_some() && state.is_none() && first_offset > Offset::ZERO;
+        // After a gap, fall back to the base backup if the later backup adds no records to it, or leaves no usable
+        // state.
+        if let Some(base_partition) = base_partition
+            .filter(|it| gap.is_some() && (is_state_missing || end <= first_offset.max(it.bounds.end)))
         {
             plan = self.plan_as_saved(base_partition, base_partition.bounds.start).await?;
             plan.saved.tokens.clone_from(&saved.tokens);
@@ -442,21 +486,22 @@ impl Planner<'_> {
             )));
         } else {
             let SavedPartition { bounds, cursors, .. } = &mut plan.saved;
-            bounds.sealed = earlier.bounds.sealed && end == bounds.end;
-            (bounds.start, bounds.end) = (start.clamp(first, end), end);
+            bounds.sealed = at_base.bounds.sealed && end == bounds.end;
+            (bounds.start, bounds.end) = (start.clamp(first_offset, end), end);
             // A cursor that was created after the base backup could have been at any offset, so it is restored at the
             // start.
-            cursors.retain(|later| earlier.cursors.iter().all(|it| it.name != later.name));
-            cursors.iter_mut().for_each(|later| later.offset = start);
-            cursors.splice(..0, earlier.cursors.iter().copied());
+            cursors.retain(|later_cursor| at_base.cursors.iter().all(|it| it.name != later_cursor.name));
+            cursors.iter_mut().for_each(|later_cursor| later_cursor.offset = start);
+            cursors.splice(..0, at_base.cursors.iter().copied());
             cursors.truncate(tidelog_types::limits::CURSORS_MAX);
             plan.saved.state = state;
         }
         plan.needs_state_machine = saved.state.is_some() || plan.saved.state.is_some();
         // If records were appended after the base backup and lost before the next backup, the only trace is a new
-        // recovery epoch. A partition that a restore created since the base has also advanced its epoch, but by more
-        // than a recovery does.
-        let epoch_delta = saved.bounds.recovery_epoch.0.saturating_sub(earlier.bounds.recovery_epoch.0);
+        // recovery epoch. A partition that a restore created since the base has a higher epoch too, but has lost
+        // nothing. It is recognized because a restore skips `RECOVERY_EPOCHS_SKIPPED` epochs, which is more than a
+        // recovery does.
+        let epoch_delta = saved.bounds.recovery_epoch.0.saturating_sub(at_base.bounds.recovery_epoch.0);
         let was_recovered =
             epoch_delta > 0 && (base_partition.is_some() || epoch_delta < RECOVERY_EPOCHS_SKIPPED);
         let recovery_warning =
@@ -469,12 +514,14 @@ impl Planner<'_> {
         let (end, recipients) =
             (base_partition.bounds.end, self.base.map_or(&[][..], |base| &base.recipients));
         Ok(match plan.chunks.iter().find(|chunk| chunk.offsets.end >= end) {
+            // The chunks do not overlap the base, so only the recovery epochs can be compared.
             _ if end <= plan.first_offset() => {
                 end == Offset::ZERO || base_partition.bounds.recovery_epoch == plan.recovery_epoch()
             }
             Some(chunk) if self.manifest.is_version_0_1() => {
                 base_partition.listed_files().any(|file| *file == chunk.file)
             }
+            // Otherwise, the chunk at the base's end must contain the base's last entry.
             Some(chunk) if chunk.last == base_partition.last => true,
             Some(chunk) => self
                 .history
@@ -490,7 +537,7 @@ impl Planner<'_> {
 
 impl LogPlan {
     /// Returns an id for the new log. Half of it is random, because the consistent core rejects the id of a deleted
-    /// log.
+    /// log, so a restore that is repeated after an abort needs a different id.
     pub(crate) fn id(&self, random: u64) -> LogId {
         LogId(u128::from(self.id_prefix) << 64 | u128::from(random))
     }
@@ -542,8 +589,8 @@ impl PartitionPlan {
         self.saved.bounds.recovery_epoch
     }
 
-    /// The recovery epoch in which the import begins. Positions from earlier epochs cannot be validated, and count as
-    /// diverged.
+    /// The recovery epoch in which the import begins. A reader's position from an earlier epoch cannot be validated, so
+    /// it counts as diverged from the restored log.
     pub(crate) fn first_recovery_epoch(&self) -> RecoveryEpoch {
         self.chunks.first().map_or(self.recovery_epoch(), |chunk| chunk.recovery_epoch)
     }
@@ -551,8 +598,10 @@ impl PartitionPlan {
     /// The disk space that a replica still needs if it already has the records below `imported_end`. A snapshot counts
     /// twice, because it is stored both in the log and in a file.
     pub(crate) fn disk_bytes(&self, imported_end: Offset) -> u64 {
-        let bytes = |step: ImportStep<'_>| step.file.content_bytes() << u8::from(step.offsets.is_empty());
-        self.steps(imported_end).map(bytes).sum::<u64>()
+        // A step without offsets imports a part of the snapshot, and the shift doubles its size.
+        let step_bytes =
+            |step: ImportStep<'_>| step.file.content_bytes() << u8::from(step.offsets.is_empty());
+        self.steps(imported_end).map(step_bytes).sum::<u64>()
             + self.first_offset().0.saturating_sub(imported_end.0) / GAP_RECORDS_MAX * GAP_ENTRY_BYTES
     }
 
@@ -567,9 +616,9 @@ impl PartitionPlan {
             .state
             .iter()
             .map(move |state| RecordHeader::of_control(snapshot_start(state), Offset::ZERO));
-        let first = self.first_offset().0;
-        let gaps = (0..first).step_by(GAP_RECORDS_MAX as usize).map(Offset).map(move |start| {
-            let count = u32::try_from(first - start.0).unwrap_or(u32::MAX);
+        let first_offset = self.first_offset().0;
+        let gaps = (0..first_offset).step_by(GAP_RECORDS_MAX as usize).map(Offset).map(move |start| {
+            let count = u32::try_from(first_offset - start.0).unwrap_or(u32::MAX);
             let mut gap = RecordHeader::of_control(
                 Control::Import(Import::Gap { end: start.plus(count.into()) }),
                 start,
@@ -585,7 +634,7 @@ impl PartitionPlan {
     /// Returns the steps that may remain if the partition already has the records below `imported_end`. The snapshot's
     /// chunks are imported after the records that the snapshot covers.
     pub(crate) fn steps(&self, imported_end: Offset) -> impl Iterator<Item = ImportStep<'_>> {
-        let records = |start: Offset, end: Offset| {
+        let record_steps = |start: Offset, end: Offset| {
             self.chunks.iter().filter_map(move |chunk| {
                 let offsets =
                     Offsets { start: start.max(chunk.offsets.start), end: end.min(chunk.offsets.end) };
@@ -603,9 +652,9 @@ impl PartitionPlan {
             offsets: Offsets::new(snapshot_end, 0),
             recovery_epoch: RecoveryEpoch(0),
         });
-        let all_steps = records(Offset::ZERO, snapshot_end)
+        let all_steps = record_steps(Offset::ZERO, snapshot_end)
             .chain(snapshot_chunks)
-            .chain(records(snapshot_end, self.saved.bounds.end));
+            .chain(record_steps(snapshot_end, self.saved.bounds.end));
         all_steps.filter(move |step| step.offsets.end > imported_end || step.offsets.start == imported_end)
     }
 
@@ -631,6 +680,7 @@ impl PartitionPlan {
 /// Splits the entries that lie within `offsets` into request payloads. Stops at the first bytes that are not a valid
 /// entry.
 pub(crate) fn split_into_batches(entries: &Bytes, offsets: Offsets) -> Vec<Bytes> {
+    // Each batch is a byte range of `entries`, and the number of entries in that range.
     let (mut batches, mut position) = (Vec::<(std::ops::Range<usize>, usize)>::new(), 0);
     for (header, ..) in records_in_buffers(std::slice::from_ref(entries)).flatten() {
         let end = position + header.record_bytes();

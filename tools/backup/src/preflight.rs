@@ -1,8 +1,8 @@
 //! The checks that a restore runs before it changes anything.
 //!
-//! The restore's commands are first applied to a local copy of the consistent core. That way, the core's own rules
-//! validate every name, setting, key and account, and its own placement logic determines how much data each disk will
-//! receive.
+//! The restore's commands are first applied to a local copy of the consistent core (the Raft group that stores the
+//! cluster's metadata, "the core" for short). That way, the core's own rules validate every name, setting, key and
+//! account, and its own placement logic determines how much data each disk will receive.
 
 use crate::manifest::SavedCore;
 use crate::nodes::ReachableNodes;
@@ -35,6 +35,7 @@ fn reject<T>(reason: String, advice: &str) -> Result<T> {
 /// A local copy of the consistent core, in the state that the core will have after the restore.
 pub(crate) struct CorePreview {
     core: Core,
+    /// The log position that is passed to the copy with each command.
     position: Position,
 }
 
@@ -43,6 +44,7 @@ impl CorePreview {
     /// number of nodes, and a client that the cluster has revoked loses its grants.
     pub(crate) async fn run(client: &Client, nodes: &ReachableNodes, plan: &mut Plan) -> Result<CorePreview> {
         let (core, snapshot_header) = RemotePartition::core(client).read_core().await?;
+        // The recovery epoch is 0 unless the core has been through a disaster recovery or a restore.
         let all_nodes = match snapshot_header.generation.recovery_epoch() {
             RecoveryEpoch(0) => core
                 .map()
@@ -51,7 +53,7 @@ impl CorePreview {
                 .map(|(node, _)| node)
                 .chain(nodes.statuses.keys().copied())
                 .collect(),
-            // After a recovery, the core's map still contains the lost nodes, but nothing is placed on them.
+            // After a recovery, the core's partition map still contains the lost nodes, but nothing is placed on them.
             _ => nodes.core_members().await?,
         };
         let placement_nodes = BTreeMap::from_iter(
@@ -60,23 +62,26 @@ impl CorePreview {
                 .map(|node| (node, PlacementNode { is_up: nodes.statuses.contains_key(&node) })),
         );
         let mut preview = CorePreview { core, position: Position::new(Index(1), snapshot_header.generation) };
+        // In a new recovery epoch, the core's leader seeds the counter of partition ids. Any seed will do for the copy.
         preview.apply(&Command::SeedPartitionIds(1))?;
         for log in &mut plan.logs {
+            // Keep a log that an earlier call of this restore created. Any other log of the same name is replaced.
             match preview.core.map().log_named(&log.name).map(|it| it.id) {
                 Some(id) if log.has_created(id) => continue,
                 Some(log) => _ = preview.apply(&Command::DeleteLog { log, force: true })?,
                 None => {}
             }
             let name = &log.name.clone();
-            let create = |log: &LogPlan| {
+            let create_command = |log: &LogPlan| {
+                // In the copy, the random half of the log's id is 0.
                 let mut command = log.create_command(0);
                 command.placement_nodes_mut().into_iter().for_each(|it| it.clone_from(&placement_nodes));
                 command
             };
-            let mut outcome = preview.apply(&create(log))?;
+            let mut outcome = preview.apply(&create_command(log))?;
             if let Outcome::LogRejected(LogRejection::TooFewNodes { nodes, .. }) = outcome {
                 log.spec.replicas = Some(nodes);
-                outcome = preview.apply(&create(log))?;
+                outcome = preview.apply(&create_command(log))?;
             }
             if let Outcome::LogRejected(reason) = outcome {
                 return reject(
@@ -113,11 +118,12 @@ impl CorePreview {
     ) -> Result<Vec<NodeSpace>> {
         let map = self.core.map();
         let logs = plan.logs.iter().filter_map(|plan| Some((plan, map.log_named(&plan.name)?)));
+        // The boolean says whether the log exists in the real cluster. Otherwise it has the id that `run` gave it.
         let partitions = logs.filter(|(_, log)| log.settings.is_restoring()).flat_map(|(plan, log)| {
             plan.partitions
                 .iter()
                 .zip(RemotePartition::for_log(client, log))
-                .map(|it| (it, log.id != plan.id(0)))
+                .map(|plan_and_remote| (plan_and_remote, log.id != plan.id(0)))
         });
         let sizes = partitions.map(async |((plan, remote), exists)| {
             let imported_end = if exists { remote.describe().await?.bounds.end } else { Offset::ZERO };
@@ -128,28 +134,30 @@ impl CorePreview {
             let members = map.entry(partition).into_iter().flat_map(|it| it.members.all());
             members.for_each(|node| *bytes_per_node.entry(node).or_default() += bytes);
         }
-        let available = |node| {
+        let available_bytes = |node| {
             let status = nodes.statuses.get(&node)?;
-            // The figures for free and used space are several seconds old. Only the size of the WALs is current.
-            let total = map.nodes().disk(node).map_or(u64::MAX, |disk| disk.report.usage.total_bytes);
-            let one_percent = status.disk_free_bytes?.saturating_add(status.disk_log_bytes).min(total) / 100;
-            let garbage = status.reports.iter().map(|report| report.storage.garbage_bytes).sum();
+            // The figures for free and used space are several seconds old. Only the size of the WALs (`disk_log_bytes`)
+            // is current. Garbage in the WALs does not count as used, because it can be reclaimed.
+            let total_bytes = map.nodes().disk(node).map_or(u64::MAX, |disk| disk.report.usage.total_bytes);
+            let one_percent =
+                status.disk_free_bytes?.saturating_add(status.disk_log_bytes).min(total_bytes) / 100;
+            let garbage_bytes = status.reports.iter().map(|report| report.storage.garbage_bytes).sum();
             let reported_used = one_percent * u64::from(status.disk_used_percent.unwrap_or(0));
-            let used = status.disk_log_bytes.saturating_sub(garbage).max(reported_used);
+            let used = status.disk_log_bytes.saturating_sub(garbage_bytes).max(reported_used);
             Some((one_percent * u64::from(map.settings().disk_high_percent)).saturating_sub(used))
         };
         let spaces = bytes_per_node.into_iter().map(|(node, needed_bytes)| NodeSpace {
             node,
             needed_bytes,
-            room_bytes: available(node),
+            room_bytes: available_bytes(node),
         });
         let spaces = Vec::from_iter(spaces);
         for &NodeSpace { node, needed_bytes, room_bytes } in spaces.iter().filter(|_| !options.ignore_space) {
             if let Some(available) = room_bytes.filter(|available| *available < needed_bytes) {
-                let (needed, available) = (needed_bytes.div_ceil(1 << 20), available >> 20);
+                let (needed_mib, available_mib) = (needed_bytes.div_ceil(1 << 20), available >> 20);
                 return reject(
                     format!(
-                        "node {node} would get {needed} MiB, and its disk has space for {available} MiB below disk-high"
+                        "node {node} would get {needed_mib} MiB, and its disk has space for {available_mib} MiB below disk-high"
                     ),
                     "Free space, add nodes, or take the risk of a full disk with --ignore-space",
                 );
@@ -175,8 +183,9 @@ impl SavedCore {
             owner: *owner,
         });
         keys.chain(self.accounts.iter().flat_map(|account| {
-            let limits =
-                AccountChange::Limit(account.quotas.iter().map(|(quota, it)| (*quota, Some(*it))).collect());
+            let limits = AccountChange::Limit(
+                account.quotas.iter().map(|(quota, limit)| (*quota, Some(*limit))).collect(),
+            );
             let grants = AccountChange::Grant(account.grants.iter().cloned().collect());
             let changes = [(account.quotas.len(), limits), (account.grants.len(), grants)];
             let changes = changes.into_iter().filter(|(count, _)| *count > 0);
@@ -185,9 +194,9 @@ impl SavedCore {
     }
 }
 
-/// Checks that no record has a timestamp in the cluster's future, because that timestamp would become its partition's
-/// time. Only half of the leaders' tolerance is used here, which leaves the other half for the skew of their own
-/// clocks.
+/// Checks that no record has a timestamp in the cluster's future. A partition's time follows its newest timestamp and
+/// never goes back, so such a record would move that time ahead. Leaders tolerate `Import::AHEAD_MS_MAX`, but only half
+/// of that is allowed here, which leaves the other half for the skew of their own clocks.
 pub(crate) fn check_clocks(nodes: &ReachableNodes, plan: &Plan, options: &RestoreOptions) -> Result<()> {
     let (now, until) = (nodes.now_ms(), options.until.map_or(u64::MAX, |until| until.0));
     for log in plan.logs.iter().filter(|_| !options.clamp_times) {
@@ -206,7 +215,10 @@ pub(crate) fn check_clocks(nodes: &ReachableNodes, plan: &Plan, options: &Restor
 
 /// Reads every file, and checks that the partition will accept its entries.
 pub(crate) async fn check_files(store: &Store, plan: &Plan, progress: &dyn Progress) -> Result<()> {
-    let steps = || plan.partitions().flat_map(|it| it.steps(Offset::ZERO).map(move |step| (it, step)));
+    let steps = || {
+        plan.partitions()
+            .flat_map(|partition| partition.steps(Offset::ZERO).map(move |step| (partition, step)))
+    };
     progress.begin_stage(
         &format!("verifying backup {}", plan.backup),
         steps().map(|(_, step)| step.file.bytes()).sum(),
@@ -215,12 +227,15 @@ pub(crate) async fn check_files(store: &Store, plan: &Plan, progress: &dyn Progr
         let headers = store.read_headers(step.file).await?;
         progress.on_transferred(step.file.bytes());
         let is_consistent = match (headers[0].control(), &saved.state) {
+            // A part of a snapshot must have its place in the manifest's list, and only the last part may be short.
             (Control::Import(Import::SnapshotChunk { number }), Some(state)) => {
                 let is_last = state.chunk_files.last() == Some(step.file);
                 state.chunk_files.get(number as usize) == Some(step.file)
                     && headers[0].offset == state.end
                     && is_last == ((headers[0].payload_len as usize) < Import::CHUNK_BYTES)
             }
+            // A chunk (a file of records) must have an entry boundary at the step's end, and neither timestamps nor
+            // recovery epochs may go back from the previous chunk.
             _ => {
                 let previous_chunk =
                     chunks[..chunks.partition_point(|it| it.offsets.end <= headers[0].offset)].last();

@@ -1,5 +1,8 @@
-//! Removes old backups, and the files that no remaining backup needs. [`crate::history`] explains why this is safe
-//! while other backups and prunes are running.
+//! Removes old backups, and the files that no remaining backup needs. This is called a *prune*.
+//!
+//! A prune first appends an entry to the destination's *history* (the numbered sequence of its backups and prunes). The
+//! entry lists the retained backups and the *condemned* files, which are those marked for deletion. Only then are files
+//! deleted. [`crate::history`] explains why this is safe while other backups and prunes are running.
 
 use crate::file::BackupFile;
 use crate::history::{BackupHistory, PruneEntry};
@@ -9,7 +12,8 @@ use crate::{ATTEMPTS_MAX, Error, LISTINGS_MAX, Progress, Result, Store, run_conc
 use serde::Serialize;
 use std::collections::BTreeSet;
 
-/// Selects the backups that a prune removes. The newest backup and the newest complete backup are always retained.
+/// Selects the backups that a prune removes. The newest backup and the newest complete (neither partial nor stale)
+/// backup are always retained.
 #[derive(Clone, Debug, Default)]
 pub struct PruneOptions {
     /// How far back a restore must remain possible. The period counts back from `now_ms` or from the newest backup,
@@ -99,6 +103,9 @@ async fn plan_prune(
         (history.store, Requirements::default(), BTreeSet::new(), None);
     let reject =
         |reason: String, advice: &str| Error::Rejected(format!("{reason}, so nothing was removed. {advice}"));
+    // The *window* is the period of `options.keep`, within which a point-in-time restore must remain possible. That
+    // needs all backups in the window, and a *base*: the last complete backup before it. The loop goes from the newest
+    // backup to the oldest.
     let (mut unreadable, mut window_start_ms, mut has_base_backup, mut is_past_window) =
         (Vec::new(), None, false, false);
     let keep_ms = u64::try_from(options.keep.as_millis()).unwrap_or(u64::MAX);
@@ -113,7 +120,7 @@ async fn plan_prune(
                 ));
             }
             Ok(manifest) => {
-                let from_ms = *window_start_ms
+                let window_start = *window_start_ms
                     .get_or_insert(options.now_ms.min(manifest.ended_ms()).saturating_sub(keep_ms));
                 let is_complete = manifest.kind == BackupKind::Complete;
                 newest_complete = newest_complete.or(is_complete.then_some(number));
@@ -121,13 +128,13 @@ async fn plan_prune(
                 // deleted within the window.
                 let has_last_copy =
                     !is_past_window && manifest.partitions().any(|it| !requirements.0.contains_key(&it.dir));
-                is_past_window |= manifest.ended_ms() <= from_ms;
-                if manifest.began_ms > from_ms
+                is_past_window |= manifest.ended_ms() <= window_start;
+                if manifest.began_ms > window_start
                     || is_complete && !has_base_backup
                     || has_last_copy
                     || retained.is_empty()
                 {
-                    has_base_backup |= is_complete && manifest.ended_ms() <= from_ms;
+                    has_base_backup |= is_complete && manifest.ended_ms() <= window_start;
                     retained.insert(number);
                     requirements.add(&manifest);
                 }
@@ -141,40 +148,44 @@ async fn plan_prune(
             &format!("Put the file back, or give it up with --forget {numbers}"),
         ));
     }
-    let (Some(cluster), Some(&newest)) = (history.cluster.clone(), retained.last()) else {
+    let (Some(cluster), Some(&newest_backup)) = (history.cluster.clone(), retained.last()) else {
         return Err(reject("no manifest can be read".into(), "Take a backup first"));
     };
-    if let Some(other) = store.clusters().await?.iter().find(|other| **other != cluster) {
-        let reason = format!("{}/{other} has the files of another cluster", store.destination());
+    if let Some(other_cluster) =
+        store.clusters().await?.iter().find(|other_cluster| **other_cluster != cluster)
+    {
+        let reason = format!("{}/{other_cluster} has the files of another cluster", store.destination());
         return Err(reject(reason, "Move that directory away"));
     }
 
     let mut dirs = store.dirs(&cluster).await?;
     dirs.extend(requirements.0.keys().cloned());
-    let deletable = dirs.iter().map(async |path| {
+    let deletable_by_dir = dirs.iter().map(async |path| {
         let (files, unusable) = history.list_files(path).await?;
-        let dir = DirectoryListing::new(path, requirements.0.get(path).map_or(&[], Vec::as_slice), &files);
-        let (required, missing) = (dir.required_files(), Vec::from_iter(dir.missing_files(store)));
+        let listing =
+            DirectoryListing::new(path, requirements.0.get(path).map_or(&[], Vec::as_slice), &files);
+        let (required, missing) = (listing.required_files(), Vec::from_iter(listing.missing_files(store)));
         if let Some((_, corruption)) = missing.iter().find(|(backup, _)| newest_complete == Some(*backup)) {
             return Err(reject(
                 format!("the newest complete backup is damaged: {corruption}"),
                 "Take a backup first",
             ));
         }
-        // Keep the chunks below a missing chunk, because they may still be salvaged. Also keep the files of any run
-        // that began after the newest backup, because that run may still be in progress.
+        // If a file is missing, keep the rest of the directory, because the chunks (files of records) below a missing
+        // chunk may still be salvaged. Also keep the files of any backup that began after the newest finished one,
+        // because it may still be in progress. A file's name has the number that its backup expected to get.
         let is_deletable = |file: &&BackupFile| {
             history.last_prune.condemned.contains(&file.id())
                 || missing.is_empty()
                     && !required.contains(file)
-                    && file.tentative_number().is_some_and(|run| run <= newest)
+                    && file.tentative_number().is_some_and(|number| number <= newest_backup)
         };
         // A listing includes subdirectories, which have their own requirements.
         Ok(Vec::from_iter(
             files.iter().chain(&unusable).filter(|file| file.dir() == path).filter(is_deletable).cloned(),
         ))
     });
-    let files = run_concurrently(LISTINGS_MAX, deletable).await?.concat();
+    let files = run_concurrently(LISTINGS_MAX, deletable_by_dir).await?.concat();
     Ok((
         PruneEntry {
             number: history.next_number(),

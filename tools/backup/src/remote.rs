@@ -1,4 +1,7 @@
 //! The requests that a backup or a restore sends to one partition. The client finds the leader and handles retries.
+//!
+//! The consistent core (the Raft group that stores the cluster's metadata) is addressed as a partition too. A *cursor*
+//! is a named offset in a partition, at or after which no record is trimmed.
 
 use crate::{Error, Result, retry_delays};
 use bytes::Bytes;
@@ -21,17 +24,20 @@ use tidelog_types::{
 const SNAPSHOT_RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The maximum number of in-flight import requests per partition.
 const IMPORTS_IN_FLIGHT_MAX: usize = 4;
-/// The maximum number of attempts at one import. Retries are needed because later imports fail if a node has deferred
-/// an earlier one.
+/// The maximum number of attempts at one import request. Retries are needed because imports are pipelined and must
+/// arrive in order, so later imports fail if a node has deferred an earlier one. A snapshot is also tried more often
+/// than this before its timeout applies.
 const ATTEMPTS_MAX: u32 = 3;
 
 /// How error messages refer to the consistent core.
 pub(crate) const CORE_SUBJECT: &str = "the consistent core";
 
+/// Returns a random number from the client's backend, so that simulated runs stay deterministic.
 pub(crate) fn random(client: &Client) -> u64 {
     client.cluster().backend().clock().unique_id() as u64
 }
 
+/// Sleeps on the client's clock, which may be simulated.
 pub(crate) async fn sleep(client: &Client, time: Duration) {
     client.cluster().backend().clock().sleep(time).await;
 }
@@ -81,6 +87,7 @@ impl RemotePartition {
         })
     }
 
+    /// Returns a handle that reads from the replica on `node`, without a quorum.
     pub(crate) fn replica_on(&self, node: NodeId) -> RemotePartition {
         RemotePartition {
             replica: Some(node),
@@ -112,6 +119,7 @@ impl RemotePartition {
         Error::Rejected(format!("{}: a node's answer is damaged. Run the command again", self.subject))
     }
 
+    /// Executes `operation`, and returns the partition's bounds (its start and end offsets).
     pub(crate) async fn execute(&self, operation: Operation) -> Result<Bounds> {
         let request = ClientRequest::new(Request::operate(self.id, operation));
         if let Reply::Bounds(bounds) = self.send(request).await? {
@@ -121,15 +129,16 @@ impl RemotePartition {
         }
     }
 
+    /// Creates or moves a cursor, regardless of its fencing token.
     pub(crate) async fn set_cursor(
         &self,
         name: CursorName,
-        at: OffsetAndEpoch,
+        position: OffsetAndEpoch,
         expiry: Option<Duration>,
     ) -> Result<Bounds> {
         self.execute(Operation::SetCursor {
             name: name.pack(),
-            at,
+            at: position,
             expiry: expiry.into(),
             by: Authority::Force,
         })
@@ -141,14 +150,15 @@ impl RemotePartition {
     }
 
     pub(crate) async fn bounds(&self) -> Result<Bounds> {
-        Ok(self.read(Start::End, None, 1).await?.bounds)
+        Ok(self.read(Start::End, None, /* bytes_max */ 1).await?.bounds)
     }
 
     pub(crate) async fn cursors(&self) -> Result<Vec<Cursor>> {
         if self.replica.is_none() {
             return Ok(self.describe().await?.cursors);
         }
-        let cursor = |entry: &VerifiedEntry| {
+        // `describe` needs the leader. A single replica returns its cursors as part of its export of fencing tokens.
+        let parse_cursor = |entry: &VerifiedEntry| {
             let Control::Cursor { name, offset, expiry_ms, .. } = entry.header.control() else { return None };
             Some(Cursor {
                 name: name.unpack(),
@@ -157,7 +167,7 @@ impl RemotePartition {
                 expires_in: Expiry(expiry_ms).into(),
             })
         };
-        Ok(self.export(Offset::ZERO, Export::Tokens).await?.iter().filter_map(cursor).collect())
+        Ok(self.export(Offset::ZERO, Export::Tokens).await?.iter().filter_map(parse_cursor).collect())
     }
 
     /// Sends a read request immediately, without waiting for the returned future to be polled.
@@ -185,6 +195,8 @@ impl RemotePartition {
         })
     }
 
+    /// Requests a `part` of the partition's state that cannot be read as records. The leader's response reflects at
+    /// least the records below `end`, whereas a single replica responds with whatever it has.
     async fn request_export(&self, end: Offset, part: Export) -> Result<Records> {
         let end = self.replica.is_none().then_some(end);
         self.request_records(ClientRequest::new(Request::Read(Read::Export {
@@ -225,6 +237,7 @@ impl RemotePartition {
                 Ok(copied) => return Ok(copied),
                 Err(error) => error,
             };
+            // A node responds with `InvalidReason::Other` if the snapshot must be started again.
             let is_transient = error.is_invalid(InvalidReason::Other)
                 || matches!(&error, Error::Cluster { error, .. } if error.is_retryable());
             if !is_transient
@@ -247,12 +260,15 @@ impl RemotePartition {
         let mut core = Core::default();
         let version_error = |error| Error::Rejected(format!("{error}: use the version that the nodes run"));
         core.restore(&mut &bytes[..]).map_err(version_error)?;
-        Ok((core, chunks[0].1.header))
+        let (_, first_chunk) = &chunks[0];
+        Ok((core, first_chunk.header))
     }
 
     /// Streams the numbered chunks of a new snapshot that covers at least the records below `end`.
     pub(crate) fn snapshot(&self, end: Offset) -> impl Stream<Item = Result<(u64, VerifiedEntry)>> {
         let snapshot_id = random(&self.client);
+        // The state is the number of the next chunk and the log index that the first chunk reported, or `None` after
+        // the last chunk.
         stream::try_unfold(Some((0, None)), move |next| async move {
             let Some((chunk, first_index)) = next else { return Ok(None) };
             let entry = self
@@ -265,13 +281,15 @@ impl RemotePartition {
             if first_index.is_some_and(|first_index| first_index != snapshot_index) {
                 return Err(self.bad_response());
             }
+            // Only the last chunk is shorter than `CHUNK_BYTES`.
             let next =
                 (entry.payload().len() == Import::CHUNK_BYTES).then_some((chunk + 1, Some(snapshot_index)));
             Ok(Some(((chunk, entry), next)))
         })
     }
 
-    /// Imports batches of entries, in order.
+    /// Imports batches of entries, in order. An import writes saved entries at their original offsets, so it is safe to
+    /// repeat.
     pub(crate) async fn import(&self, mut batches: &[Bytes]) -> Result<()> {
         let send = |batch: &Bytes| {
             self.send(ClientRequest::new(Request::Write(Write::Import {
@@ -287,6 +305,8 @@ impl RemotePartition {
                 use tidelog_client::Error::{Full, Rejected, Unknown};
                 match response {
                     Ok(_) => (batches, attempts) = (&batches[1..], 0),
+                    // Resend from the first unconfirmed batch if the client's queue was full, the outcome is unknown,
+                    // or the batch did not arrive at the end of the log.
                     Err(Error::Cluster {
                         error: Full | Unknown { .. } | Rejected(RequestError::Mismatch { .. }),
                         ..

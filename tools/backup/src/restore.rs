@@ -1,10 +1,20 @@
 //! Restores a backup into a running cluster.
 //!
-//! 1. The cluster is compared with the plan, and [`crate::preflight`] runs the remaining checks. Nothing has changed up
-//!    to this point.
-//! 2. The consistent core enters a later recovery epoch, revoked clients are locked out, and the logs are created in a
-//!    suspended state that marks them as being restored.
-//! 3. The catalog learns which partitions have state machines, and protects their state from then on.
+//! A restore is an ordinary client. It relies on these concepts:
+//! - The *consistent core* is the Raft group that stores the cluster's metadata: the *catalog* of logs and partitions,
+//!   a key-value store (the metadata keys), and the clients' *accounts* (permissions, quotas and revocations).
+//! - A *recovery epoch* is a counter of each partition, and of the core, that advances when committed entries may have
+//!   been lost. Positions carry it, so that clients notice that a position from the lost history is no longer valid.
+//! - A log that is being restored is *suspended*. It rejects reads and appends, and accepts only *imports*: saved
+//!   entries, each at its original offset. To *open* the log is to lift this suspension.
+//!
+//! The steps are:
+//!
+//! 1. The cluster is compared with the plan (the logs, files and keys to restore), and [`crate::preflight`] runs the
+//!    remaining checks. Nothing has changed up to this point.
+//! 2. The consistent core enters a later recovery epoch, revoked clients are locked out, and the logs are created in
+//!    the suspended state.
+//! 3. The catalog learns which partitions have state machines. From then on, backups and trims protect their state.
 //! 4. The partitions import their entries and enter a later recovery epoch. Their state machines install their
 //!    snapshots.
 //! 5. The metadata keys, quotas and grants are written, and the logs are opened.
@@ -35,9 +45,9 @@ use tidelog_types::{
 /// The maximum number of attempts at a command. The client itself does not retry every command whose outcome is
 /// unknown.
 const ATTEMPTS_MAX: u32 = 4;
-/// The interval at which the catalog is polled for state machines, and the maximum number of consecutive polls that
-/// find no new one.
+/// The interval at which the catalog is polled until it lists the partitions' state machines.
 const STATE_MACHINE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The number of consecutive polls without a newly listed state machine after which the restore fails.
 const STATE_MACHINE_POLLS_MAX: u32 = 20;
 
 /// The result of a restore, or the plan of a dry run.
@@ -45,7 +55,8 @@ const STATE_MACHINE_POLLS_MAX: u32 = 20;
 pub struct RestoreOutcome {
     /// The number of the backup.
     pub backup: u64,
-    /// For a point-in-time restore, the earlier backup that provides the start offsets, cursors and metadata keys.
+    /// For a point-in-time restore, the earlier backup that provides the start offsets, the cursors (named offsets,
+    /// like Kafka's consumer offsets) and the metadata keys.
     pub base: Option<u64>,
     /// The restored logs.
     pub logs: Vec<RestoredLog>,
@@ -93,7 +104,7 @@ pub async fn restore(
     let mut plan = Plan::new(store, options).await?;
     let target = RestoreTarget::inspect(client, &plan.logs, plan.core.as_ref()).await?;
     let nodes = ReachableNodes::query(client).await?;
-    let spaces = CorePreview::run(client, &nodes, &mut plan)
+    let node_spaces = CorePreview::run(client, &nodes, &mut plan)
         .await?
         .check_space(client, &nodes, &plan, options)
         .await?;
@@ -101,8 +112,8 @@ pub async fn restore(
     check_files(store, &plan, progress).await?;
     let mut warnings = std::mem::take(&mut plan.warnings);
     if !options.dry_run {
-        let time_max = options.clamp_times.then(|| ReplicatedMs(nodes.now_ms()));
-        warnings.extend(target.execute(&plan, store, options, time_max, progress).await?);
+        let timestamp_max = options.clamp_times.then(|| ReplicatedMs(nodes.now_ms()));
+        warnings.extend(target.execute(&plan, store, options, timestamp_max, progress).await?);
     }
     let logs = plan.logs.iter().map(|LogPlan { name, spec, partitions, .. }| RestoredLog {
         name: name.clone(),
@@ -118,27 +129,29 @@ pub async fn restore(
         logs: logs.collect(),
         keys: keys.len() as u64,
         accounts: accounts.len() as u64,
-        nodes: spaces,
+        nodes: node_spaces,
         warnings,
         dry_run: options.dry_run,
         was_restored: target.was_restored,
     })
 }
 
-/// Deletes the logs that are being restored, or just the log named `only`, and returns their names. This needs neither
-/// the backup, nor free space, nor a leader for the logs' partitions, because those partitions have not acknowledged
-/// any append.
+/// Deletes the logs that are being restored, or just the log named `only_log`, and returns their names. The deletion is
+/// forced, which loses nothing because these logs have not acknowledged any append. It therefore needs neither the
+/// backup, nor free space, nor a leader for the logs' partitions.
 ///
 /// # Errors
 /// Fails if the consistent core does not respond.
-pub async fn abort_restore(client: &Client, only: Option<&str>) -> Result<Vec<String>> {
+pub async fn abort_restore(client: &Client, only_log: Option<&str>) -> Result<Vec<String>> {
     let mut logs = client.cluster().list_logs().await.map_err(Error::with_subject(CORE_SUBJECT))?;
-    logs.retain(|log| log.settings.is_restoring() && only.is_none_or(|name| name == log.name));
-    execute_all(client, logs.iter().map(|log| Command::DeleteLog { log: log.id, force: true })).await?;
+    logs.retain(|log| log.settings.is_restoring() && only_log.is_none_or(|name| name == log.name));
+    execute_core_commands(client, logs.iter().map(|log| Command::DeleteLog { log: log.id, force: true }))
+        .await?;
     Ok(logs.into_iter().map(|log| log.name).collect())
 }
 
-async fn execute_all(client: &Client, commands: impl Iterator<Item = Command>) -> Result<()> {
+/// Executes the commands concurrently on the consistent core, and retries those whose outcome is unknown.
+async fn execute_core_commands(client: &Client, commands: impl Iterator<Item = Command>) -> Result<()> {
     let send = async |command: Command| {
         let mut attempts = 1;
         loop {
@@ -151,8 +164,10 @@ async fn execute_all(client: &Client, commands: impl Iterator<Item = Command>) -
     run_concurrently(REQUESTS_MAX, commands.map(send)).await.map(drop)
 }
 
-fn recovery_epoch_after(saved: RecoveryEpoch) -> Operation {
-    Operation::BeginRecoveryEpoch(RecoveryEpoch(saved.0.saturating_add(RECOVERY_EPOCHS_SKIPPED)))
+/// Returns the operation that moves a partition well past `saved_epoch`, the recovery epoch in the backup. Several
+/// epochs are skipped, because the original cluster may have used further epochs since the backup.
+fn recovery_epoch_after(saved_epoch: RecoveryEpoch) -> Operation {
+    Operation::BeginRecoveryEpoch(RecoveryEpoch(saved_epoch.0.saturating_add(RECOVERY_EPOCHS_SKIPPED)))
 }
 
 /// The cluster that a backup is restored into, with its catalog of logs.
@@ -166,20 +181,23 @@ struct RestoreTarget<'a> {
 }
 
 impl<'a> RestoreTarget<'a> {
-    /// Inspects the cluster, and fails if it contains conflicting data. A restore that includes `core` needs the entire
-    /// cluster to itself.
+    /// Inspects the cluster, and fails if it contains conflicting data. `saved_core` has the backup's keys and
+    /// accounts, and is `None` if only one log is restored. A restore that includes them needs the entire cluster to
+    /// itself.
     async fn inspect(
         client: &'a Client,
         plans: &[LogPlan],
-        core: Option<&SavedCore>,
+        saved_core: Option<&SavedCore>,
     ) -> Result<RestoreTarget<'a>> {
         let logs = client.cluster().list_logs().await.map_err(Error::with_subject(CORE_SUBJECT))?;
         let plans: BTreeMap<_, _> = plans.iter().map(|plan| (&*plan.name, plan)).collect();
         let mut was_restored = false;
         for log in &logs {
             match plans.get(&*log.name) {
+                // An earlier call of the same restore created this log.
                 Some(plan) if plan.has_created(log.id) => was_restored |= !log.settings.is_restoring(),
-                None if core.is_none() => {}
+                // The restore of a single log ignores unrelated logs.
+                None if saved_core.is_none() => {}
                 _ => check_unused(client, log).await?,
             }
         }
@@ -190,11 +208,13 @@ impl<'a> RestoreTarget<'a> {
                 "this backup was restored here before, and the log {name} was deleted since. Restore that log with --log"
             )));
         }
-        if let Some(SavedCore { keys, .. }) = core.filter(|_| !was_restored) {
+        if let Some(SavedCore { keys, .. }) = saved_core.filter(|_| !was_restored) {
+            // Existing keys are tolerated only if they match the backup, because an earlier call may have written them.
             let existing_keys =
                 client.consistent_core().list("").await.map_err(Error::with_subject(CORE_SUBJECT))?;
-            if let Some(conflicting) =
-                existing_keys.iter().find(|it| keys.get(&it.key).is_none_or(|(value, _)| *value != it.value))
+            if let Some(conflicting) = existing_keys
+                .iter()
+                .find(|existing| keys.get(&existing.key).is_none_or(|(value, _)| *value != existing.value))
             {
                 return Err(conflict_error(&format!("the key {}", conflicting.key.escape_ascii())));
             }
@@ -206,23 +226,24 @@ impl<'a> RestoreTarget<'a> {
         })
     }
 
-    /// Executes the plan. Returns a warning if a snapshot was not installed by any state machine.
+    /// Executes the plan. If `timestamp_max` is set, later timestamps are lowered to it. Returns a warning if a
+    /// snapshot was not installed by any state machine.
     async fn execute(
         &self,
         plan: &Plan,
         store: &Store,
         options: &RestoreOptions,
-        time_max: Option<ReplicatedMs>,
+        timestamp_max: Option<ReplicatedMs>,
         progress: &dyn Progress,
     ) -> Result<Option<String>> {
-        let (client, core) = (self.client, plan.core.as_ref().filter(|_| !self.was_restored));
-        if let Some(core) = core {
+        let (client, saved_core) = (self.client, plan.core.as_ref().filter(|_| !self.was_restored));
+        if let Some(saved_core) = saved_core {
             RemotePartition::core(client).execute(recovery_epoch_after(plan.recovery_epoch)).await?;
-            execute_all(client, core.revocations()).await?;
+            execute_core_commands(client, saved_core.revocations()).await?;
         }
         let logs = run_concurrently(REQUESTS_MAX, plan.logs.iter().map(|plan| self.create_log(plan))).await?;
-        let unfinished = || plan.logs.iter().zip(&logs).filter(|(_, log)| log.settings.is_restoring());
-        let partitions = unfinished()
+        let unfinished_logs = || plan.logs.iter().zip(&logs).filter(|(_, log)| log.settings.is_restoring());
+        let partitions = unfinished_logs()
             .flat_map(|(plan, log)| plan.partitions.iter().zip(RemotePartition::for_log(client, log)));
         let restores = run_concurrently(
             REQUESTS_MAX,
@@ -236,17 +257,23 @@ impl<'a> RestoreTarget<'a> {
         progress.begin_stage("restoring", steps.map(|step| step.file.content_bytes()).sum());
         run_concurrently(
             COPIES_MAX,
-            restores.iter().map(|partition| partition.import_files(store, time_max, progress)),
+            restores.iter().map(|partition| partition.import_files(store, timestamp_max, progress)),
         )
         .await?;
         run_concurrently(REQUESTS_MAX, restores.iter().map(PartitionRestore::finish)).await?;
-        let warnings =
-            run_concurrently(REQUESTS_MAX, restores.iter().map(|partition| partition.await_state(options)))
-                .await?;
-        let owner_changes = unfinished().filter(|(plan, log)| plan.owner != log.owner);
-        let owners =
+        let warnings = run_concurrently(
+            REQUESTS_MAX,
+            restores.iter().map(|partition| partition.await_snapshot_installed(options)),
+        )
+        .await?;
+        let owner_changes = unfinished_logs().filter(|(plan, log)| plan.owner != log.owner);
+        let owner_commands =
             owner_changes.map(|(plan, log)| Command::RestoreOwner { log: log.id, owner: plan.owner });
-        execute_all(client, owners.chain(core.into_iter().flat_map(SavedCore::commands))).await?;
+        execute_core_commands(
+            client,
+            owner_commands.chain(saved_core.into_iter().flat_map(SavedCore::commands)),
+        )
+        .await?;
         run_concurrently(REQUESTS_MAX, logs.iter().map(|log| self.open_log(log))).await?;
         Ok(warnings.into_iter().flatten().next())
     }
@@ -259,8 +286,8 @@ impl<'a> RestoreTarget<'a> {
             .map_err(Error::with_subject(&format!("the log {name}")))
     }
 
-    /// Creates the planned log, or returns it if an earlier call created it. The unused `default` log from the
-    /// cluster's bootstrap is replaced.
+    /// Creates the planned log, or returns it if an earlier call created it. If the name belongs to the `default` log
+    /// that every new cluster starts with, and that log is unused, it is replaced.
     async fn create_log(&self, plan: &LogPlan) -> Result<LogInfo> {
         match self.logs.get(&plan.name) {
             Some(log) if plan.has_created(log.id) => return Ok(log.clone()),
@@ -271,19 +298,21 @@ impl<'a> RestoreTarget<'a> {
         self.execute_log_command(&plan.name, create).await?.ok_or_else(|| deleted_error(&plan.name))
     }
 
-    /// Deletes an unused log. The log is sealed before the final check, so that no record can be acknowledged between
-    /// the check and the deletion.
+    /// Deletes an unused log. The log is sealed (closed to appends for good) before the final check, so that no record
+    /// can be acknowledged between the check and the deletion.
     async fn remove_unused(&self, log: &LogInfo) -> Result<()> {
-        let live = RemotePartition::for_log(self.client, log).filter(|_| log.state != LogState::Deleting);
+        let partitions_to_seal =
+            RemotePartition::for_log(self.client, log).filter(|_| log.state != LogState::Deleting);
         run_concurrently(
             REQUESTS_MAX,
-            live.map(async |remote| remote.execute(Operation::Seal { by: Authority::Force }).await),
+            partitions_to_seal
+                .map(async |remote| remote.execute(Operation::Seal { by: Authority::Force }).await),
         )
         .await?;
         check_unused(self.client, log).await?;
         match self.execute_log_command(&log.name, Command::DeleteLog { log: log.id, force: false }).await {
             Err(Error::Cluster { error: tidelog_client::Error::Log(LogRejection::NotFound), .. }) => Ok(()),
-            deleted => deleted.map(drop),
+            result => result.map(drop),
         }
     }
 
@@ -293,6 +322,7 @@ impl<'a> RestoreTarget<'a> {
         let mut spec = log.spec();
         let max_suspended =
             if spec.settings.has_retention() { Suspended::Retention } else { Suspended::Nothing };
+        // `Suspended` is ordered from `Nothing` to `Everything`, so this can only reduce the suspension.
         spec.settings.suspended = spec.settings.suspended.min(max_suspended);
         let opened =
             self.execute_log_command(&log.name, Command::alter_log(log.id, Some(log.version), spec)).await?;
@@ -306,18 +336,20 @@ impl<'a> RestoreTarget<'a> {
 /// treat the partition as a log without state, so a backup would leave the state out, and a trim would delete its only
 /// copy.
 async fn await_state_machines(client: &Client, partitions: &[PartitionRestore<'_>]) -> Result<()> {
-    let mut waiting = Vec::from_iter(partitions.iter().filter(|it| it.plan.needs_state_machine));
-    let mut idle_polls = 0;
-    while let Some(first) = waiting.first() {
-        if idle_polls == STATE_MACHINE_POLLS_MAX {
-            return Err(first.missing_state_machine());
+    let mut waiting_partitions = Vec::from_iter(partitions.iter().filter(|it| it.plan.needs_state_machine));
+    let mut polls_without_progress = 0;
+    while let Some(first) = waiting_partitions.first() {
+        if polls_without_progress == STATE_MACHINE_POLLS_MAX {
+            return Err(first.missing_state_machine_error());
         }
-        let (waiting_before, (core, _)) = (waiting.len(), RemotePartition::core(client).read_core().await?);
-        waiting.retain(|it| {
-            !core.map().entry(it.remote.id).is_some_and(|entry| entry.state_machines.has_state_machine)
+        let (previous_count, (core, _)) =
+            (waiting_partitions.len(), RemotePartition::core(client).read_core().await?);
+        waiting_partitions.retain(|partition| {
+            !core.map().entry(partition.remote.id).is_some_and(|entry| entry.state_machines.has_state_machine)
         });
-        idle_polls = if waiting.len() < waiting_before { 0 } else { idle_polls + 1 };
-        if !waiting.is_empty() {
+        polls_without_progress =
+            if waiting_partitions.len() < previous_count { 0 } else { polls_without_progress + 1 };
+        if !waiting_partitions.is_empty() {
             sleep(client, STATE_MACHINE_POLL_INTERVAL).await;
         }
     }
@@ -346,9 +378,9 @@ async fn check_unused(client: &Client, log: &LogInfo) -> Result<()> {
     Err(conflict_error(&format!("the log {}", log.name)))
 }
 
-fn conflict_error(data: &str) -> Error {
+fn conflict_error(conflicting_data: &str) -> Error {
     Error::Rejected(format!(
-        "the cluster has {data} already, and a restore replaces no data. Restore into a new cluster, or restore one log under a free name with --log and --as"
+        "the cluster has {conflicting_data} already, and a restore replaces no data. Restore into a new cluster, or restore one log under a free name with --log and --as"
     ))
 }
 
@@ -359,12 +391,15 @@ fn deleted_error(log: &str) -> Error {
 /// A partition that is being restored.
 struct PartitionRestore<'a> {
     plan: &'a PartitionPlan,
+    /// The client's handle to the partition in the target cluster.
     remote: RemotePartition,
     /// The partition's bounds before this call imported any records.
     initial_bounds: Bounds,
 }
 
 impl<'a> PartitionRestore<'a> {
+    /// Enters the recovery epoch of the first saved record, and imports the control entries that precede the records.
+    /// These announce the snapshot, and skip the offsets that had been trimmed.
     async fn begin(plan: &'a PartitionPlan, remote: RemotePartition) -> Result<PartitionRestore<'a>> {
         remote.execute(Operation::BeginRecoveryEpoch(plan.first_recovery_epoch())).await?;
         let initial_bounds = remote.describe().await?.bounds;
@@ -383,7 +418,7 @@ impl<'a> PartitionRestore<'a> {
     async fn import_files(
         &self,
         store: &Store,
-        time_max: Option<ReplicatedMs>,
+        timestamp_max: Option<ReplicatedMs>,
         progress: &dyn Progress,
     ) -> Result<()> {
         let mut reads =
@@ -391,26 +426,28 @@ impl<'a> PartitionRestore<'a> {
         let (mut next_file, mut recovery_epoch) =
             (OptionFuture::from(reads.next()).await, self.initial_bounds.recovery_epoch);
         while let Some((step, content)) = next_file.transpose()? {
+            // Records are imported in their original recovery epoch, so that their old positions stay valid.
             if step.recovery_epoch > recovery_epoch {
                 recovery_epoch = step.recovery_epoch;
                 self.remote.execute(Operation::BeginRecoveryEpoch(recovery_epoch)).await?;
             }
-            let content = time_max.map_or(content.clone(), |time| clamp_times(&content, time));
-            let imported;
-            (imported, next_file) = join(
+            let content = timestamp_max.map_or(content.clone(), |limit| clamp_timestamps(&content, limit));
+            let import_result;
+            (import_result, next_file) = join(
                 self.remote.import(&split_into_batches(&content, step.offsets)),
                 OptionFuture::from(reads.next()),
             )
             .await;
-            imported?;
+            import_result?;
             progress.on_transferred(step.file.content_bytes());
         }
         Ok(())
     }
 
-    /// Imports the trailing control entries and advances the recovery epoch. The partition accepts these entries only
-    /// at the planned end offset, so it cannot be opened with records missing. The backup's own recovery epoch is
-    /// entered first, so that positions from that epoch stay valid.
+    /// Imports the trailing control entries (fencing tokens, start offset, seal and cursors), and advances the recovery
+    /// epoch. The partition accepts these entries only at the planned end offset, so it cannot be opened with records
+    /// missing. It enters the backup's own recovery epoch before it skips ahead, so that positions from that epoch stay
+    /// valid.
     async fn finish(&self) -> Result<()> {
         self.remote.import(&split_into_batches(&self.plan.trailing_entries(), self.plan.offsets())).await?;
         self.remote.execute(Operation::BeginRecoveryEpoch(self.plan.recovery_epoch())).await?;
@@ -419,7 +456,7 @@ impl<'a> PartitionRestore<'a> {
 
     /// Waits until the snapshot is installed. If no state machine installed it and the options allow that, returns a
     /// warning.
-    async fn await_state(&self, options: &RestoreOptions) -> Result<Option<String>> {
+    async fn await_snapshot_installed(&self, options: &RestoreOptions) -> Result<Option<String>> {
         let Some(state) = &self.plan.saved.state else { return Ok(None) };
         let is_installed = self.remote.await_state(state.end).await.map_err(|error| Error::Rejected(format!("a state was not installed: {error}. Mend the program and repeat the restore, or run `tidelog restore --abort`")))?;
         match is_installed {
@@ -428,11 +465,11 @@ impl<'a> PartitionRestore<'a> {
                 "{} has a state, and no state machine has taken it. Until one has, backups of this cluster do not contain that state, and a trim deletes it",
                 self.remote.subject
             ))),
-            false => Err(self.missing_state_machine()),
+            false => Err(self.missing_state_machine_error()),
         }
     }
 
-    fn missing_state_machine(&self) -> Error {
+    fn missing_state_machine_error(&self) -> Error {
         Error::Rejected(format!(
             "no replica runs the state machine of {}, so its state would be lost. Start the application on these nodes and repeat the restore, or add --allow-missing-state to restore only the records",
             self.remote.subject
@@ -440,10 +477,10 @@ impl<'a> PartitionRestore<'a> {
     }
 }
 
-/// Clamps the timestamp of every entry to at most `time`.
-fn clamp_times(entries: &[u8], time: ReplicatedMs) -> Bytes {
+/// Clamps the timestamp of every entry to at most `timestamp_max`.
+fn clamp_timestamps(entries: &[u8], timestamp_max: ReplicatedMs) -> Bytes {
     let clamp = |(_, header, payload): (_, RecordHeader, _)| {
-        RecordHeader { timestamp: header.timestamp.min(time), ..header }.with_payload(payload)
+        RecordHeader { timestamp: header.timestamp.min(timestamp_max), ..header }.with_payload(payload)
     };
     Vec::from_iter(tidelog_types::record::records(entries).flatten().map(clamp)).concat().into()
 }

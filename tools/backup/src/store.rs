@@ -2,6 +2,10 @@
 //!
 //! Files appear atomically, and are durable by the time the write returns. A request to a bucket may lose its response,
 //! and may still take effect at any later time. Requests are retried during a short outage.
+//!
+//! A *run* is one execution of a backup or of a *prune*, the operation that deletes old backups and the files that only
+//! they need. Several runs may use a destination at the same time. The name of each data file includes its length and
+//! checksum. A *chunk* is a data file with a range of a partition's log entries.
 
 use crate::codec::{DecodeError, Identities};
 use crate::file::{BackupFile, Chunk, FILE_BYTES_MAX};
@@ -38,15 +42,15 @@ type OpenResult = std::result::Result<Arc<dyn ObjectStore>, Box<dyn std::error::
 
 /// Opens `BUCKET` or `BUCKET/PREFIX`, configured by the `AWS_*` environment variables.
 #[cfg(feature = "s3")]
-fn open_bucket(url: &str) -> OpenResult {
+fn open_bucket(bucket_path: &str) -> OpenResult {
     use object_store::RetryConfig;
     use object_store::aws::{AmazonS3Builder, Checksum};
-    // An error only means that a provider is already installed.
+    // Installs the crypto provider for TLS. An error only means that a provider is already installed.
     #[allow(deprecated, reason = "ring has no post-quantum key exchange, but builds without further tools")]
     drop(rustls::crypto::ring::default_provider().install_default());
-    let (bucket, prefix) = url.split_once('/').unwrap_or((url, ""));
-    // Object Lock requires the checksum. The library's retries are disabled because they would write the same name
-    // twice.
+    let (bucket, prefix) = bucket_path.split_once('/').unwrap_or((bucket_path, ""));
+    // S3 Object Lock requires the checksum. The library's retries are disabled because they would upload a file twice
+    // under the same name, which `Store::put` must avoid.
     let bucket = AmazonS3Builder::from_env()
         .with_bucket_name(bucket)
         .with_checksum_algorithm(Checksum::SHA256)
@@ -64,11 +68,13 @@ fn open_bucket(_: &str) -> OpenResult {
 /// A destination that holds backups.
 pub struct Store {
     objects: Arc<dyn ObjectStore>,
+    /// The path or URL, for messages and for direct access to a directory.
     destination: String,
     /// Waits between retries. `None` for a directory, whose errors are not transient and are never retried.
     sleep: Option<Sleep>,
     /// Whether an outage has been logged and no request has succeeded since.
     in_outage: Cell<bool>,
+    /// The secret keys (`age` identities) that decrypt files.
     identities: Identities,
 }
 
@@ -79,28 +85,30 @@ impl Store {
     /// # Errors
     /// Fails if the directory does not exist, if its name looks like a mistyped URL, or if the S3 settings are invalid.
     pub fn open(destination: &str, create_if_missing: bool) -> Result<Store> {
-        let url = destination.strip_prefix("s3://").filter(|rest| !rest.is_empty() && !rest.starts_with('/'));
+        let bucket_path =
+            destination.strip_prefix("s3://").filter(|rest| !rest.is_empty() && !rest.starts_with('/'));
         let first_component = destination.split('/').next().unwrap_or_default();
         let is_mistyped =
             first_component.contains(':') || destination.contains(":/") || destination.starts_with("s3//");
-        if url.is_none() && (is_mistyped || destination.is_empty()) {
+        if bucket_path.is_none() && (is_mistyped || destination.is_empty()) {
             return Err(Error::Rejected(format!(
                 "{destination:?} is no destination: write s3://BUCKET/PREFIX, or the path of a directory, such as ./backups"
             )));
         }
         let open = || -> std::result::Result<Store, Box<dyn std::error::Error>> {
-            let Some(url) = url else {
+            let Some(bucket_path) = bucket_path else {
                 if create_if_missing {
                     create_dir_durably(&std::path::absolute(destination)?)?;
                 }
                 let files =
+                    // Without `with_fsync`, a written file would not be durable.
                     LocalFileSystem::new_with_prefix(std::fs::canonicalize(destination)?)?.with_fsync(true);
                 return Ok(Store {
                     sleep: None,
                     ..Store::new(Arc::new(files), destination, tokio::time::sleep)
                 });
             };
-            Ok(Store::new(open_bucket(url)?, destination, tokio::time::sleep))
+            Ok(Store::new(open_bucket(bucket_path)?, destination, tokio::time::sleep))
         };
         open().map_err(|error| match error.downcast() {
             Ok(backup_error) => *backup_error,
@@ -118,7 +126,7 @@ impl Store {
         Store {
             objects,
             destination: destination.trim_end_matches('/').into(),
-            sleep: Some(Box::new(move |time| sleep(time).boxed_local())),
+            sleep: Some(Box::new(move |delay| sleep(delay).boxed_local())),
             in_outage: Cell::new(false),
             identities: Identities::default(),
         }
@@ -172,6 +180,7 @@ impl Store {
         let (Some(sleep), Some(delay), true) = (&self.sleep, delay, is_transient) else {
             return Err(failure);
         };
+        // Warn once per outage, and only when the backoff has grown to a second, so that brief failures are not logged.
         if delay.as_secs() > 0 && !self.in_outage.replace(true) {
             tracing::warn!("{failure}. Retrying the request for up to two minutes");
         }
@@ -183,8 +192,8 @@ impl Store {
     pub(crate) async fn list(&self, dir: &str) -> Result<Vec<ObjectMeta>> {
         let objects: Vec<_> =
             self.request(dir, async || self.objects.list(Some(&dir.into())).try_collect().await).await?;
-        // An earlier run may have been killed between a rename and the directory's fsync. A read-only file system may
-        // reject the fsync.
+        // In a directory (`sleep` is `None`), an earlier run may have been killed between a rename and the directory's
+        // fsync, so fsync it now. A read-only file system may reject the fsync, which is harmless.
         if self.sleep.is_none()
             && let Err(error) = sync_dir(&Path::new(&self.destination).join(dir))
             && !matches!(error.kind(), NotFound | InvalidInput | ReadOnlyFilesystem)
@@ -196,12 +205,13 @@ impl Store {
 
     /// Returns the directories below `root` that contain files.
     pub(crate) async fn dirs(&self, root: &str) -> Result<BTreeSet<String>> {
-        let dir = |it: ObjectMeta| BackupFile(it.location.into()).dir().to_owned();
-        self.request(root, async || self.objects.list(Some(&root.into())).map_ok(dir).try_collect().await)
+        let dir_of = |object: ObjectMeta| BackupFile(object.location.into()).dir().to_owned();
+        self.request(root, async || self.objects.list(Some(&root.into())).map_ok(dir_of).try_collect().await)
             .await
     }
 
-    /// Returns the tags of the clusters that have files in this destination.
+    /// Returns the tags of the clusters that have files in this destination. A tag is a cluster's short id of eight
+    /// hexadecimal digits, and names its top-level directory.
     pub(crate) async fn clusters(&self) -> Result<BTreeSet<String>> {
         let root = self.request("", async || self.objects.list_with_delimiter(None).await).await?;
         let paths = root.common_prefixes.iter().chain(root.objects.iter().map(|it| &it.location));
@@ -214,6 +224,7 @@ impl Store {
 
     /// Reads a file. A file that is missing or larger than `bytes_max` is reported as corrupt.
     pub(crate) async fn read(&self, path: &str, bytes_max: u64) -> Result<Bytes> {
+        // The outer error is a failed request, which is retried. The inner error is corruption, which is not.
         let read = async || match self.objects.get(&path.into()).await {
             Err(object_store::Error::NotFound { .. }) => Ok(Err(self.corruption_error(path, "is missing"))),
             Ok(object) if object.meta.size > bytes_max => Ok(Err(self.corruption_error(path, "is too long"))),
@@ -222,6 +233,7 @@ impl Store {
         self.request(path, read).await?
     }
 
+    /// Reads a file, and verifies it against the length and checksum in its name.
     async fn read_verified(&self, file: &BackupFile) -> Result<Bytes> {
         let bytes = self.read(&file.0, FILE_BYTES_MAX).await?;
         if file.matches(&bytes) {
@@ -245,13 +257,14 @@ impl Store {
     /// Returns the headers of a file's entries, after checking that the entries are intact and match the file's name.
     pub(crate) async fn read_headers(&self, file: &BackupFile) -> Result<Vec<RecordHeader>> {
         let content = self.read_content(file).await?;
-        let header = |(_, header, payload): (_, RecordHeader, &[u8])| {
-            Some(header).filter(|it| {
-                it.kind != tidelog_types::RecordKind::Data || it.batch.check_stored(payload).is_ok()
+        let header_if_intact = |(_, header, payload): (_, RecordHeader, &[u8])| {
+            Some(header).filter(|header| {
+                header.kind != tidelog_types::RecordKind::Data || header.batch.check_stored(payload).is_ok()
             })
         };
         let headers: Option<Vec<_>> =
-            tidelog_types::record::records(&content).map(|it| header(it.ok()?)).collect();
+            tidelog_types::record::records(&content).map(|entry| header_if_intact(entry.ok()?)).collect();
+        // A file whose name is not that of a chunk of records holds part of a snapshot, in a single entry.
         headers
             .filter(|headers| {
                 Chunk::parse(file).map_or(headers.len() == 1, |chunk| chunk.matches_entries(headers))
@@ -271,8 +284,8 @@ impl Store {
         }
     }
 
-    /// Writes a file. Each attempt uses a new name, so that a delayed attempt cannot bring back a file that has been
-    /// pruned.
+    /// Writes a file. Each attempt gets a new name from `new_name`, so that a delayed attempt cannot bring back a file
+    /// that a prune has deleted. `dir` is only used in error messages.
     pub(crate) async fn put(
         &self,
         dir: &str,
@@ -294,7 +307,7 @@ impl Store {
             .await
         {
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-            put => put.map(|_| true),
+            result => result.map(|_| true),
         };
         // If the request was retried, the existing file may have been written by its own first attempt.
         Ok(self.request(path, put).await?
@@ -305,23 +318,25 @@ impl Store {
     pub(crate) async fn delete(&self, path: &str) -> Result<()> {
         let delete = async || match self.objects.delete(&path.into()).await {
             Err(object_store::Error::NotFound { .. }) => Ok(()),
-            deleted => deleted,
+            result => result,
         };
         self.request(path, delete).await
     }
 
-    /// If the destination is a directory, removes the temporary files left by runs whose tentative backup number is at
-    /// most `max_number`. Listings do not show these files.
+    /// If the destination is a directory, removes the temporary files of unfinished writes, which listings do not show.
+    /// Only the files of runs that expected to get a backup number of at most `max_number` are removed. That expected
+    /// number, the *tentative number*, is part of each file name.
     pub(crate) fn remove_temp_files(&self, root: &str, max_number: u64) -> Result<()> {
-        fn sweep(dir: &Path, max_number: u64) -> std::io::Result<()> {
+        fn remove_below(dir: &Path, max_number: u64) -> std::io::Result<()> {
             std::fs::read_dir(dir)?.try_for_each(|entry| {
                 let entry = entry?;
                 let name = entry.file_name();
+                // A temporary file has its final name, followed by `#` and a suffix.
                 let tentative_number = name
                     .to_str()
                     .and_then(|name| BackupFile(name.split_once('#')?.0.into()).tentative_number());
                 let removed = match entry.file_type() {
-                    Ok(kind) if kind.is_dir() => sweep(&entry.path(), max_number),
+                    Ok(kind) if kind.is_dir() => remove_below(&entry.path(), max_number),
                     _ if tentative_number.is_some_and(|tentative_number| tentative_number <= max_number)
                         && is_abandoned(&entry) =>
                     {
@@ -333,7 +348,7 @@ impl Store {
             })
         }
         let result =
-            self.sleep.is_none().then(|| sweep(&Path::new(&self.destination).join(root), max_number));
+            self.sleep.is_none().then(|| remove_below(&Path::new(&self.destination).join(root), max_number));
         result.unwrap_or(Ok(())).map_err(|error| self.store_error(root, &error))
     }
 }
@@ -341,13 +356,15 @@ impl Store {
 /// Whether the error message of a failed request describes a transient failure. The library exposes the HTTP status
 /// only through the message.
 fn is_transient_failure(message: &str) -> bool {
-    let mentions = |phrases: &[&str]| phrases.iter().any(|phrases| message.contains(phrases));
+    let mentions = |phrases: &[&str]| phrases.iter().any(|phrase| message.contains(phrase));
+    // Timeouts (408) and throttling (429) are transient. Other 4xx statuses, 501 and signs of a wrong configuration are
+    // permanent. Everything else counts as transient.
     mentions(&["status code: 408", "status code: 429", "RequestTimeout"])
         || !mentions(&["status code: 4", "status code: 501", "redirect", "builder error", "certificate"])
 }
 
-/// Whether a temporary file is old enough to be removed. A run that lost the race to another backup may still be
-/// writing a recent one.
+/// Whether a temporary file is old enough to be removed. A recent file may belong to a run that lost its backup number
+/// to another run, and is still writing.
 fn is_abandoned(temp_file: &std::fs::DirEntry) -> bool {
     let age = temp_file.metadata().and_then(|it| it.modified()).ok().and_then(|time| time.elapsed().ok());
     age > Some(Duration::from_secs(3600))
@@ -357,8 +374,9 @@ fn sync_dir(dir: &Path) -> std::io::Result<()> {
     std::fs::File::open(dir)?.sync_all()
 }
 
+/// Creates `dir` and its missing ancestors, and fsyncs the parent of each new directory.
 fn create_dir_durably(dir: &Path) -> std::io::Result<()> {
-    let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
+    let missing_dir_count = dir.ancestors().take_while(|dir| !dir.exists()).count();
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    dir.ancestors().skip(1).take(missing).try_for_each(sync_dir)
+    dir.ancestors().skip(1).take(missing_dir_count).try_for_each(sync_dir)
 }

@@ -39,6 +39,7 @@ pub(crate) struct AdminPort {
     engine: OnceLock<Engine>,
     liveness: Mutex<ShardLiveness>,
     started_at: Monotonic,
+    /// Logs rejected requests, at a limited rate.
     audit: Mutex<Audit>,
     /// The cached response for `/metrics/logs`, and the time at which it expires.
     log_metrics_cache: Mutex<Option<(Monotonic, Response)>>,
@@ -68,6 +69,7 @@ impl AdminPort {
     pub(crate) fn on_node_opened(self: Arc<AdminPort>, engine: &Engine) -> Result<(), Failure> {
         let engine = self.engine.get_or_init(|| engine.clone()).clone();
         notify_systemd(NotifyState::Ready);
+        // systemd's watchdog is pinged only while every shard is live, so that systemd notices a hung shard.
         spawn("pulse", move || {
             while engine.ended().wait_timeout(probes::SAMPLE_INTERVAL).is_none() {
                 drop(self.audit()); // ticks the audit log, which reports how many rejections were suppressed
@@ -91,7 +93,8 @@ impl AdminPort {
     }
 
     /// Returns the reason why a caller may not access `path`, or `None` if access is allowed. Only the endpoints that
-    /// expose the names of logs or clients need to consult the consistent core.
+    /// expose the names of logs or clients need to consult the consistent core (the Raft group that holds the cluster's
+    /// metadata), which stores the clients' permissions.
     fn denial_reason(&self, path: &str, principal: Option<&Principal>) -> Option<&'static str> {
         let Config { security, admin, .. } = &self.config;
         match (path, principal) {
@@ -117,10 +120,10 @@ impl AdminPort {
         let response =
             request.wait_timeout(STATUS_TIMEOUT).ok().and_then(|bytes| QueryResponse::decode(&bytes));
         let Some(QueryResponse::Accounts { accounts, .. }) = response else { return false };
-        accounts.iter().any(|it| {
-            it.name == name
-                && (it.has_permission(PermissionKind::Observe, None)
-                    || it.has_permission(PermissionKind::Admin, None))
+        accounts.iter().any(|account| {
+            account.name == name
+                && (account.has_permission(PermissionKind::Observe, None)
+                    || account.has_permission(PermissionKind::Admin, None))
         })
     }
 
@@ -157,18 +160,18 @@ impl http::Handler for AdminPort {
             audit_allowed(principal, from, &format!("the admin port: {path:.64}"));
         }
         let engine = self.engine.get();
-        let (reports, live) = (engine.map(Engine::reports).unwrap_or_default(), self.liveness().check());
-        let ready = probes::readiness(&reports, live.clone(), engine.and_then(waiting_reason));
+        let (reports, liveness) = (engine.map(Engine::reports).unwrap_or_default(), self.liveness().check());
+        let readiness_checks = probes::readiness(&reports, liveness.clone(), engine.and_then(waiting_reason));
         match path {
             "/" => Response::text(200, ENDPOINTS),
-            "/livez" => probes::render(&[("shards", live)]),
-            "/readyz" => probes::render(&ready),
+            "/livez" => probes::render(&[("shards", liveness)]),
+            "/readyz" => probes::render(&readiness_checks),
             "/metrics" => {
-                let is_ready = ready.iter().all(|(_, check)| check.is_ok());
+                let is_ready = readiness_checks.iter().all(|(_, check)| check.is_ok());
                 let process = process::ProcessUsage::read(&self.config.node.data_dir);
                 metrics::render(
                     &self.config,
-                    metrics::NodeMetrics { reports, is_live: live.is_ok(), is_ready, process },
+                    metrics::NodeMetrics { reports, is_live: liveness.is_ok(), is_ready, process },
                 )
             }
             "/metrics/logs" => engine
@@ -186,10 +189,11 @@ impl http::Handler for AdminPort {
 fn host_info(dir: &Path) -> serde_json::Value {
     let (mut info, Storage { device, mount, .. }) = (serde_json::json!(Machine::read()), &Storage::of(dir));
     let (device, mount) = (device.as_ref(), mount.as_ref());
-    let cache = device.and_then(|device| device.volatile_cache);
+    let has_volatile_cache = device.and_then(|device| device.volatile_cache);
     info["device"] = device.map(|device| device.name.as_str()).into();
     info["device_model"] = device.and_then(|device| device.model.as_deref()).into();
-    info["write_cache"] = cache.map(|volatile| if volatile { "write back" } else { "write through" }).into();
+    info["write_cache"] =
+        has_volatile_cache.map(|volatile| if volatile { "write back" } else { "write through" }).into();
     info["fua"] = device.and_then(|device| device.fua).into();
     info["filesystem"] = mount.map(|mount| mount.file_system.as_str()).into();
     info["mount_options"] = mount.map(|mount| mount.options.as_str()).into();
@@ -207,7 +211,10 @@ pub(crate) fn listen(config: &Config) -> Result<Option<TcpListener>, String> {
 /// Returns the reason why the node is not serving its log at the moment, if there is one.
 pub(crate) fn waiting_reason(engine: &Engine) -> Option<String> {
     let mut reason = None;
-    let _ = engine.wait_serving(|current| reason = Some(current.to_owned())).wait_timeout(Duration::ZERO);
+    // With a zero timeout this does not wait, and only passes the current reason to the callback.
+    let _ = engine
+        .wait_serving(|current_reason| reason = Some(current_reason.to_owned()))
+        .wait_timeout(Duration::ZERO);
     reason
 }
 

@@ -1,5 +1,5 @@
-//! Derives advice from a host's hardware and settings: warnings, and the built-in profile that suits its storage
-//! device.
+//! Derives advice from a host's hardware and settings: warnings, and the built-in profile (a named set of configuration
+//! values) that suits its storage device.
 
 use serde::Serialize;
 use std::time::Duration;
@@ -26,8 +26,9 @@ pub(crate) struct Advice {
 impl Advice {
     /// Assesses a host on which the median durable write takes `sync_latency`.
     pub(crate) fn for_host(machine: &Machine, storage: &Storage, sync_latency: Duration) -> Advice {
-        let leaves = storage.device.as_ref().map(Device::leaves).unwrap_or_default();
-        let has_device = |kind: DeviceKind| leaves.iter().any(|device| device.kind == kind);
+        // The devices at the bottom of a stack such as RAID, or the device itself if it is not stacked.
+        let leaf_devices = storage.device.as_ref().map(Device::leaves).unwrap_or_default();
+        let has_device = |kind: DeviceKind| leaf_devices.iter().any(|device| device.kind == kind);
         let is_in_memory = has_device(DeviceKind::Memory)
             || storage.mount.as_ref().is_some_and(|mount| matches!(&*mount.file_system, "tmpfs" | "ramfs"));
         let mut warnings = Vec::new();
@@ -36,7 +37,7 @@ impl Advice {
                 .push("this directory is in memory and not durable: a restart of the host loses it".into());
         } else {
             warnings.extend(unsafe_mount_warning(storage));
-            warnings.extend(too_fast_warning(&leaves, sync_latency));
+            warnings.extend(too_fast_warning(&leaf_devices, sync_latency));
         }
         if let Some(governor) = machine.cpu_governor.as_ref().filter(|governor| *governor != "performance") {
             warnings.push(format!("the CPU governor is {governor}; `performance` gives steadier latencies"));
@@ -64,15 +65,15 @@ fn unsafe_mount_warning(storage: &Storage) -> Option<String> {
 }
 
 /// Warns if durable writes complete faster than the medium physically allows.
-fn too_fast_warning(leaves: &[&Device], sync_latency: Duration) -> Option<String> {
-    let min_latency = |device: &&Device| match device.kind {
+fn too_fast_warning(leaf_devices: &[&Device], sync_latency: Duration) -> Option<String> {
+    let physical_limit = |device: &&Device| match device.kind {
         DeviceKind::Hdd => (HDD_SYNC_MIN, "a rotating disk"),
         _ if device.volatile_cache == Some(true) => (FLASH_SYNC_MIN, "a disk that must flush its cache"),
         _ => (ANY_DEVICE_SYNC_MIN, "any disk"),
     };
     // Use the fastest member of a stacked device, because it may be the only one that a write reaches.
     let (min_latency, medium) =
-        leaves.iter().map(min_latency).min().unwrap_or((ANY_DEVICE_SYNC_MIN, "any disk"));
+        leaf_devices.iter().map(physical_limit).min().unwrap_or((ANY_DEVICE_SYNC_MIN, "any disk"));
     (sync_latency < min_latency).then(|| {
         format!(
             "a durable write takes {} us, which is too fast for {medium}. A cache answers in place of the medium. Unless that cache has power-loss protection, a power loss can lose acknowledged records: check the disk, its controller and the hypervisor's cache mode",
@@ -90,18 +91,18 @@ mod tests {
         Device { kind, volatile_cache: Some(volatile_cache), ..Device::default() }
     }
 
-    fn advice(file_system: &str, options: &str, device: Option<Device>, micros: u64) -> Advice {
+    fn advice(file_system: &str, options: &str, device: Option<Device>, sync_us: u64) -> Advice {
         let mount = Mount { file_system: file_system.into(), options: options.into(), ..Mount::default() };
         Advice::for_host(
             &Machine::default(),
             &Storage { mount: Some(mount), device },
-            Duration::from_micros(micros),
+            Duration::from_micros(sync_us),
         )
     }
 
     #[test]
     fn fsync_faster_than_medium_allows_causes_warning() {
-        for (kind, volatile_cache, micros, warns) in [
+        for (kind, volatile_cache, sync_us, should_warn) in [
             (DeviceKind::Hdd, true, 300, true),
             (DeviceKind::Hdd, true, 8_300, false),
             (DeviceKind::Nvme, true, 20, true),
@@ -110,8 +111,12 @@ mod tests {
             (DeviceKind::Nvme, false, 2, true),
             (DeviceKind::Virtual, true, 60, true),
         ] {
-            let warnings = advice("xfs", "rw", Some(disk(kind, volatile_cache)), micros).warnings;
-            assert_eq!(warnings.concat().contains("too fast"), warns, "{kind} in {micros} us: {warnings:?}");
+            let warnings = advice("xfs", "rw", Some(disk(kind, volatile_cache)), sync_us).warnings;
+            assert_eq!(
+                warnings.concat().contains("too fast"),
+                should_warn,
+                "{kind} in {sync_us} us: {warnings:?}"
+            );
         }
     }
 
@@ -124,11 +129,13 @@ mod tests {
 
     #[test]
     fn slowest_raid_member_determines_profile() {
-        let profile = |kinds: &[DeviceKind], micros| {
+        let profile = |kinds: &[DeviceKind], sync_us| {
             let below = kinds.iter().map(|kind| disk(*kind, true)).collect();
             let stack = Device { kind: DeviceKind::Raid, below, ..Device::default() };
-            let name = advice("xfs", "rw", Some(stack), micros).recommended_profile;
-            assert!(name.is_none_or(|name| tidelog::config::PROFILES.iter().any(|it| it.name == name)));
+            let name = advice("xfs", "rw", Some(stack), sync_us).recommended_profile;
+            assert!(name.is_none_or(|name| {
+                tidelog::config::PROFILES.iter().any(|built_in| built_in.name == name)
+            }));
             name
         };
         assert_eq!(profile(&[DeviceKind::Nvme, DeviceKind::Nvme], 500), Some("nvme"));

@@ -16,6 +16,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 /// A handle to the thread that writes to stdout.
 pub(crate) struct Announcer {
     lines: SyncSender<Vec<u8>>,
+    /// Receives a message once the thread has written the last line.
     finished: Receiver<()>,
 }
 
@@ -40,7 +41,7 @@ impl Announcer {
 
     /// Queues an object as one line of JSON.
     pub(crate) fn announce(&self, object: &impl Serialize) {
-        let mut line = serde_json::to_vec(object).expect("numbers and text are valid JSON");
+        let mut line = serde_json::to_vec(object).expect("an announcement always serializes to JSON");
         line.push(b'\n');
         let _ = self.lines.try_send(line);
     }

@@ -58,9 +58,9 @@ impl Cli {
 fn with_unwrapped_examples(command: clap::Command) -> clap::Command {
     let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
     let (examples, notes) = help.split_once("\n\n").unwrap_or((&help, ""));
-    let head = "{about-with-newline}\n{usage-heading} {usage}\n\n{all-args}";
+    let template_start = "{about-with-newline}\n{usage-heading} {usage}\n\n{all-args}";
     command
-        .help_template(format!("{head}\n\n{examples}{{after-help}}"))
+        .help_template(format!("{template_start}\n\n{examples}{{after-help}}"))
         .after_help(notes.to_owned())
         .mut_subcommands(with_unwrapped_examples)
 }
@@ -259,22 +259,28 @@ mod tests {
         fn check_examples(command: &clap::Command, path: &str) {
             let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
             assert!(help.contains("Example") && help.contains(path), "{path}: {help:?}");
-            let narrow = with_unwrapped_examples(command.clone()).term_width(40).render_help().to_string();
+            let narrow_help =
+                with_unwrapped_examples(command.clone()).term_width(40).render_help().to_string();
+            // The examples are the indented lines.
             for line in help.lines().filter(|line| line.starts_with("  ")) {
                 assert!(
-                    narrow.contains(line),
+                    narrow_help.contains(line),
                     "the example is wrapped, or is not in the first paragraph: {line}"
                 );
                 let words = shlex::split(&line.replace("$(", " ")).unwrap_or_else(|| panic!("{line}"));
+                // Parse each `tidelog` command of a pipeline separately, with "1" in place of each shell variable.
                 for words in words.split(|word| word.starts_with(['|', '&', '<', '>'])) {
-                    let Some(first) = words.iter().position(|word| word == "tidelog") else { continue };
-                    let words =
-                        words[first..].iter().map(|word| if word.starts_with('$') { "1" } else { word });
+                    let Some(program_index) = words.iter().position(|word| word == "tidelog") else {
+                        continue;
+                    };
+                    let words = words[program_index..]
+                        .iter()
+                        .map(|word| if word.starts_with('$') { "1" } else { word });
                     Cli::try_parse_from(words).unwrap_or_else(|error| panic!("{line}\n{error}"));
                 }
             }
-            for sub in command.get_subcommands().filter(|sub| !sub.is_hide_set()) {
-                check_examples(sub, &format!("{path} {}", sub.get_name()));
+            for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+                check_examples(subcommand, &format!("{path} {}", subcommand.get_name()));
             }
         }
         check_examples(&Cli::command(), "tidelog");
@@ -285,6 +291,7 @@ mod tests {
     fn messages_and_docs_mention_only_existing_commands_and_flags() {
         let mut program = Cli::command();
         program.build();
+        // Whether `invocation`, the words after the program's name, has a subcommand or flag that does not exist.
         let is_unknown = |invocation: &str| {
             let mut command = &program;
             for word in
@@ -297,12 +304,13 @@ mod tests {
                 } else if command.has_subcommands()
                     && word.chars().all(|c| c.is_ascii_lowercase() || c == '-')
                 {
-                    let Some(sub) = command.find_subcommand(word) else { return true };
-                    command = sub;
+                    let Some(subcommand) = command.find_subcommand(word) else { return true };
+                    command = subcommand;
                 }
             }
             false
         };
+        // Test the check itself first.
         assert!(
             is_unknown("member add --partition 0")
                 && is_unknown("member promote")
@@ -313,20 +321,20 @@ mod tests {
             ["README.md", "docs", "engine", "net", "bench/runner/src", "bench/devbench/src", "tools/cli/src"]
                 .map(|path| root.join(path)),
         );
-        let mut invalid = Vec::new();
+        let mut unknown_invocations = Vec::new();
         while let Some(path) = paths.pop() {
             if path.is_dir() && !path.ends_with("target") {
                 paths.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
             } else if path.extension().is_some_and(|extension| extension == "rs" || extension == "md") {
                 let text = std::fs::read_to_string(&path).unwrap();
                 let invocations = text.split("`tidelog ").skip(1).filter_map(|rest| rest.split('`').next());
-                invalid.extend(
+                unknown_invocations.extend(
                     invocations
                         .filter(|invocation| is_unknown(invocation))
                         .map(|invocation| format!("{}: {invocation}", path.display())),
                 );
             }
         }
-        assert!(invalid.is_empty(), "{invalid:#?}");
+        assert!(unknown_invocations.is_empty(), "{unknown_invocations:#?}");
     }
 }

@@ -17,8 +17,9 @@ pub(crate) struct DiskSpace {
     directory: PathBuf,
     disk_free_bytes: u64,
     disk_total_bytes: u64,
-    /// The bytes that the data directory already uses.
+    /// The bytes that the WALs in the data directory already use.
     disk_taken_bytes: u64,
+    /// The bytes that the configuration needs.
     disk_needed_bytes: u64,
     /// The minimum number of bytes that the WALs need.
     disk_least_bytes: u64,
@@ -68,7 +69,8 @@ impl DiskSpace {
                 format_rounded_size(file_bytes_max)
             ));
         }
-        // Opening a WAL reuses a spare segment. It deletes spares of a different size, which frees their space.
+        // Spare segments (preallocated, but not in use yet) count as free space, because opening a WAL reuses a spare,
+        // and deletes the spares of a different size.
         let is_spare = |file: &DirEntry| file.file_name().to_string_lossy().starts_with("free-");
         let spare_bytes = total_bytes(wal_files(&config.node.data_dir).filter(is_spare));
         let shards = u64::from(Options::from(config).shard_count_for_new_dir());
@@ -80,15 +82,16 @@ impl DiskSpace {
         })
     }
 
-    /// Returns the reason why `count` new nodes with this configuration would not fit on the disk, if there is one.
-    pub(crate) fn rejection_reason_for_nodes(&self, count: u64) -> Option<String> {
-        let (free, needed) = (self.disk_free_bytes, self.disk_least_bytes.saturating_mul(count));
-        (free < needed).then(|| {
+    /// Returns the reason why `node_count` new nodes with this configuration would not fit on the disk, if any.
+    pub(crate) fn rejection_reason_for_nodes(&self, node_count: u64) -> Option<String> {
+        let (free_bytes, needed_bytes) =
+            (self.disk_free_bytes, self.disk_least_bytes.saturating_mul(node_count));
+        (free_bytes < needed_bytes).then(|| {
             format!(
                 "{} has {} free, and the nodes need {}",
                 self.directory.display(),
-                format_rounded_size(free),
-                format_rounded_size(needed)
+                format_rounded_size(free_bytes),
+                format_rounded_size(needed_bytes)
             )
         })
     }

@@ -43,7 +43,7 @@ pub(crate) fn bytes_limit(text: &str) -> Result<Limit<u64>, String> {
 }
 
 /// Parses an offset, optionally with the recovery epoch in which the records below it were seen, such as `17` or
-/// `17@2`.
+/// `17@2`. Each forced recovery from a lost quorum begins a new recovery epoch, and may reuse offsets.
 pub(crate) fn offset_and_epoch(text: &str) -> Result<OffsetAndEpoch, String> {
     let (offset, recovery_epoch) =
         text.split_once('@').map_or((text, None), |(offset, recovery_epoch)| (offset, Some(recovery_epoch)));
@@ -58,9 +58,9 @@ pub(crate) fn offset_and_epoch(text: &str) -> Result<OffsetAndEpoch, String> {
 /// Parses a point in time: an RFC 3339 timestamp, a date (meaning midnight UTC), a duration before now, or `@` followed
 /// by milliseconds since the Unix epoch.
 pub(crate) fn time(text: &str) -> Result<ReplicatedMs, String> {
-    let iso = DateTime::parse_from_rfc3339(text)
+    let rfc3339_time = DateTime::parse_from_rfc3339(text)
         .or_else(|_| DateTime::parse_from_rfc3339(&format!("{text}T00:00:00Z")));
-    let ms = match (text.strip_prefix('@'), iso) {
+    let ms = match (text.strip_prefix('@'), rfc3339_time) {
         (Some(unix_ms), _) => unix_ms.parse().ok(),
         (_, Ok(time)) => u64::try_from(time.timestamp_millis()).ok(),
         _ => duration(text)
@@ -77,7 +77,7 @@ pub(crate) fn start(text: &str) -> Result<Start, String> {
     match (text, offset_and_epoch(text)) {
         ("first", _) => Ok(Start::First),
         ("now", _) => Ok(Start::End),
-        (_, Ok(at)) => Ok(Start::At(at)),
+        (_, Ok(position)) => Ok(Start::At(position)),
         _ => time(text)
             .map(Start::Time)
             .map_err(|hint| format!("expected an offset, `first`, `now` or a time: {hint}")),
@@ -89,7 +89,7 @@ pub(crate) fn address(text: &str) -> Result<Address, String> {
     text.parse::<Address>().map_err(|e| e.to_string())
 }
 
-/// Parses a partition as an operator names it: by its number, or as `core`.
+/// Parses a partition as an operator names it: by its number, or as `core` for the consistent core.
 pub(crate) fn partition(text: &str) -> Result<u64, String> {
     match text {
         "core" => Ok(PartitionId::CORE.get()),

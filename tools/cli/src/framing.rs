@@ -31,12 +31,13 @@ pub(crate) enum InputError {
 pub(crate) struct RecordReader<R> {
     input: R,
     framing: Framing,
-    count: u64,
+    /// The number of records consumed so far, including those that were skipped as too large.
+    records_consumed: u64,
 }
 
 impl<R: BufRead> RecordReader<R> {
     pub(crate) fn new(input: R, framing: Framing) -> RecordReader<R> {
-        RecordReader { input, framing, count: 0 }
+        RecordReader { input, framing, records_consumed: 0 }
     }
 
     /// Returns the next record, or `None` at the end of the input.
@@ -45,43 +46,44 @@ impl<R: BufRead> RecordReader<R> {
             Framing::Lines => self.read_line(),
             Framing::Length => self.read_length_prefixed(),
         };
-        self.count += u64::from(matches!(record, Ok(Some(_)) | Err(InputError::TooLarge { .. })));
+        self.records_consumed += u64::from(matches!(record, Ok(Some(_)) | Err(InputError::TooLarge { .. })));
         record
     }
 
     fn read_line(&mut self) -> Result<Option<Vec<u8>>, InputError> {
         let mut line = Vec::new();
-        let limit = PAYLOAD_BYTES_MAX as u64 + 1;
-        if (&mut self.input).take(limit).read_until(b'\n', &mut line)? == 0 {
+        // The extra byte is for the newline after a record of the maximum size.
+        let line_bytes_max = PAYLOAD_BYTES_MAX as u64 + 1;
+        if (&mut self.input).take(line_bytes_max).read_until(b'\n', &mut line)? == 0 {
             return Ok(None);
         }
         if line.last() == Some(&b'\n') {
             line.pop();
-        } else if line.len() as u64 == limit {
-            let bytes = limit + self.skip_rest_of_line()?;
-            return Err(InputError::TooLarge { record: self.count + 1, bytes });
+        } else if line.len() as u64 == line_bytes_max {
+            let bytes = line_bytes_max + self.skip_rest_of_line()?;
+            return Err(InputError::TooLarge { record: self.records_consumed + 1, bytes });
         }
         Ok(Some(line))
     }
 
     /// Skips the rest of a line. Returns the skipped length without the newline.
     fn skip_rest_of_line(&mut self) -> Result<u64, InputError> {
-        let mut bytes = 0;
+        let mut skipped_bytes = 0;
         loop {
             let buffer = self.input.fill_buf()?;
             let newline = buffer.iter().position(|byte| *byte == b'\n');
-            let (is_at_end, consumed) =
+            let (is_at_end, chunk_bytes) =
                 (newline.is_some() || buffer.is_empty(), newline.unwrap_or(buffer.len()));
-            self.input.consume(consumed + usize::from(newline.is_some()));
-            bytes += consumed as u64;
+            self.input.consume(chunk_bytes + usize::from(newline.is_some()));
+            skipped_bytes += chunk_bytes as u64;
             if is_at_end {
-                return Ok(bytes);
+                return Ok(skipped_bytes);
             }
         }
     }
 
     fn read_length_prefixed(&mut self) -> Result<Option<Vec<u8>>, InputError> {
-        let record = self.count + 1;
+        let record = self.records_consumed + 1;
         let mut length = Vec::new();
         (&mut self.input).take(4).read_to_end(&mut length)?;
         if length.is_empty() {
@@ -141,19 +143,22 @@ mod tests {
     fn line_framing_splits_records_and_skips_oversized_ones() {
         assert_eq!(read_all(b"a\n\nbc", Framing::Lines).unwrap(), [&b"a"[..], b"", b"bc"]);
         assert_eq!(read_all(b"a\r\n", Framing::Lines).unwrap(), [b"a\r"]);
-        let long = vec![b'x'; PAYLOAD_BYTES_MAX + 1];
-        assert!(matches!(read_all(&long, Framing::Lines), Err(InputError::TooLarge { record: 1, .. })));
+        let oversized_line = vec![b'x'; PAYLOAD_BYTES_MAX + 1];
+        assert!(matches!(
+            read_all(&oversized_line, Framing::Lines),
+            Err(InputError::TooLarge { record: 1, .. })
+        ));
         // The whole oversized line is skipped.
-        let stream = [b"a\n", long.as_slice(), b"yy\nb\n"].concat();
+        let stream = [b"a\n", oversized_line.as_slice(), b"yy\nb\n"].concat();
         let mut records = RecordReader::new(&stream[..], Framing::Lines);
         assert_eq!(records.next().unwrap().unwrap(), b"a");
         let length = PAYLOAD_BYTES_MAX as u64 + 3;
         assert!(matches!(records.next(), Err(InputError::TooLarge { record: 2, bytes }) if bytes == length));
         assert_eq!(records.next().unwrap().unwrap(), b"b");
         assert!(records.next().unwrap().is_none());
-        let mut largest = vec![b'x'; PAYLOAD_BYTES_MAX];
-        largest.push(b'\n');
-        assert_eq!(read_all(&largest, Framing::Lines).unwrap()[0].len(), PAYLOAD_BYTES_MAX);
+        let mut largest_line = vec![b'x'; PAYLOAD_BYTES_MAX];
+        largest_line.push(b'\n');
+        assert_eq!(read_all(&largest_line, Framing::Lines).unwrap()[0].len(), PAYLOAD_BYTES_MAX);
     }
 
     #[test]
@@ -171,9 +176,9 @@ mod tests {
             read_all(&[0xff; 8], Framing::Length),
             Err(InputError::Truncated { record: 1, actual_bytes: 4, expected_bytes: 0xffff_ffff })
         ));
-        let large = vec![0; PAYLOAD_BYTES_MAX + 1];
+        let oversized_record = vec![0; PAYLOAD_BYTES_MAX + 1];
         let mut stream = Vec::new();
-        write(&mut stream, Framing::Length, &large).unwrap();
+        write(&mut stream, Framing::Length, &oversized_record).unwrap();
         write(&mut stream, Framing::Length, b"b").unwrap();
         let mut records = RecordReader::new(&stream[..], Framing::Length);
         assert!(matches!(records.next(), Err(InputError::TooLarge { record: 1, .. })));

@@ -3,6 +3,9 @@
 //! Each node raises its own [alarms](tidelog::status::Alarm). This module adds the problems that no single node can
 //! see: unreachable nodes, partitions that are not served, and settings that differ between nodes. It omits findings
 //! that are merely effects of a cause that it already reports.
+//!
+//! A partition is *served* if it has a leader and a majority of working voters (see `PartitionHealth`). A partition's
+//! *state* is the state of the application's state machine, which a voter can be missing although it has the log.
 
 use crate::node_survey::NodeReport;
 use crate::output::{count, human_size};
@@ -31,6 +34,7 @@ pub(crate) enum Severity {
 #[derive(Debug, Serialize)]
 pub(crate) struct Finding {
     pub(crate) severity: Severity,
+    /// The name of the problem in the output, such as `node_down`. It also selects the advice.
     pub(crate) kind: &'static str,
     /// The nodes that the operator should investigate.
     pub(crate) nodes: BTreeSet<NodeId>,
@@ -121,6 +125,7 @@ pub(crate) struct Health {
     nodes_up: usize,
     /// The number of partitions, including the consistent core.
     partitions: usize,
+    /// The number of partitions that are served, not counting those that wait for a restore to end.
     served: usize,
     under_replicated: usize,
     /// The time since the last complete backup began.
@@ -133,13 +138,15 @@ impl Health {
         let view = ClusterView::new(reports);
         let (reports, non_members): (Vec<_>, Vec<_>) =
             reports.iter().partition(|report| view.may_be_member(report));
-        let (served, unserved): (Vec<_>, Vec<_>) = view.partitions.values().partition(|it| it.is_served(&[]));
-        let under_replicated = Vec::from_iter(served.iter().copied().filter(|it| it.is_under_replicated()));
+        let (served, unserved): (Vec<_>, Vec<_>) =
+            view.partitions.values().partition(|partition| partition.is_served(&[]));
+        let under_replicated =
+            Vec::from_iter(served.iter().copied().filter(|partition| partition.is_under_replicated()));
         let partitions = view.partitions.len() + view.unreported_partitions();
         let mut findings = Vec::from_iter(view.split_brain());
-        let blocked = view.blocked_by_corruption();
-        let is_blocked = !blocked.is_empty();
-        findings.extend(blocked);
+        let corruption_findings = view.blocked_by_corruption();
+        let is_blocked_by_corruption = !corruption_findings.is_empty();
+        findings.extend(corruption_findings);
         if served.len() < partitions {
             let waits = view.reachable.values().flat_map(|node| &node.waits);
             let max_waited_ms = waits
@@ -159,7 +166,7 @@ impl Health {
             );
             let finding =
                 Finding::new(Severity::Error, "unavailable", nodes, text, max_waited_ms.unwrap_or(0));
-            let advice = if all_reachable && is_blocked {
+            let advice = if all_reachable && is_blocked_by_corruption {
                 "The findings above name the cause."
             } else if all_reachable {
                 "These nodes answer, so do not recover. The other findings say what they lack."
@@ -168,7 +175,7 @@ impl Health {
             };
             findings.push(Finding { advice, ..finding });
         }
-        let restoring = Vec::from_iter(served.iter().copied().filter(|it| it.status.restoring));
+        let restoring = Vec::from_iter(served.iter().copied().filter(|partition| partition.status.restoring));
         if !restoring.is_empty() {
             let (_, text) =
                 describe_partitions(restoring.len(), &restoring, "not served until a restore ends");
@@ -195,8 +202,12 @@ impl Health {
         findings.extend(view.missing_states());
         findings.extend(view.differing_settings());
         let without_gateway = BTreeSet::from_iter(
-            view.reachable.values().filter(|it| !it.settings.contains_key("kafka.listen")).map(|it| it.node),
+            view.reachable
+                .values()
+                .filter(|node| !node.settings.contains_key("kafka.listen"))
+                .map(|node| node.node),
         );
+        // This is a problem only if some nodes have a Kafka gateway and others do not.
         if (1..view.reachable.len()).contains(&without_gateway.len()) {
             let text = format!(
                 "Kafka clients cannot reach the partitions that are led by {}",
@@ -218,14 +229,14 @@ impl Health {
                 .reachable
                 .values()
                 .flat_map(|node| &node.reports)
-                .filter_map(|it| it.backup_age_ms)
+                .filter_map(|shard| shard.backup_age_ms)
                 .min(),
             findings,
         }
     }
 
-    /// Adds a note about the nodes whose replicas could only be re-replicated to the other nodes of the same host. Each
-    /// comes with the number of bytes for which those other nodes have no room.
+    /// Adds a note about the nodes whose replicas can only be re-replicated to other nodes of the same host, where they
+    /// would not fit. `nodes` pairs each affected node with the number of bytes that would not fit.
     pub(crate) fn add_space_shortfalls(&mut self, nodes: &[(NodeId, u64)]) {
         let Some(max_bytes) = nodes.iter().map(|(_, bytes)| *bytes).max() else { return };
         let nodes = BTreeSet::from_iter(nodes.iter().map(|(node, _)| *node));
@@ -258,12 +269,12 @@ impl Health {
 
     /// Returns at most `max_lines` lines with the most severe findings and their advice.
     pub(crate) fn finding_lines(&self, max_lines: usize) -> Vec<String> {
-        let shown = if self.findings.len() > max_lines { max_lines - 1 } else { max_lines };
+        let shown_count = if self.findings.len() > max_lines { max_lines - 1 } else { max_lines };
         let format_finding = |finding: &Finding| format!("  {finding}. {}", finding.advice);
-        let omitted = self.findings.len().checked_sub(shown).filter(|omitted| *omitted > 0);
+        let omitted = self.findings.len().checked_sub(shown_count).filter(|omitted| *omitted > 0);
         let omitted = omitted
             .map(|omitted| format!("  {omitted} more findings: see `tidelog cluster health --output json`"));
-        self.findings.iter().take(shown).map(format_finding).chain(omitted).collect()
+        self.findings.iter().take(shown_count).map(format_finding).chain(omitted).collect()
     }
 }
 
@@ -274,59 +285,69 @@ pub(crate) fn reason_not_to_stop(reports: &[NodeReport], nodes: &[NodeId]) -> Op
     if view.reachable.is_empty() || !reports.iter().any(|report| nodes.contains(&report.status.node)) {
         return Some("no node that answers knows it".into());
     }
-    let depends_on_nodes =
-        |it: &&PartitionHealth<'_>| it.voters().any(|voter| nodes.contains(&voter)) && !it.is_served(nodes);
+    let depends_on_nodes = |partition: &&PartitionHealth<'_>| {
+        partition.voters().any(|voter| nodes.contains(&voter)) && !partition.is_served(nodes)
+    };
     let dependent = Vec::from_iter(view.partitions.values().filter(depends_on_nodes));
     // An unreachable node may have the only replica of a partition.
-    let is_known =
+    let all_replicas_reported =
         nodes.iter().all(|node| view.reachable.get(node).is_some_and(|status| status.has_all_shards()));
-    let total = dependent.len() + if is_known { 0 } else { view.unreported_partitions() };
-    let holds_last_copy = |it: &&PartitionHealth<'_>| {
-        it.complete_copies().count() > 0 && it.complete_copies().all(|node| nodes.contains(&node))
+    let dependent_count =
+        dependent.len() + if all_replicas_reported { 0 } else { view.unreported_partitions() };
+    let holds_last_copy = |partition: &&PartitionHealth<'_>| {
+        partition.complete_copies().count() > 0
+            && partition.complete_copies().all(|node| nodes.contains(&node))
     };
     let losing_state = Vec::from_iter(view.partitions.values().filter(holds_last_copy));
-    let without_state = || {
+    let describe_state_loss = || {
         describe_partitions(losing_state.len(), &losing_state, "would have no working copy of the state").1
     };
-    (total > 0)
-        .then(|| describe_partitions(total, &dependent, "would have no working majority").1)
-        .or_else(|| (!losing_state.is_empty()).then(without_state))
+    (dependent_count > 0)
+        .then(|| describe_partitions(dependent_count, &dependent, "would have no working majority").1)
+        .or_else(|| (!losing_state.is_empty()).then(describe_state_loss))
 }
 
-/// Describes `total` partitions that are in `state`, of which only those in `known` have been reported. Also returns
-/// their voters that are not working.
+/// Describes `total` partitions that have `problem`. Only the partitions in `reported` can be named, because no
+/// reachable node has a replica of the others. Returns their voters that are not working, and the description.
 fn describe_partitions(
     total: usize,
-    known: &[&PartitionHealth<'_>],
-    state: &str,
+    reported: &[&PartitionHealth<'_>],
+    problem: &str,
 ) -> (BTreeSet<NodeId>, String) {
-    let missing = non_working_voters(known);
-    let text = format_partitions(total, known, state) + &format_affected_nodes("missing", &missing);
+    let missing = non_working_voters(reported);
+    let text = format_partitions(total, reported, problem) + &format_affected_nodes("missing", &missing);
     (missing, text)
 }
 
 /// Whether the replica has torn or corrupt uncommitted entries, which keep it from acknowledging later ones.
 fn has_torn_tail(replica: &PartitionStatus) -> bool {
-    replica.corruption.as_ref().is_some_and(|first| first.generation_before.is_some())
+    // `generation_before` is set only if the first corrupt entry is not known to be committed.
+    replica.corruption.as_ref().is_some_and(|corruption| corruption.generation_before.is_some())
 }
 
 fn non_working_voters(partitions: &[&PartitionHealth<'_>]) -> BTreeSet<NodeId> {
-    partitions.iter().flat_map(|it| it.voters().filter(|node| !it.working.contains(node))).collect()
+    partitions
+        .iter()
+        .flat_map(|partition| partition.voters().filter(|node| !partition.working.contains(node)))
+        .collect()
 }
 
-fn format_affected_nodes(state: &str, nodes: &BTreeSet<NodeId>) -> String {
-    if nodes.is_empty() { String::new() } else { format!("; {state}: {}", format_nodes(nodes)) }
+fn format_affected_nodes(problem: &str, nodes: &BTreeSet<NodeId>) -> String {
+    if nodes.is_empty() { String::new() } else { format!("; {problem}: {}", format_nodes(nodes)) }
 }
 
-fn format_partitions(total: usize, known: &[&PartitionHealth<'_>], state: &str) -> String {
-    let mut names =
-        Vec::from_iter(known.iter().take(LISTED_PARTITIONS_MAX).map(|it| match &*it.status.log {
-            "" => it.status.partition.to_string(),
-            log => format!("{log}/{}", it.status.number),
-        }));
-    names.extend((known.len() > LISTED_PARTITIONS_MAX).then(|| "…".into()));
-    names.extend((total > known.len()).then(|| format!("{} on no node that answers", total - known.len())));
-    format!("{} {state} ({})", count(total as u64, "partition"), names.join(", "))
+fn format_partitions(total: usize, reported: &[&PartitionHealth<'_>], problem: &str) -> String {
+    let mut names = Vec::from_iter(reported.iter().take(LISTED_PARTITIONS_MAX).map(|partition| {
+        match &*partition.status.log {
+            "" => partition.status.partition.to_string(),
+            log => format!("{log}/{}", partition.status.number),
+        }
+    }));
+    names.extend((reported.len() > LISTED_PARTITIONS_MAX).then(|| "…".into()));
+    names.extend(
+        (total > reported.len()).then(|| format!("{} on no node that answers", total - reported.len())),
+    );
+    format!("{} {problem} ({})", count(total as u64, "partition"), names.join(", "))
 }
 
 pub(crate) fn format_nodes(nodes: &BTreeSet<NodeId>) -> String {
@@ -347,6 +368,7 @@ struct PartitionHealth<'a> {
 }
 
 impl PartitionHealth<'_> {
+    /// The voters, including the outgoing voters of a joint configuration.
     fn voters(&self) -> impl Iterator<Item = NodeId> {
         self.status.voters.iter().chain(&self.status.outgoing).copied()
     }
@@ -362,7 +384,8 @@ impl PartitionHealth<'_> {
 
     /// Whether the partition has a leader and a majority of voters, not counting the nodes in `excluded`.
     fn is_served(&self, excluded: &[NodeId]) -> bool {
-        // A replica with corrupt entries cannot substitute for a node that may have the only intact copy.
+        // Voters with corrupt entries count towards the majority only if no excluded node is a working voter, because
+        // that node may have the only intact copy of those entries.
         let corrupt = if self.count_working(excluded, &[]) == 0 { self.corrupt.as_slice() } else { &[] };
         let has_majority = |voters: &[NodeId]| {
             let corrupt = corrupt.iter().filter(|node| voters.contains(node) && !excluded.contains(node));
@@ -393,27 +416,36 @@ impl<'a> ClusterView<'a> {
             .map(|report| (report.status.node, &report.status))
             .collect();
         let mut view = ClusterView { reachable, partitions: BTreeMap::new() };
+        // Each partition is assessed from the replica with the highest rank, which is the most up to date.
         let rank =
             |status: &PartitionStatus| (status.role == ReplicaRole::Leader, status.generation, status.last);
+        // These replicas cannot acknowledge new entries. An excluded replica has lost entries that it had acknowledged.
         let unusable = BTreeSet::from_iter(
             view.replicas()
-                .filter(|(_, it)| it.corrupt_entries > 0 && has_torn_tail(it) || it.excluded)
-                .map(|(node, it)| (node, it.partition)),
+                .filter(|(_, replica)| {
+                    replica.corrupt_entries > 0 && has_torn_tail(replica) || replica.excluded
+                })
+                .map(|(node, replica)| (node, replica.partition)),
         );
         let with_corruption = BTreeSet::from_iter(
-            view.replicas().filter(|(_, it)| it.corrupt_entries > 0).map(|(node, it)| (node, it.partition)),
+            view.replicas()
+                .filter(|(_, replica)| replica.corrupt_entries > 0)
+                .map(|(node, replica)| (node, replica.partition)),
         );
         let without_state = BTreeSet::from_iter(
-            view.replicas().filter(|(_, it)| it.missing_state).map(|(node, it)| (node, it.partition)),
+            view.replicas()
+                .filter(|(_, replica)| replica.missing_state)
+                .map(|(node, replica)| (node, replica.partition)),
         );
         for (_, status) in Vec::from_iter(view.replicas()) {
-            // A replica that is not in the partition map belongs to a deleted log.
+            // `replicas` is 0 for a partition that is not in the partition map. Except for the consistent core, such a
+            // partition belongs to a deleted log.
             let exists = status.replicas > 0 || status.partition == PartitionId::CORE;
             if exists
                 && view
                     .partitions
                     .get(&status.partition)
-                    .is_none_or(|known| rank(known.status) < rank(status))
+                    .is_none_or(|best_so_far| rank(best_so_far.status) < rank(status))
             {
                 let is_working = |node: &NodeId| {
                     view.reachable.get(node).is_some_and(|node| can_write(node))
@@ -453,16 +485,18 @@ impl<'a> ClusterView<'a> {
         let core = self.partitions.get(&PartitionId::CORE).filter(|core| core.is_served(&[]));
         let node = report.status.node;
         report.reachable
-            || core
-                .is_none_or(|core| core.voters().any(|it| it == node) || core.status.learners.contains(&node))
+            || core.is_none_or(|core| {
+                core.voters().any(|voter| voter == node) || core.status.learners.contains(&node)
+            })
     }
 
     /// The number of partitions for which no node has reported a replica.
     fn unreported_partitions(&self) -> usize {
-        let newest = self.reachable.values().max_by_key(|node| node.map_version);
-        // A partition map that is not bootstrapped yet is missing at least the first log.
+        let node_with_newest_map = self.reachable.values().max_by_key(|node| node.map_version);
+        // A partition map that is not bootstrapped yet (`replication` is 0) is missing at least the first log. The
+        // consistent core is never in the map, so it is added below.
         let partition_count = |node: &NodeStatus| node.map_partitions.max((node.replication == 0).into());
-        newest
+        node_with_newest_map
             .map_or(0, |node| (partition_count(node) as usize).saturating_add(1))
             .saturating_sub(self.partitions.len())
     }
@@ -471,18 +505,21 @@ impl<'a> ClusterView<'a> {
         self.reachable.values().flat_map(|&node| node.alarms.iter().map(move |alarm| (node.node, alarm)))
     }
 
-    /// Detects split brain: a partition with one leader from before a forced recovery and another from after it. Two
-    /// leaders whose generations are closer than that share one log, and the older one is about to step down.
+    /// Detects split brain: a partition with one leader from before a forced recovery and another from after it. A
+    /// forced recovery shows as a large jump of the generation. Two leaders without such a jump between them are
+    /// harmless, because they share one log, and the older leader is about to step down.
     fn split_brain(&self) -> Option<Finding> {
-        let (node, old) =
-            self.replicas().filter(|(_, it)| it.role == ReplicaRole::Leader).find(|(_, old)| {
-                self.partitions
-                    .get(&old.partition)
-                    .is_some_and(|new| is_before_recovery(old.generation, new.status.generation))
-            })?;
+        let (node, old_leader) = self
+            .replicas()
+            .filter(|(_, replica)| replica.role == ReplicaRole::Leader)
+            .find(|(_, old_leader)| {
+            self.partitions
+                .get(&old_leader.partition)
+                .is_some_and(|current| is_before_recovery(old_leader.generation, current.status.generation))
+        })?;
         let text = format!(
             "partition {} has two logs that serve clients: node {node} was given up as lost in a recovery, and leads again",
-            old.partition
+            old_leader.partition
         );
         Some(Finding::new(Severity::Error, "two_logs", [node], text, 0))
     }
@@ -507,28 +544,33 @@ impl<'a> ClusterView<'a> {
                 "with torn or corrupt entries that the replicas may still repair",
             ),
         ];
-        let finding = |(outlook, kind, state): (RecoveryOutlook, &'static str, &str)| {
-            let ids = plans.iter().filter(|it| it.outcome == outlook).map(|it| PartitionId(it.partition));
+        let finding = |(outlook, kind, problem): (RecoveryOutlook, &'static str, &str)| {
+            let ids =
+                plans.iter().filter(|plan| plan.outcome == outlook).map(|plan| PartitionId(plan.partition));
             let ids = BTreeSet::from_iter(ids);
-            let known = Vec::from_iter(ids.iter().filter_map(|id| self.partitions.get(id)));
-            let affected =
-                self.replicas().filter(|(_, it)| it.corruption.is_some() && ids.contains(&it.partition));
+            let reported = Vec::from_iter(ids.iter().filter_map(|id| self.partitions.get(id)));
+            let affected = self
+                .replicas()
+                .filter(|(_, replica)| replica.corruption.is_some() && ids.contains(&replica.partition));
             let nodes = BTreeSet::from_iter(affected.map(|(node, _)| node));
-            let text =
-                format_partitions(known.len(), &known, state) + &format_affected_nodes("affected", &nodes);
-            (!known.is_empty()).then(|| Finding::new(Severity::Error, kind, nodes, text, 0))
+            let text = format_partitions(reported.len(), &reported, problem)
+                + &format_affected_nodes("affected", &nodes);
+            (!reported.is_empty()).then(|| Finding::new(Severity::Error, kind, nodes, text, 0))
         };
         causes.into_iter().filter_map(finding).collect()
     }
 
     /// Finds the partitions that have too few copies of their state, because some voters are missing it.
     fn missing_states(&self) -> Option<Finding> {
-        let has_too_few_copies = |it: &&PartitionHealth<'_>| {
-            !it.missing_state.is_empty() && it.complete_copies().count() < it.status.replicas as usize
+        let has_too_few_copies = |partition: &&PartitionHealth<'_>| {
+            !partition.missing_state.is_empty()
+                && partition.complete_copies().count() < partition.status.replicas as usize
         };
         let affected = Vec::from_iter(self.partitions.values().filter(has_too_few_copies));
-        let min_copies = affected.iter().map(|it| it.complete_copies().count()).min()?;
-        let nodes = BTreeSet::from_iter(affected.iter().flat_map(|it| it.missing_state.iter().copied()));
+        let min_copies = affected.iter().map(|partition| partition.complete_copies().count()).min()?;
+        let nodes = BTreeSet::from_iter(
+            affected.iter().flat_map(|partition| partition.missing_state.iter().copied()),
+        );
         let (_, text) = describe_partitions(
             affected.len(),
             &affected,
@@ -565,27 +607,29 @@ impl<'a> ClusterView<'a> {
             None => return None,
         };
         let unreachable_ms =
-            self.alarms().filter(|(_, it)| it.peer == Some(*node)).map(|(_, it)| it.for_ms).max();
+            self.alarms().filter(|(_, alarm)| alarm.peer == Some(*node)).map(|(_, alarm)| alarm.for_ms).max();
         Some(Finding::new(Severity::Error, kind, known_id, text, unreachable_ms.unwrap_or(0)))
     }
 
+    /// Adds a finding for each alarm, unless an earlier finding already reports its cause.
     fn add_alarms(&self, findings: &mut Vec<Finding>) {
         let mut alarms = Vec::from_iter(self.alarms());
         alarms.sort_by_key(|(_, alarm)| alarm.kind);
         for (node, Alarm { kind, peer, text, for_ms, .. }) in alarms {
             let nodes = BTreeSet::from_iter(peer.iter().copied().chain([node]));
-            let explains = |finding: &Finding| match finding.kind {
+            let explains_alarm = |finding: &Finding| match finding.kind {
                 "node_down" | "node_waiting" | "shard_silent" | "node_slow" => {
                     !finding.nodes.is_disjoint(&nodes)
                 }
                 other => other == kind.name() && finding.nodes == nodes,
             };
-            if peer.is_some() && findings.iter().any(explains) {
+            if peer.is_some() && findings.iter().any(explains_alarm) {
                 continue;
             }
             // A torn write is no reason to suspect the disk.
             let is_torn = |finding: &Finding| finding.kind == "torn_entries" && finding.nodes.contains(&node);
-            let is_corrupt = |it: &PartitionStatus| it.corrupt_entries > 0 && !has_torn_tail(it);
+            let is_corrupt =
+                |replica: &PartitionStatus| replica.corrupt_entries > 0 && !has_torn_tail(replica);
             if *kind == AlarmKind::Corruption
                 && findings.iter().any(is_torn)
                 && !self.reachable[&node].partitions.iter().any(is_corrupt)
@@ -594,8 +638,12 @@ impl<'a> ClusterView<'a> {
             }
             let severity = match kind {
                 AlarmKind::DiskFull | AlarmKind::PartitionStuck => Severity::Error,
+                // The corruption has been repaired, because no replica has corrupt entries any more.
                 AlarmKind::Corruption
-                    if self.reachable[&node].partitions.iter().all(|it| it.corrupt_entries == 0) =>
+                    if self.reachable[&node]
+                        .partitions
+                        .iter()
+                        .all(|replica| replica.corrupt_entries == 0) =>
                 {
                     Severity::Note
                 }
@@ -618,24 +666,26 @@ impl<'a> ClusterView<'a> {
     /// Finds nodes that run on the same kernel but are not configured with the same host. Nodes on loopback addresses
     /// are ignored, because they are only a test setup.
     fn undeclared_shared_hosts(&self) -> impl Iterator<Item = Finding> {
-        let mut machines: BTreeMap<&str, Vec<&NodeStatus>> = BTreeMap::new();
+        let mut nodes_by_boot_id: BTreeMap<&str, Vec<&NodeStatus>> = BTreeMap::new();
         let is_not_loopback = |node: &&&NodeStatus| {
-            node.address.parse::<tidelog::reads::Address>().is_ok_and(|it| !it.is_loopback())
+            node.address.parse::<tidelog::reads::Address>().is_ok_and(|address| !address.is_loopback())
         };
         for node in self.reachable.values().filter(is_not_loopback).filter(|node| !node.boot_id.is_empty()) {
-            machines.entry(&node.boot_id).or_default().push(node);
+            nodes_by_boot_id.entry(&node.boot_id).or_default().push(node);
         }
         let hosts_differ = |colocated: &Vec<&NodeStatus>| {
-            colocated[1..].iter().any(|it| it.host.is_empty() || it.host != colocated[0].host)
+            colocated[1..].iter().any(|node| node.host.is_empty() || node.host != colocated[0].host)
         };
-        machines.into_values().filter(hosts_differ).map(|colocated| {
+        nodes_by_boot_id.into_values().filter(hosts_differ).map(|colocated| {
             let nodes = BTreeSet::from_iter(colocated.iter().map(|node| node.node));
             let text = format!("{} run on one kernel, and count as different hosts", format_nodes(&nodes));
             Finding::new(Severity::Note, "same_machine", nodes, text, 0)
         })
     }
 
+    /// Finds the settings, and the software version, in which the reachable nodes differ.
     fn differing_settings(&self) -> Option<Finding> {
+        // For each setting and each of its values, the nodes that have that value.
         let mut values: BTreeMap<&str, BTreeMap<&str, BTreeSet<NodeId>>> = BTreeMap::new();
         for node in self.reachable.values() {
             let settings = node
@@ -662,7 +712,7 @@ impl<'a> ClusterView<'a> {
 fn can_write(node: &NodeStatus) -> bool {
     node.waiting.is_empty()
         && node.stalled_ms == 0
-        && node.alarms.iter().all(|it| it.kind != AlarmKind::DiskFull)
+        && node.alarms.iter().all(|alarm| alarm.kind != AlarmKind::DiskFull)
 }
 
 #[cfg(test)]
@@ -672,7 +722,8 @@ pub(crate) mod tests {
     use tidelog_types::{Generation, Index, filled};
 
     /// Returns the reports of four nodes. Nodes 1 to 3 have replicas of the core and of one partition, and node 1 leads
-    /// both.
+    /// both. Node `n` is `reports[n - 1]`. In its status, `partitions[0]` is `orders/0` and `partitions[1]` is the
+    /// core.
     pub(crate) fn cluster() -> Vec<NodeReport> {
         let node = |id: u64| {
             let followers = [2, 3].map(|id| filled!(FollowerStatus { node: NodeId(id), in_sync: true }));
@@ -720,7 +771,7 @@ pub(crate) mod tests {
         Health::from_reports(reports)
             .findings
             .iter()
-            .map(|it| format!("{} {}", it.kind, format_nodes(&it.nodes)))
+            .map(|finding| format!("{} {}", finding.kind, format_nodes(&finding.nodes)))
             .collect()
     }
 
@@ -846,6 +897,8 @@ pub(crate) mod tests {
 
     #[test]
     fn node_may_stop_only_if_in_sync_majority_remains() {
+        // Node 4 has no replicas, and node 9 does not exist. In `lagging` and `corrupt`, node 3 does not count as
+        // working. In `joint`, the outgoing voter 7 is missing. So all three clusters need nodes 1 and 2.
         let may_stop = |reports: &[NodeReport]| {
             [1, 2, 3, 4, 9].map(|node| reason_not_to_stop(reports, &[NodeId(node)]).is_none())
         };

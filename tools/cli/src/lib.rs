@@ -28,6 +28,7 @@ use std::process::ExitCode;
 
 /// Runs the command given by this process's arguments, and returns its exit code.
 pub fn main() -> ExitCode {
+    // An interrupted benchmark re-executes this program only to remove its temporary files.
     if let Some(exit) = signals::sweep_if_requested() {
         return exit.code();
     }

@@ -24,6 +24,7 @@ pub(crate) fn cluster_spec(
     })
 }
 
+/// Adjusts the command of a node that runs as a child of this process.
 pub(crate) fn configure_command(command: &mut Command) {
     // This process holds the child's stdin open, so the nodes stop no matter how this process exits.
     command.arg("--until-stdin-closes").stdin(Stdio::piped());
@@ -40,11 +41,12 @@ const ATTEMPTS_MAX: u32 = 1000;
 /// Returns one loopback address per node. Its port, and the consecutive ports for the node's other shards, were free a
 /// moment ago.
 pub(crate) fn free_addresses(nodes: u64, shards: u32) -> std::io::Result<Vec<SocketAddr>> {
+    // The listeners stay open until the end, because otherwise the kernel could hand out the same port twice.
     let (mut listeners, mut addresses, mut attempts) = (Vec::new(), Vec::new(), 0);
     let no_free_ports = |error| Error::other(format!("cannot find free loopback ports: {error}"));
     while (addresses.len() as u64) < nodes {
-        let first = TcpListener::bind("127.0.0.1:0").map_err(no_free_ports)?;
-        let first_address = first.local_addr()?;
+        let first_listener = TcpListener::bind("127.0.0.1:0").map_err(no_free_ports)?;
+        let first_address = first_listener.local_addr()?;
         match bind_other_shards(first_address, shards) {
             Ok(shard_listeners) => {
                 addresses.push(first_address);
@@ -53,17 +55,17 @@ pub(crate) fn free_addresses(nodes: u64, shards: u32) -> std::io::Result<Vec<Soc
             Err(error) if attempts == ATTEMPTS_MAX => return Err(no_free_ports(error)),
             Err(_) => attempts += 1,
         }
-        listeners.push(first);
+        listeners.push(first_listener);
     }
     Ok(addresses)
 }
 
-/// Binds the ports of all shards but the first, which follow the port of `first`.
-fn bind_other_shards(first: SocketAddr, shards: u32) -> std::io::Result<Vec<TcpListener>> {
+/// Binds the ports of all shards but the first, which follow the port of `first_address`.
+fn bind_other_shards(first_address: SocketAddr, shards: u32) -> std::io::Result<Vec<TcpListener>> {
     let bind = |shard: u32| {
-        let port = u16::try_from(u32::from(first.port()) + shard)
+        let port = u16::try_from(u32::from(first_address.port()) + shard)
             .map_err(|_| Error::new(ErrorKind::InvalidInput, "a shard would need a port above 65535"))?;
-        TcpListener::bind((first.ip(), port))
+        TcpListener::bind((first_address.ip(), port))
     };
     (1..shards).map(bind).collect()
 }
@@ -74,8 +76,8 @@ mod tests {
 
     #[test]
     fn port_above_65535_is_not_free() {
-        let last = SocketAddr::from(([127, 0, 0, 1], u16::MAX));
-        assert!(bind_other_shards(last, 1).unwrap().is_empty());
-        assert_eq!(bind_other_shards(last, 2).unwrap_err().kind(), ErrorKind::InvalidInput);
+        let highest_port_address = SocketAddr::from(([127, 0, 0, 1], u16::MAX));
+        assert!(bind_other_shards(highest_port_address, 1).unwrap().is_empty());
+        assert_eq!(bind_other_shards(highest_port_address, 2).unwrap_err().kind(), ErrorKind::InvalidInput);
     }
 }

@@ -29,9 +29,9 @@ const LINE_BYTES_MAX: usize = 4096;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval between attempts to report dropped lines while writes to stderr keep failing.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of recent lines retained for a debug bundle, and the share of client-caused lines above which those are
-/// evicted first.
+/// The number of recent lines retained for a debug bundle (an archive of diagnostic data).
 const RECENT_LINES_MAX: usize = 1000;
+/// Once this many of the recent lines were caused by clients, the oldest client line is evicted before any other line.
 const RECENT_CLIENT_LINES_MAX: usize = 200;
 
 static QUEUE: OnceLock<LineQueue> = OnceLock::new();
@@ -210,10 +210,10 @@ impl LineQueue {
     }
 
     fn flush(&self) {
-        let (done, flushed) = bounded(0);
-        if self.sender.send_timeout(Message::Flush(done), FLUSH_TIMEOUT).is_ok() {
+        let (flush_sender, flush_receiver) = bounded(0);
+        if self.sender.send_timeout(Message::Flush(flush_sender), FLUSH_TIMEOUT).is_ok() {
             // The wait ends when the writer thread drops the sender.
-            let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
+            let _ = flush_receiver.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 }
@@ -227,8 +227,8 @@ struct LineWriter {
 impl LineWriter {
     /// Writes queued lines until the sending side is dropped.
     fn run(self, mut stderr: impl Write) {
-        // The number of lines whose write failed and that have not been reported yet.
-        let mut failed = 0;
+        // The number of lines that were lost, and for which no notice has been written yet.
+        let mut unreported_lines = 0;
         loop {
             let message = match self.receiver.recv_timeout(RETRY_INTERVAL) {
                 Ok(message) => Some(message),
@@ -237,17 +237,17 @@ impl LineWriter {
             };
             match message {
                 Some(Message::Line(line, source)) => {
-                    failed += u64::from(stderr.write_all(&line).is_err());
+                    unreported_lines += u64::from(stderr.write_all(&line).is_err());
                     record_recent(line, source);
                 }
-                Some(Message::Flush(done)) => drop(done),
+                Some(Message::Flush(flush_sender)) => drop(flush_sender),
                 None => {}
             }
-            let dropped = failed + self.dropped.swap(0, Ordering::Relaxed);
+            let dropped = unreported_lines + self.dropped.swap(0, Ordering::Relaxed);
             let notice =
                 || message_line(&format!("log: {dropped} lines are missing here, stderr did not take them"));
-            let reported = dropped == 0 || stderr.write_all(&notice()).is_ok();
-            failed = if reported { 0 } else { dropped };
+            let is_reported = dropped == 0 || stderr.write_all(&notice()).is_ok();
+            unreported_lines = if is_reported { 0 } else { dropped };
         }
     }
 }
@@ -320,8 +320,8 @@ mod tests {
 
     #[test]
     fn overlong_line_is_truncated() {
-        let long = "x".repeat(LINE_BYTES_MAX + 1);
-        let output = output_of(&[&long], 9, 0);
+        let long_line = "x".repeat(LINE_BYTES_MAX + 1);
+        let output = output_of(&[&long_line], 9, 0);
         assert_eq!((output.len(), output.ends_with("x\n")), (LINE_BYTES_MAX, true));
     }
 

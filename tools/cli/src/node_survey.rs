@@ -2,7 +2,7 @@
 //! the cluster.
 //!
 //! A status with many partitions arrives in pages. Once a node has sent the first page, it gets a longer timeout for
-//! the others.
+//! the others. In a report, the node id 0 means that the address did not respond and no known node advertises it.
 
 use crate::clock;
 use crate::failure::Failure;
@@ -30,6 +30,7 @@ const DISCOVERY_INTERVAL: Duration = Duration::from_millis(20);
 struct Probe {
     address: Address,
     report: NodeReport,
+    /// Whether the node denied this client permission for the request.
     is_denied: bool,
 }
 
@@ -111,26 +112,28 @@ fn query_with_timeout(
     seeds: &[Address],
     timeout: Duration,
 ) -> Result<Vec<NodeReport>, Failure> {
-    let (mut addresses, mut in_flight, mut probes) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut probed_addresses, mut in_flight, mut probes) = (Vec::new(), Vec::new(), Vec::new());
     let mut candidates = seeds.to_vec();
     loop {
         for address in candidates {
-            if !addresses.contains(&address) {
-                addresses.push(address.clone());
+            if !probed_addresses.contains(&address) {
+                probed_addresses.push(address.clone());
                 in_flight.push(Box::pin(probe(client, address, timeout)));
             }
         }
         tidelog_io::wait_on_this_thread(Some(DISCOVERY_INTERVAL), |cx| {
             let count_before = probes.len();
-            in_flight.retain_mut(|probe| probe.as_mut().poll(cx).map(|done| probes.push(done)).is_pending());
+            in_flight.retain_mut(|probe| {
+                probe.as_mut().poll(cx).map(|finished_probe| probes.push(finished_probe)).is_pending()
+            });
             if probes.len() > count_before { Poll::Ready(()) } else { Poll::Pending }
         });
         candidates = client.nodes().into_values().collect();
-        if in_flight.is_empty() && candidates.iter().all(|address| addresses.contains(address)) {
+        if in_flight.is_empty() && candidates.iter().all(|address| probed_addresses.contains(address)) {
             break;
         }
     }
-    probes.sort_by_key(|node| addresses.iter().position(|address| *address == node.address));
+    probes.sort_by_key(|probe| probed_addresses.iter().position(|address| *address == probe.address));
     // If the cluster denies this client access, report the denial rather than an outage.
     if let Some(denial) =
         probes.iter().find(|probe| probe.is_denied).and_then(|probe| probe.report.error.as_ref())
@@ -140,19 +143,23 @@ fn query_with_timeout(
     }
     // Remove duplicates, because a node's seed address may differ from the address that the cluster advertises for it.
     let mut reports: Vec<NodeReport> = Vec::new();
-    let reached: Vec<NodeId> =
+    let reachable_ids: Vec<NodeId> =
         probes.iter().filter(|probe| probe.report.reachable).map(|probe| probe.report.status.node).collect();
-    for node in probes {
-        let id = node.report.status.node;
+    for probe in probes {
+        let id = probe.report.status.node;
         let is_duplicate =
-            node.report.reachable && reports.iter().any(|other| other.reachable && other.status.node == id);
-        let advertised_id =
-            client.nodes().into_iter().find(|(_, address)| *address == node.address).map(|(n, _)| n);
-        let is_alias = !node.report.reachable
-            && !seeds.contains(&node.address)
-            && advertised_id.is_some_and(|n| reached.contains(&n));
+            probe.report.reachable && reports.iter().any(|other| other.reachable && other.status.node == id);
+        let advertised_id = client
+            .nodes()
+            .into_iter()
+            .find(|(_, address)| *address == probe.address)
+            .map(|(node_id, _)| node_id);
+        // An alias is an advertised address that did not respond, although its node responded at another address.
+        let is_alias = !probe.report.reachable
+            && !seeds.contains(&probe.address)
+            && advertised_id.is_some_and(|node_id| reachable_ids.contains(&node_id));
         if !is_duplicate && !is_alias {
-            let mut report = node.report;
+            let mut report = probe.report;
             if !report.reachable {
                 report.status.node = advertised_id.unwrap_or_default();
             }
@@ -204,8 +211,11 @@ fn without_former_members(mut reports: Vec<NodeReport>) -> Vec<NodeReport> {
 /// Returns the members of the consistent core, which include every node, according to the most up-to-date core replica
 /// that responded.
 pub(crate) fn core_members(reports: &[NodeReport]) -> Option<BTreeSet<NodeId>> {
-    let cores = reports.iter().flat_map(NodeReport::partitions).filter(|p| p.partition == PartitionId::CORE);
-    let core = cores.max_by_key(|core| (core.last_generation, core.last))?;
+    let core_replicas = reports
+        .iter()
+        .flat_map(NodeReport::partitions)
+        .filter(|replica| replica.partition == PartitionId::CORE);
+    let core = core_replicas.max_by_key(|core| (core.last_generation, core.last))?;
     Some([&core.voters, &core.outgoing, &core.learners].into_iter().flatten().copied().collect())
 }
 
@@ -238,7 +248,10 @@ impl ClusterName {
     pub(crate) fn of(reports: &[NodeReport]) -> ClusterName {
         let status = reports.iter().map(|report| &report.status).find(|status| !status.cluster.is_empty());
         status
-            .map(|it| ClusterName { cluster_name: it.cluster_name.clone(), cluster: it.cluster.clone() })
+            .map(|status| ClusterName {
+                cluster_name: status.cluster_name.clone(),
+                cluster: status.cluster.clone(),
+            })
             .unwrap_or_default()
     }
 }
@@ -257,7 +270,8 @@ impl std::fmt::Display for ClusterName {
 mod tests {
     use super::*;
 
-    /// Builds the report of a node that knows these members. An empty list stands for a node that did not respond.
+    /// Builds the report of a node whose core replica has the last index `last` and the voters `members`. An empty list
+    /// stands for a node that did not respond.
     fn node_report(node: u64, last: u64, members: &[u64]) -> NodeReport {
         let (voters, last) = (members.iter().copied().map(NodeId).collect(), tidelog_types::Index(last));
         let partitions = vec![filled!(PartitionStatus { partition: PartitionId::CORE, last, voters })];
@@ -277,19 +291,21 @@ mod tests {
     /// Regression: `cluster raise` waited for an initial member that had been removed.
     #[test]
     fn removed_node_is_not_required() {
-        let required = |second: NodeReport| {
+        // Nodes 3 and 4 have been removed. Node 3 still runs with an outdated configuration, and node 4 is down. The
+        // last report is for an unreachable address of an unknown node.
+        let required_nodes = |node_2_report: NodeReport| {
             let reports = vec![
                 node_report(1, 9, &[1, 2]),
-                second,
+                node_2_report,
                 node_report(3, 5, &[1, 2, 3, 4]),
                 node_report(4, 0, &[]),
                 node_report(0, 0, &[]),
             ];
             Vec::from_iter(without_former_members(reports).iter().map(|report| report.status.node.get()))
         };
-        assert_eq!(required(node_report(2, 9, &[1, 2])), [1, 2]);
+        assert_eq!(required_nodes(node_report(2, 9, &[1, 2])), [1, 2]);
         assert_eq!(
-            required(node_report(2, 0, &[])),
+            required_nodes(node_report(2, 0, &[])),
             [1, 2, 0],
             "an unreachable address may belong to the unreachable member"
         );

@@ -102,7 +102,7 @@ impl Printer {
 #[derive(Default)]
 pub(crate) struct FailureCollapser {
     /// The name of the previous item and the reason for its failure, or `None` if it succeeded.
-    last: Option<(String, String)>,
+    last_failure: Option<(String, String)>,
     /// The number of repeats of the current reason that have not been printed yet.
     repeats: u64,
 }
@@ -111,10 +111,10 @@ impl FailureCollapser {
     /// Records the outcome of the next item and returns the lines to print. `failure` is the item's name and the reason
     /// for its failure. Pass `None` for a success, and once more after the last item.
     pub(crate) fn record(&mut self, failure: Option<(String, String)>) -> Vec<String> {
-        let previous = std::mem::replace(&mut self.last, failure);
+        let previous = std::mem::replace(&mut self.last_failure, failure);
         if previous
             .as_ref()
-            .zip(self.last.as_ref())
+            .zip(self.last_failure.as_ref())
             .is_some_and(|(previous, current)| previous.1 == current.1)
         {
             self.repeats += 1;
@@ -126,7 +126,7 @@ impl FailureCollapser {
             .map(|(item, _)| format!("  the same for {repeats} more, up to {item}"));
         repeat_line
             .into_iter()
-            .chain(self.last.iter().map(|(item, reason)| format!("{item}: {reason}")))
+            .chain(self.last_failure.iter().map(|(item, reason)| format!("{item}: {reason}")))
             .collect()
     }
 }

@@ -6,9 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 /// If the process runs as root, switches it permanently to the user who owns `dir`. Does nothing for other users, or if
-/// the directory does not exist.
+/// the directory belongs to root or does not exist.
 pub(crate) fn switch_to_owner_of(dir: &Path) -> Result<(), Failure> {
-    let Some(metadata) = dir.metadata().ok().filter(|dir| Uid::effective().is_root() && dir.uid() != 0)
+    let Some(metadata) =
+        dir.metadata().ok().filter(|metadata| Uid::effective().is_root() && metadata.uid() != 0)
     else {
         return Ok(());
     };

@@ -50,6 +50,7 @@ struct AutoSettings {
 struct IoUringSupport {
     usable: bool,
     features: Vec<&'static str>,
+    /// The size of the buffers that are registered with the ring.
     registered_bytes: usize,
     /// The missing features, each with its reason. If io_uring is unusable, the error that names the setting to change.
     #[serde(rename = "without")]
@@ -59,7 +60,9 @@ struct IoUringSupport {
 #[derive(Clone, Debug, Serialize)]
 struct FileSystem {
     name: String,
+    /// Whether the file system accepts `O_DIRECT`.
     direct: bool,
+    /// Whether direct I/O works in units of 4096-byte pages.
     #[serde(rename = "suits")]
     supports_page_direct_io: bool,
     alignment_bytes: Option<u32>,
@@ -74,6 +77,8 @@ struct ResourceLimit {
     hard: Option<u64>,
 }
 
+/// The latency of a durable write of `bytes` bytes with each sync method: a write with `RWF_DSYNC`, or a write followed
+/// by `fdatasync`.
 #[derive(Clone, Debug, Serialize)]
 struct SyncTiming {
     bytes: usize,
@@ -104,9 +109,10 @@ impl Preflight {
         let mut advice = Advice::for_host(&machine, &storage, latency.p50);
         let space_problem = space.as_ref().and_then(|space| space.shortfall.as_ref());
         advice.warnings.extend(space_problem.map(|text| format!("the disk is {text}")));
-        let missing = plan.disabled_features.iter();
+        let disabled_features = plan.disabled_features.iter();
         advice.warnings.extend(
-            missing.map(|feature| format!("the node runs without {}: {}", feature.name, feature.reason)),
+            disabled_features
+                .map(|feature| format!("the node runs without {}: {}", feature.name, feature.reason)),
         );
         advice.warnings.extend(config.warnings.iter().map(|warning| format!("configuration:{warning}")));
         Ok(Preflight {
@@ -177,7 +183,10 @@ impl Preflight {
         };
         lines.push(row("file system", format!("{}; direct I/O: {direct}", file_system.name)));
         lines.extend(
-            self.storage.mount.iter().map(|it| row("", format!("{} with {}", it.source, it.options))),
+            self.storage
+                .mount
+                .iter()
+                .map(|mount| row("", format!("{} with {}", mount.source, mount.options))),
         );
         lines
             .push(row("device", self.storage.device.as_ref().map_or("none found".into(), Device::to_string)));
@@ -187,8 +196,12 @@ impl Preflight {
         lines.extend(self.space.iter().map(|space| row("disk space", space.summary_line())));
         lines.push(row("locked memory", self.locked_memory.describe(format_size)));
         lines.push(row("descriptors", self.descriptors.describe(|n| n.to_string())));
-        let format_latency =
-            |p: &Percentiles| format!("p50 {} us, p99 {} us, max {} us", p.p50_us, p.p99_us, p.max_us);
+        let format_latency = |percentiles: &Percentiles| {
+            format!(
+                "p50 {} us, p99 {} us, max {} us",
+                percentiles.p50_us, percentiles.p99_us, percentiles.max_us
+            )
+        };
         let bytes = format_size(self.sync.bytes as u64);
         lines.push(row("durable write", format!("{bytes}, RWF_DSYNC: {}", format_latency(&self.sync.dsync))));
         lines.push(row("", format!("{bytes}, write + fdatasync: {}", format_latency(&self.sync.fdatasync))));

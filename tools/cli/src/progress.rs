@@ -41,16 +41,16 @@ impl Bar {
 
     /// Counts one finished step, and shows its result.
     pub(crate) fn step(&self, result: &str) {
-        let (done, planned) = self.steps.get();
-        let (done, planned) = (done + 1, planned.max(done + 1));
-        self.steps.set((done, planned));
+        let (done_steps, planned_steps) = self.steps.get();
+        let (done_steps, planned_steps) = (done_steps + 1, planned_steps.max(done_steps + 1));
+        self.steps.set((done_steps, planned_steps));
         match &self.bar {
             Some(bar) => {
-                bar.set_length(planned);
-                bar.set_position(done);
+                bar.set_length(planned_steps);
+                bar.set_position(done_steps);
                 bar.set_message(result.to_owned());
             }
-            None => logging::eprint_line(&format!("  {done}/{planned} {result}")),
+            None => logging::eprint_line(&format!("  {done_steps}/{planned_steps} {result}")),
         }
     }
 
@@ -75,19 +75,23 @@ impl CopyProgress {
 impl tidelog_backup::Progress for CopyProgress {
     fn begin_stage(&self, title: &str, bytes: u64) {
         self.0.stage(title, bytes >> 20);
+        // The bar shows MiB, but the steps count bytes, so that small transfers add up.
         self.0.steps.set((0, bytes));
     }
 
     fn on_transferred(&self, bytes: u64) {
-        let (before, planned) = self.0.steps.get();
-        let (done, planned) = (before + bytes, planned.max(before + bytes).max(1));
-        self.0.steps.set((done, planned));
+        let (bytes_before, planned_bytes) = self.0.steps.get();
+        let (done_bytes, planned_bytes) =
+            (bytes_before + bytes, planned_bytes.max(bytes_before + bytes).max(1));
+        self.0.steps.set((done_bytes, planned_bytes));
         if let Some(bar) = &self.0.bar {
-            bar.set_length(planned >> 20);
-            bar.set_position(done >> 20);
+            bar.set_length(planned_bytes >> 20);
+            bar.set_position(done_bytes >> 20);
             bar.set_message("MiB");
-        } else if done >> 20 > before >> 20 && before * 10 / planned < (done * 10 / planned).min(9) {
-            logging::eprint_line(&format!("  {}/{} MiB", done >> 20, planned >> 20));
+        } else if done_bytes >> 20 > bytes_before >> 20
+            && bytes_before * 10 / planned_bytes < (done_bytes * 10 / planned_bytes).min(9)
+        {
+            logging::eprint_line(&format!("  {}/{} MiB", done_bytes >> 20, planned_bytes >> 20));
         }
     }
 }
@@ -151,6 +155,6 @@ impl WaitIndicator {
 
 /// Estimates how long the `remaining` work will take, given that it shrank from `initial` within `elapsed`.
 pub(crate) fn estimate_time_left(initial: u64, remaining: u64, elapsed: Duration) -> Option<Duration> {
-    let done = initial.checked_sub(remaining).filter(|done| *done > 0)?;
-    Duration::try_from_secs_f64(elapsed.as_secs_f64() * remaining as f64 / done as f64).ok()
+    let completed_work = initial.checked_sub(remaining).filter(|completed_work| *completed_work > 0)?;
+    Duration::try_from_secs_f64(elapsed.as_secs_f64() * remaining as f64 / completed_work as f64).ok()
 }

@@ -1,4 +1,6 @@
 //! Handling of SIGINT, SIGTERM and SIGHUP: an interrupted command removes its temporary files.
+//!
+//! To *sweep* a directory means to remove the temporary files in it whose names contain this process's id.
 
 use crate::failure::{Exit, Failure};
 use crate::logging;
@@ -81,11 +83,11 @@ struct CleanupActions {
     /// The registered actions. Ids increase in order of registration.
     by_id: BTreeMap<u64, Box<dyn FnOnce() + Send>>,
     /// The number of actions registered so far. The first registration installs the signal handler.
-    count: u64,
+    registration_count: u64,
 }
 
 static CLEANUP_ACTIONS: Mutex<CleanupActions> =
-    Mutex::new(CleanupActions { by_id: BTreeMap::new(), count: 0 });
+    Mutex::new(CleanupActions { by_id: BTreeMap::new(), registration_count: 0 });
 /// The `argv[0]` with which this executable only removes its temporary files. See `exec_sweep`.
 const SWEEP_ARG0: &str = "tidelog-sweep";
 /// The directories that the cleanup actions have queued for [`sweep`].
@@ -108,23 +110,23 @@ impl Drop for CleanupGuard {
 /// Registers `action` until the guard is dropped. On an interrupt, the registered actions run, newest first, and the
 /// process exits with code 1.
 pub(crate) fn register_cleanup(action: impl FnOnce() + Send + 'static) -> Result<CleanupGuard, Failure> {
-    let mut registered = lock_actions();
-    if registered.count == 0 {
+    let mut actions = lock_actions();
+    if actions.registration_count == 0 {
         on_interrupt(|| {
             // On a terminal, the cursor may be at the end of a progress bar, so start a new line.
             let prefix = if std::io::stderr().is_terminal() { "\n" } else { "" };
             logging::eprint_line(&format!("{prefix}error: interrupted before the end"));
-            let mut registered = lock_actions();
-            std::mem::take(&mut registered.by_id).into_values().rev().for_each(|action| action());
+            let mut actions = lock_actions();
+            std::mem::take(&mut actions.by_id).into_values().rev().for_each(|action| action());
             // The lock is never released, so that the command cannot start anything else that would need cleanup.
-            std::mem::forget(registered);
+            std::mem::forget(actions);
             let dirs = SWEEP_DIRS.lock().unwrap_or_else(PoisonError::into_inner);
             if dirs.is_empty() { Exit::Failed } else { exec_sweep(&dirs) }
         })?;
     }
-    registered.count += 1;
-    let id = registered.count;
-    registered.by_id.insert(id, Box::new(action));
+    actions.registration_count += 1;
+    let id = actions.registration_count;
+    actions.by_id.insert(id, Box::new(action));
     Ok(CleanupGuard(id))
 }
 
@@ -171,8 +173,9 @@ fn sweep(dirs: &[PathBuf]) -> Exit {
 /// Whether a file belongs to this process. Benchmarks and I/O probes put the process id into their file names.
 fn belongs_to_process(name: &str) -> bool {
     let pid = std::process::id();
-    let is_bench_file = name.strip_prefix("bench-").is_some_and(|rest| {
-        rest == format!("{pid}.data") || rest.starts_with(&format!("{pid}-")) && rest.ends_with(".scratch")
+    let is_bench_file = name.strip_prefix("bench-").is_some_and(|suffix| {
+        suffix == format!("{pid}.data")
+            || suffix.starts_with(&format!("{pid}-")) && suffix.ends_with(".scratch")
     });
     is_bench_file || tidelog_io::is_probe_leftover(name) && name.contains(&format!("-{pid}-"))
 }

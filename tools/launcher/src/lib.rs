@@ -45,6 +45,7 @@ pub struct ClusterSpec {
 pub struct LocalCluster {
     dir: PathBuf,
     spec: ClusterSpec,
+    /// The address of shard 0 of each node: first the initial members, then the nodes that were added later.
     addresses: Vec<SocketAddr>,
     running: BTreeMap<u64, Process>,
 }
@@ -145,7 +146,7 @@ impl LocalCluster {
     /// Returns a node whose process has exited on its own. Each such node is returned only once.
     pub fn take_exited(&mut self) -> Option<(u64, ClusterError)> {
         let (node, status) =
-            self.running.iter_mut().find_map(|(node, it)| Some((*node, it.exit_status()?)))?;
+            self.running.iter_mut().find_map(|(node, process)| Some((*node, process.exit_status()?)))?;
         self.running.remove(&node);
         Some((node, ClusterError::Exited { node, status: status.to_string(), log: self.log_path(node) }))
     }
@@ -233,9 +234,9 @@ impl LocalCluster {
 /// Returns an address that no other test and no outgoing connection uses, because each process gets its own loopback
 /// address. The next port is free too, for a second shard.
 pub fn free_address() -> SocketAddr {
-    static NEXT: AtomicU16 = AtomicU16::new(7101);
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(7101);
     let [_, high, middle, low] = std::process::id().to_be_bytes();
-    SocketAddr::from(([127, 64 + high % 64, middle, low], NEXT.fetch_add(2, Ordering::Relaxed)))
+    SocketAddr::from(([127, 64 + high % 64, middle, low], NEXT_PORT.fetch_add(2, Ordering::Relaxed)))
 }
 
 fn append_to(path: &Path) -> Result<File, ClusterError> {

@@ -94,6 +94,7 @@ pub struct Output(Arc<(Mutex<Lines>, Condvar)>);
 #[derive(Debug)]
 struct Lines {
     text: String,
+    /// Whether the pipe has been closed, so that no more lines can arrive.
     is_complete: bool,
 }
 
@@ -136,7 +137,7 @@ impl Output {
         };
         let (lines, changed) = &*self.0;
         let result =
-            changed.wait_timeout_while(lock(lines), timeout, |it| classify(it) == Readiness::Starting);
+            changed.wait_timeout_while(lock(lines), timeout, |lines| classify(lines) == Readiness::Starting);
         classify(&result.unwrap_or_else(PoisonError::into_inner).0)
     }
 }
@@ -172,7 +173,7 @@ mod tests {
     #[test]
     fn waiting_event_means_still_starting() {
         let (waiting, ready) = (r#"{"event":"waiting","node":3}"#, r#"{"event":"ready","node":3}"#);
-        for (last, expected) in [
+        for (last_line, expected) in [
             (ready, Readiness::Ready(ready.into())),
             ("something else", Readiness::Unexpected("something else".into())),
             (waiting, Readiness::Exited),
@@ -181,7 +182,7 @@ mod tests {
             let stdout = Output::capture(Some(pipe));
             writeln!(node, "{waiting}\n{waiting}").unwrap();
             assert_eq!(stdout.readiness(Duration::from_millis(10)), Readiness::Starting);
-            writeln!(node, "{last}").unwrap();
+            writeln!(node, "{last_line}").unwrap();
             drop(node);
             assert_eq!(stdout.readiness(Duration::from_secs(60)), expected);
         }

@@ -1,4 +1,5 @@
-//! Drives a WAL on a real disk with the event-loop ticks that a shard would give it.
+//! Drives a WAL on a real disk without a node around it. `Driver` takes the place of the shard (the thread that owns
+//! the WAL), and runs the ticks of its event loop.
 
 use core::time::Duration;
 use tidelog_io::{BackEnd, Io, IoOptions, Wait, open_back_end};
@@ -9,8 +10,9 @@ use tidelog_types::{
 };
 use tidelog_wal::{Busy, LostEntries, Options, ReadError, ReadId, RecordRange, Replay, Stats, Wal, WalEvent};
 
+/// The generation (Raft term) of all entries.
 const GENERATION: Generation = Generation(1);
-/// Maximum bytes of one read, the same as the page size of a client's read.
+/// The maximum bytes of one read, the same as for one read request of a client.
 const READ_BYTES: usize = 1 << 20;
 
 /// Ignores all replayed records, because the measurements do not need them.
@@ -30,17 +32,22 @@ fn wal_error(error: impl std::fmt::Display) -> BenchError {
     BenchError::Target(format!("the WAL: {error}"))
 }
 
+/// A WAL with its I/O backend, and blocking operations on it.
 pub(super) struct Driver {
     io: Box<dyn Io>,
     options: Options,
     pub(super) wal: Wal,
-    ticket: u64,
+    /// The most recent ticket. A ticket is the sequence number of a write, by which the WAL reports it as durable.
+    last_ticket: u64,
     /// The most recent payload and its checksum, cached for reuse.
-    payload: (Vec<u8>, u32),
+    payload: Vec<u8>,
+    payload_crc: u32,
+    /// The result of the current read, once it has completed.
     read_result: Option<Result<RecordRange, ReadError>>,
-    /// The number of entries appended, and their bytes including headers.
-    pub(super) entries: u64,
-    pub(super) bytes: u64,
+    /// The number of entries appended.
+    pub(super) appended_entries: u64,
+    /// The bytes of those entries, including their headers.
+    pub(super) appended_bytes: u64,
 }
 
 impl Driver {
@@ -48,21 +55,36 @@ impl Driver {
         let open = |kind| open_back_end(kind, &IoOptions::default());
         let mut io = open(BackEnd::Uring).or_else(|_| open(BackEnd::Blocking))?;
         let (wal, ..) = Wal::open(&mut *io, options.clone(), &mut DiscardedReplay).map_err(wal_error)?;
-        let (payload, read_result) = Default::default();
-        Ok(Driver { io, options, wal, ticket: 0, payload, read_result, entries: 0, bytes: 0 })
+        let (payload, payload_crc, read_result) = Default::default();
+        Ok(Driver {
+            io,
+            options,
+            wal,
+            last_ticket: 0,
+            payload,
+            payload_crc,
+            read_result,
+            appended_entries: 0,
+            appended_bytes: 0,
+        })
     }
 
+    /// Returns the bytes of segments with interleaved partitions that the WAL keeps before it rewrites them, sorted by
+    /// partition.
     pub(super) const fn budget(&self) -> u64 {
         self.options.interleaved_budget
     }
 
+    /// Runs one event-loop iteration: submits the pending batch, waits for I/O for at most 100 ms, and handles the
+    /// WAL's events.
     fn tick(&mut self) -> Result<(), BenchError> {
         let (io, wal) = (&mut *self.io, &mut self.wal);
+        // There are no replicas, so the callback has no state to save in a checkpoint.
         wal.flush_with_checkpoint(io, &mut |_, _| {});
         let (mut completions, mut events) = (Vec::new(), Vec::new());
         let deadline_max = io.clock().now.after(Duration::from_millis(100));
         io.poll(
-            Wait::Until(wal.deadline().map_or(deadline_max, |at| at.min(deadline_max))),
+            Wait::Until(wal.deadline().map_or(deadline_max, |deadline| deadline.min(deadline_max))),
             &mut completions,
         );
         completions.into_iter().for_each(|completion| wal.complete(io, completion, &mut events));
@@ -79,51 +101,55 @@ impl Driver {
         Ok(())
     }
 
-    /// Retries `call` until the WAL accepts it.
+    /// Retries `call`, which gets a new ticket and the cached payload, until the WAL accepts it.
     fn retry_while_busy(
         &mut self,
         call: impl Fn(&mut Wal, Ticket, &[u8]) -> Result<(), Busy>,
     ) -> Result<(), BenchError> {
-        self.ticket += 1;
-        while call(&mut self.wal, Ticket(self.ticket), &self.payload.0).is_err() {
+        self.last_ticket += 1;
+        while call(&mut self.wal, Ticket(self.last_ticket), &self.payload).is_err() {
             self.tick()?;
         }
         Ok(())
     }
 
-    pub(super) fn append(&mut self, partition: u64, bytes: usize) -> Result<(), BenchError> {
-        let (id, last) = (PartitionId(partition), self.wal.last(PartitionId(partition)));
-        if last == Position::ZERO {
+    pub(super) fn append(&mut self, partition: u64, payload_bytes: usize) -> Result<(), BenchError> {
+        let (id, last_position) = (PartitionId(partition), self.wal.last(PartitionId(partition)));
+        // Before its first entry, a partition needs a hard state with the entry's generation. `None` is the vote.
+        if last_position == Position::ZERO {
             self.retry_while_busy(|wal, ticket, _| wal.append_hard_state(ticket, id, GENERATION, None))?;
         }
-        if self.payload.0.len() != bytes {
-            self.payload.0 = vec![b'x'; bytes];
-            self.payload.1 = crc32c::crc32c(&self.payload.0);
+        if self.payload.len() != payload_bytes {
+            self.payload = vec![b'x'; payload_bytes];
+            self.payload_crc = crc32c::crc32c(&self.payload);
         }
         let header = RecordHeader {
-            index: last.index.next(),
+            index: last_position.index.next(),
             generation: GENERATION,
-            prev_generation: last.generation,
-            offset: Offset(last.index.0),
+            prev_generation: last_position.generation,
+            offset: Offset(last_position.index.0),
             timestamp: ReplicatedMs(self.io.clock().wall.get()),
-            payload_len: bytes as u32,
-            payload_crc: self.payload.1,
+            payload_len: payload_bytes as u32,
+            payload_crc: self.payload_crc,
             ..RecordHeader::new(RecordKind::Data, id)
         };
-        (self.entries, self.bytes) = (self.entries + 1, self.bytes + header.record_bytes() as u64);
+        self.appended_entries += 1;
+        self.appended_bytes += header.record_bytes() as u64;
         self.retry_while_busy(|wal, ticket, payload| wal.append_entry(ticket, &header, payload))
     }
 
-    pub(super) fn trim(&mut self, partition: u64, first: u64) -> Result<(), BenchError> {
+    /// Removes the entries below `first_retained`, by raising the partition's low-water mark.
+    pub(super) fn trim(&mut self, partition: u64, first_retained: u64) -> Result<(), BenchError> {
         self.retry_while_busy(|wal, ticket, _| {
-            wal.append_low_water(ticket, PartitionId(partition), Index(first))
+            wal.append_low_water(ticket, PartitionId(partition), Index(first_retained))
         })
     }
 
     /// Waits until everything appended so far is durable.
     pub(super) fn sync(&mut self) -> Result<(), BenchError> {
-        let batch = self.wal.growing_batch() - u64::from(self.wal.growing_bytes() == 0);
-        while self.wal.durable_batch() < batch {
+        // The growing batch is the batch that is still being filled. If it is empty, wait for its predecessor.
+        let last_batch = self.wal.growing_batch() - u64::from(self.wal.growing_bytes() == 0);
+        while self.wal.durable_batch() < last_batch {
             self.tick()?;
         }
         Ok(())
@@ -142,6 +168,7 @@ impl Driver {
     /// checkpoint, the batches after it, and one segment that is searched for the checkpoint.
     pub(super) fn reopen(&mut self) -> Result<u64, BenchError> {
         let stats = self.wal.stats();
+        // Write to an otherwise unused partition until the next checkpoint has been written.
         while self.wal.stats().checkpoint_written_bytes == stats.checkpoint_written_bytes {
             self.append(u64::MAX - 1, self.wal.message_bytes_max() / 2)?;
         }
@@ -159,21 +186,29 @@ impl Driver {
         first: u64,
         last: u64,
     ) -> Result<f64, BenchError> {
+        // The reads of background segment rewrites do not count.
         let foreground_read_bytes = |stats: Stats| stats.disk_read_bytes - stats.rewrite_read_bytes;
-        let (before, mut next, mut payload_bytes) =
+        let (read_bytes_before, mut next_index, mut payload_bytes) =
             (foreground_read_bytes(self.wal.stats()), Index(first), 0);
-        while next.0 <= last {
-            self.wal.read(&mut *self.io, ReadId(0), PartitionId(partition), next, Index(last), READ_BYTES);
+        while next_index.0 <= last {
+            self.wal.read(
+                &mut *self.io,
+                ReadId(0),
+                PartitionId(partition),
+                next_index,
+                Index(last),
+                READ_BYTES,
+            );
             while self.read_result.is_none() {
                 self.tick()?;
             }
             if let Some(range) = self.read_result.take().transpose().map_err(wal_error)? {
                 let records = tidelog_types::record::records_in_buffers(&range.buffers).map_while(Result::ok);
                 payload_bytes += records.map(|(header, ..)| u64::from(header.payload_len)).sum::<u64>();
-                next = range.last.next();
+                next_index = range.last.next();
             }
         }
-        Ok((foreground_read_bytes(self.wal.stats()) - before) as f64 / payload_bytes as f64)
+        Ok((foreground_read_bytes(self.wal.stats()) - read_bytes_before) as f64 / payload_bytes as f64)
     }
 
     pub(super) fn close(mut self) {

@@ -1,6 +1,6 @@
 //! The blocking baseline, which calls the standard library's `pwrite` and `fdatasync` on one thread.
 
-use super::{FILE_BYTES, RingCursor, setup_io, write_next_batch};
+use super::{BUFFER_POOL_BYTES, FILE_BYTES, RingCursor, setup_io, write_next_batch};
 use crate::batch::Batcher;
 use crate::clock::Moment;
 use crate::error::BenchError;
@@ -34,7 +34,7 @@ impl BlockingTarget {
             file.map_err(|source| BenchError::File { operation: "open", path: path.to_owned(), source })?;
         Ok(BlockingTarget {
             file,
-            batcher: Batcher::new(BufferPool::new(32 << 20)),
+            batcher: Batcher::new(BufferPool::new(BUFFER_POOL_BYTES)),
             cursor: RingCursor::new(scratch.bytes()),
             scratch,
         })

@@ -3,7 +3,7 @@
 //! Glommio's direct files write only from its own buffers, so each batch is copied into one. That copy is part of the
 //! cost of using it.
 
-use super::{FILE_BYTES, RingCursor, setup_io, write_next_batch};
+use super::{BUFFER_POOL_BYTES, FILE_BYTES, RingCursor, setup_io, write_next_batch};
 use crate::batch::Batcher;
 use crate::clock::Moment;
 use crate::error::BenchError;
@@ -42,7 +42,7 @@ impl GlommioTarget {
             executor.run(async move { OpenOptions::new().write(true).read(true).dma_open(path).await });
         Ok(GlommioTarget {
             file: file.map_err(map_error("open"))?,
-            batcher: Batcher::new(BufferPool::new(32 << 20)),
+            batcher: Batcher::new(BufferPool::new(BUFFER_POOL_BYTES)),
             cursor: RingCursor::new(scratch.bytes()),
             executor,
             _scratch: scratch,
@@ -61,8 +61,8 @@ impl Target for GlommioTarget {
             executor.run(async {
                 let mut buffer = file.alloc_dma_buffer(bytes.len());
                 buffer.as_bytes_mut().copy_from_slice(&bytes);
-                let written = file.write_at(buffer, offset).await.map_err(map_error("write"))?;
-                if written != bytes.len() {
+                let bytes_written = file.write_at(buffer, offset).await.map_err(map_error("write"))?;
+                if bytes_written != bytes.len() {
                     return Err(BenchError::Target("a write to a file of zeros was short".into()));
                 }
                 file.fdatasync().await.map_err(map_error("sync"))

@@ -80,11 +80,14 @@ impl Baseline {
 struct RingCursor {
     offset: u64,
     file_bytes: u64,
+    /// The number of batches that have been given an offset so far.
     batches: u64,
 }
 
 /// The size of a baseline's file. Writes wrap around to the beginning when they reach the end.
 pub(crate) const FILE_BYTES: u64 = 256 << 20;
+/// The bytes of idle batch buffers kept for reuse, by the baselines that have no I/O back-end to provide a pool.
+const BUFFER_POOL_BYTES: usize = 32 << 20;
 
 impl RingCursor {
     fn new(file_bytes: u64) -> RingCursor {
@@ -138,6 +141,7 @@ mod tests {
 
     #[test]
     fn every_available_baseline_handles_load() {
+        // `depth` is the number of batches in flight.
         for (baseline, back_end, depth) in [
             (Baseline::Raw, BackEnd::Uring, 2),
             (Baseline::Raw, BackEnd::Blocking, 1),

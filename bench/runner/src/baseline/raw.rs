@@ -80,9 +80,10 @@ impl Target for RawTarget {
         self.batcher.push(tag, &payload);
     }
 
-    fn poll(&mut self, wait_until: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
+    fn poll(&mut self, deadline: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         self.submit_batches();
-        let io_deadline = self.io.clock().now.after(wait_until.since(clock::now()));
+        // The back-end has its own clock, so convert the deadline by way of the remaining time.
+        let io_deadline = self.io.clock().now.after(deadline.since(clock::now()));
         self.io.poll(Wait::Until(io_deadline), &mut self.completions);
         for completion in self.completions.drain(..) {
             completion.result?;

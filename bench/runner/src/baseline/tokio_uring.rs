@@ -1,6 +1,6 @@
 //! The tokio-uring baseline, which issues one write and one `fdatasync` for each batch.
 
-use super::{FILE_BYTES, RingCursor, setup_io, write_next_batch};
+use super::{BUFFER_POOL_BYTES, FILE_BYTES, RingCursor, setup_io, write_next_batch};
 use crate::batch::Batcher;
 use crate::clock::Moment;
 use crate::error::BenchError;
@@ -39,7 +39,7 @@ impl TokioUringTarget {
         let file = runtime.block_on(async { File::from_std(file) });
         Ok(TokioUringTarget {
             file,
-            batcher: Batcher::new(BufferPool::new(32 << 20)),
+            batcher: Batcher::new(BufferPool::new(BUFFER_POOL_BYTES)),
             cursor: RingCursor::new(scratch.bytes()),
             scratch,
             runtime,
@@ -57,10 +57,10 @@ impl Target for TokioUringTarget {
         write_next_batch(&mut self.batcher, &mut self.cursor, deadline, results, |bytes, offset| {
             let map_error =
                 |operation| move |source| BenchError::File { operation, path: path.to_owned(), source };
-            let length = bytes.len();
+            let batch_bytes = bytes.len();
             runtime.block_on(async {
-                let (written, _) = file.write_at(bytes, offset).submit().await;
-                if written.map_err(map_error("write"))? != length {
+                let (write_result, _) = file.write_at(bytes, offset).submit().await;
+                if write_result.map_err(map_error("write"))? != batch_bytes {
                     return Err(BenchError::Target("a write to a file of zeros was short".into()));
                 }
                 file.sync_data().await.map_err(map_error("sync"))

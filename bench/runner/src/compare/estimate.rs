@@ -42,6 +42,8 @@ impl Estimate {
     pub fn from_pairs(pairs: &[[f64; 2]], alpha: f64) -> Option<Estimate> {
         let critical_value = rank_sums_within(pairs.len(), alpha / 2.0).checked_sub(1)?;
         let log_ratios: Vec<f64> = pairs.iter().map(|[a, b]| (b / a).ln()).collect();
+        // The Walsh averages are the means of all pairs of values. Their median is the Hodges-Lehmann estimate, and
+        // dropping `critical_value` of them at each end leaves Tukey's interval.
         let mut walsh_averages = Vec::new();
         for (i, first) in log_ratios.iter().enumerate() {
             walsh_averages.extend(log_ratios[i..].iter().map(|second| (first + second) / 2.0));
@@ -64,9 +66,9 @@ impl Estimate {
         let degrees_of_freedom = (squared_error_a + squared_error_b).powi(2)
             / (squared_error_a.powi(2) / (a.count - 1.0) + squared_error_b.powi(2) / (b.count - 1.0));
         // If there is no variance, `degrees_of_freedom` is NaN, which `max` ignores.
-        let noise = student_t_critical(degrees_of_freedom.max(1.0) as u32, alpha)
+        let noise_half_width = student_t_critical(degrees_of_freedom.max(1.0) as u32, alpha)
             * (squared_error_a + squared_error_b).sqrt();
-        let half_width = noise + drift.ln().max(a.variance.max(b.variance).sqrt());
+        let half_width = noise_half_width + drift.ln().max(a.variance.max(b.variance).sqrt());
         let centre = b.mean - a.mean;
         Some(Estimate::from_logs(centre, centre - half_width, centre + half_width))
     }
@@ -111,17 +113,17 @@ fn rank_sums_within(pairs: usize, tail: f64) -> usize {
         }
     }
     let mut cumulative = 0.0;
-    let within = |probability: &&f64| {
+    let is_within_tail = |probability: &&f64| {
         cumulative += **probability;
         cumulative <= tail
     };
-    probabilities.iter().take_while(within).count()
+    probabilities.iter().take_while(is_within_tail).count()
 }
 
 /// Returns the two-sided critical value of Student's t-distribution for the significance level `alpha`.
 fn student_t_critical(degrees_of_freedom: u32, alpha: f64) -> f64 {
     // The probability that |T| < sqrt(degrees_of_freedom) * tan(angle).
-    let within = |angle: f64| {
+    let probability_within = |angle: f64| {
         let (odd, cos) = (degrees_of_freedom % 2, angle.cos());
         let (mut term, mut sum) = (if odd == 1 { cos } else { 1.0 }, 0.0);
         for power in (odd..degrees_of_freedom - 1).step_by(2) {
@@ -130,10 +132,11 @@ fn student_t_critical(degrees_of_freedom: u32, alpha: f64) -> f64 {
         }
         if odd == 1 { (angle + angle.sin() * sum) / FRAC_PI_2 } else { angle.sin() * sum }
     };
+    // Bisect for the angle at which that probability is 1 - alpha. Forty steps leave an error of about 1e-12.
     let (mut low, mut high) = (0.0, FRAC_PI_2);
     for _ in 0..40 {
         let middle = (low + high) / 2.0;
-        *(if within(middle) < 1.0 - alpha { &mut low } else { &mut high }) = middle;
+        *(if probability_within(middle) < 1.0 - alpha { &mut low } else { &mut high }) = middle;
     }
     f64::from(degrees_of_freedom).sqrt() * high.tan()
 }
@@ -144,11 +147,13 @@ mod tests {
 
     #[test]
     fn critical_values_match_published_tables() {
-        for (pairs, alpha, sum) in [(6, 0.05, 0), (10, 0.05, 8), (20, 0.01, 37), (30, 0.05, 137)] {
-            assert_eq!(rank_sums_within(pairs, alpha / 2.0) - 1, sum, "{pairs} pairs");
+        for (pairs, alpha, critical_rank_sum) in
+            [(6, 0.05, 0), (10, 0.05, 8), (20, 0.01, 37), (30, 0.05, 137)]
+        {
+            assert_eq!(rank_sums_within(pairs, alpha / 2.0) - 1, critical_rank_sum, "{pairs} pairs");
         }
-        let table = [(1, 0.05, 12.706), (2, 0.01, 9.925), (5, 0.05, 2.571), (30, 0.01, 2.750)];
-        for (degrees_of_freedom, alpha, t) in table {
+        let student_t_table = [(1, 0.05, 12.706), (2, 0.01, 9.925), (5, 0.05, 2.571), (30, 0.01, 2.750)];
+        for (degrees_of_freedom, alpha, t) in student_t_table {
             assert!(
                 (student_t_critical(degrees_of_freedom, alpha) - t).abs() < 0.001,
                 "{degrees_of_freedom}: {}",
@@ -169,6 +174,7 @@ mod tests {
 
     #[test]
     fn too_few_values_give_no_estimate() {
+        // An alpha of 0.05 needs six pairs, because 2 / 2^5 is still above it.
         assert_eq!(Estimate::from_pairs(&[], 0.05), None);
         assert_eq!(Estimate::from_pairs(&[[1.0, 9.0]; 5], 0.05), None);
         assert!(Estimate::from_pairs(&[[1.0, 9.0]; 6], 0.05).is_some());
@@ -177,6 +183,7 @@ mod tests {
 
     #[test]
     fn interval_of_noiseless_rounds_equals_drift() {
+        // The ratio is 2 and the drift factor is 1.25, so the interval extends from 2 / 1.25 to 2 * 1.25.
         let estimate = Estimate::from_runs(&[1.0; 3], &[2.0; 3], 0.01, 1.25).unwrap();
         assert!(
             (estimate.ratio_low - 1.6).abs() < 1e-9 && (estimate.ratio_high - 2.5).abs() < 1e-9,

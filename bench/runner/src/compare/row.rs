@@ -67,7 +67,8 @@ pub struct ComparisonRow {
 }
 
 impl ComparisonRow {
-    /// Compares a metric across interleaved pairs of single-round reports.
+    /// Compares a metric across interleaved pairs of single-round reports. `alpha` is the accepted probability of
+    /// reporting a difference that does not exist.
     pub(crate) fn from_pairs(metric: &str, pairs: &[[Report; 2]], alpha: f64) -> ComparisonRow {
         let value_of = |report: &Report| positive_value(report.rounds.first()?, metric);
         let values: Vec<[f64; 2]> =
@@ -76,7 +77,8 @@ impl ComparisonRow {
         ComparisonRow::new(metric, &sides, Estimate::from_pairs(&values, alpha))
     }
 
-    /// Compares a metric between two separate runs.
+    /// Compares a metric between two separate runs, between which the host's speed may have changed by the factor
+    /// `drift`.
     pub(super) fn from_runs(metric: &str, runs: [&Report; 2], alpha: f64, drift: f64) -> ComparisonRow {
         let sides: [Vec<f64>; 2] =
             runs.map(|run| run.rounds.iter().filter_map(|round| positive_value(round, metric)).collect());

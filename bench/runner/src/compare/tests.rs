@@ -5,10 +5,10 @@ use crate::report::DeviceSample;
 /// Compares A with a B of the given relative `speed` in interleaved rounds. The second round of each pair is 10 %
 /// faster.
 fn compare_interleaved(seed: u64, pairs: usize, speed: f64) -> Comparison {
-    let (mut host, mut random, mut count) = (NoisyHost::new(seed, 0.05), Random::new(!seed), 0);
+    let (mut host, mut random, mut rounds_run) = (NoisyHost::new(seed, 0.05), Random::new(!seed), 0);
     let mut round = |side: usize| {
-        count += 1;
-        Ok::<_, ()>(host.run(1, [1.0, speed][side] * [1.1, 1.0][count % 2]))
+        rounds_run += 1;
+        Ok::<_, ()>(host.run(1, [1.0, speed][side] * [1.1, 1.0][rounds_run % 2]))
     };
     let reports: Vec<_> = (0..pairs).map(|_| run_pair(&mut random, &mut round).unwrap()).collect();
     Comparison::from_pairs(&reports).unwrap()
@@ -36,25 +36,31 @@ fn interleaving_detects_and_quantifies_ten_percent_slowdown() {
     let detected =
         comparisons.iter().filter(|comparison| comparison.outcome == ComparisonOutcome::Worse).count();
     assert!(detected >= 18, "{detected} of 20");
-    for rate in comparisons.iter().map(|comparison| comparison.loads[0].metrics[0].estimate.unwrap()) {
-        assert!(rate.ratio_low < 0.9 && 0.9 < rate.ratio_high, "{rate:?}");
+    for rate_estimate in comparisons.iter().map(|comparison| comparison.loads[0].metrics[0].estimate.unwrap())
+    {
+        assert!(rate_estimate.ratio_low < 0.9 && 0.9 < rate_estimate.ratio_high, "{rate_estimate:?}");
     }
 }
 
+/// The resolution is the difference that a comparison claims to detect in about 80 % of cases. This test takes it from
+/// comparisons of equal systems, and then makes B faster by exactly that much.
 #[test]
 fn difference_at_reported_resolution_is_usually_detected() {
-    let rate = |seed, speed| compare_interleaved(seed, 24, speed).loads.remove(0).metrics.remove(0);
+    let rate_row = |seed, speed| compare_interleaved(seed, 24, speed).loads.remove(0).metrics.remove(0);
     let resolutions: Vec<f64> =
-        (0..30).map(|seed| rate(seed, 1.0).estimate.unwrap().resolution_percent).collect();
+        (0..30).map(|seed| rate_row(seed, 1.0).estimate.unwrap().resolution_percent).collect();
     let speed = 1.0 + Spread::of(&resolutions).unwrap().median / 100.0;
-    let detected = (100..200).filter(|seed| rate(*seed, speed).outcome == ComparisonOutcome::Better).count();
+    let detected =
+        (100..200).filter(|seed| rate_row(*seed, speed).outcome == ComparisonOutcome::Better).count();
     assert!((60..=92).contains(&detected), "{detected} of 100 at {speed}");
 }
 
 #[test]
 fn separate_runs_tolerate_drift_but_detect_large_change() {
-    let false_positives = |drift| {
-        (0..300).filter(|seed| compare_runs(*seed, 1.0, drift) != ComparisonOutcome::NoDifference).count()
+    let false_positives = |drift_percent| {
+        (0..300)
+            .filter(|seed| compare_runs(*seed, 1.0, drift_percent) != ComparisonOutcome::NoDifference)
+            .count()
     };
     assert!(
         false_positives(15.0) <= 3 && false_positives(0.0) > 15,
@@ -66,6 +72,8 @@ fn separate_runs_tolerate_drift_but_detect_large_change() {
     assert!(detected >= 50, "{detected} of 100");
 }
 
+/// B is four times as fast, but so is its raw device. On the same host that is a drift of 300 %, whereas on another
+/// host the faster device is part of the change.
 #[test]
 fn device_speed_change_counts_as_drift_only_on_same_host() {
     let run = |speed: f64| {
@@ -105,6 +113,7 @@ fn reports_are_paired_by_load_and_then_by_name() {
 #[test]
 fn stalled_rounds_count_against_their_side() {
     let mut host = NoisyHost::new(1, 0.01);
+    // B has a speed of zero, so it completes no record in any round.
     let pairs: Vec<_> = (0..PAIRS_MIN).map(|_| [host.run(1, 1.0), host.run(1, 0.0)]).collect();
     assert_eq!(
         ComparisonRow::from_pairs("records_per_s", &pairs, FALSE_POSITIVE_RATE / 5.0).outcome,

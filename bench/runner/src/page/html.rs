@@ -74,11 +74,11 @@ impl Html {
     /// omitted.
     pub(super) fn table(&mut self, class: &'static str, rows: impl IntoIterator<Item = Vec<Cell>>) {
         let rows: Vec<Vec<Cell>> = rows.into_iter().collect();
-        let is_used = |column: usize| {
+        let has_content = |column: usize| {
             rows.iter().skip(1).any(|row| row.get(column).is_some_and(|cell| !cell.text.is_empty()))
         };
         let columns: Vec<usize> =
-            (0..rows.iter().map(Vec::len).max().unwrap_or(0)).filter(|column| is_used(*column)).collect();
+            (0..rows.iter().map(Vec::len).max().unwrap_or(0)).filter(|column| has_content(*column)).collect();
         if columns.is_empty() {
             return;
         }

@@ -15,6 +15,7 @@ pub(super) struct Metric {
 
 impl Metric {
     pub(super) fn named(name: &str) -> Metric {
+        // Each entry is a suffix of the name, the unit to display, and the scale. The first match wins.
         let suffixes = [
             ("_bytes_per_s", Unit::BytesPerSecond, 1.0),
             ("_bytes", Unit::Bytes, 1.0),
@@ -65,7 +66,9 @@ pub(super) fn spread_cell(unit: Unit, spread: Option<Spread>) -> Cell {
     let (min, max) = (unit.format(spread.min), unit.format(spread.max));
     let detail = match (min.split_once(' '), max.split_once(' ')) {
         _ if min == max => String::new(),
-        (Some((number, a)), Some((_, b))) if a == b => format!("{number}–{max}"),
+        (Some((min_number, min_unit)), Some((_, max_unit))) if min_unit == max_unit => {
+            format!("{min_number}–{max}")
+        }
         _ => format!("{min}–{max}"),
     };
     Cell { text: unit.format(spread.median), detail, highlighted: false }

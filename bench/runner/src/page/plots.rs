@@ -1,4 +1,7 @@
 //! Builds the plots of a page from reports.
+//!
+//! Baselines, which write without an engine, are drawn in grey. A *sweep* is a series of runs at increasing offered
+//! rates, and its *knee* is the highest rate that the system sustains (see [`crate::sweep`]).
 
 use super::metric::Metric;
 use super::plotted_run::{PlotGroup, PlottedRun};
@@ -25,8 +28,8 @@ pub(super) fn bars(title: &str, metrics: &[Metric], groups: &[PlotGroup<'_>]) ->
         colour: run.colour,
         metrics: metrics.iter().map(|metric| metric.spread(run.report)).collect(),
     };
-    let has_grey = groups.iter().flat_map(|(_, runs)| runs).any(|run| run.colour == Colour::GREY);
-    let grey_note = if has_grey { " Grey: writes without an engine." } else { "" };
+    let has_baseline = groups.iter().flat_map(|(_, runs)| runs).any(|run| run.colour == Colour::GREY);
+    let grey_note = if has_baseline { " Grey: writes without an engine." } else { "" };
     let bars = Bars {
         caption: format!("{title}. Bar: median of the rounds. Whisker: their range.{grey_note}"),
         columns: metrics.iter().map(|metric| metric.column()).collect(),
@@ -56,10 +59,10 @@ pub(super) fn rounds(title: &str, metrics: &[Metric], report: &Report) -> Option
 
 /// Draws the latency by percentile, if any run has latencies.
 pub(super) fn percentiles(runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
-    let first_grey = runs.iter().position(|run| run.colour == Colour::GREY);
+    let first_baseline_index = runs.iter().position(|run| run.colour == Colour::GREY);
     let line = |(index, run): (usize, &PlottedRun<'_>)| ChartSeries {
         dots: run.report.percentiles.is_empty(),
-        dashed: run.colour == Colour::GREY && Some(index) != first_grey,
+        dashed: run.colour == Colour::GREY && Some(index) != first_baseline_index,
         ..ChartSeries::new(
             if runs.len() > 1 { &run.label } else { "" },
             run.colour,
@@ -90,11 +93,13 @@ fn percentile_curve(report: &Report) -> Vec<(f64, f64)> {
     if points.is_empty() {
         points = vec![(0.5, latency.p50), (0.9, latency.p90), (0.99, latency.p99), (0.999, latency.p999)];
     }
-    let end = if report.records == 0 { 3.0 } else { (report.records as f64).log10().clamp(1.0, 6.0) } + 1e-6;
+    // 10^n records support n nines. If the count is unknown, the curve ends at p99.9. The 1e-6 absorbs rounding errors.
+    let nines_max =
+        if report.records == 0 { 3.0 } else { (report.records as f64).log10().clamp(1.0, 6.0) } + 1e-6;
     points
         .into_iter()
         .map(|(quantile, us)| (nines(quantile), us))
-        .filter(|(x, us)| *x > 0.0 && *x <= end && *us > 0.0)
+        .filter(|(x, us)| *x > 0.0 && *x <= nines_max && *us > 0.0)
         .collect()
 }
 
@@ -139,13 +144,13 @@ pub(super) fn timeline(runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
         ),
     };
     latencies.extend(raw_device_line(reports()));
-    let ends = reports().flat_map(|report| &report.timeline).map(|point| point.at_s + point.seconds);
-    let time = Axis::time(ends.fold(0.0, f64::max), if width == FULL_WIDTH { 10 } else { 6 });
+    let interval_ends = reports().flat_map(|report| &report.timeline).map(|point| point.at_s + point.seconds);
+    let time_axis = Axis::time(interval_ends.fold(0.0, f64::max), if width == FULL_WIDTH { 10 } else { 6 });
     let marks = || reports().flat_map(|report| &report.marks);
     let height = if width == FULL_WIDTH { 130 } else { 104 };
     // On a linear axis, the rate of a single writer would look like zero next to the rate of many writers.
-    let means = Spread::of(&Vec::from_iter(reports().map(|report| report.records_per_s)));
-    let rate_axis = match means.is_some_and(|means| means.max > 10.0 * means.min) {
+    let mean_rates = Spread::of(&Vec::from_iter(reports().map(|report| report.records_per_s)));
+    let rate_axis = match mean_rates.is_some_and(|mean_rates| mean_rates.max > 10.0 * mean_rates.min) {
         true => Axis::logarithmic(Unit::Count, ChartSeries::y_values(&rates)),
         false => Axis::from_zero(Unit::Count, ChartSeries::y_values(&rates)),
     };
@@ -153,7 +158,7 @@ pub(super) fn timeline(runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
         Chart {
             title: "Records per second".into(),
             height,
-            x: time.clone(),
+            x: time_axis.clone(),
             y: rate_axis,
             lines: rates,
             marks: marks().map(|mark| (mark.at_s, mark.label.clone())).collect(),
@@ -161,7 +166,7 @@ pub(super) fn timeline(runs: &[PlottedRun<'_>], width: i32) -> Option<String> {
         Chart {
             title: title.into(),
             height,
-            x: time,
+            x: time_axis,
             y: Axis::logarithmic(Unit::Micros, ChartSeries::y_values(&latencies)),
             lines: latencies,
             marks: marks().map(|mark| (mark.at_s, String::new())).collect(),
@@ -183,7 +188,7 @@ pub(super) fn knee_rate(runs: &[PlottedRun<'_>]) -> Option<f64> {
 /// Plots the latency and the share of acknowledged records against the offered rate. The runs of each sweep are sorted
 /// by rate.
 pub(super) fn sweeps(sweeps: &[PlotGroup<'_>]) -> String {
-    let (mut latencies, mut shares, mut marks) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut latencies, mut acked_shares, mut marks) = (Vec::new(), Vec::new(), Vec::new());
     for (name, runs) in sweeps {
         let (name, colour) = match sweeps.len() {
             1 => (String::new(), Colour::nth(0)),
@@ -207,7 +212,7 @@ pub(super) fn sweeps(sweeps: &[PlotGroup<'_>]) -> String {
             1 => [p50, ChartSeries { colour: Colour::nth(1), ..p99 }],
             _ => [p50, ChartSeries { dashed: true, ..p99 }],
         });
-        shares.push(line(String::new(), &|report| 100.0 * (1.0 - report.missed_fraction())));
+        acked_shares.push(line(String::new(), &|report| 100.0 * (1.0 - report.missed_fraction())));
         marks.extend(
             knee_rate(runs).map(|rate| (rate, format!("{name}knee: {} records/s", Unit::Count.format(rate)))),
         );
@@ -215,7 +220,7 @@ pub(super) fn sweeps(sweeps: &[PlotGroup<'_>]) -> String {
     let reports = || sweeps.iter().flat_map(|(_, runs)| runs).map(|run| run.report);
     latencies.extend(raw_device_line(reports()));
     let x = Axis::logarithmic(Unit::Count, reports().map(offered_rate));
-    let unlabelled = marks.iter().map(|(at, _)| (*at, String::new())).collect();
+    let unlabelled_marks = marks.iter().map(|(at, _)| (*at, String::new())).collect();
     let charts = [
         Chart {
             title: "Latency, by offered records/s".into(),
@@ -230,8 +235,8 @@ pub(super) fn sweeps(sweeps: &[PlotGroup<'_>]) -> String {
             height: 70,
             x,
             y: Axis::percent(),
-            lines: shares,
-            marks: unlabelled,
+            lines: acked_shares,
+            marks: unlabelled_marks,
         },
     ];
     stack(FULL_WIDTH, &charts)

@@ -1,4 +1,7 @@
 //! [`Section`], a part of the page that groups the runs of one workload that belong on the same plots.
+//!
+//! A *sweep* is a series of runs at increasing offered rates, and its *knee* is the highest rate that the system
+//! sustains (see [`crate::sweep`]).
 
 use super::html::Html;
 use super::metric::Metric;
@@ -11,6 +14,7 @@ use crate::sweep;
 use crate::workload::shards::SHARDS_PARAMETER;
 
 /// The names of baselines that only write and fsync. They serve as references for the engines, and are drawn in grey.
+/// `floor` is the name of the baseline in `bench/competitors`.
 const BASELINE_NAMES: [&str; 3] = ["raw", "floor", "fio"];
 
 /// A heading, which may be empty, and the plots in one row. Each plot has a kind, and an SVG document if there is data
@@ -28,16 +32,16 @@ pub(super) struct Section<'a> {
 impl<'a> Section<'a> {
     /// Divides reports into sections, in the order of their first reports.
     pub(super) fn from_reports(reports: &'a [Report]) -> Vec<Section<'a>> {
-        let names =
+        let system_names =
             distinct(reports.iter().map(|r| r.name.as_str()).filter(|name| !BASELINE_NAMES.contains(name)));
         let colour = |report: &Report| {
-            names.iter().position(|name| *name == report.name).map_or(Colour::GREY, Colour::nth)
+            system_names.iter().position(|name| *name == report.name).map_or(Colour::GREY, Colour::nth)
         };
         let sweeps = sweep::find_sweeps(reports);
         let sweep_of = |report: &Report| {
             sweeps.iter().position(|runs| runs.iter().any(|run| std::ptr::eq(*run, report)))
         };
-        let key = |r: &&Report| {
+        let section_key = |r: &&Report| {
             (r.workload, r.shape.payload_bytes, r.shape.nodes, is_shard_scaling(r), sweep_of(r).is_some())
         };
         let section = |((workload, _, _, _, is_sweep), reports): (_, Vec<&'a Report>)| {
@@ -63,31 +67,31 @@ impl<'a> Section<'a> {
                 loads.into_iter().map(|(load, reports)| (load, runs(reports))).collect()
             };
             // The title omits the name of the page's first system, because it is implied.
-            let name =
-                Some(reports[0].name.as_str()).filter(|name| is_single_system && names.first() != Some(name));
+            let name = Some(reports[0].name.as_str())
+                .filter(|name| is_single_system && system_names.first() != Some(name));
             Section { title: title(reports[0], is_sweep, name), workload, is_sweep, groups }
         };
-        group_by(reports, key).into_iter().map(section).collect()
+        group_by(reports, section_key).into_iter().map(section).collect()
     }
 
     /// Returns the first system's most important metric under each of its loads.
     pub(super) fn headline(&self) -> String {
-        let first = &self.groups[0].1;
+        let first_runs = &self.groups[0].1;
         if self.is_sweep {
-            let knee =
-                plots::knee_rate(first).map(|rate| format!("knee at {} records/s", Unit::Count.format(rate)));
+            let knee = plots::knee_rate(first_runs)
+                .map(|rate| format!("knee at {} records/s", Unit::Count.format(rate)));
             return knee.unwrap_or("no rate is sustained".to_owned());
         }
-        let Some(metric) = first[0].report.metric_names().first().map(|name| Metric::named(name)) else {
+        let Some(metric) = first_runs[0].report.metric_names().first().map(|name| Metric::named(name)) else {
             return String::new();
         };
-        let values = self.runs().filter(|run| run.report.name == first[0].report.name).map(|run| {
+        let values = self.runs().filter(|run| run.report.name == first_runs[0].report.name).map(|run| {
             let value = metric.cell(run.report).text;
             if self.runs().count() > 1 { format!("{value} ({})", load_label(run.report)) } else { value }
         });
-        let has_competitors = self.runs().any(|run| run.report.name != first[0].report.name);
+        let has_competitors = self.runs().any(|run| run.report.name != first_runs[0].report.name);
         let system_suffix =
-            if has_competitors { format!(" of {}", first[0].report.name) } else { String::new() };
+            if has_competitors { format!(" of {}", first_runs[0].report.name) } else { String::new() };
         format!("{}{system_suffix}: {}", metric.title, Vec::from_iter(values).join(", "))
     }
 
@@ -133,7 +137,7 @@ impl<'a> Section<'a> {
                 rows.push((heading.clone(), vec![("percentiles", percentiles), ("timeline", timeline)]));
                 continue;
             }
-            // Marks belong to one run, so each run gets its own timeline.
+            // Event marks, such as the kill of a leader, belong to one run, so each run gets its own timeline.
             for run in runs {
                 let heading = if is_single_run { String::new() } else { format!("{} {heading}", run.label) };
                 rows.push((

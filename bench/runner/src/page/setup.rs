@@ -11,8 +11,8 @@ use crate::rounds::OTHER_CORES_MAX;
 
 /// Returns one line with the time and the host.
 pub(super) fn summary(reports: &[Report]) -> String {
-    let starts = reports.iter().flat_map(|report| &report.rounds).map(|round| round.started_ms);
-    let mut parts = Vec::from_iter(starts.filter(|ms| *ms > 0).min().map(format_date));
+    let start_times_ms = reports.iter().flat_map(|report| &report.rounds).map(|round| round.started_ms);
+    let mut parts = Vec::from_iter(start_times_ms.filter(|ms| *ms > 0).min().map(format_date));
     if let Some(host) = hosts(reports).first() {
         parts.extend([format!("{} × {}", host.cores, host.cpu), format!("Linux {}", host.kernel)]);
     }
@@ -158,6 +158,8 @@ fn write_builds(html: &mut Html, reports: &[Report]) {
 /// Formats milliseconds since the Unix epoch as a UTC date and time, using Howard Hinnant's `civil_from_days`
 /// algorithm.
 pub(super) fn format_date(millis: u64) -> String {
+    // The algorithm counts days from 0000-03-01, which is 719,468 days before the Unix epoch, so that the leap day ends
+    // a year. An era is the 400-year cycle of the Gregorian calendar, which has 146,097 days.
     let (days, minutes) = (millis / 86_400_000 + 719_468, millis / 60_000 % 1440);
     let (era, day_of_era) = (days / 146_097, days % 146_097);
     let year_of_era = (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;

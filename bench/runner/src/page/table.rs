@@ -37,16 +37,18 @@ pub(super) fn write(html: &mut Html, workload: Workload, groups: &[PlotGroup<'_>
         for PlottedRun { label, report, .. } in runs {
             let mut row = vec![label_cell(label, report)];
             row.extend(metrics.iter().map(|metric| metric.cell(report)));
-            let slowest = Some(report.latency_us.max).filter(|us| *us > 0.0 && !standard_metrics.is_empty());
-            row.push(Cell::new(slowest.map(|us| Unit::Micros.format(us)).unwrap_or_default()));
+            let max_latency_us =
+                Some(report.latency_us.max).filter(|us| *us > 0.0 && !standard_metrics.is_empty());
+            row.push(Cell::new(max_latency_us.map(|us| Unit::Micros.format(us)).unwrap_or_default()));
             let cpu = Metric::named("cpu_us_per_record");
             row.push(if standard_metrics.is_empty() { Cell::default() } else { cpu.cell(report) });
-            let samples = report.rounds.iter().filter_map(|round| round.device);
-            let raw = Vec::from_iter(
-                samples.map(|raw| if is_read_workload { raw.read_bytes_per_s } else { raw.syncs_per_s }),
-            );
+            let device_samples = report.rounds.iter().filter_map(|round| round.device);
+            let device_rates =
+                Vec::from_iter(device_samples.map(|sample| {
+                    if is_read_workload { sample.read_bytes_per_s } else { sample.syncs_per_s }
+                }));
             let unit = if is_read_workload { Unit::BytesPerSecond } else { Unit::Count };
-            row.push(spread_cell(unit, Spread::of(&raw).filter(|raw| raw.max > 0.0)));
+            row.push(spread_cell(unit, Spread::of(&device_rates).filter(|spread| spread.max > 0.0)));
             let busy_cores = other_cores(report);
             let text = if busy_cores > 0.0 { format!("{busy_cores:.2}") } else { String::new() };
             row.push(Cell { highlighted: busy_cores > OTHER_CORES_MAX, ..Cell::new(text) });
@@ -69,7 +71,7 @@ pub(super) fn write(html: &mut Html, workload: Workload, groups: &[PlotGroup<'_>
 
 /// Returns the cell that names a run, with its duration and any missed or failed records.
 fn label_cell(label: &str, report: &Report) -> Cell {
-    let length = format!(
+    let duration_text = format!(
         "{}, {}",
         pluralize(report.rounds.len() as u64, "round"),
         Unit::Seconds.format(report.seconds)
@@ -84,7 +86,7 @@ fn label_cell(label: &str, report: &Report) -> Cell {
     Cell {
         text: label.to_owned(),
         highlighted: !problems.is_empty(),
-        detail: [vec![length], problems].concat().join("\n"),
+        detail: [vec![duration_text], problems].concat().join("\n"),
     }
 }
 

@@ -59,15 +59,17 @@ fn stalled_round_has_rate_but_no_latency() {
     assert!(html.contains("<td>0<small>0–4.8k</small></td><td>200 µs</td>"), "{html}");
 }
 
+/// The knee is the highest sustained rate. At 4,000 records/s, 5,000 of the 20,000 due records are late, so the knee is
+/// at 2,000.
 #[test]
 fn sweep_plot_marks_knee() {
-    let step = |(offered, late): (f64, u64)| {
+    let run_at_rate = |(offered, late): (f64, u64)| {
         let mut report =
             Report { due: Some(15_000 + late), late: Some(late), ..fake_report("tidelog", 0, offered) };
         (report.shape.writers, report.shape.offered_per_s) = (None, Some(offered));
         report
     };
-    let page = Page::new("", &[(4000.0, 5000), (1000.0, 0), (2000.0, 0)].map(step));
+    let page = Page::new("", &[(4000.0, 5000), (1000.0, 0), (2000.0, 0)].map(run_at_rate));
     assert_eq!(plot_names(&page), ["append-sweep-1-kib-records-knee"]);
     assert!(page.plots()[0].svg.contains(">knee: 2k records/s<"), "{}", page.plots()[0].svg);
     assert_eq!(page.html().matches("25 % missed").count(), 1);
@@ -75,9 +77,9 @@ fn sweep_plot_marks_knee() {
 
 #[test]
 fn report_text_cannot_inject_markup_or_paths() {
-    const TEXT: &str = "../<x y=\"'>&z";
-    let text = || TEXT.to_owned();
-    let mut report = with_timeline(fake_report(TEXT, 1, 9.0), TEXT);
+    const HOSTILE_TEXT: &str = "../<x y=\"'>&z";
+    let text = || HOSTILE_TEXT.to_owned();
+    let mut report = with_timeline(fake_report(HOSTILE_TEXT, 1, 9.0), HOSTILE_TEXT);
     (report.profile, report.notes, report.build.version, report.build.id) =
         (text(), vec![text()], text(), text());
     (report.host.cores, report.host.cpu, report.host.device) = (1, text(), Some(text()));
@@ -85,9 +87,9 @@ fn report_text_cannot_inject_markup_or_paths() {
     report.shape.parameters.insert(text(), text());
     report.rounds[0].metrics.insert(text(), 1.0);
     let reports = [report.clone(), report, fake_report("other", 1, 9.0)];
-    let page = Page::new(TEXT, &reports)
-        .with_summary(&[(TEXT, text())])
-        .with_table(TEXT, &[vec![text()], vec![text()]]);
+    let page = Page::new(HOSTILE_TEXT, &reports)
+        .with_summary(&[(HOSTILE_TEXT, text())])
+        .with_table(HOSTILE_TEXT, &[vec![text()], vec![text()]]);
     let html = page.html();
     assert!(html.matches("&lt;x y=&quot;").count() > 20, "{html}");
     assert!(!html.contains("<x") && !html.contains("&z") && !html.contains("y=\"'"), "{html}");

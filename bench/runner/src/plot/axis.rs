@@ -12,12 +12,14 @@ const VALUE_RANGE: Range<f64> = 1e-3..1e15;
 pub(crate) struct Axis {
     range: Range<f64>,
     logarithmic: bool,
+    /// The value and the label of each tick.
     ticks: Vec<(f64, String)>,
 }
 
 impl Axis {
     /// A linear axis from 0 to the first tick above all values.
     pub(crate) fn from_zero(unit: Unit, values: impl IntoIterator<Item = f64>) -> Axis {
+        // Leave 2 % of room above the highest value, and aim for five steps.
         let high = extent(values).end * 1.02;
         let step = round_step(high / 5.0);
         Axis::linear(unit, (high / step).ceil() * step, step)
@@ -58,6 +60,7 @@ impl Axis {
     /// A percentile axis on which each additional nine (p90, p99, p99.9) takes the same space. Its values come from
     /// [`nines`].
     pub(crate) fn percentiles(values: impl IntoIterator<Item = f64>) -> Axis {
+        // The axis shows between two and seven nines.
         let high = extent(values).end.clamp(2.0, 7.0);
         let names = ["50", "90", "99", "99.9", "99.99", "99.999"]; // a longer label would overlap its neighbour
         let ticks = names.iter().zip([0.5, 0.9, 0.99, 0.999, 0.9999, 0.99999].map(nines));
@@ -101,6 +104,7 @@ impl Ranged for Axis {
     }
 
     fn key_points<Hint: KeyPointHint>(&self, hint: Hint) -> Vec<f64> {
+        // `plotters` asks separately for major (bold) and minor (light) grid lines. This axis has no minor lines.
         let ticks_max = if hint.weight().allow_light_points() { 0 } else { hint.max_num_points() };
         let mut ticks: Vec<f64> = self.ticks.iter().map(|(tick, _)| *tick).collect();
         let is_decade = |tick: &f64| (tick.log10() - tick.log10().round()).abs() < 1e-6;

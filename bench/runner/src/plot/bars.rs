@@ -100,14 +100,15 @@ impl Bars {
                     [(x, y - 7), (pixel(median).max(x + 1), y + 7)],
                     colour.fill(0.55),
                 ))?;
-                let (from, to) = (pixel(min), pixel(max));
-                if to > from {
+                let (min_x, max_x) = (pixel(min), pixel(max));
+                if max_x > min_x {
                     let cap = if max > scale_max {
-                        [(to - 4, y - 3), (to, y), (to - 4, y + 3)].to_vec()
+                        [(max_x - 4, y - 3), (max_x, y), (max_x - 4, y + 3)].to_vec()
                     } else {
-                        vec![(to, y - 3), (to, y + 3)]
+                        vec![(max_x, y - 3), (max_x, y + 3)]
                     };
-                    let whisker = [vec![(from, y - 3), (from, y + 3), (from, y), (to, y)], cap].concat();
+                    let whisker =
+                        [vec![(min_x, y - 3), (min_x, y + 3), (min_x, y), (max_x, y)], cap].concat();
                     canvas.line(&whisker, colour.stroke(2, false))?;
                 }
                 canvas.text(&column.unit.format(median), (x - 7, y), HPos::Right, Colour::GREY)?;
@@ -144,6 +145,7 @@ mod tests {
                 vec![bar(&[10.0, 20.0, 30.0]), bar(&[50.0, 50.0, 9000.0]), bar(&[])],
             )],
         };
+        // The bars start at x = 90, and 300 pixels cover the scale from 0 to 100.
         let svg = bars.svg(GAP + VALUE_WIDTH + 300 + GAP);
         let widths: Vec<_> = svg
             .lines()

@@ -8,7 +8,8 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 const CHARACTER_WIDTH: f64 = 7.0;
 /// The height of a line of text, in pixels.
 pub(super) const LINE_HEIGHT: i32 = 19;
-/// A placeholder font size for `plotters`. The root element sets the real size.
+/// A placeholder font size, which `plotters` writes as `font-size="1"`. `compact` removes that attribute, and sets the
+/// real size on the root element.
 const FONT_SIZE: f64 = 1.24;
 /// A sentinel opacity that marks dashed lines. `plotters` would draw each dash as a separate element, so `compact`
 /// replaces this opacity with `stroke-dasharray` instead.
@@ -119,9 +120,10 @@ fn compact(svg: String, title: &str) -> String {
         (" \"/>", "\"/>"),
         ("/svg\">", &root),
     ];
-    // XML forbids most control characters, even as references.
     let svg = replacements.iter().fold(svg, |svg, (from, to)| svg.replace(from, to));
+    // XML forbids most control characters, even as references.
     let svg = svg.replace(|c: char| c.is_control() || matches!(c, '\u{FFFE}' | '\u{FFFF}'), "");
+    // Put each element on its own line, and drop empty text elements.
     let elements = svg.replace("><", ">\n<").replace(">\n</text>", "></text>");
     elements.lines().filter(|line| !line.ends_with("></text>")).flat_map(|line| [line, "\n"]).collect()
 }
@@ -147,8 +149,8 @@ mod tests {
     #[test]
     fn every_colour_is_legible_on_light_and_dark_pages() {
         for colour in (0..8).map(Colour::nth).chain([Colour::GREY, Colour::RED]) {
-            for page in [WHITE, RGBColor(0x0D, 0x11, 0x17)] {
-                assert!(contrast(colour.0, page) >= 3.0, "{colour:?} on {page:?}");
+            for background in [WHITE, RGBColor(0x0D, 0x11, 0x17)] {
+                assert!(contrast(colour.0, background) >= 3.0, "{colour:?} on {background:?}");
             }
         }
     }

@@ -73,6 +73,7 @@ pub(crate) struct Chart {
 
 /// A label above the plot, with the position of its left end.
 struct PlacedText<T> {
+    /// What the label describes: a series, or the `x` coordinate of an event's vertical line.
     item: T,
     text: String,
     position: (i32, i32),
@@ -107,16 +108,18 @@ pub(crate) fn stack(width: i32, charts: &[Chart]) -> String {
 
 impl Chart {
     fn layout_header(&self, width: i32, top: i32) -> HeaderLayout<'_> {
+        // The legend starts to the right of the title, whose bold font gets 10 % more width. If the legend does not fit
+        // there, it starts on the next row.
         let (mut legend, mut x, mut y) =
             (Vec::new(), width_of(&self.title) * 11 / 10 + 24, top + LINE_HEIGHT / 2);
-        let labelled = || self.lines.iter().filter(|line| !line.label.is_empty());
+        let labelled_lines = || self.lines.iter().filter(|line| !line.label.is_empty());
         let entry_width = |text: &str| SWATCH_WIDTH + width_of(text) + 14;
-        if x + labelled().map(|line| entry_width(&line.label)).sum::<i32>() > width
-            && labelled().next().is_some()
+        if x + labelled_lines().map(|line| entry_width(&line.label)).sum::<i32>() > width
+            && labelled_lines().next().is_some()
         {
             (x, y) = (0, y + LINE_HEIGHT);
         }
-        for line in labelled() {
+        for line in labelled_lines() {
             let text = elide_to_width(&line.label, width - 2 * SWATCH_WIDTH);
             if x > 0 && x + entry_width(&text) > width {
                 (x, y) = (0, y + LINE_HEIGHT);
@@ -129,15 +132,16 @@ impl Chart {
         // Each label takes the first row that is free at its horizontal position.
         let (mut marks, mut row_ends) = (Vec::new(), Vec::new());
         for (position, label) in self.marks.iter().filter(|(_, label)| !label.is_empty()) {
-            let (line, text) = (self.pixel_x(*position, width), elide_to_width(label, width / 2 - 10));
+            let (line_x, text) = (self.pixel_x(*position, width), elide_to_width(label, width / 2 - 10));
+            // The label goes 5 pixels to the right of its vertical line, or to the left if it would not fit there.
             let left =
-                if line + 5 + width_of(&text) <= width { line + 5 } else { line - 5 - width_of(&text) };
-            let row = row_ends.iter().position(|end| *end < left.min(line)).unwrap_or(row_ends.len());
+                if line_x + 5 + width_of(&text) <= width { line_x + 5 } else { line_x - 5 - width_of(&text) };
+            let row = row_ends.iter().position(|end| *end < left.min(line_x)).unwrap_or(row_ends.len());
             if row < MARK_ROWS_MAX {
                 row_ends.resize(row_ends.len().max(row + 1), 0);
-                row_ends[row] = line.max(left + width_of(&text)) + 4;
+                row_ends[row] = line_x.max(left + width_of(&text)) + 4;
                 marks.push(PlacedText {
-                    item: line,
+                    item: line_x,
                     text,
                     position: (left, y + LINE_HEIGHT * (row as i32 + 1)),
                 });
@@ -178,11 +182,11 @@ impl Chart {
         for (at, _) in &self.marks {
             let x = self.pixel_x(*at, width);
             let label = header.marks.iter().find(|label| label.item == x);
-            let from = label.map_or(header.bottom, |label| label.position.1 - LINE_HEIGHT / 3);
-            canvas.line(&[(x, from), (x, plot_bottom)], Colour::RED.stroke(1, true))?;
+            let line_top = label.map_or(header.bottom, |label| label.position.1 - LINE_HEIGHT / 3);
+            canvas.line(&[(x, line_top), (x, plot_bottom)], Colour::RED.stroke(1, true))?;
         }
-        for PlacedText { item: line, text, position: (left, y) } in &header.marks {
-            let (x, anchor) = if left > line { (*left, HPos::Left) } else { (line - 5, HPos::Right) };
+        for PlacedText { item: line_x, text, position: (left, y) } in &header.marks {
+            let (x, anchor) = if left > line_x { (*left, HPos::Left) } else { (line_x - 5, HPos::Right) };
             canvas.text(text, (x, *y), anchor, Colour::RED)?;
         }
 

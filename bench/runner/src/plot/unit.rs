@@ -28,11 +28,12 @@ impl Unit {
             Unit::BytesPerSecond => (1e3, &[" B/s", " kB/s", " MB/s", " GB/s"]),
             Unit::Bytes => (1024.0, &[" B", " KiB", " MiB", " GiB", " TiB"]),
         };
-        let (mut value, mut prefix) = (value, 0);
-        while value.abs() >= step - 0.5 && prefix + 1 < suffixes.len() {
-            (value, prefix) = (value / step, prefix + 1);
+        let (mut value, mut suffix_index) = (value, 0);
+        // Subtracting 0.5 makes a value that would round up to `step` use the next prefix: "1k" instead of "1000".
+        while value.abs() >= step - 0.5 && suffix_index + 1 < suffixes.len() {
+            (value, suffix_index) = (value / step, suffix_index + 1);
         }
-        format!("{}{}", format_significant(value), suffixes[prefix])
+        format!("{}{}", format_significant(value), suffixes[suffix_index])
     }
 }
 

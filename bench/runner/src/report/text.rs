@@ -8,7 +8,7 @@ use core::fmt::{self, Display, Formatter};
 impl Display for SlowBatches {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let mut causes = Vec::from_iter(&self.0);
-        causes.sort_by_key(|(_, slow)| core::cmp::Reverse(slow.lost_us));
+        causes.sort_by_key(|(_, totals)| core::cmp::Reverse(totals.lost_us));
         let text = |(cause, SlowBatchTotals { batches, lost_us }): (&String, &SlowBatchTotals)| {
             format!("{cause} {batches} ({} ms)", format_number(*lost_us as f64 / 1e3))
         };
@@ -46,9 +46,9 @@ impl Report {
             writeln!(f, "  profile    {}", self.profile)?;
         }
         if !self.settings.is_empty() {
-            let keys: Vec<String> =
+            let assignments: Vec<String> =
                 self.settings.iter().map(|(key, value)| format!("{key} = {value}")).collect();
-            writeln!(f, "  settings   {}", keys.join(", "))?;
+            writeln!(f, "  settings   {}", assignments.join(", "))?;
         }
         Ok(())
     }
@@ -77,11 +77,12 @@ impl Report {
                 self.other_cores
             )?;
         }
-        if let (Some(amplification), Some(flushes)) = (self.disk_bytes_per_payload_byte, self.flushes) {
-            write!(f, "  device     {amplification:.2} bytes written per payload byte")?;
-            if let (Some(read), Some(busy)) = (self.disk_read_bytes_per_payload_byte, self.disk_busy_percent)
+        if let (Some(write_amplification), Some(flushes)) = (self.disk_bytes_per_payload_byte, self.flushes) {
+            write!(f, "  device     {write_amplification:.2} bytes written per payload byte")?;
+            if let (Some(read_amplification), Some(busy_percent)) =
+                (self.disk_read_bytes_per_payload_byte, self.disk_busy_percent)
             {
-                write!(f, " and {read:.2} read, {busy} % busy")?;
+                write!(f, " and {read_amplification:.2} read, {busy_percent} % busy")?;
             }
             write!(f, ", {flushes} flushes")?;
             match self.records_per_batch {

@@ -28,6 +28,7 @@ pub struct HandleTarget {
     woken_buffer: Vec<usize>,
     slots: Vec<Slot>,
     free_slots: Vec<usize>,
+    /// The results that the next `poll` returns.
     results: Vec<RecordResult>,
 }
 
@@ -67,7 +68,7 @@ impl Wake for SlotWaker {
 
 impl HandleTarget {
     /// Creates a target that appends to `partitions` round-robin. The logical writers are spread over `lanes`
-    /// connections to each node. The calling thread must be the one that drives the load.
+    /// lanes, each of which is one connection to each node. The calling thread must be the one that drives the load.
     pub fn from_partitions(partitions: Vec<Partition>, lanes: u32) -> Self {
         let mut partitions = RoundRobin::new(partitions);
         HandleTarget::new(Box::new(move |tag, payload| {
@@ -145,11 +146,11 @@ impl Target for HandleTarget {
             }
             self.woken_buffer = woken_slots;
             results.append(&mut self.results);
-            let remaining = deadline.since(clock::now());
-            if !results.is_empty() || remaining.is_zero() {
+            let time_left = deadline.since(clock::now());
+            if !results.is_empty() || time_left.is_zero() {
                 return Ok(());
             }
-            std::thread::park_timeout(remaining);
+            std::thread::park_timeout(time_left);
         }
     }
 }

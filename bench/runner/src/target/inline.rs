@@ -1,8 +1,8 @@
 //! A target that runs an engine's shard on the load generator's own thread.
 //!
-//! Requests and responses pass through an in-memory transport during the shard's ticks. There is no cross-thread queue
-//! and no wake-up, so the results show the cost of the engine alone. They are comparable with the raw baseline, which
-//! also does its I/O on the load generator's thread.
+//! Requests and responses pass through an in-memory transport during the shard's ticks (event-loop iterations). There
+//! is no cross-thread queue and no wake-up, so the results show the cost of the engine alone. They are comparable with
+//! the raw baseline, which also does its I/O on the load generator's thread.
 
 use super::{RoundRobin, outcome_of};
 use crate::clock::{self, Moment};
@@ -37,7 +37,7 @@ struct Mailbox {
     results: Vec<RecordResult>,
 }
 
-/// The shard's end of the mailbox.
+/// The shard's end of the mailbox. The node has no peers, so the methods for peers and membership do nothing.
 struct MailboxTransport(Rc<RefCell<Mailbox>>);
 
 impl Transport for MailboxTransport {
@@ -133,11 +133,12 @@ impl Target for InlineTarget {
         self.mailbox.borrow_mut().requests.push((tag, request));
     }
 
-    fn poll(&mut self, wait_until: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
+    fn poll(&mut self, deadline: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         loop {
             let wait = if self.mailbox.borrow().requests.is_empty() {
-                let wait_until = self.io.clock().now.after(wait_until.since(clock::now()));
-                Wait::Until(self.next_tick_at.min(wait_until))
+                // The back-end has its own clock, so convert the deadline by way of the remaining time.
+                let io_deadline = self.io.clock().now.after(deadline.since(clock::now()));
+                Wait::Until(self.next_tick_at.min(io_deadline))
             } else {
                 Wait::No
             };
@@ -146,13 +147,14 @@ impl Target for InlineTarget {
                 TickOutcome::Stopped => return Err(BenchError::Target("the shard stopped by itself".into())),
             }
             results.append(&mut self.mailbox.borrow_mut().results);
-            if !results.is_empty() || clock::now() >= wait_until {
+            if !results.is_empty() || clock::now() >= deadline {
                 return Ok(());
             }
         }
     }
 
     fn batches(&mut self) -> Option<u64> {
+        // Sync markers are batches without records, so they do not count.
         self.node
             .shard()
             .wal()

@@ -14,6 +14,7 @@ pub struct QueueTarget {
     queue: RequestQueue,
     partitions: RoundRobin<Partition>,
     completions: Vec<Completed>,
+    /// The results of records that the queue did not accept. The next `poll` returns them.
     rejected: Vec<RecordResult>,
 }
 
@@ -39,17 +40,17 @@ impl Target for QueueTarget {
     fn poll(&mut self, deadline: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         results.append(&mut self.rejected);
         loop {
-            let remaining = deadline.since(clock::now());
-            self.queue.wait(Some(remaining), &mut self.completions);
+            let time_left = deadline.since(clock::now());
+            self.queue.wait(Some(time_left), &mut self.completions);
             results.extend(self.completions.drain(..).map(|Completed { tag, outcome, .. }| RecordResult {
                 tag,
                 outcome: outcome.as_ref().map_or_else(outcome_of, |_| Outcome::Acked),
             }));
-            if !results.is_empty() || remaining.is_zero() {
+            if !results.is_empty() || time_left.is_zero() {
                 return Ok(());
             }
             if self.queue.in_flight() == 0 {
-                std::thread::park_timeout(remaining);
+                std::thread::park_timeout(time_left);
             }
         }
     }

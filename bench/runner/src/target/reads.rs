@@ -35,8 +35,9 @@ pub struct ReadsTarget {
     options: ReadOptions,
     queue: RequestQueue<Reply>,
     /// For each reader, the offsets that its current read has not received yet.
-    remaining: Vec<Range<u64>>,
+    remaining_offsets: Vec<Range<u64>>,
     responses: Vec<Completed<Reply>>,
+    /// The results of reads that the queue did not accept. The next `poll` returns them.
     rejected: Vec<RecordResult>,
 }
 
@@ -48,7 +49,7 @@ impl ReadsTarget {
         };
         ReadsTarget {
             queue: RequestQueue::new(cluster.backend().clone(), readers as usize, Ok),
-            remaining: (0..readers).map(start).map(|start| start..start).collect(),
+            remaining_offsets: (0..readers).map(start).map(|start| start..start).collect(),
             options,
             responses: Vec::new(),
             rejected: Vec::new(),
@@ -58,7 +59,8 @@ impl ReadsTarget {
     /// Requests the remaining records of the reader that `tag` identifies. The low 32 bits of a tag are the reader's
     /// number.
     fn request_remaining(&mut self, tag: u64) {
-        let (Range { start, end }, options) = (self.remaining[tag as u32 as usize].clone(), &self.options);
+        let (Range { start, end }, options) =
+            (self.remaining_offsets[tag as u32 as usize].clone(), &self.options);
         let read = ClientRequest::read(options.partition, Offset(start)..Offset(end), options.consistency);
         if let Err(error) =
             self.queue.request(tag, read.with_bytes_max(options.response_bytes_max).at(options.node.clone()))
@@ -70,9 +72,9 @@ impl ReadsTarget {
 
 impl Target for ReadsTarget {
     fn submit(&mut self, tag: u64, _: Bytes) {
-        let remaining = &mut self.remaining[tag as u32 as usize];
-        let start = remaining.end % (self.options.range_count * self.options.records_per_read);
-        *remaining = start..start + self.options.records_per_read;
+        let remaining_offsets = &mut self.remaining_offsets[tag as u32 as usize];
+        let start = remaining_offsets.end % (self.options.range_count * self.options.records_per_read);
+        *remaining_offsets = start..start + self.options.records_per_read;
         self.request_remaining(tag);
     }
 
@@ -89,11 +91,12 @@ impl Target for ReadsTarget {
                 }
                 Err(error) => return Err(cannot("read")(error)),
             };
-            let remaining = &mut self.remaining[tag as u32 as usize];
-            remaining.start += page.records.len() as u64;
-            if remaining.is_empty() {
+            let remaining_offsets = &mut self.remaining_offsets[tag as u32 as usize];
+            remaining_offsets.start += page.records.len() as u64;
+            if remaining_offsets.is_empty() {
                 results.push(RecordResult { tag, outcome: Outcome::Acked });
             } else if page.records.is_empty() {
+                // The read made no progress, so repeating it could loop forever.
                 results.push(RecordResult { tag, outcome: Outcome::Rejected });
             } else {
                 self.request_remaining(tag);

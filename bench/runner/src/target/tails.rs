@@ -31,10 +31,11 @@ pub struct TailsTarget {
     node: tidelog::reads::Target,
     tails: u32,
     queue: RequestQueue<Reply>,
-    /// The records in flight, keyed by payload stamp, each with its tag and the number of tails that have not received
-    /// it yet.
+    /// The records in flight, keyed by stamp (the payload's header, which names its writer and sequence number). Each
+    /// has its tag and the number of tails that have not received it yet.
     in_flight: BTreeMap<[u8; STAMP_BYTES], (u64, u32)>,
     responses: Vec<Completed<Reply>>,
+    /// The results of records that the queue did not accept. The next `poll` returns them.
     rejected: Vec<RecordResult>,
 }
 
@@ -57,6 +58,7 @@ impl TailsTarget {
         Ok(target)
     }
 
+    /// Starts one tail's next long-polling read at `from`.
     fn follow(&mut self, from: OffsetAndEpoch) -> Result<(), BenchError> {
         let (partition, wait_policy) =
             (self.partition, WaitPolicy { time: LONG_POLL_TIMEOUT, until: Until::FirstRecord });

@@ -82,16 +82,18 @@ impl ThreadsTarget {
             if threads.is_ok() {
                 clock::sleep(warm_up);
                 meter.slow_batches.request_status();
-                let (before, batches) = (meter.sample(), meter.batches());
+                let (usage_before, batches_before) = (meter.sample(), meter.batches());
                 measurements.latencies.begin(clock::now(), clock::wall());
                 phase.store(PHASE_MEASURE, Ordering::Relaxed);
                 clock::sleep(window);
                 phase.store(PHASE_DONE, Ordering::Relaxed);
                 measurements.latencies.end(clock::now());
-                measurements.usage.add(&meter.sample().since(&before));
+                measurements.usage.add(&meter.sample().since(&usage_before));
                 meter.slow_batches.request_status();
-                measurements.batches = meter.batches().zip(batches).map(|(after, before)| after - before);
+                measurements.batches =
+                    meter.batches().zip(batches_before).map(|(after, before)| after - before);
             }
+            // If a thread failed to start, the writers that did start must stop as well, or the scope would never end.
             phase.store(PHASE_DONE, Ordering::Relaxed);
             let join = |thread: std::thread::ScopedJoinHandle<'_, WriterMeasurements>| match thread.join() {
                 Ok(writer_measurements) => writer_measurements,

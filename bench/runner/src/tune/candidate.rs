@@ -25,8 +25,8 @@ impl Candidate {
         self.values.iter().all(|(key, value)| config.get(key).as_deref() == Some(value))
     }
 
-    /// Whether the values only take effect at segment rolls. A round that only writes into the segments prepared at
-    /// startup does not see their cost.
+    /// Whether the values only take effect at segment rolls, when the WAL switches from a full segment to the next. A
+    /// round that only writes into the spare segments, which the WAL prepared at startup, does not see their cost.
     pub(super) fn affects_segment_rolls(&self) -> bool {
         let segment_keys = ["wal.segment_size", "wal.spare_segments"];
         self.values.iter().any(|(key, _)| segment_keys.contains(key))
@@ -43,27 +43,27 @@ pub(super) fn all() -> Vec<Candidate> {
         values: values.to_vec(),
         loop_kinds,
     };
-    let (both, closed): (&[LoopKind], &[LoopKind]) =
+    let (both_loops, closed_loop): (&[LoopKind], &[LoopKind]) =
         (&[LoopKind::Closed, LoopKind::Open], &[LoopKind::Closed]);
     vec![
-        candidate(&[("node.shards", "2")], closed),
-        candidate(&[("node.shards", "4")], closed),
-        candidate(&[("node.shards", "8")], closed),
-        candidate(&[("node.shards", "16")], closed),
-        candidate(&[("node.shards", "32")], closed),
-        candidate(&[("wal.batch_delay", "2ms"), ("wal.batch_target", "2MiB")], closed),
-        candidate(&[("io.spin", "500us")], both),
-        candidate(&[("wal.in_flight", "2")], both),
-        candidate(&[("wal.sync", "dsync")], both),
-        candidate(&[("wal.sync", "fdatasync")], both),
-        candidate(&[("io.polled", "true")], both),
-        candidate(&[("wal.in_flight", "4")], both),
-        candidate(&[("io.spin", "0s")], both),
-        candidate(&[("wal.batch_delay", "0s")], closed),
-        candidate(&[("wal.segment_size", "16MiB")], both),
-        candidate(&[("io.registered_memory", "128MiB")], closed),
-        candidate(&[("wal.segment_size", "256MiB")], both),
-        candidate(&[("wal.spare_segments", "4")], both),
+        candidate(&[("node.shards", "2")], closed_loop),
+        candidate(&[("node.shards", "4")], closed_loop),
+        candidate(&[("node.shards", "8")], closed_loop),
+        candidate(&[("node.shards", "16")], closed_loop),
+        candidate(&[("node.shards", "32")], closed_loop),
+        candidate(&[("wal.batch_delay", "2ms"), ("wal.batch_target", "2MiB")], closed_loop),
+        candidate(&[("io.spin", "500us")], both_loops),
+        candidate(&[("wal.in_flight", "2")], both_loops),
+        candidate(&[("wal.sync", "dsync")], both_loops),
+        candidate(&[("wal.sync", "fdatasync")], both_loops),
+        candidate(&[("io.polled", "true")], both_loops),
+        candidate(&[("wal.in_flight", "4")], both_loops),
+        candidate(&[("io.spin", "0s")], both_loops),
+        candidate(&[("wal.batch_delay", "0s")], closed_loop),
+        candidate(&[("wal.segment_size", "16MiB")], both_loops),
+        candidate(&[("io.registered_memory", "128MiB")], closed_loop),
+        candidate(&[("wal.segment_size", "256MiB")], both_loops),
+        candidate(&[("wal.spare_segments", "4")], both_loops),
     ]
 }
 
@@ -72,6 +72,7 @@ pub(super) fn for_host(base: &Config, cores: usize) -> Vec<Candidate> {
     let sync = tidelog::hosting::io_plan(base).options.sync;
     let has_effect = |candidate: &Candidate| {
         let Ok(config) = candidate.apply_to(base) else { return false };
+        // The first key and value identify the candidate.
         match candidate.values[0] {
             // Leave at least one core for the load generator.
             ("node.shards", _) => {

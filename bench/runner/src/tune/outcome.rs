@@ -1,4 +1,8 @@
 //! The result of a tuning search, rendered as JSON, as human-readable text, and as a configuration profile.
+//!
+//! The search runs one *race* for each *candidate* (a set of configuration values), in which it measures the candidate
+//! against the best configuration so far. The *confirmation* then measures all winners together against the starting
+//! configuration, in new rounds.
 
 use super::{LoopKind, TuneOptions};
 use crate::compare::{ComparisonOutcome, ComparisonRow, Table};
@@ -11,6 +15,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use tidelog::config::{Config, profile_text};
 
+/// The significance level of the confirmation, for each metric.
 pub(super) const CONFIRMATION_ALPHA: f64 = 0.05;
 /// The first words of each profile that a search writes.
 pub const PROFILE_HEADER: &str = "Written by `tidelog tune`";
@@ -137,14 +142,14 @@ impl TuneResult {
     /// # Errors
     /// If the configuration rejects a value.
     pub fn profile(&self) -> Result<String, BenchError> {
-        let evidence = |key: &str| {
+        let evidence_for = |key: &str| {
             let winner = self.winners().rfind(|winner| winner.values.contains_key(key));
             let rows = winner.into_iter().flat_map(|winner| &winner.metrics);
             rows.fold("In the search, against the best values before it:".to_owned(), |text, row| {
                 format!("{text}\n  {row}")
             })
         };
-        let evidence: Vec<String> = self.values.keys().map(|key| evidence(key)).collect();
+        let evidence: Vec<String> = self.values.keys().map(|key| evidence_for(key)).collect();
         let values: Vec<_> = self
             .values
             .iter()
@@ -181,12 +186,12 @@ impl Display for Attempt {
             RaceOutcome::Failed(error) => &format!("failed: {}", error.lines().next().unwrap_or_default()),
         };
         write!(f, "{}: {outcome}", format_assignments(&self.values))?;
-        let decisive = match self.outcome {
+        let decisive_row = match self.outcome {
             RaceOutcome::Won => self.metrics.iter().find(|row| row.outcome == ComparisonOutcome::Better),
             RaceOutcome::Worse => self.metrics.iter().find(|row| row.outcome == ComparisonOutcome::Worse),
             _ => self.metrics.first(),
         };
-        let change = decisive.and_then(|row| Some((&row.metric, 100.0 * (row.estimate?.ratio - 1.0))));
+        let change = decisive_row.and_then(|row| Some((&row.metric, 100.0 * (row.estimate?.ratio - 1.0))));
         change.map_or(Ok(()), |(metric, percent)| write!(f, " ({metric} {percent:+.0} %)"))
     }
 }

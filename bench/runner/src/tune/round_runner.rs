@@ -1,4 +1,8 @@
 //! Runs the rounds of a tuning search: chooses their loads and lengths, and tracks the time that they take.
+//!
+//! A *pair* is one round of each of two configurations, the *sides*. Most rounds are *short*. A *steady-state* round is
+//! long enough to use up the spare segments that the WAL prepared at startup, and to include segment rolls (switches
+//! from a full segment to the next).
 
 use super::{LoopKind, TuneOptions};
 use crate::compare::run_pair;
@@ -66,13 +70,14 @@ impl<'a> RoundRunner<'a> {
         let load = self.short_load(kind);
         let mut reports = (0..3).map(|_| self.measure_round(base, &load)).collect::<Result<Vec<_>, _>>()?;
         reports.sort_by(|a, b| a.records_per_s.total_cmp(&b.records_per_s));
-        let (offered, best) = (self.options.offered_per_s, reports[2].records_per_s);
-        if kind == LoopKind::Open && best < f64::from(offered) / 2.0 {
+        let (offered_rate, best_rate) = (self.options.offered_per_s, reports[2].records_per_s);
+        if kind == LoopKind::Open && best_rate < f64::from(offered_rate) / 2.0 {
             return Err(BenchError::Target(format!(
-                "the node acknowledged {best:.0} of {offered} records a second: give a lower rate, or more time"
+                "the node acknowledged {best_rate:.0} of {offered_rate} records a second: give a lower rate, or more time"
             )));
         }
         let report = reports.swap_remove(1);
+        // Each batch occupies at least one page, so both the batches and the payloads give a lower bound.
         let page_bytes_per_s =
             report.batches.unwrap_or(0) as f64 * PAGE_BYTES as f64 / load.window.as_secs_f64();
         let payload_bytes_per_s = report.records_per_s * self.options.payload_bytes as f64;
@@ -87,25 +92,26 @@ impl<'a> RoundRunner<'a> {
             LoopKind::Open => Pace::open(f64::from(self.options.offered_per_s)),
             LoopKind::Closed => Pace::Closed { writers: self.options.writers },
         };
-        let measure = (self.budget() / SHORT_ROUND_DIVISOR).clamp(SHORT_ROUND_MIN, SHORT_ROUND_MAX);
-        Load { pace, payload_bytes: self.options.payload_bytes, warm_up: measure / 3, window: measure }
+        let window = (self.budget() / SHORT_ROUND_DIVISOR).clamp(SHORT_ROUND_MIN, SHORT_ROUND_MAX);
+        Load { pace, payload_bytes: self.options.payload_bytes, warm_up: window / 3, window }
     }
 
     /// Returns the load for a round in which both sides are in steady state. The warm-up fills the log and the segments
     /// that were prepared at startup, and the measurement then covers two segment rolls. Returns `None` if that would
     /// take too long.
     pub(super) fn steady_state_load(&self, kind: LoopKind, sides: [&Config; 2]) -> Option<Load> {
-        let short = self.short_load(kind);
+        let short_load = self.short_load(kind);
         let time_to_write =
             |bytes: u64| Duration::try_from_secs_f64(bytes as f64 / self.wal_bytes_per_s[kind as usize]).ok();
-        let mut load = short;
+        let mut load = short_load;
         for config in sides {
             let roll_bytes = config.wal.segment_size * u64::from(crate::deployment::shard_count(config));
             let prepared_bytes = (config.wal.spare_segments as u64 + 1) * roll_bytes;
             load.warm_up = load.warm_up.max(time_to_write(RETENTION_BYTES + prepared_bytes)?);
             load.window = load.window.max(time_to_write(2 * roll_bytes)?);
         }
-        (load.warm_up.saturating_add(load.window) <= short.window * STEADY_ROUND_FACTOR_MAX).then_some(load)
+        (load.warm_up.saturating_add(load.window) <= short_load.window * STEADY_ROUND_FACTOR_MAX)
+            .then_some(load)
     }
 
     /// Estimates how long one pair of rounds takes.

@@ -4,7 +4,10 @@
 //! A race measures pairs of rounds of the candidate and the best configuration so far, and ends as soon as the
 //! candidate is eliminated (Birattari et al.: *A racing algorithm for configuring metaheuristics*, GECCO 2002). Because
 //! a race tests its data repeatedly, its confidence intervals are only valid for selecting candidates. The confirmation
-//! tests its data only once.
+//! measures all winners together against the starting configuration in new rounds, and tests its data only once.
+//!
+//! A *candidate* is a set of configuration values. Its *gain* is the factor by which it improves the goal's first
+//! metric for a load, and *alpha* is the significance level of a comparison.
 
 use super::candidate::Candidate;
 use super::outcome::{Attempt, CONFIRMATION_ALPHA, Conclusion, RaceOutcome, TuneResult};
@@ -66,12 +69,12 @@ impl<'a> Search<'a> {
             initial_reports.push(self.runner.calibrate(self.base, kind)?);
             self.progress.step("");
         }
-        let mut tuned = TuneResult::new(self.runner.options, self.base, &initial_reports);
+        let mut tune_result = TuneResult::new(self.runner.options, self.base, &initial_reports);
 
         self.progress.begin_stage("trying values", candidates.len() as u64);
         for candidate in &candidates {
             let (outcome, metrics) = match self.try_candidate(candidate) {
-                Ok(finished) => finished,
+                Ok(outcome_and_metrics) => outcome_and_metrics,
                 Err(RaceAbort::OutOfTime) => (RaceOutcome::OutOfTime, Vec::new()),
                 Err(RaceAbort::CandidateFailed(error)) => {
                     (RaceOutcome::Failed(error.to_string()), Vec::new())
@@ -80,14 +83,14 @@ impl<'a> Search<'a> {
             };
             let attempt = Attempt { values: candidate.values.iter().copied().collect(), outcome, metrics };
             self.progress.step(&attempt.to_string());
-            tuned.attempts.push(attempt);
+            tune_result.attempts.push(attempt);
         }
 
-        if tuned.attempts.iter().any(|attempt| attempt.outcome == RaceOutcome::Won) {
-            self.confirm(&mut tuned)?;
+        if tune_result.attempts.iter().any(|attempt| attempt.outcome == RaceOutcome::Won) {
+            self.confirm(&mut tune_result)?;
         }
-        tuned.elapsed_s = self.runner.elapsed().as_secs();
-        Ok(tuned)
+        tune_result.elapsed_s = self.runner.elapsed().as_secs();
+        Ok(tune_result)
     }
 
     /// Races a candidate under each load that it can improve. A winner becomes part of the best configuration.
@@ -97,15 +100,16 @@ impl<'a> Search<'a> {
     ) -> Result<(RaceOutcome, Vec<ComparisonRow>), RaceAbort> {
         let config =
             candidate.apply_to(&self.best).map_err(|error| RaceAbort::CandidateFailed(error.into()))?;
+        // This outcome remains only if every load is skipped below.
         let (mut outcome, mut rows) = (RaceOutcome::RoundsTooShort, Vec::new());
-        let mut unmeasured = self.goal.loop_kinds().to_vec();
+        let mut unmeasured_kinds = self.goal.loop_kinds().to_vec();
         for &kind in self.goal.loop_kinds().iter().filter(|kind| candidate.loop_kinds.contains(kind)) {
             let load = match candidate.affects_segment_rolls() {
                 true => self.runner.steady_state_load(kind, [&self.best, &config]),
                 false => Some(self.runner.short_load(kind)),
             };
             let Some(load) = load else { continue };
-            unmeasured.retain(|other| *other != kind);
+            unmeasured_kinds.retain(|other| *other != kind);
             outcome = self.race(&config, kind, &load, &mut rows)?;
             if outcome != RaceOutcome::NoGain {
                 break;
@@ -114,7 +118,8 @@ impl<'a> Search<'a> {
         if outcome != RaceOutcome::Won {
             return Ok((outcome, rows));
         }
-        for kind in unmeasured {
+        // The winner must not make the goal's other loads worse, so measure those that it has not raced under.
+        for kind in unmeasured_kinds {
             let load = self.runner.short_load(kind);
             let pairs: Vec<_> =
                 (0..RACE_PAIRS_MIN).map(|_| self.measure_pair(&config, &load)).collect::<Result<_, _>>()?;
@@ -158,6 +163,8 @@ impl<'a> Search<'a> {
         }
     }
 
+    /// Measures the best configuration so far (side 0) and the candidate's `config` (side 1). A failure of the best
+    /// configuration is fatal, because every race needs it.
     fn measure_pair(&mut self, config: &Config, load: &Load) -> Result<[Report; 2], RaceAbort> {
         self.check_budget(self.runner.pair_duration(load))?;
         self.runner.measure_pair([&self.best, config], load).map_err(|(side, error)| match side {
@@ -166,13 +173,17 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// Fails if spending `needed` would cut into the time reserved for the confirmation, which is a quarter to a half
-    /// of the budget.
-    fn check_budget(&self, needed: Duration) -> Result<(), RaceAbort> {
+    /// Fails if spending `time_needed` would cut into the time reserved for the confirmation, which is a quarter to a
+    /// half of the budget.
+    fn check_budget(&self, time_needed: Duration) -> Result<(), RaceAbort> {
         let budget = self.runner.budget();
-        let reserved =
+        let time_reserved =
             (self.confirmation_plan().1 * CONFIRMATION_PAIRS_MIN as u32).clamp(budget / 4, budget / 2);
-        if self.runner.elapsed() + needed + reserved <= budget { Ok(()) } else { Err(RaceAbort::OutOfTime) }
+        if self.runner.elapsed() + time_needed + time_reserved <= budget {
+            Ok(())
+        } else {
+            Err(RaceAbort::OutOfTime)
+        }
     }
 
     /// Returns the loads of the confirmation, each with a flag for whether it reaches steady state, and the time that
@@ -183,18 +194,18 @@ impl<'a> Search<'a> {
             (kind, steady_load.unwrap_or(self.runner.short_load(kind)), steady_load.is_some())
         };
         let loads: Vec<_> = self.goal.loop_kinds().iter().map(load_for).collect();
-        let cost = loads.iter().map(|(_, load, _)| self.runner.pair_duration(load)).sum();
-        (loads, cost)
+        let pair_duration = loads.iter().map(|(_, load, _)| self.runner.pair_duration(load)).sum();
+        (loads, pair_duration)
     }
 
     /// Measures the best configuration against the starting one, in new rounds.
-    fn confirm(&mut self, tuned: &mut TuneResult) -> Result<(), BenchError> {
-        let (loads, cost) = self.confirmation_plan();
-        let remaining = self.runner.budget().saturating_sub(self.runner.elapsed());
-        let pair_count =
-            (remaining.div_duration_f64(cost) as usize).clamp(CONFIRMATION_PAIRS_MIN, CONFIRMATION_PAIRS_MAX);
+    fn confirm(&mut self, tune_result: &mut TuneResult) -> Result<(), BenchError> {
+        let (loads, pair_duration) = self.confirmation_plan();
+        let time_left = self.runner.budget().saturating_sub(self.runner.elapsed());
+        let pair_count = (time_left.div_duration_f64(pair_duration) as usize)
+            .clamp(CONFIRMATION_PAIRS_MIN, CONFIRMATION_PAIRS_MAX);
         self.progress.begin_stage("confirming the winners in new rounds", (pair_count * loads.len()) as u64);
-        let (mut rows, mut gained, mut other_cores) = (Vec::new(), false, Vec::new());
+        let (mut rows, mut has_gain, mut other_cores) = (Vec::new(), false, Vec::new());
         let mut write_volume_rows = Vec::new();
         for (kind, load, is_steady) in loads {
             let mut pairs = Vec::new();
@@ -205,11 +216,11 @@ impl<'a> Search<'a> {
                 self.progress.step("");
             }
             let load_rows = self.compare_metrics(kind, &pairs, CONFIRMATION_ALPHA);
-            gained |= load_rows[0].outcome == ComparisonOutcome::Better
+            has_gain |= load_rows[0].outcome == ComparisonOutcome::Better
                 && load_rows[0].gain().is_some_and(|[gain, _]| gain >= GAIN_MIN);
             if !is_steady {
                 let metric = &load_rows[0].metric;
-                tuned
+                tune_result
                     .notes
                     .push(format!("the rounds for {metric} were too short to show the reuse of segments"));
             }
@@ -217,20 +228,22 @@ impl<'a> Search<'a> {
             write_volume_rows.extend(kind.write_volume_row(&pairs));
             other_cores.extend(pairs.iter().flatten().map(|report| report.other_cores));
         }
-        if let Some(busy) = Spread::of(&other_cores).filter(|busy| busy.median > OTHER_CORES_MAX) {
-            tuned.notes.push(format!("other processes kept {:.1} cores busy", busy.median));
+        if let Some(busy_cores) =
+            Spread::of(&other_cores).filter(|busy_cores| busy_cores.median > OTHER_CORES_MAX)
+        {
+            tune_result.notes.push(format!("other processes kept {:.1} cores busy", busy_cores.median));
         }
         let is_regression = |row: &ComparisonRow| {
             row.outcome == ComparisonOutcome::Worse
                 || row.gain().is_none_or(|[gain, _]| gain * LOSS_FACTOR_MAX < 1.0)
         };
-        let conclusion = match gained {
+        let conclusion = match has_gain {
             _ if rows.iter().any(is_regression) => Conclusion::Loss,
             true => Conclusion::Gain,
             false => Conclusion::WithinNoise,
         };
         rows.extend(write_volume_rows);
-        tuned.conclude(conclusion, pair_count, rows);
+        tune_result.conclude(conclusion, pair_count, rows);
         Ok(())
     }
 

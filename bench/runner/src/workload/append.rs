@@ -1,4 +1,5 @@
-//! The append workload, which measures durable appends through each of the engine's APIs or through a baseline.
+//! The append workload, which measures durable appends through each of the engine's APIs or through a baseline (a
+//! reference writer without an engine).
 
 use super::{RETENTION_BYTES, check_size, writer_target};
 use crate::baseline::{self, Baseline};
@@ -18,7 +19,7 @@ use tidelog::config::Config;
 use tidelog::{Cluster, Partition};
 
 /// If a cluster does not respond to an append within this time, the record's outcome counts as unknown.
-const TIMEOUT: Duration = Duration::from_secs(5);
+const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// A new target must acknowledge a record within this time.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The default number of connections to each node in an open loop.
@@ -129,14 +130,14 @@ impl Append {
         let report = if self.path == AppendPath::Threads {
             let threads =
                 ThreadsTarget::new(system.partitions.clone(), self.pace.in_flight_max(), self.payload_bytes)?;
-            run.measure(description, Some(&system), |cx| {
-                threads.run_round(&cx.meter, cx.warm_up, cx.window, &mut cx.measurements)
+            run.measure(description, Some(&system), |context| {
+                threads.run_round(&context.meter, context.warm_up, context.window, &mut context.measurements)
             })?
         } else {
             let ((cluster, partitions), is_remote) = (self.load_handles(&system)?, system.engine.is_none());
             // Load generators that start together must not share an arrival schedule.
             let seed = run.start_at.map_or(0, |_| clock::wall().as_nanos() as u64);
-            let open = |worker: u32| {
+            let open_worker = |worker: u32| {
                 let (pace, connections) =
                     (self.pace.worker_share(worker, self.workers), Some(self.connections()));
                 let worker_options = Append { pace, connections, ..*self };
@@ -146,7 +147,7 @@ impl Append {
                     .with_seed(seed ^ u64::from(worker) << 32);
                 Ok((driver, worker_options.open_target_on(&cluster, worker_partitions.collect(), is_remote)?))
             };
-            workers::with_workers(self.workers, &open, |workers| {
+            workers::with_workers(self.workers, &open_worker, |workers| {
                 run.measure(description, Some(&system), |context| workers.drive(context))
             })?
         };
@@ -245,14 +246,21 @@ impl Append {
         if system.engine.is_some() {
             return Ok((system.cluster.clone(), system.partitions.clone()));
         }
-        let is_individual = self.path == AppendPath::Appends;
+        let uses_individual_appends = self.path == AppendPath::Appends;
         let options = system.client_options.clone().threads(self.workers as usize);
-        let cluster =
-            connect(&options.connections_per_node(if is_individual { self.connections() } else { 1 }))?
-                .cluster();
+        let cluster = connect(&options.connections_per_node(if uses_individual_appends {
+            self.connections()
+        } else {
+            1
+        }))?
+        .cluster();
         let partitions = system.partitions.iter().map(|partition| cluster.partition_by_id(partition.id()));
         let partitions = partitions
-            .map(|partition| if is_individual { partition.within(TIMEOUT) } else { partition })
+            .map(
+                |partition| {
+                    if uses_individual_appends { partition.within(APPEND_TIMEOUT) } else { partition }
+                },
+            )
             .collect();
         Ok((cluster, partitions))
     }
@@ -280,16 +288,16 @@ impl Append {
 fn wait_ready(target: &mut dyn Target, payload_bytes: usize) -> Result<(), BenchError> {
     let mut payloads = super::payload_generator(payload_bytes)?;
     let deadline = clock::now().after(READY_TIMEOUT);
-    let (mut completed, mut sequence) = (Vec::<RecordResult>::new(), 0);
+    let (mut results, mut sequence) = (Vec::<RecordResult>::new(), 0);
     while clock::now() < deadline {
         sequence += 1;
         // No load uses this logical writer id, and the tag's high 32 bits (the round number) differ from those of any
         // load.
         target.submit(u64::from(u32::MAX), payloads.generate(Stamp { writer: u32::MAX - 1, sequence }));
-        while completed.is_empty() && clock::now() < deadline {
-            target.poll(deadline, &mut completed)?;
+        while results.is_empty() && clock::now() < deadline {
+            target.poll(deadline, &mut results)?;
         }
-        match completed.pop().map(|completed| completed.outcome) {
+        match results.pop().map(|result| result.outcome) {
             Some(Outcome::Acked) => return Ok(()),
             Some(Outcome::Rejected) => return Err(BenchError::Target("the first record was refused".into())),
             _ => clock::sleep(Duration::from_millis(20)),

@@ -44,6 +44,7 @@ impl Failover {
                 "a fail-over needs three or more nodes that the run starts".into(),
             ));
         }
+        // `RATE_MIN / 5.0` is the minimum of 20 records in each round.
         if self.per_second < RATE_MIN
             || self.per_second * run.seconds / f64::from(run.rounds) < RATE_MIN / 5.0
         {
@@ -82,6 +83,7 @@ impl Failover {
             })?;
             context.record_metric("gap_ms", gap.longest.as_secs_f64() * 1e3);
             context.add_mark(kill_at, format!("node {} {fault}", leader.get()));
+            // The leader has only been sent a signal so far. It can be restarted once its process is gone.
             nodes.kill(leader);
             nodes.restart()?;
             // A linearizable read on the restarted node waits until that node has caught up.
@@ -107,8 +109,8 @@ struct LeaderKiller<'a> {
     gap: Option<AckGap>,
 }
 
-#[derive(Clone, Copy)]
 /// Tracks the longest time without an acknowledgement since the kill.
+#[derive(Clone, Copy)]
 struct AckGap {
     /// The time of the last acknowledgement, or of the kill if there has been none since.
     since: Moment,
@@ -120,7 +122,7 @@ impl Target for LeaderKiller<'_> {
         self.writer.submit(tag, payload);
     }
 
-    fn poll(&mut self, deadline: Moment, completed: &mut Vec<RecordResult>) -> Result<(), BenchError> {
+    fn poll(&mut self, deadline: Moment, results: &mut Vec<RecordResult>) -> Result<(), BenchError> {
         if self.gap.is_none() && clock::now() >= self.kill_at {
             self.gap = Some(AckGap { since: clock::now(), longest: Duration::ZERO });
             // Do not wait for the process to exit, because that would delay the old leader's last responses and so
@@ -128,10 +130,9 @@ impl Target for LeaderKiller<'_> {
             self.nodes
                 .signal(self.leader, if self.freeze_leader { Signal::SIGSTOP } else { Signal::SIGKILL });
         }
-        self.writer
-            .poll(if self.gap.is_none() { deadline.min(self.kill_at) } else { deadline }, completed)?;
+        self.writer.poll(if self.gap.is_none() { deadline.min(self.kill_at) } else { deadline }, results)?;
         if let Some(gap) = &mut self.gap
-            && completed.iter().any(|completed| completed.outcome == Outcome::Acked)
+            && results.iter().any(|result| result.outcome == Outcome::Acked)
         {
             let now = clock::now();
             *gap = AckGap { since: now, longest: gap.longest.max(now.since(gap.since)) };

@@ -43,6 +43,7 @@ impl Mixed {
             scan_bytes: Some(scan_bytes),
         };
         let (mut driver, mut scan_driver) = (LoadDriver::new(append.pace, payload_bytes)?, read.driver()?);
+        // The readers scan old records, so none may be removed, and the log needs room for everything that is appended.
         let seconds = run.seconds + run.warm_up_seconds * f64::from(run.rounds);
         let appended_bytes = (per_second * seconds * record_bytes(payload_bytes) as f64) as u64;
         let system = run.deployment.open(LogRequirements {
@@ -50,8 +51,8 @@ impl Mixed {
             bytes: read.log_bytes(run).saturating_add(appended_bytes),
             uses_retention: false,
         })?;
-        let (mut scans, records_per_read) = read.open_target(run, &system)?;
-        let mut appends = append.open_target(&system)?;
+        let (mut scan_target, records_per_read) = read.open_target(run, &system)?;
+        let mut append_target = append.open_target(&system)?;
         let parameters = [("readers", readers.to_string()), ("scan", format_size(scan_bytes))];
         let description = (Workload::Mixed, "tidelog", load_shape(append.pace, payload_bytes, &parameters));
         let mut report = run.measure(description, Some(&system), |context| {
@@ -59,18 +60,18 @@ impl Mixed {
                 (context.warm_up, context.window, Measurements::new(context.window));
             std::thread::scope(|scope| {
                 let meter = Meter::new(None, Vec::new());
-                let (thread_driver, scans, scan_measurements) =
-                    (&mut scan_driver, &mut scans, &mut scan_measurements);
+                let (thread_driver, scan_target, scan_measurements) =
+                    (&mut scan_driver, &mut scan_target, &mut scan_measurements);
                 let scan_thread = scope.spawn(move || {
-                    thread_driver.run_round(scans, &meter, warm_up, window, scan_measurements)
+                    thread_driver.run_round(scan_target, &meter, warm_up, window, scan_measurements)
                 });
-                context.drive(&mut driver, &mut *appends)?;
+                context.drive(&mut driver, &mut *append_target)?;
                 scan_thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             })?;
-            let bytes = scan_measurements.acked * records_per_read * payload_bytes as u64;
+            let scanned_bytes = scan_measurements.acked * records_per_read * payload_bytes as u64;
             context.record_metric(
                 "scan_bytes_per_s",
-                ratio(bytes as f64, scan_measurements.usage.elapsed.as_secs_f64()).round(),
+                ratio(scanned_bytes as f64, scan_measurements.usage.elapsed.as_secs_f64()).round(),
             );
             context.measurements.errors.add(&scan_measurements.errors);
             Ok(())

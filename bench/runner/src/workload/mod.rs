@@ -1,4 +1,6 @@
-//! The workloads. Each opens its log on the run's deployment, and defines what happens in one round.
+//! The benchmark workloads. A *run* measures one workload in several repetitions, called *rounds*, on a *deployment*:
+//! an embedded node, node processes that the run starts, or a running cluster. Each workload opens its log on that
+//! deployment, and defines what happens in one round.
 
 pub mod append;
 pub mod failover;
@@ -24,15 +26,15 @@ pub const RETENTION_BYTES: u64 = 128 << 20;
 /// The valid sizes, in bytes, of a log that is filled before a run.
 const LOG_BYTES_RANGE: core::ops::RangeInclusive<u64> = 1 << 20..=1 << 40;
 
-/// Returns the bytes that a record takes in the WAL.
+/// Returns the bytes that a record without a header extension takes in the WAL.
 fn record_bytes(payload_bytes: usize) -> u64 {
     tidelog_types::record::record_bytes(payload_bytes, false) as u64
 }
 
 fn check_size(bytes: u64) -> Result<(), BenchError> {
-    let invalid =
+    let out_of_range_error =
         || BenchError::Options(format!("a size of {}: 1MiB to 1024GiB are possible", format_size(bytes)));
-    LOG_BYTES_RANGE.contains(&bytes).then_some(()).ok_or_else(invalid)
+    LOG_BYTES_RANGE.contains(&bytes).then_some(()).ok_or_else(out_of_range_error)
 }
 
 /// Fills a partition with at least `bytes` of payload, using a `Writer`.
@@ -42,6 +44,7 @@ fn fill_log(
     bytes: u64,
     progress: &dyn Progress,
 ) -> Result<(), BenchError> {
+    /// The number of times that the writer is flushed and progress is reported.
     const STEPS: u64 = 4;
     progress.begin_stage(&format!("filling the log with {} MiB", bytes.div_ceil(1 << 20)), STEPS);
     let map_error = cannot("fill the log");
@@ -49,7 +52,7 @@ fn fill_log(
     let records_per_step = bytes.div_ceil(STEPS).div_ceil(payloads.payload_bytes() as u64);
     for step in 0..STEPS {
         for sequence in 1..=records_per_step {
-            // No load uses this logical writer id.
+            // The load generator never uses this writer id, so these payloads differ from the measured payloads.
             let stamp = Stamp { writer: u32::MAX, sequence: step * records_per_step + sequence };
             drop(writer.send(payloads.generate(stamp)).wait().map_err(&map_error)?);
         }
@@ -72,8 +75,10 @@ fn writer_target(
 ) -> Result<HandleTarget, BenchError> {
     let buffer_bytes = (pace.in_flight_max() as usize + 1) * 2 * record_bytes(payload_bytes) as usize;
     let options = || WriterOptions::exclusive().buffer_bytes(buffer_bytes);
-    let pending: Vec<_> = partitions.iter().map(|partition| partition.writer_with(options())).collect();
-    let writers = pending.into_iter().map(|writer| writer.wait().map_err(cannot("take over a partition")));
+    let pending_writers: Vec<_> =
+        partitions.iter().map(|partition| partition.writer_with(options())).collect();
+    let writers =
+        pending_writers.into_iter().map(|writer| writer.wait().map_err(cannot("take over a partition")));
     Ok(HandleTarget::from_writers(writers.collect::<Result<_, _>>()?))
 }
 

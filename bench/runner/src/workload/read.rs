@@ -70,6 +70,7 @@ impl Read {
         let shape = load_shape(Pace::Closed { writers: self.readers }, self.payload_bytes, &parameters);
         let mut report = run.measure((Workload::Read, "tidelog", shape), Some(&system), |context| {
             context.drive(&mut driver, &mut target)?;
+            // The driver counted reads, but the report counts records.
             context.measurements.acked *= records_per_read;
             // Device writes and WAL batches are unrelated to reads, so omit them from the report.
             (context.measurements.usage.disk, context.measurements.batches) = (None, None);
@@ -86,7 +87,7 @@ impl Read {
         system.close().map(|()| report)
     }
 
-    /// Checks the options, and returns the driver of the readers.
+    /// Checks the options, and returns the load driver. Each of its "writers" is one reader here.
     pub(super) fn driver(&self) -> Result<LoadDriver, BenchError> {
         payload_generator(self.payload_bytes)?;
         self.scan_bytes.map_or(Ok(()), check_size)?;
@@ -94,10 +95,10 @@ impl Read {
     }
 
     /// Returns the payload bytes with which to fill the log: the records to scan, followed by enough records to evict
-    /// them from the cache.
+    /// them from the cache. If the cache size is not known, it is assumed to be the size of the scan.
     fn fill_bytes(&self, run: &Run<'_>) -> u64 {
-        let cache = run.deployment.config().map(|config| config.wal.cache as u64);
-        self.scan_bytes.map_or(0, |bytes| bytes + cache.unwrap_or(bytes))
+        let cache_bytes = run.deployment.config().map(|config| config.wal.cache as u64);
+        self.scan_bytes.map_or(0, |bytes| bytes + cache_bytes.unwrap_or(bytes))
     }
 
     /// Returns the bytes that the log takes in the WAL.
@@ -114,7 +115,7 @@ impl Read {
         ))
     }
 
-    /// Fills the log. Returns the target, and the number of records in one read.
+    /// Fills the log. Returns the target to which the load driver sends reads, and the number of records in one read.
     pub(super) fn open_target(
         &self,
         run: &Run<'_>,
@@ -124,23 +125,24 @@ impl Read {
         if self.scan_bytes.is_some() {
             fill_log(partition, &mut payloads, self.fill_bytes(run), run.progress)?;
         }
-        let last = partition.append(payloads.generate(Stamp { writer: 0, sequence: 0 })).wait();
-        let last = last.map_err(cannot("append the record that is read"))?;
+        let last_append = partition.append(payloads.generate(Stamp { writer: 0, sequence: 0 })).wait();
+        let last_append = last_append.map_err(cannot("append the record that is read"))?;
         let consistency = match self.consistency {
             ReadConsistency::Linearizable => ConsistencyLevel::Linearizable,
             ReadConsistency::Lease => ConsistencyLevel::Lease,
             ReadConsistency::Stale(max_staleness) => ConsistencyLevel::Stale(max_staleness),
-            ReadConsistency::Session => partition.token(&last).consistency(),
+            ReadConsistency::Session => partition.token(&last_append).consistency(),
         };
         let node = self.node.map_or(Target::Leader, Target::Node);
         // This read waits until the node has all records, and fails if there is no such node.
-        let read = partition.at(node.clone()).read_page(last.offsets, ConsistencyLevel::Linearizable).wait();
+        let read =
+            partition.at(node.clone()).read_page(last_append.offsets, ConsistencyLevel::Linearizable).wait();
         read.map_err(cannot("read at the chosen node"))?;
         let record_bytes = record_bytes(self.payload_bytes);
-        let records = self.scan_bytes.map_or(1, |bytes| bytes.div_ceil(self.payload_bytes as u64));
-        let records_per_read = (SCAN_READ_BYTES / record_bytes).clamp(1, records);
+        let record_count = self.scan_bytes.map_or(1, |bytes| bytes.div_ceil(self.payload_bytes as u64));
+        let records_per_read = (SCAN_READ_BYTES / record_bytes).clamp(1, record_count);
         let response_bytes_max = (2 * records_per_read * record_bytes).min(SCAN_READ_BYTES) as u32;
-        let range_count = records / records_per_read;
+        let range_count = record_count / records_per_read;
         let options = ReadOptions {
             partition: partition.id(),
             node,

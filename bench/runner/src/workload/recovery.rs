@@ -42,30 +42,30 @@ impl Recovery {
         let (mut driver, mut payloads) =
             (LoadDriver::new(append.pace, self.payload_bytes)?, payload_generator(self.payload_bytes)?);
         let record_bytes = super::record_bytes(self.payload_bytes) as f64;
-        let seconds = run.seconds + run.warm_up_seconds * f64::from(run.rounds);
-        let records = self.log_bytes as f64 / self.payload_bytes as f64 + self.per_second * seconds;
-        // Each restart leaves a segment partly filled.
-        let bytes =
-            ((records * record_bytes) as u64).saturating_add(u64::from(run.rounds) * config.wal.segment_size);
+        let load_seconds = run.seconds + run.warm_up_seconds * f64::from(run.rounds);
+        let record_count = self.log_bytes as f64 / self.payload_bytes as f64 + self.per_second * load_seconds;
+        // Allow one extra segment per round, because each restart leaves a segment partly filled.
+        let bytes = ((record_count * record_bytes) as u64)
+            .saturating_add(u64::from(run.rounds) * config.wal.segment_size);
         let system = run.deployment.open(LogRequirements { partitions: 1, bytes, uses_retention: false })?;
         let (mut partition, nodes) = (system.partitions[0].clone(), processes(&system));
         fill_log(&partition, &mut payloads, self.log_bytes, run.progress)?;
         let shape = load_shape(append.pace, self.payload_bytes, &[("size", format_size(self.log_bytes))]);
         let report = run.measure((Workload::Recovery, "tidelog", shape), Some(&system), |context| {
             context.drive(&mut driver, &mut *append.open_target(&system)?)?;
-            let end = partition.describe().wait().map_err(cannot("find the end of the log"))?.bounds.end;
+            let end_before_kill = partition.describe().wait().map_err(cannot("find the end of the log"))?.bounds.end;
             (1..=node_count).for_each(|node| nodes.kill(NodeId(node.into())));
             let restart_time = clock::now();
             nodes.restart()?;
             context.record_metric("open_ms", clock::now().since(restart_time).as_secs_f64() * 1e3);
             // Use a new client, because the old client's reconnect backoff would inflate the result.
             partition = connect(&system.client_options)?.cluster().partition_by_id(partition.id());
-            let first = partition.append(payloads.generate(Stamp { writer: 0, sequence: 0 })).wait();
-            let first = first.map_err(cannot("append after the restart"))?.offsets.start;
+            let first_append = partition.append(payloads.generate(Stamp { writer: 0, sequence: 0 })).wait();
+            let first_new_offset = first_append.map_err(cannot("append after the restart"))?.offsets.start;
             context.record_metric("first_ack_ms", clock::now().since(restart_time).as_secs_f64() * 1e3);
-            if first < end {
+            if first_new_offset < end_before_kill {
                 return Err(BenchError::Target(format!(
-                    "the log ended at offset {end} before the kill, and at {first} after it"
+                    "the log ended at offset {end_before_kill} before the kill, and at {first_new_offset} after it"
                 )));
             }
             Ok(())

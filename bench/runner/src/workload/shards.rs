@@ -64,7 +64,7 @@ impl Shards {
             }
             Ok(report)
         };
-        let doubling = std::iter::successors(Some(1), |shards| Some(2 * shards));
-        doubling.take_while(|shards| *shards < shards_max).chain([shards_max]).map(measure).collect()
+        let powers_of_two = std::iter::successors(Some(1), |shards| Some(2 * shards));
+        powers_of_two.take_while(|shards| *shards < shards_max).chain([shards_max]).map(measure).collect()
     }
 }

@@ -46,14 +46,17 @@ impl Tail {
             uses_retention: true,
         })?;
         let (partition, node) = (&system.partitions[0], self.node.map_or(Target::Leader, Target::Node));
-        let first = partition
+        let first_append = partition
             .append(payload_generator(self.payload_bytes)?.generate(Stamp { writer: 0, sequence: 0 }))
             .wait();
-        let first = first.map_err(cannot("append the first record"))?;
-        let read = partition.at(node.clone()).read_page(first.offsets, ConsistencyLevel::Linearizable).wait();
+        let first_append = first_append.map_err(cannot("append the first record"))?;
+        // This read waits until the node has the first record, and fails if there is no such node.
+        let read =
+            partition.at(node.clone()).read_page(first_append.offsets, ConsistencyLevel::Linearizable).wait();
         read.map_err(cannot("read at the chosen node"))?;
-        let from = (partition.id(), first.end());
-        let mut target = TailsTarget::open(&system.cluster, from, node, self.tails, pace.in_flight_max())?;
+        let start_position = (partition.id(), first_append.end());
+        let mut target =
+            TailsTarget::open(&system.cluster, start_position, node, self.tails, pace.in_flight_max())?;
         let mut parameters = vec![("tails", self.tails.to_string())];
         parameters.extend(self.node.map(|node| ("node", node.get().to_string())));
         let description = (Workload::Tail, "tidelog", load_shape(pace, self.payload_bytes, &parameters));

@@ -1,5 +1,9 @@
-//! Every workload produces a complete report and leaves nothing behind. The tests check that the counts add up, not the
-//! performance.
+//! Tests that every workload of the benchmark runner produces a complete report and leaves no files behind. The tests
+//! check that the counts add up, not the performance.
+//!
+//! A run consists of rounds, each with a warm-up and a measurement window. In a closed loop, each writer waits for its
+//! acknowledgement before it sends again. In an open loop, records are sent at a fixed rate, and a record is *due* if
+//! its scheduled time falls within the window.
 
 use core::time::Duration;
 use tempfile::TempDir;
@@ -11,7 +15,8 @@ use tidelog_runner::workload::{
 };
 use tidelog_runner::{Baseline, BenchError, BenchLog, DeploymentSpec, Pace, Report, Results, Run, Spacing};
 
-const CLOSED: Append = Append::new(Pace::Closed { writers: 8 }, 300);
+/// A closed loop of 8 writers with payloads of 300 bytes. The tests vary its fields.
+const CLOSED_LOOP: Append = Append::new(Pace::Closed { writers: 8 }, 300);
 const READ: Read = Read {
     consistency: ReadConsistency::Session,
     node: None,
@@ -35,6 +40,7 @@ fn small_config() -> (TempDir, Config) {
     (dir, config)
 }
 
+/// Returns a run of one round, with 10 ms of warm-up and 100 ms of measurement.
 fn short_run(deployment: DeploymentSpec<'_>) -> Run<'_> {
     Run::once(deployment, Duration::from_millis(10), Duration::from_millis(100))
 }
@@ -55,7 +61,8 @@ fn measure(mut run: Run<'_>, workload: impl Fn(&Run<'_>) -> Result<Report, Bench
         "{report}"
     );
     assert_eq!(report.rounds.iter().map(|round| round.records).sum::<u64>(), report.records);
-    assert!(report.rounds[0].started_ms > 0 && !report.percentiles.is_empty() && report.build.id.len() == 8);
+    assert!(report.rounds[0].started_ms > 0 && !report.percentiles.is_empty());
+    assert_eq!(report.build.id.len(), 8, "the build id is a CRC-32C in hexadecimal");
     assert!(
         run.deployment.dir().is_none_or(|dir| dir.read_dir().unwrap().count() == 0),
         "nothing is left behind"
@@ -73,10 +80,12 @@ fn append_works_through_every_embedded_api() {
         (AppendPath::Threads, "tidelog-threads"),
     ] {
         let report = measure(short_run(DeploymentSpec::Embedded(&config)), |run| {
-            Append { path, partitions: 2, ..CLOSED }.run(run)
+            Append { path, partitions: 2, ..CLOSED_LOOP }.run(run)
         });
+        // `shape` holds the parameters of the load. An embedded run reports no node count.
         assert_eq!((report.name.as_str(), report.shape.writers, report.shape.nodes), (name, Some(8), None));
         assert!(report.batches.is_some() && report.settings["wal.segment_size"] == "16MiB", "{report}");
+        // The report shows the value to which `auto` was resolved, and omits a setting that has its default value.
         assert!(
             report.settings["wal.sync"] != "auto" && !report.settings.contains_key("wal.in_flight"),
             "{report}"
@@ -87,8 +96,11 @@ fn append_works_through_every_embedded_api() {
 #[test]
 fn inline_run_measures_device_and_report_round_trips() {
     let (dir, config) = small_config();
+    // With `measure_device`, the raw disk is measured before each round. `Inline` runs the node on the load generator's
+    // own thread.
     let run = Run { rounds: 2, measure_device: true, ..short_run(DeploymentSpec::Embedded(&config)) };
-    let report = measure(run, |run| Append { path: AppendPath::Inline, partitions: 5, ..CLOSED }.run(run));
+    let report =
+        measure(run, |run| Append { path: AppendPath::Inline, partitions: 5, ..CLOSED_LOOP }.run(run));
     assert_eq!((report.device.as_ref().unwrap().rounds, report.rounds.len()), (2, 2));
     assert!(report.rounds.iter().all(|round| round.device.is_some()) && !report.timeline.is_empty());
     let file = dir.path().join("results.json");
@@ -98,32 +110,41 @@ fn inline_run_measures_device_and_report_round_trips() {
 
 #[test]
 fn wait_for_segment_roll_is_bounded_and_noted() {
-    let ((_dir, config), logs) = (small_config(), tempfile::tempdir().unwrap());
-    let log = logs.path().join("latency.hlog");
+    let ((_dir, config), latency_dir) = (small_config(), tempfile::tempdir().unwrap());
+    let latency_log = latency_dir.path().join("latency.hlog");
+    // The run waits up to 1 s for the WAL to reuse a segment, and then adds rounds until it has filled a segment, up to
+    // six times its one round. The load is far too small for either, so both waits hit their limit and leave a note.
     let run = Run {
         until_roll: true,
         settle_seconds: 1.0,
         seconds: 0.04,
-        latency_log: Some(&log),
+        latency_log: Some(&latency_log),
         ..short_run(DeploymentSpec::Embedded(&config))
     };
     let pace = Pace::Open { per_second: 500.0, spacing: Spacing::Uniform, in_flight_max: 1000 };
-    let report = measure(run, |run| Append { pace, ..CLOSED }.run(run));
+    let report = measure(run, |run| Append { pace, ..CLOSED_LOOP }.run(run));
     assert!(
         report.rounds.len() == 6 && report.notes.iter().any(|note| note.contains("less than one segment")),
         "{report}"
     );
     assert!(report.notes.iter().any(|note| note.contains("before the WAL reused")), "{report}");
+    // Each of the 6 rounds has about 20 due records: 500 per second for 0.04 s.
     assert!(report.due.unwrap() >= 6 * 19, "every record is counted, whether it was fast or slow: {report}");
-    assert!(std::fs::read_to_string(&log).unwrap().lines().filter(|line| line.contains("HIST")).count() >= 6);
+    // The HdrHistogram log has at least one histogram line for each round.
+    assert!(
+        std::fs::read_to_string(&latency_log).unwrap().lines().filter(|line| line.contains("HIST")).count()
+            >= 6
+    );
 }
 
 #[test]
 fn rounds_begin_after_wal_reuses_segments() {
     let (_dir, config) = small_config();
+    // Large records with little retention make the WAL reuse a segment well within `settle_seconds`.
     let run = Run { settle_seconds: 120.0, ..short_run(DeploymentSpec::Embedded(&config)) };
-    let report =
-        measure(run, |run| Append { payload_bytes: 64 << 10, retention_bytes: 1 << 20, ..CLOSED }.run(run));
+    let report = measure(run, |run| {
+        Append { payload_bytes: 64 << 10, retention_bytes: 1 << 20, ..CLOSED_LOOP }.run(run)
+    });
     assert!(!report.notes.iter().any(|note| note.contains("before the WAL reused")), "{report}");
 }
 
@@ -132,7 +153,7 @@ fn baseline_produces_report() {
     let (_dir, config) = small_config();
     let path = AppendPath::Baseline { kind: Baseline::Blocking, depth: 1 };
     let report =
-        measure(short_run(DeploymentSpec::Embedded(&config)), |run| Append { path, ..CLOSED }.run(run));
+        measure(short_run(DeploymentSpec::Embedded(&config)), |run| Append { path, ..CLOSED_LOOP }.run(run));
     assert!(report.batches.unwrap() > 0 && report.name == "blocking");
 }
 
@@ -143,8 +164,11 @@ fn scans_run_alone_and_concurrently_with_appends() {
     let scan = Read { scan_bytes: Some(2 << 20), payload_bytes: 100 << 10, ..READ };
     let report = measure(run, |run| scan.run(run));
     assert_eq!(report.records % 10, 0, "a read of 1 MiB has ten records");
-    let peak = report.timeline.iter().map(|point| point.records_per_s).fold(0.0, f64::max);
-    assert!(peak > report.records_per_s / 2.0, "the timeline counts records too: {report:?}");
+    let peak_records_per_s = report.timeline.iter().map(|point| point.records_per_s).fold(0.0, f64::max);
+    assert!(
+        peak_records_per_s > report.records_per_s / 2.0,
+        "the timeline counts records, not read requests: {report:?}"
+    );
     let mixed = Mixed { per_second: 500.0, payload_bytes: 100 << 10, readers: 1, scan_bytes: 1 << 20 };
     assert!(measure(run, |run| mixed.run(run)).rounds[0].metric("scan_bytes_per_s").is_some());
 }
@@ -153,23 +177,27 @@ fn scans_run_alone_and_concurrently_with_appends() {
 fn run_on_cluster_creates_and_deletes_own_log() {
     let (_dir, config) = small_config();
     let node = tidelog_net::open(config).unwrap();
-    let logs = || Vec::from_iter(node.cluster().list_logs().wait().unwrap().into_iter().map(|log| log.name));
+    let log_names =
+        || Vec::from_iter(node.cluster().list_logs().wait().unwrap().into_iter().map(|log| log.name));
     let log =
         BenchLog::connect(tidelog_net::ClientOptions::new(vec![node.ready().address.unwrap()])).unwrap();
     let run = short_run(DeploymentSpec::Cluster { log: &log, server_pids: &[], dir: None });
+    // By default, each of the 8 writers has its own connection.
     for (connections, expected_connections) in [(None, 8), (Some(2), 2)] {
-        let report = measure(run, |run| Append { connections, ..CLOSED }.run(run));
+        let report = measure(run, |run| Append { connections, ..CLOSED_LOOP }.run(run));
         assert_eq!((report.shape.connections, report.shape.nodes), (Some(expected_connections), Some(1)));
     }
+    // `level` is the consistency level of the reads.
     assert_eq!(measure(run, |run| READ.run(run)).shape.parameters["level"], "session");
     let tail = Tail { per_second: 200.0, payload_bytes: 300, tails: 5, node: None };
     assert!(measure(run, |run| tail.run(run)).metric_names().contains(&"cpu_us_per_delivery".to_owned()));
-    assert!(logs().iter().any(|name| name == log.name()));
+    assert!(log_names().iter().any(|name| name == log.name()));
     log.close().unwrap();
-    assert!(CLOSED.run(&run).is_err(), "a closed log is not created again");
-    assert_eq!(logs(), ["default"]);
-    let default = node.cluster().open_log("default").wait().unwrap().partition(0);
-    assert_eq!(default.describe().wait().unwrap().bounds.end.get(), 0);
+    assert!(CLOSED_LOOP.run(&run).is_err(), "a closed log is not created again");
+    assert_eq!(log_names(), ["default"]);
+    // The benchmark has written nothing to the cluster's own log.
+    let default_partition = node.cluster().open_log("default").wait().unwrap().partition(0);
+    assert_eq!(default_partition.describe().wait().unwrap().bounds.end.get(), 0);
     node.close().unwrap();
 }
 
@@ -178,13 +206,15 @@ fn workers_share_partitions_and_load() {
     let (_dir, config) = small_config();
     let run = short_run(DeploymentSpec::Embedded(&config));
     for path in [AppendPath::Appends, AppendPath::Writer, AppendPath::Queue] {
-        measure(run, |run| Append { path, partitions: 4, workers: 3, ..CLOSED }.run(run));
+        measure(run, |run| Append { path, partitions: 4, workers: 3, ..CLOSED_LOOP }.run(run));
     }
-    // Uniform spacing makes the number of due records exact, give or take one per worker.
+    // Uniform spacing makes the number of due records exact (3,000 per second for 100 ms), give or take one per worker
+    // (a load-generating thread).
     let pace = Pace::Open { per_second: 3000.0, spacing: Spacing::Uniform, in_flight_max: 4096 };
-    let report = Append { pace, partitions: 3, workers: 3, ..CLOSED }.run(&run).unwrap();
+    let report = Append { pace, partitions: 3, workers: 3, ..CLOSED_LOOP }.run(&run).unwrap();
     assert!(report.due.unwrap().abs_diff(300) <= 3 && report.busiest_worker_percent.is_some(), "{report}");
-    assert!(matches!(Append { workers: 2, ..CLOSED }.run(&run), Err(BenchError::Options(_))));
+    // Two workers cannot share a single partition.
+    assert!(matches!(Append { workers: 2, ..CLOSED_LOOP }.run(&run), Err(BenchError::Options(_))));
 }
 
 #[test]
@@ -213,14 +243,19 @@ fn scheduled_run_counts_every_record_per_second() {
         start_at: Some(tidelog_runner::clock::wall() + delay),
         ..short_run(DeploymentSpec::Cluster { log: &log, server_pids: &[], dir: None })
     };
-    let append = Append { pace: Pace::open(500.0), partitions: 2, workers: 2, ..CLOSED };
+    let append = Append { pace: Pace::open(500.0), partitions: 2, workers: 2, ..CLOSED_LOOP };
+    // The start time must lie in the future.
     assert!(
         matches!(append.run(&scheduled_in(Duration::ZERO)), Err(BenchError::Options(reason)) if reason.contains("next hour"))
     );
     let report = append.run(&scheduled_in(Duration::from_secs(1))).unwrap();
-    let seconds = report.generator.as_ref().unwrap().seconds.iter().map(|second| second.counts);
-    let counted: u64 = seconds.map(|counts| counts.records + counts.late + counts.errors.total()).sum();
-    assert!(counted > 0 && Some(counted) == report.due, "{counted}: {report}");
+    let counts_per_second = report.generator.as_ref().unwrap().seconds.iter().map(|second| second.counts);
+    let counted_records: u64 =
+        counts_per_second.map(|counts| counts.records + counts.late + counts.errors.total()).sum();
+    assert!(
+        counted_records > 0 && Some(counted_records) == report.due,
+        "the per-second counts ({counted_records}) add up to the due records: {report}"
+    );
     log.close().unwrap();
     node.close().unwrap();
 }
@@ -229,20 +264,21 @@ fn scheduled_run_counts_every_record_per_second() {
 fn invalid_options_are_rejected_before_creating_files() {
     let (dir, config) = small_config();
     let run = short_run(DeploymentSpec::Embedded(&config));
-    let open = Pace::open(1000.0);
+    let open_loop = Pace::open(1000.0);
     for (case, result) in [
-        CLOSED.run(&Run { seconds: 0.0, ..run }),
-        CLOSED.run(&Run { seconds: f64::NAN, ..run }),
-        CLOSED.run(&Run { warm_up_seconds: -1.0, ..run }),
-        CLOSED.run(&Run { rounds: 0, ..run }),
-        Append { payload_bytes: 3, ..CLOSED }.run(&run),
-        Append { partitions: 0, ..CLOSED }.run(&run),
-        Append { retention_bytes: 0, ..CLOSED }.run(&run),
-        Append { pace: Pace::Closed { writers: 0 }, ..CLOSED }.run(&run),
-        Append { path: AppendPath::Threads, pace: open, ..CLOSED }.run(&run),
+        CLOSED_LOOP.run(&Run { seconds: 0.0, ..run }),
+        CLOSED_LOOP.run(&Run { seconds: f64::NAN, ..run }),
+        CLOSED_LOOP.run(&Run { warm_up_seconds: -1.0, ..run }),
+        CLOSED_LOOP.run(&Run { rounds: 0, ..run }),
+        Append { payload_bytes: 3, ..CLOSED_LOOP }.run(&run),
+        Append { partitions: 0, ..CLOSED_LOOP }.run(&run),
+        Append { retention_bytes: 0, ..CLOSED_LOOP }.run(&run),
+        Append { pace: Pace::Closed { writers: 0 }, ..CLOSED_LOOP }.run(&run),
+        Append { path: AppendPath::Threads, pace: open_loop, ..CLOSED_LOOP }.run(&run),
         Read { payload_bytes: 0, ..READ }.run(&run),
         Read { scan_bytes: Some(u64::MAX), ..READ }.run(&run),
         Tail { per_second: 1.0, payload_bytes: 300, tails: 0, node: None }.run(&run),
+        // These workloads are invalid here because they need node processes that the run starts.
         Failover { per_second: 1000.0, payload_bytes: 300, freeze_leader: false }.run(&run),
         Recovery { per_second: 1000.0, payload_bytes: 300, log_bytes: 1 << 20 }.run(&run),
     ]

@@ -1,4 +1,7 @@
 //! [`Backlog`]: the queued sends of a writer, packed into the log entries in which they will be sent.
+//!
+//! A *send* is one batch of records that the application has passed to the writer. Consecutive sends are merged into a
+//! *pack*, which becomes one log entry. The payload of such an entry is *framed*: each record has a length prefix.
 
 use std::collections::VecDeque;
 use tidelog_protocol::Batch;
@@ -8,26 +11,30 @@ use tidelog_types::{BatchHead, OffsetAndEpoch, frame_record, framed_bytes};
 /// The buffer bytes that a send is charged in addition to its records: about the size of its future.
 const SEND_OVERHEAD_BYTES: usize = 64;
 
-/// One or more sends in one entry.
+/// A pack: one or more sends that share one log entry.
 #[derive(Debug)]
 pub(super) struct PackedSends {
-    /// The batch of the first send. It is copied only when a second send is added.
-    first: Batch,
-    /// The framed records of all sends, if there are several sends.
-    framed: Vec<u8>,
+    /// The batch of the first send, whose payload is copied only when a second send is added. `Backlog::pop_frozen`
+    /// replaces it with the batch of all sends.
+    batch: Batch,
+    /// The framed records of all sends. It is empty if there is only one send, and after the pack is frozen.
+    framed_records: Vec<u8>,
     record_count: u32,
+    /// For a conditional send, the position at which the log must end for the append to succeed.
     pub(super) expected_end: Option<OffsetAndEpoch>,
     /// The number of records of each send.
     pub(super) records_per_send: Vec<u32>,
-    /// The sum of the sends' [`cost`].
-    pub(super) cost: usize,
+    /// The sum of the sends' [`buffer_cost`].
+    pub(super) buffer_cost: usize,
 }
 
 /// The number of bytes of the writer's buffer that a send occupies.
-pub(super) fn cost(payload_bytes: usize) -> usize {
+pub(super) fn buffer_cost(payload_bytes: usize) -> usize {
     payload_bytes + SEND_OVERHEAD_BYTES
 }
 
+/// The size of the batch's records once they are framed. Only a batch of one record (`BatchHead::ONE`) still needs its
+/// length prefix.
 fn framed_len(batch: &Batch) -> usize {
     if batch.head() == BatchHead::ONE { framed_bytes(batch.payload().len()) } else { batch.payload().len() }
 }
@@ -43,12 +50,13 @@ fn append_framed(buffer: &mut Vec<u8>, batch: &Batch) {
 impl PackedSends {
     /// The batch that the entry carries.
     pub(super) fn batch(&self) -> &Batch {
-        assert!(self.framed.is_empty(), "only a frozen pack is sent");
-        &self.first
+        assert!(self.framed_records.is_empty(), "a pack must be frozen by `pop_frozen` before it is sent");
+        &self.batch
     }
 
     fn can_add(&self, batch: &Batch, bytes_max: usize) -> bool {
-        let bytes = if self.framed.is_empty() { framed_len(&self.first) } else { self.framed.len() };
+        let bytes =
+            if self.framed_records.is_empty() { framed_len(&self.batch) } else { self.framed_records.len() };
         self.expected_end.is_none()
             && self.record_count + batch.head().count <= RECORDS_MAX
             && bytes + framed_len(batch) <= bytes_max
@@ -70,43 +78,45 @@ impl Backlog {
         self.packs.len()
     }
 
-    /// Adds a valid batch. A conditional send gets its own entry, so that its rejection affects no other send.
+    /// Adds a batch that the caller has validated, merging it into the last pack if that stays within
+    /// `entry_bytes_max`. A conditional send gets its own entry, so that its rejection affects no other send.
     pub(super) fn push(
         &mut self,
         batch: Batch,
         expected_end: Option<OffsetAndEpoch>,
         entry_bytes_max: usize,
     ) {
-        let (record_count, cost) = (batch.head().count, cost(batch.payload().len()));
+        let (record_count, buffer_cost) = (batch.head().count, buffer_cost(batch.payload().len()));
         match self.packs.back_mut() {
-            Some(last) if expected_end.is_none() && last.can_add(&batch, entry_bytes_max) => {
-                if last.framed.is_empty() {
-                    append_framed(&mut last.framed, &last.first);
+            Some(last_pack) if expected_end.is_none() && last_pack.can_add(&batch, entry_bytes_max) => {
+                if last_pack.framed_records.is_empty() {
+                    append_framed(&mut last_pack.framed_records, &last_pack.batch);
                 }
-                append_framed(&mut last.framed, &batch);
-                last.record_count += record_count;
-                last.cost += cost;
-                last.records_per_send.push(record_count);
+                append_framed(&mut last_pack.framed_records, &batch);
+                last_pack.record_count += record_count;
+                last_pack.buffer_cost += buffer_cost;
+                last_pack.records_per_send.push(record_count);
             }
             _ => {
-                let (framed, records_per_send) = (Vec::new(), vec![record_count]);
+                let (framed_records, records_per_send) = (Vec::new(), vec![record_count]);
                 self.packs.push_back(PackedSends {
-                    first: batch,
-                    framed,
+                    batch,
+                    framed_records,
                     record_count,
                     expected_end,
                     records_per_send,
-                    cost,
+                    buffer_cost,
                 });
             }
         }
     }
 
-    /// Packs the sends that were queued as separate entries.
+    /// Merges the sends that were queued as separate entries, while the writer did not know yet whether it may pack
+    /// them.
     pub(super) fn repack(&mut self, entry_bytes_max: usize) {
         for pack in std::mem::take(&mut self.packs) {
             if pack.records_per_send.len() == 1 {
-                self.push(pack.first, pack.expected_end, entry_bytes_max)
+                self.push(pack.batch, pack.expected_end, entry_bytes_max)
             } else {
                 self.packs.push_back(pack)
             }
@@ -116,9 +126,9 @@ impl Backlog {
     /// Removes the first pack and freezes it: its content never changes again, so every retry sends the same entry.
     pub(super) fn pop_frozen(&mut self) -> Option<PackedSends> {
         let mut pack = self.packs.pop_front()?;
-        if !pack.framed.is_empty() {
-            let payload = std::mem::take(&mut pack.framed).into();
-            pack.first = Batch::from_parts(BatchHead::framed(pack.record_count), payload);
+        if !pack.framed_records.is_empty() {
+            let payload = std::mem::take(&mut pack.framed_records).into();
+            pack.batch = Batch::from_parts(BatchHead::framed(pack.record_count), payload);
         }
         Some(pack)
     }

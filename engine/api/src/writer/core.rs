@@ -1,16 +1,22 @@
 //! [`WriterCore`]: the protocol logic of a writer, without I/O or threads.
 //!
-//! Entries carry consecutive sequence numbers of one session, and a partition rejects any gap in them. So the log
-//! always holds a prefix of what was sent, no matter which messages are lost, duplicated or reordered.
+//! A *send* is one batch of records from the application. Sends wait in the backlog, where several may be *packed* into
+//! one log entry. Entries carry consecutive sequence numbers of one *session* (like Kafka's idempotent producer), and a
+//! partition rejects any gap in them. So the log always holds a prefix of what was sent, no matter which messages are
+//! lost, duplicated or reordered.
+//!
+//! A shared writer only opens a session. An exclusive writer *acquires* the partition: a single request opens its
+//! session and gives it a fencing token, which fences all earlier writers.
 //!
 //! After a failure, the writer waits for the responses to all requests in flight, backs off, and resends the
 //! unacknowledged entries in order. It acts on a permanent rejection only when all earlier entries are acknowledged.
 //!
-//! A state machine produces one result per entry, so sends are packed only after a response has shown that the
-//! partition has no state machine. If it has one, a writer with a backlog switches to a session with a wider window
-//! (more entries in flight) instead.
+//! If the application runs a state machine on the partition, applying an entry produces one *result*, which is returned
+//! with the acknowledgement. Each send then needs its own entry, so sends are packed only after a response has shown
+//! that the partition has no state machine. If it has one, a writer with a backlog switches to a session with a wider
+//! *window* (more entries in flight) instead.
 
-use super::backlog::{Backlog, PackedSends, cost};
+use super::backlog::{Backlog, PackedSends, buffer_cost};
 use super::options::{WriterMode, WriterOptions};
 use crate::Error;
 use std::collections::VecDeque;
@@ -24,9 +30,11 @@ use tidelog_types::{
     SessionId, SessionKey, SessionRef, SessionTerms,
 };
 
-/// The initial and the maximum backoff before a retry.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
-/// The tag of the request that opens the session. An entry's tag is its sequence number.
+/// The first backoff before a retry. It doubles with each further failure, up to `BACKOFF_MAX`.
+const BACKOFF_MIN: Duration = Duration::from_millis(2);
+const BACKOFF_MAX: Duration = Duration::from_millis(200);
+/// The tag of the request that opens the session. A tag matches a response to its request, and an entry's tag is its
+/// sequence number, which starts at 1.
 const OPEN_TAG: u64 = 0;
 /// The tag of the request that closes the session.
 const CLOSE_TAG: u64 = u64::MAX;
@@ -36,33 +44,41 @@ const RESULT_RETRIES_MAX: u32 = 16;
 /// sent yet.
 const RESULT_BYTES_IN_FLIGHT: usize = 128 << 10;
 
-/// The state machine of a writer. Its driver sends each request, and reports each response exactly once.
+/// The protocol state of a writer. The caller sends each request that `next_request` returns, and passes exactly one
+/// response for it to `on_response`.
 #[derive(Debug)]
 pub struct WriterCore {
     partition: PartitionId,
     options: WriterOptions,
-    key: SessionKey,
+    /// Identifies the request that opens the session, so that a retry of that request finds the same session.
+    session_key: SessionKey,
     session: Option<SessionId>,
-    /// The newest recovery epoch in which the partition has responded. `None` until the first session is open.
+    /// The newest recovery epoch in which the partition has responded, or `None` until the first session is open. The
+    /// recovery epoch advances whenever the log may have lost its tail.
     recovery_epoch: Option<RecoveryEpoch>,
+    /// The fencing token of an exclusive writer, which each of its appends carries.
     fence: Option<Fence>,
+    /// The end of the log, as far as this writer knows it: see the method `end`.
     end: Option<OffsetAndEpoch>,
-    /// The entries that were sent but are not yet acknowledged, and the sequence number of the first of them.
+    /// The entries that have left the backlog and have a sequence number, but whose outcome is not reported yet.
     unacked: VecDeque<InFlightEntry>,
+    /// The sequence number of the first entry in `unacked`.
     first_sequence: u64,
     backlog: Backlog,
     /// Whether the partition has a state machine, according to its last acknowledgement.
     has_state_machine: Option<bool>,
-    /// The length of the largest recent result, and at least 1.
-    result_bytes: usize,
-    /// The total `cost` of all sends that have no outcome yet.
+    /// The length of the largest recent result, and at least 1. It decays by 1/64 with each smaller result.
+    recent_result_bytes_max: usize,
+    /// The total `buffer_cost` of all sends that have no outcome yet.
     buffered_bytes: usize,
-    in_flight: usize,
+    requests_in_flight: usize,
     retry: RetryTimer,
+    /// The outcomes that `next_outcome` has not returned yet, in the order of their sends.
     outcomes: VecDeque<Result<Appended, Error>>,
+    /// The error that has terminated the writer.
     failure: Option<Error>,
     /// Whether the writer was closed, so that no more sends will follow.
-    is_closing: bool,
+    is_close_requested: bool,
 }
 
 #[derive(Debug)]
@@ -72,17 +88,19 @@ struct InFlightEntry {
     /// Whether an attempt has ended with an unknown outcome.
     in_doubt: bool,
     /// The acknowledgement of an entry that is resent only to fetch its result, and the number of retries so far.
-    acknowledged: Option<(Appended, u32)>,
+    ack_without_result: Option<(Appended, u32)>,
 }
 
 #[derive(Debug)]
 enum EntryState {
+    /// Waiting for its first attempt, or for a retry.
     Unsent,
     /// In flight. `was_first` is whether all earlier entries were already acknowledged when it was sent.
     Sent {
         was_first: bool,
     },
     Appended(Appended),
+    /// Rejected with an error that a retry cannot fix.
     Rejected(Error),
 }
 
@@ -105,27 +123,29 @@ impl RetryTimer {
         RetryTimer {
             last_progress,
             retry_at: None,
-            backoff: BACKOFF.0,
+            backoff: BACKOFF_MIN,
             last_error: None,
             open_in_doubt: false,
         }
     }
 
-    /// Starts a backoff. The failures of one round of requests count only once.
+    /// Starts a backoff, unless one is pending. Requests that were in flight together and all fail therefore double the
+    /// backoff only once.
     fn on_failure(&mut self, error: Error, now: Monotonic) {
         if self.retry_at.is_none() {
             self.retry_at = Some(now.after(self.backoff));
-            self.backoff = (self.backoff * 2).min(BACKOFF.1);
+            self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
             self.last_error = Some(error);
         }
     }
 }
 
 impl InFlightEntry {
-    /// Turns an acknowledgement without a result into a retryable error if the result may still become available. If
-    /// the retries fail, the original acknowledgement is returned.
+    /// Turns an acknowledgement without a result into a retryable error if the result may still become available.
+    /// Resending is safe, because the leader recognises the duplicate and responds without appending it again. If the
+    /// retries fail, the original acknowledgement is returned.
     fn retry_for_result(&mut self, response: Result<Appended, Error>) -> Result<Appended, Error> {
-        let (first_ack, retries) = self.acknowledged.take().unzip();
+        let (first_ack, retries) = self.ack_without_result.take().unzip();
         let (ack, may_get_result) = match (response, first_ack) {
             (Ok(ack @ Appended { result: Err(NoResult::NotApplied | NoResult::NoMemory), .. }), _) => {
                 (ack, true)
@@ -136,7 +156,7 @@ impl InFlightEntry {
         if !may_get_result || retries == Some(RESULT_RETRIES_MAX) {
             return Ok(ack);
         }
-        self.acknowledged = Some((ack, retries.unwrap_or(0) + 1));
+        self.ack_without_result = Some((ack, retries.unwrap_or(0) + 1));
         Err(Error::Unknown { reason: "no leader has applied an acknowledged send".into() })
     }
 
@@ -144,31 +164,34 @@ impl InFlightEntry {
         self.in_doubt || matches!(self.state, EntryState::Sent { .. } | EntryState::Appended(..))
     }
 
-    /// Whether this rejection proves that no earlier attempt has appended the entry either. That is the case because a
-    /// leader checks for a duplicate sequence number before it checks these conditions, and once they fail they can
-    /// never be met again.
+    /// Whether this rejection proves that no earlier attempt has appended the entry either. A leader checks for a
+    /// duplicate sequence number first, so an entry that was already in the log would have been acknowledged instead. A
+    /// delayed attempt cannot succeed later, because these conditions are permanent: a fenced writer stays fenced, a
+    /// sealed partition accepts no more appends, and the log has grown past the expected end.
     fn is_ruled_out_by(&self, error: &Error) -> bool {
         match error.rejection() {
             Some(RequestError::TokenTooOld { .. } | RequestError::Sealed { .. }) => true,
-            Some(RequestError::Mismatch { end }) => self.pack.expected_end.is_some_and(|at| *end > at.offset),
+            Some(RequestError::Mismatch { end }) => {
+                self.pack.expected_end.is_some_and(|expected| *end > expected.offset)
+            }
             _ => false,
         }
     }
 }
 
 impl WriterCore {
-    /// Creates a writer. `key` must be random, because it identifies the writer's session and its acquisition. The
-    /// first request is due immediately.
+    /// Creates a writer. `session_key` must be random, because the partition recognises retries of the request that
+    /// opens the session, or acquires the writer, by it. The first request is due immediately.
     pub fn new(
         partition: PartitionId,
-        key: SessionKey,
+        session_key: SessionKey,
         options: WriterOptions,
         now: Monotonic,
     ) -> WriterCore {
         WriterCore {
             partition,
             options,
-            key,
+            session_key,
             session: None,
             recovery_epoch: None,
             fence: None,
@@ -177,17 +200,18 @@ impl WriterCore {
             first_sequence: 1,
             backlog: Backlog::default(),
             has_state_machine: None,
-            result_bytes: 1,
+            recent_result_bytes_max: 1,
             buffered_bytes: 0,
-            in_flight: 0,
+            requests_in_flight: 0,
             retry: RetryTimer::new(now),
             outcomes: VecDeque::new(),
             failure: None,
-            is_closing: false,
+            is_close_requested: false,
         }
     }
 
-    /// Whether the writer's acquisition, or its first session, is committed.
+    /// Whether the writer has started: the request that acquires the partition, or opens the first session, is
+    /// committed.
     pub fn is_open(&self) -> bool {
         self.recovery_epoch.is_some()
     }
@@ -209,10 +233,12 @@ impl WriterCore {
 
     /// Whether a send with this payload would be accepted now.
     pub fn has_space(&self, payload_bytes: usize) -> bool {
-        self.buffered_bytes == 0 || self.buffered_bytes + cost(payload_bytes) <= self.options.buffer_bytes
+        self.buffered_bytes == 0
+            || self.buffered_bytes + buffer_cost(payload_bytes) <= self.options.buffer_bytes
     }
 
-    /// Accepts a send. [`Self::next_outcome`] returns its outcome.
+    /// Accepts a send. [`Self::next_outcome`] returns its outcome. With `expected_end`, the append succeeds only if the
+    /// log ends at that position.
     ///
     /// # Errors
     /// If the batch is invalid, the buffer is full, or the writer has terminated. The batch is not sent.
@@ -239,7 +265,8 @@ impl WriterCore {
         if !self.has_work() {
             self.retry.last_progress = now;
         }
-        self.buffered_bytes += cost(bytes);
+        self.buffered_bytes += buffer_cost(bytes);
+        // Pack only if the partition is known to have no state machine. A size limit of 0 disables packing.
         self.backlog.push(
             batch,
             expected_end,
@@ -250,12 +277,12 @@ impl WriterCore {
 
     /// Closes the session once every send has its outcome. No send may follow.
     pub fn close(&mut self) {
-        self.is_closing = true;
+        self.is_close_requested = true;
     }
 
     /// Whether the writer was closed, but has not finished closing its session yet.
     pub fn is_closing(&self) -> bool {
-        self.is_closing && (self.has_work() || self.session.is_some() || self.in_flight > 0)
+        self.is_close_requested && (self.has_work() || self.session.is_some() || self.requests_in_flight > 0)
     }
 
     /// Returns the outcome of the oldest send, once it is known.
@@ -266,7 +293,12 @@ impl WriterCore {
     /// The time at which [`Self::next_request`] must be called, unless a response arrives earlier.
     pub fn deadline(&self) -> Option<Monotonic> {
         let timeout_at = self.has_work().then(|| self.retry.last_progress.after(self.options.timeout))?;
-        Some(self.retry.retry_at.filter(|_| self.in_flight == 0).map_or(timeout_at, |at| at.min(timeout_at)))
+        Some(
+            self.retry
+                .retry_at
+                .filter(|_| self.requests_in_flight == 0)
+                .map_or(timeout_at, |retry_at| retry_at.min(timeout_at)),
+        )
     }
 
     /// Returns the next request to send, with the tag that identifies its response.
@@ -278,7 +310,8 @@ impl WriterCore {
             self.fail_with_timeout();
             return self.close_request();
         }
-        if self.retry.retry_at.is_some_and(|at| self.in_flight > 0 || now < at) {
+        // After a failure, wait for all outstanding responses and for the end of the backoff.
+        if self.retry.retry_at.is_some_and(|retry_at| self.requests_in_flight > 0 || now < retry_at) {
             return None;
         }
         self.retry.retry_at = None;
@@ -287,16 +320,16 @@ impl WriterCore {
                 self.widen_window(session)
             }
             Some(session) => self.next_append(session)?,
-            None if self.in_flight > 0 => return None,
+            None if self.requests_in_flight > 0 => return None,
             None => (OPEN_TAG, self.open_request()),
         };
-        self.in_flight += 1;
+        self.requests_in_flight += 1;
         Some(request)
     }
 
     /// Handles the response to the request with this tag.
     pub fn on_response(&mut self, tag: u64, response: Result<Reply, Error>, now: Monotonic) {
-        self.in_flight -= 1;
+        self.requests_in_flight -= 1;
         if self.failure.is_some() || tag == CLOSE_TAG {
             return;
         }
@@ -306,7 +339,9 @@ impl WriterCore {
         let index = usize::try_from(tag - self.first_sequence)
             .expect("the number of unacknowledged entries is small");
         let entry = &mut self.unacked[index];
-        let EntryState::Sent { was_first } = entry.state else { panic!("a request gets only one response") };
+        let EntryState::Sent { was_first } = entry.state else {
+            panic!("got a response for an entry that is not in flight")
+        };
         let response = response.and_then(|reply| match reply {
             Reply::Appended { offsets, position, result }
                 if offsets.len() == entry.pack.batch().len() as u64 =>
@@ -331,25 +366,30 @@ impl WriterCore {
         self.complete_entries(now);
     }
 
+    /// Whether the writer is still opening or has sends without an outcome, and has not terminated.
     fn has_work(&self) -> bool {
         self.failure.is_none() && !(self.is_open() && self.unacked.is_empty() && self.backlog.is_empty())
     }
 
+    /// Whether the window, and the limit on result bytes, allow another entry to leave the backlog.
     fn can_start_entry(&self) -> bool {
         self.unacked.len() < self.options.entries_in_flight
-            && self.unacked.len() * self.result_bytes < RESULT_BYTES_IN_FLIGHT
+            && self.unacked.len() * self.recent_result_bytes_max < RESULT_BYTES_IN_FLIGHT
             && !self.needs_wider_window()
     }
 
+    /// Whether sends cannot be packed, more of them are queued than the window allows, and a wider window is permitted.
     fn needs_wider_window(&self) -> bool {
         self.has_state_machine == Some(true)
             && self.options.entries_in_flight < self.options.sends_in_flight.min(self.backlog.len())
     }
 
-    /// Switches to a session with a wider window; the current session must have no unacknowledged entries. The session
-    /// of an acquisition stays open, so that a delayed duplicate of the acquire request still finds it.
+    /// Switches to a session with a wider window; the current session must have no unacknowledged entries. A shared
+    /// writer first closes its old session. An exclusive writer leaves it open, so that a delayed duplicate of the
+    /// acquire request still finds that session instead of acquiring the partition again.
     fn widen_window(&mut self, session: SessionId) -> (u64, Request) {
-        let (partition, operation) = (self.partition, Operation::CloseSession { key: self.key, session });
+        let (partition, operation) =
+            (self.partition, Operation::CloseSession { key: self.session_key, session });
         self.options.entries_in_flight = self.options.sends_in_flight;
         self.abandon_session();
         match self.options.mode {
@@ -358,30 +398,37 @@ impl WriterCore {
         }
     }
 
+    /// Forgets the session without closing it. The key changes too, because the old key would find the old session
+    /// again.
     fn abandon_session(&mut self) {
-        (self.session, self.first_sequence, self.key) =
-            (None, 1, SessionKey(self.key.0.wrapping_add(1 << 64)));
+        (self.session, self.first_sequence, self.session_key) =
+            (None, 1, SessionKey(self.session_key.0.wrapping_add(1 << 64)));
     }
 
-    /// Returns the request that opens a session. Only the first one acquires the writer. A later session keeps the
-    /// existing fence, so it cannot fence a successor.
+    /// Returns the request that opens a session. An exclusive writer acquires the partition only with its first
+    /// session. Later sessions keep the existing fencing token, so they cannot fence a writer that has taken over
+    /// meanwhile.
     fn open_request(&self) -> Request {
-        let (partition, key) = (self.partition, self.key);
+        let (partition, session_key) = (self.partition, self.session_key);
         let window = u16::try_from(self.options.entries_in_flight).expect("the window fits in a u16");
         match self.options.mode {
             WriterMode::Exclusive { token } if !self.is_open() => {
-                Request::operate(partition, Operation::AcquireWriter { key, token, window })
+                Request::operate(partition, Operation::AcquireWriter { key: session_key, token, window })
             }
-            _ => Request::Write(Write::OpenSession { partition, key, terms: SessionTerms::random(window) }),
+            _ => Request::Write(Write::OpenSession {
+                partition,
+                key: session_key,
+                terms: SessionTerms::random(window),
+            }),
         }
     }
 
     /// Returns the request that closes the session, if it is due. It is not retried, because a session that stays open
     /// is eventually evicted or expires.
     fn close_request(&mut self) -> Option<(u64, Request)> {
-        let session = self.session.take_if(|_| self.is_closing && self.in_flight == 0)?;
-        self.in_flight += 1;
-        let operation = Operation::CloseSession { key: self.key, session };
+        let session = self.session.take_if(|_| self.is_close_requested && self.requests_in_flight == 0)?;
+        self.requests_in_flight += 1;
+        let operation = Operation::CloseSession { key: self.session_key, session };
         Some((CLOSE_TAG, Request::operate(self.partition, operation)))
     }
 
@@ -404,7 +451,8 @@ impl WriterCore {
         };
         match self.recovery_epoch.replace(recovery_epoch) {
             None => self.retry = RetryTimer::new(now),
-            // A recovery may have lost acknowledged entries together with the old session.
+            // The recovery epoch has changed, so the log may have lost acknowledged entries together with the old
+            // session. Continuing could leave a gap in the writer's records.
             Some(previous) if previous != recovery_epoch => {
                 return self.fail(RequestError::SessionExpired.into());
             }
@@ -413,10 +461,12 @@ impl WriterCore {
         self.session = Some(session);
     }
 
+    /// Returns the append for the oldest entry that needs sending, or else for a new entry from the backlog. Nothing
+    /// after a rejected entry is sent.
     fn next_append(&mut self, session: SessionId) -> Option<(u64, Request)> {
-        let is_due =
+        let is_unsent_or_rejected =
             |entry: &InFlightEntry| matches!(entry.state, EntryState::Unsent | EntryState::Rejected(_));
-        let index = match self.unacked.iter().position(is_due) {
+        let index = match self.unacked.iter().position(is_unsent_or_rejected) {
             Some(index) => index,
             None if self.can_start_entry() => {
                 let pack = self.backlog.pop_frozen()?;
@@ -424,7 +474,7 @@ impl WriterCore {
                     pack,
                     state: EntryState::Unsent,
                     in_doubt: false,
-                    acknowledged: None,
+                    ack_without_result: None,
                 });
                 self.unacked.len() - 1
             }
@@ -442,13 +492,13 @@ impl WriterCore {
 
     /// Reports the acknowledged entries at the front of the queue, and then handles a rejection of the next entry.
     fn complete_entries(&mut self, now: Monotonic) {
-        while self.acknowledge_first() {
+        while self.pop_first_if_appended() {
             self.retry = RetryTimer { retry_at: self.retry.retry_at, ..RetryTimer::new(now) };
         }
         let Some(InFlightEntry { state: EntryState::Rejected(error), .. }) = self.unacked.front() else {
             return;
         };
-        if self.in_flight > 0 {
+        if self.requests_in_flight > 0 {
             return;
         }
         let error = error.clone();
@@ -462,8 +512,8 @@ impl WriterCore {
         self.retry.on_failure(error, now);
     }
 
-    /// Reports the first unacknowledged entry, if it has been appended.
-    fn acknowledge_first(&mut self) -> bool {
+    /// Removes the first entry and reports its outcome, if it has been appended. Returns whether it has.
+    fn pop_first_if_appended(&mut self) -> bool {
         let first = self.unacked.pop_front_if(|first| matches!(first.state, EntryState::Appended(_)));
         let Some(InFlightEntry { pack, state: EntryState::Appended(appended), .. }) = first else {
             return false;
@@ -471,7 +521,8 @@ impl WriterCore {
         (self.end, self.recovery_epoch, self.first_sequence) =
             (Some(appended.end()), appended.end().recovery_epoch, self.first_sequence + 1);
         if let Ok(result) = &appended.result {
-            self.result_bytes = result.len().max(self.result_bytes - self.result_bytes / 64);
+            self.recent_result_bytes_max =
+                result.len().max(self.recent_result_bytes_max - self.recent_result_bytes_max / 64);
         }
         let has_state_machine = appended.result != Err(NoResult::NoStateMachine);
         if self.has_state_machine.replace(has_state_machine).is_none() && !has_state_machine {
@@ -481,12 +532,12 @@ impl WriterCore {
         true
     }
 
-    /// Gives each send of a pack its share of the outcome.
+    /// Reports an outcome for each send of a pack. On success, each send gets its own part of the entry's offsets.
     fn report_outcome(&mut self, pack: &PackedSends, mut outcome: Result<Appended, Error>) {
-        self.buffered_bytes -= pack.cost;
-        self.outcomes.extend(pack.records_per_send.iter().map(|records| {
+        self.buffered_bytes -= pack.buffer_cost;
+        self.outcomes.extend(pack.records_per_send.iter().map(|record_count| {
             let remaining = outcome.as_mut().map_err(|error| error.clone())?;
-            let offsets = Offsets::new(remaining.offsets.start, *records);
+            let offsets = Offsets::new(remaining.offsets.start, *record_count);
             remaining.offsets.start = offsets.end;
             let result = if pack.records_per_send.len() == 1 {
                 remaining.result.clone()
@@ -503,7 +554,7 @@ impl WriterCore {
         let message = format!("the writer has made no progress for {:?}: {last_error}", self.options.timeout);
         let may_have_acquired = !self.is_open()
             && self.options.mode != WriterMode::Shared
-            && (self.retry.open_in_doubt || self.in_flight > 0);
+            && (self.retry.open_in_doubt || self.requests_in_flight > 0);
         self.fail(match self.retry.last_error {
             _ if may_have_acquired => Error::Unknown { reason: message },
             Some(Error::Busy { reason, .. } | Error::Rejected(RequestError::Busy { reason, .. })) => {
@@ -515,17 +566,18 @@ impl WriterCore {
 
     /// Terminates the writer, and reports an outcome for every send.
     fn fail(&mut self, error: Error) {
+        // An entry that was resent only to fetch its result is in the log, so it counts as a success.
         for entry in &mut self.unacked {
-            if let Some((appended, _)) = entry.acknowledged.take() {
+            if let Some((appended, _)) = entry.ack_without_result.take() {
                 entry.state = EntryState::Appended(appended);
             }
         }
-        while self.acknowledge_first() {}
+        while self.pop_first_if_appended() {}
         let reason = format!(
             "the writer has ended, and the batch may or may not be in the log: {error}. Read the log to tell"
         );
         let (unknown, not_done) = (Error::Unknown { reason }, not_appended(&error));
-        // Once an entry is known never to reach the log, no later entry can be in the log either.
+        // Sequence numbers allow no gap, so if an entry can never be in the log, no later entry can be either.
         let mut may_be_appended = self.unacked.front().is_none_or(|first| !first.is_ruled_out_by(&error));
         let mut failure = error;
         while let Some(entry) = self.unacked.pop_front() {

@@ -1,7 +1,11 @@
 //! [`Writer`]: ordered writes to one partition that survive failovers.
 //!
-//! [`WriterCore`] implements the protocol without I/O. This module drives it, on the caller's thread for a send and on
-//! the backend's thread for a response, so a writer makes progress even if nobody polls its futures.
+//! [`WriterCore`] implements the protocol without I/O. This module drives it and passes its requests to the *backend*,
+//! which is the embedded engine or the network client. The driver runs on the caller's thread for a send and on the
+//! backend's thread for a response, so a writer makes progress even if nobody polls its futures.
+//!
+//! A writer appends within a *session*: as with Kafka's idempotent producer, the partition detects retries by their
+//! sequence numbers.
 
 mod backlog;
 mod core;
@@ -27,11 +31,13 @@ use std::task::{Context, Poll, Wake, Waker};
 use tidelog_protocol::{Appended, Batch, Bounds, Reply};
 use tidelog_types::{Fence, Monotonic, Offset, OffsetAndEpoch, SessionKey};
 
-/// The writer of a partition, from [`Partition::acquire_writer`] or [`Partition::writer`].
+/// The writer of a partition, from [`Partition::acquire_writer`] or [`Partition::writer`]. The first returns an
+/// *exclusive* writer, which fences all earlier writers. The second returns a *shared* writer, which fences nobody.
 ///
 /// - **Order.** The log always holds a prefix of the sent batches, each exactly once and complete.
 /// - **Retries.** The writer retries through failovers and lost connections.
-/// - **Packing.** Without a state machine, queued sends are packed into one log entry. No send waits for a timer.
+/// - **Packing.** If the application runs no state machine on the partition, queued sends are packed into one log
+///   entry. No send waits for a timer.
 /// - **Results.** With a state machine, each send is a separate entry and gets [its result](Appended::result), even
 ///   across a failover.
 /// - **Failure.** A permanent rejection, or its [timeout](WriterOptions::timeout), terminates the writer. Only then can
@@ -47,7 +53,7 @@ use tidelog_types::{Fence, Monotonic, Offset, OffsetAndEpoch, SessionKey};
 /// # let wal = engine.cluster().open_log("default").wait()?.partition(0);
 /// let mut writer = wal.acquire_writer().wait()?; // in async code: .await
 /// for number in 0..100 {
-///     drop(writer.send(format!("change {number}")).wait()?); // waits only for room
+///     drop(writer.send(format!("change {number}")).wait()?); // waits only for buffer space
 /// }
 /// writer.flush().wait()?; // all are durable on a quorum
 ///
@@ -79,6 +85,7 @@ impl Writer {
             let waker = Waker::from(Arc::new(DriverWaker(Weak::clone(driver))));
             WriterDriver { partition, state, waker, is_notified: AtomicBool::new(false) }
         });
+        // Run the driver once, so that it sends the request that opens the session.
         driver.waker.wake_by_ref();
         let opened = Pending::new(receiver, |_| Ok(()));
         Pending::from_future(async move { opened.await.map(|()| Writer { driver }) })
@@ -137,17 +144,18 @@ impl Writer {
         self.end_at().offset
     }
 
-    /// [`Self::end`] in a form that an application can store.
+    /// [`Self::end`] as a position that an application can store, for example in a checkpoint. It is not a fencing
+    /// token.
     pub fn token(&self) -> Token {
         self.partition().token(self.end_at())
     }
 
-    /// [`Self::end`] with its recovery epoch.
+    /// [`Self::end`] with its recovery epoch, a number that advances whenever the log may have lost its tail.
     pub fn end_at(&self) -> OffsetAndEpoch {
         self.driver.with_state(|state, _| state.core.end()).unwrap_or_default()
     }
 
-    /// The fence obtained when the writer was acquired, or `None` for a shared writer.
+    /// The fencing token obtained when the writer was acquired, or `None` for a shared writer.
     pub fn fence(&self) -> Option<Fence> {
         self.driver.with_state(|state, _| state.core.fence())
     }
@@ -157,13 +165,13 @@ impl Writer {
         &self.driver.partition
     }
 
-    /// Trims the partition like [`Partition::trim`], unless a successor has fenced this writer.
+    /// Removes the records before this position like [`Partition::trim`], unless a newer writer has fenced this one.
     pub fn trim(&self, before: impl Into<OffsetAndEpoch>) -> Pending<Bounds> {
         self.partition().trim_with(self.fence(), before)
     }
 
-    /// Waits for the earlier sends, and then seals the partition like [`Partition::seal`], unless a successor has
-    /// fenced this writer.
+    /// Waits for the earlier sends, and then seals the partition (closes it to further appends) like
+    /// [`Partition::seal`], unless a newer writer has fenced this one.
     pub fn seal(&mut self) -> Pending<Bounds> {
         let (flushed, partition, fence) = (self.flush(), self.partition().clone(), self.fence());
         Pending::start(async move {
@@ -199,6 +207,7 @@ impl Sending<'_> {
     /// As [`Pending::wait`].
     pub fn wait(mut self) -> Result<Pending<Appended>, Error> {
         assert_may_block("Sending::wait");
+        // Without a timeout the wait always returns a value, so the fallback error is never used.
         tidelog_io::wait_on_this_thread(None, |cx| Pin::new(&mut self).poll(cx)).unwrap_or(Err(Error::Full))
     }
 }
@@ -233,12 +242,17 @@ struct WriterDriver {
 #[derive(Debug)]
 struct DriverState {
     core: WriterCore,
+    /// The backend's responses that `core` has not handled yet.
     responses: ResponseQueue,
     /// The sends that have no outcome yet, and the flushes between them, in order.
     waiters: VecDeque<WriterWaiter>,
+    /// Completes the future of `Writer::open`.
     open_responder: Option<Responder>,
+    /// Completes the future of `Writer::close`.
     close_responder: Option<Responder>,
+    /// Wakes the `Sending` future that waits for buffer space.
     space_waker: Option<Waker>,
+    /// Wakes the driver for the next retry or timeout.
     timer: Option<Timer>,
     /// A self-reference that keeps the driver of a dropped writer alive until its sends have completed and its session
     /// is closed.
@@ -276,6 +290,8 @@ impl WriterDriver {
         result
     }
 
+    /// Passes the queued responses to `core` for as long as there are notifications. If the state is locked, it returns
+    /// at once, because the holder of the lock calls this function after unlocking.
     fn handle_wakeups(self: &Arc<Self>) {
         loop {
             // A notifying thread sets the flag and then tries the lock, while an unlocking thread releases the lock and
@@ -320,8 +336,8 @@ impl DriverState {
                 waker.wake();
             }
         }
-        // Keep a timer that fires too early, because resetting it for each send would cost more than a spurious
-        // wake-up.
+        // Replace the timer only if it has expired or would fire too late. A timer that fires too early is kept,
+        // because resetting it for each send would cost more than a spurious wake-up.
         if let Some(deadline) = self.core.deadline()
             && self.timer.as_ref().is_none_or(|timer| timer.deadline() > deadline || timer.deadline() <= now)
         {
@@ -336,6 +352,8 @@ impl DriverState {
         wakers
     }
 
+    /// Completes the futures of the open, the sends, the flushes and the close whose outcomes are now known. Returns
+    /// the tasks to wake.
     fn deliver_outcomes(&mut self) -> Vec<Waker> {
         let mut wakers = Vec::new();
         if let Some(responder) =
@@ -344,17 +362,17 @@ impl DriverState {
             let outcome = self.core.failure().cloned().map_or(Ok(empty_reply()), Err);
             wakers.extend(responder.finish(outcome));
         }
-        let mut failure = None;
+        let mut first_failure = None;
         while let Some(outcome) = self.core.next_outcome() {
-            let Some(WriterWaiter::Send(send)) = self.waiters.pop_front() else {
-                panic!("each outcome has a waiting send")
+            let Some(WriterWaiter::Send(send_responder)) = self.waiters.pop_front() else {
+                panic!("an outcome arrived, but the oldest waiter is not a send")
             };
-            failure = failure.or_else(|| outcome.as_ref().err().cloned());
-            wakers.extend(send.finish(outcome.map(into_reply)));
-            while let Some(WriterWaiter::Flush(flush)) =
+            first_failure = first_failure.or_else(|| outcome.as_ref().err().cloned());
+            wakers.extend(send_responder.finish(outcome.map(into_reply)));
+            while let Some(WriterWaiter::Flush(flush_responder)) =
                 self.waiters.pop_front_if(|next| matches!(next, WriterWaiter::Flush(_)))
             {
-                wakers.extend(flush.finish(failure.clone().map_or(Ok(empty_reply()), Err)));
+                wakers.extend(flush_responder.finish(first_failure.clone().map_or(Ok(empty_reply()), Err)));
             }
             wakers.extend(self.space_waker.take());
         }

@@ -1,17 +1,24 @@
 //! The options of a writer.
+//!
+//! A *send* is one batch of records from the application. Queued sends are *packed* into one log entry, unless the
+//! application runs a state machine on the partition: that returns one *result* per entry, so each send needs its own
+//! entry.
 
 use core::time::Duration;
 use tidelog_types::limits::PAYLOAD_BYTES_MAX;
 
-/// The maximum number of entries that a writer may have in flight. A session remembers the offsets of that many
-/// entries.
+/// The maximum number of entries that a writer may have in flight. To respond to retries, the partition remembers the
+/// offsets of that many entries in the writer's session (its deduplication state).
 pub(super) const ENTRIES_IN_FLIGHT_MAX: usize = 1024;
 
 /// Whether a writer shares its partition or acquires it exclusively.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum WriterMode {
     Shared,
-    Exclusive { token: Option<u64> },
+    /// `token` is the fencing token to acquire the partition with, or `None` to let the leader choose it.
+    Exclusive {
+        token: Option<u64>,
+    },
 }
 
 /// The options of a [`Writer`](crate::Writer): see [`Partition::writer_with`](crate::Partition::writer_with).
@@ -53,8 +60,8 @@ impl WriterOptions {
         WriterOptions { mode: WriterMode::Exclusive { token: None }, ..WriterOptions::shared() }
     }
 
-    /// A writer that acquires the partition with this fencing token. It is rejected unless every earlier token is
-    /// lower.
+    /// A writer that acquires the partition with this fencing token. The acquisition is rejected unless every earlier
+    /// token is lower.
     pub const fn exclusive_with_token(token: u64) -> WriterOptions {
         WriterOptions { mode: WriterMode::Exclusive { token: Some(token) }, ..WriterOptions::shared() }
     }
@@ -65,8 +72,8 @@ impl WriterOptions {
     }
 
     /// Sets the maximum number of entries in flight, from 1 to 1,024. Records are queued and packed only while this
-    /// limit is reached. The default is 8, or 256 with a state machine. Large results lower the limit, so that about
-    /// 128 KiB of results are in flight.
+    /// limit is reached. The default is 8, or 256 with a state machine. If the state machine returns large results, the
+    /// writer keeps fewer entries in flight, so that about 128 KiB of results are outstanding.
     pub fn entries_in_flight(self, entries: usize) -> WriterOptions {
         let entries = entries.clamp(1, ENTRIES_IN_FLIGHT_MAX);
         WriterOptions { entries_in_flight: entries, sends_in_flight: entries, ..self }

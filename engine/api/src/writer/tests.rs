@@ -1,4 +1,8 @@
 //! Tests of the writer against a model of a partition, over a network that loses, delays and reorders messages.
+//!
+//! A *send* is one batch of records from the application. The writer appends within a *session*, whose sequence numbers
+//! let the partition detect retries and gaps. An exclusive writer also *acquires* the partition, which raises the
+//! fencing token.
 
 use super::{WriterCore, WriterOptions};
 use crate::Error;
@@ -13,22 +17,26 @@ use tidelog_types::{
     SessionKey,
 };
 
-/// The admission rules of a partition.
+/// A partition, reduced to its records and the rules by which its leader accepts or rejects requests.
 #[derive(Default)]
-struct Model {
+struct PartitionModel {
     records: Vec<Bytes>,
     /// The checksum and the offsets of each sequence number of each session.
     sessions: BTreeMap<SessionId, Vec<(u32, Offsets)>>,
-    keys: BTreeMap<SessionKey, (SessionId, u64)>,
+    /// The session that each key has opened, and the fencing token at that time.
+    sessions_by_key: BTreeMap<SessionKey, (SessionId, u64)>,
+    /// The newest fencing token, or 0 if no writer has acquired the partition.
     token: u64,
+    /// Advances whenever the log may have lost its tail. Responses carry it as part of the generation (Raft's term).
     recovery_epoch: u64,
+    /// Whether the partition is closed to further appends.
     sealed: bool,
     over_quota: bool,
     /// The result of every entry, if there is a state machine.
     result: Option<Bytes>,
 }
 
-impl Model {
+impl PartitionModel {
     fn end(&self) -> Offset {
         Offset(self.records.len() as u64)
     }
@@ -37,23 +45,28 @@ impl Model {
         Position::new(Index(1), Generation(1 + self.recovery_epoch * Generation::PER_RECOVERY_EPOCH))
     }
 
+    /// Opens a session, or finds the one that `key` has already opened. Returns it with its fencing token.
     fn open_session(&mut self, key: SessionKey, acquires_writer: bool) -> (SessionId, u64) {
-        let session = SessionId(self.keys.len() as u64 + 1);
-        *self.keys.entry(key).or_insert_with(|| {
+        let session = SessionId(self.sessions_by_key.len() as u64 + 1);
+        *self.sessions_by_key.entry(key).or_insert_with(|| {
             self.sessions.insert(session, Vec::new());
             self.token += u64::from(acquires_writer);
             (session, self.token)
         })
     }
 
+    /// Handles a request as the leader would.
     fn admit(&mut self, request: &Request) -> Response {
         let (end, position) = (self.end(), self.position());
         let (session_ref, conditions, batch, crc) = match request {
             Request::Write(Write::OpenSession { key, .. }) => {
-                return Ok(Reply::SessionOpened { session: self.open_session(*key, false).0, position });
+                let acquires_writer = false;
+                let (session, _) = self.open_session(*key, acquires_writer);
+                return Ok(Reply::SessionOpened { session, position });
             }
             Request::Write(Write::Operate { operation: Operation::AcquireWriter { key, .. }, .. }) => {
-                let (session, token) = self.open_session(*key, true);
+                let acquires_writer = true;
+                let (session, token) = self.open_session(*key, acquires_writer);
                 return Ok(Reply::WriterAcquired(WriterAcquired {
                     session,
                     token,
@@ -64,14 +77,15 @@ impl Model {
             Request::Write(Write::Operate {
                 operation: Operation::CloseSession { key, session }, ..
             }) => {
-                assert_eq!(self.keys[key].0, *session);
+                let (opened_session, _) = self.sessions_by_key[key];
+                assert_eq!(opened_session, *session);
                 self.sessions.remove(session);
                 return Ok(Reply::Bounds(Default::default()));
             }
             Request::Write(Write::Append { session: Some(session_ref), conditions, batch, .. }) => {
                 (session_ref, conditions.unwrap_or_default(), batch, tidelog_types::checksum(batch.payload()))
             }
-            other => panic!("{other:?}"),
+            other => panic!("unexpected request: {other:?}"),
         };
         let history = self.sessions.get_mut(&session_ref.session).ok_or(RequestError::SessionExpired)?;
         if let Some(&(first_crc, offsets)) = history.get(session_ref.sequence.0 as usize - 1) {
@@ -89,7 +103,7 @@ impl Model {
             _ if self.token > 0 && conditions.fence != Some(Fence::writer(self.token)) => {
                 Err(RequestError::TokenTooOld { newest: self.token })
             }
-            Some(at) if at.offset != end => Err(RequestError::Mismatch { end }),
+            Some(expected_end) if expected_end.offset != end => Err(RequestError::Mismatch { end }),
             _ if self.over_quota => Err(RequestError::QuotaExceeded { bytes: 1, limit: 1 }),
             _ => {
                 let offsets = Offsets::new(end, batch.head().count);
@@ -105,36 +119,50 @@ impl Model {
     }
 }
 
+/// A writer, the model of its partition, and the network between them.
 struct World {
-    model: Model,
+    model: PartitionModel,
     writer: WriterCore,
     now: Monotonic,
     rng_state: u64,
     /// Requests in transit. A request without a tag was abandoned by its sender, but may still arrive.
     requests: Vec<(Option<u64>, Request)>,
+    /// Responses in transit, each with the tag of its request.
     responses: Vec<(u64, Result<Reply, Error>)>,
-    sent: Vec<Batch>,
+    sent_batches: Vec<Batch>,
     outcomes: Vec<Result<Offsets, Error>>,
-    append_requests: usize,
+    append_request_count: usize,
 }
 
 impl World {
     fn new(seed: u64, options: WriterOptions) -> World {
         let writer = WriterCore::new(PartitionId(0), SessionKey(7), options, Monotonic(0));
         let (model, now, rng_state) =
-            (Model::default(), Monotonic(0), seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-        let (requests, responses, sent, outcomes) = Default::default();
-        World { model, writer, now, rng_state, requests, responses, sent, outcomes, append_requests: 0 }
+            (PartitionModel::default(), Monotonic(0), seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+        let (requests, responses, sent_batches, outcomes) = Default::default();
+        World {
+            model,
+            writer,
+            now,
+            rng_state,
+            requests,
+            responses,
+            sent_batches,
+            outcomes,
+            append_request_count: 0,
+        }
     }
 
+    /// Returns a world whose writer has already opened its session.
     fn open(options: WriterOptions) -> World {
         let mut world = World::new(0, options);
-        world.pump();
+        world.poll_writer();
         world.drain();
         assert!(world.writer.is_open());
         world
     }
 
+    /// Returns a pseudo-random number below `bound` (xorshift).
     fn random_below(&mut self, bound: usize) -> usize {
         self.rng_state ^= self.rng_state << 13;
         self.rng_state ^= self.rng_state >> 7;
@@ -142,17 +170,20 @@ impl World {
         (self.rng_state >> 16) as usize % bound
     }
 
-    fn send(&mut self, records: usize, expected_end: Option<u64>) -> Result<(), Error> {
-        let batch = Batch::from_iter((0..records).map(|record| format!("{}.{record}", self.sent.len())));
+    /// Sends a batch of unique records. With `expected_end`, it may only be appended at that offset.
+    fn send(&mut self, record_count: usize, expected_end: Option<u64>) -> Result<(), Error> {
+        let batch =
+            Batch::from_iter((0..record_count).map(|record| format!("{}.{record}", self.sent_batches.len())));
         self.writer.send(batch.clone(), expected_end.map(|end| Offset(end).into()), self.now)?;
-        self.sent.push(batch);
-        self.pump();
+        self.sent_batches.push(batch);
+        self.poll_writer();
         Ok(())
     }
 
-    fn pump(&mut self) {
+    /// Puts the writer's due requests on the network, and collects the outcomes that it has reported.
+    fn poll_writer(&mut self) {
         while let Some((tag, request)) = self.writer.next_request(self.now) {
-            self.append_requests += usize::from(matches!(request, Request::Write(Write::Append { .. })));
+            self.append_request_count += usize::from(matches!(request, Request::Write(Write::Append { .. })));
             self.requests.push((Some(tag), request));
         }
         self.outcomes.extend(
@@ -167,9 +198,11 @@ impl World {
         self.responses.extend(tag.map(|tag| (tag, response)));
     }
 
-    /// Fails a request at its sender. It may still arrive if `error` allows that.
+    /// Makes a request fail at its sender. The request may still reach the partition, unless `error` guarantees that it
+    /// had no effect.
     fn fail_request(&mut self, index: usize, error: RequestError) {
-        let Some(tag) = self.requests[index].0.take() else { return };
+        let (tag, _) = &mut self.requests[index];
+        let Some(tag) = tag.take() else { return };
         if error.outcome() == Outcome::NotDone {
             self.requests.remove(index);
         }
@@ -179,12 +212,13 @@ impl World {
     fn deliver_response(&mut self, index: usize) {
         let (tag, response) = self.responses.remove(index);
         self.writer.on_response(tag, response, self.now);
-        self.pump();
+        self.poll_writer();
     }
 
+    /// Advances the clock to the writer's next retry or timeout.
     fn advance_to_deadline(&mut self) {
         self.now = self.writer.deadline().unwrap_or(self.now);
-        self.pump();
+        self.poll_writer();
     }
 
     /// Runs without faults until nothing is left to do.
@@ -206,10 +240,11 @@ impl World {
             (self.random_below(self.requests.len() + 1), self.random_below(self.responses.len() + 1));
         let (has_request, has_response) =
             (request_index < self.requests.len(), response_index < self.responses.len());
+        // The width of each range is the weight of its action.
         match self.random_below(40) {
             0..=9 => drop({
-                let records = 1 + self.random_below(3);
-                self.send(records, None)
+                let record_count = 1 + self.random_below(3);
+                self.send(record_count, None)
             }),
             10..=17 if has_request => self.deliver_request(0),
             18..=20 if has_request => self.deliver_request(request_index),
@@ -218,12 +253,13 @@ impl World {
             33 if has_request => {
                 self.fail_request(request_index, RequestError::NotLeader { hint: None, address: None })
             }
+            // A response is lost, so the sender learns only that the outcome is unknown.
             34 if has_response => self.responses[response_index].1 = Err(RequestError::Unknown.into()),
             // A failover: no request in flight gets a response.
-            35 => (0..self.requests.len()).for_each(|at| self.fail_request(at, RequestError::Unknown)),
+            35 => (0..self.requests.len()).for_each(|index| self.fail_request(index, RequestError::Unknown)),
             36..=39 => {
                 self.now = self.now.after(Duration::from_millis(50));
-                self.pump();
+                self.poll_writer();
             }
             _ => {}
         }
@@ -231,26 +267,31 @@ impl World {
 
     /// Checks that the log is a prefix of the sent batches, and that every reported outcome is correct.
     fn check(&self, seed: u64) {
-        assert_eq!(self.outcomes.len(), self.sent.len(), "seed {seed}");
-        let (mut next, mut has_gap) = (Offset(0), false);
-        for (batch, outcome) in self.sent.iter().zip(&self.outcomes) {
-            let offsets = Offsets::new(next, batch.head().count);
-            let found = self.model.records.get(next.0 as usize..offsets.end.0 as usize).filter(|_| !has_gap);
-            match (found, outcome) {
-                (Some(found), _) if !found.iter().eq(batch.records()) => panic!("seed {seed}: not a prefix"),
+        assert_eq!(self.outcomes.len(), self.sent_batches.len(), "seed {seed}");
+        let (mut next_offset, mut has_gap) = (Offset(0), false);
+        for (batch, outcome) in self.sent_batches.iter().zip(&self.outcomes) {
+            let offsets = Offsets::new(next_offset, batch.head().count);
+            let log_records =
+                self.model.records.get(next_offset.0 as usize..offsets.end.0 as usize).filter(|_| !has_gap);
+            match (log_records, outcome) {
+                (Some(log_records), _) if !log_records.iter().eq(batch.records()) => {
+                    panic!("seed {seed}: the log is not a prefix of the sent batches")
+                }
                 (Some(_), Ok(reported)) => assert_eq!(*reported, offsets, "seed {seed}"),
                 (Some(_), Err(error)) => {
                     assert_eq!(error.outcome(), Outcome::Unknown, "seed {seed}: {error}")
                 }
                 (None, _) => assert!(outcome.is_err(), "seed {seed}: an acknowledged send is lost"),
             }
-            (next, has_gap) = if found.is_some() { (offsets.end, false) } else { (next, true) };
+            (next_offset, has_gap) =
+                if log_records.is_some() { (offsets.end, false) } else { (next_offset, true) };
         }
-        assert_eq!(next, self.model.end(), "seed {seed}: the log has more than was sent");
+        assert_eq!(next_offset, self.model.end(), "seed {seed}: the log has more than was sent");
         assert!(self.outcomes.is_sorted_by_key(Result::is_err), "seed {seed}: a success follows a failure");
     }
 
-    fn effects(&self) -> Vec<Outcome> {
+    /// For each send: whether it was appended (`Done`), was not appended (`NotDone`), or may have been (`Unknown`).
+    fn outcome_kinds(&self) -> Vec<Outcome> {
         self.outcomes
             .iter()
             .map(|outcome| outcome.as_ref().map_or_else(Error::outcome, |_| Outcome::Done))
@@ -258,6 +299,7 @@ impl World {
     }
 }
 
+/// Options with limits so small that the tests reach them. Even seeds get an exclusive writer, odd seeds a shared one.
 fn small_options(seed: u64) -> WriterOptions {
     let options = if seed.is_multiple_of(2) { WriterOptions::exclusive() } else { WriterOptions::shared() };
     options.entries_in_flight(1 + seed as usize % 5).buffer_bytes(2000).entry_bytes(40)
@@ -273,17 +315,20 @@ fn sends_are_appended_exactly_once_despite_loss_and_reordering() {
         assert!(world.model.sessions.is_empty() && !world.writer.is_closing(), "seed {seed}");
         world.check(seed);
         assert!(world.outcomes.iter().all(Result::is_ok), "seed {seed}: {:?}", world.writer.failure());
+        // An exclusive writer (even seed) raises the fencing token exactly once, and a shared writer never does.
         assert_eq!(world.model.token, 1 - seed % 2, "a retried acquisition counts once");
     }
 }
 
 #[test]
 fn terminated_writer_leaves_prefix_and_reports_correct_outcomes() {
-    let mut seen = Vec::new();
+    let mut observed_kinds = Vec::new();
     for seed in 0..1000 {
         let mut world = World::new(seed, small_options(seed));
         for _ in 0..400 {
             world.step();
+            // Rare events that can terminate the writer: another writer fences it, the partition is sealed or exceeds
+            // its quota, the sessions expire, or the writer times out.
             match world.random_below(600) {
                 0 => world.model.token += 1,
                 1 => world.model.sealed = true,
@@ -295,41 +340,50 @@ fn terminated_writer_leaves_prefix_and_reports_correct_outcomes() {
         }
         world.drain();
         world.check(seed);
-        seen.extend(world.effects());
+        observed_kinds.extend(world.outcome_kinds());
     }
-    assert!([Outcome::Done, Outcome::NotDone, Outcome::Unknown].iter().all(|effect| seen.contains(effect)));
+    // The seeds must cover all three kinds of outcome.
+    assert!(
+        [Outcome::Done, Outcome::NotDone, Outcome::Unknown].iter().all(|kind| observed_kinds.contains(kind))
+    );
 }
 
 #[test]
 fn queued_sends_are_packed_except_conditional_sends() {
     let mut world = World::open(WriterOptions::exclusive().entries_in_flight(1));
     (0..10).for_each(|_| world.send(2, None).unwrap());
-    assert_eq!(world.append_requests, 1, "the first send goes out immediately");
+    assert_eq!(world.append_request_count, 1, "the first send goes out immediately");
     world.send(1, Some(20)).unwrap();
     (0..10).for_each(|_| world.send(1, None).unwrap());
     world.drain();
-    world.check(0);
-    assert_eq!((world.append_requests, world.writer.end().map(|at| at.offset)), (4, Some(Offset(31))));
+    world.check(0); // the seed that `World::open` uses
+    // Four entries: the first send, the next nine sends, the conditional send, and the last ten sends.
+    assert_eq!(world.append_request_count, 4);
+    assert_eq!(world.writer.end().map(|end| end.offset), Some(Offset(31)));
 }
 
 #[test]
 fn invalid_or_excess_send_does_not_terminate_writer() {
     let mut world = World::open(WriterOptions::shared().buffer_bytes(100));
+    // An empty batch is invalid.
     assert!(matches!(world.send(0, None), Err(Error::Rejected(RequestError::Invalid { .. }))));
+    // An empty buffer accepts a send of any size, and this send fills it.
     world.send(50, None).unwrap();
     assert_eq!(world.send(1, None), Err(Error::Full));
     world.drain();
     world.send(1, None).unwrap();
     world.drain();
-    assert_eq!(world.effects(), [Outcome::Done; 2]);
+    assert_eq!(world.outcome_kinds(), [Outcome::Done; 2]);
 }
 
 #[test]
 fn expired_idle_session_is_replaced_without_reacquiring() {
     let mut world = World::open(WriterOptions::exclusive());
+    // The session expires, and the send succeeds in a new one.
     world.model.sessions.clear();
     world.send(1, None).unwrap();
     world.drain();
+    // The session expires again, and another writer acquires the partition. The new session must not undo that fencing.
     world.model.sessions.clear();
     world.model.token += 1;
     world.send(1, None).unwrap();
@@ -344,13 +398,17 @@ fn writer_terminates_after_recovery_loses_its_records() {
         let mut world = World::open(WriterOptions::shared());
         world.send(1, None).unwrap();
         world.drain();
+        // The log loses the acknowledged record. Appending the next record would leave a gap, so it must fail.
         world.model.records.clear();
         world.model.recovery_epoch += 1;
         world.model.sessions.values_mut().for_each(Vec::clear);
         world.model.sessions.retain(|_, _| !loses_session);
         world.send(1, None).unwrap();
         world.drain();
-        assert_eq!((world.effects(), world.model.end()), (vec![Outcome::Done, Outcome::NotDone], Offset(0)));
+        assert_eq!(
+            (world.outcome_kinds(), world.model.end()),
+            (vec![Outcome::Done, Outcome::NotDone], Offset(0))
+        );
     }
 }
 
@@ -359,19 +417,22 @@ fn writer_terminates_after_recovery_loses_its_records() {
 fn no_send_succeeds_after_send_without_response() {
     let mut world = World::open(WriterOptions::shared());
     (0..2).for_each(|_| world.send(1, None).unwrap());
-    let responses: Vec<_> = world.requests.drain(..).map(|(tag, it)| (tag, world.model.admit(&it))).collect();
+    // Both sends are appended, but only the second response arrives before the writer times out.
+    let responses: Vec<_> =
+        world.requests.drain(..).map(|(tag, request)| (tag, world.model.admit(&request))).collect();
     let (tag, response) = responses[1].clone();
     world.writer.on_response(tag.unwrap(), Ok(response.unwrap()), world.now);
     world.advance_to_deadline();
-    assert_eq!(world.effects(), [Outcome::Unknown; 2]);
+    assert_eq!(world.outcome_kinds(), [Outcome::Unknown; 2]);
 }
 
 #[test]
 fn timeout_reports_unknown_only_for_transmitted_sends() {
     let mut world = World::open(WriterOptions::shared().entries_in_flight(2));
+    // The network delivers nothing, so the third send is still queued when the writer times out.
     (0..3).for_each(|_| world.send(1, None).unwrap());
     world.advance_to_deadline();
-    assert_eq!(world.effects(), [Outcome::Unknown, Outcome::Unknown, Outcome::NotDone]);
+    assert_eq!(world.outcome_kinds(), [Outcome::Unknown, Outcome::Unknown, Outcome::NotDone]);
     assert_eq!(world.send(1, None).unwrap_err().outcome(), Outcome::NotDone);
     assert_eq!(world.writer.deadline(), None);
 }
@@ -379,14 +440,16 @@ fn timeout_reports_unknown_only_for_transmitted_sends() {
 /// Regression test: eight writers with results of 32 KiB lost a third of their results on a healthy node.
 #[test]
 fn window_adapts_to_result_size() {
-    for (bytes, window) in [(8, 40), (32 << 10, 4)] {
+    // With small results, all 40 sends go out at once. Of 32 KiB results, only 4 fit the limit of 128 KiB in flight.
+    for (result_bytes, expected_in_flight) in [(8, 40), (32 << 10, 4)] {
         let mut world = World::open(WriterOptions::shared().entries_in_flight(64));
-        world.model.result = Some(vec![0; bytes].into());
+        world.model.result = Some(vec![0; result_bytes].into());
+        // The first send shows the writer how large the results are.
         world.send(1, None).unwrap();
         world.drain();
         (0..40).for_each(|_| world.send(1, None).unwrap());
-        assert_eq!(world.requests.len(), window);
+        assert_eq!(world.requests.len(), expected_in_flight);
         world.drain();
-        assert_eq!(world.effects(), [Outcome::Done; 41]);
+        assert_eq!(world.outcome_kinds(), [Outcome::Done; 41]);
     }
 }

@@ -4,6 +4,11 @@
 //! [`super::rules`] validates new requests. A rejection that is based on the log (a sequence gap, an expired session, a
 //! fence, a seal) depends on entries that a later leader may truncate, so it is final only after a
 //! [`crate::RoundKind::LogEnd`] round. Admission sees only the checksum of a payload, not its bytes.
+//!
+//! That round is an exchange of heartbeats that confirms the leadership and waits for the end of the log to commit. A
+//! *fence* is a resource with its holder's fencing token, a *seal* closes the log to further records, and a *cursor* is
+//! a named offset that protects records from trims. A client *acquires the writer* to get exclusive write access to the
+//! partition. A *ticket* is the sequence number of a write to the WAL, reported back once the write is durable.
 
 use super::Replica;
 use super::log::control_entry;
@@ -62,12 +67,14 @@ impl ProposalBatch<'_> {
     pub fn payload_capacity(&self) -> usize {
         let (raft, log) = (&self.replica.raft, self.replica.log());
         let state = log.newest_state();
-        let mut capacity = raft.settings().uncommitted_bytes_max.saturating_sub(raft.uncommitted().bytes);
+        let mut capacity_bytes =
+            raft.settings().uncommitted_bytes_max.saturating_sub(raft.uncommitted().bytes);
         if let Some(quota) = state.settings().quota_bytes {
-            capacity =
-                capacity.min(quota.get().saturating_sub(log.size().data_bytes_at_least(state.start())));
+            capacity_bytes =
+                capacity_bytes.min(quota.get().saturating_sub(log.size().data_bytes_at_least(state.start())));
         }
-        usize::try_from(capacity)
+        // Subtract the size of an entry with a one-byte payload, to leave room for the header and the padding.
+        usize::try_from(capacity_bytes)
             .unwrap_or(usize::MAX)
             .saturating_sub(tidelog_types::record::record_bytes(1, false))
     }
@@ -93,6 +100,8 @@ impl ProposalBatch<'_> {
         match proposal {
             Proposal::Append { batch, mut session, fence, expected_end, record_bytes, payload_crc } => {
                 assert!(batch.count > 0, "the caller rejects an empty batch");
+                // The tag tells a retry from another request with the same sequence number. It is the payload's
+                // checksum or, for a Kafka producer, the producer's sequence number of the first record.
                 let (mut tag, mut producer_sequence) = (payload_crc, 0);
                 if let Some(request) = session.as_mut().filter(|_| batch.format == BatchHead::KAFKA) {
                     let producer = ProducerSequence::from(request.sequence);
@@ -141,6 +150,8 @@ impl ProposalBatch<'_> {
         self.check_capacity(&entry)?;
         let entry = self.replica.raft.append_entry(self.clock, entry, None);
         if matches!(entry.control, Control::LogStart { .. } | Control::Delete) {
+            // A follower with a full disk may have dropped the earlier entries, and needs them before this entry can
+            // free its space.
             self.replica.raft.resend_uncommitted();
         }
         Ok(Admitted::New(entry))
@@ -150,9 +161,9 @@ impl ProposalBatch<'_> {
     #[inline]
     fn check_capacity(&self, entry: &EntryMeta) -> Result<(), Unavailable> {
         let raft = &self.replica.raft;
-        let is_full = self.pending_appends >= raft.settings().uncommitted_entries_max.max(1);
+        let has_too_many_appends = self.pending_appends >= raft.settings().uncommitted_entries_max.max(1);
         match raft.check_capacity(entry.record_bytes) {
-            Ok(()) if !is_full => Ok(()),
+            Ok(()) if !has_too_many_appends => Ok(()),
             Ok(()) | Err(Unavailable::Busy) if self.fits_in_reserve(&entry.control) => Ok(()),
             result => result.and(Err(Unavailable::Busy)),
         }
@@ -162,13 +173,13 @@ impl ProposalBatch<'_> {
     /// disks, which only a log start (a trim) can free. Cursor deletions may be needed to allow that trim, so they get
     /// half of the reserve and leave the rest for it.
     fn fits_in_reserve(&self, control: &Control) -> bool {
-        let reserve = match control {
+        let reserved_entries = match control {
             Control::LogStart { .. } | Control::Delete => RESERVED_ENTRIES,
             Control::Cursor { offset: None, .. } => RESERVED_ENTRIES / 2,
             _ => return false,
         };
         let raft = &self.replica.raft;
-        raft.uncommitted().entries < raft.settings().uncommitted_entries_max.saturating_add(reserve)
+        raft.uncommitted().entries < raft.settings().uncommitted_entries_max.saturating_add(reserved_entries)
     }
 
     /// Issues a ticket for all entries that were admitted so far. It may be reported only when all of them are durable.
@@ -179,8 +190,8 @@ impl ProposalBatch<'_> {
 }
 
 impl Replica {
-    /// Admits or rejects a proposal. [`Admitted::New`] comes with its [`crate::raft::effects::LogOp`]: [`LogOpKind::Append`]
-    /// for records and for opening a session, and [`LogOpKind::AppendControl`] otherwise.
+    /// Admits or rejects a proposal. [`Admitted::New`] comes with its [`crate::raft::effects::LogOp`]:
+    /// [`LogOpKind::Append`] for records and for opening a session, and [`LogOpKind::AppendControl`] otherwise.
     ///
     /// # Errors
     /// The reason for the rejection, which tells the client what to do instead.
@@ -226,7 +237,7 @@ impl Replica {
     }
 
     /// Returns the receipt of a request that is already in the log, or `None` if the request is the next one in its
-    /// session.
+    /// session. A retry must have the same `tag` (see `ProposalBatch::admit`) and record `count` as its first attempt.
     fn check_retry(
         &mut self,
         clock: Clock,
@@ -243,6 +254,8 @@ impl Replica {
         ) {
             SequenceStatus::Next => return Ok(None),
             SequenceStatus::Superseded => {
+                // Another client has acquired the writer. Prefer the fencing error, because it tells the client why its
+                // session has ended.
                 return AdmissionRules(self.raft.log())
                     .check_append(fence, None)
                     .and(Err(Rejection::SessionExpired));
@@ -258,8 +271,8 @@ impl Replica {
         if (original.tag, original.count.get()) != (tag, count) {
             return Err(Rejection::SequenceReused { offset: original.offset });
         }
-        // A receipt with the wrong generation would be useless as a read token, and would imply the wrong recovery
-        // epoch.
+        // Reject the retry if its generation is forgotten. Clients pass a receipt's position to later reads, and derive
+        // the recovery epoch (which grows with each recovery from data loss) from its generation, so it must be exact.
         let generation =
             self.raft.log().generations().remembered_generation(index).ok_or(Rejection::SequenceTooOld)?;
         Ok(Some(Receipt {
@@ -313,14 +326,16 @@ impl Replica {
             let position = self.session_position(Index(id.0));
             return Ok(Decision::Respond(Receipt { position, offset: Offset::ZERO, count: 0, token: 0 }));
         }
+        // The key of an evicted session stays blocked for a while, so that its client notices the eviction.
         if sessions.is_retired(key, now) {
             return Err(Rejection::SessionExpired);
         }
         let producer_expiry_ms = (terms.key == KeyKind::Producer)
             .then(|| SessionSlot::default().expiry_ms(self.session_expiry()).max(PRODUCER_RETENTION_MS));
         if let Some(expiry_ms) = producer_expiry_ms
-            && let evicts @ Some(_) = sessions.earlier_epoch(key, now)?
+            && let evicts @ Some(_) = sessions.session_of_earlier_epoch(key, now)?
         {
+            // The session replaces that of the Kafka producer's earlier epoch, so it needs no free slot.
             return Ok(Decision::Append(Control::Session { key, expiry_ms, terms, evicts }));
         }
         let slot = SessionSlot::find(
@@ -352,6 +367,7 @@ impl Replica {
                 token,
             }));
         }
+        // This is a late retry of an acquisition whose session has ended. It must not obtain a second fencing token.
         if sessions.is_retired(key, now) {
             return Err(Rejection::TokenTooOld {
                 newest: self.raft.log().newest_state().writer().unwrap_or(0),
@@ -455,12 +471,13 @@ pub(super) mod tests {
 
     #[test]
     fn uncommitted_entries_are_limited_by_count_and_bytes() {
-        let (mut replica, noop, mut effects) = leader();
+        // The fixture allows 3 uncommitted entries and 1000 uncommitted bytes, and the no-op counts towards both.
+        let (mut replica, noop_ticket, mut effects) = leader();
         assert!(propose(&mut replica, 800).is_ok());
-        assert_eq!(propose(&mut replica, 900), Err(Rejection::Busy), "bytes");
+        assert_eq!(propose(&mut replica, 900), Err(Rejection::Busy), "the byte limit is exceeded");
         assert!(propose(&mut replica, 1).is_ok());
-        assert_eq!(propose(&mut replica, 1), Err(Rejection::Busy), "count");
-        replica.on_durable(Clock::default(), Ticket(noop.0 + 2), &mut effects);
+        assert_eq!(propose(&mut replica, 1), Err(Rejection::Busy), "the entry limit is reached");
+        replica.on_durable(Clock::default(), Ticket(noop_ticket.0 + 2), &mut effects);
         assert_eq!(effects.committed, Some(Index(3)));
         assert!(
             propose(&mut replica, 5000).is_ok(),
@@ -474,11 +491,11 @@ pub(super) mod tests {
         let (mut replica, _, mut effects) = leader();
         let mut batch = replica.propose_batch(Clock::default(), &mut effects).unwrap();
         batch.admit(data(None, 800), &mut effects).unwrap();
-        let first = batch.ticket();
+        let first_ticket = batch.ticket();
         assert_eq!(batch.admit(data(None, 900), &mut effects), Err(Rejection::Busy));
         batch.admit(data(None, 1), &mut effects).unwrap();
         assert!(effects.is_empty());
-        for (ticket, committed) in [(first, 2), (batch.ticket(), 3)] {
+        for (ticket, committed) in [(first_ticket, 2), (batch.ticket(), 3)] {
             replica.on_durable(Clock::default(), ticket, &mut effects);
             assert_eq!(effects.committed, Some(Index(committed)));
         }
@@ -486,7 +503,7 @@ pub(super) mod tests {
 
     #[test]
     fn deletions_may_exceed_uncommitted_limit_by_reserve() {
-        let (mut replica, noop, mut effects) = leader();
+        let (mut replica, noop_ticket, mut effects) = leader();
         let cursor = |n: u64, at| Proposal::Cursor {
             name: n.to_string().parse().unwrap(),
             at,
@@ -495,7 +512,7 @@ pub(super) mod tests {
         };
         for n in 1..=RESERVED_ENTRIES {
             replica.propose(Clock::default(), cursor(n, Some(Offset::ZERO.into())), &mut effects).unwrap();
-            replica.on_durable(Clock::default(), Ticket(noop.0 + n), &mut effects);
+            replica.on_durable(Clock::default(), Ticket(noop_ticket.0 + n), &mut effects);
         }
         while propose(&mut replica, 1).is_ok() {}
         let admitted = (1..=RESERVED_ENTRIES)
@@ -506,7 +523,7 @@ pub(super) mod tests {
 
     #[test]
     fn waiting_reads_are_bounded() {
-        let (mut replica, noop, mut effects) = leader();
+        let (mut replica, noop_ticket, mut effects) = leader();
         for request in 0..READS_MAX as u64 {
             assert_eq!(
                 replica.request_round(Clock::default(), RoundKind::LeaderRead, request, &mut effects),
@@ -518,25 +535,25 @@ pub(super) mod tests {
             Err(Unavailable::Busy)
         );
         assert!(effects.reads.is_empty());
-        replica.on_durable(Clock::default(), noop, &mut effects);
+        replica.on_durable(Clock::default(), noop_ticket, &mut effects);
         assert_eq!(effects.reads.len(), READS_MAX);
         assert!(effects.reads.iter().all(|(_, outcome)| *outcome == ReadOutcome::At(Index(1))));
     }
 
     #[test]
     fn full_session_table_still_finds_open_sessions() {
-        let (mut replica, noop, mut effects) = leader();
+        let (mut replica, noop_ticket, mut effects) = leader();
         let open = |replica: &mut Replica, key: u128| {
             replica.propose(Clock::default(), open_session(key), &mut Effects::default())
         };
         for key in 0..SESSIONS_MAX as u64 {
             assert!(open(&mut replica, u128::from(key)).is_ok());
-            replica.on_durable(Clock::default(), Ticket(noop.0 + 1 + key), &mut effects);
+            replica.on_durable(Clock::default(), Ticket(noop_ticket.0 + 1 + key), &mut effects);
         }
         assert_eq!(open(&mut replica, u128::MAX), Err(Rejection::SessionsFull { until_ms: 60_000 }));
-        let first = Position::new(Index(2), replica.generation());
+        let first_session_position = Position::new(Index(2), replica.generation());
         assert!(
-            matches!(open(&mut replica, 0), Ok(Admitted::Existing(receipt)) if receipt.position == first)
+            matches!(open(&mut replica, 0), Ok(Admitted::Existing(receipt)) if receipt.position == first_session_position)
         );
         assert_eq!(replica.log().sessions().len(), SESSIONS_MAX);
     }
@@ -544,10 +561,10 @@ pub(super) mod tests {
     #[test]
     #[ignore = "slow: `.ci/long` runs it"]
     fn full_session_table_keeps_reclaiming_expired_sessions() {
-        let (mut replica, noop, mut effects) = leader();
+        let (mut replica, noop_ticket, mut effects) = leader();
         // This expiry is so short that all sessions get the same one.
         replica.options_mut().session_expiry_ms = 60_000;
-        let mut ticket = noop.0;
+        let mut ticket = noop_ticket.0;
         let mut open = |replica: &mut Replica, ms: u64, key: u64| {
             let clock = clock(ms);
             let result = replica.propose(clock, open_session(key.into()), &mut Effects::default());
@@ -557,16 +574,18 @@ pub(super) mod tests {
             }
             result
         };
-        let max = SESSIONS_MAX as u64;
-        for key in 0..max {
+        let sessions_max = SESSIONS_MAX as u64;
+        for key in 0..sessions_max {
             assert!(matches!(open(&mut replica, key, key), Ok(Admitted::New(_))));
         }
-        let full = |until_ms| Err(Rejection::SessionsFull { until_ms });
-        assert_eq!(open(&mut replica, max, max), full(60_000 - max));
-        assert_eq!(open(&mut replica, 59_999, max), full(1));
-        let expiry_of = |key: u64| 60_000 * (1 + key / max) + key % max;
-        for key in 0..4 * max {
-            let opened = open(&mut replica, expiry_of(key), max + key);
+        let sessions_full = |until_ms| Err(Rejection::SessionsFull { until_ms });
+        assert_eq!(open(&mut replica, sessions_max, sessions_max), sessions_full(60_000 - sessions_max));
+        assert_eq!(open(&mut replica, 59_999, sessions_max), sessions_full(1));
+        // The time at which the session with this key expires. Each new session takes the slot of one that has just
+        // expired.
+        let expiry_of = |key: u64| 60_000 * (1 + key / sessions_max) + key % sessions_max;
+        for key in 0..4 * sessions_max {
+            let opened = open(&mut replica, expiry_of(key), sessions_max + key);
             assert!(
                 matches!(opened, Ok(Admitted::New(_))),
                 "one session expires every millisecond: {opened:?}"
@@ -578,7 +597,7 @@ pub(super) mod tests {
     /// Regression test: one client used to take all sessions at once, and nobody else could open one for an hour.
     #[test]
     fn session_expiry_shrinks_as_table_fills() {
-        let (mut replica, noop, mut effects) = leader();
+        let (mut replica, noop_ticket, mut effects) = leader();
         let mut expiries = Vec::new();
         for key in 0..SESSIONS_MAX as u64 {
             let Ok(Admitted::New(entry)) =
@@ -587,7 +606,7 @@ pub(super) mod tests {
                 panic!("the session table has room")
             };
             expiries.push(entry.control.session().unwrap().1);
-            replica.on_durable(Clock::default(), Ticket(noop.0 + 1 + key), &mut effects);
+            replica.on_durable(Clock::default(), Ticket(noop_ticket.0 + 1 + key), &mut effects);
         }
         let half = SESSIONS_MAX / 2;
         assert!(
@@ -598,14 +617,16 @@ pub(super) mod tests {
         assert!(expiries.is_sorted_by(|earlier, later| earlier >= later));
     }
 
-    /// Regression test: such a retry used to get its index with generation 0, which is not the position of any entry.
+    /// The log remembers only `RUNS_BELOW_MAX` generations of removed entries. Regression test: the retry of an older
+    /// request used to get its index with generation 0, which is not the position of any entry.
     #[test]
     fn retry_with_forgotten_generation_is_rejected_as_too_old() {
         let (mut replica, _, mut effects) = leader();
         let open = open_session(7);
         let request = SessionRef { session: SessionId(2), sequence: Sequence(1) };
         let data = data(Some(request), 128);
-        let mut propose = |replica: &mut Replica, it| replica.propose(Clock::default(), it, &mut effects);
+        let mut propose =
+            |replica: &mut Replica, proposal| replica.propose(Clock::default(), proposal, &mut effects);
         assert!(propose(&mut replica, open).is_ok() && propose(&mut replica, data).is_ok());
         let mut elect_and_retry = |replica: &mut Replica, elections: usize| {
             for _ in 0..elections {
@@ -620,33 +641,33 @@ pub(super) mod tests {
             propose(replica, data)
         };
         let position = Position::new(Index(3), replica.generation());
-        let first = Receipt { position, offset: Offset::ZERO, count: 1, token: 0 };
-        assert_eq!(elect_and_retry(&mut replica, RUNS_BELOW_MAX), Ok(Admitted::Existing(first)));
+        let first_receipt = Receipt { position, offset: Offset::ZERO, count: 1, token: 0 };
+        assert_eq!(elect_and_retry(&mut replica, RUNS_BELOW_MAX), Ok(Admitted::Existing(first_receipt)));
         assert_eq!(elect_and_retry(&mut replica, 1), Err(Rejection::SequenceTooOld));
     }
 
     #[test]
     fn session_expiry_is_proven_by_log_entry() {
-        let (mut replica, noop, mut effects) = leader();
+        let (mut replica, noop_ticket, mut effects) = leader();
         let open = open_session(7);
         assert!(replica.propose(clock(10), open, &mut effects).is_ok());
-        replica.on_durable(clock(10), Ticket(noop.0 + 1), &mut effects);
+        replica.on_durable(clock(10), Ticket(noop_ticket.0 + 1), &mut effects);
         effects = Effects::default();
         let request = SessionRef { session: SessionId(2), sequence: Sequence(1) };
         let data = data(Some(request), 128);
-        let late = clock(10 + 3_600_000);
-        assert_eq!(replica.propose(late, data, &mut effects), Err(Rejection::SessionExpired));
+        let at_expiry = clock(10 + 3_600_000);
+        assert_eq!(replica.propose(at_expiry, data, &mut effects), Err(Rejection::SessionExpired));
         let ops: Vec<_> = effects.log_ops.drain(..).map(|op| op.kind).collect();
         let has_proof =
-            matches!(&ops[..], [LogOpKind::AppendControl(entry)] if entry.timestamp.0 == late.wall.0);
+            matches!(&ops[..], [LogOpKind::AppendControl(entry)] if entry.timestamp.0 == at_expiry.wall.0);
         assert!(has_proof, "expected an entry late enough to prove the expiry: {ops:?}");
-        assert_eq!(replica.propose(late, data, &mut effects), Err(Rejection::SessionExpired));
+        assert_eq!(replica.propose(at_expiry, data, &mut effects), Err(Rejection::SessionExpired));
         assert!(effects.log_ops.is_empty(), "the expiry is proven only once");
-        assert_eq!(replica.request_round(late, RoundKind::LogEnd, 5, &mut effects), Ok(()));
+        assert_eq!(replica.request_round(at_expiry, RoundKind::LogEnd, 5, &mut effects), Ok(()));
         assert!(effects.reads.is_empty(), "the proof may still be truncated");
-        replica.on_durable(late, Ticket(noop.0 + 2), &mut effects);
+        replica.on_durable(at_expiry, Ticket(noop_ticket.0 + 2), &mut effects);
         assert_eq!(effects.reads, [(5, ReadOutcome::At(Index(3)))]);
-        let reopened = replica.propose(late, open, &mut effects);
+        let reopened = replica.propose(at_expiry, open, &mut effects);
         assert!(matches!(reopened, Ok(Admitted::New(_))), "the key now opens a new session: {reopened:?}");
     }
 }

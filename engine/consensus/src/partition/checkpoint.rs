@@ -17,12 +17,14 @@ pub(crate) struct Checkpoint<'a> {
     pub(crate) generation: Generation,
     pub(crate) vote: Option<NodeId>,
     pub(crate) log: &'a Log,
-    /// The last entry that a snapshot covers once the pending marks are durable.
+    /// The last entry that a snapshot covers once the pending marks are durable. A *mark* is a WAL record that moves
+    /// this position or the start of the retained log.
     pub(crate) snapshot: Position,
-    /// The index of the log's snapshot point once the pending marks are durable.
+    /// The index of the log's snapshot point (the last entry before the retained log) once those marks are durable.
     pub(crate) snapshot_point: Index,
     /// The entry that added this replica to the partition.
     pub(crate) added: Position,
+    /// Whether this replica has been removed from the partition.
     pub(crate) removed: bool,
 }
 
@@ -98,7 +100,9 @@ mod tests {
         out
     }
 
-    /// Replays one log event, which is selected by the random numbers `action` and `number`.
+    /// Replays one log event, which is selected by the random numbers `action` and `number`: 0 is a new
+    /// generation, 1 a commit, 2 a truncation, 3 a new session, 6 a snapshot, 7 a log start, 8 a corrupt entry and 9 a
+    /// repair. Any other action, or one that is not possible now, appends a record. `sessions` lists the session IDs.
     fn apply_event(restored: &mut RestoredState, (action, number): (u8, u64), sessions: &mut Vec<u64>) {
         let last = restored.last();
         let mut entry = EntryMeta {
@@ -113,9 +117,12 @@ mod tests {
             0 => restored.hard_state(restored.generation.next(), Some(NodeId(number % 3 + 1))),
             1 => restored.high_water(Index(number).min(last.index)),
             6 if restored.log.high_water() > restored.log.snapshot_point().index => {
-                let covered = restored.log.high_water();
-                restored.snapshot_mark(Position::new(covered, restored.log.generation_at(covered).unwrap()));
-                restored.low_water(covered);
+                let covered_index = restored.log.high_water();
+                restored.snapshot_mark(Position::new(
+                    covered_index,
+                    restored.log.generation_at(covered_index).unwrap(),
+                ));
+                restored.low_water(covered_index);
             }
             8 if restored.generation > Generation::ZERO && number % 4 == 0 => {
                 let Position { index, generation } = entry.position;
@@ -125,11 +132,11 @@ mod tests {
             }
             9 if restored.log.corrupt_from(Index(1)).is_some() && number % 2 == 0 => {
                 // The corrupt entry belonged to no session.
-                let corrupt = restored.log.corrupt_from(Index(1)).unwrap();
-                let generation = restored.log.generation_at(corrupt).unwrap();
-                let prev_generation = restored.log.generation_at(corrupt.prev()).unwrap();
-                let position = Position::new(corrupt, generation);
-                let offset = tidelog_types::Offset(corrupt.0 - 1);
+                let corrupt_index = restored.log.corrupt_from(Index(1)).unwrap();
+                let generation = restored.log.generation_at(corrupt_index).unwrap();
+                let prev_generation = restored.log.generation_at(corrupt_index.prev()).unwrap();
+                let position = Position::new(corrupt_index, generation);
+                let offset = tidelog_types::Offset(corrupt_index.0 - 1);
                 restored.rewritten_entry(
                     &EntryMeta { position, prev_generation, offset, fence: None, ..entry },
                     &[],
@@ -142,7 +149,7 @@ mod tests {
                 let keep = Index(number).min(last.index).max(restored.log.high_water());
                 let generation = restored.log.generation_at(keep).unwrap();
                 restored.truncate(Position::new(keep, generation));
-                sessions.retain(|s| *s <= keep.0);
+                sessions.retain(|id| *id <= keep.0);
             }
             _ if restored.generation == Generation::ZERO => {}
             3 => {
@@ -190,8 +197,9 @@ mod tests {
         }
 
         #[test]
-        fn load_never_panics_on_arbitrary_bytes(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), valid: bool) {
-            if valid && bytes.len() > 20 {
+        fn load_never_panics_on_arbitrary_bytes(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), has_valid_header: bool) {
+            if has_valid_header && bytes.len() > 20 {
+                // Start with the right version and generation 0, so that decoding gets past the first check.
                 bytes[..17].fill(0);
                 bytes[..8].copy_from_slice(&VERSION.to_le_bytes());
             }
@@ -200,7 +208,7 @@ mod tests {
     }
 
     /// Regression test: a log without sessions was saved with more old timestamps than a log with a session. So if its
-    /// only session was truncated, a loaded replica differed from one that had never been saved.
+    /// only session was truncated, a loaded replica differed from a replica that had never been saved.
     #[test]
     fn truncated_session_leaves_no_trace_in_checkpoint() {
         let entry = |index| crate::partition::fixtures::entry(index, 1, u64::from(index > 1));
@@ -216,6 +224,8 @@ mod tests {
         assert_eq!(save(&loaded), save(&running));
     }
 
+    /// All six entries end up corrupt. Entry 3 was never read, entry 5 may be a torn write (it is *suspect*), and entry
+    /// 6 is not committed, so only those three stay corrupt.
     #[test]
     fn retry_corrupt_clears_only_committed_known_entries() {
         let range =
@@ -241,6 +251,7 @@ mod tests {
     fn truncated_checkpoint_is_rejected() {
         let mut restored = RestoredState::new();
         let mut sessions = Vec::new();
+        // A new generation, a session, two records and a commit.
         for step in [(0, 1), (3, 0), (4, 0), (5, 1), (1, 2)] {
             apply_event(&mut restored, step, &mut sessions);
         }

@@ -29,10 +29,11 @@ pub struct Config {
     pub uncommitted_entries_max: u64,
     /// The maximum bytes of uncommitted entries.
     pub uncommitted_bytes_max: u64,
-    /// The idle time, in replicated time, after which a session opened by this leader expires. Zero means never.
+    /// The idle time after which a client session opened by this leader expires, measured by the timestamps of the
+    /// log's entries. Zero means never.
     pub session_expiry: Duration,
     /// The number of resources whose fencing tokens this replica retains. Beyond this number, tokens issued by the
-    /// consistent core are evicted. At most [`crate::FENCES_MAX`].
+    /// consistent core (the partition that stores the cluster's metadata) are evicted. At most [`crate::FENCES_MAX`].
     pub retained_fences_max: usize,
     /// The seed of the replica's random number generator, which determines the election jitter.
     pub seed: u64,

@@ -8,12 +8,12 @@ use tidelog_types::{
     ReplicatedMs, SessionKey,
 };
 
-/// Returns a data entry without a session, whose predecessor has generation `prev`. Its timestamp is ten times its
+/// Returns a data entry without a session, whose predecessor has `previous_generation`. Its timestamp is ten times its
 /// index, and its offset assumes that it and every earlier entry hold one record each.
-pub(crate) fn entry(index: u64, generation: u64, prev: u64) -> EntryMeta {
+pub(crate) fn entry(index: u64, generation: u64, previous_generation: u64) -> EntryMeta {
     EntryMeta {
         position: Position::new(Index(index), Generation(generation)),
-        prev_generation: Generation(prev),
+        prev_generation: Generation(previous_generation),
         kind: RecordKind::Data,
         session: None,
         producer_sequence: 0,
@@ -38,7 +38,7 @@ pub(crate) fn session(key: u128) -> Control {
     Control::Session { key: SessionKey(key), expiry_ms: 0, terms: Default::default(), evicts: None }
 }
 
-/// Returns a log start that releases the entries below `first`.
+/// Returns the control content that moves the start of the log to the entry `first`, so earlier entries can be removed.
 pub(crate) fn log_start(first: u64) -> Control {
     Control::LogStart { index: Index(first), offset: Offset(first.saturating_sub(1)) }
 }

@@ -4,8 +4,13 @@
 //! timestamp. The leader admits an entry only at the end of the log, and skips an entry that the log already has, so
 //! every import is idempotent.
 //!
-//! Timestamps never decrease within a log, so replicated time is frozen in a log that may still receive old records:
-//! the leader's own entries repeat the timestamp of the last entry.
+//! Timestamps never decrease within a log, so the log's clock is frozen while it may still receive old records: the
+//! leader's own entries repeat the timestamp of the last entry.
+//!
+//! Besides records, a backup contains *gaps* (offsets whose records the original log had already removed), the chunks
+//! of a state machine snapshot, fencing tokens, cursors (named offsets that protect records from trims) and possibly a
+//! seal (the log's final end). The *recovery epoch* is the high part of a generation. It grows whenever committed
+//! records may have been lost, so that clients can detect reused offsets.
 
 use super::Replica;
 use super::log::PartitionLog;
@@ -77,9 +82,9 @@ impl Replica {
         require(PartitionLog::is_valid_entry(backup_entry), "an entry does not have the fields of its kind")?;
         if backup_entry.batch.count > 0 {
             require(state.sealed().is_none(), "records follow the seal")?;
-            let has_state = imported.received == imported.chunks;
+            let has_all_chunks = imported.received == imported.chunks;
             require(
-                has_state || backup_entry.offsets().end <= imported.end,
+                has_all_chunks || backup_entry.offsets().end <= imported.end,
                 "records pass the announced snapshot",
             )?;
         }
@@ -89,8 +94,12 @@ impl Replica {
                     backup_entry.timestamp >= self.last_timestamp(),
                     "a record is older than the one before it",
                 )?;
-                let is_past = backup_entry.timestamp.0 <= clock.wall.0.saturating_add(Import::AHEAD_MS_MAX);
-                require(is_past, "a record is from the future: check the clocks of this cluster")?;
+                let is_timestamp_plausible =
+                    backup_entry.timestamp.0 <= clock.wall.0.saturating_add(Import::AHEAD_MS_MAX);
+                require(
+                    is_timestamp_plausible,
+                    "a record is from the future: check the clocks of this cluster",
+                )?;
             }
             Control::Import(Import::Gap { .. }) => {
                 require(state.start() == end, "a gap follows records")?;
@@ -99,8 +108,8 @@ impl Replica {
                     "the partition has a state machine, and the backup has neither its snapshot nor its first records",
                 )?;
             }
-            Control::Import(Import::SnapshotStart { end: covered, chunks }) => {
-                if imported == (ImportedState { end: covered, chunks, received: 0 }) {
+            Control::Import(Import::SnapshotStart { end: snapshot_end, chunks }) => {
+                if imported == (ImportedState { end: snapshot_end, chunks, received: 0 }) {
                     return Ok(None);
                 }
                 require(end == Offset::ZERO && imported.chunks == 0, "a snapshot is announced too late")?;
@@ -160,8 +169,9 @@ impl Replica {
         } else if recovery_epoch > Import::RECOVERY_EPOCH_MAX {
             return Err(Rejection::Import("the era is too high"));
         }
-        let next = recovery_epoch.0.min(self.raft.generation().recovery_epoch().0 + RECOVERY_EPOCH_STEP_MAX);
-        self.raft.jump_to_generation(clock, Generation::ZERO.plus_recovery_epochs(next), effects);
+        let next_epoch =
+            recovery_epoch.0.min(self.raft.generation().recovery_epoch().0 + RECOVERY_EPOCH_STEP_MAX);
+        self.raft.jump_to_generation(clock, Generation::ZERO.plus_recovery_epochs(next_epoch), effects);
         Err(self.raft.redirect().into())
     }
 }
@@ -188,6 +198,7 @@ mod tests {
         replica
     }
 
+    /// Returns the header of a batch of two records with the timestamp `ms`.
     fn records(offset: u64, ms: u64) -> RecordHeader {
         let (offset, batch, timestamp) = (Offset(offset), BatchHead::framed(2), ReplicatedMs(ms));
         RecordHeader { offset, batch, timestamp, ..RecordHeader::new(RecordKind::Data, PartitionId(0)) }
@@ -225,29 +236,37 @@ mod tests {
 
     #[test]
     fn records_import_once_in_offset_and_timestamp_order() {
-        let (mut replica, far) = (leader(Suspended::Everything), u64::from(u32::MAX));
-        assert_eq!(import_outcomes(&mut replica, &[gap(0, u32::MAX), gap(0, u32::MAX), gap(far, 1)]), "nkn");
+        let (mut replica, gap_end) = (leader(Suspended::Everything), u64::from(u32::MAX));
+        assert_eq!(
+            import_outcomes(&mut replica, &[gap(0, u32::MAX), gap(0, u32::MAX), gap(gap_end, 1)]),
+            "nkn"
+        );
+        // Pairs of a relative offset and a timestamp: past the end, the next batch, a duplicate, an overlap, too old,
+        // from the future, and the next batch.
         let attempts = [(3, 7), (1, 7), (1, 7), (2, 7), (3, 6), (3, 2 * CLOCK.wall.0), (3, 7)];
         assert_eq!(
-            import_outcomes(&mut replica, &attempts.map(|(offset, ms)| records(far + offset, ms))),
+            import_outcomes(&mut replica, &attempts.map(|(offset, ms)| records(gap_end + offset, ms))),
             "rnkrrrn"
         );
-        assert_eq!(import_outcomes(&mut replica, &[gap(far + 5, 1)]), "r");
+        assert_eq!(import_outcomes(&mut replica, &[gap(gap_end + 5, 1)]), "r");
         assert_eq!(
             (replica.log().newest_state().start().0, replica.log().next_offset()),
-            (far + 1, Some(Offset(far + 5)))
+            (gap_end + 1, Some(Offset(gap_end + 5)))
         );
     }
 
     #[test]
     fn records_after_incomplete_snapshot_are_rejected() {
         let mut replica = leader(Suspended::Everything);
-        let (state, chunk) =
+        let (snapshot_start, chunk) =
             (import_entry(0, Import::SnapshotStart { end: Offset(2), chunks: 2 }), |number| {
                 import_entry(2, Import::SnapshotChunk { number })
             });
         assert_eq!(
-            import_outcomes(&mut replica, &[state, state, records(0, 1), chunk(1), chunk(0), chunk(0)]),
+            import_outcomes(
+                &mut replica,
+                &[snapshot_start, snapshot_start, records(0, 1), chunk(1), chunk(0), chunk(0)]
+            ),
             "nknrnk"
         );
         let mut encoded = Vec::new();

@@ -1,7 +1,7 @@
 //! A partition on top of Raft: what the entries mean, and which entries a leader may create.
 //!
-//! Raft orders entries. This module gives them record offsets, client sessions, fencing tokens, cursors, quotas and
-//! retention. It has two halves:
+//! Raft orders entries. This module gives them record offsets, client sessions, fencing tokens, cursors (named offsets
+//! that protect records from removal), quotas and retention. It has two halves:
 //!
 //! - [`Replica`] decides which entries to create. `admission` detects retries, `rules` and `overhead` validate new
 //!   requests, `import` admits the entries of a backup, and `retention` removes old records.
@@ -46,7 +46,7 @@ use tidelog_types::{Clock, Offset};
 
 const _: () = assert!(FENCES_MAX <= u16::MAX as usize, "`LogOptions` stores the limit in 16 bits");
 
-/// The entries attached to a message, already verified by the shard.
+/// The entries attached to a message, already verified by the shard (the event loop that hosts the replica).
 pub type Entries<'a> = raft::Entries<'a, PartitionSnapshot>;
 /// An input for [`Raft::handle`].
 pub type Input<'a> = raft::Input<'a, PartitionSnapshot>;
@@ -116,8 +116,8 @@ impl Replica {
         self.raft.log().derived().awaits_settings()
     }
 
-    /// Sets whether the client that opens a session must leave half of the session table to other clients. Call it
-    /// before such a proposal.
+    /// Sets whether the client that opens a session must leave half of the session table to other clients. The
+    /// value applies to the following proposals, so set it before each proposal that opens a session.
     pub fn limit_session_share(&mut self, is_limited: bool) {
         self.options_mut().limits_session_share = is_limited;
     }
@@ -133,8 +133,8 @@ impl Replica {
         SessionIds { log: self.raft.log(), generation: self.raft.generation() }
     }
 
-    /// Returns the partition's committed state. After a snapshot point is installed, the state may be ahead of the
-    /// local entries. It omits the effects of entries that were corrupted before they were read.
+    /// Returns the partition's committed state. After the leader has restarted this log from a snapshot, the state may
+    /// be ahead of the local entries. It omits the effects of entries that were corrupted before they were read.
     pub fn state(&self) -> &PartitionState {
         self.raft.log().committed_state()
     }

@@ -4,6 +4,10 @@
 //! them. A log that receives no records would therefore grow without bound. If the log holds no records at all, the
 //! leader releases the entries by advancing the log start. Otherwise no record is removed on their account; instead, a
 //! log with a size limit rejects the entries that a client can repeat without making progress.
+//!
+//! A *cursor* is a named offset that protects records from removal, a *writer acquisition* takes exclusive write
+//! access, and the *log start* is the first entry that must be retained. An *allowance* is a number of entries without
+//! records that a log accepts.
 
 use crate::partition::log::Log;
 use crate::partition::proposal::Rejection;
@@ -35,7 +39,8 @@ impl Overhead<'_> {
     fn holds_only_overhead(self) -> bool {
         let state = self.0.newest_state();
         // The chunks of a restored snapshot may be the only copy of the state machine's state.
-        let has_snapshot_chunks = state.imported().is_some_and(|it| it.chunks > 0 && state.start() <= it.end);
+        let has_snapshot_chunks =
+            state.imported().is_some_and(|snapshot| snapshot.chunks > 0 && state.start() <= snapshot.end);
         // A log that was never limited or trimmed stays complete, so that a state machine can replay it from the start.
         let may_trim = self.size_limit().is_some() || state.start().0 > 0;
         may_trim
@@ -46,11 +51,12 @@ impl Overhead<'_> {
             && self.trailing_entries() >= RELEASE_THRESHOLD
     }
 
-    /// Checks whether a client's entry without records may be appended. Each kind gets one more allowance than the
-    /// previous kind, so that a constantly rewritten cursor blocks no writer or reader, and a flood of sessions blocks
-    /// no writer acquisition.
+    /// Checks whether a client's entry without records may be appended. A rewritten cursor gets one allowance, a new
+    /// cursor or a session two, and a writer acquisition three. A constantly rewritten cursor therefore blocks no
+    /// writer or reader, and a flood of sessions blocks no writer acquisition. A cursor that advances is always
+    /// accepted, and so is a *hold* (the cursor of a running backup).
     pub(super) fn check(self, control: &Control, now: ReplicatedMs) -> Result<(), Rejection> {
-        let Some(limit) = self.size_limit() else { return Ok(()) };
+        let Some(limit_bytes) = self.size_limit() else { return Ok(()) };
         let allowances = match *control {
             Control::Cursor { name, offset: Some(offset), .. } if !name.unpack().is_hold() => {
                 match self.0.newest_state().cursor(name.unpack(), now) {
@@ -64,11 +70,13 @@ impl Overhead<'_> {
             _ => return Ok(()),
         };
         let retained_entries = self.0.last().index.next().0.saturating_sub(self.0.first_retained().0);
+        // A lower bound on the entries without records, because each of the other entries has at least one record.
         let entries = retained_entries.saturating_sub(self.record_count()).max(self.trailing_entries());
-        let is_exhausted = entries >= allowances * ALLOWANCE_MIN.max(limit / ENTRY_BYTES);
+        let is_exhausted = entries >= allowances * ALLOWANCE_MIN.max(limit_bytes / ENTRY_BYTES);
         if !is_exhausted || self.trailing_entries() < allowances * ALLOWANCE_PER_BATCH {
             Ok(())
         } else if self.is_releasable() {
+            // Retention is about to remove the entries, so a retry will succeed.
             Err(Rejection::Busy)
         } else {
             Err(Rejection::Overhead { entries })
@@ -85,6 +93,7 @@ impl Overhead<'_> {
         self.0.end_at_least(self.0.last().index).0.saturating_sub(self.0.newest_state().start().0)
     }
 
+    /// The number of retained entries after the last record.
     fn trailing_entries(self) -> u64 {
         self.0.size().entries_after_data(self.0.first_retained())
     }

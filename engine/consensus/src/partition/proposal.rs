@@ -1,4 +1,9 @@
 //! Proposals, which are clients' requests to change a log, and their outcomes.
+//!
+//! A *session* numbers a client's appends, so that the leader can deduplicate retries. A client *acquires the writer*
+//! to get exclusive write access to the partition. A *cursor* is a named offset that protects the records at and after
+//! it from trims and retention. A *location* is an offset together with its recovery epoch, a counter that grows when a
+//! recovery may have lost committed records, so that a reused offset is not mistaken for the lost one.
 
 use crate::partition::log::sessions::{FENCES_MAX, SESSIONS_MAX};
 use crate::raft::Unavailable;
@@ -79,7 +84,7 @@ pub enum Proposal {
         name: CursorName,
         /// The cursor's new location, or `None` to delete the cursor.
         at: Option<OffsetAndEpoch>,
-        /// The cursor's lifetime in milliseconds of replicated time, or 0 if it never expires.
+        /// The cursor's lifetime in milliseconds, measured by the timestamps of entries, or 0 if it never expires.
         expiry_ms: u64,
         /// The caller's fencing token, or a request to force the operation.
         authority: Authority,
@@ -260,7 +265,8 @@ impl From<Unavailable> for Rejection {
 
 impl Rejection {
     /// Whether the rejection is based on entries that may still be truncated, or after which a later leader may have
-    /// appended more. If so, it may be returned to the client only after a [`crate::RoundKind::LogEnd`] round.
+    /// appended more. If so, it may be returned to the client only after a [`crate::RoundKind::LogEnd`] round has
+    /// confirmed the leadership.
     pub const fn needs_confirmation(&self) -> bool {
         use Rejection::{Busy, FencesFull, KeyInUse, NotLeader, SessionsFull, Transferring};
         !matches!(self, NotLeader { .. } | Busy | Transferring | SessionsFull { .. } | FencesFull | KeyInUse)

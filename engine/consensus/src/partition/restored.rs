@@ -4,6 +4,11 @@
 //! their checksums, but they still come from a disk. A record that contradicts the records before it is stored as a
 //! [`RestoreFault`] and ends the replay, and no replica is created from that state. This module does not know where the
 //! records came from.
+//!
+//! Besides entries, the WAL holds the *hard state* (generation and vote) and three *marks*: the high-water mark (Raft's
+//! commit index), the low-water mark (the first retained index) and the snapshot mark (the last entry that a snapshot
+//! covers). A *log start* is an entry that lets all replicas remove the entries below an index. A *snapshot point*
+//! restarts the log after a given entry. An entry is *unknown* if it was corrupt before this replica read it.
 
 use crate::partition::log::Log;
 use crate::partition::log::sessions::SessionFault;
@@ -133,8 +138,8 @@ pub struct RestoredState {
     pub(crate) added: Position,
     /// Whether the replica was removed from the partition. Its hard state is retained, but not its log.
     pub(crate) removed: bool,
-    /// The ticket of the log operation that created the replica, if that happened since the WAL was opened. The
-    /// replica's own tickets follow it.
+    /// The ticket (the sequence number of a WAL write) of the log operation that created the replica, if that happened
+    /// since the WAL was opened. The replica's own tickets follow it.
     pub(crate) ticket: Ticket,
     /// The highest high-water mark found. Within a WAL batch, the mark may precede its entries, so it counts only up to
     /// the end of the log.
@@ -148,8 +153,8 @@ impl RestoredState {
         RestoredState::default()
     }
 
-    /// Returns the state of the replica that the entry `added` added, with a log that begins after a snapshot.
-    /// Everything up to the snapshot is committed and applied.
+    /// Returns the state of a replica whose log begins after a snapshot. Everything up to the snapshot is committed and
+    /// applied. `added` is the configuration entry that added the replica to the partition.
     pub fn after_snapshot(meta: SnapshotMeta, added: Position) -> RestoredState {
         let Position { index: high_water_hint, generation } = meta.position();
         RestoredState {
@@ -161,8 +166,8 @@ impl RestoredState {
         }
     }
 
-    /// Replays the creation of the replica that the entry `added` added. Earlier records belong to a replica that left
-    /// the partition, of which only the hard state is retained.
+    /// Replays the creation of a replica. `added` is the configuration entry that added it to the partition. Earlier
+    /// records belong to a replica that left the partition, of which only the hard state is retained.
     pub fn begin_replica(&mut self, added: Position) {
         if self.fault.is_some() {
             return;
@@ -175,7 +180,8 @@ impl RestoredState {
         *self = RestoredState { generation, vote, added, ..RestoredState::default() };
     }
 
-    /// Returns the state of a new replica, which the entry `added` added and the log operation with `ticket` creates.
+    /// Returns the state of a new replica. `added` is the configuration entry that added it to the partition, and
+    /// `ticket` belongs to the log operation that creates it.
     /// `generation` and `vote` are this node's earlier hard state in the partition.
     pub fn joining(
         added: Position,
@@ -286,7 +292,7 @@ impl RestoredState {
     }
 
     /// Like `corrupt_range`, for suspect entries: their write was in flight when the last process ended, and may not
-    /// have completed.
+    /// have completed (a torn write).
     pub fn suspect_range(&mut self, range: CorruptRange) {
         if self.ensure_range_in_log(range) {
             self.log.mark_suspect(range.first, range.last);
@@ -470,10 +476,11 @@ impl RestoredState {
         }
         let last = self.log.last();
         let point = bytes.map(SnapshotPoint::decode).transpose();
-        let fits =
+        let fits_log =
             if retains_entries { self.log.contains(start) } else { start.index > self.log.high_water() };
-        let Some(point) =
-            point.ok().filter(|point| fits && point.as_ref().is_none_or(|decoded| decoded.start == start))
+        let Some(point) = point
+            .ok()
+            .filter(|point| fits_log && point.as_ref().is_none_or(|decoded| decoded.start == start))
         else {
             self.fault = Some(RestoreFault::SnapshotPoint { start, last });
             return;

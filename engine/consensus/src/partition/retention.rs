@@ -5,8 +5,8 @@
 //! (a named offset that protects the records at and after it).
 //!
 //! Ages are measured in replicated time, on which a majority of the voters' clocks agrees, so a single wrong clock
-//! neither expires entries early nor holds them back. A log without client entries is never trimmed by age, because
-//! each log start entry would eventually expire and cause the next one.
+//! neither expires entries early nor holds them back. A log without client entries (records, sessions and cursors) is
+//! never trimmed by age, because each log start entry would eventually expire and cause the next one.
 
 use super::Replica;
 use super::log::control_entry;
@@ -29,18 +29,19 @@ impl Replica {
         }
         let state = self.raft.log().newest_state();
         let settings = state.settings();
-        let by_bytes =
+        let first_by_size =
             settings.retention_bytes.map(|bytes| self.raft.log().size().first_to_retain(bytes.get()));
-        let by_age = settings
+        let first_by_age = settings
             .retention_age_ms
             .map(|ms| self.raft.log().first_younger_at(now, Duration::from_millis(ms.get())));
         let first_uncommitted = self.raft.log().high_water().next();
-        let target = if Overhead(self.raft.log()).is_releasable() {
+        // A log that holds many entries but no records is trimmed completely.
+        let target_index = if Overhead(self.raft.log()).is_releasable() {
             first_uncommitted
         } else {
-            by_bytes.max(by_age)?.min(first_uncommitted)
+            first_by_size.max(first_by_age)?.min(first_uncommitted)
         };
-        let (mut index, mut offset) = self.raft.log().derived().boundary_up_to(target);
+        let (mut index, mut offset) = self.raft.log().derived().boundary_up_to(target_index);
         let current_start = self.raft.log_start().max(self.raft.watermarks().low_water);
         if index <= current_start || !self.may_expire() {
             return None;
@@ -72,8 +73,8 @@ impl Replica {
     #[inline]
     fn has_active_retention(&self) -> bool {
         let state = self.raft.log().newest_state();
-        let is_bounded = state.settings().has_retention();
-        is_bounded
+        let has_limit = state.settings().has_retention();
+        has_limit
             && state.settings().suspended == Suspended::Nothing
             && !state.is_deleted()
             && self.raft.log().size().has_client_entries_from(
@@ -83,6 +84,7 @@ impl Replica {
 
     /// Returns Raft's [next append](crate::raft::Raft::next_append) for `peer`, and marks it if the peer should accept
     /// it even on a full disk. Without that, a full follower could never receive the log start that frees its space.
+    /// `fit` limits the entries to those that the caller can send now, as described for Raft's method.
     #[inline]
     pub fn take_append(
         &mut self,
@@ -99,15 +101,16 @@ impl Replica {
     /// [`RECLAIM_RATIO_MIN`] times their bytes.
     fn leads_to_log_start(&self, first: Index) -> bool {
         let log = self.raft.log();
-        let Some((entry_index, start)) = log.log_starts().newest_pending() else { return false };
+        let Some((entry_index, new_start)) = log.log_starts().newest_pending() else { return false };
         let bytes_between = |from, to| log.bytes_from(from).saturating_sub(log.bytes_from(to));
-        let mut bytes = bytes_between(first, entry_index.next());
+        let mut bytes_to_accept = bytes_between(first, entry_index.next());
         // The size samples of a long log are far apart, but the leader knows the exact size of its own uncommitted
         // entries.
         if self.raft.is_own_uncommitted(first) {
-            bytes = bytes.min(self.raft.uncommitted().bytes);
+            bytes_to_accept = bytes_to_accept.min(self.raft.uncommitted().bytes);
         }
         first <= entry_index
-            && bytes_between(self.raft.log_start(), start) >= bytes.saturating_mul(RECLAIM_RATIO_MIN)
+            && bytes_between(self.raft.log_start(), new_start)
+                >= bytes_to_accept.saturating_mul(RECLAIM_RATIO_MIN)
     }
 }

@@ -5,6 +5,10 @@
 //! against a cursor, and an append against a seal or a writer acquisition: the later request loses. A trim or a cursor
 //! may name records that are not committed yet, because its own entry is committed after them. Retries never get here,
 //! because [`super::admission`] responds to them first.
+//!
+//! A *seal* closes the log to further records, a *fence* is a resource with its holder's fencing token, and a *cursor*
+//! is a named offset that protects the records at and after it from trims. A *writer acquisition* gives a client
+//! exclusive write access. The *recovery epoch* grows whenever a recovery may have lost committed records.
 
 use crate::partition::log::Log;
 use crate::partition::log::sessions::FenceRejection;
@@ -32,7 +36,7 @@ impl AdmissionRules<'_> {
     pub(super) fn check_append(
         self,
         fence: Option<Fence>,
-        expect: Option<OffsetAndEpoch>,
+        expected_end: Option<OffsetAndEpoch>,
     ) -> Result<(), Rejection> {
         let state = self.0.newest_state();
         if let Some(end) = state.sealed() {
@@ -47,7 +51,7 @@ impl AdmissionRules<'_> {
             (None, None) if state.settings().require_fence => return Err(Rejection::FenceRequired),
             _ => {}
         }
-        if let Some(expected) = expect {
+        if let Some(expected) = expected_end {
             self.check_lineage(expected)?;
             if expected.offset != self.end() {
                 return Err(Rejection::Mismatch { end: self.end() });
@@ -78,8 +82,8 @@ impl AdmissionRules<'_> {
             _ if fence.resource == ResourceId::WRITER => Err(Rejection::FenceRequired),
             Ok(()) => Ok(()),
             Err(FenceRejection::Superseded(newest)) => Err(Rejection::TokenTooOld { newest }),
-            // Tokens issued by the consistent core can be evicted as soon as they are committed, so the table will have
-            // room again.
+            // The tokens of named resources, which the consistent core issues, can be evicted as soon as they are
+            // committed, so the table will have room again.
             Err(FenceRejection::Full) if fence.resource.is_named() => Err(Rejection::Busy),
             Err(FenceRejection::Full) => Err(Rejection::FencesFull),
         }
@@ -96,7 +100,7 @@ impl AdmissionRules<'_> {
                 self.check_fence_is_current(fence)?;
                 let is_in_log =
                     state.writer().is_some() || fence.token == self.0.newest_token(fence.resource);
-                // The writer of a log need not have appended to each partition.
+                // An empty partition is exempt, because the writer of a log need not have appended to each partition.
                 let guards_records = is_fenced && self.end() > Offset::ZERO;
                 if guards_records && !is_in_log { Err(Rejection::FenceRequired) } else { Ok(()) }
             }
@@ -105,6 +109,7 @@ impl AdmissionRules<'_> {
         }
     }
 
+    /// Checks that no later token supersedes `fence`. Once the writer is acquired, only the writer's token is current.
     fn check_fence_is_current(self, fence: Fence) -> Result<(), Rejection> {
         let state = self.0.newest_state();
         match (state.writer(), self.0.newest_token(fence.resource)) {
@@ -116,6 +121,7 @@ impl AdmissionRules<'_> {
         }
     }
 
+    /// Checks that no recovery has lost any of the records that the caller saw below `at`.
     fn check_lineage(self, at: OffsetAndEpoch) -> Result<(), Rejection> {
         match self.0.newest_state().lineage(at) {
             Lineage::Shared => Ok(()),
@@ -144,7 +150,8 @@ impl AdmissionRules<'_> {
             .ok_or(Rejection::TokenTooOld { newest })
     }
 
-    /// Returns the control entry for a trim, or `None` if the log already starts at or after `below`.
+    /// Returns the control entry for a trim, or `None` if the log already starts at or after `below`. `hint` is the
+    /// caller's guess at an entry at or before the one that holds that offset.
     pub(super) fn check_trim(
         self,
         below: OffsetAndEpoch,
@@ -158,9 +165,9 @@ impl AdmissionRules<'_> {
         if offset <= state.start() {
             return Ok(None);
         }
-        let blocking_cursors = state
-            .cursors(now)
-            .filter(|it| it.offset < offset && !(authority == Authority::Admin && it.name.is_for_backup()));
+        let blocking_cursors = state.cursors(now).filter(|cursor| {
+            cursor.offset < offset && !(authority == Authority::Admin && cursor.name.is_for_backup())
+        });
         if let Some(cursor) = blocking_cursors.min_by_key(|cursor| cursor.offset) {
             return Err(Rejection::HeldByCursor { name: cursor.name, offset: cursor.offset });
         }
@@ -187,22 +194,22 @@ impl AdmissionRules<'_> {
         authority: Authority,
         now: ReplicatedMs,
     ) -> Result<Option<Control>, Rejection> {
-        let existing = self.0.newest_state().cursor(name, now);
-        let token = self.cursor_token(existing.map_or(0, |cursor| cursor.token), authority)?;
+        let existing_cursor = self.0.newest_state().cursor(name, now);
+        let token = self.cursor_token(existing_cursor.map_or(0, |cursor| cursor.token), authority)?;
         // A backup's cursor is clamped to the log start, so that no sequence of trims can prevent it from being set.
         let start = self.0.newest_state().start();
         let at = at.map(|at| if name.is_for_backup() && at.offset < start { start.into() } else { at });
         self.check_cursor_position(name, at, now)?;
         let offset = at.map(|at| at.offset);
-        match existing {
+        match existing_cursor {
             None if offset.is_none() => return Ok(None),
             Some(cursor) if (Some(cursor.offset), cursor.token) == (offset, token) => {
                 // A renewal lasts an eighth longer than requested, so that the next renewals need no entry.
-                let allowed = expiry_ms..=expiry_ms.saturating_add(expiry_ms / 8);
-                if allowed.contains(&cursor.expires.map_or(0, |time| time.0 - now.0)) {
+                let allowed_remaining_ms = expiry_ms..=expiry_ms.saturating_add(expiry_ms / 8);
+                if allowed_remaining_ms.contains(&cursor.expires.map_or(0, |time| time.0 - now.0)) {
                     return Ok(None);
                 }
-                expiry_ms = *allowed.end();
+                expiry_ms = *allowed_remaining_ms.end();
             }
             _ => {}
         }
@@ -211,7 +218,8 @@ impl AdmissionRules<'_> {
 
     /// Checks the authority to change a cursor that is guarded by `current_token`, and returns the cursor's next token.
     fn cursor_token(self, current_token: u64, authority: Authority) -> Result<u64, Rejection> {
-        // A consumer's resource has never appended, so a writer acquisition does not make its fence stale.
+        // Only a resource that has appended is checked against the log's tokens. A consumer never appends under its
+        // resource, so a writer acquisition does not make its fence stale.
         let has_written = |resource| resource == ResourceId::WRITER || self.0.newest_token(resource) > 0;
         match authority {
             Authority::Force | Authority::Admin => Ok(current_token),

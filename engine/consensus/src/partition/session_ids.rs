@@ -1,7 +1,8 @@
 //! [`SessionIds`]: the translation between the session ids that clients see and those that a log uses.
 //!
 //! A log identifies a session by the index of the entry that opened it. A recovery from a lost quorum may reuse that
-//! index, so a client's id also includes the entry's recovery epoch.
+//! index, so a client's id also includes the entry's *recovery epoch*: the high bits of its generation, which every
+//! recovery raises.
 
 use crate::partition::log::Log;
 use crate::raft::RECOVERY_GENERATION_GAP;
@@ -31,17 +32,17 @@ impl SessionIds<'_> {
     #[inline]
     pub fn in_log(self, client_id: SessionId) -> SessionId {
         if self.generation.0 < RECOVERY_GENERATION_GAP {
-            return client_id;
+            return client_id; // there has been no recovery, so both ids are the same
         }
         let index = Index(client_id.without_recovery_epoch().0);
         let expected_id =
             SessionId::of(Position::new(index, self.log.generations().generation_at_most(index)));
-        let is_same = if self.log.generations().remembered_generation(index).is_some() {
+        let is_same_session = if self.log.generations().remembered_generation(index).is_some() {
             client_id == expected_id
         } else {
             client_id >= expected_id
         };
-        if is_same { client_id.without_recovery_epoch() } else { SessionId(u64::MAX) }
+        if is_same_session { client_id.without_recovery_epoch() } else { SessionId(u64::MAX) }
     }
 }
 

@@ -1,4 +1,8 @@
 //! Tests of replicas that start from a restored log with snapshots or corrupt entries.
+//!
+//! An entry is *unknown* if it was corrupt before the replica read it, so that its effect on the sessions is not known.
+//! A corrupt entry is *suspect* if it may be part of a torn write. The arguments of `entry` are the index, the
+//! generation and the previous entry's generation.
 
 use super::fixtures::{self, entry, session, two_entries, with_control};
 use super::*;
@@ -8,20 +12,22 @@ use tidelog_types::{
     SessionRef,
 };
 
+/// Returns the settings of a replica on `node`, in a partition whose only voter is node 3.
 fn config(node: u64) -> Config {
     Config { node: NodeId(node), configuration: Configuration::new(vec![NodeId(3)]), ..fixtures::config() }
 }
 
-/// Returns a log in which entry 2 opens a session, entry 3 is its first request, and a snapshot covers both.
+/// Returns a log in which entry 2 opens a session, entries 3 to 5 are its requests, and a snapshot covers the entries
+/// up to 3. If `is_corrupt` is set, entry 2 is corrupt.
 fn log_with_session(is_corrupt: bool) -> RestoredState {
     let mut restored = RestoredState::new();
     restored.hard_state(Generation(1), Some(NodeId(3)));
     restored.entry(&entry(1, 1, 0));
-    let open = with_control(session(7), entry(2, 1, 1));
+    let open_session = with_control(session(7), entry(2, 1, 1));
     if is_corrupt {
         restored.corrupt_range(CorruptRange { first: Index(2), last: Index(2), generation: Generation(1) })
     } else {
-        restored.entry(&open)
+        restored.entry(&open_session)
     }
     for index in 3..=5 {
         let session = SessionRef { session: SessionId(2), sequence: Sequence(index - 2) };
@@ -31,11 +37,12 @@ fn log_with_session(is_corrupt: bool) -> RestoredState {
     restored
 }
 
+/// The corrupt entry that opened a session has been removed from the log, so only the snapshot can restore the session.
 #[test]
 fn snapshot_resolves_unknown_entry_below_low_water_mark() {
     let start_replica = |restored: RestoredState| Replica::new(config(3), restored, Clock::default());
     let meta = start_replica(log_with_session(false)).snapshot_meta_at(Index(3)).unwrap();
-    let other = {
+    let other_log_meta = {
         let mut restored = two_entries();
         restored.entry(&entry(3, 1, 1));
         restored.high_water(Index(3));
@@ -46,8 +53,8 @@ fn snapshot_resolves_unknown_entry_below_low_water_mark() {
     assert!(restored.check().is_ok());
     let mut replica = start_replica(restored);
     assert_eq!((replica.log().corrupt_entries(), replica.log().unknown_from(Index(1))), (0, Some(Index(2))));
-    assert!(!replica.is_electable(), "it does not know its sessions");
-    assert!(!replica.resolve_from_snapshot(&other), "the snapshot belongs to another log");
+    assert!(!replica.is_electable(), "the replica does not know its sessions yet");
+    assert!(!replica.resolve_from_snapshot(&other_log_meta), "the snapshot belongs to another log");
     assert!(replica.resolve_from_snapshot(&meta) && replica.is_electable());
     assert_eq!(replica.log().unknown_from(Index(1)), None);
     assert_eq!(
@@ -56,6 +63,8 @@ fn snapshot_resolves_unknown_entry_below_low_water_mark() {
     );
 }
 
+/// After a restart, the replica no longer knows that the log start in entry 3 was committed. It has already removed
+/// entries 1 and 2, so it must still offer a snapshot point in their place.
 #[test]
 fn snapshot_point_exists_when_log_start_commit_is_lost() {
     let mut restored = two_entries();
@@ -86,7 +95,8 @@ fn log_restored_from_snapshot_rejects_truncation_below_it() {
 }
 
 /// Returns a single voter with entries up to `last`, whose entry 2 was found suspect by an earlier process.
-fn reopened(last: u64, is_configuration: bool) -> Replica {
+/// `is_configuration` says whether entry 2 is a membership change.
+fn replica_with_suspect_entry(last: u64, is_configuration: bool) -> Replica {
     let mut restored = RestoredState::new();
     restored.hard_state(Generation(1), Some(NodeId(1)));
     restored.entry(&entry(1, 1, 0));
@@ -101,10 +111,10 @@ fn reopened(last: u64, is_configuration: bool) -> Replica {
 #[test]
 fn single_voter_truncates_suspect_tail_after_second_crash() {
     let (clock, mut effects) = (Clock::default(), Effects::default());
-    let has_truncated = reopened(3, false).handle(clock, Input::Unrepairable, &mut effects);
+    let has_truncated = replica_with_suspect_entry(3, false).handle(clock, Input::Unrepairable, &mut effects);
     assert!(!has_truncated, "an intact entry follows the suspect one");
     for is_configuration in [false, true] {
-        let mut replica = reopened(2, is_configuration);
+        let mut replica = replica_with_suspect_entry(2, is_configuration);
         assert_eq!(replica.log().next_offset(), None);
         assert!(replica.handle(clock, Input::Unrepairable, &mut effects));
         assert_eq!(replica.log().last().index, Index(1));

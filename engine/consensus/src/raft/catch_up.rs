@@ -1,5 +1,9 @@
 //! Catch-up: a replica that needs entries which no peer retains restarts its log after a snapshot point.
 //!
+//! The *log start* is the first entry that readers may see, and the *derived state* is the state that the layer above
+//! Raft computes from the entries ([`DerivedState`]). The *shard* is the event loop that hosts the replica. Numbered
+//! invariants are listed in `docs/INVARIANTS.md`.
+//!
 //! **From its leader.** If the leader's log no longer has the entries that a peer needs, the peer gets that log's
 //! snapshot point ([`crate::raft::SnapshotPoint`]): the position before the log start, and the derived state there. The
 //! peer restarts its log after that entry in one durable log operation, and replies as it would to an append. So the
@@ -16,9 +20,10 @@
 //! then fetches a snapshot from any replica that has one. The log restarts after the snapshot
 //! ([`crate::raft::Input::Snapshot`]), in the same durable operation that commits the snapshot.
 //!
-//! **With both.** A log may have readers that need its entries from the log start on, regardless of what a snapshot
-//! covers ([`DerivedState::retains_entries`]). Its peer therefore gets a snapshot point even if it has a state machine,
-//! including when it repairs corruption. The shard commits a fetched snapshot once the log has reached it.
+//! **With both a snapshot point and a snapshot.** A log may have readers that need its entries from the log start on,
+//! regardless of what a snapshot covers ([`DerivedState::retains_entries`]). Its peer therefore gets a snapshot point
+//! even if it has a state machine, including when it repairs corruption. The shard commits a fetched snapshot once the
+//! log has reached it.
 //!
 //! Everything up to a snapshot point is committed. An entry at or below the local high-water mark is never replaced, so
 //! a snapshot point that contradicts such an entry is rejected.
@@ -35,19 +40,23 @@ use tidelog_types::{Clock, Generation, Index, NodeId, Position};
 impl<S: DerivedState> Raft<S> {
     /// Whether this replica can supply a snapshot point in place of the entries that it has removed.
     pub(super) fn can_supply_snapshot_point(&self) -> bool {
-        let start = self.snapshot_point_index();
+        let point_index = self.snapshot_point_index();
         !self.restarts_at_snapshot(self.log.derived().retains_entries())
-            && start > Index::ZERO
-            && start >= self.log.snapshot_point().index
+            && point_index > Index::ZERO
+            && point_index >= self.log.snapshot_point().index
     }
 
     /// Returns the index of the entry before the log start. A restart may have lost the knowledge that the log start
     /// was committed, and committing it again may need the very peer that is catching up. But removed entries that no
     /// snapshot covers prove that the log start is after them (invariant 10).
     fn snapshot_point_index(&self) -> Index {
-        let (before_log_start, removed) =
+        let (before_log_start, last_removed) =
             (self.log.log_starts().committed().prev(), self.log.snapshot_point().index);
-        if removed > self.log.snapshot().index { before_log_start.max(removed) } else { before_log_start }
+        if last_removed > self.log.snapshot().index {
+            before_log_start.max(last_removed)
+        } else {
+            before_log_start
+        }
     }
 
     /// Whether a log catches up from a snapshot alone, without the entries that the snapshot covers.
@@ -56,32 +65,33 @@ impl<S: DerivedState> Raft<S> {
     }
 
     /// Returns this log's snapshot point, or `None` if none is available now. The snapshot point is at the entry before
-    /// the log start, or at `removed` (the last entry that the requester has removed) if that is higher.
-    pub fn snapshot_point(&self, removed: Index) -> Option<SnapshotPoint<S::Snapshot>> {
-        let (mut start, covered) = (self.snapshot_point_index(), self.log.snapshot().index);
-        if self.environment.has_state_machine && covered >= self.log.snapshot_point().index {
+    /// the log start, or at `requester_last_removed` (the last entry that the requester has removed) if that is higher.
+    pub fn snapshot_point(&self, requester_last_removed: Index) -> Option<SnapshotPoint<S::Snapshot>> {
+        let (mut start, snapshot_index) = (self.snapshot_point_index(), self.log.snapshot().index);
+        if self.environment.has_state_machine && snapshot_index >= self.log.snapshot_point().index {
             // Go no further than the existing snapshot, so that the peer can use it.
-            start = start.min(covered);
+            start = start.min(snapshot_index);
         } else if self.environment.is_log_only {
+            // The peer may have a state machine, which needs every entry that this log still retains.
             start = start.min(self.log.snapshot_point().index);
         }
-        let start = start.max(removed);
+        let start = start.max(requester_last_removed);
         // The requester knows that its removed entries were committed. This replica may not know that yet.
-        let end = self.log.high_water().max(removed).min(self.counted_index());
+        let state_index = self.log.high_water().max(requester_last_removed).min(self.counted_index());
         if self.restarts_at_snapshot(self.log.derived().retains_entries())
             || start == Index::ZERO
-            || start > end
+            || start > state_index
             || self.pending_marks.has_snapshot_point()
         {
             return None;
         }
         let start = Position::new(start, self.log.generation_at(start)?);
         let configuration = self.configuration_at(start.index)?;
-        let snapshot_meta = self.log.snapshot_meta_at(end, self.membership.initial())?;
+        let snapshot_meta = self.log.snapshot_meta_at(state_index, self.membership.initial())?;
         let log_start = self.log.log_starts().committed().min(start.index.next());
         // Only entries from a faulty leader can make the encoding exceed the size limit.
         Some(SnapshotPoint::new(start, log_start, configuration, snapshot_meta))
-            .filter(|it| it.encode().len() <= SnapshotPoint::<S::Snapshot>::BYTES_MAX)
+            .filter(|point| point.encode().len() <= SnapshotPoint::<S::Snapshot>::BYTES_MAX)
     }
 
     /// Returns the message for a `peer` that needs removed entries, unless one was sent recently. Call this before
@@ -115,8 +125,8 @@ impl<S: DerivedState> Raft<S> {
             return None;
         }
         let point = self.snapshot_point(Index::ZERO);
-        // A snapshot would drop records that the peer must retain, and a snapshot point will be available once the
-        // local disk has caught up.
+        // A message without a snapshot point would make the peer fetch a snapshot, and so drop records that it must
+        // retain. Wait instead, because a snapshot point will be available once the local disk has caught up.
         if point.is_none() && self.can_supply_snapshot_point() && self.counted_index() < self.log.high_water()
         {
             return None;
@@ -154,7 +164,8 @@ impl<S: DerivedState> Raft<S> {
             if !self.accept_leader(clock, from.node, generation, effects) {
                 return;
             }
-            self.restart_after(clock, point, false, effects);
+            let has_snapshot = false;
+            self.restart_after(clock, point, has_snapshot, effects);
             tidelog_types::Branch::SnapshotPointInstalled.mark();
         }
         // The rest is handled like an empty append after the snapshot point.
@@ -185,12 +196,15 @@ impl<S: DerivedState> Raft<S> {
     ///
     /// This is needed because a restart may lower the high-water mark, and a snapshot covers no entry above it. Peers
     /// without the state may need that snapshot before a leader can be elected. A leader ignores the report, because it
-    /// commits only by counting acknowledgements (R15).
+    /// commits only by counting acknowledgements (requirement R15 in `docs/requirements.md`).
     pub(super) fn learn_commit(&mut self, from: Member, entry: Position, effects: &mut Effects) {
-        // A candidate may be about to truncate entries that it has lost.
+        // Commit nothing in a log with unusable entries, because a candidate may be about to truncate them.
         let is_intact = self.log.first_unusable().is_none();
-        let last_common =
-            self.log.generations().last_within(entry).filter(|it| it.generation == entry.generation);
+        let last_common = self
+            .log
+            .generations()
+            .last_within(entry)
+            .filter(|local_entry| local_entry.generation == entry.generation);
         if let Some(last_common) =
             last_common.filter(|_| is_intact && !self.is_leader() && self.repair_sources().contains(&from))
         {
@@ -207,8 +221,8 @@ impl<S: DerivedState> Raft<S> {
         from: NodeId,
         effects: &mut Effects,
     ) {
-        let covered = meta.position();
-        let is_newer = covered.index > self.log.snapshot().index.max(self.log.snapshot_point().index);
+        let last_covered = meta.position();
+        let is_newer = last_covered.index > self.log.snapshot().index.max(self.log.snapshot_point().index);
         if !is_newer
             || self.is_leader()
             || self.excluded
@@ -221,20 +235,23 @@ impl<S: DerivedState> Raft<S> {
         if self.log.contradicted_by_snapshot_point(&point).is_some() {
             return;
         }
-        if self.log.contains(covered) {
-            return self.compact_to_snapshot_point(clock, &point, true, effects);
+        if self.log.contains(last_covered) {
+            let has_snapshot = true;
+            return self.compact_to_snapshot_point(clock, &point, has_snapshot, effects);
         }
-        if covered.index <= self.log.high_water() {
+        if last_covered.index <= self.log.high_water() {
             return;
         }
         // A log never holds an entry of a generation above its hard state.
-        if covered.generation > self.generation {
-            self.save_hard_state(clock, covered.generation, None, effects);
+        if last_covered.generation > self.generation {
+            self.save_hard_state(clock, last_covered.generation, None, effects);
         }
         // The leader's snapshot matches the leader's log. Another replica's snapshot was not compared with that log.
-        let verified = if self.contact.leader() == Some(from) { covered.index } else { self.verified };
-        self.restart_after(clock, &point, true, effects);
-        self.verified = verified;
+        let verified_index =
+            if self.contact.leader() == Some(from) { last_covered.index } else { self.verified };
+        let has_snapshot = true;
+        self.restart_after(clock, &point, has_snapshot, effects);
+        self.verified = verified_index;
         tidelog_types::Branch::SnapshotInstalled.mark();
     }
 
@@ -253,8 +270,11 @@ impl<S: DerivedState> Raft<S> {
             start.index > self.log.high_water(),
             "a snapshot point must not replace committed entries: {start:?}"
         );
-        let before = self.watermarks();
-        let watermarks = Watermarks { durable: before.durable.min(before.high_water), ..before };
+        let watermarks_before = self.watermarks();
+        let watermarks = Watermarks {
+            durable: watermarks_before.durable.min(watermarks_before.high_water),
+            ..watermarks_before
+        };
         let log_start = self.log_start();
         self.log.reset_to(point);
         self.verified = start.index;
@@ -274,14 +294,14 @@ impl<S: DerivedState> Raft<S> {
     }
 
     /// Returns the last removed index if a snapshot point would restore lost state or allow corrupt entries to be
-    /// dropped, and `None` otherwise. Corruption may hide that the log retains its entries, so a replica with a state machine
-    /// requests one too.
+    /// dropped, and `None` otherwise. A corrupt log requests a snapshot point even if it has a state machine, because
+    /// the corrupt entry may be the one that makes the log [retain its entries](DerivedState::retains_entries).
     #[inline]
     pub fn needed_snapshot_point(&self) -> Option<Index> {
-        let removed = self.log.snapshot_point().index;
+        let last_removed = self.log.snapshot_point().index;
         let is_needed = self.log.has_removed_unknown_entries() && !self.environment.has_state_machine
             || self.log.is_corrupt();
-        (is_needed && !self.excluded).then_some(removed)
+        (is_needed && !self.excluded).then_some(last_removed)
     }
 
     /// Handles a snapshot point that was requested from a peer. It is accepted if it is at an entry of this log, and if
@@ -292,10 +312,10 @@ impl<S: DerivedState> Raft<S> {
         point: &SnapshotPoint<S::Snapshot>,
         effects: &mut Effects,
     ) {
-        let (start, removed) = (point.start, self.log.snapshot_point().index);
+        let (start, last_removed) = (point.start, self.log.snapshot_point().index);
         let has_entry = self.log.contains(start);
         // Never drop an entry that is visible to readers.
-        let is_allowed = (start.index <= removed || start.index < point.snapshot_meta.log_start)
+        let is_allowed = (start.index <= last_removed || start.index < point.snapshot_meta.log_start)
             && !self.restarts_at_snapshot(point.snapshot_meta.data.retains_entries());
         let is_useful = self.log.has_removed_unknown_entries()
             || self.log.corrupt_from(Index(1)).is_some_and(|first_corrupt| first_corrupt <= start.index);
@@ -305,7 +325,8 @@ impl<S: DerivedState> Raft<S> {
         {
             return;
         }
-        self.compact_to_snapshot_point(clock, point, false, effects);
+        let has_snapshot = false;
+        self.compact_to_snapshot_point(clock, point, has_snapshot, effects);
     }
 
     /// Drops all entries up to a snapshot point whose entry is in this log, and takes their effects from the snapshot
@@ -323,7 +344,7 @@ impl<S: DerivedState> Raft<S> {
         }
         self.commit(self.log.committed_by(point), effects);
         self.refresh_configuration(clock.now);
-        let first = start.index.next();
+        let first_retained = start.index.next();
         self.clear_needs_snapshot();
         let ticket = self.emit_log_op(
             LogOpKind::SnapshotPoint { start, retains_suffix: true, has_snapshot, encoded: point.encode() },
@@ -332,7 +353,7 @@ impl<S: DerivedState> Raft<S> {
         if has_snapshot {
             self.pending_marks.set_snapshot(ticket, start);
         }
-        self.pending_marks.set_low_water(ticket, first);
+        self.pending_marks.set_low_water(ticket, first_retained);
         tidelog_types::Branch::LogRetainedAfterSnapshotPoint.mark();
     }
 

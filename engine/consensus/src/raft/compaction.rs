@@ -3,10 +3,13 @@
 //! The *log start* is replicated as an entry, and takes effect when that entry is committed. Readers see nothing below
 //! it on any replica. The *low-water mark* is local to a node: it is the first index whose bytes the node retains. It
 //! advances only over entries that a durable snapshot or the committed log start covers (invariant 10), and never
-//! decreases (invariant 2). Each advance is a log operation, and takes effect only when the WAL reports its ticket as
-//! durable. The shard decides when to advance the mark, because only the shard knows about readers, backups and the
-//! state machine. This module checks the limits.
-//! The layer above decides when to propose a log start.
+//! decreases (invariant 2). Each advance is a log operation, and takes effect only when the WAL reports its ticket (the
+//! sequence number of the write) as durable. The *snapshot mark* is the log operation that records which entries a
+//! durable snapshot covers. Numbered invariants are listed in `docs/INVARIANTS.md`.
+//!
+//! The shard (the event loop that hosts the replica) decides when to advance the low-water mark, because only the shard
+//! knows about readers, backups and the state machine. This module checks the limits. The layer above Raft decides when
+//! to propose a log start.
 
 use super::{DerivedState, Raft};
 use crate::raft::effects::{Effects, LogOpKind};
@@ -27,10 +30,13 @@ impl<S: DerivedState> Raft<S> {
     /// membership as of that entry are no longer known; the caller then retries with a later entry.
     ///
     /// # Panics
-    /// If `covered` is not an entry that may be applied here.
+    /// If the entry `covered` is not both committed and durable on this node.
     pub fn snapshot_meta_at(&self, covered: Index) -> Option<SnapshotMeta<S::Snapshot>> {
-        let applicable = self.log.high_water().min(self.counted_index());
-        assert!(covered <= applicable, "a snapshot may cover only applicable entries: {covered}");
+        let last_applicable = self.log.high_water().min(self.counted_index());
+        assert!(
+            covered <= last_applicable,
+            "a snapshot may cover only committed, durable entries: {covered}"
+        );
         self.log.snapshot_meta_at(covered, self.membership.initial())
     }
 
@@ -81,8 +87,11 @@ impl<S: DerivedState> Raft<S> {
         assert!(self.pending_marks.low_water().is_none(), "only one low-water mark may be pending");
         let watermarks = self.watermarks();
         assert!(first > watermarks.low_water, "the low-water mark must increase (invariant 2)");
-        let covered = self.log.snapshot().index.next().max(self.log.log_starts().committed());
-        assert!(first <= covered, "entries below {first} are not covered: {covered} (invariant 10)");
+        let first_uncovered = self.log.snapshot().index.next().max(self.log.log_starts().committed());
+        assert!(
+            first <= first_uncovered,
+            "cannot remove the entries below {first}: no snapshot or log start covers entry {first_uncovered} (invariant 10)"
+        );
         assert!(first.prev() <= watermarks.high_water, "uncommitted entries must be retained");
         let ticket = self.emit_log_op(LogOpKind::LowWater { first }, effects);
         self.pending_marks.set_low_water(ticket, first);

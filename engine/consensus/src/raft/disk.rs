@@ -8,7 +8,8 @@ pub enum DiskHealth {
     /// The disk keeps up with its writes.
     #[default]
     Steady,
-    /// The disk stalled recently, so other nodes are preferred as leaders. A drained or full node reports this too.
+    /// The disk stalled recently, so other nodes are preferred as leaders. A node that is being drained, or whose disk
+    /// is full, reports this too.
     Deprioritized,
     /// The oldest write has been pending for the stall timeout or longer.
     Stalled,

@@ -42,7 +42,8 @@ pub enum LogOpKind {
         /// Last index.
         last: Index,
     },
-    /// Append one entry that the replica builds itself, such as the no-op that starts a generation, or a log start.
+    /// Append one entry that the replica builds itself, such as the no-op that starts a generation (Raft's term), or an
+    /// entry that moves the start of the log.
     AppendControl(Box<EntryMeta>),
     /// Append a configuration entry, which changes the membership.
     AppendConfiguration {
@@ -73,7 +74,8 @@ pub enum LogOpKind {
         /// The first retained index.
         first: Index,
     },
-    /// Install a snapshot point: the retained log now begins after `start`.
+    /// Install a snapshot point (the position and state that stand in for removed entries): the retained log now begins
+    /// after `start`.
     SnapshotPoint {
         /// The last entry before the retained log.
         start: Position,
@@ -157,8 +159,9 @@ pub struct Effects {
     /// Whether the role, leader or generation changed. If leadership was lost, all requests that were waiting on it are
     /// resolved now.
     pub role_changed: bool,
-    /// Whether a read is waiting for the next shard heartbeats. The shard must send them now and report their
-    /// acknowledgements to the replica ([`crate::raft::Input::HeartbeatsAcked`]).
+    /// Whether a read is waiting for the next shard heartbeats, which two shards exchange for all their partitions
+    /// together. The shard must send them now and report their acknowledgements to the replica
+    /// ([`crate::raft::Input::HeartbeatsAcked`]).
     pub needs_shard_heartbeat: bool,
     /// The generation in which this replica was leader, if it lost that leadership during this tick.
     pub deposed: Option<Generation>,
@@ -172,6 +175,7 @@ impl Effects {
     /// Whether all effects have been drained.
     #[inline]
     pub fn is_empty(&self) -> bool {
+        // The bitwise OR of the lengths is 0 only if both lists are empty.
         self.log_ops.len() | self.send_when_durable.len() == 0
             && self.committed.is_none()
             && !self.has_rare_effects()

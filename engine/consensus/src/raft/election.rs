@@ -8,6 +8,9 @@
 //! within an election timeout of hearing from a leader or of its own startup, or while it has promised a leader not to
 //! ([lease promise](super::shard_heartbeats)), unless the leader has transferred leadership to the candidate.
 //! Reconciling the logs after an election is not part of this module.
+//!
+//! A *generation* is Raft's term. A *ticket* is the sequence number of a WAL write, by which the WAL reports the write
+//! as durable. An *excluded* replica has lost entries that it had acknowledged, so it neither votes nor campaigns.
 
 use super::replicated_time::ClockReport;
 use super::{DerivedState, Raft, RoleState};
@@ -64,17 +67,21 @@ impl<S: DerivedState> Raft<S> {
         self.contact.set_successor(None); // the transfer's target has had its chance
         self.expire_removal_reports(clock.now);
         if self.generation.0 >= NUMBER_MAX {
+            // Peers would reject any higher generation.
             return self.reset_election_timer(clock);
         }
         if self.excluded {
             return self.reset_election_timer(clock);
         }
         if !self.is_electable() {
-            self.request_pre_votes(effects); // this replica may have been removed, and no member may know that it still exists
+            // This replica may have been removed without being told. If so, a member responds to the pre-vote request
+            // with a removal notice.
+            self.request_pre_votes(effects);
             return self.reset_election_timer(clock);
         }
         if self.environment.disk.health == DiskHealth::Stalled && !self.is_sole_member() {
-            return self.reset_election_timer(clock); // it could not persist its hard state on a stalled disk
+            // A stalled disk could not persist the candidate's hard state.
+            return self.reset_election_timer(clock);
         }
         // Replicas without corruption campaign first, because they can lead immediately. Likewise, replicas with a
         // steady disk go before those whose disk is likely to stall again.
@@ -88,6 +95,7 @@ impl<S: DerivedState> Raft<S> {
         } else {
             self.timer.begin_campaign(clock.now, timeout);
         }
+        let by_transfer = false;
         match &self.state {
             // The previous hard state is not durable yet, and another one would only queue up after it.
             RoleState::Candidate { ticket, .. } | RoleState::Recovering(ticket, _)
@@ -95,7 +103,7 @@ impl<S: DerivedState> Raft<S> {
             {
                 return;
             }
-            _ if self.is_sole_member() => return self.become_candidate(clock, false, effects),
+            _ if self.is_sole_member() => return self.become_candidate(clock, by_transfer, effects),
             _ => {}
         }
         self.request_pre_votes(effects);
@@ -104,12 +112,12 @@ impl<S: DerivedState> Raft<S> {
         }
         let mut votes = Votes::default();
         votes.grant(self.settings.node, None);
-        let won = self.membership.configuration().has_majority(|node| votes.contains(node));
+        let has_majority = self.membership.configuration().has_majority(|node| votes.contains(node));
         self.state = RoleState::PreCandidate(votes);
         self.contact.forget_leader();
         effects.role_changed = true;
-        if won {
-            self.become_candidate(clock, false, effects); // the others are learners
+        if has_majority {
+            self.become_candidate(clock, by_transfer, effects); // all other members are learners
         }
     }
 
@@ -144,7 +152,8 @@ impl<S: DerivedState> Raft<S> {
         }
     }
 
-    /// Whether this replica must withhold its vote, because a leader known now or before the restart may be alive.
+    /// Whether this replica must withhold its vote, because it is excluded or because a leader known now or before the
+    /// restart may be alive.
     fn abstains(&self, clock: Clock) -> bool {
         self.excluded
             || self.is_leader()
@@ -156,7 +165,7 @@ impl<S: DerivedState> Raft<S> {
         clock: Clock,
         from: Member,
         generation: Generation,
-        last: Position,
+        candidate_last: Position,
         effects: &mut Effects,
     ) {
         if let Some(entry) = self.removal_of(from) {
@@ -166,7 +175,7 @@ impl<S: DerivedState> Raft<S> {
         }
         self.on_peer_campaigning(clock, from.node, generation);
         let granted = generation > self.generation
-            && last >= self.log.last()
+            && candidate_last >= self.log.last()
             && !self.abstains(clock)
             && self.environment.disk.health != DiskHealth::Stalled;
         // A rejection carries only the durable generation, so that it may be sent immediately.
@@ -187,7 +196,8 @@ impl<S: DerivedState> Raft<S> {
         if granted && generation == self.generation.next() {
             votes.grant(from, None);
             if self.membership.configuration().has_majority(|node| votes.contains(node)) {
-                self.become_candidate(clock, false, effects);
+                let by_transfer = false;
+                self.become_candidate(clock, by_transfer, effects);
             }
         } else if !granted && generation > self.generation {
             // This replica is behind. Its next campaign must use a generation that is new to the others.
@@ -200,7 +210,7 @@ impl<S: DerivedState> Raft<S> {
         clock: Clock,
         from: Member,
         generation: Generation,
-        last: Position,
+        candidate_last: Position,
         by_transfer: bool,
         effects: &mut Effects,
     ) {
@@ -220,7 +230,7 @@ impl<S: DerivedState> Raft<S> {
         } else {
             let can_vote =
                 generation > self.generation || self.vote.is_none() || self.vote == Some(from.node);
-            let granted = can_vote && last >= self.log.last();
+            let granted = can_vote && candidate_last >= self.log.last();
             if generation > self.generation || (granted && self.vote.is_none()) {
                 self.save_hard_state(clock, generation, granted.then_some(from.node), effects);
             }
@@ -237,6 +247,7 @@ impl<S: DerivedState> Raft<S> {
             }
             granted
         };
+        // Ticket 0 is always durable, so the reply waits only for the newest hard state.
         let message = AssertingMessage::VoteReply { generation: self.generation, granted, wall: clock.wall };
         self.send_after_ticket(from, Ticket(0), message, effects);
     }
@@ -278,7 +289,9 @@ impl<S: DerivedState> Raft<S> {
         }
     }
 
-    /// Handles a won election.
+    /// Handles a won election. A winner that is blocked by corrupt entries does not lead yet. It first repairs them, or
+    /// collects *denials*: reports from voters that do not have an entry, which can prove that the entry was never
+    /// committed ([`super::repair`]).
     pub(super) fn on_elected(&mut self, clock: Clock, effects: &mut Effects) {
         let can_lead = self.first_blocking_entry().is_none();
         let RoleState::Candidate { votes, denials, .. } = &mut self.state else { return };
@@ -336,10 +349,10 @@ impl<S: DerivedState> Raft<S> {
             return;
         }
         let member = self.configuration().contains(from).then_some(from.node);
-        let (allowed, should_query_peers) =
+        let (allowed_generation, should_query_peers) =
             self.generation_limit.on_exceeded(clock.now, member, message.generation());
-        if allowed > self.generation {
-            self.save_hard_state(clock, allowed, None, effects);
+        if allowed_generation > self.generation {
+            self.save_hard_state(clock, allowed_generation, None, effects);
         }
         if should_query_peers {
             self.request_pre_votes(effects); // the rejections carry the other members' generations

@@ -12,8 +12,11 @@ use tidelog_types::Monotonic;
 const EXPEDITE_DIVISOR: u64 = 5;
 /// The number of campaigns that use the shortened wait after the leader's process has exited.
 const EXPEDITED_CAMPAIGNS: u32 = 5;
-/// After its lease promise ends, a replica campaigns within the election timeout divided by this factor.
+/// After its lease promise (the promise to a leader not to vote before a given time) ends, a replica campaigns within
+/// the election timeout divided by this factor.
 const LEASE_JITTER_DIVISOR: u64 = 10;
+/// The longest time over which expedited campaigns are spread, about 18 minutes. It keeps the arithmetic within `u64`.
+const EXPEDITE_WINDOW_MAX_NS: u128 = 1 << 40;
 
 /// The election timer of one replica. In all methods, `timeout` is the configured election timeout.
 #[derive(Clone, Debug)]
@@ -48,7 +51,7 @@ impl ElectionTimer {
     pub(super) fn restart(&mut self, now: Monotonic, timeout: Duration) {
         let timeout = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX / 2);
         let timeout = if self.expedited_campaigns > 0 { timeout / EXPEDITE_DIVISOR } else { timeout };
-        self.wait_ns = timeout.saturating_add(self.draw(timeout));
+        self.wait_ns = timeout.saturating_add(self.random_below(timeout));
         self.restart_from(now);
     }
 
@@ -65,28 +68,28 @@ impl ElectionTimer {
     /// Sets the deadline shortly after `end`, the end of a lease promise.
     pub(super) fn expire_after_lease(&mut self, end: Monotonic, timeout: Duration) {
         let timeout = u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX);
-        self.deadline = end.after(Duration::from_nanos(self.draw(timeout / LEASE_JITTER_DIVISOR)));
+        self.deadline = end.after(Duration::from_nanos(self.random_below(timeout / LEASE_JITTER_DIVISOR)));
     }
 
     /// Extends an expired wait by one timeout, so that other replicas campaign first. Returns false if the wait has
     /// already been extended.
     pub(super) fn defer_campaign(&mut self, now: Monotonic, timeout: Duration) -> bool {
-        let is_short = Duration::from_nanos(self.wait_ns) < timeout * 2;
-        if is_short {
+        let can_extend = Duration::from_nanos(self.wait_ns) < timeout * 2;
+        if can_extend {
             self.wait_ns = self.wait_ns.saturating_add(u64::try_from(timeout.as_nanos()).unwrap_or(u64::MAX));
             self.deadline = now.after(timeout);
         }
-        is_short
+        can_extend
     }
 
     /// Expires `within` the given time and shortens the next waits, because the leader's process has exited. That time
-    /// is divided into `slots` slots, one per voter. Each voter campaigns in the first half of its own `slot`, which
-    /// avoids split votes.
-    pub(super) fn expedite(&mut self, now: Monotonic, within: Duration, (slot, slots): (u64, u64)) {
+    /// is divided into `slot_count` slots, one per voter. Each voter campaigns in the first half of its own `slot`,
+    /// which avoids split votes.
+    pub(super) fn expedite(&mut self, now: Monotonic, within: Duration, (slot, slot_count): (u64, u64)) {
         self.expedited_campaigns = EXPEDITED_CAMPAIGNS;
-        let slot_ns = within.as_nanos().min(1 << 40) as u64 / slots;
-        let wait = slot * slot_ns + self.draw(slot_ns / 2);
-        self.deadline = self.deadline.min(now.after(Duration::from_nanos(wait)));
+        let slot_ns = within.as_nanos().min(EXPEDITE_WINDOW_MAX_NS) as u64 / slot_count;
+        let wait_ns = slot * slot_ns + self.random_below(slot_ns / 2);
+        self.deadline = self.deadline.min(now.after(Duration::from_nanos(wait_ns)));
     }
 
     /// Restores the full length of later waits, because there is a leader or a candidate to wait for.
@@ -118,7 +121,7 @@ impl ElectionTimer {
     }
 
     /// Returns a random number below `bound`, or 0 if `bound` is 0.
-    fn draw(&mut self, bound: u64) -> u64 {
+    fn random_below(&mut self, bound: u64) -> u64 {
         self.random.next_u64() % bound.max(1)
     }
 }
@@ -134,8 +137,13 @@ mod tests {
     fn leader_exit_shortens_limited_number_of_waits() {
         let mut timer = ElectionTimer::new(1, clock_at(0));
         timer.restart(clock_at(0), TIMEOUT);
+        // The second of two slots in 8 ms lasts from 4 to 8 ms.
         timer.expedite(clock_at(0), Duration::from_millis(8), (1, 2));
-        assert!((clock_at(4)..clock_at(6)).contains(&timer.deadline()), "in the first half of its slot");
+        assert!(
+            (clock_at(4)..clock_at(6)).contains(&timer.deadline()),
+            "the deadline is in the first half of the slot"
+        );
+        // A shortened wait is a fifth of the usual 100 to 200 ms.
         for _ in 0..EXPEDITED_CAMPAIGNS {
             timer.begin_campaign(clock_at(0), TIMEOUT);
             assert!((clock_at(20)..clock_at(40)).contains(&timer.deadline()));

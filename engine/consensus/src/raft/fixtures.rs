@@ -12,8 +12,9 @@ use tidelog_types::{
 /// A derived state that is just the list of all entries. An entry's *value* is its payload checksum.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct EntryList {
-    /// The entries by index. An unknown entry is `None`.
+    /// The entries by index. An unknown entry, which was corrupt before the replica read it, is `None`.
     entries: BTreeMap<Index, Option<EntryMeta>>,
+    /// The last entry that was taken from a snapshot.
     covered_to: Index,
 }
 
@@ -98,7 +99,8 @@ impl DerivedState for EntryList {
     }
 
     fn entry_after_skip(&self, _: ReplicatedMs) -> Result<EntryMeta, &'static str> {
-        Ok(blank_entry(RecordKind::Noop, 0, false))
+        let (payload_len, is_extended) = (0, false);
+        Ok(blank_entry(RecordKind::Noop, payload_len, is_extended))
     }
 
     fn snapshot_at(&self, covered: Index) -> Option<EntryList> {
@@ -146,16 +148,18 @@ pub(super) fn start(node: u64, members: Configuration, entries: &[EntryMeta]) ->
     let mut durable = DurableState::<EntryList>::default();
     entries.iter().for_each(|entry| durable.log.append(entry).unwrap());
     durable.generation = durable.log.last().generation;
-    Raft::new(settings, PartitionId(0), members, 0, durable, Clock::default())
+    let seed = 0;
+    Raft::new(settings, PartitionId(0), members, seed, durable, Clock::default())
 }
 
 /// Returns a data entry whose predecessor has the generation `prev_generation`. Its timestamp is ten times its index.
 pub(super) fn entry(index: u64, generation: u64, prev_generation: u64) -> EntryMeta {
+    let (payload_len, is_extended) = (1, false);
     EntryMeta {
         position: position(index, generation),
         prev_generation: Generation(prev_generation),
         timestamp: ReplicatedMs(10 * index),
-        ..blank_entry(RecordKind::Data, 1, false)
+        ..blank_entry(RecordKind::Data, payload_len, is_extended)
     }
 }
 

@@ -4,7 +4,13 @@
 //! the append (`verified`). Conflicting entries are truncated, and missing entries are written. Only verified entries
 //! may be committed here, regardless of the high-water mark that the leader sends. An acknowledgement waits for the
 //! ticket of the WAL write that makes its entries durable. Nothing at or below the high-water mark is ever truncated.
-//! This code never sees the entries' bytes, which the shard has already verified.
+//! This code never sees the entries' bytes, which the shard (the event loop that hosts the replica) has already
+//! checked.
+//!
+//! A *generation* is Raft's term, and the *high-water mark* is its commit index. A *ticket* is the sequence number of a
+//! WAL write. Ticket 0 is always durable, so a reply with that ticket waits only for the newest hard state. The
+//! *snapshot point* is the last entry before the retained log. An *excluded* replica has lost entries that it had
+//! acknowledged, and no longer responds to a leader. Numbered invariants are listed in `docs/INVARIANTS.md`.
 
 use super::{DerivedState, Raft, RoleState};
 use crate::codec::NUMBER_MAX;
@@ -16,7 +22,8 @@ use crate::raft::unavailable::Unavailable;
 use tidelog_types::{Clock, EntryMeta, Generation, Index, Monotonic, NodeId, Position, ReplicatedMs, Ticket};
 
 /// The highest accepted timestamp: the end of the year 9999. No majority of clocks can show a later time, and
-/// replicated time could never recover from such a value because it never decreases.
+/// replicated time (the time in the entries' timestamps) could never recover from such a value because it never
+/// decreases.
 const TIMESTAMP_MAX: ReplicatedMs = ReplicatedMs(253_402_300_799_999);
 
 impl<S: DerivedState> Raft<S> {
@@ -50,12 +57,12 @@ impl<S: DerivedState> Raft<S> {
         }
         let snapshot_point = self.log.snapshot_point();
         let suffix = after_snapshot_point(prev, entries, snapshot_point);
-        let conflict = match &suffix {
+        let conflict_index = match &suffix {
             Some((prev, entries)) => self.log.contradicted_by_append(*prev, entries),
             // The append contradicts the snapshot point, which is committed here.
             None => Some(snapshot_point.index),
         };
-        if let Some(index) = conflict {
+        if let Some(index) = conflict_index {
             return self.report_contradiction(from.node, generation, index, effects);
         }
         let Some((prev, entries)) = suffix else { return };
@@ -173,21 +180,21 @@ impl<S: DerivedState> Raft<S> {
     ) -> bool {
         let entries = received.metas;
         let is_in_log = |entry: &&EntryMeta| self.log.contains(entry.position);
-        let (existing, new) = entries.split_at(entries.iter().take_while(is_in_log).count());
+        let (existing_entries, new_entries) = entries.split_at(entries.iter().take_while(is_in_log).count());
         if self.log.is_corrupt() {
-            self.repair(clock, Entries { metas: existing, ..received }, effects);
+            self.repair(clock, Entries { metas: existing_entries, ..received }, effects);
         }
-        let Some(first) = new.first().map(|entry| entry.position.index) else { return true };
+        let Some(first) = new_entries.first().map(|entry| entry.position.index) else { return true };
         if first <= self.verified {
             return false; // within one generation a leader only appends (invariant 3)
         }
-        if new.first().map(|entry| entry.timestamp) < self.log.derived().timestamp_at(first.prev()) {
+        if new_entries.first().map(|entry| entry.timestamp) < self.log.derived().timestamp_at(first.prev()) {
             return false; // replicated time must not go back between messages either
         }
         if first <= self.log.last().index {
             self.truncate(clock, first.prev(), effects);
         }
-        if !self.log.append_all(new, |index| received.change_at(index), self.membership.initial()) {
+        if !self.log.append_all(new_entries, |index| received.change_at(index), self.membership.initial()) {
             return false;
         }
         self.emit_log_op(LogOpKind::Append { first, last: self.log.last().index }, effects);
@@ -215,7 +222,7 @@ impl<S: DerivedState> Raft<S> {
         // Invariant 8. The caller has already compared the append with the committed entries.
         assert!(
             keep >= self.log.high_water(),
-            "partition {}: in generation {} the log is to be truncated at {}, at or below the high-water mark {}",
+            "partition {}: in generation {}, cannot truncate the log from index {}, which is at or below the high-water mark {}",
             self.partition,
             self.generation,
             keep.next(),
@@ -306,8 +313,9 @@ impl<S: DerivedState> Raft<S> {
             return;
         }
         // The leader has committed everything up to `index`, so the verified entries up to it are committed.
-        let follows = matches!(self.state, RoleState::Follower) && self.contact.leader() == Some(from.node);
-        if follows && generation == self.generation && !self.excluded {
+        let is_from_leader =
+            matches!(self.state, RoleState::Follower) && self.contact.leader() == Some(from.node);
+        if is_from_leader && generation == self.generation && !self.excluded {
             self.commit(index.min(self.verified), effects);
         }
         self.serve_follower_reads(effects);
@@ -347,10 +355,11 @@ fn after_snapshot_point(
     if prev.index > snapshot_point.index {
         return Some((prev, entries));
     }
-    let below = entries.partition_point(|entry| entry.position.index <= snapshot_point.index);
-    let (below, suffix) = entries.split_at_checked(below)?;
-    let end = below.last().map_or(prev, |entry| entry.position);
-    (end == snapshot_point || end.index < snapshot_point.index).then_some((snapshot_point, suffix))
+    let prefix_len = entries.partition_point(|entry| entry.position.index <= snapshot_point.index);
+    let (prefix, suffix) = entries.split_at_checked(prefix_len)?;
+    let prefix_end = prefix.last().map_or(prev, |entry| entry.position);
+    (prefix_end == snapshot_point || prefix_end.index < snapshot_point.index)
+        .then_some((snapshot_point, suffix))
 }
 
 /// Whether a correct leader could send this append. Its entries must follow `prev` without gaps, each must carry its
@@ -363,7 +372,7 @@ fn is_well_formed<S: DerivedState>(append: &Append, entries: &[EntryMeta]) -> bo
         && (append.prev.index == Index::ZERO) == (append.prev.generation == Generation::ZERO)
         && append.generation > Generation::ZERO;
     let mut previous = append.prev;
-    let mut timestamp = None;
+    let mut previous_timestamp = None;
     is_header_valid
         && entries.iter().all(|entry| {
             let position = entry.position;
@@ -372,10 +381,10 @@ fn is_well_formed<S: DerivedState>(append: &Append, entries: &[EntryMeta]) -> bo
                 && position.generation >= previous.generation
                 && position.generation > Generation::ZERO
                 && position.generation <= append.generation
-                && Some(entry.timestamp) >= timestamp
+                && Some(entry.timestamp) >= previous_timestamp
                 && entry.timestamp <= TIMESTAMP_MAX;
             previous = position;
-            timestamp = Some(entry.timestamp);
+            previous_timestamp = Some(entry.timestamp);
             follows_previous && S::is_valid_entry(entry)
         })
 }
@@ -386,6 +395,7 @@ mod tests {
     use crate::raft::fixtures::{EntryList, entry, position};
     use tidelog_types::RecordKind;
 
+    /// Returns the header of an append from the leader of generation 3.
     fn append(prev: Position, count: u64) -> Append {
         Append {
             generation: Generation(3),
@@ -400,8 +410,11 @@ mod tests {
     #[test]
     fn entries_before_snapshot_point_are_skipped_unless_conflicting() {
         let entries = [entry(5, 2, 1), entry(6, 2, 2), entry(7, 3, 2)];
-        let suffix =
-            |prev, point| after_snapshot_point(prev, &entries, point).map(|(prev, e)| (prev, e.len()));
+        // Given the append's `prev` and the snapshot point, each as (index, generation), returns the position before
+        // the remaining entries and their number.
+        let suffix = |prev, point| {
+            after_snapshot_point(prev, &entries, point).map(|(prev, remaining)| (prev, remaining.len()))
+        };
         assert_eq!(suffix(position(4, 1), position(3, 1)), Some((position(4, 1), 3)));
         assert_eq!(suffix(position(4, 1), position(4, 1)), Some((position(4, 1), 3)));
         assert_eq!(suffix(position(4, 1), position(6, 2)), Some((position(6, 2), 1)));
@@ -413,25 +426,25 @@ mod tests {
 
     #[test]
     fn malformed_appends_are_detected() {
-        let good = [entry(5, 2, 1), entry(6, 2, 2), entry(7, 3, 2)];
-        assert!(is_well_formed::<EntryList>(&append(position(4, 1), 3), &good));
+        let valid_entries = [entry(5, 2, 1), entry(6, 2, 2), entry(7, 3, 2)];
+        assert!(is_well_formed::<EntryList>(&append(position(4, 1), 3), &valid_entries));
         assert!(is_well_formed::<EntryList>(&append(Position::ZERO, 0), &[]));
         for prev in [position(4, 2), position(5, 1), position(u64::MAX, 1), position(4, 9), position(4, 0)] {
-            assert!(!is_well_formed::<EntryList>(&append(prev, 3), &good), "{prev:?}");
+            assert!(!is_well_formed::<EntryList>(&append(prev, 3), &valid_entries), "{prev:?}");
         }
-        assert!(!is_well_formed::<EntryList>(&append(position(4, 1), 2), &good), "wrong count");
-        assert!(!is_well_formed::<EntryList>(&append(position(4, 1), u64::MAX), &good));
-        let valid_with = |f: &dyn Fn(&mut EntryMeta)| {
-            let mut entries = good;
-            f(&mut entries[1]);
+        assert!(!is_well_formed::<EntryList>(&append(position(4, 1), 2), &valid_entries), "wrong count");
+        assert!(!is_well_formed::<EntryList>(&append(position(4, 1), u64::MAX), &valid_entries));
+        let is_valid_with_second_entry = |modify: &dyn Fn(&mut EntryMeta)| {
+            let mut entries = valid_entries;
+            modify(&mut entries[1]);
             is_well_formed::<EntryList>(&append(position(4, 1), 3), &entries)
         };
-        assert!(valid_with(&|_| {}));
-        assert!(!valid_with(&|e| e.position.index = Index(8)));
-        assert!(!valid_with(&|e| e.position.generation = Generation(1)));
-        assert!(!valid_with(&|e| e.position.generation = Generation(4)));
-        assert!(!valid_with(&|e| e.prev_generation = Generation(1)));
-        assert!(!valid_with(&|e| e.timestamp = ReplicatedMs(3)));
+        assert!(is_valid_with_second_entry(&|_| {}));
+        assert!(!is_valid_with_second_entry(&|entry| entry.position.index = Index(8)));
+        assert!(!is_valid_with_second_entry(&|entry| entry.position.generation = Generation(1)));
+        assert!(!is_valid_with_second_entry(&|entry| entry.position.generation = Generation(4)));
+        assert!(!is_valid_with_second_entry(&|entry| entry.prev_generation = Generation(1)));
+        assert!(!is_valid_with_second_entry(&|entry| entry.timestamp = ReplicatedMs(3)));
         let valid_at_time = |timestamp| {
             let entry = EntryMeta { timestamp: ReplicatedMs(timestamp), ..entry(5, 2, 1) };
             is_well_formed::<EntryList>(&append(position(4, 1), 1), &[entry])
@@ -440,6 +453,9 @@ mod tests {
             valid_at_time(TIMESTAMP_MAX.0) && !valid_at_time(TIMESTAMP_MAX.0 + 1) && !valid_at_time(u64::MAX),
             "timestamp out of range"
         );
-        assert!(!valid_with(&|e| e.kind = RecordKind::Truncate), "the layer above rejects this entry");
+        assert!(
+            !is_valid_with_second_entry(&|entry| entry.kind = RecordKind::Truncate),
+            "the layer above rejects this entry"
+        );
     }
 }

@@ -97,6 +97,7 @@ impl FollowerReads {
         if self.awaiting_index.len() + self.awaiting_commit.len() >= READS_MAX {
             return Err(Unavailable::Busy);
         }
+        // The first read that needs a new request schedules it. Later reads share that request.
         if self.awaiting_index.last_key_value().is_none_or(|(_, number)| *number <= self.requests_sent) {
             self.next_request_at = self.batch_until;
         }
@@ -155,15 +156,16 @@ impl FollowerReads {
         }
         self.in_flight.retain(|sent_request| sent_request.number > number);
         if number == self.requests_sent {
-            (self.batch_until, self.next_request_at) = (Monotonic(0), Monotonic(0)); // reads that arrived since need not wait
+            // No request is in flight any more, so the reads that have arrived since need not wait.
+            (self.batch_until, self.next_request_at) = (Monotonic(0), Monotonic(0));
         }
-        let served: Vec<u64> = self
+        let served_read_ids: Vec<u64> = self
             .awaiting_index
             .iter()
             .take_while(|(_, first_request)| **first_request <= number)
             .map(|(read_id, _)| *read_id)
             .collect();
-        for read_id in served {
+        for read_id in served_read_ids {
             self.awaiting_index.remove(&read_id);
             self.awaiting_commit.insert((index, read_id, sent_request.sent_at));
         }
@@ -211,6 +213,7 @@ mod tests {
 
     #[test]
     fn response_serves_only_reads_that_preceded_its_request() {
+        // Read 1 arrives before request 1 is sent, and read 2 after it. The response carries the read index 4.
         let (mut reads, mut effects) = (FollowerReads::default(), Effects::default());
         reads.push(1).unwrap();
         assert_eq!(next_request(&mut reads, 5), Some(1));

@@ -1,4 +1,4 @@
-//! A rate limit on how fast peers can raise this replica's generation.
+//! A rate limit on how fast peers can raise this replica's generation (Raft's term).
 //!
 //! An election raises the generation by one, but a message with a far higher generation could exhaust the number space.
 //! A single node can therefore raise the generation only by a bounded amount per election timeout.
@@ -53,12 +53,12 @@ impl GenerationLimit {
     ) -> (Generation, bool) {
         let limit = self.start_generation.0.saturating_add(GENERATION_STEP_MAX);
         let is_first_report = member.is_some() && self.reported.is_empty();
-        let agreed = member.map_or(Generation::ZERO, |node| self.report(node, generation));
-        let allowed = Generation(agreed.0.max(limit).min(NUMBER_MAX));
-        if allowed == agreed {
-            *self = GenerationLimit::new(allowed, now);
+        let agreed_generation = member.map_or(Generation::ZERO, |node| self.report(node, generation));
+        let allowed_generation = Generation(agreed_generation.0.max(limit).min(NUMBER_MAX));
+        if allowed_generation == agreed_generation {
+            *self = GenerationLimit::new(allowed_generation, now);
         }
-        (allowed, is_first_report && allowed != agreed)
+        (allowed_generation, is_first_report && allowed_generation != agreed_generation)
     }
 
     /// Records that a member has reached `generation`. Returns the highest generation that two members have reached.
@@ -68,6 +68,7 @@ impl GenerationLimit {
             None => self.reported.push((node, generation)),
         }
         self.reported.sort_unstable_by_key(|(_, generation)| core::cmp::Reverse(*generation));
+        // The second-highest report is the highest generation that two members have reached.
         self.reported.get(1).map_or(Generation::ZERO, |(_, generation)| *generation)
     }
 }
@@ -89,6 +90,8 @@ mod tests {
     #[test]
     fn exceeding_limit_requires_two_members() {
         let mut limit = GenerationLimit::new(Generation::ZERO, Monotonic(0));
+        // `node` is `None` for a sender that is not a member. The result is the generation to adopt, and whether to
+        // query the other members.
         let mut exceed = |node: Option<u64>, steps: u64| {
             limit.on_exceeded(Monotonic(0), node.map(NodeId), Generation(steps * STEP.0))
         };

@@ -7,14 +7,15 @@ use tidelog_types::memory::ConstDefault;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Incidents {
     /// The number of received messages that no correct peer sends.
-    malformed: u64,
+    malformed_count: u64,
     /// The reason why the last such message was malformed.
     malformed_reason: &'static str,
     /// The number of received messages whose generation was too high for elections to explain.
     pub(super) generation_jumps: u64,
     /// The generation of the leader whose log contradicted the entries committed here, if any.
     pub(super) contradicted: Option<Generation>,
-    /// The leader that reported that this replica needs a snapshot, because a snapshot point is not enough.
+    /// The leader that reported that this replica needs a snapshot, because a snapshot point, which has no state
+    /// machine data, is not enough.
     pub(super) needs_snapshot: Option<Member>,
     /// The last peer heard from while this replica's newest configuration entry was corrupt. That peer may have the
     /// entry.
@@ -23,7 +24,7 @@ pub(super) struct Incidents {
 
 impl ConstDefault for Incidents {
     const DEFAULT: &Incidents = &Incidents {
-        malformed: 0,
+        malformed_count: 0,
         malformed_reason: "",
         generation_jumps: 0,
         contradicted: None,
@@ -34,12 +35,12 @@ impl ConstDefault for Incidents {
 
 impl Incidents {
     pub(super) fn malformed(&self) -> u64 {
-        self.malformed
+        self.malformed_count
     }
 
     /// Counts a message that no correct peer sends.
     pub(super) fn record_malformed(&mut self, reason: &'static str) {
-        self.malformed += 1;
+        self.malformed_count += 1;
         self.malformed_reason = reason;
     }
 

@@ -1,4 +1,6 @@
-//! The inputs of a replica whose outcome appears in [`Effects`], other than messages, tickets and time.
+//! The inputs of a replica whose outcome appears in [`Effects`], other than messages, WAL completions and time.
+//!
+//! A *shard heartbeat* is exchanged between the shards (event loops) of two nodes for all their partitions together.
 
 use super::{DerivedState, Raft};
 use crate::raft::effects::Effects;
@@ -15,9 +17,9 @@ use tidelog_types::{Clock, Generation, Index, NodeId, Position};
 pub enum Input<'a, D> {
     /// Campaign without waiting for an election timeout, if the partition has never had an election.
     FirstCampaign,
-    /// Ask those of these nodes that are outside the replica's configuration whether the replica is still a member.
+    /// Ask these nodes whether the replica is still a member. Nodes in the replica's configuration are skipped.
     QueryNonMembers(&'a [NodeId]),
-    /// The member has sent a message to an earlier replica on this node.
+    /// The member has sent a message to an earlier replica of the partition on this node.
     Misaddressed(Member),
     /// The member, which need not be the leader, reports that this entry is committed.
     Committed(Member, Position),
@@ -38,7 +40,7 @@ pub enum Input<'a, D> {
     /// A peer has sent the [requested](Raft::needed_snapshot_point) snapshot point.
     SnapshotPoint(&'a SnapshotPoint<D>),
     /// No peer has the first corrupt entry. A sole voter then truncates a torn last write and begins a new recovery
-    /// epoch.
+    /// epoch: it skips a range of generations, because the truncated entries may have been committed.
     Unrepairable,
     /// A snapshot from the given peer is complete and durable here. If the replica can use it, the log restarts after
     /// it. The snapshot is valid once that log operation is durable.
@@ -59,8 +61,9 @@ pub enum RoundKind {
     /// A linearizable read on any other replica. Its request ID must be higher than all earlier ones. If this replica
     /// becomes leader meanwhile, the result is [`crate::ReadOutcome::NotLeader`].
     FollowerRead,
-    /// A response that the leader has based on the current end of its log. The round completes once the log is
-    /// committed up to there. A rejected request is then not in the log, and no earlier message can add it.
+    /// A response, such as the rejection of a request, that the leader has based on the current end of its log. The
+    /// round completes once the log is committed up to there. A rejected request is then not in the log, and no earlier
+    /// message can add it.
     LogEnd,
 }
 
@@ -94,14 +97,14 @@ impl<S: DerivedState> Raft<S> {
     /// If the conditions of [`Input::SnapshotTaken`] or [`Input::RaiseLowWater`] do not hold.
     #[inline]
     pub fn handle(&mut self, clock: Clock, input: Input<'_, S::Snapshot>, effects: &mut Effects) -> bool {
-        let ops_before = effects.log_ops.len();
+        let op_count_before = effects.log_ops.len();
         match input {
             Input::FirstCampaign => self.campaign_now(clock, effects),
             Input::QueryNonMembers(nodes) => self.query_non_members(nodes.iter().copied(), effects),
             Input::Misaddressed(from) => self.on_misaddressed(from, effects),
             Input::Committed(from, entry) => self.learn_commit(from, entry, effects),
-            Input::HighWater(leader, generation, mark) => {
-                self.on_leader_high_water(leader, generation, mark, effects)
+            Input::HighWater(leader, generation, high_water) => {
+                self.on_leader_high_water(leader, generation, high_water, effects)
             }
             Input::RoleEnded(node, generation) => self.on_role_ended(clock, node, generation, effects),
             Input::HeartbeatsAcked => self.serve_reads(clock, effects),
@@ -116,6 +119,6 @@ impl<S: DerivedState> Raft<S> {
             Input::SnapshotTaken(covered) => self.on_snapshot_taken(covered, effects),
             Input::RaiseLowWater(first) => self.raise_low_water(first, effects),
         }
-        effects.log_ops.len() > ops_before
+        effects.log_ops.len() > op_count_before
     }
 }

@@ -11,6 +11,10 @@
 //! thread that drives the replica) supplies that when it polls for messages. [`super::proposals`] describes how a
 //! proposal enters the log.
 //!
+//! A *shard heartbeat* is exchanged between the shards of two nodes for all their partitions together, and can replace
+//! a partition's own heartbeats ([`super::shard_heartbeats`]). The *snapshot point* is the last entry before the
+//! retained log. A peer *confirms* an entry or a round by acknowledging it.
+//!
 //! # Peers that lost confirmed entries
 //! A peer can lose entries that it had confirmed, because its data directory was rolled back or copied, or because its
 //! disk lost writes that it had reported as durable.
@@ -55,8 +59,8 @@ pub(super) struct Leader {
     pub(super) uncommitted_bytes: u64,
     timestamps: Timestamps,
     pub(super) reads: ReadIndexQueue,
-    /// Rejections that are deferred like linearizable reads, until the entries that they are based on can no longer
-    /// change.
+    /// Rejections of client requests that are deferred like linearizable reads, until the entries that they are based
+    /// on can no longer change.
     pub(super) rejections: ReadIndexQueue,
 
     /// The number of the latest heartbeat round.
@@ -75,7 +79,7 @@ pub(super) struct Leader {
     last_excused_pause: Option<Monotonic>,
     /// The attempts to transfer leadership because the local disk has stalled.
     pub(super) stall_transfer: StallTransfer,
-    /// The index of the committed configuration whose follow-up work is done.
+    /// The index of the committed configuration for which `finalize_configuration` has done its work.
     pub(super) finalized_configuration: Option<Index>,
     /// The planned leadership transfers.
     pub(super) transfers: Transfers,
@@ -90,8 +94,11 @@ impl<S: DerivedState> Raft<S> {
         tidelog_types::Branch::JointElection.mark_if(self.configuration().is_joint());
         tidelog_types::Branch::ElectedWithoutVote.mark_if(!self.membership.is_voting());
         self.enter_leader_state(clock, votes, effects);
-        self.append_control_entry(clock, blank_entry(RecordKind::Noop, 0, true), effects);
-        self.begin_round(clock, true, effects);
+        // The first entry of a generation always has the extended record header.
+        let (payload_len, is_extended) = (0, true);
+        self.append_control_entry(clock, blank_entry(RecordKind::Noop, payload_len, is_extended), effects);
+        let to_all = true;
+        self.begin_round(clock, to_all, effects);
     }
 
     /// Enters the leader state. The caller must append an entry of the new generation at once.
@@ -136,18 +143,19 @@ impl<S: DerivedState> Raft<S> {
     }
 
     /// Returns the first peer at or after `start_slot` in [`Self::peers`] for which [`Self::take_snapshot_point`] or
-    /// [`Self::next_append`] has work, together with its slot and its next index. `sendable` is the last entry that the
-    /// shard can send.
+    /// [`Self::next_append`] has work, together with its slot and its next index. `last_sendable` is the last entry
+    /// that the shard can send.
     #[inline]
-    pub fn next_recipient(&self, start_slot: usize, sendable: Index) -> Option<(usize, Member, Index)> {
-        let (snapshot_point, last) = (self.log.snapshot_point().index, self.log.last().index.min(sendable));
+    pub fn next_recipient(&self, start_slot: usize, last_sendable: Index) -> Option<(usize, Member, Index)> {
+        let (snapshot_point, last) =
+            (self.log.snapshot_point().index, self.log.last().index.min(last_sendable));
         let peers = self.progress().get(start_slot..)?;
-        let distance = peers.iter().position(|(_, peer)| {
+        let slot_offset = peers.iter().position(|(_, peer)| {
             peer.next() <= snapshot_point
                 || peer.needs_snapshot_point()
                 || peer.next_send(last, self.in_flight_limits()) != NextSend::Wait
         })?;
-        peers.get(distance).map(|(to, peer)| (start_slot + distance, *to, peer.next()))
+        peers.get(slot_offset).map(|(to, peer)| (start_slot + slot_offset, *to, peer.next()))
     }
 
     #[inline]
@@ -160,15 +168,15 @@ impl<S: DerivedState> Raft<S> {
 
     /// Returns the next append for `peer`, if one may be sent now. Call it until it returns `None`.
     ///
-    /// `fit(first, last, bytes)` returns the last index and the size of the prefix of `first ..= last` that the shard
-    /// can send immediately, or `None` if no entry is available yet. The prefix has at least one entry, and exceeds
-    /// `bytes` only if it is a single entry.
+    /// `sendable_prefix(first, last, bytes)` returns the last index and the size of the prefix of `first ..= last` that
+    /// the shard can send immediately, or `None` if no entry is available yet. The prefix has at least one entry, and
+    /// exceeds `bytes` only if it is a single entry.
     #[inline]
     pub fn next_append(
         &mut self,
         clock: Clock,
         peer: NodeId,
-        fit: &mut impl FnMut(Index, Index, u64) -> Option<(Index, u64)>,
+        sendable_prefix: &mut impl FnMut(Index, Index, u64) -> Option<(Index, u64)>,
     ) -> Option<Append> {
         let limits = self.in_flight_limits();
         let RoleState::Leader(leader) = &mut self.state else { return None };
@@ -182,7 +190,7 @@ impl<S: DerivedState> Raft<S> {
                 0
             }
             NextSend::Entries { budget } => {
-                let (last_sent, bytes) = fit(first, last, budget)?;
+                let (last_sent, bytes) = sendable_prefix(first, last, budget)?;
                 assert!(
                     first <= last_sent && last_sent <= last,
                     "the shard must return a prefix of the requested range"
@@ -257,7 +265,7 @@ impl<S: DerivedState> Raft<S> {
     pub(super) fn read_index(
         &mut self,
         clock: Clock,
-        request: u64,
+        request_id: u64,
         effects: &mut Effects,
     ) -> Result<(), Unavailable> {
         self.record_activity(clock);
@@ -267,7 +275,7 @@ impl<S: DerivedState> Raft<S> {
         if leader.reads.is_full() {
             return Err(Unavailable::Busy);
         }
-        self.push_read(clock, ReadRequester::Local(request), effects);
+        self.push_read(clock, ReadRequester::Local(request_id), effects);
         Ok(())
     }
 
@@ -286,9 +294,9 @@ impl<S: DerivedState> Raft<S> {
         if leader.rejections.is_full() {
             return Err(Unavailable::Busy);
         }
-        let confirmation =
+        let confirmation @ (_, shard_heartbeat) =
             leader.next_confirmation(clock, &self.membership, self.environment.next_shard_heartbeat);
-        effects.needs_shard_heartbeat |= confirmation.1 > 0;
+        effects.needs_shard_heartbeat |= shard_heartbeat > 0;
         leader.rejections.push(
             ReadRequester::Local(request_id),
             confirmation,
@@ -324,9 +332,9 @@ impl<S: DerivedState> Raft<S> {
     fn push_read(&mut self, clock: Clock, requester: ReadRequester, effects: &mut Effects) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let index = self.log.high_water().max(leader.generation_start);
-        let confirmation =
+        let confirmation @ (_, shard_heartbeat) =
             leader.next_confirmation(clock, &self.membership, self.environment.next_shard_heartbeat);
-        effects.needs_shard_heartbeat |= confirmation.1 > 0;
+        effects.needs_shard_heartbeat |= shard_heartbeat > 0;
         leader.reads.push(requester, confirmation, index);
         self.serve_reads(clock, effects);
     }
@@ -347,10 +355,11 @@ impl<S: DerivedState> Raft<S> {
             .round_needed(has_shard_heartbeat_quorum)
             .max(leader.rejections.round_needed(has_shard_heartbeat_quorum));
         let Some(required_round) = required_round else { return };
-        let confirmed = leader.confirmed_round(&self.membership);
+        let confirmed_round = leader.confirmed_round(&self.membership);
         // Only one round runs at a time. Reads that arrive meanwhile share the next one.
-        if required_round > leader.round && confirmed == leader.round {
-            self.begin_round(clock, true, effects);
+        if required_round > leader.round && confirmed_round == leader.round {
+            let to_all = true;
+            self.begin_round(clock, to_all, effects);
         }
         let RoleState::Leader(leader) = &mut self.state else { return };
         leader.release_confirmed((self.generation, self.log.high_water()), &self.membership, effects);
@@ -366,8 +375,10 @@ impl<S: DerivedState> Raft<S> {
         if self.membership.peers().is_empty() {
             return; // the leader alone is a quorum
         }
-        let spacing = self.settings.election_timeout / u32::try_from(ROUND_SAMPLES_MAX).unwrap_or(u32::MAX);
-        if leader.round_samples.back().is_none_or(|(_, sent_at)| clock.now.since(*sent_at) >= spacing) {
+        let sample_interval =
+            self.settings.election_timeout / u32::try_from(ROUND_SAMPLES_MAX).unwrap_or(u32::MAX);
+        if leader.round_samples.back().is_none_or(|(_, sent_at)| clock.now.since(*sent_at) >= sample_interval)
+        {
             if leader.round_samples.len() >= ROUND_SAMPLES_MAX {
                 leader.round_samples.pop_front();
             }
@@ -413,11 +424,11 @@ impl<S: DerivedState> Raft<S> {
         let last = self.log.last().index;
         let needs_no_heartbeat = |peer: &Progress| peer.is_down() || peer.has_shard_heartbeats;
         let has_pending_reads = !leader.reads.is_empty() || !leader.rejections.is_empty();
-        let idle = last == self.log.high_water()
+        let is_idle = last == self.log.high_water()
             && !has_pending_reads
             && leader.progress.iter().all(|(_, peer)| needs_no_heartbeat(peer));
-        // An idle leader only has to send heartbeats to peers that have reconnected.
-        let interval = if idle { timeout / 4 } else { self.settings.heartbeat };
+        // An idle leader only has to send heartbeats to peers that have reconnected, so it checks less often.
+        let interval = if is_idle { timeout / 4 } else { self.settings.heartbeat };
         leader.heartbeat_deadline = clock.now.after(interval.max(self.settings.heartbeat));
         for (_, progress) in leader.progress.iter_mut() {
             progress.retry_if_timed_out(clock.now, self.settings.heartbeat, timeout);
@@ -463,26 +474,28 @@ impl<S: DerivedState> Raft<S> {
             );
         }
         if let Some(lost_entry) = progress.lost_entry {
-            let has_lost_entry =
+            let has_entry_again =
                 !matches!(reply, AssertingMessage::AppendRejected { .. }) && matched >= lost_entry.index;
-            if !has_lost_entry {
+            if !has_entry_again {
                 return;
             }
-            // The peer's original data directory was restored.
+            // The peer has the lost entry again, so its original data directory was restored.
             progress.lost_entry = None;
         }
         progress.mark_following(self.environment.next_shard_heartbeat);
         if round > progress.round {
             progress.round = round;
-            let sample =
-                leader.round_samples.partition_point(|(sampled, _)| *sampled <= round).checked_sub(1);
-            if let Some((_, sent_at)) = sample.and_then(|at| leader.round_samples.get(at)) {
+            let sample_slot = leader
+                .round_samples
+                .partition_point(|(sampled_round, _)| *sampled_round <= round)
+                .checked_sub(1);
+            if let Some((_, sent_at)) = sample_slot.and_then(|slot| leader.round_samples.get(slot)) {
                 progress.last_contact = progress.last_contact.max(*sent_at);
             }
         }
         let made_progress = match reply {
             AssertingMessage::AppendRejected { prev, hint, corrupt, .. } => {
-                let match_hint = self.log.generations().last_within(hint).map(|at| at.index);
+                let match_hint = self.log.generations().last_within(hint).map(|position| position.index);
                 let match_max = match_hint.unwrap_or(hint.index);
                 if !corrupt && self.has_lost_confirmed_entries(from, round, match_max) {
                     return self.mark_peer_lost(from, match_max, effects);
@@ -527,8 +540,9 @@ impl<S: DerivedState> Raft<S> {
         if quorum_index < leader.generation_start || quorum_index <= self.log.high_water() {
             return;
         }
-        let newly_committed = quorum_index.0 - self.log.high_water().0.max(leader.generation_start.prev().0);
-        for _ in 0..newly_committed {
+        let newly_committed_count =
+            quorum_index.0 - self.log.high_water().0.max(leader.generation_start.prev().0);
+        for _ in 0..newly_committed_count {
             let bytes = leader
                 .uncommitted_sizes
                 .pop_front()
@@ -555,11 +569,11 @@ impl<S: DerivedState> Raft<S> {
     /// Records, when this leadership ends, the committed entries that each follower confirmed and must keep.
     pub(super) fn remember_confirmed(&mut self, leader: &Leader) {
         let all_zero = || Box::new(PerNode::new(self.membership.peer_members(), |_| Index::ZERO));
-        for (peer, confirmed) in self.previously_acked.get_or_insert_with(all_zero).iter_mut() {
+        for (peer, confirmed_index) in self.previously_acked.get_or_insert_with(all_zero).iter_mut() {
             if let Some(progress) =
                 leader.progress.get(peer.node).filter(|progress| progress.lost_entry.is_none())
             {
-                *confirmed = progress.matched().min(self.log.high_water()).max(*confirmed);
+                *confirmed_index = progress.matched().min(self.log.high_water()).max(*confirmed_index);
             }
         }
     }
@@ -578,16 +592,16 @@ impl<S: DerivedState> Raft<S> {
 }
 
 impl Leader {
-    /// Returns the timestamp for a new entry whose predecessor has the timestamp `last`.
+    /// Returns the timestamp for a new entry whose predecessor has the timestamp `last_timestamp`.
     #[inline]
     pub(super) fn assign_timestamp(
         &mut self,
         clock: Clock,
-        last: ReplicatedMs,
+        last_timestamp: ReplicatedMs,
         membership: &Membership,
     ) -> ReplicatedMs {
         let Leader { timestamps, progress, .. } = self;
-        timestamps.timestamp(clock, last, membership, |peer| progress.get(peer)?.clock_report)
+        timestamps.timestamp(clock, last_timestamp, membership, |peer| progress.get(peer)?.clock_report)
     }
 
     /// Returns the highest value that a majority has reached. `local` is this node's value, and `peer_value` returns a
@@ -650,12 +664,14 @@ impl Leader {
     /// Returns the latest shard heartbeat to which a quorum, including the leader, responded while following this
     /// leader.
     fn confirmed_shard_heartbeat(&self, membership: &Membership) -> u64 {
+        // The leader needs no shard heartbeat from itself, so it counts as having confirmed all of them.
         self.quorum_value(membership, u64::MAX, |peer| {
             if peer.lost_entry.is_some() { 0 } else { peer.shard_heartbeat }
         })
     }
 
-    /// Whether the leader and the followers that respond to shard heartbeats form a quorum.
+    /// Whether the leader and the followers that respond to shard heartbeats form a quorum. The leader's own value is
+    /// `true`.
     fn has_shard_heartbeat_quorum(&self, membership: &Membership) -> bool {
         self.quorum_value(membership, true, |peer| {
             peer.has_shard_heartbeats && peer.is_following && !peer.is_down() && peer.lost_entry.is_none()
@@ -675,7 +691,8 @@ impl Leader {
         (self.next_round(clock), if by_shard_heartbeats { next_shard_heartbeat } else { 0 })
     }
 
-    /// Returns the time until which the lease promises of a quorum last.
+    /// Returns the time until which a quorum has promised not to vote for another candidate. The leader's own promise
+    /// never ends.
     pub(super) fn lease_expiry(&self, membership: &Membership) -> Monotonic {
         self.quorum_value(membership, Monotonic(u64::MAX), Progress::lease_promised_until)
     }

@@ -1,10 +1,10 @@
-//! A replica's knowledge of its leader: which node leads, when it was last heard from, and the lease promise given to
-//! it.
+//! A replica's knowledge of its leader: which node leads, when it was last heard from, and the *lease promise* given to
+//! it, which is a promise not to vote before a given time.
 //!
 //! This state decides whether a leader may still be alive, in which case the replica must withhold its vote. It also
-//! decides whether a follower is *quiesced*, that is, relies on the heartbeats between shards instead of on messages
-//! for this partition. [`super::shard_heartbeats`] has the rules for shard heartbeats and leases. This module knows
-//! neither the log nor when the replica campaigns.
+//! decides whether a follower is *quiesced*, that is, relies on the heartbeats between shards (the event loops of two
+//! nodes) instead of on messages for this partition. [`super::shard_heartbeats`] has the rules for shard heartbeats and
+//! leases. This module knows neither the log nor when the replica campaigns.
 
 use core::time::Duration;
 use tidelog_types::{Generation, Monotonic, NodeId};
@@ -30,7 +30,7 @@ pub(super) struct LeaderContact {
     successor: Option<NodeId>,
     /// The time at which a leader was last heard from. While that is recent, this node votes for no other candidate.
     last_heard: Option<Monotonic>,
-    /// Whether the leader was heard from over the current channel to its node.
+    /// Whether the leader was heard from over the current channel (connection) to its node.
     heard_on_channel: bool,
     /// The time since which the replica has had no leader, or [`NEVER`] while it has one.
     leaderless_since: Monotonic,
@@ -176,8 +176,8 @@ impl LeaderContact {
     /// Returns the time at which a quiesced follower stops relying on shard heartbeats.
     #[inline]
     pub(super) fn quiesced_until(&self, timeout: Duration) -> Monotonic {
-        let nanos = Monotonic(0).after(timeout).0.saturating_mul(QUIESCED_TIMEOUTS.into());
-        Monotonic(self.last_heard.unwrap_or_default().0.saturating_add(nanos))
+        let duration_ns = Monotonic(0).after(timeout).0.saturating_mul(QUIESCED_TIMEOUTS.into());
+        Monotonic(self.last_heard.unwrap_or_default().0.saturating_add(duration_ns))
     }
 
     /// Lets a follower in `generation` rely on the shard heartbeats of its leader's shard.
@@ -265,7 +265,7 @@ mod tests {
         contact.on_leader_exited();
         assert!(
             !contact.on_leadership_ended(clock_at(0), LEADER, Some(Generation(2)), GENERATION),
-            "an earlier leadership"
+            "a report about an earlier leadership is ignored"
         );
         assert!(contact.withholds_vote(clock_at(199), TIMEOUT));
         assert!(contact.on_leadership_ended(clock_at(0), LEADER, Some(GENERATION), GENERATION));
@@ -282,6 +282,7 @@ mod tests {
         assert!(!contact.on_leader_message(LEADER, clock_at(100)));
         contact.quiesce(clock_at(100), GENERATION);
         assert!(contact.has_live_leader(clock_at(10_000), TIMEOUT));
+        // The quiesced state ends `QUIESCED_TIMEOUTS` election timeouts (30 s) after the last message, at 100 ms.
         assert!(contact.unquiesce_if_due(clock_at(30_100), TIMEOUT) && !contact.is_quiesced());
     }
 

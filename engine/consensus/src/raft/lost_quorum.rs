@@ -10,8 +10,9 @@
 //! knows to be committed.
 //!
 //! If a *committed* entry became corrupt on every replica before any of them knew its effect, the chosen replica keeps
-//! its entire log instead and skips the entry, assuming that the entry had no effect on the derived state.
-//! This is not possible if the entry changed the membership, or if the partition has a state machine.
+//! its entire log instead and skips the entry, assuming that the entry had no effect on the state that the layer above
+//! Raft derives from the log. This is not possible if the entry changed the membership, or if the partition has a state
+//! machine.
 //!
 //! To prevent accidents, a replica takes part in a recovery only after it has had no leader for a long time. The
 //! operator must still stop the lost nodes.
@@ -77,7 +78,7 @@ pub enum RecoveryRejected {
     /// The replica's generation differs from the prepared generation.
     #[error("its generation {0} was not prepared for this recovery: another one may be under way")]
     Unprepared(Generation),
-    /// The replica was removed or excluded.
+    /// The replica was removed, or was excluded because it lost acknowledged entries.
     #[error("this replica takes no part any more: it was removed, or it is an older state of itself")]
     Excluded,
 }
@@ -115,6 +116,7 @@ impl<S: DerivedState> Raft<S> {
     ) -> Result<bool, RecoveryRejected> {
         let next_generation = generation.min(self.generation_max(clock));
         self.check_recovery_allowed(clock, next_generation)?;
+        // A vote for nobody durably records that this replica waits for the recovery.
         let vote = (chosen != self.settings.node).then_some(NodeId::NOBODY);
         if next_generation > self.generation
             || (next_generation == self.generation && self.vote.is_none() && vote.is_some())
@@ -122,8 +124,8 @@ impl<S: DerivedState> Raft<S> {
             self.vote = None;
             self.save_hard_state(clock, next_generation, vote, effects);
             if vote.is_none() && self.log.first_unusable().is_some() {
-                // A replica with a torn log tail keeps winning elections, and each election would overtake the prepared
-                // generation.
+                // A replica with a torn log tail keeps winning elections, and each election would raise its generation
+                // above the prepared one. So it postpones its next campaign.
                 self.timer.expire_at(clock.now.after(self.settings.election_timeout * PREPARED_TIMEOUTS));
             }
         }
@@ -251,8 +253,10 @@ impl<S: DerivedState> Raft<S> {
     /// Handles a message from `from` that is addressed to an earlier replica on this node. If the sender was removed
     /// while it was offline, it is sent a removal notice.
     pub(super) fn on_misaddressed(&self, from: Member, effects: &mut Effects) {
-        if let Some(by) = self.removal_of(from).filter(|_| !self.removed) {
-            effects.send_now.push(Outgoing { to: from, message: ImmediateMessage::Removed { entry: by } });
+        if let Some(removal_entry) = self.removal_of(from).filter(|_| !self.removed) {
+            effects
+                .send_now
+                .push(Outgoing { to: from, message: ImmediateMessage::Removed { entry: removal_entry } });
         }
     }
 }
@@ -267,18 +271,24 @@ mod tests {
     #[test]
     fn recovery_rejects_too_many_learners() {
         let nodes = |ids: core::ops::RangeInclusive<u64>| ids.map(NodeId).collect::<Vec<_>>();
-        let (added, last) =
+        // Nodes 1 to 3 are voters, and the following nodes are the maximum number of learners.
+        let (added_at, last_node) =
             (Position::new(Index(1), Generation(1)), 3 + tidelog_types::limits::LEARNERS_MAX as u64);
-        let members = Configuration::new(nodes(1..=3)).with_members(added, &nodes(1..=3), &nodes(4..=last));
+        let members =
+            Configuration::new(nodes(1..=3)).with_members(added_at, &nodes(1..=3), &nodes(4..=last_node));
         let (mut clock, effects) = (Clock::default(), &mut Effects::default());
         let mut replica = fixtures::start(1, members, &[]);
+        // A recovery needs ten election timeouts without a leader.
         clock.now = clock.now.after(Duration::from_secs(1));
         let prepared = Generation::ZERO.plus_recovery_epochs(2);
         replica.prepare_recovery(clock, prepared, NodeId(1), effects).unwrap();
         let mut recover_with = |survivors| {
             replica.recover_as_sole_voter(clock, Position::ZERO, prepared, &nodes(survivors), effects)
         };
-        assert_eq!(recover_with(2..=last), Err(RecoveryRejected::TooManyLearners));
-        assert_eq!(recover_with(2..=last - 2), Ok(Position::new(Index(1), prepared.plus_recovery_epochs(1))));
+        assert_eq!(recover_with(2..=last_node), Err(RecoveryRejected::TooManyLearners));
+        assert_eq!(
+            recover_with(2..=last_node - 2),
+            Ok(Position::new(Index(1), prepared.plus_recovery_epochs(1)))
+        );
     }
 }

@@ -1,10 +1,13 @@
 //! The messages between the replicas of a partition.
 //!
 //! Raft messages are split into two types, so that the compiler enforces the protocol's most important rule: no message
-//! may assert a fact before that fact is durable. A [`ImmediateMessage`] may be sent immediately, but an
+//! may assert a fact before that fact is durable. An [`ImmediateMessage`] may be sent immediately, but an
 //! [`AssertingMessage`] only once its ticket (the sequence number of a WAL write) is durable locally. A
-//! [`RepairMessage`] requests or returns the bytes of corrupt entries. The shard handles those, because it has the
-//! bytes.
+//! [`RepairMessage`] requests or returns the bytes of corrupt entries. The shard (the event loop that hosts the
+//! replica) handles repair messages, because it has the bytes.
+//!
+//! A *generation* is Raft's term, and the *high-water mark* is its commit index. A *round* is one numbered broadcast of
+//! a leader's heartbeats. A [`SnapshotPoint`] stands in for the entries that a log has removed.
 //!
 //! The order of variants and fields is part of the wire format (`docs/formats/wire.md`). New variants come last.
 
@@ -165,7 +168,7 @@ pub enum AssertingMessage {
 
 /// Requests for the bytes of corrupt entries, and their responses. These messages assert nothing about leadership, need
 /// no leader, and may be sent immediately, because index and generation determine an entry's bytes on every replica
-/// (invariant 3).
+/// (invariant 3 in `docs/INVARIANTS.md`).
 #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub enum RepairMessage {
     /// Requests the bytes of entries that are corrupt on the sender.
@@ -233,8 +236,9 @@ pub struct Append {
     pub high_water: Index,
     /// The leader's heartbeat round.
     pub round: u64,
-    /// Whether the entries lead up to an uncommitted log start that frees [`crate::RECLAIM_RATIO_MIN`] times their
-    /// bytes. A follower with a full disk still accepts such entries. Correctness does not depend on this hint.
+    /// Whether the entries lead up to an uncommitted log start (an entry that lets the log remove its oldest entries)
+    /// that frees at least [`crate::RECLAIM_RATIO_MIN`] times their bytes. A follower with a full disk still accepts
+    /// such entries. Correctness does not depend on this hint.
     pub frees_space: bool,
 }
 
@@ -280,15 +284,15 @@ impl Message {
     /// Whether the message counts towards a quorum at the receiver, in which case only members may send it.
     pub(crate) fn counts_towards_quorum(&self) -> bool {
         match self {
-            Message::Immediate(m) => matches!(m, ImmediateMessage::PreVoteReply { .. }),
-            Message::Asserting(m) => !matches!(m, AssertingMessage::Vote { .. }),
+            Message::Immediate(message) => matches!(message, ImmediateMessage::PreVoteReply { .. }),
+            Message::Asserting(message) => !matches!(message, AssertingMessage::Vote { .. }),
         }
     }
 
     /// The generation that the message refers to.
     pub fn generation(&self) -> Generation {
         match self {
-            Message::Immediate(m) => match m {
+            Message::Immediate(message) => match message {
                 ImmediateMessage::PreVote { generation, .. }
                 | ImmediateMessage::PreVoteReply { generation, .. }
                 | ImmediateMessage::EntriesLost { generation, .. }
@@ -299,9 +303,9 @@ impl Message {
                 | ImmediateMessage::TransferRejected { generation, .. } => *generation,
                 ImmediateMessage::Removed { entry } => entry.generation,
                 ImmediateMessage::ReadIndex { .. } => Generation::ZERO,
-                ImmediateMessage::Append(a) => a.generation,
+                ImmediateMessage::Append(append) => append.generation,
             },
-            Message::Asserting(m) => m.generation(),
+            Message::Asserting(message) => message.generation(),
         }
     }
 }
@@ -311,7 +315,7 @@ impl AssertingMessage {
     #[inline]
     pub fn is_superseded_by(&self, newer: &AssertingMessage) -> bool {
         use AssertingMessage::{AppendRejected, AppendReply, HeartbeatReply, VoteReply};
-        let is_covered = match (self, newer) {
+        let is_redundant = match (self, newer) {
             (
                 AppendReply { matched, round, .. },
                 AppendReply { matched: newer_matched, round: newer_round, .. },
@@ -325,7 +329,7 @@ impl AssertingMessage {
             (VoteReply { granted, .. }, VoteReply { granted: newer_granted, .. }) => granted == newer_granted,
             _ => false,
         };
-        is_covered && self.generation() == newer.generation()
+        is_redundant && self.generation() == newer.generation()
     }
 
     /// The generation that the message asserts.

@@ -1,10 +1,9 @@
-//! Raft for one replica, as a pure state machine. It sees positions, configurations and tickets, and nothing of what
-//! the entries mean.
+//! Raft for one replica, as a pure state machine. It orders and replicates entries without knowing what they mean.
 //!
 //! Raft's term is called the *generation*, and its commit index the *high-water mark*. The *shard* is the event loop
-//! that hosts the replica. Inputs are messages, WAL completions, proposals, read requests and time, and effects come out
-//! as data. The replica follows the protocol (`docs/design/replication.md`) for any order of inputs, provided that its
-//! shard does three things:
+//! that hosts the replica. Inputs are messages, WAL completions, proposals, read requests and time, and effects come
+//! out as data. The replica follows the protocol (`docs/design/replication.md`) for any order of inputs, provided that
+//! its shard does three things:
 //!
 //! - It makes log operations durable in order, and reports them by their *ticket* (the sequence number of the write).
 //! - It holds back asserting messages, such as votes and acknowledgements, until their ticket is durable.
@@ -15,7 +14,12 @@
 //! belongs to the layer above, which plugs in as a [`DerivedState`].
 //!
 //! Raft does not trust its peers: a message that no correct peer would send is dropped and counted. A violation of its
-//! own invariants stops the process with an assertion.
+//! own invariants stops the process with an assertion. Comments refer to the invariants by their numbers in
+//! `docs/INVARIANTS.md`.
+//!
+//! The *snapshot point* is the last entry before the retained log. A follower is *quiesced* while it relies on the
+//! heartbeats that two shards exchange for all their partitions together, and a leader is *quiet* while it has nothing
+//! to send.
 //!
 //! This file holds the state, and the rules that all roles share: the hard state, log operations and the high-water
 //! mark. The other rules have one file for each part of the protocol:
@@ -151,7 +155,8 @@ enum RoleState {
     /// Requesting pre-votes. The hard state has not changed yet.
     PreCandidate(Votes),
     /// Campaigning in its own generation. Its own vote counts once `ticket` is durable. `denials` is set if it has
-    /// already won the election but must resolve corrupt entries before it can lead.
+    /// already won the election but must resolve corrupt entries before it can lead. It counts the voters that deny
+    /// having such an entry.
     Candidate {
         votes: Votes,
         ticket: Ticket,
@@ -202,6 +207,7 @@ pub struct Raft<S> {
     /// Whether the log has reached a leader's high-water mark at some point since startup.
     has_caught_up: bool,
 
+    /// Which node leads, and when it was last heard from.
     contact: LeaderContact,
     timer: ElectionTimer,
 
@@ -248,8 +254,10 @@ impl<S: DerivedState> Raft<S> {
 
         let DurableState { mut log, generation, vote, added_at, removed, creation_ticket: ticket } = durable;
         log.finish_replay();
+        // Mix in the node and the partition, so that replicas with the same seed draw different election timeouts.
         let seed = seed ^ settings.node.0.rotate_left(32) ^ partition.0;
-        let abstain_duration =
+        // A restarted replica may have heard from a leader just before it stopped, so it withholds its vote at first.
+        let vote_delay =
             if generation > Generation::ZERO { settings.election_timeout } else { Duration::ZERO };
         let membership = Membership::new(Member { node: settings.node, added_at }, Arc::new(initial));
         let mut replica = Raft {
@@ -266,7 +274,7 @@ impl<S: DerivedState> Raft<S> {
             pending_marks: LazyBox::NONE,
             verified: Index::ZERO,
             has_caught_up: false,
-            contact: LeaderContact::new(clock.now, abstain_duration),
+            contact: LeaderContact::new(clock.now, vote_delay),
             timer: ElectionTimer::new(seed, clock.now),
             membership: Arc::new(membership),
             removal_notices: LazyBox::NONE,
@@ -381,7 +389,7 @@ impl<S: DerivedState> Raft<S> {
         }
         self.mark_round_sent();
         if self.raises_generation(message) && self.tickets.pending_hard_states() >= PENDING_HARD_STATES_MAX {
-            return false; // the disk is far behind, and ignoring yet another generation is harmless
+            return false; // the disk is far behind, and dropping a message is always safe
         }
         if message.generation() > self.generation_max(clock) {
             self.reject_generation_jump(clock, from, message, effects);
@@ -404,8 +412,8 @@ impl<S: DerivedState> Raft<S> {
             RoleState::Candidate { ticket, .. } if self.tickets.is_durable(*ticket) => {
                 self.count_vote(clock, self.settings.node, None, effects);
             }
-            RoleState::Recovering(ticket, retained) if self.tickets.is_durable(*ticket) => {
-                self.lead_as_sole_voter(clock, &retained.clone(), effects)
+            RoleState::Recovering(ticket, survivors) if self.tickets.is_durable(*ticket) => {
+                self.lead_as_sole_voter(clock, &survivors.clone(), effects)
             }
             RoleState::Leader(_) => {
                 self.advance_high_water(clock, effects);
@@ -418,7 +426,8 @@ impl<S: DerivedState> Raft<S> {
     /// Runs the timers. Call it at [`Self::deadline_before`]; calls at other times are harmless.
     pub fn tick(&mut self, clock: Clock, effects: &mut Effects) {
         if self.excluded {
-            self.step_down(clock, effects); // a sole voter needs no peer to commit
+            // An excluded leader must step down by itself. As a sole voter it would otherwise keep committing entries.
+            self.step_down(clock, effects);
         }
         if self.contact.unquiesce_if_due(clock.now, self.settings.election_timeout) {
             self.reset_election_timer(clock);
@@ -531,8 +540,8 @@ impl<S: DerivedState> Raft<S> {
         &mut self.log
     }
 
-    /// Returns the high-water mark as readers see it. While a snapshot point is not durable, that is the mark of the log
-    /// that it replaces.
+    /// Returns the high-water mark as readers see it. While a snapshot point is not durable, that is the mark of the
+    /// log that it replaces.
     #[inline]
     pub(crate) fn visible_high_water(&self) -> Index {
         self.replaced_log().map_or(self.log.high_water(), |replaced| replaced.watermarks.high_water)
@@ -574,7 +583,7 @@ impl<S: DerivedState> Raft<S> {
     pub fn release(&self, message: &AssertingMessage) -> bool {
         // The leader treats a reply as evidence that this replica follows it, until it hears otherwise. A rejection of
         // an earlier leader has round 0.
-        let follows = |round: u64| round == 0 || self.contact.leader().is_some();
+        let still_follows = |round: u64| round == 0 || self.contact.leader().is_some();
         // The acknowledged entries may have become corrupt while the message was waiting.
         let is_intact = |matched: Index| {
             self.log
@@ -589,9 +598,9 @@ impl<S: DerivedState> Raft<S> {
                 AssertingMessage::VoteReply { .. } => true,
                 AssertingMessage::AppendReply { matched, round, .. }
                 | AssertingMessage::HeartbeatReply { matched, round, .. } => {
-                    follows(round) && is_intact(matched)
+                    still_follows(round) && is_intact(matched)
                 }
-                AssertingMessage::AppendRejected { round, .. } => follows(round),
+                AssertingMessage::AppendRejected { round, .. } => still_follows(round),
             }
     }
 
@@ -704,7 +713,8 @@ impl<S: DerivedState> Raft<S> {
         effects.role_changed = true;
     }
 
-    /// Queues a message that asserts the current generation, and anything else that `ticket` makes durable.
+    /// Queues a message to be sent once both the newest hard state and `ticket` are durable. Ticket 0 is always
+    /// durable, so it suits a message that asserts only the generation and the vote.
     #[inline]
     fn send_after_ticket(
         &mut self,

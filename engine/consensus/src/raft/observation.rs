@@ -1,7 +1,9 @@
 //! Observations: facts that the shard reports to a replica about channels, shard heartbeats and the local process.
 //!
 //! An observation produces no effects by itself, but it may change [`Raft::deadline_before`] and the handling of
-//! later inputs. `shard_heartbeats.rs` explains shard heartbeats, quiescing and leases.
+//! later inputs. The *shard* is the event loop that hosts the replica, and a *channel* is its connection to another
+//! node. Two shards exchange *shard heartbeats* for all their partitions together. A *lease promise* is a follower's
+//! promise not to vote before a given time. `shard_heartbeats.rs` has the rules for both.
 
 use super::{AckedHeartbeat, DerivedState, Raft, RoleState};
 use core::time::Duration;
@@ -40,8 +42,8 @@ pub enum Observation<'a> {
     /// the peers were heard from in between, because otherwise a process that is paused repeatedly would never notice
     /// that they are unreachable.
     Paused,
-    /// This node is excluded: the replica no longer votes, campaigns or confirms entries. A leader steps down at its
-    /// next tick, which is due at once.
+    /// This node is excluded, because it has lost acknowledged data: the replica no longer votes, campaigns or confirms
+    /// entries. A leader steps down at its next tick, which is due at once.
     Excluded,
     /// Too many quiet (fully idle) leaders would contact a reconnected peer at once, so this leader defers its next
     /// heartbeat by the given time.
@@ -67,10 +69,12 @@ impl<S: DerivedState> Raft<S> {
             Observation::ProcessExited(node, within) => {
                 if self.contact.leader() == Some(node) && !self.removed {
                     self.contact.on_leader_exited();
-                    // The order differs between partitions, so that their new leaders are spread over the nodes.
-                    let others = || self.configuration().voters().iter().filter(|voter| **voter != node);
-                    let candidate_count = others().count().max(1) as u64;
-                    let rank = others().filter(|voter| **voter < self.settings.node).count() as u64;
+                    // The remaining voters campaign one after another. The order differs between partitions, so that
+                    // their new leaders are spread over the nodes.
+                    let other_voters =
+                        || self.configuration().voters().iter().filter(|voter| **voter != node);
+                    let candidate_count = other_voters().count().max(1) as u64;
+                    let rank = other_voters().filter(|voter| **voter < self.settings.node).count() as u64;
                     self.timer.expedite(
                         now,
                         within,
@@ -117,7 +121,7 @@ impl<S: DerivedState> Raft<S> {
                     );
                 }
             }
-            Observation::ReadCancelled(request) => self.follower_reads.cancel(request),
+            Observation::ReadCancelled(request_id) => self.follower_reads.cancel(request_id),
             Observation::Excluded => self.excluded = true,
             Observation::DeferHeartbeat(delay) => {
                 if let RoleState::Leader(leader) = &mut self.state {

@@ -17,7 +17,7 @@ pub(super) struct ReplacedLog {
     pub(super) log_start: Index,
 }
 
-/// The marks that are not durable yet, each with the ticket of its log operation.
+/// The marks that are not durable yet, each with the ticket (the WAL sequence number) of its log operation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PendingMarks {
     snapshot: Option<(Ticket, Position)>,
@@ -88,7 +88,7 @@ impl PendingMarks {
         if let Some((_, first)) = self.low_water.take_if(|(ticket, _)| is_durable(*ticket)) {
             log.drop_below(first);
         }
-        self.snapshot_point.take_if(|point| is_durable(point.0)).is_some()
+        self.snapshot_point.take_if(|ticket_and_log| is_durable(ticket_and_log.0)).is_some()
     }
 }
 
@@ -98,8 +98,9 @@ mod tests {
     use crate::raft::fixtures::EntryList;
     use tidelog_types::Generation;
 
-    const COVERED: Position = Position { index: Index(5), generation: Generation(1) };
+    const LAST_COVERED: Position = Position { index: Index(5), generation: Generation(1) };
 
+    /// Returns a log with nine committed entries.
     fn log() -> RaftLog<EntryList> {
         let mut log = RaftLog::default();
         log.append_unknown(Position::new(Index(1), Generation(1)), Index(9));
@@ -110,18 +111,18 @@ mod tests {
     #[test]
     fn each_mark_takes_effect_with_its_own_ticket() {
         let (mut pending, mut log) = (PendingMarks::default(), log());
-        pending.set_snapshot(Ticket(1), COVERED);
+        pending.set_snapshot(Ticket(1), LAST_COVERED);
         pending.set_low_water(Ticket(2), Index(6));
         pending.apply_durable(&mut log, |ticket| ticket <= Ticket(1));
-        assert_eq!((log.snapshot(), log.snapshot_point()), (COVERED, Position::ZERO));
+        assert_eq!((log.snapshot(), log.snapshot_point()), (LAST_COVERED, Position::ZERO));
         pending.apply_durable(&mut log, |ticket| ticket <= Ticket(2));
-        assert!(log.snapshot_point() == COVERED && pending.is_empty());
+        assert!(log.snapshot_point() == LAST_COVERED && pending.is_empty());
     }
 
     #[test]
     fn snapshot_point_discards_marks_of_replaced_log() {
         let (mut pending, mut log) = (PendingMarks::default(), log());
-        pending.set_snapshot(Ticket(1), COVERED);
+        pending.set_snapshot(Ticket(1), LAST_COVERED);
         pending.set_low_water(Ticket(2), Index(6));
         let last = Index(9);
         let watermarks =

@@ -7,7 +7,9 @@
 //! This module does not know the log's contents.
 //!
 //! A *round* is a numbered broadcast of the partition's heartbeats. A *shard heartbeat* is exchanged between two nodes'
-//! shards for all their partitions together, and replaces the heartbeats of idle partitions.
+//! shards for all their partitions together, and replaces the heartbeats of idle partitions. A *lease promise* is a
+//! peer's promise not to vote before a given time. A *channel* is the connection to the peer's node, and the *snapshot
+//! point* is the last entry that the leader has removed from its log.
 
 use super::AckedHeartbeat;
 use super::replicated_time::ClockReport;
@@ -124,7 +126,8 @@ struct CatchUpRound {
 
 /// The maximum number of times that the resend interval is doubled.
 const DOUBLINGS_MAX: u32 = 5;
-/// The number of resends without progress after which a peer counts as stuck. They take fifteen election timeouts.
+/// The number of resends without progress after which a peer counts as stuck. Because the wait doubles, they take
+/// fifteen election timeouts (1 + 2 + 4 + 8).
 const STUCK_AFTER_RESENDS: u32 = 4;
 
 impl Progress {
@@ -328,7 +331,7 @@ impl Progress {
         now: Monotonic,
     ) {
         self.is_down = false;
-        let stale = match self.mode {
+        let is_stale = match self.mode {
             // Confirmed entries cannot be missing, so the rejection is older than the confirmation.
             _ if prev <= self.matched => true,
             // Only the response to the outstanding probe counts.
@@ -336,7 +339,7 @@ impl Progress {
             ProgressMode::Pipeline => prev >= self.next,
             ProgressMode::NeedsSnapshotPoint { .. } => true,
         };
-        if !stale {
+        if !is_stale {
             let was_probing = !matches!(self.mode, ProgressMode::Pipeline);
             let match_hint = match_hint.unwrap_or(Index::ZERO).min(prev.prev()).max(self.matched);
             self.probe_from(match_hint.next());
@@ -470,11 +473,11 @@ impl Progress {
         if self.lost_entry.is_some() || !self.has_shard_heartbeats {
             return true;
         }
-        let due = !self.is_idle(last) && now >= self.next_heartbeat_at;
-        if due {
+        let is_due = !self.is_idle(last) && now >= self.next_heartbeat_at;
+        if is_due {
             self.next_heartbeat_at = now.after(timeout / 2);
         }
-        due
+        is_due
     }
 
     /// Whether the peer needs no messages: it has all entries up to `last`, and shard heartbeats carry everything else.
@@ -535,6 +538,7 @@ mod tests {
     const T0: Monotonic = Monotonic(0);
     const LAST: Index = Index(20);
 
+    /// Returns a peer that has confirmed a probe at the index `matched`, and can now be sent entries.
     fn pipelined(matched: u64) -> Progress {
         let mut progress = Progress::new(Index(matched), T0, None);
         progress.on_probe_sent(T0);
@@ -599,7 +603,8 @@ mod tests {
         progress.on_rejected(Index(8), Some(Index(4)), Index::ZERO, T0); // the first append was lost
         assert_eq!((progress.next_send(LAST, LIMITS), progress.next()), (NextSend::Probe, Index(5)));
         progress.on_probe_sent(T0);
-        progress.on_rejected(Index(12), Some(Index(4)), Index::ZERO, T0); // a later append is rejected too, which is not the response to this probe
+        // A later append is rejected too, which is not the response to this probe.
+        progress.on_rejected(Index(12), Some(Index(4)), Index::ZERO, T0);
         assert_eq!(progress.next_send(LAST, LIMITS), NextSend::Wait);
         progress.confirm(Index(4), T0);
         assert_eq!(progress.next_send(LAST, LIMITS), NextSend::Entries { budget: 100 });
@@ -609,10 +614,12 @@ mod tests {
     fn rejection_hint_is_clamped_between_matched_and_prev() {
         let mut progress = pipelined(4);
         progress.on_entries_sent(Index(8), 10, T0);
+        // The hint 1 is below the confirmed index 4, so probing resumes after 4.
         progress.on_rejected(Index(6), Some(Index(1)), Index::ZERO, T0);
         assert_eq!(progress.next(), Index(5));
         let mut progress = Progress::new(LAST, T0, None);
         progress.on_probe_sent(T0);
+        // The hint 77 is above the rejected index 20, so probing resumes after 19.
         progress.on_rejected(Index(20), Some(Index(77)), Index::ZERO, T0);
         assert_eq!(progress.next(), Index(20));
     }
@@ -658,7 +665,7 @@ mod tests {
         );
         progress.retry_if_timed_out(Monotonic(9), timeout, timeout);
         progress.on_rejected(Index(20), Some(Index(3)), snapshot_point, T0);
-        assert_eq!(progress.next_send(LAST, LIMITS), NextSend::Wait, "a duplicated response");
+        assert_eq!(progress.next_send(LAST, LIMITS), NextSend::Wait, "a duplicated rejection is ignored");
         progress.retry_if_timed_out(Monotonic(10), timeout, timeout);
         assert_eq!((progress.next_send(LAST, LIMITS), progress.next()), (NextSend::Probe, Index(11)));
         progress.on_probe_sent(Monotonic(10));

@@ -1,8 +1,11 @@
 //! Proposals: how a leader creates entries.
 //!
-//! The layer above decides what an entry says. Raft assigns its position and its timestamp, appends it to the log, and
-//! bounds the entries that are not committed yet. A caller first calls [`Raft::begin_proposals`], and then, for each
-//! entry, [`Raft::check_capacity`] and one of the methods that append. No other input may come between these calls.
+//! The layer above Raft (the partition) decides what an entry contains. Raft assigns the entry's position and its
+//! timestamp, appends it to the log, and limits the number and the size of uncommitted entries. Timestamps are in
+//! *replicated time*, which follows the wall clocks of a majority of the voters and never goes backwards.
+//!
+//! A caller first calls [`Raft::begin_proposals`], and then, for each entry, [`Raft::check_capacity`] and one of the
+//! methods that append. No other input may come between these calls, because it could invalidate the checks.
 
 use super::{DerivedState, Raft, RoleState, Settings, Unavailable};
 use crate::raft::effects::{Effects, LogOpKind};
@@ -16,7 +19,8 @@ pub(crate) struct Uncommitted {
 }
 
 impl<S: DerivedState> Raft<S> {
-    /// Checks that this replica is the leader, before one or more proposals.
+    /// Checks that this replica is the leader, before one or more proposals. Also aborts a leadership transfer that has
+    /// timed out, because it could otherwise block the proposals.
     #[inline]
     pub(crate) fn begin_proposals(&mut self, clock: Clock, effects: &mut Effects) -> Result<(), Unavailable> {
         if !self.is_leader() {
@@ -72,10 +76,10 @@ impl<S: DerivedState> Raft<S> {
     }
 
     /// Appends `entry` to the leader's log at the next position, and returns the completed entry. Its timestamp is the
-    /// current replicated time, unless the caller or the derived state fixes another one.
+    /// current replicated time, unless the caller passes `timestamp` or the [`DerivedState`] requires a certain value.
     ///
-    /// The entry is not written yet. The caller either emits its log operation, or writes it under a
-    /// [ticket](Self::issue_ticket).
+    /// The entry is not written to the WAL yet. The caller either emits a log operation (a request to write) for it, or
+    /// writes the entry itself under a [ticket](Self::issue_ticket).
     #[inline]
     pub(crate) fn append_entry(
         &mut self,
@@ -88,14 +92,14 @@ impl<S: DerivedState> Raft<S> {
         let last = self.log.last();
         entry.position = Position::new(last.index.next(), self.generation);
         entry.prev_generation = last.generation;
-        let frozen_timestamp = self.log.derived().complete_entry(&mut entry);
+        let required_timestamp = self.log.derived().complete_entry(&mut entry);
         entry.timestamp = timestamp
-            .or(frozen_timestamp)
+            .or(required_timestamp)
             .unwrap_or_else(|| leader.assign_timestamp(clock, self.log.newest_timestamp(), &self.membership));
         let result = self.log.append(&entry);
         assert!(
             result.is_ok(),
-            "the entry was validated against the end of the log (invariant 12): {result:?}"
+            "the log must accept an entry that the leader has validated (invariant 12): {result:?}"
         );
         leader.uncommitted_sizes.push_back(entry.record_bytes);
         leader.uncommitted_bytes += u64::from(entry.record_bytes);
@@ -114,14 +118,15 @@ impl<S: DerivedState> Raft<S> {
         entry
     }
 
-    /// Issues a ticket that stands for the current end of the log and the current generation. It may be reported as
-    /// durable only when all entries so far are durable.
+    /// Issues a ticket (the sequence number of a write) that stands for the current end of the log and the current
+    /// generation. The ticket may be reported as durable only when all entries so far are durable.
     #[inline]
     pub(crate) fn issue_ticket(&mut self) -> Ticket {
         self.tickets.issue(self.log.last().index, self.generation)
     }
 
-    /// Immediately resends the uncommitted entries to the peers that have dropped them.
+    /// Immediately resends the uncommitted entries to the peers that have dropped them. This is called after an entry
+    /// that frees disk space, because a peer with a full disk may now accept the entries that lead up to that entry.
     pub(crate) fn resend_uncommitted(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         for (_, peer) in leader.progress.iter_mut() {

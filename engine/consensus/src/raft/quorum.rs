@@ -40,7 +40,7 @@ pub(crate) fn majority_value_by<V: Copy, T: Ord + Copy + Default>(voters: &[V], 
         [only] => value(only),
         [a, b, c] => {
             let (a, b, c) = (value(a), value(b), value(c));
-            a.min(b).max(a.max(b).min(c))
+            a.min(b).max(a.max(b).min(c)) // the median
         }
         _ => majority_value_by_sorting(voters, value),
     }
@@ -65,17 +65,18 @@ mod tests {
 
     #[test]
     fn majorities_intersect_and_are_minimal() {
-        for n in 1..=9 {
-            let quorums: Vec<u32> = subsets(n).filter(|s| has_majority(s.count_ones() as usize, n)).collect();
+        for voters in 1..=9 {
+            let quorums: Vec<u32> =
+                subsets(voters).filter(|s| has_majority(s.count_ones() as usize, voters)).collect();
             for a in &quorums {
                 for b in &quorums {
-                    assert!(a & b != 0, "{a:b} and {b:b} of {n}");
+                    assert!(a & b != 0, "{a:b} and {b:b} of {voters}");
                 }
             }
-            let fewer = majority(n) - 1;
+            let below_majority = majority(voters) - 1;
             assert!(
-                2 * fewer <= n,
-                "two disjoint groups of {fewer} fit into {n}: a smaller quorum would not intersect"
+                2 * below_majority <= voters,
+                "two disjoint groups of {below_majority} fit into {voters}: a smaller quorum would not intersect"
             );
         }
         assert_eq!((1..=9).map(majority).collect::<Vec<_>>(), [1, 2, 2, 3, 3, 4, 4, 5, 5]);
@@ -94,6 +95,7 @@ mod tests {
 
     #[test]
     fn three_voter_fast_path_matches_sorting() {
+        // All 27 ways to give each of three voters the value 0, 1 or 2.
         for mut values in (0..27).map(|n| [n % 3, n / 3 % 3, n / 9]) {
             assert_eq!(Some(majority_value_by(&values, |value| value)), majority_value(&mut values));
         }
@@ -102,11 +104,11 @@ mod tests {
     proptest! {
         #[test]
         fn majority_value_is_highest_reached_by_majority(values in proptest::collection::vec(0u64..20, 1..=9)) {
-            let found = majority_value(&mut values.clone()).unwrap();
+            let majority_reached = majority_value(&mut values.clone()).unwrap();
             let at_or_above = |x: u64| values.iter().filter(|v| **v >= x).count();
-            prop_assert!(has_majority(at_or_above(found), values.len()));
-            prop_assert!(!has_majority(at_or_above(found + 1), values.len()));
-            prop_assert_eq!(found, majority_value_by(&values, |value| value));
+            prop_assert!(has_majority(at_or_above(majority_reached), values.len()));
+            prop_assert!(!has_majority(at_or_above(majority_reached + 1), values.len()));
+            prop_assert_eq!(majority_reached, majority_value_by(&values, |value| value));
         }
     }
 }

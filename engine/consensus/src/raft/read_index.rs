@@ -1,9 +1,10 @@
 //! Linearizable reads at the leader: read-index requests, and the heartbeat rounds that confirm them.
 //!
 //! A leader may respond from its own state only if it was still the leader at some moment after the request arrived. A
-//! majority confirms this by responding to a heartbeat round that began after the request. One round serves all
-//! requests that are waiting when it begins. A shard heartbeat (shared by all partitions of two shards) that is sent
-//! after the request serves as well, and needs no messages for this partition.
+//! majority confirms this by responding to a *round* (a numbered heartbeat to all peers) that began after the request.
+//! One round serves all requests that are waiting when it begins. A *shard heartbeat*, which two shards exchange on
+//! behalf of all their partitions, serves as well if it is sent after the request, and needs no messages for this
+//! partition.
 //!
 //! The leader must also wait until an entry of its own generation is committed, because until then it does not know
 //! which entries its predecessors committed. The number of waiting requests is bounded, and each gets exactly one
@@ -23,7 +24,8 @@ pub const READS_MAX: usize = 16 << 10;
 pub(super) enum ReadRequester {
     /// The local caller, with its request number.
     Local(u64),
-    /// A follower, with the id of its request ([`super::follower_reads`]).
+    /// A follower. `run_id` identifies the follower's process lifetime, and `number` the request within that lifetime
+    /// ([`super::follower_reads`]).
     Peer { to: Member, run_id: u64, number: u64 },
 }
 
@@ -40,7 +42,7 @@ impl ReadRequester {
         }
     }
 
-    /// Responds that this replica is not the leader.
+    /// Responds that this replica is not the leader. To a follower, the read index 0 has that meaning.
     pub(super) fn reject(self, effects: &mut Effects) {
         match self {
             ReadRequester::Local(request) => effects.reads.push((request, ReadOutcome::NotLeader)),
@@ -54,7 +56,7 @@ struct PendingReadIndex {
     requester: ReadRequester,
     /// The first round that began after the request.
     round: u64,
-    /// The first shard heartbeat sent after the request, or 0 if only the round can confirm it.
+    /// The number of the first shard heartbeat sent after the request, or 0 if only `round` can confirm the request.
     shard_heartbeat: u64,
     /// The read index: the response must reflect all entries up to here.
     index: Index,
@@ -78,7 +80,8 @@ impl ReadIndexQueue {
         self.waiting.len() >= READS_MAX
     }
 
-    /// Queues `requester` until `round` or `shard_heartbeat` is confirmed, and `index` is committed.
+    /// Queues `requester` until `round` or `shard_heartbeat` is confirmed, and `index` is committed. A
+    /// `shard_heartbeat` of 0 means that only the round can confirm the request.
     pub(super) fn push(
         &mut self,
         requester: ReadRequester,
@@ -92,22 +95,23 @@ impl ReadIndexQueue {
     }
 
     /// Returns the highest round that a waiting request needs. `has_shard_heartbeat_quorum` says that a majority
-    /// responds to shard heartbeats, in which case the requests that these can confirm need no round.
+    /// responds to shard heartbeats, in which case a request that a shard heartbeat can confirm needs no round. Returns
+    /// `None` if no request is waiting.
     pub(super) fn round_needed(&self, has_shard_heartbeat_quorum: bool) -> Option<u64> {
-        let last = self.waiting.back()?;
-        Some(if has_shard_heartbeat_quorum { self.required_round } else { last.round })
+        let newest_request = self.waiting.back()?;
+        Some(if has_shard_heartbeat_quorum { self.required_round } else { newest_request.round })
     }
 
-    /// Responds to the requests that `round` or `shard_heartbeat` confirms, and whose index is at or below
-    /// `high_water`.
+    /// Responds to the requests that are confirmed, and whose index is at or below `high_water`. `confirmed_round` and
+    /// `confirmed_heartbeat` are the newest round and the newest shard heartbeat that a majority has acknowledged.
     pub(super) fn release_confirmed(
         &mut self,
-        (round, shard_heartbeat): (u64, u64),
+        (confirmed_round, confirmed_heartbeat): (u64, u64),
         (generation, high_water): (Generation, Index),
         effects: &mut Effects,
     ) {
         let is_confirmed = |read: &PendingReadIndex| {
-            read.round <= round || (1..=shard_heartbeat).contains(&read.shard_heartbeat)
+            read.round <= confirmed_round || (1..=confirmed_heartbeat).contains(&read.shard_heartbeat)
         };
         while let Some(read) =
             self.waiting.front().filter(|read| is_confirmed(read) && read.index <= high_water)
@@ -134,6 +138,7 @@ mod tests {
 
     #[test]
     fn read_waits_for_its_round_and_its_index() {
+        // The pairs are (round, shard heartbeat). These reads have no shard heartbeat, so only a round confirms them.
         let (mut reads, mut effects) = (ReadIndexQueue::default(), Effects::default());
         reads.push(ReadRequester::Local(1), (5, 0), Index(3));
         reads.push(ReadRequester::Local(2), (5, 0), Index(3));
@@ -152,6 +157,8 @@ mod tests {
 
     #[test]
     fn acked_shard_heartbeat_confirms_read_without_round() {
+        // The first read waits for round 5 or shard heartbeat 70, and the heartbeat is acknowledged first. For the
+        // second read, the round is acknowledged first.
         let (mut reads, mut effects) = (ReadIndexQueue::default(), Effects::default());
         reads.push(ReadRequester::Local(1), (5, 70), Index(3));
         assert_eq!((reads.round_needed(true), reads.round_needed(false)), (Some(0), Some(5)));

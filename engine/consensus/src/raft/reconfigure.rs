@@ -10,6 +10,10 @@
 //! change is complete, the request names the configuration that it replaces, each new voter has caught up as a learner,
 //! and a majority of the future voters is responsive and has nearly all of the log. (Ongaro, "Consensus: Bridging
 //! Theory and Practice", chapter 4.)
+//!
+//! A node that is removed and added again gets a new replica, so a [`Member`] is identified by its node together with
+//! the entry that added it. A removed replica may never receive the entry that removes it. The remaining members
+//! therefore send it *removal notices* ([`ImmediateMessage::Removed`]).
 
 use super::log::derived::blank_entry;
 use super::progress::Progress;
@@ -30,7 +34,7 @@ impl<S: DerivedState> Raft<S> {
         self.membership.configuration()
     }
 
-    /// Returns the configuration in force at `index`, or `None` if it is unknown or forgotten.
+    /// Returns the configuration in force at `index`, or `None` if it is unknown or no longer retained.
     pub(super) fn configuration_at(&self, index: Index) -> Option<ConfigurationEntry> {
         self.log.configurations().at(index, self.membership.initial())
     }
@@ -46,19 +50,19 @@ impl<S: DerivedState> Raft<S> {
     /// elected. Its own vote does not count, and it steps down when the entry is committed.
     pub(super) fn may_campaign(&self) -> bool {
         if self.log.last().index < self.log.derived().covered_to() {
-            return false; // it is missing entries that it knows to be committed
+            return false; // a snapshot covers committed entries that are not in this log yet
         }
         if self.awaits_recovery() {
             return false;
         }
         let configured_at = self.log.configured_at();
-        let previous = || self.configuration_at(configured_at.index.prev());
+        let previous_configuration = || self.configuration_at(configured_at.index.prev());
         let was_voter = |previous: &Configuration| {
             previous.is_voter(self.settings.node) && previous.contains(self.member())
         };
         self.membership.is_voting()
             || configured_at.index > self.log.high_water()
-                && previous().is_some_and(|(_, previous)| was_voter(&previous))
+                && previous_configuration().is_some_and(|(_, previous)| was_voter(&previous))
     }
 
     /// Switches to the log's newest configuration, after the log has changed.
@@ -76,18 +80,21 @@ impl<S: DerivedState> Raft<S> {
 
     fn switch_configuration(&mut self, now: Monotonic, newest: Arc<Configuration>) {
         self.membership = self.membership.with_configuration(self.membership.local(), newest).into();
-        if let Some(confirmed) = &mut self.previously_acked {
-            confirmed.set_members(self.membership.peer_members(), |_| Index::ZERO);
+        if let Some(acked_indexes) = &mut self.previously_acked {
+            acked_indexes.set_members(self.membership.peer_members(), |_| Index::ZERO);
         }
-        let last = self.log.last().index;
+        let last_index = self.log.last().index;
         if let RoleState::Leader(leader) = &mut self.state {
-            leader.progress.set_members(self.membership.peer_members(), |_| Progress::new(last, now, None));
+            leader
+                .progress
+                .set_members(self.membership.peer_members(), |_| Progress::new(last_index, now, None));
         }
     }
 
     /// Proposes a membership change and returns the position of its entry. The change is complete when that entry is
-    /// committed and, for a joint configuration, also the entry that leaves it ([`crate::raft::RaftLog::configured_at`]). If the
-    /// membership is already as requested, the position of the current configuration is returned.
+    /// committed and, for a joint configuration, also the entry that leaves it
+    /// ([`crate::raft::RaftLog::configured_at`]). If the membership is already as requested and `always_append` is not
+    /// set, nothing is appended, and the position of the current configuration is returned.
     ///
     /// # Errors
     /// The reason for the rejection, which says what must happen first. If the protocol has no objection, any error in
@@ -99,13 +106,8 @@ impl<S: DerivedState> Raft<S> {
         precondition: Result<(), ChangeRejected>,
         effects: &mut Effects,
     ) -> Result<Position, ChangeRejected> {
-        let MembershipChange {
-            expected_index: expect,
-            ref voters,
-            ref learners,
-            ref joined_nodes,
-            always_append: renews,
-        } = *change;
+        let MembershipChange { expected_index, ref voters, ref learners, ref joined_nodes, always_append } =
+            *change;
         let RoleState::Leader(leader) = &self.state else {
             return Err(ChangeRejected::NotLeader { hint: self.contact.leader() });
         };
@@ -117,14 +119,14 @@ impl<S: DerivedState> Raft<S> {
         if configured_at.index > self.log.high_water() || current.is_joint() {
             return Err(ChangeRejected::InProgress { index: configured_at.index });
         }
-        let next = Position::new(self.log.last().index.next(), self.generation);
-        let next = current.with_joined_members(next, voters, learners, joined_nodes);
+        let next_position = Position::new(self.log.last().index.next(), self.generation);
+        let proposed = current.with_joined_members(next_position, voters, learners, joined_nodes);
         if joined_nodes.iter().any(|joined| {
-            next.member(joined.node).is_some() && next.joined_node(joined.node) != Some(*joined)
+            proposed.member(joined.node).is_some() && proposed.joined_node(joined.node) != Some(*joined)
         }) {
             return Err(ChangeRejected::Invalid(VOTER_DIRECTORY_CHANGED));
         }
-        if next == *current && !renews {
+        if proposed == *current && !always_append {
             return Ok(configured_at);
         }
         if leader.transfers.is_active() {
@@ -132,18 +134,18 @@ impl<S: DerivedState> Raft<S> {
         }
         // A promotion is safe despite corruption, because it neither removes an intact copy of a corrupt entry nor adds
         // a replica that needs that entry.
-        let only_promotes = || next.members() == current.members() && self.log.first_unusable().is_none();
+        let only_promotes = || proposed.members() == current.members() && self.log.first_unusable().is_none();
         if self.log.is_corrupt() && !only_promotes() {
             return Err(ChangeRejected::Corrupt);
         }
-        if expect != configured_at.index {
+        if expected_index != configured_at.index {
             return Err(ChangeRejected::ConfigurationMismatch {
                 current: configured_at.index,
-                expected: expect,
+                expected: expected_index,
             });
         }
         validate_members(voters, learners).map_err(ChangeRejected::Invalid)?;
-        if !next.round_trips() {
+        if !proposed.round_trips() {
             return Err(ChangeRejected::Invalid("a member has no usable id or data directory"));
         }
         let is_caught_up = |node: NodeId| self.has_caught_up(node, clock);
@@ -156,7 +158,7 @@ impl<S: DerivedState> Raft<S> {
         if !Configuration::new(voters.clone()).has_majority(is_caught_up) {
             return Err(ChangeRejected::NoMajority);
         }
-        precondition.map(|()| self.append_configuration(clock, next, effects))
+        precondition.map(|()| self.append_configuration(clock, proposed, effects))
     }
 
     /// Whether a member has nearly all of this leader's log, and was heard from recently.
@@ -222,11 +224,12 @@ impl<S: DerivedState> Raft<S> {
         self.finish_change(clock, configured_at, effects);
     }
 
+    /// Takes the steps of [`Self::finalize_configuration`], which calls this once for each committed configuration.
     fn finish_change(&mut self, clock: Clock, configured_at: Position, effects: &mut Effects) {
         if self.membership.configuration().is_joint() {
             tidelog_types::Branch::JointInherited.mark_if(configured_at.generation < self.generation);
-            let next = self.membership.configuration().leave_joint();
-            self.append_configuration(clock, next, effects);
+            let final_configuration = self.membership.configuration().leave_joint();
+            self.append_configuration(clock, final_configuration, effects);
             return;
         }
         for to in self.former_members() {
@@ -242,25 +245,27 @@ impl<S: DerivedState> Raft<S> {
     /// Returns the replicas on other nodes that are in a known earlier configuration, but not in the current one.
     fn former_members(&self) -> Vec<Member> {
         let current = self.membership.configuration();
-        let known = core::iter::once(&**self.membership.initial()).chain(self.log.configurations().known());
-        let members = known.flat_map(|configuration| {
+        let known_configurations =
+            core::iter::once(&**self.membership.initial()).chain(self.log.configurations().known());
+        let members = known_configurations.flat_map(|configuration| {
             configuration.members().into_iter().filter_map(|node| configuration.member(node))
         });
-        let mut former: Vec<Member> = members
+        let mut former_members: Vec<Member> = members
             .filter(|member| !current.contains(*member) && member.node != self.settings.node)
             .collect();
-        former.sort_unstable();
-        former.dedup();
-        former
+        former_members.sort_unstable();
+        former_members.dedup();
+        former_members
     }
 
-    /// Queues a removal notice if `node`, whose channel came up, is a former member. It may have missed its removal.
+    /// Queues a removal notice if `node`, which has just connected, is a former member, because it may have missed the
+    /// earlier notices.
     pub(super) fn queue_removal_notice(&mut self, node: NodeId) {
         if self.log.configured_at() == Position::ZERO {
             return; // the initial members have never changed
         }
-        let former = self.former_members().into_iter().filter(|member| member.node == node);
-        self.removal_notices.queue_notices(former);
+        let former_members = self.former_members().into_iter().filter(|member| member.node == node);
+        self.removal_notices.queue_notices(former_members);
     }
 
     /// Sends removal notices to former members that have reconnected, or that this follower has not notified yet.
@@ -279,8 +284,8 @@ impl<S: DerivedState> Raft<S> {
     /// Sends the notices that are due under the committed configuration of the entry at `configured_at`.
     fn send_removal_notices(&mut self, configured_at: Position, effects: &mut Effects) {
         if !self.removal_notices.is_announced(configured_at) && !self.is_leader() {
-            let former = self.former_members();
-            self.removal_notices.announce(configured_at, former);
+            let former_members = self.former_members();
+            self.removal_notices.announce(configured_at, former_members);
         }
         let Some(notices) = self.removal_notices.allocated_mut() else { return };
         // Some notices were queued under a configuration that has since been truncated, so their recipients may be
@@ -293,7 +298,8 @@ impl<S: DerivedState> Raft<S> {
     }
 
     /// Steps down, because the committed configuration at `configured_at` does not have this leader as a voter. The
-    /// most up-to-date voter is requested to campaign at once.
+    /// most up-to-date voter is requested to campaign at once. The request has the transfer number 0, because it is not
+    /// part of a planned transfer.
     fn step_down_as_non_voter(&mut self, clock: Clock, configured_at: Position, effects: &mut Effects) {
         tidelog_types::Branch::LeaderRetires.mark();
         let RoleState::Leader(leader) = &self.state else { return };
@@ -314,8 +320,9 @@ impl<S: DerivedState> Raft<S> {
     /// was added after that entry does not count as removed, but a member whose adding entry was truncated does.
     pub(super) fn removal_of(&self, member: Member) -> Option<Position> {
         let (_, configuration) = self.configuration_at(self.log.high_water())?;
-        let committed = Position::new(self.log.high_water(), self.log.generation_at(self.log.high_water())?);
-        (committed > member.added_at && !configuration.contains(member)).then_some(committed)
+        let last_committed =
+            Position::new(self.log.high_water(), self.log.generation_at(self.log.high_water())?);
+        (last_committed > member.added_at && !configuration.contains(member)).then_some(last_committed)
     }
 
     /// Handles a notice that this replica was removed by the entry `removed_by`. A replica that has a leader leaves
@@ -355,8 +362,8 @@ impl<S: DerivedState> Raft<S> {
             tidelog_types::Branch::ReplicaRemoved.mark();
             self.mark_removed(removed_by, effects);
         } else if self.contact.leader() == Some(from.node) {
-            // This replica has no leader now, whatever the shard heartbeats say. It will query the other nodes, which
-            // confirm the removal.
+            // The leader's shard keeps sending shard heartbeats, which would make this replica believe that it still
+            // has a leader. Without a leader, the replica queries the other nodes, which confirm the removal.
             self.on_leadership_ended(clock, from.node, Some(self.generation), effects);
         }
     }
@@ -369,8 +376,9 @@ impl<S: DerivedState> Raft<S> {
     /// Queries nodes outside this replica's configuration on whether it is still a member, because the members that it
     /// knows may also have left while it was offline.
     ///
-    /// The query is a pre-vote addressed to the node's initial replica. A later replica on that node responds too
-    /// ([`Self::on_misaddressed`]). A pre-vote that such a node grants does not count.
+    /// The query is a pre-vote. This replica does not know which entry added the recipient, so it addresses the
+    /// pre-vote as if to an initial member. A replica that was added later responds too ([`Self::on_misaddressed`]). A
+    /// pre-vote that a non-member grants does not count.
     pub(super) fn query_non_members(&self, nodes: impl Iterator<Item = NodeId>, effects: &mut Effects) {
         if self.excluded || self.generation.0 >= crate::codec::NUMBER_MAX {
             return;
@@ -407,10 +415,13 @@ impl<S: DerivedState> Raft<S> {
     fn removal_reports_needed(&self) -> usize {
         let current = self.configuration();
         if !current.leave_joint().contains(self.member()) {
-            1
+            1 // this replica's own log confirms the removal
         } else if current.is_voter(self.settings.node) {
-            2 // with one other voter, the entry that removes it would be in its own log
+            // Even a voter with only one other voter needs two reports. Its removal could not have been committed
+            // without its own acknowledgement, so the first case would apply.
+            2
         } else {
+            // A learner of a single voter may have no second node to hear from.
             current.voters().len().clamp(1, 2)
         }
     }
@@ -428,12 +439,12 @@ const VOTER_DIRECTORY_CHANGED: &str =
 
 /// Checks the counts and the order of the requested members.
 fn validate_members(voters: &[NodeId], learners: &[NodeId]) -> Result<(), &'static str> {
-    let sorted = |nodes: &[NodeId]| nodes.is_sorted_by(|a, b| a < b) && !nodes.contains(&NodeId(0));
+    let is_valid_list = |nodes: &[NodeId]| nodes.is_sorted_by(|a, b| a < b) && !nodes.contains(&NodeId(0));
     if !(1..=VOTERS_MAX).contains(&voters.len()) {
         Err("a partition has 1 to 9 voters")
     } else if learners.len() > LEARNERS_MAX {
         Err("a partition has at most 120 learners")
-    } else if !sorted(voters) || !sorted(learners) {
+    } else if !is_valid_list(voters) || !is_valid_list(learners) {
         Err("members are named once, in ascending order")
     } else if learners.iter().any(|node| voters.contains(node)) {
         Err("a node is either a voter or a learner")

@@ -21,17 +21,17 @@ pub(super) struct RemovalNotices {
     /// The configuration entry named by the latest report.
     removed_by: Position,
     /// The former members that must be notified of their removal, in ascending order.
-    queued: Vec<Member>,
-    /// The position of the configuration whose former members were all queued.
-    announced: Position,
+    queued_recipients: Vec<Member>,
+    /// The position of the last configuration for which a notice was queued for every former member.
+    announced_configuration: Position,
 }
 
 impl ConstDefault for RemovalNotices {
     const DEFAULT: &RemovalNotices = &RemovalNotices {
         reports: Vec::new(),
         removed_by: Position::ZERO,
-        queued: Vec::new(),
-        announced: Position::ZERO,
+        queued_recipients: Vec::new(),
+        announced_configuration: Position::ZERO,
     };
 }
 
@@ -64,32 +64,34 @@ impl RemovalNotices {
 
     /// Queues a notice for each of `members`.
     pub(super) fn queue_notices(&mut self, members: impl Iterator<Item = Member>) {
-        self.queued.extend(members);
-        self.queued.sort_unstable();
-        self.queued.dedup();
+        self.queued_recipients.extend(members);
+        self.queued_recipients.sort_unstable();
+        self.queued_recipients.dedup();
     }
 
     /// Whether the former members of the configuration at `configured_at` were all queued.
     pub(super) fn is_announced(&self, configured_at: Position) -> bool {
-        self.announced == configured_at
+        self.announced_configuration == configured_at
     }
 
-    /// Replaces the queue with `former`, the former members of the configuration at `configured_at`.
-    pub(super) fn announce(&mut self, configured_at: Position, former: Vec<Member>) {
-        (self.announced, self.queued) = (configured_at, former);
+    /// Replaces the queue with `former_members`, the former members of the configuration at `configured_at`.
+    pub(super) fn announce(&mut self, configured_at: Position, former_members: Vec<Member>) {
+        (self.announced_configuration, self.queued_recipients) = (configured_at, former_members);
     }
 
     pub(super) fn has_queued(&self) -> bool {
-        !self.queued.is_empty()
+        !self.queued_recipients.is_empty()
     }
 
     pub(super) fn take_queued(&mut self) -> impl Iterator<Item = Member> {
-        self.queued.drain(..)
+        self.queued_recipients.drain(..)
     }
 
     /// Whether there is no state to retain.
     pub(super) fn is_empty(&self) -> bool {
-        self.reports.is_empty() && self.queued.is_empty() && self.announced == Position::ZERO
+        self.reports.is_empty()
+            && self.queued_recipients.is_empty()
+            && self.announced_configuration == Position::ZERO
     }
 }
 
@@ -99,6 +101,7 @@ mod tests {
 
     #[test]
     fn reporter_counts_once_and_expires_unless_repeated() {
+        // With an election timeout of 10 ns, a report expires after 40 ns. Only node 1 repeats its report.
         let mut notices = RemovalNotices::default();
         for (now, node) in [(0, 1), (0, 2), (20, 1)] {
             notices.record_report(Monotonic(now), NodeId(node), Position::ZERO);

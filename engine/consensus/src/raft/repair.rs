@@ -5,9 +5,10 @@
 //! truncated in the meantime stay truncated.
 //!
 //! # Which corruption prevents a replica from leading
-//! A leader needs the effects of all its entries on the derived state, but not the bytes of committed
-//! entries. So a corrupt entry that is committed, has a known effect and was applied fails only the reads that reach
-//! it. The replica can still lead, and a later log start can remove the entry. [`Raft::first_blocking_entry`]
+//! A leader must know the effect of each of its entries on the *derived state* (what the layer above Raft computes from
+//! the entries' metadata), but it does not need the bytes of committed entries. So a corrupt entry that is committed,
+//! has a known effect and was applied fails only the reads that reach it. The replica can still lead, and trimming the
+//! log can remove the entry later. Any other corrupt entry *blocks* the replica. [`Raft::first_blocking_entry`]
 //! implements this rule.
 //!
 //! # Denials: how a candidate with corrupt entries becomes leader
@@ -43,13 +44,13 @@ impl<S: DerivedState> Raft<S> {
     /// Returns the first entry that prevents this replica from leading: either the protocol
     /// [needs](crate::raft::RaftLog::first_unusable) it, or it is corrupt and the state machine has yet to apply it.
     pub fn first_blocking_entry(&self) -> Option<Index> {
-        let unapplied = self.log.corrupt_from(self.log.corruption().applied.next());
-        let unapplied = unapplied.filter(|_| self.environment.has_state_machine);
-        self.log.first_unusable().into_iter().chain(unapplied).min()
+        let first_unapplied_corrupt = self.log.corrupt_from(self.log.corruption().applied.next());
+        let first_unapplied_corrupt = first_unapplied_corrupt.filter(|_| self.environment.has_state_machine);
+        self.log.first_unusable().into_iter().chain(first_unapplied_corrupt).min()
     }
 
-    /// Records the last entry that the state machine has applied. Call this before [`crate::raft::Input::Corrupt`], and while
-    /// the log has corrupt entries. Otherwise the state machine is assumed to need every entry.
+    /// Records the last entry that the state machine has applied. Call this before [`crate::raft::Input::Corrupt`], and
+    /// while the log has corrupt entries. Otherwise the state machine is assumed to need every entry.
     pub fn record_applied(&mut self, applied: Index) {
         self.log.record_applied(applied);
     }
@@ -57,8 +58,8 @@ impl<S: DerivedState> Raft<S> {
     /// Returns the last entry that a recovery from a lost quorum would retain, or `None` if a committed entry blocks
     /// this replica.
     pub fn recoverable_end(&self) -> Option<Position> {
-        let blocking = self.first_blocking_entry();
-        self.log.recoverable_end().filter(|end| blocking.is_none_or(|first| first > end.index))
+        let first_blocking = self.first_blocking_entry();
+        self.log.recoverable_end().filter(|end| first_blocking.is_none_or(|first| first > end.index))
     }
 
     /// Marks entries as corrupt. Entries that are not in the log are ignored.
@@ -75,7 +76,7 @@ impl<S: DerivedState> Raft<S> {
         self.log.mark_corrupt(first, last);
         tidelog_types::Branch::LeaderLogCorrupt.mark_if(self.is_leader());
         // A leader keeps leading: it does not count itself for the corrupt entries, and fetches them from peers. A sole
-        // member has no peer to fetch from.
+        // member has no peer to fetch from, so it steps down if an entry blocks it.
         if self.is_leader() && !(self.is_sole_member() && self.first_blocking_entry().is_some()) {
             return;
         }
@@ -86,32 +87,33 @@ impl<S: DerivedState> Raft<S> {
     }
 
     /// Returns the high-water mark of a sole member that cannot lead because of corruption. Its durable entries are
-    /// committed, although no peer can tell it so. Suspect entries are excluded, because they may never have been
-    /// durable.
+    /// committed, although no peer can tell it so. *Suspect* entries (corrupt entries that may be part of a torn write)
+    /// are left out, because they may never have been durable.
     pub(super) fn sole_member_high_water(&self) -> Index {
-        let suspect = self.log.corruption().suspect_from(self.log.high_water().next());
-        suspect.map_or(self.tickets.durable_index(), Index::prev).max(self.log.high_water())
+        let first_suspect = self.log.corruption().suspect_from(self.log.high_water().next());
+        first_suspect.map_or(self.tickets.durable_index(), Index::prev).max(self.log.high_water())
     }
 
     /// Accepts verified entries from a peer. Those that are corrupt here become [`LogOpKind::Repair`] operations, for
     /// which the caller has the bytes.
     pub(super) fn repair(&mut self, clock: Clock, fetched: Entries<'_, S::Snapshot>, effects: &mut Effects) {
-        let mut remaining = fetched.metas;
-        while let Some((first, _)) = remaining.split_first() {
+        let mut remaining_entries = fetched.metas;
+        while let Some((first, _)) = remaining_entries.split_first() {
             // One operation repairs one range of consecutive corrupt entries.
-            let range_len = remaining
-                .iter()
-                .zip(first.position.index.0..)
-                .take_while(|(entry, i)| entry.position.index.0 == *i && self.is_needed_for_repair(entry));
+            let range_len = remaining_entries.iter().zip(first.position.index.0..).take_while(
+                |(entry, expected_index)| {
+                    entry.position.index.0 == *expected_index && self.is_needed_for_repair(entry)
+                },
+            );
             let range_len = range_len.count();
-            let (range, after_range) = remaining.split_at(range_len.max(1));
-            remaining = after_range;
+            let (range, after_range) = remaining_entries.split_at(range_len.max(1));
+            remaining_entries = after_range;
             if range_len == 0 {
                 continue;
             }
             let valid_count =
                 range.iter().take_while(|entry| self.apply_repaired_meta(entry, fetched)).count();
-            let Some(last) = valid_count.checked_sub(1).and_then(|i| range.get(i)) else {
+            let Some(last) = valid_count.checked_sub(1).and_then(|slot| range.get(slot)) else {
                 self.incidents.record_malformed("an entry that contradicts the log around it");
                 continue;
             };
@@ -160,7 +162,7 @@ impl<S: DerivedState> Raft<S> {
     pub fn next_range_to_repair(&self, from: Index) -> Option<CorruptRange> {
         let (first, last) = self.log.corruption().unrepaired_range_from(from.max(self.first_repairable()))?;
         let generation = self.log.generation_at(first)?;
-        // A request names only one generation.
+        // A repair request names only one generation, so the range ends where that generation ends.
         let last = self.log.generations().last_within(Position::new(last, generation))?.index;
         Some(CorruptRange { first, last, generation })
     }
@@ -169,8 +171,9 @@ impl<S: DerivedState> Raft<S> {
     /// this replica. Old corruption that no peer can repair must not hide a torn log tail, on which an election
     /// depends.
     pub fn most_urgent_repair(&self) -> Option<CorruptRange> {
-        let uncommitted = self.first_blocking_entry().filter(|first| *first > self.log.high_water());
-        self.next_range_to_repair(uncommitted.unwrap_or(Index(1)))
+        let first_uncommitted_blocking =
+            self.first_blocking_entry().filter(|first| *first > self.log.high_water());
+        self.next_range_to_repair(first_uncommitted_blocking.unwrap_or(Index(1)))
     }
 
     /// Returns the replicas from which to request the [most urgent](Self::most_urgent_repair) entry: the current
@@ -180,20 +183,21 @@ impl<S: DerivedState> Raft<S> {
         let mut sources: Vec<Member> = self.membership.peer_members().collect();
         sources.sort_unstable();
         let configuration = self.most_urgent_repair().and_then(|range| self.configuration_at(range.first));
-        for earlier in configuration
-            .iter()
-            .flat_map(|(_, earlier)| earlier.voters().iter().filter_map(|node| earlier.member(*node)))
-        {
-            if earlier.node != self.settings.node && !sources.contains(&earlier) {
-                sources.push(earlier);
+        for voter in configuration.iter().flat_map(|(_, configuration)| {
+            configuration.voters().iter().filter_map(|node| configuration.member(*node))
+        }) {
+            if voter.node != self.settings.node && !sources.contains(&voter) {
+                sources.push(voter);
             }
         }
-        // The configuration that names these replicas may be corrupt here, or may not be in this log yet.
-        let informant =
+        // Add the last peer heard from while the newest configuration is unknown, and the leader that reported that
+        // this replica needs a snapshot. The configuration that names these two replicas may be corrupt here, or may
+        // not be in this log yet.
+        let last_heard_peer =
             self.incidents.possible_repair_source.filter(|_| self.log.configurations().is_newest_unknown());
-        for other in informant.into_iter().chain(self.incidents.needs_snapshot) {
-            sources.retain(|member| member.node != other.node);
-            sources.push(other);
+        for extra_source in last_heard_peer.into_iter().chain(self.incidents.needs_snapshot) {
+            sources.retain(|member| member.node != extra_source.node);
+            sources.push(extra_source);
         }
         sources
     }
@@ -203,7 +207,7 @@ impl<S: DerivedState> Raft<S> {
     #[inline]
     pub fn applicable_after(&self, applied: Index) -> Index {
         let end = self.log.high_water().min(self.counted_index());
-        self.log.corrupt_from(applied.next()).map_or(end, |corrupt| end.min(corrupt.prev()))
+        self.log.corrupt_from(applied.next()).map_or(end, |first_corrupt| end.min(first_corrupt.prev()))
     }
 
     /// Returns the last index up to which this replica can supply the requested entries, which must be durable, intact
@@ -239,8 +243,9 @@ impl<S: DerivedState> Raft<S> {
             .map_or(self.tickets.durable_index(), |first| self.tickets.durable_index().min(first.prev()))
     }
 
-    /// Returns the last entry up to `end` that may be confirmed to the leader, and the ticket that must be durable
-    /// first.
+    /// Returns the last entry up to `end` that may be acknowledged to the leader, and the ticket that must be durable
+    /// first. The acknowledgement stops before an uncommitted corrupt entry. If that entry is being repaired, the
+    /// acknowledgement includes it and waits for the repair's ticket instead.
     #[inline]
     pub(super) fn confirmable(&self, end: Index) -> (Index, Ticket) {
         if !self.log.has_had_corruption() {
@@ -258,11 +263,12 @@ impl<S: DerivedState> Raft<S> {
     /// Whether a leader has had unrepaired corruption above its high-water mark for an election timeout. Nothing after
     /// the corruption can be sent or committed, so another replica should lead, with or without these entries.
     pub(super) fn is_blocked_by_corruption(&mut self, clock: Clock) -> bool {
-        let since = self.log.blocked_since(clock.now);
-        since.is_some_and(|since| clock.now.since(since) >= self.settings.election_timeout)
+        let blocked_since = self.log.blocked_since(clock.now);
+        blocked_since.is_some_and(|since| clock.now.since(since) >= self.settings.election_timeout)
     }
 
-    /// Handles a denial of `entry` ([`crate::raft::RaftLog::denies`]) by `from`, whose hard state has `durable_generation`.
+    /// Handles a denial of `entry` ([`crate::raft::RaftLog::denies`]) by `from`, whose hard state has
+    /// `durable_generation`.
     pub(super) fn on_denial(
         &mut self,
         clock: Clock,
@@ -303,28 +309,31 @@ impl<S: DerivedState> Raft<S> {
     /// voter can have the entries, and the caller knows that no learner has them. Returns the first truncated index.
     ///
     /// The write may have been complete and become corrupt later, in which case committed records are lost. So a new
-    /// recovery epoch begins.
+    /// *recovery epoch* begins: the generation jumps far ahead, which keeps the new entries distinguishable from the
+    /// lost entries whose indexes they reuse.
     pub(super) fn truncate_torn_write(&mut self, clock: Clock, effects: &mut Effects) -> Option<Index> {
         let (corruption, first_uncommitted) = (self.log.corruption(), self.log.high_water().next());
         // An earlier process may have found the write torn, and exited before its truncation was durable.
-        let first = corruption
+        let first_torn = corruption
             .torn_write_start
             .or_else(|| corruption.suspect_tail(first_uncommitted, self.log.last().index));
-        let first = first.filter(|first| *first >= first_uncommitted && corruption.needs_repair(*first))?;
-        let current = self.configuration();
-        let is_only_voter = self.membership.is_voting() && current.voters().len() == 1 && !current.is_joint();
+        let first_torn = first_torn
+            .filter(|first_torn| *first_torn >= first_uncommitted && corruption.needs_repair(*first_torn))?;
+        let configuration = self.configuration();
+        let is_only_voter =
+            self.membership.is_voting() && configuration.voters().len() == 1 && !configuration.is_joint();
         // A configuration within the torn write has had no effect, because it needs a learner that has the entries.
-        let configured = self.log.configured_at().index;
-        let first_unknown = self.log.configurations().unknown_from(configured.next());
+        let configuration_index = self.log.configured_at().index;
+        let first_unknown = self.log.configurations().unknown_from(configuration_index.next());
         if !is_only_voter
-            || first_unknown.is_some_and(|first_unknown| first_unknown < first)
-            || configured >= first
+            || first_unknown.is_some_and(|first_unknown| first_unknown < first_torn)
+            || configuration_index >= first_torn
         {
             return None;
         }
         self.save_hard_state(clock, self.generation.plus_recovery_epochs(1), None, effects);
-        self.truncate(clock, first.prev(), effects);
+        self.truncate(clock, first_torn.prev(), effects);
         self.timer.expire_at(clock.now);
-        Some(first)
+        Some(first_torn)
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! A timestamp is the highest time that a majority of the voters' wall clocks has reached. Each clock is estimated as
 //! its last report plus the monotonic time since that report. So a single wrong clock has no effect, whether it is the
-//! leader's or a follower's, and between reports time advances at the rate of the monotonic clock. The shards slew
-//! their clocks, so the reports contain no jumps either.
+//! leader's or a follower's, and between reports time advances at the rate of the monotonic clock. The shards *slew*
+//! their wall clocks (apply corrections gradually), so the reports contain no jumps either.
 //!
 //! Time never goes backwards, and never stands still (invariant 37). If the log is ahead of the majority's clocks, time
 //! continues from the last timestamp slightly slower than monotonic time, until the clocks have caught up. This module
@@ -26,8 +26,8 @@ impl ClockReport {
 
     /// Estimates the time that this clock shows at `now`, in milliseconds.
     fn estimate(&self, now: Monotonic) -> u64 {
-        let elapsed = now.0.saturating_sub(self.last_heard.0) / 1_000_000;
-        self.wall.0.saturating_add(elapsed)
+        let elapsed_ms = now.0.saturating_sub(self.last_heard.0) / 1_000_000;
+        self.wall.0.saturating_add(elapsed_ms)
     }
 }
 
@@ -36,24 +36,25 @@ impl ClockReport {
 pub(super) struct Timestamps {
     /// The time of the latest event-loop tick and its timestamp, which all entries of that tick share.
     cached: Option<(Monotonic, ReplicatedMs)>,
-    /// The last timestamp taken from the clocks, or the first of this leadership, with its monotonic time.
+    /// The last timestamp taken from the clocks (initially the log's last timestamp), with its monotonic time. While
+    /// the clocks are behind, replicated time advances from this point.
     anchor: Option<(Monotonic, ReplicatedMs)>,
 }
 
 impl Timestamps {
-    /// Returns the timestamp for the entry that follows an entry with timestamp `last`. `peer_clock` returns a peer's
+    /// Returns the timestamp for the entry that follows an entry with `last_timestamp`. `peer_clock` returns a peer's
     /// clock report, if there is one.
     #[inline]
     pub(super) fn timestamp(
         &mut self,
         clock: Clock,
-        last: ReplicatedMs,
+        last_timestamp: ReplicatedMs,
         membership: &Membership,
         peer_clock: impl Fn(NodeId) -> Option<ClockReport>,
     ) -> ReplicatedMs {
         match self.cached {
-            Some((cached_at, timestamp)) if cached_at == clock.now => timestamp.max(last),
-            _ => self.read_clocks(clock, last, membership, peer_clock),
+            Some((cached_at, timestamp)) if cached_at == clock.now => timestamp.max(last_timestamp),
+            _ => self.read_clocks(clock, last_timestamp, membership, peer_clock),
         }
     }
 
@@ -61,20 +62,22 @@ impl Timestamps {
     fn read_clocks(
         &mut self,
         clock: Clock,
-        last: ReplicatedMs,
+        last_timestamp: ReplicatedMs,
         membership: &Membership,
         peer_clock: impl Fn(NodeId) -> Option<ClockReport>,
     ) -> ReplicatedMs {
         let estimate = |peer| peer_clock(peer).map_or(0, |peer_clock| peer_clock.estimate(clock.now));
         let quorum_ms = membership.majority_value(clock.wall.0, estimate);
-        let (anchor_time, anchor_timestamp) = *self.anchor.get_or_insert((clock.now, last));
-        let elapsed = clock.now.0.saturating_sub(anchor_time.0);
-        let min_ms =
-            anchor_timestamp.0.saturating_add((elapsed - elapsed / u64::from(SLEW_DIVISOR)) / 1_000_000);
+        let (anchor_time, anchor_timestamp) = *self.anchor.get_or_insert((clock.now, last_timestamp));
+        let elapsed_ns = clock.now.0.saturating_sub(anchor_time.0);
+        // Even if the majority's clocks are behind, time advances at the monotonic rate less the maximum slew.
+        let min_ms = anchor_timestamp
+            .0
+            .saturating_add((elapsed_ns - elapsed_ns / u64::from(SLEW_DIVISOR)) / 1_000_000);
         if quorum_ms > min_ms {
             self.anchor = Some((clock.now, ReplicatedMs(quorum_ms)));
         }
-        let timestamp = ReplicatedMs(quorum_ms.max(min_ms)).max(last);
+        let timestamp = ReplicatedMs(quorum_ms.max(min_ms)).max(last_timestamp);
         self.cached = Some((clock.now, timestamp));
         timestamp
     }
@@ -85,10 +88,10 @@ mod tests {
     use super::*;
     use crate::raft::membership::{Configuration, Member};
 
-    const MS: u64 = 1_000_000;
+    const NANOS_PER_MS: u64 = 1_000_000;
 
     fn clock(now_ms: u64, wall: u64) -> Clock {
-        Clock { now: Monotonic(now_ms * MS), wall: WallMs(wall) }
+        Clock { now: Monotonic(now_ms * NANOS_PER_MS), wall: WallMs(wall) }
     }
 
     /// Returns the membership of node 0 in a partition with the given number of peers.
@@ -97,10 +100,14 @@ mod tests {
         Membership::new(Member::initial(NodeId(0)), configuration.into())
     }
 
-    fn timestamp(clock: Clock, last: u64, walls: &[u64]) -> u64 {
-        let wall = |peer: NodeId| walls[peer.0 as usize - 1];
+    /// Returns a new leader's first timestamp after an entry with `last_timestamp`. `peer_walls_ms` has the wall clock
+    /// that each peer reported at monotonic time 0, or 0 if the peer has not reported.
+    fn timestamp(clock: Clock, last_timestamp: u64, peer_walls_ms: &[u64]) -> u64 {
+        let wall = |peer: NodeId| peer_walls_ms[peer.0 as usize - 1];
         let peer_clock = |peer| (wall(peer) > 0).then(|| ClockReport::new(WallMs(wall(peer)), Monotonic(0)));
-        Timestamps::default().timestamp(clock, ReplicatedMs(last), &leader(walls.len() as u64), peer_clock).0
+        Timestamps::default()
+            .timestamp(clock, ReplicatedMs(last_timestamp), &leader(peer_walls_ms.len() as u64), peer_clock)
+            .0
     }
 
     #[test]
@@ -116,15 +123,20 @@ mod tests {
     fn time_advances_between_reports_and_never_decreases() {
         assert_eq!(timestamp(clock(250, 7), 0, &[1001, 999]), 1249);
         assert_eq!(timestamp(clock(0, 1000), 5000, &[1001, 999]), 5000);
-        assert_eq!(timestamp(clock(u64::MAX / MS, 1), 0, &[u64::MAX, u64::MAX]), u64::MAX, "saturates");
+        assert_eq!(
+            timestamp(clock(u64::MAX / NANOS_PER_MS, 1), 0, &[u64::MAX, u64::MAX]),
+            u64::MAX,
+            "saturates"
+        );
     }
 
     #[test]
     fn log_ahead_of_clocks_slews_until_they_catch_up() {
-        let (mut timestamps, mut last) = (Timestamps::default(), ReplicatedMs(5000));
+        // The log is 4 s ahead of the clock. Replicated time runs 5% slower, so the clock catches up after 80 s.
+        let (mut timestamps, mut last_timestamp) = (Timestamps::default(), ReplicatedMs(5000));
         let mut timestamp_at = |ms: u64| {
-            last = timestamps.timestamp(clock(ms, 1000 + ms), last, &leader(0), |_| None);
-            last.0
+            last_timestamp = timestamps.timestamp(clock(ms, 1000 + ms), last_timestamp, &leader(0), |_| None);
+            last_timestamp.0
         };
         assert_eq!(
             [0, 1, 2, 1000, 80_000, 90_000].map(&mut timestamp_at),

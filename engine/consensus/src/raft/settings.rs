@@ -12,7 +12,7 @@ pub(crate) struct Settings {
     /// value.
     pub(crate) election_timeout: Duration,
     /// A disk counts as stalled once its oldest pending write reaches this age. At half this age, a peer's disk no
-    /// longer counts as steady, which a leadership transfer requires.
+    /// longer counts as healthy, so that peer cannot be the target of a leadership transfer.
     pub(crate) stall_timeout: Duration,
     /// The interval between a leader's heartbeats.
     pub(crate) heartbeat: Duration,

@@ -8,7 +8,7 @@
 //!   the leadership. A quiesced follower expects no messages from its leader. If the shard heartbeats stop, its
 //!   election timeout runs from the last one.
 //! - A *leader* piggybacks its high-water mark on a shard heartbeat, instead of sending its own heartbeat, for each
-//!   peer that has confirmed everything below the mark. Shard heartbeats and messages keep their order, so the peer
+//!   peer that has acknowledged all entries up to the mark. Shard heartbeats and messages keep their order, so the peer
 //!   need not respond.
 //! - A *leader* counts an acknowledged shard heartbeat as evidence that a peer followed it at the time of sending,
 //!   provided that the peer has responded to a message of this leadership before.
@@ -88,13 +88,14 @@ impl<S: DerivedState> Raft<S> {
         peer.record_high_water_sent(high_water).then_some((generation, high_water))
     }
 
-    /// Returns the last entry below the log start that all replicas have confirmed, if the peer `node` was not notified
-    /// of it yet. The peer then need not retain the entries up to that index for other replicas.
+    /// Returns the last entry below the log start (the first entry that readers may still need) that all replicas have
+    /// acknowledged, if the peer `node` was not notified of that entry yet. The peer then need not retain the entries
+    /// up to that index for other replicas.
     #[inline]
     pub fn take_replicated(&mut self, node: NodeId) -> Option<Index> {
-        let released = Some(self.log_start().prev()).filter(|last| *last > Index::ZERO)?;
+        let last_trimmed = Some(self.log_start().prev()).filter(|last| *last > Index::ZERO)?;
         let replicated =
-            self.progress().iter().map(|(_, peer)| peer.counted_index()).fold(released, Index::min);
+            self.progress().iter().map(|(_, peer)| peer.counted_index()).fold(last_trimmed, Index::min);
         self.progress_mut(node)?.record_replicated_sent(replicated).then_some(replicated)
     }
 
@@ -124,6 +125,8 @@ impl<S: DerivedState> Raft<S> {
     ) {
         let is_current_leadership = self.is_leader() && generation == Some(self.generation);
         let follower = self.progress_mut(node).filter(|_| is_current_leadership);
+        // If the peer followed this leader, the report only means that it has stopped following. Otherwise the report
+        // is about the peer's own leadership.
         if !follower.is_some_and(|progress| core::mem::replace(&mut progress.is_following, false)) {
             self.on_leadership_ended(clock, node, generation, effects);
         }
@@ -161,16 +164,17 @@ impl<S: DerivedState> Raft<S> {
     #[inline]
     pub(super) fn record_activity(&mut self, clock: Clock) {
         let is_heartbeat_overdue = |leader: &Leader| clock.now >= leader.heartbeat_deadline;
-        let quiet = matches!(&self.state, RoleState::Leader(leader) if is_heartbeat_overdue(leader))
+        let was_quiet = matches!(&self.state, RoleState::Leader(leader) if is_heartbeat_overdue(leader))
             && self.is_quiet();
         if let RoleState::Leader(leader) = &mut self.state
-            && quiet
+            && was_quiet
         {
             leader.heartbeat_deadline = clock.now.after(self.settings.heartbeat);
         }
     }
 
-    /// Returns the time of a quiet leader's next heartbeat. The times are staggered by partition.
+    /// Returns the time of a quiet leader's next heartbeat. The partition id selects one of 64 slots in the second half
+    /// of the longest interval, so that the quiet leaders of a shard do not all send at once.
     pub(super) fn quiet_until(&self, leader: &Leader) -> Monotonic {
         let interval_max = self.settings.election_timeout * QUIET_TIMEOUTS;
         let stagger = interval_max / 2 / 64 * u32::try_from(self.partition.0 % 64).unwrap_or(0);
@@ -185,7 +189,7 @@ impl<S: DerivedState> Raft<S> {
             return false;
         }
         let configuration = self.membership.configuration();
-        let connected = |node| leader.progress.get(node).is_none_or(|peer| !peer.is_down());
+        let is_connected = |node| leader.progress.get(node).is_none_or(|peer| !peer.is_down());
         leader.reads.is_empty()
             && leader.rejections.is_empty()
             && leader.pending_pause.is_none()
@@ -195,7 +199,7 @@ impl<S: DerivedState> Raft<S> {
             && !self.removal_notices.has_queued()
             && !configuration.is_joint()
             && leader.progress.iter().all(|(_, peer)| peer.is_down() || peer.is_idle(last))
-            && configuration.has_majority(connected)
+            && configuration.has_majority(is_connected)
     }
 
     /// Returns this leader's lease, or `None` if it may not serve lease reads.

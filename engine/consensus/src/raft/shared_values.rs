@@ -16,8 +16,9 @@ pub struct SharedValues {
     memberships: Vec<Arc<Membership>>,
 }
 
+/// Replaces `value` with an equal value from `interned`. If there is none, adds `value` to `interned` if it has room.
 fn intern<T: PartialEq>(value: &mut Arc<T>, interned: &mut Vec<Arc<T>>) {
-    if let Some(existing) = interned.iter().find(|interned| *interned == value) {
+    if let Some(existing) = interned.iter().find(|candidate| *candidate == value) {
         *value = Arc::clone(existing);
     } else if interned.len() < SHARED_MAX {
         interned.push(Arc::clone(value));

@@ -1,4 +1,8 @@
 //! A read-only view of a replica and its peers, for the shard, for reports and for test checkers.
+//!
+//! A *snapshot mark* is the WAL record that says up to which entry the state machine's snapshot covers the log. A
+//! *snapshot point* is the last entry before the retained log, with the metadata that a replica needs to continue after
+//! that entry. It does not contain the state machine's data.
 
 use super::{DerivedState, Raft, Role, RoleState};
 use core::time::Duration;
@@ -26,10 +30,12 @@ pub struct Status {
     pub election_timeout: Duration,
     /// The newest generation whose hard state is durable here.
     pub durable_generation: Generation,
-    /// Whether the replica is elected, but cannot lead until its corrupt entries are repaired or denied. The shard must
-    /// request them from all other voters at once ([`Raft::next_range_to_repair`]).
+    /// Whether the replica is elected, but cannot lead until its corrupt entries are repaired, or until enough voters
+    /// report that they do not have these entries. The shard must request the entries from all other voters at once
+    /// ([`Raft::next_range_to_repair`]).
     pub resolving_corruption: bool,
-    /// Whether reads or deferred rejections are waiting for a quorum to confirm this replica's leadership.
+    /// Whether reads, or rejections that depend on the contents of the log, are waiting for a quorum to confirm this
+    /// replica's leadership.
     pub awaits_leadership_confirmation: bool,
     /// The target of the leadership transfer in progress.
     pub transferring_to: Option<NodeId>,
@@ -37,18 +43,21 @@ pub struct Status {
     pub stall_transfer_target: Option<NodeId>,
     /// The vote cast in the current generation.
     pub vote: Option<NodeId>,
-    /// Whether the replica is a quiesced follower, which expects no messages from its leader.
+    /// Whether the replica is a quiesced follower. It then expects no messages from its leader, and relies on the
+    /// heartbeats that the leader's shard sends for all its partitions together.
     pub quiesced: bool,
     /// Whether the replica is the leader, or has at some time since its start had all entries that a leader had
     /// committed.
     pub has_been_up_to_date: bool,
-    /// Whether the replica is excluded, because it lost entries that it had confirmed.
+    /// Whether the replica is excluded, because it lost entries that it had acknowledged. An excluded replica neither
+    /// votes nor acknowledges entries.
     pub excluded: bool,
     /// Whether the replica was removed from its partition. It is then inactive, and its data may be deleted.
     pub removed: bool,
     /// Whether the leader of the current generation contradicts the entries committed here.
     pub contradicted: bool,
-    /// Whether the replica is prepared for another replica's recovery, and has no entry from after that recovery yet.
+    /// Whether the replica was prepared for another replica's recovery from a lost quorum, and has no entry from after
+    /// that recovery yet.
     pub awaits_recovery: bool,
     /// The number of received messages that no correct peer would send.
     pub malformed_messages: u64,
@@ -78,18 +87,18 @@ impl Status {
 pub struct Peer {
     /// The peer.
     pub node: NodeId,
-    /// The last index that the peer has confirmed.
+    /// The last index that the peer has acknowledged.
     pub matched: Index,
     /// The next index to send to the peer.
     pub next: Index,
-    /// The time at which the peer last confirmed new entries, or at which sending to it began.
+    /// The time at which the peer last acknowledged new entries, or at which sending to it began.
     pub last_progress_at: Monotonic,
     /// Whether the peer responds, but has accepted no entries for a long time. Its disk may be full.
     pub stuck: bool,
     /// Whether the peer needs a snapshot to catch up: this log no longer has the entries that it needs, and cannot
     /// supply a snapshot point instead.
     pub needs_snapshot: bool,
-    /// Whether the peer has lost entries that it had confirmed, and is no longer counted towards quorums.
+    /// Whether the peer has lost entries that it had acknowledged, and is no longer counted towards quorums.
     pub lost_entries: bool,
 }
 

@@ -7,7 +7,7 @@ use super::*;
 use std::collections::VecDeque;
 use tidelog_types::{EntryMeta, RecordKind};
 
-/// A message in flight between two replicas, which are named by their positions in [`Cluster::replicas`].
+/// A message in flight between two replicas, which are named by their *slots* (indexes in [`Cluster::replicas`]).
 struct Packet {
     from: usize,
     to: usize,
@@ -47,7 +47,7 @@ impl Cluster {
         leaders[0]
     }
 
-    /// Gives a replica one input, and performs its effects as a shard would.
+    /// Gives the replica in slot `from` one input, and performs the effects as a shard would.
     fn input<T>(
         &mut self,
         from: usize,
@@ -55,8 +55,9 @@ impl Cluster {
     ) -> T {
         let (raft, clock, mut effects) = (&mut self.replicas[from], clock(self.now_ms), Effects::default());
         let result = input(raft, clock, &mut effects);
-        while let Some(newest) = core::mem::take(&mut effects.log_ops).pop() {
-            raft.on_durable(clock, newest.ticket, &mut effects);
+        // Reporting the newest write as durable completes all earlier writes too, and may cause further writes.
+        while let Some(newest_op) = core::mem::take(&mut effects.log_ops).pop() {
+            raft.on_durable(clock, newest_op.ticket, &mut effects);
         }
         let mut send = |to, message, entries, snapshot_point| {
             self.network.push_back(Packet { from, to: slot_of(to), message, entries, snapshot_point });
@@ -139,9 +140,9 @@ fn new_leader_truncates_uncommitted_entries_and_their_derived_state() {
     cluster.propose(old_leader, 1).unwrap();
     cluster.settle();
     cluster.isolated = Some(old_leader);
-    // Without a quorum, the leader takes entries only up to its limit.
-    let taken = (100..200).take_while(|value| cluster.propose(old_leader, *value).is_ok()).count();
-    assert_eq!((taken, cluster.propose(old_leader, 0)), (8, Err(Unavailable::Busy)));
+    // Without a quorum, the leader takes entries only up to `uncommitted_entries_max`, which is 8.
+    let accepted_count = (100..200).take_while(|value| cluster.propose(old_leader, *value).is_ok()).count();
+    assert_eq!((accepted_count, cluster.propose(old_leader, 0)), (8, Err(Unavailable::Busy)));
     cluster.settle();
     cluster.propose(cluster.leader(), 2).unwrap();
     cluster.isolated = None;
@@ -151,25 +152,28 @@ fn new_leader_truncates_uncommitted_entries_and_their_derived_state() {
 
 #[test]
 fn lagging_replica_gets_derived_state_from_snapshot() {
+    // While one replica is isolated, the leader takes a snapshot and removes the entries that the snapshot covers.
     let mut cluster = Cluster::new();
     let leader = cluster.leader();
     let lagging = (leader + 1) % 3;
     cluster.isolated = Some(lagging);
-    let covered = cluster.propose(leader, 1).unwrap();
+    let snapshot_position = cluster.propose(leader, 1).unwrap();
     cluster.settle();
-    for input in [Input::SnapshotTaken(covered), Input::RaiseLowWater(covered.index.next())] {
+    for input in
+        [Input::SnapshotTaken(snapshot_position), Input::RaiseLowWater(snapshot_position.index.next())]
+    {
         cluster.input(leader, |raft, clock, effects| raft.handle(clock, input, effects));
     }
     cluster.propose(leader, 2).unwrap();
     cluster.isolated = None;
     cluster.settle();
     assert!(cluster.replicas[lagging].status().needs_snapshot);
-    let meta = cluster.replicas[leader].snapshot_meta_at(covered.index).unwrap();
+    let meta = cluster.replicas[leader].snapshot_meta_at(snapshot_position.index).unwrap();
     let sender = cluster.replicas[leader].member().node;
     cluster
         .input(lagging, |raft, clock, effects| raft.handle(clock, Input::Snapshot(sender, &meta), effects));
     (0..2).for_each(|_| cluster.settle()); // the leader's probes have backed off to 32 election timeouts
-    assert_eq!(cluster.replicas[lagging].log().snapshot_point(), covered);
+    assert_eq!(cluster.replicas[lagging].log().snapshot_point(), snapshot_position);
     cluster.assert_committed(&[1, 2]);
 }
 

@@ -1,10 +1,12 @@
 //! Tickets, which track the entries of the log that are durable on this node.
 //!
-//! A ticket is the sequence number of a log operation. An index can be truncated and reused while an older write to it
-//! is still in flight, so a completion names the operation's ticket rather than an index, and credits only entries that
-//! were not truncated since. [`Tickets::durable_index`] never counts an entry whose own write has not been reported
-//! durable. This module does not know the entries. Messages that wait for a ticket are checked again before they are
-//! sent ([`crate::raft::Raft::release`]).
+//! A ticket is the sequence number of a log operation (a write that the replica requests from the WAL). An index can be
+//! truncated and reused while an older write to it is still in flight. So the WAL reports the completion of a write by
+//! its ticket rather than by an index, and only entries that were not truncated since then count as durable.
+//! [`Tickets::durable_index`] never counts an entry whose own write has not been reported durable.
+//!
+//! This module does not know the entries. Messages that wait for a ticket are checked again before they are sent
+//! ([`crate::raft::Raft::release`]).
 
 use std::collections::VecDeque;
 use tidelog_types::memory::LazyBox;
@@ -15,7 +17,7 @@ use tidelog_types::{Generation, Index, Ticket};
 struct PendingTicket {
     ticket: Ticket,
     /// The last entry that is durable then. A later truncation lowers this index.
-    last: Index,
+    last_index: Index,
     /// The generation of the hard state.
     generation: Generation,
 }
@@ -23,12 +25,14 @@ struct PendingTicket {
 /// The tickets that were issued, and those that the WAL has reported durable.
 #[derive(Clone, Debug)]
 pub(super) struct Tickets {
+    /// The newest ticket that was issued.
     issued: Ticket,
+    /// The newest ticket that the WAL has reported durable.
     durable: Ticket,
     durable_index: Index,
     durable_generation: Generation,
-    /// The unreported tickets, ascending in every field. `last` ascends too, because a truncation lowers it in earlier
-    /// tickets.
+    /// The tickets that are not durable yet, ascending in every field. Even `last_index` ascends, because a truncation
+    /// also lowers it in the earlier tickets.
     pending: VecDeque<PendingTicket>,
     /// The pending tickets that change the generation.
     pending_hard_states: LazyBox<VecDeque<Ticket>>,
@@ -38,14 +42,15 @@ pub(super) struct Tickets {
 
 impl Tickets {
     /// Creates the state after WAL recovery, in which everything found is durable. `issued` is the ticket of the
-    /// operation that created the replica if that is still pending, and otherwise 0. In the first case, the hard state
-    /// of an earlier replica may be pending too.
-    pub(super) fn new(last: Index, generation: Generation, issued: Ticket) -> Tickets {
-        let creation = (issued > Ticket(0)).then_some(PendingTicket { ticket: issued, last, generation });
+    /// operation that created the replica if that is still pending, and otherwise 0. In the first case, `generation`
+    /// does not count as durable yet, because it may come from a pending write of an earlier replica on this node.
+    pub(super) fn new(last_index: Index, generation: Generation, issued: Ticket) -> Tickets {
+        let creation =
+            (issued > Ticket(0)).then_some(PendingTicket { ticket: issued, last_index, generation });
         Tickets {
             issued,
             durable: Ticket(0),
-            durable_index: last,
+            durable_index: last_index,
             durable_generation: if creation.is_some() { Generation::ZERO } else { generation },
             pending: creation.into_iter().collect(),
             pending_hard_states: LazyBox::default(),
@@ -53,33 +58,33 @@ impl Tickets {
         }
     }
 
-    /// Issues the ticket for an operation that leaves the log ending at `last`, with `generation` in the hard state.
+    /// Issues the ticket for an operation after which the log ends at `last_index` and the hard state has `generation`.
     #[inline]
-    pub(super) fn issue(&mut self, last: Index, generation: Generation) -> Ticket {
+    pub(super) fn issue(&mut self, last_index: Index, generation: Generation) -> Ticket {
         self.issued = Ticket(self.issued.0 + 1);
-        self.pending.push_back(PendingTicket { ticket: self.issued, last, generation });
+        self.pending.push_back(PendingTicket { ticket: self.issued, last_index, generation });
         if core::mem::replace(&mut self.newest_generation, generation) != generation {
             self.pending_hard_states.push_back(self.issued);
         }
         self.issued
     }
 
-    /// Records a truncation above `keep`. No ticket issued so far may credit the removed entries.
-    pub(super) fn truncate(&mut self, keep: Index) {
-        self.durable_index = self.durable_index.min(keep);
+    /// Records a truncation after `last_kept`. No ticket issued so far may make a later index count as durable.
+    pub(super) fn truncate(&mut self, last_kept: Index) {
+        self.durable_index = self.durable_index.min(last_kept);
         for pending in self.pending.iter_mut().rev() {
-            if pending.last <= keep {
+            if pending.last_index <= last_kept {
                 break;
             }
-            pending.last = keep;
+            pending.last_index = last_kept;
         }
     }
 
     /// Records that `ticket` and all earlier tickets are durable.
     pub(super) fn mark_durable(&mut self, ticket: Ticket) {
-        assert!(ticket <= self.issued, "only a ticket that was asked for can become durable: {ticket}");
+        assert!(ticket <= self.issued, "only an issued ticket can become durable: {ticket}");
         while let Some(pending) = self.pending.pop_front_if(|p| p.ticket <= ticket) {
-            self.durable_index = self.durable_index.max(pending.last);
+            self.durable_index = self.durable_index.max(pending.last_index);
             self.durable_generation = pending.generation;
         }
         self.durable = self.durable.max(ticket);
@@ -113,7 +118,7 @@ impl Tickets {
         if index <= self.durable_index {
             return Ticket(0);
         }
-        let slot = self.pending.partition_point(|pending| pending.last < index);
+        let slot = self.pending.partition_point(|pending| pending.last_index < index);
         let pending = self.pending.get(slot);
         pending.map(|p| p.ticket).expect("an entry of the log is durable or has a ticket")
     }
@@ -147,17 +152,18 @@ mod tests {
     #[test]
     fn completion_does_not_credit_truncated_entries() {
         let mut tickets = Tickets::new(Index(4), GENERATION, Ticket(0));
-        let old = tickets.issue(Index(10), GENERATION);
+        // Entries 9 and 10 are truncated and rewritten while their first write is still in flight.
+        let first_write = tickets.issue(Index(10), GENERATION);
         tickets.truncate(Index(8));
-        let truncated = tickets.issue(Index(8), GENERATION);
-        let new = tickets.issue(Index(10), Generation(2));
-        tickets.mark_durable(old);
+        let truncation = tickets.issue(Index(8), GENERATION);
+        let rewrite = tickets.issue(Index(10), Generation(2));
+        tickets.mark_durable(first_write);
         assert_eq!(tickets.durable_index(), Index(8), "9 and 10 are other entries now");
         assert_eq!(tickets.covering(Index(8)), Ticket(0));
-        assert_eq!(tickets.covering(Index(9)), new);
-        tickets.mark_durable(truncated);
+        assert_eq!(tickets.covering(Index(9)), rewrite);
+        tickets.mark_durable(truncation);
         assert_eq!((tickets.durable_index(), tickets.durable_generation()), (Index(8), GENERATION));
-        tickets.mark_durable(new);
+        tickets.mark_durable(rewrite);
         assert_eq!((tickets.durable_index(), tickets.durable_generation()), (Index(10), Generation(2)));
     }
 
@@ -173,13 +179,13 @@ mod tests {
         let mut tickets = Tickets::new(Index(0), GENERATION, Ticket(0));
         tickets.issue(Index(1), GENERATION);
         assert_eq!(tickets.pending_hard_states(), 0);
-        let second = tickets.issue(Index(1), Generation(2));
+        let generation_2_ticket = tickets.issue(Index(1), Generation(2));
         tickets.issue(Index(2), Generation(2));
-        let third = tickets.issue(Index(2), Generation(4));
+        let generation_4_ticket = tickets.issue(Index(2), Generation(4));
         assert_eq!(tickets.pending_hard_states(), 2);
-        tickets.mark_durable(second);
+        tickets.mark_durable(generation_2_ticket);
         assert_eq!(tickets.pending_hard_states(), 1);
-        tickets.mark_durable(third);
+        tickets.mark_durable(generation_4_ticket);
         assert_eq!(tickets.pending_hard_states(), 0);
     }
 
@@ -195,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "asked for")]
+    #[should_panic(expected = "only an issued ticket")]
     fn unissued_ticket_panics() {
         Tickets::new(Index(0), GENERATION, Ticket(0)).mark_durable(Ticket(1));
     }
@@ -209,12 +215,14 @@ mod tests {
             let mut log: Vec<u64> = Vec::new(); // the ticket that wrote each entry
             let (mut issued, mut reported) = (0u64, 0u64);
             for (action, number) in steps {
+                // Action 0 truncates `number` entries, 1 completes `number` writes, and the others append `number`
+                // entries.
                 match action {
                     0 => {
-                        let keep = (log.len() as u64).saturating_sub(number);
-                        log.truncate(keep as usize);
-                        tickets.truncate(Index(keep));
-                        issued = tickets.issue(Index(keep), GENERATION).0;
+                        let last_kept = (log.len() as u64).saturating_sub(number);
+                        log.truncate(last_kept as usize);
+                        tickets.truncate(Index(last_kept));
+                        issued = tickets.issue(Index(last_kept), GENERATION).0;
                     }
                     1 => {
                         reported = (reported + number).min(issued);

@@ -2,11 +2,14 @@
 //!
 //! | Stage | Appends | Ends when |
 //! |---|---|---|
-//! | catching up | are admitted | the target has confirmed everything that the log held at the start of a catch-up round, within the election timeout divided by [`CATCH_UP_DIVISOR`] |
+//! | catching up | are admitted | the target finishes a catch-up round within the election timeout divided by [`CATCH_UP_DIVISOR`] |
 //! | final stage | are rejected as busy | everything is committed and durable at the target, which is then requested to campaign ([`ImmediateMessage::TransferLeadership`]); its vote request ends the leadership |
 //!
+//! A *catch-up round* ends when the target has acknowledged the entries that the log held when the round began. If a
+//! round takes too long, another round follows.
+//!
 //! Each stage takes at most an election timeout. A transfer is aborted if a stage takes longer, or if the target
-//! rejects it, loses its channel or stops responding. The leader then admits appends again. In the final stage a leader
+//! rejects it, disconnects or stops responding. The leader then admits appends again. In the final stage a leader
 //! creates no entry of any kind, because the target could not be elected without that entry.
 //!
 //! Safety does not depend on any of this: the target needs its votes like any candidate, and the old leader
@@ -34,13 +37,14 @@ use tidelog_types::{Clock, Generation, Index, Monotonic, NodeId};
 /// The final stage begins once the target finishes a catch-up round within the election timeout divided by this.
 const CATCH_UP_DIVISOR: u32 = 4;
 /// A peer's disk counts as healthy while its oldest pending write is younger than the stall timeout divided by this.
-/// Without the margin, leadership would rotate among nodes whose disks are shared or equally slow.
+/// If a disk counted as healthy until it stalls, leadership would rotate among nodes whose disks are shared or equally
+/// slow.
 const HEALTHY_DISK_DIVISOR: u32 = 2;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum TransferStage {
-    /// The target must confirm the log up to `end`, which was the last index at `since`.
-    CatchingUp { since: Monotonic, end: Index },
+    /// The target must acknowledge the log up to `end`, the last index when the round began at `round_started_at`.
+    CatchingUp { round_started_at: Monotonic, end: Index },
     /// The final stage, in which the leader creates no entries. `request_sent` is set once the target was requested to
     /// campaign.
     Final { request_sent: bool },
@@ -49,13 +53,14 @@ enum TransferStage {
 /// A transfer in progress.
 #[derive(Clone, Debug)]
 pub(super) struct Transfer {
-    /// The transfer's number within this leadership, so that a late rejection of an earlier transfer does not abort it.
+    /// The transfer's number within this leadership, counted from 1. Rejections carry the number, so that a late
+    /// rejection of an earlier transfer does not abort this transfer.
     number: u64,
     to: NodeId,
     stage: TransferStage,
     /// The time at which the current stage began.
     stage_started_at: Monotonic,
-    /// Whether the channel to the target broke.
+    /// Whether the channel (the connection) to the target broke.
     channel_broken: bool,
 }
 
@@ -92,7 +97,7 @@ pub(super) struct StallTransfer {
     /// The follower that is requested to campaign, and the time of the first request.
     to: Option<(NodeId, Monotonic)>,
     /// The followers that were requested earlier and did not campaign.
-    tried: Vec<NodeId>,
+    tried_targets: Vec<NodeId>,
 }
 
 impl StallTransfer {
@@ -118,9 +123,13 @@ impl<S: DerivedState> Raft<S> {
         let RoleState::Leader(leader) = &self.state else {
             return Err(TransferError::NotLeader { hint: self.contact.leader() });
         };
-        if let Some(running) = &leader.transfers.active {
-            let same = to.is_none_or(|to| to == running.to);
-            return if same { Ok(running.to) } else { Err(TransferError::InProgress { to: running.to }) };
+        if let Some(active_transfer) = &leader.transfers.active {
+            let is_same_target = to.is_none_or(|to| to == active_transfer.to);
+            return if is_same_target {
+                Ok(active_transfer.to)
+            } else {
+                Err(TransferError::InProgress { to: active_transfer.to })
+            };
         }
         let to = match to {
             Some(to) => to,
@@ -134,7 +143,7 @@ impl<S: DerivedState> Raft<S> {
         leader.transfers.active = Some(Transfer {
             number: leader.transfers.count,
             to,
-            stage: TransferStage::CatchingUp { since: clock.now, end },
+            stage: TransferStage::CatchingUp { round_started_at: clock.now, end },
             stage_started_at: clock.now,
             channel_broken: false,
         });
@@ -148,7 +157,7 @@ impl<S: DerivedState> Raft<S> {
         !peer.is_down() && peer.is_healthy(clock.now, self.settings.election_timeout, write_age_max)
     }
 
-    /// Returns the number of entries that a peer has not confirmed.
+    /// Returns the number of entries that a peer has not acknowledged.
     fn lag(&self, peer: &Progress) -> u64 {
         self.log.last().index.0.saturating_sub(peer.counted_index().0)
     }
@@ -184,21 +193,23 @@ impl<S: DerivedState> Raft<S> {
         self.best_target_among(clock, &|_, _| true).ok_or(TransferError::NoCandidate)
     }
 
+    /// Like [`Self::best_transfer_target`], but considers only the peers for which `accepts` returns true.
     fn best_target_among(&self, clock: Clock, accepts: &dyn Fn(NodeId, &Progress) -> bool) -> Option<NodeId> {
-        let count = self.progress().len() as u64;
-        let tie_breaker = |slot: usize| (slot as u64 + self.partition.0 % count.max(1)) % count.max(1);
-        let eligible = self.progress().iter().enumerate().filter(|(_, (peer, progress))| {
+        let peer_count = self.progress().len() as u64;
+        let tie_breaker =
+            |slot: usize| (slot as u64 + self.partition.0 % peer_count.max(1)) % peer_count.max(1);
+        let eligible_peers = self.progress().iter().enumerate().filter(|(_, (peer, progress))| {
             accepts(peer.node, progress) && self.check_transfer_target(clock, peer.node).is_ok()
         });
         let rank = |(slot, (_, peer)): &(usize, &(Member, Progress))| {
             let health = peer.disk.map_or(DiskHealth::Deprioritized, |disk| disk.health);
             (Reverse(health), tie_breaker(*slot))
         };
-        eligible.max_by_key(rank).map(|(_, (peer, _))| peer.node)
+        eligible_peers.max_by_key(rank).map(|(_, (peer, _))| peer.node)
     }
 
     /// Returns the target for a transfer that is not urgent, among the voters for which `accepts` returns true. Only
-    /// voters that report a steady disk qualify.
+    /// voters whose disk is [`DiskHealth::Steady`] (keeps up, and has not stalled recently) qualify.
     pub fn steady_transfer_target(&self, clock: Clock, accepts: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
         self.best_target_among(clock, &|node, peer| {
             accepts(node) && peer.disk.is_some_and(|disk| disk.health == DiskHealth::Steady)
@@ -253,12 +264,12 @@ impl<S: DerivedState> Raft<S> {
             _ if transfer.channel_broken => Some(TransferError::Disconnected(to)),
             TransferStage::CatchingUp { .. } if timed_out => Some(TransferError::TooSlow(to)),
             TransferStage::Final { .. } if timed_out => Some(TransferError::TimedOut(to)),
-            TransferStage::CatchingUp { since, end } if matched >= *end => {
-                if now.since(*since) <= timeout / CATCH_UP_DIVISOR {
+            TransferStage::CatchingUp { round_started_at, end } if matched >= *end => {
+                if now.since(*round_started_at) <= timeout / CATCH_UP_DIVISOR {
                     (transfer.stage, transfer.stage_started_at) =
                         (TransferStage::Final { request_sent: false }, now);
                 } else {
-                    (*since, *end) = (now, last);
+                    (*round_started_at, *end) = (now, last);
                 }
                 None
             }
@@ -319,32 +330,33 @@ impl<S: DerivedState> Raft<S> {
         }
         let timeout = self.settings.election_timeout;
         let write_age_max = self.settings.stall_timeout / HEALTHY_DISK_DIVISOR;
-        let stalled = self.environment.disk.health == DiskHealth::Stalled;
-        let healthy = leader
+        let is_local_disk_stalled = self.environment.disk.health == DiskHealth::Stalled;
+        // While the local disk works, the list stays empty, so the majority check below ends any earlier attempt.
+        let healthy_voters = leader
             .progress
             .iter()
-            .filter(|(_, peer)| stalled && peer.is_healthy(clock.now, timeout, write_age_max))
+            .filter(|(_, peer)| is_local_disk_stalled && peer.is_healthy(clock.now, timeout, write_age_max))
             .filter(|(to, _)| self.membership.configuration().is_voter(to.node));
         // Prefer peers that did not stall recently, and among those the most up-to-date.
         let health = |peer: &Progress| peer.disk.map_or(DiskHealth::Deprioritized, |disk| disk.health);
-        let mut healthy: Vec<_> =
-            healthy.map(|(node, peer)| (health(peer), Reverse(peer.matched()), node.node)).collect();
-        healthy.sort_unstable();
-        let is_healthy = |node: NodeId| healthy.iter().any(|(_, _, peer)| *peer == node);
+        let mut healthy_voters: Vec<_> =
+            healthy_voters.map(|(node, peer)| (health(peer), Reverse(peer.matched()), node.node)).collect();
+        healthy_voters.sort_unstable();
+        let is_healthy = |node: NodeId| healthy_voters.iter().any(|(_, _, peer)| *peer == node);
         if !self.membership.configuration().has_majority(is_healthy) {
             leader.stall_transfer = StallTransfer::default();
             return;
         }
-        let StallTransfer { to, mut tried } = core::mem::take(&mut leader.stall_transfer);
+        let StallTransfer { to, mut tried_targets } = core::mem::take(&mut leader.stall_transfer);
         let is_still_pending =
             |(node, since): &(NodeId, Monotonic)| clock.now.since(*since) < timeout && is_healthy(*node);
         let to = to.filter(is_still_pending).or_else(|| {
-            tried.extend(to.map(|(node, _)| node));
-            if healthy.iter().all(|(_, _, node)| tried.contains(node)) {
-                tried.clear();
+            tried_targets.extend(to.map(|(node, _)| node));
+            if healthy_voters.iter().all(|(_, _, node)| tried_targets.contains(node)) {
+                tried_targets.clear();
             }
-            let next = healthy.iter().find(|(_, _, node)| !tried.contains(node));
-            next.map(|(_, _, node)| (*node, clock.now))
+            let next_target = healthy_voters.iter().find(|(_, _, node)| !tried_targets.contains(node));
+            next_target.map(|(_, _, node)| (*node, clock.now))
         });
         if let Some(to) = to.and_then(|(to, _)| self.membership.configuration().member(to)) {
             leader.transfer_started = true;
@@ -352,11 +364,12 @@ impl<S: DerivedState> Raft<S> {
             effects.send_now.push(Outgoing { to, message });
             tidelog_types::Branch::StalledTransfer.mark();
         }
-        leader.stall_transfer = StallTransfer { to, tried };
+        leader.stall_transfer = StallTransfer { to, tried_targets };
     }
 
     /// Handles the leader's request to campaign. `transfer` is the number of a planned transfer, or 0 if the leader's
-    /// disk has stalled. A late or duplicate request has an outdated generation.
+    /// disk has stalled or the leader is no longer a voter. A late or duplicate request is ignored, because its
+    /// generation is outdated.
     pub(super) fn on_transfer_leadership(
         &mut self,
         clock: Clock,

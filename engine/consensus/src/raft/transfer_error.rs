@@ -1,4 +1,7 @@
 //! The ways in which a leadership transfer can fail.
+//!
+//! The *target* is the voter that is to become leader. A voter is *steady* if it responds, its disk completes writes,
+//! and it has not lost entries.
 
 use tidelog_types::NodeId;
 
@@ -17,7 +20,7 @@ pub enum TransferError {
         /// The target of that transfer.
         to: NodeId,
     },
-    /// A membership change is in progress. It creates entries that the target would need to be elected.
+    /// A membership change is in progress. It creates entries without which the target could not be elected.
     #[error("the members of the partition are being changed: try again when that is finished")]
     MembershipChanging,
     /// The target is not a voter of the partition.
@@ -48,7 +51,7 @@ pub enum TransferError {
     /// The target did not get close enough to the end of the log within an election timeout.
     #[error("node {0} does not keep up with the appends: try again under less load")]
     TooSlow(NodeId),
-    /// The final phase of the transfer did not finish within an election timeout.
+    /// The final stage of the transfer, in which appends are rejected, did not finish within an election timeout.
     #[error("node {0} did not take over within an election time-out")]
     TimedOut(NodeId),
     /// The target declined to campaign.

@@ -8,7 +8,8 @@ use tidelog_types::Index;
 pub struct Watermarks {
     /// The first retained index.
     pub low_water: Index,
-    /// The last index that is durable on this node. It stops before the first corrupt entry above the high-water mark.
+    /// The last index that is durable on this node. It stops before the first corrupt entry above the high-water mark,
+    /// because an entry that cannot be read must not count towards a commit.
     pub durable: Index,
     /// The last index appended on this node.
     pub last: Index,

@@ -7,7 +7,8 @@ use tidelog_types::{
     Position, RecordKind, ReplicatedMs, WallMs,
 };
 
-pub(crate) const TIMEOUT_MS: u64 = 100;
+/// The election timeout of the replica that [`replica`] creates.
+pub(crate) const ELECTION_TIMEOUT_MS: u64 = 100;
 
 /// Returns node 1 of three voters, with an empty log.
 pub(crate) fn replica() -> Replica {
@@ -15,7 +16,7 @@ pub(crate) fn replica() -> Replica {
         node: NodeId(1),
         partition: PartitionId(0),
         configuration: Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]),
-        election_timeout: Duration::from_millis(TIMEOUT_MS),
+        election_timeout: Duration::from_millis(ELECTION_TIMEOUT_MS),
         heartbeat: Duration::from_millis(10),
         stall_timeout: Duration::from_millis(200),
         session_expiry: Duration::from_secs(3600),

@@ -17,10 +17,17 @@ use worked::{assert_matches_example, example, read_le};
 
 const CHECKPOINT: &str = include_str!("../../../../docs/formats/checkpoint.md");
 
-fn entry(kind: RecordKind, index: u64, offset: u64, (prev, generation): (u64, u64)) -> EntryMeta {
+// The numbers of the hex dumps within their documents, counted from 0.
+const REPLICA_STATE_EXAMPLE: usize = 2;
+const CONFIGURATION_EXAMPLE: usize = 2;
+const SNAPSHOT_POINT_EXAMPLE: usize = 3;
+
+/// Returns an entry with the timestamp `1000 + index`. A data entry has five records, which start at `offset`. The pair
+/// has the generation of the previous entry, and the generation of this entry.
+fn entry(kind: RecordKind, index: u64, offset: u64, (prev_generation, generation): (u64, u64)) -> EntryMeta {
     EntryMeta {
         position: Position::new(Index(index), Generation(generation)),
-        prev_generation: Generation(prev),
+        prev_generation: Generation(prev_generation),
         kind,
         session: None,
         producer_sequence: 0,
@@ -95,11 +102,12 @@ fn replica_state_matches_documented_example() {
         Replica::new(config(), restored, clock).save(&mut bytes);
         bytes
     };
-    let saved = sample_state();
-    assert_eq!(saved.check(), Ok(()));
-    assert_matches_example(CHECKPOINT, 2, &save(saved));
+    let state = sample_state();
+    assert_eq!(state.check(), Ok(()));
+    assert_matches_example(CHECKPOINT, REPLICA_STATE_EXAMPLE, &save(state));
 
-    let bytes = example(CHECKPOINT, 2);
+    // The format is a sequence of 64-bit numbers, in which each list follows its length.
+    let bytes = example(CHECKPOINT, REPLICA_STATE_EXAMPLE);
     let mut offset = 0;
     let mut next = || {
         offset += 8;
@@ -111,6 +119,8 @@ fn replica_state_matches_documented_example() {
     assert_eq!(take(4), [3, 1, 1, 8], "snapshot, snapshot point, last entry");
     assert_eq!(take(5), [2, 1, 1, 4, 3], "generations");
     assert_eq!(take(4), [0, 1, 5, 4], "log starts: none committed; entry 5 sets index 4");
+    // The fields are: 0 last index, 1 newest time, 2 bytes, 3 last client entry without records, 4 bytes of records,
+    // 5 last data entry, 6 log start, 7 number of samples.
     let log_size = take(8);
     assert_eq!(log_size[..2], [6, 1006], "the log's last entry and newest time");
     assert_eq!(
@@ -118,13 +128,15 @@ fn replica_state_matches_documented_example() {
         [2, 4, 4],
         "last client entry without records, last data entry, log start"
     );
+    // The fields of a sample are: 0 index, 1 time, 2 bytes before the entry, 3 first offset, 4 bytes of records before
+    // the entry, 5 time of the previous entry.
     for sample in take(6 * log_size[7] as usize).chunks(6) {
         assert!(sample[4] <= sample[2].min(log_size[4]) && sample[5] < sample[1], "{sample:?}");
         assert_eq!(sample[3], 5 * sample[0].clamp(3, 5) - 15, "the entry's first offset");
         assert!(sample[0] <= 6 && sample[1] == 1000 + sample[0] && sample[2] <= log_size[2], "{sample:?}");
     }
-    assert_eq!(take(5), [2, 4, 4, 7, 8], "damaged");
-    assert_eq!(take(3), [1, 7, 8], "suspect ranges");
+    assert_eq!(take(5), [2, 4, 4, 7, 8], "corrupt ranges");
+    assert_eq!(take(3), [1, 7, 8], "suspect ranges, which may be part of a torn write");
     assert_eq!(take(1), [0], "no corrupt entry is known to be a trim");
     assert_eq!(take(3), [1, 7, 8], "ranges with unknown contents");
     assert_eq!(take(1), [0], "sessions: nothing pruned");
@@ -136,11 +148,11 @@ fn replica_state_matches_documented_example() {
     assert_eq!(take(2), [0, 1], "sequence ranges: nothing pruned, one range");
     assert_eq!(take(2), [3, 2], "two sequence numbers, starting at index 3");
     assert_eq!(take(5), [2, 5 << 32 | 0x1003, 0, 5 << 32 | 0x1004, 5], "their counts, checksums and offsets");
-    assert_eq!(take(1), [0], "no fences");
+    assert_eq!(take(1), [0], "no fencing tokens");
     assert_eq!(
         take(13),
         [3, 0, 0, 2, 0, 2, 0, 2, 5, 4, 10, 2, 0],
-        "spans: entries 3 and 4 have five records each"
+        "end offsets: entries 3 and 4 have five records each"
     );
     assert_eq!(take(1), [0], "no end offset from a snapshot point");
     assert_eq!(take(8), [0; 8], "the partition's state is the initial one");
@@ -154,7 +166,7 @@ fn replica_state_matches_documented_example() {
     assert_eq!(take(4), [3, 1, 2, 3], "its voters");
     assert_eq!(take(3), [0, 1, 4], "no outgoing voters; one learner");
     assert_eq!(take(4), [1, 4, 6, 3], "entry 6 added the learner");
-    assert_eq!(take(1), [0], "no newcomers");
+    assert_eq!(take(1), [0], "no members on joined nodes");
     assert_eq!(take(1), [0], "no configuration is lost");
     assert_eq!(offset, bytes.len());
 
@@ -174,14 +186,14 @@ fn configuration_payload_matches_documented_example() {
         Configuration::new(nodes(&[1, 2, 3])).with_members(position, &nodes(&[2, 3, 4]), &nodes(&[1, 5]));
     let replaces = Position::new(Index(7), Generation(2));
     let change = Reconfiguration { replaces, configuration, is_recovery: false };
-    assert_matches_example(RECORD, 2, &change.encode());
+    assert_matches_example(RECORD, CONFIGURATION_EXAMPLE, &change.encode());
 
-    let bytes = example(RECORD, 2);
+    let bytes = example(RECORD, CONFIGURATION_EXAMPLE);
     let numbers: Vec<u64> = (0..bytes.len() / 8).map(|position| read_le(&bytes, 8 * position, 8)).collect();
     assert_eq!(numbers[..4], [1, 0, 7, 2], "version, no recovery, the previous configuration");
     assert_eq!(numbers[4..12], [3, 2, 3, 4, 3, 1, 2, 3], "voters, outgoing voters");
     assert_eq!(numbers[12..15], [2, 1, 5], "learners");
-    assert_eq!(numbers[15..], [2, 4, 9, 2, 5, 9, 2, 0], "the entry that added each member; no newcomers");
+    assert_eq!(numbers[15..], [2, 4, 9, 2, 5, 9, 2, 0], "the entry that added each member; no joined nodes");
     assert_eq!(Reconfiguration::decode(&bytes), Ok(change));
 }
 
@@ -202,9 +214,9 @@ fn snapshot_point_payload_matches_documented_example() {
     let snapshot_point = Replica::new(config(), restored, Clock::default())
         .snapshot_point(Index::ZERO)
         .expect("the log has a snapshot point");
-    assert_matches_example(RECORD, 3, &snapshot_point.encode());
+    assert_matches_example(RECORD, SNAPSHOT_POINT_EXAMPLE, &snapshot_point.encode());
 
-    let bytes = example(RECORD, 3);
+    let bytes = example(RECORD, SNAPSHOT_POINT_EXAMPLE);
     let numbers: Vec<u64> = (0..bytes.len() / 8).map(|i| read_le(&bytes, 8 * i, 8)).collect();
     assert_eq!(numbers[..3], [2, 2, 1], "version, the entry after which the log begins");
     assert_eq!(numbers[3..6], [0, 0, 3], "the initial configuration; the log start");
@@ -213,6 +225,6 @@ fn snapshot_point_payload_matches_documented_example() {
     assert_eq!(numbers[numbers.len() - 8..], [5, 5, 0, 0, 0, 0, 0, 0], "the end, the start, no other state");
     assert_eq!(SnapshotPoint::decode(&bytes), Ok(snapshot_point));
     for len in 0..bytes.len() {
-        assert!(SnapshotPoint::decode(&bytes[..len]).is_err(), "{len}");
+        assert!(SnapshotPoint::decode(&bytes[..len]).is_err(), "a prefix of {len} bytes was decoded");
     }
 }

@@ -19,12 +19,14 @@ use tidelog_types::{
     ReplicatedMs, Sequence, SessionId, SessionRef, Ticket, WallMs,
 };
 
+/// Generates mostly small numbers, so that messages often match the replica's state, and sometimes extreme numbers.
+/// 2^62 is the highest generation, index or offset that a replica accepts from a peer.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![40 => 0u64..6, 1 => Just(1u64 << 62), 1 => any::<u64>(), 1 => Just(u64::MAX)]
 }
 
 fn position() -> impl Strategy<Value = Position> {
-    (number(), number()).prop_map(|(i, g)| Position::new(Index(i), Generation(g)))
+    (number(), number()).prop_map(|(index, generation)| Position::new(Index(index), Generation(generation)))
 }
 
 /// Generates everything of an entry but its position: its kind, and the fields that only some kinds have. The fields
@@ -54,6 +56,8 @@ fn content() -> impl Strategy<Value = EntryMeta> {
             (offset, count),
             (timestamp, record_bytes, payload_crc),
         )| {
+            // `a`, `b` and `c` are the raw numbers of the kind-specific fields, which are sometimes decoded as another
+            // kind. For a cursor, the third number is the start of its name, which must be valid text.
             let control_kind = other_kind.unwrap_or(kind);
             let extension =
                 Extension([a, b, if control_kind == Cursor { b'a'.into() } else { c }, 0, 0, 0, 0]);
@@ -62,7 +66,10 @@ fn content() -> impl Strategy<Value = EntryMeta> {
                 prev_generation: Generation(0),
                 producer_sequence: 0,
                 kind,
-                session: session.map(|(s, q)| SessionRef { session: SessionId(s), sequence: Sequence(q) }),
+                session: session.map(|(id, sequence)| SessionRef {
+                    session: SessionId(id),
+                    sequence: Sequence(sequence),
+                }),
                 fence: None,
                 offset: Offset(offset),
                 batch: BatchHead::framed(count),
@@ -90,16 +97,18 @@ fn consistent_append() -> impl Strategy<Value = (Append, Vec<EntryMeta>)> {
         |(prev_index, prev_generation, generation, contents, round, high_water_mark)| {
             let prev_generation = if prev_index == 0 { 0 } else { prev_generation.max(1).min(generation) };
             let count = contents.len() as u64;
-            // The first offset is a guess, unless the log is empty before it.
-            let mut end =
+            // The receiver's end offset is not known here, so the first offset is a guess, unless the append starts the
+            // log.
+            let mut end_offset =
                 contents.first().map_or(Offset::ZERO, |first| Offset(first.offset.0.min(prev_index)));
             let entries: Vec<EntryMeta> = (1..)
                 .zip(contents)
                 .map(|(i, content)| {
                     // Each kind has its own fields and no others.
                     let is_data = matches!(content.kind, RecordKind::Data | RecordKind::Truncate);
-                    let (offset, control) = (end, if is_data { Control::None } else { content.control });
-                    end = end.plus(is_data.into());
+                    let (offset, control) =
+                        (end_offset, if is_data { Control::None } else { content.control });
+                    end_offset = end_offset.plus(is_data.into());
                     EntryMeta {
                         position: Position::new(Index(prev_index + i), Generation(generation)),
                         prev_generation: Generation(if i == 1 { prev_generation } else { generation }),
@@ -145,8 +154,8 @@ fn message() -> impl Strategy<Value = (Message, Vec<EntryMeta>)> {
     prop_oneof![
         1 => (any_generation(), position()).prop_map(move |(generation, last)| immediate(ImmediateMessage::PreVote { generation, last })),
         1 => (any_generation(), any::<bool>()).prop_map(move |(generation, granted)| immediate(ImmediateMessage::PreVoteReply { generation, granted })),
-        1 => (any_generation(), number(), number()).prop_map(move |(generation, round, mark)| immediate(ImmediateMessage::Heartbeat { generation, high_water: Index(mark), round })),
-        1 => position().prop_map(move |by| immediate(ImmediateMessage::Removed { entry: Position::new(Index(by.index.0 % 2), by.generation) })),
+        1 => (any_generation(), number(), number()).prop_map(move |(generation, round, high_water_mark)| immediate(ImmediateMessage::Heartbeat { generation, high_water: Index(high_water_mark), round })),
+        1 => position().prop_map(move |entry| immediate(ImmediateMessage::Removed { entry: Position::new(Index(entry.index.0 % 2), entry.generation) })),
         1 => (any_generation(), 0..4u64).prop_map(move |(generation, transfer)| immediate(ImmediateMessage::TransferLeadership { generation, transfer })),
         1 => (any_generation(), 0..4u64).prop_map(move |(generation, transfer)| immediate(ImmediateMessage::TransferRejected { generation, transfer })),
         1 => (0..3u64, 0..4u64).prop_map(move |(run_id, number)| immediate(ImmediateMessage::ReadIndex { run_id, number })),
@@ -165,8 +174,8 @@ fn message() -> impl Strategy<Value = (Message, Vec<EntryMeta>)> {
         })),
         4 => consistent_append().prop_map(|(append, entries)| (Message::Immediate(ImmediateMessage::Append(append)), entries)),
         2 => (any_generation(), position(), number(), (number(), number()), proptest::collection::vec(entry(), 0..4)).prop_map(
-            |(generation, prev, count, (round, mark), entries)| {
-                let append = Append { generation, prev, count, high_water: Index(mark), round, frees_space: false };
+            |(generation, prev, count, (round, high_water_mark), entries)| {
+                let append = Append { generation, prev, count, high_water: Index(high_water_mark), round, frees_space: false };
                 (Message::Immediate(ImmediateMessage::Append(append)), entries)
             }
         ),
@@ -184,6 +193,7 @@ fn changes(entries: &[EntryMeta]) -> Vec<(Index, Reconfiguration)> {
     let configuration_entries = entries.iter().filter(|entry| entry.kind == RecordKind::Configuration);
     let change_for = |entry: &EntryMeta| {
         let (index, timestamp) = (entry.position.index, entry.timestamp.0);
+        // The generated timestamp serves as a random choice between keeping and replacing the voters.
         let voters = if timestamp % 2 == 0 {
             vec![NodeId(1), NodeId(2), NodeId(3)]
         } else {
@@ -198,17 +208,22 @@ fn changes(entries: &[EntryMeta]) -> Vec<(Index, Reconfiguration)> {
 
 #[derive(Clone, Debug)]
 enum Event {
+    /// A message from this node, with its entries.
     Message(u64, Message, Vec<EntryMeta>),
-    /// A snapshot point message with this generation, in which some numbers are forged.
+    /// A message from this node and of this generation, with a snapshot point (the metadata that replaces the removed
+    /// start of a log). The list has the replacements for [`forge_snapshot_point`].
     SnapshotPoint(u64, Generation, Vec<(u64, u64)>),
+    /// This many milliseconds pass.
     Tick(u64),
+    /// All writes so far become durable.
     Durable,
     /// Node 2 grants this replica its pre-vote and its vote.
     Elect,
     Propose,
-    /// A request to change the membership.
+    /// A request to add node 4: as a learner if true, and otherwise as a voter in place of node 3.
     Change(bool),
     Read,
+    /// The connection to this node comes up (true) or breaks (false).
     Channel(u64, bool),
     /// The process of a node has exited.
     ProcessExited(u64),
@@ -218,8 +233,8 @@ enum Event {
 
 fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
-        12 => (0u64..6, message()).prop_map(|(from, (m, e))| Event::Message(from, m, e)),
-        1 => (0u64..6, number(), any_replacements()).prop_map(|(from, g, replacements)| Event::SnapshotPoint(from, Generation(g), replacements)),
+        12 => (0u64..6, message()).prop_map(|(from, (message, entries))| Event::Message(from, message, entries)),
+        1 => (0u64..6, number(), any_replacements()).prop_map(|(from, generation, replacements)| Event::SnapshotPoint(from, Generation(generation), replacements)),
         2 => (0u64..250).prop_map(Event::Tick),
         3 => Just(Event::Durable),
         1 => Just(Event::Elect),
@@ -232,20 +247,21 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
+/// Applies `events` to a new replica, and checks the invariants after each event.
 fn run_events(events: Vec<Event>) -> Replica {
     let mut replica = replica();
     let mut clock = Clock::default();
     let mut last_ticket = Ticket(0);
     // The generations of the entries at or below the high-water mark.
-    let mut committed: BTreeMap<u64, Generation> = BTreeMap::new();
+    let mut committed_generations: BTreeMap<u64, Generation> = BTreeMap::new();
     let mut got_snapshot_point = false;
     // The highest generation that each node has claimed.
     let mut claimed_generations: BTreeMap<u64, Generation> = BTreeMap::new();
     // `last_run_id` is the run id of the replica's read-index requests, which a real responder would know.
-    let (mut reads, mut last_run_id) = (0, 0);
+    let (mut last_read_id, mut last_run_id) = (0, 0);
     for event in events {
         let mut effects = Effects::default();
-        let generation = replica.generation();
+        let generation_before = replica.generation();
         match event {
             Event::Message(from, mut message, entries) => {
                 if let Message::Immediate(ImmediateMessage::ReadIndexReply { run_id: run_id @ 1.., .. }) =
@@ -255,8 +271,8 @@ fn run_events(events: Vec<Event>) -> Replica {
                 }
                 let changes = changes(&entries);
                 let received = Entries { metas: &entries, changes: &changes, snapshot_point: None };
-                let highest = claimed_generations.entry(from).or_default();
-                *highest = message.generation().max(*highest);
+                let highest_claimed = claimed_generations.entry(from).or_default();
+                *highest_claimed = message.generation().max(*highest_claimed);
                 replica.step(clock, member(from), message, received, &mut effects);
             }
             Event::SnapshotPoint(from, generation, replacements) => {
@@ -265,8 +281,8 @@ fn run_events(events: Vec<Event>) -> Replica {
                     continue;
                 };
                 got_snapshot_point = true;
-                let highest = claimed_generations.entry(from).or_default();
-                *highest = generation.max(*highest);
+                let highest_claimed = claimed_generations.entry(from).or_default();
+                *highest_claimed = generation.max(*highest_claimed);
                 let message = Message::Immediate(ImmediateMessage::SnapshotPoint { generation, round: 1 });
                 let received = Entries { snapshot_point: Some(&snapshot_point), ..Entries::default() };
                 replica.step(clock, member(from), message, received, &mut effects);
@@ -277,7 +293,7 @@ fn run_events(events: Vec<Event>) -> Replica {
             }
             Event::Durable => replica.on_durable(clock, last_ticket, &mut effects),
             Event::Elect => {
-                clock.now = Monotonic(clock.now.0 + 250_000_000);
+                clock.now = Monotonic(clock.now.0 + 250_000_000); // longer than any randomized election timeout
                 replica.tick(clock, &mut effects);
                 let generation = replica.generation().next();
                 let grant = Message::Immediate(ImmediateMessage::PreVoteReply { generation, granted: true });
@@ -306,9 +322,9 @@ fn run_events(events: Vec<Event>) -> Replica {
             Event::Change(as_learner) => {
                 let learners = if as_learner { vec![NodeId(4)] } else { Vec::new() };
                 let voters = vec![NodeId(1), NodeId(2), NodeId(if as_learner { 3 } else { 4 })];
-                let expect = replica.log().configured_at().index;
+                let expected_index = replica.log().configured_at().index;
                 let change = MembershipChange {
-                    expected_index: expect,
+                    expected_index,
                     voters,
                     learners,
                     joined_nodes: Vec::new(),
@@ -317,9 +333,9 @@ fn run_events(events: Vec<Event>) -> Replica {
                 let _ = replica.propose_members(clock, &change, Ok(()), &mut effects);
             }
             Event::Read => {
-                reads += 1;
-                if replica.request_round(clock, RoundKind::LeaderRead, reads, &mut effects).is_err() {
-                    let _ = replica.request_round(clock, RoundKind::FollowerRead, reads, &mut effects);
+                last_read_id += 1;
+                if replica.request_round(clock, RoundKind::LeaderRead, last_read_id, &mut effects).is_err() {
+                    let _ = replica.request_round(clock, RoundKind::FollowerRead, last_read_id, &mut effects);
                 }
             }
             Event::Disk(disk) => replica.environment_mut().disk = disk,
@@ -345,22 +361,23 @@ fn run_events(events: Vec<Event>) -> Replica {
             }
         }
         let marks = replica.watermarks();
-        assert!(replica.generation() >= generation);
+        assert!(replica.generation() >= generation_before);
         assert!(marks.durable <= marks.last && marks.high_water <= marks.last, "{marks:?}");
         for index in marks.low_water.0.max(1)..=marks.high_water.0 {
             let Some(current) = replica.log().generation_at(Index(index)) else {
                 assert!(got_snapshot_point, "only a snapshot point replaces entries: {index} of {marks:?}");
                 continue;
             };
-            let original = *committed.entry(index).or_insert(current);
+            let original = *committed_generations.entry(index).or_insert(current);
             assert_eq!(current, original, "invariant 8: entry {index} was committed");
         }
         let claimants = claimed_generations
             .values()
-            .filter(|claimed_generations| **claimed_generations >= replica.generation())
+            .filter(|claimed_generation| **claimed_generation >= replica.generation())
             .count();
+        // A replica raises its generation by at most 2^20 at a time, unless two nodes report the higher generation.
         assert!(
-            replica.generation().0 <= generation.0 + (1 << 20) + 1 || claimants >= 2,
+            replica.generation().0 <= generation_before.0 + (1 << 20) + 1 || claimants >= 2,
             "a single node must not cause a large generation jump"
         );
     }
@@ -400,8 +417,8 @@ fn generated_events_reach_every_role() {
     );
 }
 
-/// Returns an encoded snapshot point at the last entry of a log, so that replacing one number changes both of its
-/// positions.
+/// Returns an encoded snapshot point at the last entry of a log. The entry after which the log starts and the last
+/// entry that the metadata covers are then the same, so replacing one number changes both positions.
 fn encoded_snapshot_point() -> &'static [u8] {
     static ENCODED: OnceLock<Vec<u8>> = OnceLock::new();
     ENCODED.get_or_init(|| {
@@ -410,7 +427,7 @@ fn encoded_snapshot_point() -> &'static [u8] {
     })
 }
 
-/// Generates replacements for the numbers in a snapshot point.
+/// Generates replacements for the numbers in a snapshot point, as pairs of the original and the forged number.
 fn any_replacements() -> impl Strategy<Value = Vec<(u64, u64)>> {
     let extreme = prop_oneof![number(), (0u64..3).prop_map(|below| (1 << 62) - below), number()];
     proptest::collection::vec((1u64..7, extreme), 0..4)
@@ -418,7 +435,9 @@ fn any_replacements() -> impl Strategy<Value = Vec<(u64, u64)>> {
 
 /// Forges a snapshot point by replacing every occurrence of some numbers, so that the result is still consistent.
 fn forge_snapshot_point(bytes: &[u8], replacements: &[(u64, u64)]) -> Option<SnapshotPoint> {
-    let words = bytes.chunks(8).map(|word| u64::from_le_bytes(word.try_into().expect("a word")));
+    let words = bytes
+        .chunks(8)
+        .map(|word| u64::from_le_bytes(word.try_into().expect("the encoding consists of 8-byte words")));
     let replaced = |word| replacements.iter().find(|(from, _)| *from == word).map_or(word, |(_, to)| *to);
     // Leave the version fields of the snapshot point and of its snapshot metadata unchanged.
     let words = words.enumerate().map(|(i, word)| if i == 0 || i == 14 { word } else { replaced(word) });
@@ -436,7 +455,7 @@ fn replica_survives_forged_snapshot_point() {
     for _ in 0..20_000 {
         let Some(snapshot_point) = forge_snapshot_point(
             encoded_snapshot_point(),
-            &replacements.new_tree(&mut runner).expect("a value").current(),
+            &replacements.new_tree(&mut runner).expect("the strategy generates a value").current(),
         ) else {
             continue;
         };
@@ -489,6 +508,7 @@ fn decreasing_timestamp_across_appends_is_rejected() {
         );
         (replica.watermarks().last.0, replica.status().malformed_messages)
     };
+    // `deliver(index, timestamp)` returns the last index and the number of malformed messages.
     assert_eq!(deliver(1, 5), (1, 0));
     assert_eq!(deliver(2, 4), (1, 1), "an earlier timestamp is rejected");
     assert_eq!(deliver(2, 5), (2, 1));

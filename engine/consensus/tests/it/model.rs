@@ -6,8 +6,8 @@
 //! last writes and restart; clients append; the membership changes; leadership is transferred. The invariants are the
 //! same as in the other tests of this crate (`world/checker.rs`).
 //!
-//! The time between two events is not modelled. A node's election timer expires when the search chooses so, all earlier
-//! timers have expired by then, and timestamps are not compared.
+//! The time between two events is not modelled. When the search chooses to expire a node's election timer, time jumps
+//! past all deadlines that were set earlier. States that differ only in their timestamps count as equal.
 //!
 //! By default, each test visits only as many states as a run of the whole suite has time for. With
 //! `TIDELOG_MODEL_STATES=N`, the search continues until it has visited N states, or all of them.
@@ -32,7 +32,7 @@ struct Bounds {
     duplicated: u8,
     /// Messages that arrive before an earlier message to the same node.
     reordered: u8,
-    /// Steps whose writes do not become durable immediately.
+    /// Deliveries whose resulting writes do not become durable immediately.
     slow_writes: u8,
     reconfigurations: u8,
     transfers: u8,
@@ -78,6 +78,7 @@ enum Delivery {
 #[derive(Clone)]
 struct State {
     world: Arc<World>,
+    /// The number of events of each kind that may still happen on this path.
     remaining: Bounds,
     /// The message of a failed check.
     violation: Option<String>,
@@ -114,8 +115,8 @@ fn consume(remaining: &mut u8) -> bool {
 /// Applies an event, and returns the node at which it happened, or `None` if the event is not possible.
 fn apply_event(world: &mut World, remaining: &mut Bounds, event: &Event) -> Option<u64> {
     world.event = format!("{event:?}");
-    let mut is_slow = false;
-    let (node, happened) = match *event {
+    let mut is_disk_slow = false;
+    let (node, is_possible) = match *event {
         Event::Deliver { from, to, delivery } => {
             let on_link = |packet: &&mut world::Packet| packet.from == from && packet.to == to;
             if delivery == Delivery::Duplicated {
@@ -126,8 +127,8 @@ fn apply_event(world: &mut World, remaining: &mut Bounds, event: &Event) -> Opti
                     world.take_packets(from, to, Some(usize::from(delivery == Delivery::Reordered))).pop()?;
                 world.deliver(packet);
             }
-            is_slow = delivery == Delivery::SlowDisk;
-            let happened = match delivery {
+            is_disk_slow = delivery == Delivery::SlowDisk;
+            let is_possible = match delivery {
                 Delivery::Once => true,
                 Delivery::Duplicated => consume(&mut remaining.duplicated),
                 Delivery::Reordered => consume(&mut remaining.reordered),
@@ -135,7 +136,7 @@ fn apply_event(world: &mut World, remaining: &mut Bounds, event: &Event) -> Opti
                     consume(&mut remaining.slow_writes) && world.node(to).disk.pending_count() > 0
                 }
             };
-            (to, happened)
+            (to, is_possible)
         }
         Event::Drop { from, to } => {
             let dropped = world.take_packets(from, to, Some(0));
@@ -174,8 +175,8 @@ fn apply_event(world: &mut World, remaining: &mut Bounds, event: &Event) -> Opti
             (leader, result.is_some_and(|result| result.is_ok()) && consume(&mut remaining.transfers))
         }
     };
-    while !is_slow && world.is_up(node) && world.make_durable(node, usize::MAX) {}
-    happened.then_some(node)
+    while !is_disk_slow && world.is_up(node) && world.make_durable(node, usize::MAX) {}
+    is_possible.then_some(node)
 }
 
 thread_local! {
@@ -212,7 +213,8 @@ impl Model for ClusterModel {
 
     /// Starts with a leader, and no messages in flight.
     fn init_states(&self) -> Vec<State> {
-        let mut world = World::new(3, 1);
+        let (voters, seed) = (3, 1);
+        let mut world = World::new(voters, seed);
         world.nodes.values_mut().for_each(|node| node.disk.omits_hints = true);
         world.advance_time(ELECTION_TIMEOUT * 3);
         world.tick(1);
@@ -235,27 +237,28 @@ impl Model for ClusterModel {
         let mut links: Vec<(u64, u64)> = world.wire.iter().map(|packet| (packet.from, packet.to)).collect();
         links.sort_unstable();
         let busy_links = links.chunk_by(|a, b| a == b).map(|packets| (packets[0], packets.len()));
-        for ((from, to), packets) in busy_links {
+        for ((from, to), packet_count) in busy_links {
             let deliveries = [
                 (Delivery::Once, true),
                 (Delivery::Duplicated, remaining.duplicated > 0),
-                (Delivery::Reordered, remaining.reordered > 0 && packets > 1),
+                (Delivery::Reordered, remaining.reordered > 0 && packet_count > 1),
                 (Delivery::SlowDisk, remaining.slow_writes > 0),
             ];
             let deliveries = deliveries.iter().filter(|(_, is_possible)| *is_possible);
             events.extend(deliveries.map(|(delivery, _)| Event::Deliver { from, to, delivery: *delivery }));
             events.extend((remaining.dropped > 0).then_some(Event::Drop { from, to }));
         }
-        for (&node, state) in &world.nodes {
-            let Some(replica) = &state.replica else {
-                events.extend((!state.is_running()).then_some(Event::Start(node)));
+        for (&node, node_state) in &world.nodes {
+            let Some(replica) = &node_state.replica else {
+                events.extend((!node_state.is_running()).then_some(Event::Start(node)));
                 continue;
             };
-            let pending = state.disk.pending_count() > 0;
-            events.extend(pending.then_some(Event::CompleteWrites(node)));
+            let has_pending_writes = node_state.disk.pending_count() > 0;
+            events.extend(has_pending_writes.then_some(Event::CompleteWrites(node)));
             events.extend((remaining.crashes > 0).then_some(Event::Crash { node, writes_survive: false }));
             events.extend(
-                (remaining.crashes > 0 && pending).then_some(Event::Crash { node, writes_survive: true }),
+                (remaining.crashes > 0 && has_pending_writes)
+                    .then_some(Event::Crash { node, writes_survive: true }),
             );
             if !replica.is_leader() {
                 events.extend((remaining.election_timeouts > 0).then_some(Event::ElectionTimeout(node)));
@@ -268,11 +271,11 @@ impl Model for ClusterModel {
         }
     }
 
-    fn next_state(&self, last: &State, event: Event) -> Option<State> {
+    fn next_state(&self, previous_state: &State, event: Event) -> Option<State> {
         let (mut world, mut remaining, mut fingerprints) =
-            (World::clone(&last.world), last.remaining, last.fingerprints);
+            (World::clone(&previous_state.world), previous_state.remaining, previous_state.fingerprints);
         let (violation, node) = match catch_violation(|| apply_event(&mut world, &mut remaining, &event)) {
-            Ok(happened) => (None, happened?),
+            Ok(event_node) => (None, event_node?),
             Err(reason) => (Some(reason), 0),
         };
         let time_passed = matches!(event, Event::ElectionTimeout(_) | Event::Heartbeat(_));
@@ -297,12 +300,12 @@ impl Model for ClusterModel {
     }
 }
 
-/// Searches until every state has been visited, or until `states` have been generated.
-fn search(bounds: Bounds, states: usize) {
+/// Searches until every state has been visited, or until `states_max` states have been generated.
+fn search(bounds: Bounds, states_max: usize) {
     let env_states = std::env::var("TIDELOG_MODEL_STATES").ok().and_then(|states| states.parse().ok());
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let search =
-        ClusterModel(bounds).checker().threads(threads).target_state_count(env_states.unwrap_or(states));
+        ClusterModel(bounds).checker().threads(threads).target_state_count(env_states.unwrap_or(states_max));
     let result = search.spawn_bfs().join();
     let (visited, depth) = (result.unique_state_count(), result.max_depth());
     println!("{bounds:?}: {visited} states, {depth} events deep");

@@ -3,7 +3,7 @@
 //!
 //! The simulated cluster (`World`) also checks its invariants after every line.
 
-use crate::world::disk::{StoredEntry, name};
+use crate::world::disk::{StoredEntry, show_configuration};
 use crate::world::last_applicable;
 use crate::world::{ELECTION_TIMEOUT, Outcome, World, show};
 use core::time::Duration;
@@ -14,10 +14,14 @@ use tidelog_types::{
     SessionId, SessionKey, SessionRef,
 };
 
+/// The seed of the replicas' election jitter.
+const SEED: u64 = 1;
+
 struct Interpreter {
     world: World,
     /// Maps the name of each read request to its id.
     reads: BTreeMap<String, u64>,
+    /// The reads that were rejected at once, by name.
     rejected_reads: BTreeMap<String, Rejection>,
     /// The result of the last membership change request.
     last_change: Option<Result<Position, ChangeRejected>>,
@@ -97,9 +101,9 @@ fn format_rejection(rejection: &Rejection) -> String {
 impl Interpreter {
     fn run_line(&mut self, words: &[&str]) -> LineResult {
         match words {
-            ["nodes", n] => self.world = World::new(number(n)?, 1),
-            ["nodes", n, "spare", spares] => {
-                self.world = World::with_spares(number(n)?, number(spares)?, 1);
+            ["nodes", voters] => self.world = World::new(number(voters)?, SEED),
+            ["nodes", voters, "spare", spares] => {
+                self.world = World::with_spares(number(voters)?, number(spares)?, SEED);
             }
             ["change", node, "voters", voters, "learners", learners] => {
                 let (voters, learners) = (list(voters)?, list(learners)?);
@@ -110,18 +114,27 @@ impl Interpreter {
                 self.last_change =
                     self.world.change_membership(number(node)?, Some(Index(number(id)?)), &voters, &learners);
             }
-            ["prepare-recovery", node, generation, "for", chosen, expected] => {
-                let outcome =
-                    match self.world.prepare_recovery(number(node)?, number(generation)?, number(chosen)?) {
-                        Some(Ok(true)) => "done",
-                        Some(Ok(false)) => "busy",
-                        _ => "refused",
-                    };
+            ["prepare-recovery", node, generation, "for", recovering_node, expected] => {
+                let outcome = match self.world.prepare_recovery(
+                    number(node)?,
+                    number(generation)?,
+                    number(recovering_node)?,
+                ) {
+                    Some(Ok(true)) => "done",
+                    Some(Ok(false)) => "busy",
+                    _ => "refused",
+                };
                 expect_eq("answer", expected, outcome)?;
             }
-            ["go-on-alone", node, "from", prepared, "keeps", retained, rejected @ ..] => {
-                match (self.world.recover_alone(number(node)?, number(prepared)?, &list(retained)?), rejected)
-                {
+            ["go-on-alone", node, "from", prepared_generation, "keeps", retained_nodes, rejected @ ..] => {
+                match (
+                    self.world.recover_alone(
+                        number(node)?,
+                        number(prepared_generation)?,
+                        &list(retained_nodes)?,
+                    ),
+                    rejected,
+                ) {
                     (Some(Ok(_)), []) | (Some(Err(_)), ["refused"]) => {}
                     (other, _) => return Err(format!("unexpected result: {other:?}")),
                 }
@@ -184,12 +197,12 @@ impl Interpreter {
                 ensure(self.world.roll_back(number(node)?), "no disk was saved")?;
                 self.world.start(number(node)?);
             }
-            ["snapshot", node, covered] => ensure(
-                self.world.snapshot(number(node)?, Index(number(covered)?)),
+            ["snapshot", node, covered_index] => ensure(
+                self.world.snapshot(number(node)?, Index(number(covered_index)?)),
                 "the sessions as of that index are not known",
             )?,
-            ["snapshot", node, covered, "refused"] => ensure(
-                !self.world.snapshot(number(node)?, Index(number(covered)?)),
+            ["snapshot", node, covered_index, "refused"] => ensure(
+                !self.world.snapshot(number(node)?, Index(number(covered_index)?)),
                 "the snapshot was accepted",
             )?,
             ["install", node, peer] => {
@@ -240,11 +253,11 @@ impl Interpreter {
                 ensure(self.world.corrupt_snapshot_point(number(node)?), "there is no snapshot point")?
             }
             ["disk", node, health] => self.set_disk_health(node, health, 0)?,
-            ["disk", node, health, oldest] => {
+            ["disk", node, health, oldest_write_age] => {
                 self.set_disk_health(
                     node,
                     health,
-                    u64::try_from(duration(oldest)?.as_millis()).unwrap_or(u64::MAX),
+                    u64::try_from(duration(oldest_write_age)?.as_millis()).unwrap_or(u64::MAX),
                 )?;
             }
             ["pause", node] => self.world.report_pause(number(node)?),
@@ -268,19 +281,22 @@ impl Interpreter {
             }
             ["fit", n] => self.world.append_entries_max = number(n)?,
             ["propose", node, payload] => _ = self.world.propose(number(node)?, payload, None, None),
-            ["propose", node, payload, "session", s, "sequence", q] => {
-                let session = SessionRef { session: SessionId(number(s)?), sequence: Sequence(number(q)?) };
+            ["propose", node, payload, "session", session_id, "sequence", sequence] => {
+                let session = SessionRef {
+                    session: SessionId(number(session_id)?),
+                    sequence: Sequence(number(sequence)?),
+                };
                 self.world.propose(number(node)?, payload, Some(session), None);
             }
             ["propose", node, payload, "behind", end] => {
                 let (offset, recovery_epoch) = end
                     .split_once('@')
                     .map_or((*end, None), |(offset, recovery_epoch)| (offset, Some(recovery_epoch)));
-                let expect = OffsetAndEpoch {
+                let expected_end = OffsetAndEpoch {
                     offset: Offset(number(offset)?),
                     recovery_epoch: recovery_epoch.map(number).transpose()?.map(RecoveryEpoch),
                 };
-                self.world.next_conditions = (None, Some(expect));
+                self.world.next_conditions = (None, Some(expected_end));
                 self.world.propose(number(node)?, payload, None, None);
             }
             ["propose", node, payload, "fence", fence] => {
@@ -290,8 +306,11 @@ impl Interpreter {
                 self.world.next_conditions = (Some(fence), None);
                 self.world.propose(number(node)?, payload, None, None);
             }
-            ["propose", node, name, "session", s, "sequence", q, "again", payload] => {
-                let session = SessionRef { session: SessionId(number(s)?), sequence: Sequence(number(q)?) };
+            ["propose", node, name, "session", session_id, "sequence", sequence, "again", payload] => {
+                let session = SessionRef {
+                    session: SessionId(number(session_id)?),
+                    sequence: Sequence(number(sequence)?),
+                };
                 self.world.propose_as(number(node)?, name, payload, Some(session), None);
             }
             ["expiry", duration_word] => self.world.session_expiry = duration(duration_word)?,
@@ -318,17 +337,18 @@ impl Interpreter {
         Ok(())
     }
 
-    fn set_disk_health(&mut self, node: &str, health: &str, oldest_ms: u64) -> LineResult {
+    fn set_disk_health(&mut self, node: &str, health: &str, oldest_write_age_ms: u64) -> LineResult {
         let health = match health {
             "steady" => DiskHealth::Steady,
             "behind" => DiskHealth::Deprioritized,
             "stalled" => DiskHealth::Stalled,
             _ => return Err(format!("{health:?} is not a disk health state")),
         };
-        self.world.node_mut(number(node)?).health = DiskState { oldest_write_age_ms: oldest_ms, health };
+        self.world.node_mut(number(node)?).health = DiskState { oldest_write_age_ms, health };
         Ok(())
     }
 
+    /// Delivers the packets in flight on a link: all of them, or only the `nth`, counted from 1.
     fn deliver(&mut self, word: &str, nth: Option<usize>) -> LineResult {
         let (from, to) = link(word)?;
         let packets = self.world.take_packets(from, to, nth.map(|n| n - 1));
@@ -343,6 +363,7 @@ impl Interpreter {
 
     fn expect(&self, words: &[&str]) -> LineResult {
         match words {
+            // The "wire" holds the packets in flight.
             ["wire", link_word, "nothing"] => {
                 let found = self.messages_in_flight(link_word)?;
                 if found.is_empty() { Ok(()) } else { Err(format!("found {found:?}")) }
@@ -356,9 +377,9 @@ impl Interpreter {
                 let (found, expected) = (self.messages_in_flight(link_word)?, message.join(" "));
                 if found.contains(&expected) { Ok(()) } else { Err(format!("found {found:?}")) }
             }
-            ["change", found @ ..] => {
+            ["change", expected @ ..] => {
                 let result = self.last_change.as_ref().ok_or("no membership change was requested")?;
-                expect_eq("change", &found.join(" "), format_change_result(result))
+                expect_eq("change", &expected.join(" "), format_change_result(result))
             }
             ["read", name, outcome @ ..] => {
                 let found = match (self.rejected_reads.get(*name), self.reads.get(*name)) {
@@ -416,39 +437,45 @@ impl Interpreter {
         match words {
             ["log", entries @ ..] => expect_eq("log", &entries.join(" "), format_log(node.disk.log())),
             ["disk", entries @ ..] => expect_eq("disk", &entries.join(" "), format_log(&node.disk.durable)),
-            ["mark", n] => expect_eq("mark", n, node.replica().watermarks().high_water),
-            ["durable", n] => expect_eq("durable", n, node.replica().watermarks().durable),
-            ["generation", n] => expect_eq("generation", n, node.replica().generation()),
-            ["vote", n] => {
-                let vote = node.replica().status().vote.map_or("none".into(), |v| v.to_string());
-                expect_eq("vote", n, &vote)
+            ["mark", expected] => expect_eq("mark", expected, node.replica().watermarks().high_water),
+            ["durable", expected] => expect_eq("durable", expected, node.replica().watermarks().durable),
+            ["generation", expected] => expect_eq("generation", expected, node.replica().generation()),
+            ["vote", expected] => {
+                let vote = node.replica().status().vote.map_or("none".into(), |node_id| node_id.to_string());
+                expect_eq("vote", expected, &vote)
             }
-            ["leader", n] => {
-                let leader = node.replica().leader().map_or("none".into(), |v| v.to_string());
-                expect_eq("leader", n, &leader)
+            ["leader", expected] => {
+                let leader = node.replica().leader().map_or("none".into(), |node_id| node_id.to_string());
+                expect_eq("leader", expected, &leader)
             }
             ["configuration", members] => {
-                expect_eq("configuration", members, name(node.replica().configuration()))
+                expect_eq("configuration", members, show_configuration(node.replica().configuration()))
             }
-            ["configured", n] => {
-                expect_eq("configuration's entry", n, node.replica().log().configured_at().index)
+            ["configured", expected] => {
+                expect_eq("configuration's entry", expected, node.replica().log().configured_at().index)
             }
             ["absent"] => expect_eq("a replica", "false", node.has_replica()),
-            ["added", n] => {
-                expect_eq("entry that added the replica", n, node.replica().member().added_at.index)
+            ["added", expected] => {
+                expect_eq("entry that added the replica", expected, node.replica().member().added_at.index)
             }
-            ["damaged", n] => expect_eq("damaged", n, node.replica().log().corrupt_entries()),
-            ["suspect", n] => expect_eq("suspect", n, node.replica().log().suspect_entries()),
-            ["applicable", n] => expect_eq("applicable", n, last_applicable(node.replica().watermarks())),
-            ["malformed", n] => expect_eq("malformed", n, node.replica().status().malformed_messages),
-            ["low-water", n] => expect_eq("low-water", n, node.replica().watermarks().low_water),
+            ["damaged", expected] => expect_eq("damaged", expected, node.replica().log().corrupt_entries()),
+            ["suspect", expected] => expect_eq("suspect", expected, node.replica().log().suspect_entries()),
+            ["applicable", expected] => {
+                expect_eq("applicable", expected, last_applicable(node.replica().watermarks()))
+            }
+            ["malformed", expected] => {
+                expect_eq("malformed", expected, node.replica().status().malformed_messages)
+            }
+            ["low-water", expected] => {
+                expect_eq("low-water", expected, node.replica().watermarks().low_water)
+            }
             ["offsets", range] => expect_eq(
                 "offsets",
                 range,
                 format!("{}..{}", node.replica().state().start(), node.replica().end_offset()),
             ),
-            ["log-start", n] => expect_eq("log-start", n, node.replica().log_start()),
-            ["snapshot", n] => expect_eq("snapshot", n, node.replica().log().snapshot().index),
+            ["log-start", expected] => expect_eq("log-start", expected, node.replica().log_start()),
+            ["snapshot", expected] => expect_eq("snapshot", expected, node.replica().log().snapshot().index),
             [property @ ("short" | "lost"), peers @ ..] => {
                 let followers = node.replica().followers();
                 let found = followers
@@ -483,7 +510,7 @@ fn run_transcript(name: &str) {
     let path = format!("{}/tests/testdata/{name}.txt", env!("CARGO_MANIFEST_DIR"));
     let text = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{path}: {e}"));
     let mut interpreter = Interpreter {
-        world: World::new(3, 1),
+        world: World::new(3, SEED),
         reads: BTreeMap::new(),
         rejected_reads: BTreeMap::new(),
         last_change: None,

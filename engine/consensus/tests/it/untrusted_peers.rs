@@ -1,30 +1,33 @@
 //! Tests how a replica handles peers that have lost data or send false messages: leaders that contradict committed
 //! entries, false reports of exclusion or removal, and generations too high for any election to explain.
 
-use crate::fixtures::{TIMEOUT_MS, clock_at, entries, position, replica};
+use crate::fixtures::{ELECTION_TIMEOUT_MS, clock_at, entries, position, replica};
 use tidelog_consensus::{
     Anomaly, Append, AssertingMessage, DiskState, Effects, Entries, ImmediateMessage, Member, Message,
     Replica, Role,
 };
 use tidelog_types::{Generation, Index, NodeId, Position, WallMs};
 
-/// Delivers a message without entries.
-fn deliver(replica: &mut Replica, ms: u64, from: u64, message: Message) -> Effects {
+/// The most by which a replica raises its generation per election timeout on the word of a single peer.
+const GENERATION_STEP: u64 = 1 << 20;
+
+/// Delivers a message without entries from node `from`, at the time `now_ms`.
+fn deliver(replica: &mut Replica, now_ms: u64, from: u64, message: Message) -> Effects {
     let mut effects = Effects::default();
-    replica.step(clock_at(ms), Member::initial(NodeId(from)), message, Entries::default(), &mut effects);
+    replica.step(clock_at(now_ms), Member::initial(NodeId(from)), message, Entries::default(), &mut effects);
     effects
 }
 
 /// Delivers a message, and completes the writes that it causes.
-fn deliver_and_sync(replica: &mut Replica, ms: u64, from: u64, message: ImmediateMessage) -> Effects {
-    let effects = deliver(replica, ms, from, Message::Immediate(message));
+fn deliver_and_sync(replica: &mut Replica, now_ms: u64, from: u64, message: ImmediateMessage) -> Effects {
+    let effects = deliver(replica, now_ms, from, Message::Immediate(message));
     if let Some(op) = effects.log_ops.last() {
-        replica.on_durable(clock_at(ms), op.ticket, &mut Effects::default());
+        replica.on_durable(clock_at(now_ms), op.ticket, &mut Effects::default());
     }
     effects
 }
 
-/// Delivers an append of `count` entries from node `from`.
+/// Delivers an append from node `from`, as the leader of `generation`, with `count` entries after `prev`.
 fn append(
     replica: &mut Replica,
     from: u64,
@@ -55,6 +58,7 @@ fn append(
 #[test]
 fn leader_missing_committed_entries_cannot_truncate_follower() {
     let mut replica = replica();
+    // Node 2 commits five entries in generation 1. Then node 3, as the leader of generation 2, tries to overwrite them.
     append(&mut replica, 2, 1, Position::ZERO, 5, 5);
     assert_eq!(replica.watermarks().high_water, Index(5));
     for prev in [position(2, 1), Position::ZERO, position(4, 1)] {
@@ -86,24 +90,32 @@ fn leader_missing_committed_entries_cannot_truncate_follower() {
 #[test]
 fn single_message_cannot_exhaust_generations() {
     let wall = WallMs(0);
-    let huge = Generation(1 << 62);
+    let huge_generation = Generation(1 << 62);
     let messages = [
         Message::Asserting(AssertingMessage::HeartbeatReply {
-            generation: huge,
+            generation: huge_generation,
             round: 1,
             matched: Index(0),
             wall,
             disk: DiskState::default(),
         }),
-        Message::Asserting(AssertingMessage::AppendReply { generation: huge, matched: Index(0), round: 1 }),
-        Message::Asserting(AssertingMessage::VoteReply { generation: huge, granted: false, wall }),
+        Message::Asserting(AssertingMessage::AppendReply {
+            generation: huge_generation,
+            matched: Index(0),
+            round: 1,
+        }),
+        Message::Asserting(AssertingMessage::VoteReply { generation: huge_generation, granted: false, wall }),
         Message::Asserting(AssertingMessage::Vote {
-            generation: huge,
+            generation: huge_generation,
             last: position(9, 9),
             by_transfer: false,
         }),
-        Message::Immediate(ImmediateMessage::PreVoteReply { generation: huge, granted: false }),
-        Message::Immediate(ImmediateMessage::Heartbeat { generation: huge, high_water: Index(0), round: 1 }),
+        Message::Immediate(ImmediateMessage::PreVoteReply { generation: huge_generation, granted: false }),
+        Message::Immediate(ImmediateMessage::Heartbeat {
+            generation: huge_generation,
+            high_water: Index(0),
+            round: 1,
+        }),
     ];
     let mut replica = replica();
     for message in messages.iter().cycle().take(600) {
@@ -113,7 +125,7 @@ fn single_message_cannot_exhaust_generations() {
     }
     assert_eq!(
         (replica.status().generation_jumps, replica.generation()),
-        (600, Generation(1 << 20)),
+        (600, Generation(GENERATION_STEP)),
         "at most one step per election timeout"
     );
 }
@@ -123,14 +135,14 @@ fn single_message_cannot_exhaust_generations() {
 #[test]
 fn replica_catches_up_after_missing_millions_of_elections() {
     let mut replica = replica();
-    let high_generation = 5 * (1u64 << 20) + 7;
+    let high_generation = 5 * GENERATION_STEP + 7;
     for round in 0..10 {
         let heartbeat = ImmediateMessage::Heartbeat {
             generation: Generation(high_generation),
             high_water: Index(0),
             round: 1,
         };
-        deliver_and_sync(&mut replica, round * TIMEOUT_MS, 2, heartbeat);
+        deliver_and_sync(&mut replica, round * ELECTION_TIMEOUT_MS, 2, heartbeat);
     }
     assert_eq!((replica.generation(), replica.leader()), (Generation(high_generation), Some(NodeId(2))));
     assert_eq!(replica.status().role, Role::Follower);
@@ -142,7 +154,7 @@ fn replica_catches_up_after_missing_millions_of_elections() {
 #[test]
 fn generation_jump_confirmed_by_two_members_is_adopted() {
     let mut replica = replica();
-    let high_generation = Generation(90 << 20);
+    let high_generation = Generation(90 * GENERATION_STEP);
     let mut receive = |from: u64, message: ImmediateMessage| {
         let effects = deliver_and_sync(&mut replica, 5, from, message);
         let pre_votes =
@@ -151,8 +163,13 @@ fn generation_jump_confirmed_by_two_members_is_adopted() {
     };
     let heartbeat =
         ImmediateMessage::Heartbeat { generation: high_generation, high_water: Index(0), round: 1 };
-    assert_eq!(receive(2, heartbeat.clone()), (Generation(1 << 20), None, 2), "pre-votes to both peers");
-    assert_eq!(receive(2, heartbeat.clone()), (Generation(1 << 20), None, 0), "same peer again");
+    // `receive` returns the replica's generation, its leader, and the number of pre-votes that it has sent.
+    assert_eq!(
+        receive(2, heartbeat.clone()),
+        (Generation(GENERATION_STEP), None, 2),
+        "pre-votes to both peers"
+    );
+    assert_eq!(receive(2, heartbeat.clone()), (Generation(GENERATION_STEP), None, 0), "same peer again");
     let rejected = ImmediateMessage::PreVoteReply { generation: high_generation, granted: false };
     assert_eq!(receive(3, rejected), (high_generation, None, 0));
     assert_eq!(receive(2, heartbeat), (high_generation, Some(NodeId(2)), 0));
@@ -163,23 +180,24 @@ fn generation_jump_confirmed_by_two_members_is_adopted() {
 #[test]
 fn removal_reports_far_apart_do_not_remove_replica() {
     let mut replica = replica();
-    let mut receive = |ms: u64, from: u64, message: ImmediateMessage| {
-        deliver_and_sync(&mut replica, ms, from, message);
+    let mut receive = |now_ms: u64, from: u64, message: ImmediateMessage| {
+        deliver_and_sync(&mut replica, now_ms, from, message);
         (replica.status().removed, replica.removal_reporters().map(|node| node.0).collect::<Vec<_>>())
     };
     let removed = || ImmediateMessage::Removed { entry: position(1 << 61, 1) };
     let heartbeat =
         || ImmediateMessage::Heartbeat { generation: Generation(1), high_water: Index(0), round: 1 };
-    // A leader counts the replica as a member.
+    // `receive` returns whether the replica is removed, and the nodes whose reports currently count.
+    // At first a leader counts the replica as a member, so the report of another node is ignored.
     assert_eq!(receive(0, 2, heartbeat()), (false, vec![]));
     assert_eq!(receive(1, 3, removed()), (false, vec![]));
     // The replica has no leader for a while, and then has one again.
-    assert_eq!(receive(2 * TIMEOUT_MS, 3, removed()), (false, vec![3]));
-    assert_eq!(receive(2 * TIMEOUT_MS, 2, heartbeat()), (false, vec![]));
+    assert_eq!(receive(2 * ELECTION_TIMEOUT_MS, 3, removed()), (false, vec![3]));
+    assert_eq!(receive(2 * ELECTION_TIMEOUT_MS, 2, heartbeat()), (false, vec![]));
     // Two nodes report the removal, but not at the same time.
-    assert_eq!(receive(10 * TIMEOUT_MS, 3, removed()), (false, vec![3]));
-    assert_eq!(receive(20 * TIMEOUT_MS, 2, removed()), (false, vec![2]));
-    assert_eq!(receive(21 * TIMEOUT_MS, 3, removed()), (true, vec![2, 3]), "two recent reports");
+    assert_eq!(receive(10 * ELECTION_TIMEOUT_MS, 3, removed()), (false, vec![3]));
+    assert_eq!(receive(20 * ELECTION_TIMEOUT_MS, 2, removed()), (false, vec![2]));
+    assert_eq!(receive(21 * ELECTION_TIMEOUT_MS, 3, removed()), (true, vec![2, 3]), "two recent reports");
 }
 
 /// A replica accepts a report that it has lost entries only from its current leader, and only if the entry is really
@@ -191,6 +209,7 @@ fn exclusion_requires_current_leader_and_missing_entry() {
         deliver(replica, 2, from, Message::Immediate(message)).anomalies
     };
     let mut replica = replica();
+    // Node 2 leads generation 3, and has sent four entries. A report names an entry that the replica once acknowledged.
     append(&mut replica, 2, 3, Position::ZERO, 4, 2);
     for (from, generation, confirmed) in [
         (2, 3, position(4, 3)), // the replica has the entry

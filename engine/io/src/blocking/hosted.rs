@@ -1,5 +1,6 @@
-//! The blocking backend inside a `Guest`, which runs on an application's event loop (the *host*). The host watches an
-//! eventfd, but epoll cannot signal an eventfd, so a helper thread forwards the socket events.
+//! The blocking backend inside a `Guest`, a coroutine that runs on an application's event loop (the *host*). The host
+//! watches an eventfd to learn when the guest has work, but epoll cannot signal an eventfd, so a helper thread forwards
+//! the socket events.
 
 use super::BlockingIo;
 use super::sockets::Poller;
@@ -22,6 +23,7 @@ impl SocketWatcher {
         let watcher = SocketWatcher { stop: stop.waker() };
         let run = move || {
             crate::cores::unpin();
+            // `begin_sleep` returns `false`, and `end_sleep` returns `true`, once `stop` has been woken.
             while stop.begin_sleep() {
                 poller.wait(None);
                 if stop.end_sleep() {
@@ -46,9 +48,11 @@ impl Drop for SocketWatcher {
 }
 
 impl BlockingIo {
-    /// Opens the backend for a guest whose host watches `wake_fd`. The guest submits no file operations to it.
+    /// Opens the backend for a guest whose host watches `wake_fd`. The guest submits no file operations to it, because
+    /// they would block the host.
     pub(crate) fn open_hosted(options: &IoOptions, wake_fd: &WakeFd) -> Result<BlockingIo, BackEndError> {
         let mut io = BlockingIo::open(options)?;
+        // This backend never sleeps itself, so its wakers must wake the guest instead.
         io.wake_fd.redirect(wake_fd.waker());
         io.watcher = Some(SocketWatcher::start(&io.poller, wake_fd.clone())?);
         Ok(io)
@@ -66,6 +70,7 @@ impl HostedBackEnd for BlockingIo {
     }
 
     fn poll_shutdown(&mut self) -> Option<Monotonic> {
+        // No operation is ever in flight in the kernel, so there is nothing to wait for.
         None
     }
 }

@@ -1,7 +1,7 @@
 //! The backend that uses blocking system calls. Files are read, written and fsynced inside `submit`, and sockets are
 //! watched with epoll.
 //!
-//! It is meant for hosts that forbid io_uring, and for client threads. It provides every guarantee of [`Io`], but a
+//! It is meant for machines that forbid io_uring, and for client threads. It provides every guarantee of [`Io`], but a
 //! disk operation blocks its thread, and with it all other work on that thread.
 
 mod files;
@@ -32,6 +32,7 @@ use tidelog_types::{Clock, Monotonic};
 
 /// The I/O backend that uses blocking file calls and epoll.
 pub struct BlockingIo {
+    /// The method that makes writes durable.
     sync: SyncMode,
     files: HandleTable<File>,
     conns: HandleTable<Conn>,
@@ -41,8 +42,11 @@ pub struct BlockingIo {
     try_queue: VecDeque<u64>,
     /// Connects and accepts in flight.
     pending_connects: usize,
+    /// The eventfd with which other threads interrupt a wait.
     wake_fd: WakeFd,
+    /// The completions that the next poll returns.
     ready: Vec<Completion>,
+    /// Counts the completions in `ready` that are *quiet*: successes of `Op::SendQuietly`, which do not end a wait.
     quiet: QuietSends,
     clock: Clock,
     entropy: Entropy,
@@ -50,7 +54,8 @@ pub struct BlockingIo {
     capabilities: Capabilities,
     resolver: Resolver,
     warned_no_direct_io: bool,
-    /// Present only if the backend runs inside a `Guest`, on an application's event loop.
+    /// Forwards socket events to an application's event loop. Present only if the backend runs on such a loop, inside a
+    /// `Guest`.
     watcher: Option<SocketWatcher>,
 }
 
@@ -101,14 +106,15 @@ impl BlockingIo {
     /// Advances the operations that wait for host name resolution.
     fn poll_resolver(&mut self) {
         loop {
-            let next = self.resolver.advance(&mut self.ready);
-            if next.is_empty() {
+            let resolved_ops = self.resolver.advance(&mut self.ready);
+            if resolved_ops.is_empty() {
                 return;
             }
-            next.into_iter().for_each(|(tag, op)| self.submit(tag, op));
+            resolved_ops.into_iter().for_each(|(tag, op)| self.submit(tag, op));
         }
     }
 
+    /// Starts a socket operation, or runs a file operation to completion.
     fn begin(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
         if op.is_socket_op() {
             return self.begin_socket(tag, op);
@@ -135,8 +141,9 @@ impl Io for BlockingIo {
                 Wait::Until(deadline) | Wait::Briefly(deadline) => Some(deadline.since(sys::monotonic())),
                 Wait::Forever => None,
             };
-            let idle = !self.quiet.ends_wait(self.ready.len()) && !woken;
-            if idle && timeout != Some(Duration::ZERO) {
+            let is_idle = !self.quiet.ends_wait(self.ready.len()) && !woken;
+            // Sleep only if there is nothing to return. `begin_sleep` fails if a wake-up has just arrived.
+            if is_idle && timeout != Some(Duration::ZERO) {
                 if self.wake_fd.begin_sleep() {
                     self.poll_events(timeout);
                     woken = self.wake_fd.end_sleep();

@@ -14,9 +14,10 @@ use std::collections::VecDeque;
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 
-/// The epoll user data of the wake-up eventfd. Connections and listeners use their ids, and the top bit marks a
-/// listener.
+/// The epoll user data of the eventfd with which other threads wake this one. A connection uses its id, which is never
+/// 0.
 const WAKE_FD_DATA: u64 = 0;
+/// Marks the id of a listener, both in epoll user data and in the backend's `try_queue`.
 const LISTENER_BIT: u64 = 1 << 63;
 
 /// The epoll instance.
@@ -42,6 +43,7 @@ impl Poller {
     /// Returns an epoll instance that reports `wake_fd`, and each new event of `inner` without consuming it.
     pub(super) fn nested(inner: &Poller, wake_fd: &WakeFd) -> Result<Poller, Errno> {
         let poller = Poller::new(wake_fd)?;
+        // Callers of this instance ignore the user data, so its value does not matter.
         poller.add(inner.fd.as_raw_fd(), LISTENER_BIT, (libc::EPOLLIN | libc::EPOLLET) as u32)?;
         Ok(poller)
     }
@@ -69,19 +71,19 @@ impl Poller {
     }
 
     fn wait_with_pwait2(&mut self, timeout: Option<Duration>) -> Result<usize, Errno> {
-        let time = timeout.map(|timeout| libc::timespec {
+        let timespec = timeout.map(|timeout| libc::timespec {
             tv_sec: timeout.as_secs().min(1 << 40) as i64,
             tv_nsec: i64::from(timeout.subsec_nanos()),
         });
-        let time = time.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
-        // SAFETY: `events` has room for the length that is passed, and `time` outlives the call.
+        let timespec = timespec.as_ref().map_or(std::ptr::null(), std::ptr::from_ref);
+        // SAFETY: `events` has room for the length that is passed, and `timespec` outlives the call.
         let count = unsafe {
             libc::syscall(
                 libc::SYS_epoll_pwait2,
                 self.fd.as_raw_fd(),
                 self.events.as_mut_ptr(),
                 self.events.len() as i32,
-                time,
+                timespec,
                 std::ptr::null::<libc::sigset_t>(),
                 0usize,
             )
@@ -94,7 +96,10 @@ impl Poller {
 pub(super) struct Conn {
     fd: TcpStream,
     peer: SocketAddr,
-    connect: Option<IoTag>,
+    /// The tag of the connect, until it has completed.
+    connect_tag: Option<IoTag>,
+    /// The pending send: its tag, its data, the number of bytes sent so far, and the poll in which its success is
+    /// *quiet* (does not end the wait; only for `Op::SendQuietly`).
     send: Option<(IoTag, BufferList, usize, QuietPoll)>,
     receive: Option<(IoTag, RecvBuffer)>,
     /// The last known readiness. It may be optimistic, in which case the next attempt gets `EAGAIN`.
@@ -110,22 +115,28 @@ pub(super) struct Conn {
 pub(super) struct Listener {
     fd: OwnedFd,
     address: SocketAddr,
+    /// The tags of the pending accepts, oldest first.
     accepts: VecDeque<IoTag>,
+    /// Whether the listener is in the backend's `try_queue`.
     is_queued: bool,
 }
 
 impl BlockingIo {
+    /// Starts a socket operation. An `Err` is its result; otherwise it completes through `complete`, now or later.
     pub(super) fn begin_socket(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
-        let quiet = self.quiet.poll_of(&op);
+        let quiet_poll = self.quiet.poll_of(&op);
         match op {
             Op::Listen { address } => {
-                let Some(address) = self.resolver.resolve(tag, true, address, || self.wake_fd.waker())?
+                let is_listen = true;
+                let Some(address) =
+                    self.resolver.resolve(tag, is_listen, address, || self.wake_fd.waker())?
                 else {
+                    // The address is a host name. The operation is submitted again once the name is resolved.
                     return Ok(());
                 };
                 let to_error = |errno| socket_error(errno, "listen", address);
                 let (fd, address) = sys::listening_socket(address, libc::SOCK_NONBLOCK).map_err(to_error)?;
-                let raw = fd.as_raw_fd();
+                let raw_fd = fd.as_raw_fd();
                 let listener = Listener { fd, address, accepts: VecDeque::new(), is_queued: false };
                 let id = self
                     .listeners
@@ -134,7 +145,7 @@ impl BlockingIo {
                 // Use edge triggering, because level triggering would wake the thread for incoming connections while no
                 // accept is pending.
                 if let Err(errno) =
-                    self.poller.add(raw, LISTENER_BIT | id, (libc::EPOLLIN | libc::EPOLLET) as u32)
+                    self.poller.add(raw_fd, LISTENER_BIT | id, (libc::EPOLLIN | libc::EPOLLET) as u32)
                 {
                     self.listeners.remove(id);
                     return Err(to_error(errno));
@@ -152,7 +163,10 @@ impl BlockingIo {
                 self.queue_listener(id);
             }
             Op::Connect { address } => {
-                if let Some(address) = self.resolver.resolve(tag, false, address, || self.wake_fd.waker())? {
+                let is_listen = false;
+                if let Some(address) =
+                    self.resolver.resolve(tag, is_listen, address, || self.wake_fd.waker())?
+                {
                     self.connect(tag, address)?;
                 }
             }
@@ -165,7 +179,8 @@ impl BlockingIo {
                     self.complete(tag, Ok(Output::Done));
                     return Ok(());
                 }
-                conn.send = Some((tag, data, 0, quiet));
+                let sent_bytes = 0;
+                conn.send = Some((tag, data, sent_bytes, quiet_poll));
                 self.queue_conn(id);
             }
             Op::Recv { conn: ConnId(id), buffer } => {
@@ -220,7 +235,7 @@ impl BlockingIo {
     /// submitter cannot know its id yet.
     fn established_conn(&mut self, operation: &'static str, id: u64) -> Result<&mut Conn, IoError> {
         match self.conns.get_mut(id) {
-            Some(conn) if conn.connect.is_none() => Ok(conn),
+            Some(conn) if conn.connect_tag.is_none() => Ok(conn),
             _ => Err(misuse(operation, format_args!("connection {id}"), "not open")),
         }
     }
@@ -232,7 +247,7 @@ impl BlockingIo {
     }
 
     pub(super) fn is_conn_peer_closed(&self, ConnId(id): ConnId) -> bool {
-        let established = self.conns.get(id).filter(|conn| conn.connect.is_none());
+        let established = self.conns.get(id).filter(|conn| conn.connect_tag.is_none());
         established.is_some_and(|conn| sys::is_peer_closed(conn.fd.as_raw_fd()))
     }
 
@@ -240,9 +255,9 @@ impl BlockingIo {
         self.check_connect_limit("connect", address)?;
         let to_error = |errno| socket_error(errno, "connect", address);
         let fd = sys::connecting_socket(address, libc::SOCK_NONBLOCK).map_err(to_error)?;
-        let raw = RawAddress::new(address);
+        let raw_address = RawAddress::new(address);
         // SAFETY: the address is valid for reading during the call.
-        match check(unsafe { libc::connect(fd.as_raw_fd(), raw.as_ptr(), raw.bytes) }) {
+        match check(unsafe { libc::connect(fd.as_raw_fd(), raw_address.as_ptr(), raw_address.bytes) }) {
             Ok(_) | Err(libc::EINPROGRESS | libc::EINTR) => {}
             Err(errno) => return Err(to_error(errno)),
         }
@@ -252,19 +267,21 @@ impl BlockingIo {
         Ok(())
     }
 
+    /// Registers a connection with epoll. `connect_tag` is `None` for an accepted connection, which is already
+    /// established.
     fn add_conn(
         &mut self,
         operation: &'static str,
         fd: TcpStream,
         peer: SocketAddr,
-        connect: Option<IoTag>,
+        connect_tag: Option<IoTag>,
     ) -> Result<ConnId, IoError> {
-        let raw = fd.as_raw_fd();
-        let is_established = connect.is_none();
+        let raw_fd = fd.as_raw_fd();
+        let is_established = connect_tag.is_none();
         let conn = Conn {
             fd,
             peer,
-            connect,
+            connect_tag,
             send: None,
             receive: None,
             writable: is_established,
@@ -274,13 +291,14 @@ impl BlockingIo {
         };
         let id = self.conns.insert(conn).map_err(|_| misuse(operation, peer, "too many connections"))?;
         let events = libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLRDHUP | libc::EPOLLET;
-        if let Err(errno) = self.poller.add(raw, id, events as u32) {
+        if let Err(errno) = self.poller.add(raw_fd, id, events as u32) {
             self.conns.remove(id);
             return Err(socket_error(errno, operation, peer));
         }
         Ok(ConnId(id))
     }
 
+    /// Adds a connection to `try_queue`, so that the next `try_queued` tries its pending operations.
     fn queue_conn(&mut self, id: u64) {
         if let Some(conn) = self.conns.get_mut(id)
             && !conn.is_queued
@@ -334,12 +352,12 @@ impl BlockingIo {
     fn try_accept(&mut self, id: u64) {
         while let Some(listener) = self.listeners.get_mut(id) {
             listener.is_queued = false;
-            let (address, raw) = (listener.address, listener.fd.as_raw_fd());
+            let (address, raw_fd) = (listener.address, listener.fd.as_raw_fd());
             let Some(tag) = listener.accepts.front().copied() else { return };
             let accepted = retry_on_eintr(|| {
                 let flags = libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
                 // SAFETY: the peer's address is not requested, so no memory is passed.
-                check(unsafe { libc::accept4(raw, std::ptr::null_mut(), std::ptr::null_mut(), flags) })
+                check(unsafe { libc::accept4(raw_fd, std::ptr::null_mut(), std::ptr::null_mut(), flags) })
             });
             let outcome = match accepted {
                 Err(libc::EAGAIN) => return,
@@ -348,7 +366,8 @@ impl BlockingIo {
                 Ok(fd) => {
                     // SAFETY: the descriptor is new and has no other owner.
                     let fd = unsafe { TcpStream::from_raw_fd(fd) };
-                    let Some(peer) = sys::prepare_accepted(&fd) else { continue }; // already disconnected: accept the next one
+                    // If the peer has already disconnected, accept the next connection.
+                    let Some(peer) = sys::prepare_accepted(&fd) else { continue };
                     self.add_conn("accept", fd, peer, None).map(|conn| Output::Connected { conn, peer })
                 }
             };
@@ -364,11 +383,12 @@ impl BlockingIo {
         let Some(conn) = self.conns.get_mut(id) else { return };
         conn.is_queued = false;
         let peer = conn.peer;
-        if let Some(tag) = conn.connect {
+        if let Some(tag) = conn.connect_tag {
+            // The socket becomes writable when the connect has succeeded or failed.
             if !conn.writable {
                 return;
             }
-            conn.connect = None;
+            conn.connect_tag = None;
             self.pending_connects -= 1;
             let outcome = match conn.fd.take_error() {
                 Ok(None) => sys::reject_self_connection(&conn.fd, peer)
@@ -381,10 +401,10 @@ impl BlockingIo {
             return self.complete(tag, outcome);
         }
         if let Some(result) = conn.try_send()
-            && let Some((tag, .., quiet)) = conn.send.take()
+            && let Some((tag, .., quiet_poll)) = conn.send.take()
         {
             if result.is_ok() {
-                self.quiet.record_success(quiet);
+                self.quiet.record_success(quiet_poll);
             }
             let result = result.map(|()| Output::Done).map_err(|errno| socket_error(errno, "send", peer));
             self.complete(tag, result);
@@ -405,11 +425,11 @@ impl Conn {
     /// Continues the pending send. Returns its result once it has finished.
     fn try_send(&mut self) -> Option<Result<(), Errno>> {
         let fd = self.fd.as_raw_fd();
-        let (_, data, sent, _) = self.send.as_mut()?;
-        let bytes: usize = data.iter().map(|buffer| buffer.len()).sum();
-        while self.writable && *sent < bytes {
+        let (_, data, sent_bytes, _) = self.send.as_mut()?;
+        let total_bytes: usize = data.iter().map(|buffer| buffer.len()).sum();
+        while self.writable && *sent_bytes < total_bytes {
             let mut iovecs: Vec<libc::iovec> = Vec::with_capacity(data.len().min(BUFFERS_MAX));
-            sys::gather(data, *sent, &mut iovecs);
+            sys::gather(data, *sent_bytes, &mut iovecs);
             // SAFETY: an all-zero msghdr is a valid value.
             let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
             header.msg_iov = iovecs.as_mut_ptr();
@@ -419,12 +439,12 @@ impl Conn {
                 sys::check_size(unsafe { libc::sendmsg(fd, &header, libc::MSG_NOSIGNAL) })
             });
             match result {
-                Ok(count) => *sent += count,
+                Ok(count) => *sent_bytes += count,
                 Err(libc::EAGAIN) => self.writable = false,
                 Err(errno) => return Some(Err(errno)),
             }
         }
-        (*sent == bytes).then_some(Ok(()))
+        (*sent_bytes == total_bytes).then_some(Ok(()))
     }
 
     /// Tries the pending receive. Returns its result once it has finished.
@@ -446,7 +466,8 @@ impl Conn {
             self.readable = false;
             return None;
         }
-        // A short receive means that the socket is drained, and new bytes will trigger a new event.
+        // A short receive means that the socket is drained, and new bytes will trigger a new event. After a hang-up no
+        // event follows, so the socket stays readable.
         self.readable = self.is_hung_up || !result.is_ok_and(|count| (1..buffer.free()).contains(&count));
         // SAFETY: the kernel has written `count` bytes into the iovecs.
         Some(result.inspect(|count| unsafe { buffer.advance(*count) }))

@@ -1,5 +1,6 @@
 //! [`Standby`] lets a thread wait for events of a blocking backend without borrowing it, so that other threads can use
-//! the backend in the meantime.
+//! the backend in the meantime. The client's background thread waits this way, so that a calling thread can send its
+//! request itself.
 //!
 //! An outer epoll instance reports the events of the backend's own epoll instance without consuming them.
 
@@ -33,20 +34,22 @@ impl Standby {
     /// Waits until the backend has an event or is woken, or until the deadline. It may return spuriously.
     pub fn wait(&self, deadline: Option<Monotonic>) {
         let timeout = deadline.map(|deadline| deadline.since(sys::monotonic()));
+        // Round up to milliseconds, and cap the value so that it fits an `i32`. -1 means no timeout.
         let millis = timeout.map_or(-1, |timeout| timeout.as_nanos().div_ceil(1_000_000).min(1 << 30) as i32);
         let mut event = libc::epoll_event { events: 0, u64: 0 };
         // SAFETY: `event` is valid for writing one event during the call.
         unsafe { libc::epoll_wait(self.0.as_raw_fd(), &mut event, 1, millis) };
     }
 
-    /// Sets whether [`Self::wait`] ignores the backend. Mute it while another thread is waiting in the backend's
-    /// `poll`.
+    /// Sets whether [`Self::wait`] ignores the backend. Mute the standby while another thread is waiting in the
+    /// backend's `poll`, because each event would otherwise wake both threads.
     ///
     /// # Panics
     /// If `io` is not the watched backend.
     pub fn set_muted(&self, io: &BlockingIo, is_muted: bool) {
         let events = if is_muted { 0 } else { libc::EPOLLIN };
-        self.epoll_ctl(io, libc::EPOLL_CTL_MOD, events).expect("the backend is registered");
+        self.epoll_ctl(io, libc::EPOLL_CTL_MOD, events)
+            .expect("`io` must be the backend that this standby watches");
     }
 
     fn epoll_ctl(&self, io: &BlockingIo, op: libc::c_int, events: libc::c_int) -> Result<(), Errno> {
@@ -76,6 +79,7 @@ impl BlockingIo {
     /// has returned yet ends the wait of the [`Standby`].
     pub fn leave_to_standby(&mut self) {
         self.try_queued();
+        // `begin_sleep` makes later wake-ups signal the eventfd, and fails if a wake-up is already pending.
         if !self.ready.is_empty() || !self.try_queue.is_empty() || !self.wake_fd.begin_sleep() {
             self.wake_fd.signal();
         }

@@ -1,4 +1,5 @@
-//! A thread for the file operations that would block a guest's host. It runs them in order, using blocking calls.
+//! The file thread of a `Guest`, a coroutine that runs on an application's event loop (the *host*). It takes over the
+//! file operations that would block the host, and runs them in order, using blocking calls.
 
 use crate::sys::{self, SHUTDOWN_TIMEOUT, misuse};
 use crate::waking::WakeFd;
@@ -10,6 +11,8 @@ use tidelog_types::Monotonic;
 pub(super) struct FileThread {
     options: IoOptions,
     wake_fd: WakeFd,
+    /// The operations for the thread, or `None` before its start and after a shutdown request. Closing the channel
+    /// makes the thread exit.
     jobs: Option<Sender<(IoTag, Op)>>,
     /// The completions from the thread, or `None` while no thread is running. The thread closes this channel only after
     /// it has closed its files.
@@ -49,8 +52,8 @@ impl FileThread {
         if self.jobs.is_none() {
             self.start().map_err(|reason| misuse("start a thread for", "files", reason))?;
         }
-        let sent = self.jobs.as_ref().and_then(|jobs| jobs.send((tag, op)).ok());
-        sent.ok_or_else(|| misuse("submit", "files", "their thread has ended"))?;
+        let send_result = self.jobs.as_ref().and_then(|jobs| jobs.send((tag, op)).ok());
+        send_result.ok_or_else(|| misuse("submit", "files", "their thread has ended"))?;
         self.in_flight += 1;
         Ok(())
     }
@@ -68,6 +71,7 @@ impl FileThread {
                 completions.drain(..).for_each(|completion| drop(completion_tx.send(completion)));
                 wake_fd.signal();
             }
+            // Close the files before the channel, and then wake the guest so that it notices the exit.
             drop((io, completion_tx));
             wake_fd.signal();
         };
@@ -81,12 +85,15 @@ impl FileThread {
 
     /// Moves the completions to `out`.
     pub(super) fn collect(&mut self, out: &mut Vec<Completion>) {
+        // Called only for its side effect: it moves the thread's completions to `ready`.
         self.is_idle();
         out.append(&mut self.ready);
     }
 
-    /// Collects the thread's completions. Returns `true` if there are none, and the thread has not just exited.
+    /// Moves the thread's completions to `ready`. Returns `true` if the guest has nothing to handle: `ready` is empty,
+    /// and the thread has not just exited.
     pub(super) fn is_idle(&mut self) -> bool {
+        // Check the channel only while operations are in flight, or during the shutdown.
         while let Some(completions) =
             self.completions.as_ref().filter(|_| self.in_flight > 0 || self.jobs.is_none())
         {

@@ -1,5 +1,6 @@
-//! The backend of a guest. It polls a real backend without waiting, and yields to the host where that backend would
-//! sleep.
+//! The I/O backend of a *guest*, a coroutine that an application's event loop (the *host*) resumes for one *tick* at a
+//! time. It polls a real backend without waiting, and yields to the host where that backend would sleep. The host
+//! resumes the guest when the guest's eventfd becomes readable.
 
 use super::file_thread::FileThread;
 use super::{GuestHandle, HostedBackEnd, Next, instant_in};
@@ -16,7 +17,9 @@ const IDLE_MAX: Duration = Duration::from_secs(3600);
 
 pub(super) struct GuestIo<'a> {
     handle: &'a GuestHandle<'a>,
+    /// The real backend.
     inner: Box<dyn HostedBackEnd>,
+    /// The kind of `inner`.
     back_end: BackEnd,
     /// Runs the operations on which `inner` would block inside `submit`.
     files: FileThread,
@@ -39,16 +42,18 @@ impl<'a> GuestIo<'a> {
         Ok(GuestIo { handle, inner, back_end, files: FileThread::new(options, handle.wake_fd.clone()) })
     }
 
-    /// Appends the available completions. Returns whether one of them ends a wait.
-    fn collect(&mut self, out: &mut Vec<Completion>) -> bool {
-        let before = out.len();
+    /// Appends the available completions to `out`. Returns whether one of them ends a wait. All do, except the *quiet*
+    /// ones (immediate successes of `Op::SendQuietly`).
+    fn collect_completions(&mut self, out: &mut Vec<Completion>) -> bool {
+        let initial_len = out.len();
         self.inner.poll(Wait::No, out);
         self.files.collect(out);
-        out.len() - before > self.inner.quiet_completions()
+        out.len() - initial_len > self.inner.quiet_completions()
     }
 
-    /// Yields to the host until an event may have occurred. Returns `true` if a waker was called.
-    fn idle(&mut self, wait: Wait) -> bool {
+    /// Yields to the host until an event may have occurred, unless there is work already. Returns `true` if a waker was
+    /// called.
+    fn yield_until_event(&mut self, wait: Wait) -> bool {
         let (handle, now) = (self.handle, self.inner.clock().now);
         let timeout = match wait {
             Wait::Until(deadline) | Wait::Briefly(deadline) => deadline.since(now).min(IDLE_MAX),
@@ -62,11 +67,13 @@ impl<'a> GuestIo<'a> {
         // Reset the eventfd before the final checks, so that any later event leaves it readable.
         handle.wake_fd.reset();
         if !self.files.is_idle() || !self.inner.is_idle() {
+            // There is work, so yield only if this tick's time budget is used up.
             if now >= handle.deadline.get() {
                 handle.yield_to_host(Next::Again);
             }
             return false;
         }
+        // `begin_sleep` fails if a wake-up is already pending.
         if !handle.wake_fd.begin_sleep() {
             return true;
         }
@@ -91,26 +98,27 @@ impl Io for GuestIo<'_> {
     }
 
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize {
-        let before = out.len();
-        let mut woken = false;
+        let initial_len = out.len();
+        let mut should_return = false;
         if sys::monotonic() >= self.handle.deadline.get() {
-            // Submit before yielding, so that the kernel works while the host runs its other tasks.
-            woken |= self.collect(out);
+            // This tick's time budget is used up. Poll once before yielding, which submits the queued operations, so
+            // that the kernel works while the host runs its other tasks.
+            should_return |= self.collect_completions(out);
             self.handle.yield_to_host(Next::Again);
         }
         loop {
-            woken |= self.handle.wake_fd.take_wakeup();
+            should_return |= self.handle.wake_fd.take_wakeup();
             // This also reads the clocks, so the caller never sees a time from before the last yield.
-            woken |= self.collect(out);
-            let is_due = match wait {
+            should_return |= self.collect_completions(out);
+            let is_wait_over = match wait {
                 Wait::No => true,
                 Wait::Until(deadline) | Wait::Briefly(deadline) => self.inner.clock().now >= deadline,
                 Wait::Forever => false,
             };
-            if woken || is_due {
-                return out.len() - before;
+            if should_return || is_wait_over {
+                return out.len() - initial_len;
             }
-            woken = self.idle(wait);
+            should_return = self.yield_until_event(wait);
         }
     }
 
@@ -143,10 +151,11 @@ impl Io for GuestIo<'_> {
     }
 
     fn shutdown(&mut self) -> bool {
-        // Shut the ring down last, because it must not be polled after it has abandoned its operations.
+        // Shut `inner` down after the file thread, because an io_uring backend must not be polled once it has given up
+        // waiting for its operations.
         while let Some(deadline) = self.files.poll_shutdown().or_else(|| self.inner.poll_shutdown()) {
-            self.idle(Wait::Until(deadline));
-            self.collect(&mut Vec::new());
+            self.yield_until_event(Wait::Until(deadline));
+            self.collect_completions(&mut Vec::new());
         }
         self.inner.shutdown() && self.files.has_exited()
     }

@@ -2,8 +2,8 @@
 //! executor.
 //!
 //! The code runs as a coroutine on its own stack. A poll that would sleep switches back to the *host*, the caller of
-//! [`Guest::tick`], and the next tick resumes it. Recovery and all other code that waits for its operations therefore
-//! runs unchanged inside a foreign event loop. The code never moves to another thread.
+//! [`Guest::tick`], and the next call (*tick*) resumes it. WAL recovery and all other code that waits for its
+//! operations therefore runs unchanged inside the application's event loop. The code never moves to another thread.
 //!
 //! The host watches a single eventfd, which is signalled by the io_uring, the helper threads and wakers on other
 //! threads.
@@ -26,8 +26,8 @@ use tidelog_types::Monotonic;
 
 /// The size of a guest's stack, the same as for a main thread. Only the pages that are touched consume memory.
 const STACK_BYTES: usize = 8 << 20;
-/// The maximum sleep between ticks while a guest is being dropped. It is short because a read that the host still has
-/// pending can consume a signal of the eventfd.
+/// The maximum sleep between ticks while a guest is being dropped. It is short because a signal of the eventfd can be
+/// missed: the host may still have a read of the eventfd pending, which would consume it.
 const DROP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The result of a tick, which tells the host when to run the next one.
@@ -38,7 +38,7 @@ pub enum Next {
     Again,
     /// The host should tick again when the descriptor is readable, or at this time. Ticking earlier is harmless.
     IdleUntil(Instant),
-    /// The function has returned. Further ticks do nothing.
+    /// The guest's function has returned. Further ticks do nothing.
     Ended,
 }
 
@@ -71,7 +71,8 @@ fn lock(task: &HostTask) -> MutexGuard<'_, Option<task::Waker>> {
 /// # Ok::<(), tidelog_io::BackEndError>(())
 /// ```
 pub struct Guest {
-    /// The coroutine. It is resumed with the tick's deadline, and yields `Again` or `IdleUntil`.
+    /// The coroutine. It is resumed with the time at which the tick's budget is used up, and yields `Again` or
+    /// `IdleUntil`.
     body: Coroutine<Monotonic, Next, ()>,
     wake_fd: WakeFd,
     task: HostTask,
@@ -90,11 +91,12 @@ impl Guest {
             message: error.to_string(),
         })?;
         let (task, is_dropped) = (HostTask::default(), Rc::<Cell<bool>>::default());
-        let (guest_wake_fd, host_task, dropped) =
+        let (guest_wake_fd, host_task, guest_is_dropped) =
             (wake_fd.clone(), Arc::clone(&task), Rc::clone(&is_dropped));
-        let yielder = std::thread::current().id();
+        let host_thread = std::thread::current().id();
+        // A waker that is called on the host's thread wakes the host's task directly, which saves a system call.
         let waker = wake_fd.waker_with_shortcut(move || {
-            std::thread::current().id() == yielder
+            std::thread::current().id() == host_thread
                 && lock(&host_task).as_ref().map(task::Waker::wake_by_ref).is_some()
         });
         // Box the closure, because a coroutine accepts a closure of at most 1 KiB.
@@ -105,7 +107,7 @@ impl Guest {
                 deadline: Cell::new(deadline),
                 wake_fd: guest_wake_fd,
                 waker,
-                is_dropped: dropped,
+                is_dropped: guest_is_dropped,
             });
         });
         Ok(Guest { body, wake_fd, task, is_dropped })
@@ -148,15 +150,16 @@ impl Guest {
 
 impl Drop for Guest {
     fn drop(&mut self) {
-        // Remove the host's task, because it must not outlive this thread inside a waker that another thread holds.
+        // Remove the waker of the host's task first. Other threads may keep this guest's wakers, and those must not
+        // keep the task alive beyond its own thread.
         lock(&self.task).take();
         self.is_dropped.set(true);
         self.wake_fd.waker().wake();
         loop {
             match self.tick(DROP_POLL_INTERVAL) {
                 Next::Again => {}
-                Next::IdleUntil(time) => {
-                    _ = wait_readable(self.readiness(), time.min(instant_in(DROP_POLL_INTERVAL)))
+                Next::IdleUntil(deadline) => {
+                    _ = wait_readable(self.readiness(), deadline.min(instant_in(DROP_POLL_INTERVAL)))
                 }
                 Next::Ended => return,
             }
@@ -176,7 +179,7 @@ pub struct GuestHandle<'a> {
 
 impl GuestHandle<'_> {
     /// Opens the backend of `plan` in such a way that its waits yield to the host. A guest has one backend at a time.
-    /// Polled I/O and spinning are disabled.
+    /// Polled I/O (`IORING_SETUP_IOPOLL`) and busy-polling are disabled.
     ///
     /// # Errors
     /// See [`BackEndError`].
@@ -206,6 +209,7 @@ fn instant_in(duration: Duration) -> Instant {
     Instant::now() + duration
 }
 
+/// Returns a function that converts the errno of the system call `operation` to an error.
 pub(crate) fn system_error(operation: &'static str) -> impl Fn(sys::Errno) -> BackEndError {
     move |errno| BackEndError::System {
         operation,
@@ -219,7 +223,8 @@ pub(crate) trait HostedBackEnd: Io {
     /// Whether a poll would find nothing to do. If so, the next event will signal the eventfd.
     fn is_idle(&mut self) -> bool;
 
-    /// The number of completions in the last poll that were quiet, meaning that they do not end a wait.
+    /// The number of completions in the last poll that were *quiet*: immediate successes of `Op::SendQuietly`, which do
+    /// not end a wait.
     fn quiet_completions(&self) -> usize;
 
     /// Advances the shutdown of the operations in flight. Returns the deadline until which to wait for further

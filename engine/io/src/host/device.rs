@@ -1,4 +1,4 @@
-//! A block device, and the devices that it is built on.
+//! Describes a block device, and the devices that it is stacked on, from Linux's sysfs.
 
 use super::{Storage, read};
 use core::fmt;
@@ -94,14 +94,14 @@ impl DeviceCounters {
     /// Parses a `stat` file, as Linux's `Documentation/block/stat.rst` describes it.
     pub(super) fn parse(text: &str) -> Option<DeviceCounters> {
         const SECTOR_BYTES: u64 = 512; // the file's unit, whatever the device's sector size
-        let field = |index: usize| text.split_whitespace().nth(index)?.parse::<u64>().ok();
-        let bytes = |index| field(index)?.checked_mul(SECTOR_BYTES);
+        let column = |index: usize| text.split_whitespace().nth(index)?.parse::<u64>().ok();
+        let bytes = |index| column(index)?.checked_mul(SECTOR_BYTES);
         Some(DeviceCounters {
-            writes: field(4)?,
+            writes: column(4)?,
             bytes_written: bytes(6)?,
             bytes_read: bytes(2)?,
-            flushes: field(15)?,
-            busy_ms: field(9)?,
+            flushes: column(15)?,
+            busy_ms: column(9)?,
         })
     }
 
@@ -119,36 +119,39 @@ impl DeviceCounters {
 }
 
 impl Device {
-    /// Describes the device or partition whose sysfs directory `link` points to.
+    /// Describes the device or partition whose sysfs directory `link` points to. `root` contains `sys` and `proc`, and
+    /// `depth` is the number of devices that are stacked on this one.
     pub(super) fn from_sysfs(root: &Path, link: &Path, depth: usize) -> Option<Device> {
         let name_of = |dir: &Path| Some(dir.file_name()?.to_string_lossy().into_owned());
         let mut dir = link.canonicalize().ok().filter(|_| depth < DEPTH_MAX)?;
         let partition = name_of(&dir).filter(|_| dir.join("partition").exists());
         if partition.is_some() {
+            // A partition's directory is inside that of its device.
             dir.pop();
         }
-        let text = |name: &str| read(&dir.join(name));
-        let number = |name: &str| text(name)?.parse::<u32>().ok();
-        let flag = |name: &str| number(name).map(|value| value != 0);
+        let read_text = |name: &str| read(&dir.join(name));
+        let read_number = |name: &str| read_text(name)?.parse::<u32>().ok();
+        let read_flag = |name: &str| read_number(name).map(|value| value != 0);
         // With NVMe multipath, `device` is the subsystem, which links to its controllers.
-        let controller = [dir.join("device")].into_iter().chain(entries(&dir.join("device")));
-        let controller = controller
+        let candidates = [dir.join("device")].into_iter().chain(entries(&dir.join("device")));
+        let controller = candidates
             .filter(|path| path.join("transport").is_file())
             .find_map(|path| path.canonicalize().ok());
         let mut device = Device {
             name: name_of(&dir)?,
             partition,
             kind: DeviceKind::Unknown,
-            model: text("device/model"),
-            volatile_cache: text("queue/write_cache").map(|mode| mode == "write back"),
-            fua: flag("queue/fua"),
-            logical_block_bytes: number("queue/logical_block_size"),
-            physical_block_bytes: number("queue/physical_block_size"),
-            queue_depth: number("queue/nr_requests"),
-            // `none [mq-deadline] kyber`, or `none` alone.
-            scheduler: text("queue/scheduler").map(|all| all.split(['[', ']']).nth(1).unwrap_or(&all).into()),
-            poll_queues: flag("queue/io_poll"),
-            rotational: flag("queue/rotational"),
+            model: read_text("device/model"),
+            volatile_cache: read_text("queue/write_cache").map(|mode| mode == "write back"),
+            fua: read_flag("queue/fua"),
+            logical_block_bytes: read_number("queue/logical_block_size"),
+            physical_block_bytes: read_number("queue/physical_block_size"),
+            queue_depth: read_number("queue/nr_requests"),
+            // The scheduler in use is in brackets (`none [mq-deadline] kyber`), unless the file says only `none`.
+            scheduler: read_text("queue/scheduler")
+                .map(|schedulers| schedulers.split(['[', ']']).nth(1).unwrap_or(&schedulers).into()),
+            poll_queues: read_flag("queue/io_poll"),
+            rotational: read_flag("queue/rotational"),
             // The attribute belongs to the controller or its bus, and is -1 without NUMA.
             numa_node: controller
                 .as_ref()
@@ -157,11 +160,12 @@ impl Device {
                 .find_map(|ancestor| read(&ancestor.join("numa_node"))?.parse().ok()),
             below: underlying_devices(root, &dir, depth + 1),
         };
-        device.kind =
-            device.classify(text("device/vendor"), controller.and_then(|path| read(&path.join("transport"))));
+        device.kind = device
+            .classify(read_text("device/vendor"), controller.and_then(|path| read(&path.join("transport"))));
         Some(device)
     }
 
+    /// Derives the kind of the device from its name, model and vendor, and from the transport of its NVMe controller.
     fn classify(&self, vendor: Option<String>, transport: Option<String>) -> DeviceKind {
         let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| self.name.starts_with(prefix));
         let made_by = |makers: &[&str]| {

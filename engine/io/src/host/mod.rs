@@ -90,16 +90,17 @@ impl Storage {
         Storage::nested(root, dir, 0)
     }
 
-    /// `depth` is the number of devices that are stacked on this storage.
+    /// Describes the storage that holds `path`. `depth` is the number of loop and other devices that are stacked on
+    /// this storage, and bounds the recursion.
     fn nested(root: &Path, path: &Path, depth: usize) -> Storage {
         let Some((mount, major_minor)) = Mount::of(root, path) else { return Storage::default() };
         let device =
             Device::from_sysfs(root, &root.join("sys/dev/block").join(major_minor), depth).or_else(|| {
                 // btrfs uses its own device numbers, so fall back to the mount source, which is one of its devices or a
                 // link to one.
-                let node = root.join("dev").join(mount.source.strip_prefix("/dev/")?);
-                let node = node.canonicalize().unwrap_or(node);
-                Device::from_sysfs(root, &root.join("sys/class/block").join(node.file_name()?), depth)
+                let device_node = root.join("dev").join(mount.source.strip_prefix("/dev/")?);
+                let device_node = device_node.canonicalize().unwrap_or(device_node);
+                Device::from_sysfs(root, &root.join("sys/class/block").join(device_node.file_name()?), depth)
             });
         Storage { mount: Some(mount), device }
     }

@@ -17,17 +17,20 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Returns the mount that holds `path`, and its device numbers as `major:minor`.
+    /// Returns the mount that holds `path`, and its device numbers as `major:minor`. `root` contains the `proc`
+    /// directory.
     pub(super) fn of(root: &Path, path: &Path) -> Option<(Mount, String)> {
         let path = std::path::absolute(path).ok()?;
-        let (existing, canonical) =
+        // `path` may not exist yet, so resolve its nearest existing ancestor.
+        let (existing_ancestor, canonical_ancestor) =
             path.ancestors().find_map(|ancestor| Some((ancestor, ancestor.canonicalize().ok()?)))?;
-        let device = canonical.metadata().ok()?.dev();
+        let device = canonical_ancestor.metadata().ok()?.dev();
         let major_minor = format!("{}:{}", libc::major(device), libc::minor(device));
-        let path = canonical.join(path.strip_prefix(existing).ok()?);
+        let path = canonical_ancestor.join(path.strip_prefix(existing_ancestor).ok()?);
         let table = super::read(&root.join("proc/self/mountinfo"))?;
-        // The device numbers distinguish a mount from another mount that it hides. btrfs subvolumes have different
-        // numbers than their mount, so ties are broken by the longest mount point, and then by the later line.
+        // Among the mounts above `path`, prefer those with the path's device numbers, which rules out a mount that
+        // another one hides. On btrfs none may match, because subvolumes have other numbers than their mount. Ties are
+        // broken by the longest mount point, and then by the later line.
         let lines =
             table.lines().filter_map(MountLine::parse).filter(|line| path.starts_with(&line.mount_point));
         let line = lines.max_by_key(|line| (line.major_minor == major_minor, line.mount_point.len()))?;
@@ -35,6 +38,7 @@ impl Mount {
     }
 }
 
+/// One line of `mountinfo`.
 struct MountLine {
     major_minor: String,
     mount_point: String,
@@ -44,13 +48,16 @@ struct MountLine {
 impl MountLine {
     /// Parses `36 35 98:0 /root /point options [optional…] - type source super-options`.
     fn parse(line: &str) -> Option<MountLine> {
-        let (left, right) = line.split_once(" - ")?;
-        let (mut left, mut right) = (left.split(' '), right.split(' '));
-        let (major_minor, mount_point) = (left.nth(2)?.to_owned(), unescape(left.nth(1)?));
-        let (file_system, source) = (right.next()?.to_owned(), unescape(right.next()?));
-        let mut options: Vec<&str> = left.next()?.split(',').collect();
-        for option in right.next()?.split(',') {
-            // Skip the superblock's `rw`, because `ro` on either side takes precedence.
+        let (mount_fields, superblock_fields) = line.split_once(" - ")?;
+        let (mut mount_fields, mut superblock_fields) =
+            (mount_fields.split(' '), superblock_fields.split(' '));
+        let (major_minor, mount_point) = (mount_fields.nth(2)?.to_owned(), unescape(mount_fields.nth(1)?));
+        let (file_system, source) =
+            (superblock_fields.next()?.to_owned(), unescape(superblock_fields.next()?));
+        let mut options: Vec<&str> = mount_fields.next()?.split(',').collect();
+        for option in superblock_fields.next()?.split(',') {
+            // Skip the superblock's `rw`, because the file system is read-only if either the mount or the superblock
+            // says `ro`.
             if option != "rw" && !options.contains(&option) {
                 options.push(option);
             }
@@ -63,6 +70,7 @@ impl MountLine {
     }
 }
 
+/// Decodes the octal escapes that `mountinfo` uses for space, tab, newline and backslash.
 fn unescape(text: &str) -> String {
     text.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
 }

@@ -2,16 +2,19 @@
 
 use super::*;
 
-/// A fake root with `proc` and `sys`. Its mount points are under `/fake`, which does not exist.
+/// A fake root with `proc` and `sys`. Its mount points are under `/fake`, which does not exist. Device numbers in these
+/// tests are made up, so that they match no real device.
 struct FakeRoot(tempfile::TempDir);
 
 impl FakeRoot {
+    /// Creates a root whose `mountinfo` has these lines.
     fn new(mounts: &[&str]) -> FakeRoot {
         let root = FakeRoot(tempfile::tempdir().unwrap());
         root.write_files("proc/self", &[("mountinfo", &mounts.join("\n"))]);
         root
     }
 
+    /// Writes files, given as name and contents, into `dir` under the root.
     fn write_files(&self, dir: &str, files: &[(&str, &str)]) {
         for (name, text) in files {
             let path = self.0.path().join(dir).join(name);
@@ -20,19 +23,19 @@ impl FakeRoot {
         }
     }
 
-    fn link(&self, from: &str, to: &str) {
-        let from = self.0.path().join(from);
-        std::fs::create_dir_all(from.parent().unwrap()).unwrap();
-        std::os::unix::fs::symlink(self.0.path().join(to), from).unwrap();
+    fn symlink(&self, link_path: &str, target: &str) {
+        let link_path = self.0.path().join(link_path);
+        std::fs::create_dir_all(link_path.parent().unwrap()).unwrap();
+        std::os::unix::fs::symlink(self.0.path().join(target), link_path).unwrap();
     }
 
     /// Creates a device or partition in the directory `dir` under `sys/devices`.
-    fn device(&self, dir: &str, major_minor: &str, files: &[(&str, &str)]) {
+    fn add_device(&self, dir: &str, major_minor: &str, files: &[(&str, &str)]) {
         let dir = format!("sys/devices/{dir}");
         self.write_files(&dir, &[("dev", major_minor)]);
         self.write_files(&dir, files);
-        self.link(&format!("sys/dev/block/{major_minor}"), &dir);
-        self.link(&format!("sys/class/block/{}", dir.rsplit('/').next().unwrap()), &dir);
+        self.symlink(&format!("sys/dev/block/{major_minor}"), &dir);
+        self.symlink(&format!("sys/class/block/{}", dir.rsplit('/').next().unwrap()), &dir);
     }
 
     fn storage(&self, dir: &str) -> Storage {
@@ -49,7 +52,7 @@ fn storage_describes_nvme_partition() {
     ]);
     root.write_files("sys/devices/pci", &[("numa_node", "1"), ("nvme0/numa_node", "-1")]);
     root.write_files("sys/devices/pci/nvme0", &[("model", "Some Model    "), ("transport", "pcie")]);
-    root.link("sys/devices/pci/nvme0/nvme0n1/device", "sys/devices/pci/nvme0");
+    root.symlink("sys/devices/pci/nvme0/nvme0n1/device", "sys/devices/pci/nvme0");
     let attributes = [
         ("queue/write_cache", "write back"),
         ("queue/fua", "1"),
@@ -60,8 +63,8 @@ fn storage_describes_nvme_partition() {
         ("queue/io_poll", "1"),
         ("queue/rotational", "0"),
     ];
-    root.device("pci/nvme0/nvme0n1", "4000:0", &attributes);
-    root.device("pci/nvme0/nvme0n1/nvme0n1p2", "4000:2", &[("partition", "2")]);
+    root.add_device("pci/nvme0/nvme0n1", "4000:0", &attributes);
+    root.add_device("pci/nvme0/nvme0n1/nvme0n1p2", "4000:2", &[("partition", "2")]);
     let device = Device {
         name: "nvme0n1".into(),
         partition: Some("nvme0n1p2".into()),
@@ -84,6 +87,7 @@ fn storage_describes_nvme_partition() {
         options: "rw,noatime,inode64".into(),
     };
     assert_eq!(root.storage("/fake/my disk/data"), Storage { mount: Some(mount), device: Some(device) });
+    // This path only shares a string prefix with the mount point, so it belongs to the enclosing tmpfs.
     let sibling = root.storage("/fake/my disks");
     assert_eq!((sibling.mount.unwrap().file_system.as_str(), sibling.device), ("tmpfs", None));
     assert_eq!(root.storage("/elsewhere"), Storage::default());
@@ -95,13 +99,14 @@ fn storage_follows_loop_btrfs_and_mapper_stack() {
         "1 0 0:9033 / /fake rw - btrfs /dev/mapper/data rw",
         "2 1 4007:0 / /fake/loop rw - ext4 /dev/loop0 rw",
     ]);
-    root.device("virtual/loop0", "4007:0", &[("loop/backing_file", "/fake/image (deleted)")]);
-    root.device("virtual/dm-0", "4053:0", &[("queue/scheduler", "none")]);
+    // The stack is a loop device, whose backing file is on btrfs, on a device-mapper volume over two disks.
+    root.add_device("virtual/loop0", "4007:0", &[("loop/backing_file", "/fake/image (deleted)")]);
+    root.add_device("virtual/dm-0", "4053:0", &[("queue/scheduler", "none")]);
     root.write_files("dev", &[("dm-0", "")]);
-    root.link("dev/mapper/data", "dev/dm-0");
+    root.symlink("dev/mapper/data", "dev/dm-0");
     for (name, major_minor, rotational) in [("sdb", "4008:16", "0"), ("sda", "4008:0", "1")] {
-        root.device(name, major_minor, &[("queue/rotational", rotational)]);
-        root.link(&format!("sys/devices/virtual/dm-0/slaves/{name}"), &format!("sys/devices/{name}"));
+        root.add_device(name, major_minor, &[("queue/rotational", rotational)]);
+        root.symlink(&format!("sys/devices/virtual/dm-0/slaves/{name}"), &format!("sys/devices/{name}"));
     }
     let device = root.storage("/fake/loop/data").device.unwrap();
     assert_eq!(
@@ -115,7 +120,8 @@ fn storage_follows_loop_btrfs_and_mapper_stack() {
 #[test]
 fn self_referential_loop_device_does_not_recurse_forever() {
     let root = FakeRoot::new(&["1 0 4007:0 / /fake rw - ext4 /dev/loop0 rw"]);
-    root.device("virtual/loop0", "4007:0", &[("loop/backing_file", "/fake/image")]);
+    // The backing file appears to be on the loop device's own file system.
+    root.add_device("virtual/loop0", "4007:0", &[("loop/backing_file", "/fake/image")]);
     assert_eq!(root.storage("/fake").device.unwrap().leaves()[0].kind, DeviceKind::Loop);
 }
 
@@ -131,7 +137,7 @@ fn virtual_and_network_disks_are_not_classified_as_local() {
         ("bcache0", ("queue/rotational", "0"), DeviceKind::Unknown),
     ] {
         let root = FakeRoot::new(&["1 0 4001:0 / /fake rw - ext4 /dev/root rw"]);
-        root.device(name, "4001:0", &[attribute]);
+        root.add_device(name, "4001:0", &[attribute]);
         assert_eq!(root.storage("/fake").device.unwrap().kind, kind, "{name}: {attribute:?}");
     }
 }
@@ -154,6 +160,8 @@ fn machine_parses_proc_and_tolerates_missing_files() {
 
 #[test]
 fn counters_are_in_sectors_of_512_bytes() {
+    // A sysfs `stat` file. Counting from 0, the columns are: 2 sectors read, 4 writes, 6 sectors written, 9 busy
+    // milliseconds, 15 flushes.
     let stat = "  1 2 3 4   2901 14774 1228160 2732 0 7120 39316 4002 59 96920 356 146 7";
     let counters = DeviceCounters {
         writes: 2901,

@@ -38,6 +38,7 @@ const NAME_CHANGES: &[libc::c_long] = &[
     libc::SYS_unlink,
 ];
 const SYNCS: [libc::c_long; 2] = [libc::SYS_fsync, libc::SYS_fdatasync];
+/// The syncs that are not limited to the file of one descriptor.
 const UNTARGETED_SYNCS: [libc::c_long; 3] = [libc::SYS_msync, libc::SYS_syncfs, libc::SYS_sync];
 
 /// Runs `work` on its own thread, and calls `on_call` on this thread before each of its [`FileCall`]s. Syncs are
@@ -49,7 +50,7 @@ pub fn watch_file_calls<T: Send>(
     work: impl FnOnce() -> T + Send,
     mut on_call: impl FnMut(FileCall),
 ) -> io::Result<T> {
-    let (listener_tx, listener) = std::sync::mpsc::channel();
+    let (listener_tx, listener_rx) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         let thread = scope.spawn(move || {
             let filter = install_filter();
@@ -57,7 +58,7 @@ pub fn watch_file_calls<T: Send>(
             drop(listener_tx.send(filter));
             is_installed.then(work)
         });
-        let listener = listener.recv().map_err(io::Error::other)??;
+        let listener = listener_rx.recv().map_err(io::Error::other)??;
         while !thread.is_finished() {
             if sys::is_readable(listener.as_fd(), Duration::from_millis(10)) {
                 handle_notification(&listener, &mut on_call);
@@ -70,11 +71,17 @@ pub fn watch_file_calls<T: Send>(
 
 /// Installs the filter, and returns the descriptor that gets its notifications.
 fn install_filter() -> io::Result<OwnedFd> {
-    let instruction =
-        |code: u32, jump: usize, k: u32| libc::sock_filter { code: code as u16, jt: jump as u8, jf: 0, k };
+    // A classic BPF instruction. If a comparison is true, it skips the next `skip_if_true` instructions.
+    let instruction = |code: u32, skip_if_true: usize, k: u32| libc::sock_filter {
+        code: code as u16,
+        jt: skip_if_true as u8,
+        jf: 0,
+        k,
+    };
     let calls = [&WRITES[..], NAME_CHANGES, &SYNCS, &UNTARGETED_SYNCS].concat();
     // Load the system call number, which is the first field of the filter's input.
     let mut instructions = vec![instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0)];
+    // A match skips the remaining comparisons and the `ALLOW`, and so reaches the `USER_NOTIF`.
     for (i, call) in calls.iter().enumerate() {
         instructions.push(instruction(
             libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K,
@@ -83,7 +90,8 @@ fn install_filter() -> io::Result<OwnedFd> {
         ));
     }
     instructions.extend(
-        [libc::SECCOMP_RET_ALLOW, libc::SECCOMP_RET_USER_NOTIF].map(|it| instruction(libc::BPF_RET, 0, it)),
+        [libc::SECCOMP_RET_ALLOW, libc::SECCOMP_RET_USER_NOTIF]
+            .map(|action| instruction(libc::BPF_RET, 0, action)),
     );
     let program = libc::sock_fprog { len: instructions.len() as u16, filter: instructions.as_mut_ptr() };
     // SAFETY: no memory is passed to `prctl`. `program` and its instructions are valid during the call, and the kernel
@@ -116,6 +124,7 @@ fn handle_notification(listener: &OwnedFd, on_call: &mut impl FnMut(FileCall)) {
     } else if NAME_CHANGES.contains(&number) || fd > libc::STDERR_FILENO {
         on_call(FileCall::Change);
     }
+    // Without `CONTINUE`, the kernel skips the call and returns `val`, so a sync appears to succeed.
     let flags = if is_sync { 0 } else { libc::SECCOMP_USER_NOTIF_FLAG_CONTINUE as u32 };
     let mut response = libc::seccomp_notif_resp { id: notification.id, val: 0, error: 0, flags };
     // SAFETY: `response` is valid during the call. If the thread was interrupted meanwhile, it repeats its call.
@@ -139,6 +148,7 @@ mod tests {
                 .unwrap();
             file.as_raw_fd()
         };
+        // Record each call with the length that the file has just before it.
         let fd = watch_file_calls(work, |call| calls.push((call, path.metadata().unwrap().len()))).unwrap();
         assert_eq!(calls, [(FileCall::Change, 0), (FileCall::Sync(Some(fd)), 3), (FileCall::Change, 3)]);
     }

@@ -11,12 +11,14 @@ pub const IO_URING_SETUP: libc::c_long = libc::SYS_io_uring_setup;
 /// # Panics
 /// If the kernel rejects the filter.
 pub fn forbid(call: libc::c_long, errno: i32) {
-    let statement = |code: u32, jump: (u8, u8), k: u32| libc::sock_filter {
+    // A classic BPF instruction. A comparison skips `skip_if_true` or `skip_if_false` further instructions.
+    let statement = |code: u32, (skip_if_true, skip_if_false): (u8, u8), k: u32| libc::sock_filter {
         code: code as u16,
-        jt: jump.0,
-        jf: jump.1,
+        jt: skip_if_true,
+        jf: skip_if_false,
         k,
     };
+    // Load the system call number. If it equals `call`, fail with `errno`; otherwise allow the call.
     let mut filter = [
         statement(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, (0, 0), 0),
         statement(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, (0, 1), call as u32),

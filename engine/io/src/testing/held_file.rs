@@ -5,8 +5,8 @@ use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
-/// Blocks every other attempt to open a file, as if the disk were hung. It uses a file lease (`F_SETLEASE`), which the
-/// kernel breaks by itself 45 s after the first blocked open.
+/// Blocks all further attempts to open a file, as if the disk were hung. It uses a Linux file lease (`F_SETLEASE`),
+/// which the kernel breaks by itself 45 s after the first blocked open.
 #[derive(Debug)]
 pub struct HeldFile(File);
 
@@ -16,18 +16,19 @@ impl HeldFile {
     /// # Panics
     /// If the file is missing, or its file system does not support leases.
     pub fn hold(path: &Path) -> Option<HeldFile> {
-        let held = HeldFile(File::open(path).expect("the file exists"));
-        match held.fcntl(libc::F_SETLEASE, libc::F_WRLCK) {
+        let held_file = HeldFile(File::open(path).expect("cannot open the file to hold"));
+        match held_file.fcntl(libc::F_SETLEASE, libc::F_WRLCK) {
             Err(libc::EAGAIN) => return None,
-            leased => leased.expect("the file system has leases"),
+            lease_result => lease_result.expect("the file system must support file leases"),
         };
-        // Clear the owner, so that a blocked open does not send SIGIO to this process.
-        held.fcntl(libc::F_SETOWN, 0).expect("an owner can be removed");
-        Some(held)
+        // Clear the descriptor's signal owner, so that a blocked open does not send SIGIO to this process.
+        held_file.fcntl(libc::F_SETOWN, 0).expect("cannot clear the descriptor's signal owner");
+        Some(held_file)
     }
 
     /// Whether an open is blocked on the file, or has been.
     pub fn has_blocked_open(&self) -> bool {
+        // Once an open is blocked, `F_GETLEASE` reports the type to which the lease must be downgraded.
         self.fcntl(libc::F_GETLEASE, 0) != Ok(libc::F_WRLCK)
     }
 

@@ -1,4 +1,8 @@
 //! File operations of the io_uring backend.
+//!
+//! An operation in flight occupies a *slot*, which keeps its buffers at a fixed address until the kernel has finished
+//! with them. The user data of its submission queue entries is `slot_index << 1 | part`, where `part` is 1 for the
+//! `fdatasync` that is linked to a write, and 0 otherwise.
 
 use super::ring::RingFd;
 use super::slots::SubmittedOp;
@@ -20,30 +24,40 @@ const REGISTERED_BUFFER: u16 = 0;
 /// An open file.
 pub(super) struct File {
     pub(super) fd: OwnedFd,
-    target: RingFd,
+    /// How ring entries refer to the file: by its descriptor, or by its index among the registered files.
+    ring_fd: RingFd,
     pub(super) path: PathBuf,
     /// The number of operations in flight or queued. Closing the file waits for them.
-    pending: u32,
-    closing: Option<IoTag>,
+    pending_operations: u32,
+    /// The tag of a requested close, which completes when `pending_operations` reaches 0.
+    close_tag: Option<IoTag>,
 }
 
 impl UringIo {
+    /// Starts a file operation, or queues it if too many are in flight. Operations that do not use the ring complete at
+    /// once.
     pub(super) fn begin_file(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
-        let submitted = match op {
+        let submitted_op = match op {
             Op::Open { path, mode } => {
                 let c_path = c_path("open", &path)?;
                 SubmittedOp::Open { path, c_path, mode }
             }
             Op::CloseFile { file: FileId(id) } => {
                 let file = self.usable_file("close", id)?;
-                file.closing = Some(tag);
-                if file.pending == 0 {
+                file.close_tag = Some(tag);
+                if file.pending_operations == 0 {
                     self.close_file(id);
                 }
                 return Ok(());
             }
-            Op::Write { file, offset, data } => self.prepare_write(file, offset, data, false)?,
-            Op::WriteDurable { file, offset, data } => self.prepare_write(file, offset, data, true)?,
+            Op::Write { file, offset, data } => {
+                let durable = false;
+                self.prepare_write(file, offset, data, durable)?
+            }
+            Op::WriteDurable { file, offset, data } => {
+                let durable = true;
+                self.prepare_write(file, offset, data, durable)?
+            }
             Op::Sync { file: FileId(id) } => {
                 self.acquire_file("sync", id)?;
                 SubmittedOp::Sync { file: id }
@@ -66,8 +80,8 @@ impl UringIo {
                 SubmittedOp::Remove { path, c_path }
             }
             Op::SyncDir { path } => {
-                let raw = c_path("sync directory", &path)?;
-                let dir = sys::open(&raw, libc::O_RDONLY | libc::O_DIRECTORY)
+                let raw_path = c_path("sync directory", &path)?;
+                let dir = sys::open(&raw_path, libc::O_RDONLY | libc::O_DIRECTORY)
                     .map_err(|errno| file_error(errno, "sync directory", &path))?;
                 SubmittedOp::SyncDir { path, dir }
             }
@@ -91,11 +105,11 @@ impl UringIo {
             _ => unreachable!("`begin` dispatches only file operations here"),
         };
         if self.file_operations < usize::from(self.options.file_operations_max.max(1)) {
-            self.start(tag, submitted);
+            self.start(tag, submitted_op);
         } else if self.backlog.len() < IoOptions::BACKLOG_MAX {
-            self.backlog.push_back((tag, submitted));
+            self.backlog.push_back((tag, submitted_op));
         } else {
-            self.release_file(&submitted);
+            self.release_file(&submitted_op);
             return Err(misuse("submit", "files", "too many operations are waiting in line"));
         }
         Ok(())
@@ -116,37 +130,39 @@ impl UringIo {
     /// Returns the file if it is open and not being closed.
     fn usable_file(&mut self, operation: &'static str, id: u64) -> Result<&mut File, IoError> {
         match self.files.get_mut(id) {
-            Some(file) if file.closing.is_none() => Ok(file),
+            Some(file) if file.close_tag.is_none() => Ok(file),
             _ => Err(misuse(operation, format_args!("file {id}"), "not open")),
         }
     }
 
+    /// Counts one more operation on the file, which delays its close until `release_file`.
     fn acquire_file(&mut self, operation: &'static str, id: u64) -> Result<(), IoError> {
-        self.usable_file(operation, id)?.pending += 1;
+        self.usable_file(operation, id)?.pending_operations += 1;
         Ok(())
     }
 
     /// Undoes [`Self::acquire_file`], and completes a pending close once the file has no operations left.
     fn release_file(&mut self, op: &SubmittedOp) {
-        let Some(file) = op.file() else { return };
-        let Some(entry) = self.files.get_mut(file) else { return };
-        entry.pending -= 1;
-        if entry.pending == 0 && entry.closing.is_some() {
-            self.close_file(file);
+        let Some(id) = op.file() else { return };
+        let Some(file) = self.files.get_mut(id) else { return };
+        file.pending_operations -= 1;
+        if file.pending_operations == 0 && file.close_tag.is_some() {
+            self.close_file(id);
         }
     }
 
     fn close_file(&mut self, id: u64) {
         let Some(file) = self.files.remove(id) else { return };
-        assert_eq!(file.pending, 0, "a descriptor is closed only when nothing in flight uses it");
-        self.ring.unregister(file.target);
+        assert_eq!(file.pending_operations, 0, "a descriptor is closed only when nothing in flight uses it");
+        self.ring.unregister(file.ring_fd);
         drop(file.fd);
-        if let Some(tag) = file.closing {
+        if let Some(tag) = file.close_tag {
             self.complete(tag, Ok(Output::Done));
         }
     }
 
-    /// Queues a slot's entries: on the polled ring for a durable write if there is one, and on the main ring otherwise.
+    /// Queues a slot's ring entries. A durable write goes to the polled ring (`IORING_SETUP_IOPOLL`) if there is one,
+    /// and everything else to the main ring.
     pub(super) fn issue_file(&mut self, slot_index: u32) {
         if let Some(polled) = &mut self.polled
             && let slot = self.slots.get(slot_index)
@@ -167,8 +183,8 @@ impl UringIo {
     pub(super) fn issue_unpolled(&mut self, slot_index: u32) {
         let user_data = u64::from(slot_index) << 1;
         let slot = self.slots.get(slot_index);
-        let target = slot.op.file().map_or(RingFd::unregistered(libc::AT_FDCWD), |file| {
-            self.files.get(file).expect("a file is not closed while an operation uses it").target
+        let ring_fd = slot.op.file().map_or(RingFd::unregistered(libc::AT_FDCWD), |file| {
+            self.files.get(file).expect("a file is not closed while an operation uses it").ring_fd
         });
         let cwd = Fd(libc::AT_FDCWD);
         let mut needs_linked_sync = false;
@@ -181,7 +197,7 @@ impl UringIo {
                 let dsync = *durable && self.sync == SyncMode::Dsync;
                 needs_linked_sync = *durable && !dsync;
                 let rw_flags = if dsync { libc::RWF_DSYNC } else { 0 };
-                let fd = target.fd();
+                let fd = ring_fd.fd();
                 let entry = if let [buffer] = data.as_slice() {
                     let (start, bytes) = (buffer.as_ptr(), buffer.len() as u32);
                     if self.registered.contains(&(start as usize)) {
@@ -200,23 +216,23 @@ impl UringIo {
                         .rw_flags(rw_flags)
                         .build()
                 };
-                entry.flags(target.flags())
+                entry.flags(ring_fd.flags())
             }
-            SubmittedOp::Sync { .. } => fdatasync(target),
+            SubmittedOp::Sync { .. } => fdatasync(ring_fd),
             SubmittedOp::Allocate { bytes, mode, .. } => {
-                opcode::Fallocate::new(target.fd(), *bytes).mode(*mode).build().flags(target.flags())
+                opcode::Fallocate::new(ring_fd.fd(), *bytes).mode(*mode).build().flags(ring_fd.flags())
             }
             SubmittedOp::Read { offset, buffer, filled, .. } => {
-                let from = *offset + *filled as u64;
-                let rest = &mut buffer[*filled..];
-                let (start, bytes) = (rest.as_mut_ptr(), rest.len() as u32);
-                let fd = target.fd();
+                let read_offset = *offset + *filled as u64;
+                let unfilled = &mut buffer[*filled..];
+                let (start, bytes) = (unfilled.as_mut_ptr(), unfilled.len() as u32);
+                let fd = ring_fd.fd();
                 let entry = if self.registered.contains(&(start as usize)) {
-                    opcode::ReadFixed::new(fd, start, bytes, REGISTERED_BUFFER).offset(from).build()
+                    opcode::ReadFixed::new(fd, start, bytes, REGISTERED_BUFFER).offset(read_offset).build()
                 } else {
-                    opcode::Read::new(fd, start, bytes).offset(from).build()
+                    opcode::Read::new(fd, start, bytes).offset(read_offset).build()
                 };
-                entry.flags(target.flags())
+                entry.flags(ring_fd.flags())
             }
             SubmittedOp::Rename { c_from, c_to, .. } => {
                 opcode::RenameAt::new(cwd, c_from.as_ptr(), cwd, c_to.as_ptr()).build()
@@ -230,7 +246,7 @@ impl UringIo {
         if needs_linked_sync {
             slot.pending_completions = 2;
             let write = entry.user_data(user_data).flags(Flags::IO_LINK);
-            let sync = fdatasync(target).user_data(user_data | 1);
+            let sync = fdatasync(ring_fd).user_data(user_data | 1);
             // SAFETY: see above.
             unsafe { self.ring.push(&[write, sync]) };
         } else {
@@ -266,7 +282,8 @@ impl UringIo {
                     let file =
                         self.files.get(*file).expect("a file is not closed while an operation uses it");
                     match sys::file_bytes(file.fd.as_raw_fd()) {
-                        Ok(bytes) => match after_short_read(*offset, attempt_start, *filled, bytes) {
+                        Ok(file_bytes) => match after_short_read(*offset, attempt_start, *filled, file_bytes)
+                        {
                             AfterShortRead::Eof => {}
                             AfterShortRead::ResumeAt(resume_at) => {
                                 *filled = resume_at;
@@ -285,6 +302,7 @@ impl UringIo {
         self.complete_file(slot_index, result);
     }
 
+    /// Frees the slot of a finished operation and reports its outcome. `result` is a negated errno on failure.
     fn complete_file(&mut self, slot_index: u32, result: i32) {
         let (tag, op) = self.release_slot(slot_index);
         let to_output = |operation, path: &PathBuf| {
@@ -315,7 +333,7 @@ impl UringIo {
             }
             SubmittedOp::Remove { path, .. } => to_output("remove", path),
             SubmittedOp::SyncDir { path, .. } => to_output("sync directory", path),
-            SubmittedOp::Write { first_error: failed, .. } => failed.clone().map_or(Ok(Output::Done), Err),
+            SubmittedOp::Write { first_error, .. } => first_error.clone().map_or(Ok(Output::Done), Err),
             SubmittedOp::Sync { file } => {
                 if result < 0 {
                     Err(file_error(-result, "sync", &path_of(self, *file)))
@@ -342,19 +360,19 @@ impl UringIo {
         let to_error = |errno| file_error(errno, "open", path);
         let bytes =
             sys::prepare_file(fd.as_raw_fd(), path, &mut self.warned_no_direct_io).map_err(to_error)?;
-        let target = RingFd::unregistered(fd.as_raw_fd());
-        let file = File { fd, target, path: path.to_path_buf(), pending: 0, closing: None };
+        let ring_fd = RingFd::unregistered(fd.as_raw_fd());
+        let file = File { fd, ring_fd, path: path.to_path_buf(), pending_operations: 0, close_tag: None };
         let Ok(id) = self.files.insert(file) else {
             return Err(misuse("open", path.display(), "too many open files"));
         };
         let ring: &Ring = &self.ring;
         if let Some(file) = self.files.get_mut(id) {
-            file.target = ring.register(slot_of(id), file.fd.as_raw_fd());
+            file.ring_fd = ring.register(slot_of(id), file.fd.as_raw_fd());
         }
         Ok(Output::Opened { file: FileId(id), bytes })
     }
 }
 
-fn fdatasync(target: RingFd) -> squeue::Entry {
-    opcode::Fsync::new(target.fd()).flags(FsyncFlags::DATASYNC).build().flags(target.flags())
+fn fdatasync(ring_fd: RingFd) -> squeue::Entry {
+    opcode::Fsync::new(ring_fd.fd()).flags(FsyncFlags::DATASYNC).build().flags(ring_fd.flags())
 }

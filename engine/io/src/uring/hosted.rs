@@ -1,5 +1,6 @@
-//! The io_uring backend inside a `Guest`, which runs on an application's event loop (the *host*). The ring signals the
-//! eventfd that the host watches, both for completions and for deferred task work.
+//! The io_uring backend inside a `Guest`, a coroutine that runs on an application's event loop (the *host*). The host
+//! resumes the guest when an eventfd becomes readable. The ring signals that eventfd, both for completions and for
+//! deferred task work.
 
 use super::UringIo;
 use crate::guest::HostedBackEnd;
@@ -15,8 +16,10 @@ impl UringIo {
             operation: "registering an eventfd with io_uring",
             message: error.to_string(),
         })?;
+        // This backend never sleeps itself, so its wakers must wake the guest instead.
         io.wake_fd.redirect(wake_fd.waker());
-        // Disable the periodic pause, because the host decides when its thread sleeps.
+        // A busy backend normally pauses now and then so that kernel workers can run. Disable that, by dating the last
+        // pause in the far future, because the host decides when its thread sleeps.
         io.last_pause = Monotonic(u64::MAX);
         Ok(io)
     }

@@ -7,10 +7,13 @@
 //! short, the rest goes out as an ordinary send.
 //!
 //! Kernels before Linux 6.1 lose the byte count of a short inline send, so inline sends are not used there.
+//!
+//! Like every operation in flight, a send is stored in a *slot* of the backend, and is identified by that slot's index.
 
 use crate::BUFFERS_MAX;
 
-/// The bit that marks the user data of an inline send. Slots use smaller values, and zero-copy sends larger ones.
+/// The bit that marks the user data of an inline send; the bits below it are an index into `pending`. Ordinary
+/// operations use smaller values, and zero-copy sends larger ones.
 const INLINE_BIT: u64 = 1 << 61;
 /// The size limit of an inline send. A larger send would often be short.
 const BYTES_MAX: usize = 64 << 10;
@@ -20,6 +23,7 @@ pub(super) struct InlineSends {
     is_supported: bool,
     /// The slot and the byte count of each inline send, or `None` once it has failed.
     pending: Vec<Option<(u32, i32)>>,
+    /// Whether inline sends were still pending when the last poll returned.
     is_overdue: bool,
 }
 
@@ -37,7 +41,8 @@ impl InlineSends {
         })
     }
 
-    /// Whether `user_data` may come from [`InlineSends::begin`].
+    /// Whether `user_data` comes from [`InlineSends::begin`]. The caller must first rule out the larger values, such as
+    /// those of zero-copy sends.
     pub(super) fn is_inline_send(user_data: u64) -> bool {
         user_data >= INLINE_BIT
     }
@@ -45,11 +50,12 @@ impl InlineSends {
     /// Removes an inline send for which the kernel has posted a completion, and returns its slot.
     pub(super) fn take_failed(&mut self, user_data: u64) -> u32 {
         let pending = self.pending.get_mut((user_data & !INLINE_BIT) as usize).and_then(Option::take);
-        pending.expect("the kernel reports a failed inline send while consuming its entry").0
+        let (slot, _) = pending.expect("an inline send is still pending when its failure is reported");
+        slot
     }
 
-    /// Removes a successful inline send, and returns its slot and result. Call this only after the kernel has consumed
-    /// all entries and their completions have been handled.
+    /// Removes a successful inline send, and returns its slot and byte count. Call this only after the kernel has
+    /// consumed all entries and their completions have been handled.
     pub(super) fn pop_succeeded(&mut self) -> Option<(u32, i32)> {
         std::iter::from_fn(|| self.pending.pop()).flatten().next()
     }
@@ -60,7 +66,8 @@ impl InlineSends {
         self.is_overdue = !self.pending.is_empty();
     }
 
-    /// Whether an inline send has outlasted its poll. Its success must then end a wait, so the thread must not sleep.
+    /// Whether an inline send has outlasted the poll that started it. Its success must then end a wait, but the kernel
+    /// posts no completion for it, so the thread must not sleep.
     pub(super) fn is_overdue(&self) -> bool {
         self.is_overdue && !self.pending.is_empty()
     }
@@ -72,13 +79,21 @@ mod tests {
 
     #[test]
     fn unreported_send_succeeds_and_overdue_send_prevents_sleep() {
-        let mut sends = InlineSends::new(true);
-        let [_, short] = [7, 8].map(|slot| sends.begin(slot, 1, 100).unwrap());
+        let (is_supported, buffer_count, bytes) = (true, 1, 100);
+        let mut sends = InlineSends::new(is_supported);
+        let (successful_slot, short_slot) = (7, 8);
+        let [_, short_user_data] =
+            [successful_slot, short_slot].map(|slot| sends.begin(slot, buffer_count, bytes).unwrap());
         assert_eq!(sends.begin(9, BUFFERS_MAX + 1, 2000), None, "too many buffers for one entry");
-        assert_eq!((sends.take_failed(short), sends.is_overdue()), (8, false));
+        assert_eq!(sends.take_failed(short_user_data), short_slot);
+        assert!(!sends.is_overdue());
+        // The poll ends while the other send is still pending.
         sends.end_poll();
         assert!(sends.is_overdue());
-        assert_eq!([sends.pop_succeeded(), sends.pop_succeeded()], [Some((7, 100)), None]);
+        assert_eq!(
+            [sends.pop_succeeded(), sends.pop_succeeded()],
+            [Some((successful_slot, bytes as i32)), None]
+        );
         assert!(!sends.is_overdue());
     }
 }

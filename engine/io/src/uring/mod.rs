@@ -1,4 +1,5 @@
-//! The io_uring backend: one ring serves both the disk and the sockets of a shard's thread.
+//! The io_uring backend: one ring serves both the disk and the sockets of a shard (one thread of a node, with its
+//! partitions).
 //!
 //! Every operation that may block goes through the ring, with two exceptions. Directories are listed and created
 //! synchronously during submission, because that happens only when a shard opens. Free space and host names are queried
@@ -9,6 +10,10 @@
 //! the backend is dropped, it cancels the pending socket operations, waits until the kernel has finished with every
 //! slot, and then frees the slots. If a device takes too long, the slots are leaked, because the kernel may still write
 //! into their buffers. The buffers of a zero-copy send outlive its slot (see the `zero_copy` module).
+//!
+//! **User data.** An ordinary ring entry carries `slot_index << 1 | part`, where `part` is 1 for the `fdatasync` that
+//! is linked to a write, and 0 otherwise. Zero-copy sends and *inline sends* (small sends for which the kernel posts a
+//! completion only on failure) have ranges of their own.
 //!
 //! The backend must be used and dropped on the thread that opened it.
 
@@ -77,19 +82,23 @@ enum SpinOutcome {
 pub struct UringIo {
     // Declared first so that it is dropped first, before any memory that the ring may still refer to.
     ring: Ring,
-    /// The second ring, for durable writes, if polled I/O is enabled.
+    /// The second ring, which polls the device for durable writes (`IORING_SETUP_IOPOLL`), if that is enabled.
     polled: Option<PolledRing>,
     slots: OpSlots,
     zero_copy_sends: ZeroCopySends,
     inline_sends: InlineSends,
     /// The destination of the wake-up eventfd read. Its value is never used.
     wake_fd_buffer: Box<u64>,
+    /// Whether a read of the wake-up eventfd is queued or in flight.
     wake_fd_armed: bool,
+    /// The eventfd with which other threads interrupt a wait.
     wake_fd: WakeFd,
-    /// The spin policies for waits without and with file operations in flight.
+    /// Decide whether a wait busy-polls before it sleeps: the first without file operations in flight, the second with
+    /// them.
     idle_spin: SpinPolicy,
     file_io_spin: SpinPolicy,
     options: IoOptions,
+    /// The method that makes writes durable.
     sync: SyncMode,
     files: HandleTable<File>,
     conns: HandleTable<Conn>,
@@ -97,13 +106,16 @@ pub struct UringIo {
     /// The number of file operations in flight. Further ones are queued in `backlog`.
     file_operations: usize,
     backlog: VecDeque<(IoTag, SubmittedOp)>,
+    /// The number of socket operations in flight.
     socket_operations: usize,
     /// Connects and accepts in flight.
     pending_connects: usize,
+    /// The completions that the next poll returns.
     ready: Vec<Completion>,
+    /// Counts the completions in `ready` that are *quiet*: successes of `Op::SendQuietly`, which do not end a wait.
     quiet: QuietSends,
     clock: Clock,
-    /// The time of the thread's last pause.
+    /// The time of the thread's last pause: see `pause_if_due`.
     last_pause: Monotonic,
     /// The time since which file operations have been continuously in flight.
     busy_since: Monotonic,
@@ -137,12 +149,13 @@ impl UringIo {
             tracing::debug!(errno, "cannot raise the file descriptor limit");
         }
         ignore_sigxfsz();
-        let file_slots = usize::from(options.file_operations_max.max(1));
-        let slots = file_slots + options.socket_operations_max();
+        let file_slot_count = usize::from(options.file_operations_max.max(1));
+        let slot_count = file_slot_count + options.socket_operations_max();
         // A durable write may take two entries, the wake-up read takes one, and each zero-copy send produces an extra
         // completion.
-        let entries = slots + file_slots + 1 + usize::from(ZERO_COPY_SENDS_MAX);
-        let (ring, mut features, mut disabled_features) = Ring::open(entries, options)?;
+        let entry_count = slot_count + file_slot_count + 1 + usize::from(ZERO_COPY_SENDS_MAX);
+        let (ring, mut features, mut disabled_features) = Ring::open(entry_count, options)?;
+        // The arena is the buffer memory that is registered with the kernel.
         let arena = ring.register_arena(options.registered_bytes, &mut disabled_features);
         let mut registered = 0..0;
         let pool = match arena {
@@ -155,9 +168,10 @@ impl UringIo {
             }
             None => BufferPool::new(options.pool_idle_bytes),
         };
-        let wake_fd = WakeFd::new(0).map_err(system_error("eventfd"))?;
+        let eventfd_flags = 0;
+        let wake_fd = WakeFd::new(eventfd_flags).map_err(system_error("eventfd"))?;
         let sync = options.sync.resolved();
-        let polled = (options.polled && sync == SyncMode::Dsync).then(|| PolledRing::open(file_slots));
+        let polled = (options.polled && sync == SyncMode::Dsync).then(|| PolledRing::open(file_slot_count));
         let polled = polled.transpose().unwrap_or_else(|error| {
             disabled_features
                 .push(DisabledFeature { name: DisabledFeature::POLLED, reason: error.to_string() });
@@ -167,7 +181,7 @@ impl UringIo {
         Ok(UringIo {
             ring,
             polled,
-            slots: OpSlots::new(slots),
+            slots: OpSlots::new(slot_count),
             zero_copy_sends: ZeroCopySends::new(features.zero_copy_sends),
             // Inline sends and zero-copy sends both need Linux 6.1, but only the zero-copy opcode can be probed.
             inline_sends: InlineSends::new(features.zero_copy_sends),
@@ -224,14 +238,14 @@ impl UringIo {
     /// Fails the writes and fsyncs in flight. Their outcome is unknown, as after any failed write. Their memory stays
     /// in place until the kernel has finished with it, and their late completions are discarded.
     fn fail_writes(&mut self) {
-        let failed = self.slots.occupied().filter_map(|(slot_index, slot)| match slot.op {
+        let writes_to_fail = self.slots.occupied().filter_map(|(slot_index, slot)| match slot.op {
             SubmittedOp::Write { file, .. } if slot.tag != ALREADY_FAILED => {
                 Some((slot_index, "write", file))
             }
             SubmittedOp::Sync { file } if slot.tag != ALREADY_FAILED => Some((slot_index, "sync", file)),
             _ => None,
         });
-        for (slot_index, operation, file) in failed.collect::<Vec<_>>() {
+        for (slot_index, operation, file) in writes_to_fail.collect::<Vec<_>>() {
             let tag = mem::replace(&mut self.slots.get(slot_index).tag, ALREADY_FAILED);
             self.ready.push(Completion { tag, result: Err(self.out_of_memory_error(operation, file)) });
         }
@@ -256,11 +270,11 @@ impl UringIo {
     /// Advances the operations that wait for host name resolution.
     fn poll_resolver(&mut self) {
         loop {
-            let next = self.resolver.advance(&mut self.ready);
-            if next.is_empty() {
+            let resolved_ops = self.resolver.advance(&mut self.ready);
+            if resolved_ops.is_empty() {
                 return;
             }
-            next.into_iter().for_each(|(tag, op)| self.submit(tag, op));
+            resolved_ops.into_iter().for_each(|(tag, op)| self.submit(tag, op));
         }
     }
 
@@ -309,15 +323,16 @@ impl UringIo {
         match user_data {
             WAKE_FD_READ => self.wake_fd_armed = false,
             CANCELLATION => {}
-            zero_copy if ZeroCopySends::is_zero_copy_send(zero_copy) => {
-                self.on_zero_copy_completion(zero_copy, result, flags)
+            user_data if ZeroCopySends::is_zero_copy_send(user_data) => {
+                self.on_zero_copy_completion(user_data, result, flags)
             }
-            inline if InlineSends::is_inline_send(inline) => {
-                let slot_index = self.inline_sends.take_failed(inline);
+            user_data if InlineSends::is_inline_send(user_data) => {
+                let slot_index = self.inline_sends.take_failed(user_data);
+                // Handle the failure like the completion of an ordinary send in that slot.
                 self.on_completion(u64::from(slot_index) << 1, result, 0);
             }
-            slot => {
-                let (slot_index, part) = ((slot >> 1) as u32, slot & 1);
+            slot_user_data => {
+                let (slot_index, part) = ((slot_user_data >> 1) as u32, slot_user_data & 1);
                 let slot = self.slots.get(slot_index);
                 assert!(slot.pending_completions > 0, "a completion belongs to an operation in flight");
                 slot.pending_completions -= 1;
@@ -330,6 +345,7 @@ impl UringIo {
         }
     }
 
+    /// Handles all available completions, of both rings.
     fn reap_completions(&mut self) {
         let is_submitted = self.ring.is_submitted();
         let reaped = self.ring.reap();
@@ -337,6 +353,7 @@ impl UringIo {
             self.on_completion(entry.user_data(), entry.result(), entry.flags());
         }
         self.ring.recycle(reaped);
+        // If the kernel had consumed all entries, each inline send that has not reported a failure has succeeded.
         while is_submitted && let Some((slot_index, result)) = self.inline_sends.pop_succeeded() {
             self.on_completion(u64::from(slot_index) << 1, result, 0);
         }
@@ -350,6 +367,7 @@ impl UringIo {
     fn reap_polled_completions(&mut self) {
         while let Some((user_data, result)) = self.polled.as_mut().and_then(PolledRing::next_completion) {
             if polled::is_declined(result) {
+                // The kernel cannot poll for this write, so repeat it on the main ring.
                 self.issue_unpolled((user_data >> 1) as u32);
             } else {
                 self.on_completion(user_data, result, 0);
@@ -363,16 +381,17 @@ impl UringIo {
             return;
         }
         self.wake_fd_armed = true;
-        let word: *mut u64 = &mut *self.wake_fd_buffer;
-        let entry = opcode::Read::new(types::Fd(self.wake_fd.fd()), word.cast(), size_of::<u64>() as u32)
+        let buffer: *mut u64 = &mut *self.wake_fd_buffer;
+        let entry = opcode::Read::new(types::Fd(self.wake_fd.fd()), buffer.cast(), size_of::<u64>() as u32)
             .build()
             .user_data(WAKE_FD_READ);
-        // SAFETY: the word is on the heap, has no other user, and outlives the read (see the `shutdown` module).
+        // SAFETY: the buffer is on the heap, has no other user, and outlives the read (see the `shutdown` module).
         unsafe { self.ring.push(&[entry]) };
     }
 
     /// Waits, possibly busy-polling first. Returns `true` if another thread woke this one.
     fn wait(&mut self, wait: Wait) -> bool {
+        // The completion of a polled write does not end a sleep, so sleep briefly or not at all while one is in flight.
         match self.polled.as_ref().and_then(|polled| polled.shorten_wait(remaining_wait(wait))) {
             Some(KernelWait::No) => {
                 self.ring.enter(KernelWait::No);
@@ -384,17 +403,18 @@ impl UringIo {
         let start = sys::monotonic();
         let has_file_io = self.file_operations > 0;
         let spin_deadline = match wait {
-            Wait::Briefly(until) if until.since(start) <= TIMER_WAIT_MIN => Some(until),
-            // Do not spin during a write: new requests can wait until it completes, and the kernel may need this core
-            // to complete it.
+            // A kernel timer would overshoot such a short wait, so spin until the deadline.
+            Wait::Briefly(spin_until) if spin_until.since(start) <= TIMER_WAIT_MIN => Some(spin_until),
+            // Do not spin during file I/O, unless the spin limit was raised above its default (*eager*): new requests
+            // can wait until the write completes, and the kernel may need this core to complete it.
             _ if has_file_io && !spin::is_eager(self.options.spin) => None,
             Wait::Until(deadline) => {
-                self.spin_policy(has_file_io).spin_deadline(start).map(|until| until.min(deadline))
+                self.spin_policy(has_file_io).spin_deadline(start).map(|spin_until| spin_until.min(deadline))
             }
             _ => self.spin_policy(has_file_io).spin_deadline(start),
         };
-        if let Some(until) = spin_deadline {
-            let outcome = self.busy_poll(until);
+        if let Some(spin_until) = spin_deadline {
+            let outcome = self.busy_poll(spin_until);
             if !matches!(wait, Wait::Briefly(_)) {
                 self.spin_policy(has_file_io).record_spin(outcome != SpinOutcome::TimedOut);
             }
@@ -492,17 +512,18 @@ impl Io for UringIo {
         let mut woken = self.wake_fd.take_wakeup();
         loop {
             let kernel_wait = remaining_wait(wait);
-            let idle = !self.quiet.ends_wait(self.ready.len()) && !woken && !self.ring.has_completions();
+            let is_idle = !self.quiet.ends_wait(self.ready.len()) && !woken && !self.ring.has_completions();
             let should_wait =
-                idle && !self.inline_sends.is_overdue() && !matches!(kernel_wait, KernelWait::No);
+                is_idle && !self.inline_sends.is_overdue() && !matches!(kernel_wait, KernelWait::No);
             if should_wait {
                 woken = self.wait(wait);
             } else {
                 self.ring.enter(KernelWait::No);
             }
             if woken && self.ring.has_deferred() {
-                // A wait posts only the completion that ends it, so enter again to get the deferred ones. Writers must
-                // get their responses before new requests are encoded.
+                // A wait posts only the completion that ends it, so enter again to get those whose task work is
+                // deferred. Finished writes must be acknowledged before the caller encodes the new requests that woke
+                // this thread.
                 self.ring.enter(KernelWait::No);
             }
             self.reap_completions();

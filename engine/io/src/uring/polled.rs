@@ -4,9 +4,9 @@
 //! therefore gets only the writes with `RWF_DSYNC`, and everything else stays on the main ring.
 //!
 //! **Durability** does not depend on the ring. The file system reports such a write only after the device has confirmed
-//! it with FUA, or after the flush and the journal commit that it needs (`iomap_dio_complete` in Linux's
-//! `fs/iomap/direct-io.c`). Polling changes only how the thread learns of it. The kernel itself uses interrupts for the
-//! writes that it cannot poll for, such as those that extend a file.
+//! it with FUA (force unit access), or after the flush and the journal commit that it needs (`iomap_dio_complete` in
+//! Linux's `fs/iomap/direct-io.c`). Polling changes only how the thread learns of the completion. The kernel itself
+//! uses interrupts for the writes that it cannot poll for, such as those that extend a file.
 
 use super::ring::{KernelWait, Ring};
 use crate::sys;
@@ -16,7 +16,7 @@ use io_uring::types::Fd;
 use std::os::fd::RawFd;
 use tidelog_types::Monotonic;
 
-/// How long after a submission the thread busy-polls. A slower write would gain nothing from it.
+/// How long after a submission the thread busy-polls. A write that takes longer gains nothing from busy-polling.
 const BUSY_POLL_TIME: Duration = Duration::from_millis(1);
 /// The sleep between two polls after `BUSY_POLL_TIME`, so that a hung disk does not occupy a core.
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
@@ -30,7 +30,7 @@ pub(super) struct PolledRing {
 }
 
 impl PolledRing {
-    /// A ring for `writes_max` writes in flight.
+    /// Opens a ring with room for `writes_max` writes in flight.
     pub(super) fn open(writes_max: usize) -> std::io::Result<PolledRing> {
         Ok(PolledRing {
             ring: Ring::open_polled(writes_max)?,
@@ -67,8 +67,8 @@ impl PolledRing {
         self.ring.reap_one().inspect(|_| self.in_flight -= 1)
     }
 
-    /// Shortens a wait on the main ring, because the completion of a polled write does not interrupt it. Returns `None`
-    /// if no write is in flight.
+    /// Shortens a wait on the main ring, because the completion of a polled write does not interrupt that wait. Returns
+    /// `None` if no polled write is in flight, so that the wait can stay as it is.
     pub(super) fn shorten_wait(&self, wait: KernelWait) -> Option<KernelWait> {
         (self.in_flight > 0).then(|| match wait {
             _ if sys::monotonic().since(self.last_submitted) < BUSY_POLL_TIME => KernelWait::No,
@@ -78,7 +78,7 @@ impl PolledRing {
         })
     }
 
-    /// See [`Ring::out_of_memory_for`].
+    /// How long submissions to this ring have been failing for lack of kernel memory. See [`Ring::out_of_memory_for`].
     pub(super) fn out_of_memory_for(&self) -> Duration {
         self.ring.out_of_memory_for()
     }

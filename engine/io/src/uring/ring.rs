@@ -1,5 +1,5 @@
-//! A wrapper around the io_uring instance. It is set up with the best features that the kernel supports, and entered
-//! once per poll.
+//! A wrapper around the io_uring instance. The ring is set up with the best features that the kernel supports, and
+//! entered (`io_uring_enter`) once per call of `Io::poll`.
 //!
 //! The submission queue has room for all operations that can be in flight, and the completion queue for twice as many,
 //! so neither can overflow.
@@ -41,7 +41,7 @@ const REQUIRED_OPCODES: &[(&str, u8)] = &[
 /// The minimum and maximum delay before a submission is retried when the kernel is out of memory.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
-/// Maximum entries of a ring.
+/// The maximum number of submission entries in a ring.
 const ENTRIES_MAX: usize = 1 << 15;
 const UNSUPPORTED_REASON: &str = "this kernel does not know it";
 
@@ -78,7 +78,9 @@ pub(super) enum KernelWait {
 /// An io_uring with its table of registered files.
 pub(super) struct Ring {
     ring: IoUring,
-    registered_files: usize,
+    /// The number of slots in the registered file table, or 0 if the kernel provided no table.
+    file_table_len: usize,
+    /// An empty vector whose allocation `reap` reuses.
     reaped: Vec<cqueue::Entry>,
     /// While submissions fail because the kernel is out of memory: the time of the first failure, and the number of
     /// failures.
@@ -88,11 +90,12 @@ pub(super) struct Ring {
 }
 
 impl Ring {
-    fn new(ring: IoUring, registered_files: usize) -> Ring {
-        Ring { ring, registered_files, reaped: Vec::new(), out_of_memory: None, is_signalling: false }
+    fn new(ring: IoUring, file_table_len: usize) -> Ring {
+        Ring { ring, file_table_len, reaped: Vec::new(), out_of_memory: None, is_signalling: false }
     }
 
-    /// Opens a ring with room for `entries` submission entries, and twice as many completions.
+    /// Opens a ring with room for `entries` submission entries, and twice as many completions. Also returns the
+    /// optional features that the ring has, and those that it lacks, each with the reason.
     pub(super) fn open(
         entries: usize,
         options: &IoOptions,
@@ -105,46 +108,55 @@ impl Ring {
                 ),
             });
         }
-        let mut disabled = Vec::new();
-        let (ring, task_work) = build(entries as u32, options.task_work, &mut disabled)?;
-        let zero_copy_sends = check_operations(&ring)?.is_supported(opcode::SendMsgZc::CODE);
-        if !zero_copy_sends {
-            disabled.push(DisabledFeature {
+        let mut disabled_features = Vec::new();
+        let (ring, task_work) = build_ring(entries as u32, options.task_work, &mut disabled_features)?;
+        let has_zero_copy_sends = check_operations(&ring)?.is_supported(opcode::SendMsgZc::CODE);
+        if !has_zero_copy_sends {
+            disabled_features.push(DisabledFeature {
                 name: "zero-copy sends (Linux 6.1)",
                 reason: UNSUPPORTED_REASON.into(),
             });
         }
 
         let files_max = usize::from(options.files_max);
-        let registered_files = match ring.submitter().register_files_sparse(files_max as u32) {
+        let file_table_len = match ring.submitter().register_files_sparse(files_max as u32) {
             Ok(()) => files_max,
             Err(error) => {
-                disabled.push(DisabledFeature { name: "registered files", reason: error.to_string() });
+                disabled_features
+                    .push(DisabledFeature { name: "registered files", reason: error.to_string() });
                 0
             }
         };
         let features = RingFeatures {
             task_work,
-            registered_files: registered_files > 0,
+            registered_files: file_table_len > 0,
             registered_bytes: 0,
-            zero_copy_sends,
+            zero_copy_sends: has_zero_copy_sends,
             polled: false,
         };
+        // The kernel has two limits: one for workers that do file I/O, and one for those that may block indefinitely.
         if let Err(error) = ring.submitter().register_iowq_max_workers(&mut [WORKERS_MAX; 2]) {
-            disabled.push(DisabledFeature { name: "a bound on kernel workers", reason: error.to_string() });
+            disabled_features
+                .push(DisabledFeature { name: "a bound on kernel workers", reason: error.to_string() });
         }
-        Ok((Ring::new(ring, registered_files), features, disabled))
+        Ok((Ring::new(ring, file_table_len), features, disabled_features))
     }
 
     /// Opens a ring whose completions the caller must poll for with [`Ring::poll_device`]. It accepts only direct reads
     /// and writes.
     pub(super) fn open_polled(entries: usize) -> std::io::Result<Ring> {
         let ring = IoUring::builder().setup_iopoll().build(entries.next_power_of_two() as u32)?;
-        Ok(Ring::new(ring, 0))
+        let file_table_len = 0;
+        Ok(Ring::new(ring, file_table_len))
     }
 
-    /// Registers an arena of `bytes` bytes, or a smaller one if the limit on locked memory requires it.
-    pub(super) fn register_arena(&self, bytes: usize, disabled: &mut Vec<DisabledFeature>) -> Option<Arena> {
+    /// Allocates an arena (one region of memory from which the buffer pool takes I/O buffers) of `bytes` bytes, and
+    /// registers it with the ring. The arena is smaller if the limit on locked memory requires it.
+    pub(super) fn register_arena(
+        &self,
+        bytes: usize,
+        disabled_features: &mut Vec<DisabledFeature>,
+    ) -> Option<Arena> {
         const ARENA_BYTES_MIN: usize = 256 << 10;
         if bytes == 0 {
             return None;
@@ -168,7 +180,8 @@ impl Ring {
                     if size < bytes {
                         let reason =
                             format!("{len} of {bytes} bytes: the limit on locked memory (ulimit -l)");
-                        disabled.push(DisabledFeature { name: "a part of the registered memory", reason });
+                        disabled_features
+                            .push(DisabledFeature { name: "a part of the registered memory", reason });
                     }
                     return Some(arena);
                 }
@@ -176,13 +189,14 @@ impl Ring {
             }
             size /= 2;
         }
-        disabled.push(DisabledFeature { name: "registered memory", reason });
+        disabled_features.push(DisabledFeature { name: "registered memory", reason });
         None
     }
 
-    /// Puts `fd` into the registered file table at `index`, if there is such a table.
+    /// Puts `fd` into the registered file table at `index`. If that is not possible, the result addresses the
+    /// descriptor by its number.
     pub(super) fn register(&self, index: usize, fd: RawFd) -> RingFd {
-        if index < self.registered_files
+        if index < self.file_table_len
             && self.ring.submitter().register_files_update(index as u32, &[fd]).is_ok()
         {
             return RingFd { number: index as i32, flags: Flags::FIXED_FILE };
@@ -193,6 +207,7 @@ impl Ring {
     /// Removes a descriptor from the registered table. No operation in flight may use it.
     pub(super) fn unregister(&self, target: RingFd) {
         if target.flags.contains(Flags::FIXED_FILE) {
+            // The descriptor -1 clears the slot.
             let result = self.ring.submitter().register_files_update(target.number as u32, &[-1]);
             assert!(result.is_ok(), "unregistering a registered file cannot fail: {result:?}");
         }
@@ -205,7 +220,7 @@ impl Ring {
     pub(super) unsafe fn push(&mut self, entries: &[Entry]) {
         // SAFETY: the caller keeps the entries' memory valid.
         let pushed = unsafe { self.try_push(entries) };
-        assert!(pushed, "the submission queue has room for everything that may be in flight");
+        assert!(pushed, "the submission queue is full, although it was sized for every operation in flight");
     }
 
     /// Queues entries if there is room. Returns whether there was.
@@ -232,7 +247,8 @@ impl Ring {
         self.has_completions() || self.has_deferred()
     }
 
-    /// Whether the kernel has deferred task work, whose completions appear only at the next `io_uring_enter`.
+    /// Whether the kernel has deferred task work: steps of operations that it runs on this thread, and only during the
+    /// next `io_uring_enter`. Their completions do not appear before that.
     pub(super) fn has_deferred(&mut self) -> bool {
         self.ring.submission().taskrun()
     }
@@ -244,8 +260,8 @@ impl Ring {
         self.ring.submitter().register_eventfd(eventfd)
     }
 
-    /// Whether the ring has nothing to submit, run or reap. Only then is its next event guaranteed to signal the
-    /// eventfd.
+    /// Enables signalling of the eventfd, and returns whether the ring has nothing to submit, run or reap. Only then is
+    /// the ring's next event guaranteed to signal the eventfd.
     pub(super) fn is_idle(&mut self) -> bool {
         self.is_signalling = true;
         self.ring.completion().enable_eventfd();
@@ -254,8 +270,8 @@ impl Ring {
         if self.has_pending_events() || !self.ring.submission().is_empty() {
             return false;
         }
-        // One enter runs only a limited amount of deferred work, and the kernel does not always flag the rest. The
-        // ring's own descriptor is readable in that case.
+        // One `io_uring_enter` runs only a limited amount of deferred work, and the kernel does not always set its task
+        // work flag for the rest. The ring's own descriptor is readable in that case.
         // SAFETY: the ring owns the descriptor, and outlives the call.
         let has_work =
             sys::is_readable(unsafe { BorrowedFd::borrow_raw(self.ring.as_raw_fd()) }, Duration::ZERO);
@@ -313,19 +329,21 @@ impl Ring {
     /// Sleeps after the kernel had no memory for the queued entries, which stay queued. An immediate retry would only
     /// take CPU time from the threads that free memory.
     fn back_off(&mut self) {
-        let (since, failures) = self.out_of_memory.unwrap_or((sys::monotonic(), 0));
+        let (first_failed_at, failures) = self.out_of_memory.unwrap_or((sys::monotonic(), 0));
         if failures == 0 {
             tracing::warn!(
                 "io_uring_enter: the kernel is out of memory; retrying the submission with backoff"
             );
         }
-        self.out_of_memory = Some((since, failures.saturating_add(1)));
+        self.out_of_memory = Some((first_failed_at, failures.saturating_add(1)));
+        // The delay doubles with each failure. Six doublings exceed `BACKOFF_MAX`, so the shift is capped there.
         sys::pause(BACKOFF_MIN.saturating_mul(1 << failures.min(6)).min(BACKOFF_MAX));
     }
 
     /// How long the kernel has been out of memory for the queued entries.
     pub(super) fn out_of_memory_for(&self) -> Duration {
-        self.out_of_memory.map_or(Duration::ZERO, |(since, _)| sys::monotonic().since(since))
+        self.out_of_memory
+            .map_or(Duration::ZERO, |(first_failed_at, _)| sys::monotonic().since(first_failed_at))
     }
 
     /// Returns all available completions. Pass the vector to `recycle` afterwards.
@@ -347,11 +365,12 @@ impl Ring {
     }
 }
 
-/// Builds a ring with the best task work mode that the kernel supports, trying from `best` downwards.
-fn build(
+/// Builds a ring with the best task work mode that the kernel supports, trying from `best_mode` downwards. The mode
+/// determines when the kernel runs the steps that complete an operation on this thread.
+fn build_ring(
     entries: u32,
-    best: TaskWork,
-    disabled: &mut Vec<DisabledFeature>,
+    best_mode: TaskWork,
+    disabled_features: &mut Vec<DisabledFeature>,
 ) -> Result<(IoUring, TaskWork), BackEndError> {
     type Configure = fn(&mut Builder) -> &mut Builder;
     let modes: [(TaskWork, &'static str, Configure); 3] = [
@@ -364,15 +383,16 @@ fn build(
         (TaskWork::Interrupting, "a plain ring", |builder| builder),
     ];
     let mut last_errno = libc::EINVAL;
-    for (mode, name, configure) in modes.into_iter().filter(|(mode, ..)| *mode <= best) {
+    for (mode, name, configure) in modes.into_iter().filter(|(mode, ..)| *mode <= best_mode) {
         match configure(&mut IoUring::builder()).build(entries) {
             Ok(ring) => return Ok((ring, mode)),
             Err(error) => {
                 last_errno = error.raw_os_error().unwrap_or(libc::EIO);
+                // Only `EINVAL` means that the kernel does not know the mode, so that an older mode may work.
                 if last_errno != libc::EINVAL {
                     break;
                 }
-                disabled.push(DisabledFeature { name, reason: UNSUPPORTED_REASON.into() });
+                disabled_features.push(DisabledFeature { name, reason: UNSUPPORTED_REASON.into() });
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Shutdown of the io_uring backend, which must wait until the kernel has finished with its memory.
+//! Shutdown of the io_uring backend. The kernel holds pointers into the buffers of the operations in flight, so the
+//! backend must wait for those operations before it frees its memory.
 
 use super::ring::KernelWait;
 use super::slots::OpSlots;
@@ -16,7 +17,9 @@ const ZERO_COPY_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(250);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RingShutdown {
     NotStarted,
+    /// The socket operations were cancelled, and some operations have not completed yet.
     AwaitingOperations(Monotonic),
+    /// The sockets are closed, but the kernel may still read the buffers of zero-copy sends.
     AwaitingZeroCopySends(Monotonic),
     /// The kernel did not finish in time, so the buffers were leaked.
     Leaked,
@@ -30,10 +33,12 @@ impl UringIo {
         loop {
             self.shutdown_state = match self.shutdown_state {
                 RingShutdown::NotStarted => {
-                    self.cancel_sockets();
+                    self.cancel_socket_operations();
                     RingShutdown::AwaitingOperations(now.after(SHUTDOWN_TIMEOUT))
                 }
+                // Besides the operations in `slots`, a read of the wake-up eventfd may be in flight (`wake_fd_armed`).
                 RingShutdown::AwaitingOperations(_) if self.slots.in_use() == 0 && !self.wake_fd_armed => {
+                    // Replacing the table drops the connections, which closes their sockets.
                     self.conns = HandleTable::new(0);
                     RingShutdown::AwaitingZeroCopySends(now.after(ZERO_COPY_SHUTDOWN_TIMEOUT))
                 }
@@ -41,7 +46,7 @@ impl UringIo {
                     return Some(deadline);
                 }
                 RingShutdown::AwaitingOperations(_) => {
-                    self.leak();
+                    self.leak_buffers();
                     RingShutdown::Leaked
                 }
                 RingShutdown::AwaitingZeroCopySends(deadline) => {
@@ -67,20 +72,22 @@ impl UringIo {
         self.shutdown_state != RingShutdown::Leaked
     }
 
-    fn cancel_sockets(&mut self) {
+    /// Cancels the socket operations and the read of the wake-up eventfd, which might otherwise never complete.
+    fn cancel_socket_operations(&mut self) {
         self.is_shutting_down = true;
         self.shut_down_sockets();
         self.ring.enter(KernelWait::No);
-        let mut pending: Vec<u64> = self
+        // An operation's user data is its slot index shifted left by one bit. The low bit marks a linked fsync.
+        let mut user_data_to_cancel: Vec<u64> = self
             .slots
             .occupied()
             .filter(|(_, slot)| !slot.op.is_file_op())
             .map(|(slot_index, _)| u64::from(slot_index) << 1)
             .collect();
         if self.wake_fd_armed {
-            pending.push(WAKE_FD_READ);
+            user_data_to_cancel.push(WAKE_FD_READ);
         }
-        for user_data in pending {
+        for user_data in user_data_to_cancel {
             let entry = opcode::AsyncCancel::new(user_data).build().user_data(CANCELLATION);
             // SAFETY: a cancellation entry points to no memory.
             if !unsafe { self.ring.try_push(&[entry]) } {
@@ -90,13 +97,14 @@ impl UringIo {
     }
 
     /// Leaks the buffers, because the kernel may still write into them. The ring must not be reaped afterwards.
-    fn leak(&mut self) {
+    fn leak_buffers(&mut self) {
         tracing::warn!(
             operations = self.slots.in_use(),
             "io_uring operations did not finish before the shutdown timeout; leaking their buffers"
         );
         std::mem::forget(std::mem::replace(&mut self.slots, OpSlots::new(0)));
         Box::leak(std::mem::take(&mut self.wake_fd_buffer));
+        // A leaked reference to the buffer pool keeps the pool's registered memory mapped.
         std::mem::forget(self.pool.clone());
     }
 }

@@ -1,4 +1,4 @@
-//! The operations in flight. Each occupies one slot, at a fixed address.
+//! The operations that are in flight on the io_uring. Each occupies one slot, at a fixed address.
 //!
 //! From submission until the last completion, the kernel holds pointers into a slot (the iovecs of a vectored write, or
 //! a message header) and into its buffers. Slots are therefore allocated once and never move, and a slot is emptied
@@ -18,6 +18,9 @@ use crate::sys::RawAddress;
 const RETAINED_IOVECS: usize = 256;
 
 /// One submitted operation, with all memory that the kernel may still touch.
+///
+/// `file`, `conn` and `listener` are ids in the backend's tables, not file descriptors. A field that begins with `c_`
+/// holds a path as the C string that the kernel reads.
 pub(super) enum SubmittedOp {
     /// The slot is free.
     None,
@@ -30,7 +33,9 @@ pub(super) enum SubmittedOp {
         file: u64,
         offset: u64,
         data: Vec<Bytes>,
+        /// The total length of `data`.
         bytes: usize,
+        /// Whether the write completes only once the data is on stable storage.
         durable: bool,
         /// The first error from the write or its linked `fdatasync`.
         first_error: Option<IoError>,
@@ -41,12 +46,14 @@ pub(super) enum SubmittedOp {
     Allocate {
         file: u64,
         bytes: u64,
+        /// The mode flags of `fallocate(2)`.
         mode: i32,
     },
     Read {
         file: u64,
         offset: u64,
         buffer: AlignedBuf,
+        /// The number of bytes that have been read into `buffer` so far.
         filled: usize,
     },
     Rename {
@@ -69,19 +76,22 @@ pub(super) enum SubmittedOp {
     Connect {
         socket: TcpStream,
         address: SocketAddr,
-        raw: Box<RawAddress>,
+        raw_address: Box<RawAddress>,
     },
     Send {
         conn: u64,
         data: BufferList,
+        /// The number of bytes that have been sent so far. After a short send, another ring entry sends the rest.
         sent: usize,
+        /// The total length of `data`.
         bytes: usize,
-        /// Whether the next entry may be a zero-copy send. Only the operation's first entry may.
+        /// Whether the next ring entry may be a zero-copy send. Only the operation's first entry may.
         try_zero_copy: bool,
-        /// Whether the next entry may be an inline send, whose success produces no completion. Only the operation's
-        /// first entry may.
+        /// Whether the next ring entry may be an inline send, whose success produces no completion. Only the
+        /// operation's first entry may.
         try_inline: bool,
-        quiet: QuietPoll,
+        /// For an `Op::SendQuietly`, the call of `Io::poll` during which a success does not end the caller's wait.
+        quiet_poll: QuietPoll,
     },
     Recv {
         conn: u64,
@@ -115,23 +125,26 @@ impl SubmittedOp {
 
 /// The fixed storage of one operation in flight.
 pub(super) struct OpSlot {
+    /// The caller's identifier for the operation, which is returned with its completion.
     pub(super) tag: IoTag,
     pub(super) op: SubmittedOp,
     /// The number of completions that the kernel has yet to post.
     pub(super) pending_completions: u8,
     pub(super) iovecs: Vec<libc::iovec>,
+    /// The message header of a `sendmsg` or `recvmsg`, which points to `iovecs`.
     pub(super) header: libc::msghdr,
 }
 
 /// All slots of a ring.
 pub(super) struct OpSlots {
     slots: Box<[OpSlot]>,
+    /// The indexes of the free slots.
     free: Vec<u32>,
 }
 
 impl OpSlots {
     pub(super) fn new(count: usize) -> OpSlots {
-        let slot = || OpSlot {
+        let empty_slot = || OpSlot {
             tag: IoTag { class: crate::IoClass::Other, value: 0 },
             op: SubmittedOp::None,
             pending_completions: 0,
@@ -139,11 +152,11 @@ impl OpSlots {
             // SAFETY: an all-zero msghdr is a valid value.
             header: unsafe { mem::zeroed() },
         };
-        OpSlots { slots: (0..count).map(|_| slot()).collect(), free: (0..count as u32).rev().collect() }
+        OpSlots { slots: (0..count).map(|_| empty_slot()).collect(), free: (0..count as u32).rev().collect() }
     }
 
-    /// Stores an operation in a free slot and returns the slot's index. The callers' limits add up to the number of
-    /// slots, so a free slot always exists.
+    /// Stores an operation in a free slot and returns the slot's index. The backend limits its file and socket
+    /// operations, and has a slot for each operation that the limits allow, so a free slot always exists.
     pub(super) fn occupy(&mut self, tag: IoTag, op: SubmittedOp) -> u32 {
         let index =
             self.free.pop().expect("the limits on file and socket operations add up to the number of slots");

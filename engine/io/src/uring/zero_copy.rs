@@ -10,21 +10,23 @@ use bytes::Bytes;
 use io_uring::cqueue;
 use tidelog_types::limits::PAGE_BYTES;
 
-/// Maximum number of zero-copy sends that await their notification. Further sends copy.
+/// Maximum number of zero-copy sends that await their notification. Beyond that, sends are ordinary, copying sends.
 pub(super) const ZERO_COPY_SENDS_MAX: u16 = 64;
-/// Maximum bytes held for zero-copy sends. A receiver that stops reading keeps these bytes alive even after the sender
-/// has stopped accounting for them.
+/// Maximum bytes held for zero-copy sends. The limit is needed because a receiver that stops reading keeps these bytes
+/// alive, even though the send has completed and its caller no longer counts them against any memory limit.
 const PINNED_BYTES_MAX: usize = 16 << 20;
 /// Smaller sends copy, because zero-copy would save only a few microseconds and its notification may cost a wake-up.
 const BYTES_MIN: usize = 64 << 10;
-/// The bit that marks the user data of a zero-copy send. Slots use smaller values.
+/// The bit that marks the user data of a zero-copy send. The user data of ordinary operations is smaller.
 const ZERO_COPY_BIT: u64 = 1 << 62;
 /// `IORING_SEND_ZC_REPORT_USAGE`: the notification says whether the kernel had to copy after all.
 pub(super) const REPORT_USAGE: u16 = 1 << 3;
 /// `IORING_NOTIF_USAGE_ZC_COPIED`, in the result of a notification.
 const COPIED: i32 = i32::MIN;
 
+/// A zero-copy send whose buffers the kernel may still read.
 struct ZeroCopySend {
+    /// The index of the slot in which the backend stores the send operation until its first completion.
     slot: u32,
     conn: u64,
     bytes: usize,
@@ -36,9 +38,9 @@ struct ZeroCopySend {
 pub(super) struct ZeroCopyOutcome {
     /// The send's slot and result, or `None` if this is the notification. A result of `EAGAIN` means that the send must
     /// be repeated as an ordinary send.
-    pub(super) sent: Option<(u32, i32)>,
+    pub(super) send_result: Option<(u32, i32)>,
     /// The connection on which to disable zero-copy, because the kernel copied the data or declined the send.
-    pub(super) disable_for: Option<u64>,
+    pub(super) conn_to_disable: Option<u64>,
 }
 
 /// The zero-copy sends of a ring that the kernel has not released yet. Any that remain on drop are leaked, because the
@@ -56,8 +58,8 @@ impl ZeroCopySends {
     }
 
     /// Starts a zero-copy send for `slot`, holding on to `buffers`, which total `bytes` bytes. Returns the user data
-    /// for its entry, or `None` if the send should copy. A send of many small buffers copies too, because a packet
-    /// holds only 17 fragments.
+    /// for its ring entry, or `None` if the send should copy. A send whose buffers average less than a page copies too,
+    /// because each buffer becomes a fragment of a packet, and a packet holds only 17 fragments.
     pub(super) fn begin(&mut self, slot: u32, conn: u64, buffers: &[Bytes], bytes: usize) -> Option<u64> {
         if bytes < BYTES_MIN.max(buffers.len() * PAGE_BYTES) || self.0.is_full() {
             return None;
@@ -71,7 +73,7 @@ impl ZeroCopySends {
             .map(|id| ZERO_COPY_BIT | id)
     }
 
-    /// Whether `user_data` may come from [`ZeroCopySends::begin`].
+    /// Whether `user_data` is in the range of the values that [`ZeroCopySends::begin`] returns.
     pub(super) fn is_zero_copy_send(user_data: u64) -> bool {
         user_data >= ZERO_COPY_BIT
     }
@@ -85,13 +87,16 @@ impl ZeroCopySends {
             self.0.remove(id);
         }
         if cqueue::notif(flags) {
-            return ZeroCopyOutcome { sent: None, disable_for: (result & COPIED != 0).then_some(conn) };
+            return ZeroCopyOutcome {
+                send_result: None,
+                conn_to_disable: (result & COPIED != 0).then_some(conn),
+            };
         }
         // The kernel can decline because the pages count against the limit on locked memory, or because it is too old
         // to know `REPORT_USAGE`.
         let is_declined = matches!(-result, libc::ENOMEM | libc::ENOBUFS | libc::EINVAL | libc::EOPNOTSUPP);
         let result = if is_declined { -libc::EAGAIN } else { result };
-        ZeroCopyOutcome { sent: Some((slot, result)), disable_for: is_declined.then_some(conn) }
+        ZeroCopyOutcome { send_result: Some((slot, result)), conn_to_disable: is_declined.then_some(conn) }
     }
 }
 
@@ -110,6 +115,11 @@ mod tests {
     /// `IORING_CQE_F_MORE` and `IORING_CQE_F_NOTIF`.
     const MORE: u32 = 1 << 1;
     const NOTIFICATION: u32 = 1 << 3;
+    const NO_FLAGS: u32 = 0;
+    /// An arbitrary slot index, connection id and result of a successful send.
+    const SLOT: u32 = 3;
+    const CONN: u64 = 9;
+    const SENT_BYTES: i32 = 100;
 
     fn large_buffers() -> [Bytes; 1] {
         [Bytes::from(vec![7; BYTES_MIN])]
@@ -118,20 +128,20 @@ mod tests {
     #[test]
     fn buffers_are_held_until_notification_or_leaked() {
         let (mut sends, buffers) = (ZeroCopySends::new(true), large_buffers());
-        for (result, disable_for) in [(0, None), (COPIED, Some(9))] {
-            let user_data = sends.begin(3, 9, &buffers, BYTES_MIN).unwrap();
+        for (notification_result, conn_to_disable) in [(0, None), (COPIED, Some(CONN))] {
+            let user_data = sends.begin(SLOT, CONN, &buffers, BYTES_MIN).unwrap();
             assert_eq!(
-                sends.on_completion(user_data, 100, MORE),
-                ZeroCopyOutcome { sent: Some((3, 100)), disable_for: None }
+                sends.on_completion(user_data, SENT_BYTES, MORE),
+                ZeroCopyOutcome { send_result: Some((SLOT, SENT_BYTES)), conn_to_disable: None }
             );
             assert!(!buffers[0].is_unique());
             assert_eq!(
-                sends.on_completion(user_data, result, NOTIFICATION),
-                ZeroCopyOutcome { sent: None, disable_for }
+                sends.on_completion(user_data, notification_result, NOTIFICATION),
+                ZeroCopyOutcome { send_result: None, conn_to_disable }
             );
             assert!(buffers[0].is_unique());
         }
-        sends.begin(3, 9, &buffers, BYTES_MIN).unwrap();
+        sends.begin(SLOT, CONN, &buffers, BYTES_MIN).unwrap();
         drop(sends);
         assert!(!buffers[0].is_unique());
     }
@@ -139,16 +149,16 @@ mod tests {
     #[test]
     fn declined_send_is_retried_but_failed_send_is_not() {
         let mut sends = ZeroCopySends::new(true);
-        for (errno, reported, disable_for) in [
-            (libc::ENOMEM, libc::EAGAIN, Some(9)),
-            (libc::ENOBUFS, libc::EAGAIN, Some(9)),
-            (libc::EINVAL, libc::EAGAIN, Some(9)),
+        for (errno, reported_errno, conn_to_disable) in [
+            (libc::ENOMEM, libc::EAGAIN, Some(CONN)),
+            (libc::ENOBUFS, libc::EAGAIN, Some(CONN)),
+            (libc::EINVAL, libc::EAGAIN, Some(CONN)),
             (libc::EPIPE, libc::EPIPE, None),
         ] {
-            let user_data = sends.begin(3, 9, &large_buffers(), BYTES_MIN).unwrap();
+            let user_data = sends.begin(SLOT, CONN, &large_buffers(), BYTES_MIN).unwrap();
             assert_eq!(
-                sends.on_completion(user_data, -errno, 0),
-                ZeroCopyOutcome { sent: Some((3, -reported)), disable_for }
+                sends.on_completion(user_data, -errno, NO_FLAGS),
+                ZeroCopyOutcome { send_result: Some((SLOT, -reported_errno)), conn_to_disable }
             );
             assert!(sends.is_empty());
         }
@@ -158,16 +168,19 @@ mod tests {
     fn zero_copy_requires_large_buffers_and_free_capacity() {
         let (mut sends, buffers) = (ZeroCopySends::new(true), large_buffers());
         let small_buffers = vec![buffers[0].slice(..1024); BYTES_MIN / 1024];
-        assert_eq!(sends.begin(0, 0, &small_buffers, BYTES_MIN), None);
-        assert_eq!(sends.begin(0, 0, &[buffers[0].slice(1..)], BYTES_MIN - 1), None);
-        assert_eq!(ZeroCopySends::new(false).begin(0, 0, &buffers, BYTES_MIN), None);
-        let started = (0..1000).filter_map(|_| sends.begin(0, 0, &buffers, BYTES_MIN));
+        assert_eq!(sends.begin(SLOT, CONN, &small_buffers, BYTES_MIN), None);
+        assert_eq!(sends.begin(SLOT, CONN, &[buffers[0].slice(1..)], BYTES_MIN - 1), None);
+        // A kernel without zero-copy support.
+        assert_eq!(ZeroCopySends::new(false).begin(SLOT, CONN, &buffers, BYTES_MIN), None);
+        let started = (0..1000).filter_map(|_| sends.begin(SLOT, CONN, &buffers, BYTES_MIN));
         assert_eq!(started.count(), usize::from(ZERO_COPY_SENDS_MAX));
     }
 
     #[test]
     fn stalled_receivers_pin_bounded_memory() {
-        let (mut sends, buffers) = (ZeroCopySends::new(true), [Bytes::from(vec![0; 3 << 20])]);
-        assert_eq!((0..64).filter_map(|conn| sends.begin(0, conn, &buffers, 3 << 20)).count(), 5);
+        const SEND_BYTES: usize = 3 << 20;
+        let (mut sends, buffers) = (ZeroCopySends::new(true), [Bytes::from(vec![0; SEND_BYTES])]);
+        let started = (0..64).filter_map(|conn| sends.begin(SLOT, conn, &buffers, SEND_BYTES));
+        assert_eq!(started.count(), 5, "five sends of 3 MiB fit into `PINNED_BYTES_MAX`");
     }
 }

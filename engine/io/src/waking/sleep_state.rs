@@ -1,10 +1,11 @@
-//! The sleep state of a polling thread: one atomic word, shared with its wakers, that records whether the thread is
-//! asleep or has been woken.
+//! The sleep state of the *poller*, a thread that waits for I/O in `Io::poll`. The state is one atomic word, shared
+//! with the threads that wake the poller, which records whether the poller is asleep or has been woken.
 //!
 //! `tests/it/wake_ups.rs` compiles this file against the atomics of the loom model checker.
 
 use super::atomic::{AtomicU32, Ordering};
 
+/// The poller is running, and has no unseen wake-up.
 const AWAKE: u32 = 0;
 /// The poller is waiting in the kernel, or is about to, so a waker must interrupt that wait.
 const ASLEEP: u32 = 1;

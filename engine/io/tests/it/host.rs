@@ -1,9 +1,12 @@
-//! How the backends interact with the operating system: direct I/O, registered memory, rejected system calls, full
+//! How the I/O backends interact with the operating system: direct I/O, registered memory, rejected system calls, full
 //! disks and locks.
+//!
+//! `Foreground` runs operations synchronously on a backend. `forbid` installs a seccomp filter that makes a system call
+//! fail with a given errno. The filter cannot be removed, so the tests that use it spawn a thread for it.
 
 #![allow(unsafe_code)] // for raw system calls on descriptors
 
-use crate::scratch;
+use crate::scratch_dir;
 use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,6 +19,7 @@ use tidelog_io::{
 };
 use tidelog_types::filled;
 
+/// Opens the io_uring backend and the blocking backend.
 fn back_ends(sync: SyncMode) -> [Box<dyn Io>; 2] {
     let options = filled!(IoOptions { sync, ..IoOptions::small() });
     [BackEnd::Uring, BackEnd::Blocking].map(|kind| open_back_end(kind, &options).expect("the backend opens"))
@@ -24,23 +28,26 @@ fn back_ends(sync: SyncMode) -> [Box<dyn Io>; 2] {
 fn open(io: &mut dyn Io, path: &Path, mode: OpenMode) -> FileId {
     match Foreground::new(io).run(Op::Open { path: path.to_path_buf(), mode }) {
         Ok(Output::Opened { file, .. }) => file,
-        other => panic!("open gave {other:?}"),
+        other => panic!("the open failed or returned no file: {other:?}"),
     }
 }
 
-fn page(io: &dyn Io) -> Bytes {
+fn zeroed_page(io: &dyn Io) -> Bytes {
     io.buffers().take_zeroed(4096).freeze()
 }
 
 /// The flags of this process's descriptor of `path`.
 fn descriptor_flags(path: &Path) -> i32 {
-    for entry in std::fs::read_dir("/proc/self/fd").expect("descriptors") {
-        let entry = entry.expect("a descriptor");
+    for entry in std::fs::read_dir("/proc/self/fd").expect("/proc/self/fd can be listed") {
+        let entry = entry.expect("the directory entry is readable");
         if std::fs::read_link(entry.path()).is_ok_and(|target| target == path) {
             let info = PathBuf::from("/proc/self/fdinfo").join(entry.file_name());
-            let info = std::fs::read_to_string(info).expect("its flags");
-            let flags = info.lines().find_map(|line| line.strip_prefix("flags:")).expect("a line of flags");
-            return i32::from_str_radix(flags.trim(), 8).expect("an octal number");
+            let info = std::fs::read_to_string(info).expect("the fdinfo file is readable");
+            let flags = info
+                .lines()
+                .find_map(|line| line.strip_prefix("flags:"))
+                .expect("fdinfo has a line with the flags");
+            return i32::from_str_radix(flags.trim(), 8).expect("the flags are an octal number");
         }
     }
     panic!("{} is not open", path.display());
@@ -48,37 +55,38 @@ fn descriptor_flags(path: &Path) -> i32 {
 
 #[test]
 fn files_open_with_direct_noatime_and_cloexec() {
-    let scratch = scratch();
-    let dir = scratch.path().canonicalize().expect("a path");
-    for (number, mut io) in back_ends(SyncMode::Auto).into_iter().enumerate() {
-        let path = dir.join(format!("file{number}"));
+    let scratch = scratch_dir();
+    let dir = scratch.path().canonicalize().expect("the directory exists");
+    for (backend_index, mut io) in back_ends(SyncMode::Auto).into_iter().enumerate() {
+        let path = dir.join(format!("file{backend_index}"));
         let file = open(io.as_mut(), &path, OpenMode::Create);
         let flags = descriptor_flags(&path);
-        assert_ne!(flags & libc::O_DIRECT, 0, "back-end {number}");
-        assert_ne!(flags & libc::O_NOATIME, 0, "back-end {number}");
-        assert_ne!(flags & libc::O_CLOEXEC, 0, "back-end {number}");
-        let done = Foreground::new(io.as_mut()).run(Op::CloseFile { file });
-        assert!(matches!(done, Ok(Output::Done)));
+        assert_ne!(flags & libc::O_DIRECT, 0, "backend {backend_index}");
+        assert_ne!(flags & libc::O_NOATIME, 0, "backend {backend_index}");
+        assert_ne!(flags & libc::O_CLOEXEC, 0, "backend {backend_index}");
+        let close_result = Foreground::new(io.as_mut()).run(Op::CloseFile { file });
+        assert!(matches!(close_result, Ok(Output::Done)));
     }
 }
 
 #[test]
 fn capabilities_report_disabled_features() {
-    let io = UringIo::open(&IoOptions::default()).expect("a ring");
+    let io = UringIo::open(&IoOptions::default()).expect("io_uring is available");
     let capabilities = io.capabilities();
-    let ring = capabilities.ring.expect("a ring's features");
-    let disabled =
-        |name: &str| capabilities.disabled_features.iter().any(|disabled| disabled.name.contains(name));
+    let ring = capabilities.ring.expect("an io_uring backend reports its ring's features");
+    let is_disabled =
+        |name: &str| capabilities.disabled_features.iter().any(|feature| feature.name.contains(name));
+    // Which features exist depends on this kernel, but each must be either active or reported as disabled.
     assert_eq!(
         ring.registered_bytes == IoOptions::default().registered_bytes,
-        !disabled("registered memory")
+        !is_disabled("registered memory")
     );
-    assert_eq!(ring.registered_files, !disabled("registered files"));
-    assert_eq!(ring.zero_copy_sends, !disabled("zero-copy sends"));
-    assert_eq!(ring.task_work == TaskWork::Deferred, !disabled("deferred work"));
+    assert_eq!(ring.registered_files, !is_disabled("registered files"));
+    assert_eq!(ring.zero_copy_sends, !is_disabled("zero-copy sends"));
+    assert_eq!(ring.task_work == TaskWork::Deferred, !is_disabled("deferred work"));
     assert_eq!(capabilities.sync, SyncMode::Dsync);
-    let unregistered = UringIo::open(&IoOptions::small()).expect("a ring");
-    assert_eq!(unregistered.capabilities().ring.map(|ring| ring.registered_bytes), Some(0));
+    let io_without_registered_memory = UringIo::open(&IoOptions::small()).expect("io_uring is available");
+    assert_eq!(io_without_registered_memory.capabilities().ring.map(|ring| ring.registered_bytes), Some(0));
 }
 
 #[test]
@@ -101,7 +109,7 @@ fn forbidden_uring_error_gives_cause_and_fix() {
             error.expect("io_uring is forbidden").to_string()
         })
         .join()
-        .expect("no panic");
+        .expect("the spawned thread does not panic");
         assert!(message.contains(expected_text), "{message}");
         assert!(message.contains("backend = \"blocking\""), "{message}");
     }
@@ -109,6 +117,7 @@ fn forbidden_uring_error_gives_cause_and_fix() {
 
 #[test]
 fn auto_falls_back_to_blocking_only_without_uring() {
+    // A plan without an explicit backend (`None`) probes io_uring, and chooses the backend accordingly.
     let plan = || IoPlan::new(None, IoOptions::small(), &Storage::default());
     assert_eq!((plan().back_end, BackEnd::best()), (BackEnd::Uring, BackEnd::Uring));
     assert_eq!(plan().disabled_features, []);
@@ -128,45 +137,53 @@ fn auto_falls_back_to_blocking_only_without_uring() {
             assert!(plan.open().is_ok());
         })
         .join()
-        .expect("no panic");
+        .expect("the spawned thread does not panic");
     }
     std::thread::spawn(move || {
-        let (auto, explicit) =
+        let (auto_plan, explicit_plan) =
             (plan(), IoPlan::new(Some(BackEnd::Uring), IoOptions::small(), &Storage::default()));
         forbid(IO_URING_SETUP, libc::ENOMEM);
-        assert!(auto.open().is_ok(), "locked memory may run out after the plan has probed io_uring");
-        assert_eq!(explicit.open().err(), Some(BackEndError::Memory));
+        assert!(
+            auto_plan.open().is_ok(),
+            "an automatic plan must fall back even if io_uring fails only after the probe"
+        );
+        assert_eq!(explicit_plan.open().err(), Some(BackEndError::Memory));
     })
     .join()
-    .expect("no panic");
+    .expect("the spawned thread does not panic");
 }
 
-/// tmpfs cannot be polled, so the polled ring declines each write.
+/// With `polled`, durable writes go to a second ring with `IORING_SETUP_IOPOLL`. tmpfs cannot be polled, so that ring
+/// declines each write, and the backend must repeat it on the main ring.
 #[test]
 fn unpollable_write_falls_back_to_main_ring() {
     let path = PathBuf::from(format!("/dev/shm/tidelog-polled-{}", std::process::id()));
-    let mut io = UringIo::open(&filled!(IoOptions { polled: true, ..IoOptions::small() })).expect("it opens");
+    let mut io =
+        UringIo::open(&filled!(IoOptions { polled: true, ..IoOptions::small() })).expect("the backend opens");
     let file = open(&mut io, &path, OpenMode::Create);
-    let data = vec![page(&io), page(&io)];
-    let written = Foreground::new(&mut io).run(Op::WriteDurable { file, offset: 4096, data });
-    let bytes = std::fs::metadata(&path).expect("the file").len();
-    std::fs::remove_file(&path).expect("the file");
-    assert!(matches!(written, Ok(Output::Done)) && bytes == 3 * 4096, "{written:?}, {bytes} bytes");
+    let data = vec![zeroed_page(&io), zeroed_page(&io)];
+    let write_result = Foreground::new(&mut io).run(Op::WriteDurable { file, offset: 4096, data });
+    let file_bytes = std::fs::metadata(&path).expect("the file exists").len();
+    std::fs::remove_file(&path).expect("the file can be removed");
+    assert!(
+        matches!(write_result, Ok(Output::Done)) && file_bytes == 3 * 4096,
+        "{write_result:?}, {file_bytes} bytes"
+    );
 }
 
 /// Regression test: a brief shortage of kernel memory used to cause a panic. After a longer shortage, the write fails
-/// as it would on a failed device, which in turn fails its shard.
+/// as it would on a failed device. In a node, that in turn stops the shard (the thread that owns the WAL).
 #[test]
 fn writes_fail_after_kernel_out_of_memory_timeout() {
     for errno in [libc::ENOMEM, libc::EAGAIN] {
         std::thread::spawn(move || {
-            let scratch = scratch();
+            let scratch = scratch_dir();
             let out_of_memory_timeout = core::time::Duration::from_millis(300);
             let mut io = UringIo::open(&filled!(IoOptions { out_of_memory_timeout, ..IoOptions::small() }))
-                .expect("it opens");
+                .expect("the backend opens");
             let file = open(&mut io, &scratch.path().join("file"), OpenMode::Create);
             forbid(libc::SYS_io_uring_enter, errno);
-            let (tag, data) = (IoTag { class: IoClass::Wal, value: 7 }, vec![page(&io)]);
+            let (tag, data) = (IoTag { class: IoClass::Wal, value: 7 }, vec![zeroed_page(&io)]);
             io.submit(tag, Op::WriteDurable { file, offset: 0, data });
             let (start, mut completions) = (io.clock().now, Vec::new());
             let mut polls = 0;
@@ -179,13 +196,13 @@ fn writes_fail_after_kernel_out_of_memory_timeout() {
             let error = completions[0].result.as_ref().expect_err("the write never reached the kernel");
             assert_eq!(error.kind, IoErrorKind::Device, "{error}");
             assert!(error.to_string().contains("memory"), "{error}");
-            // The failure is reported once.
+            // The failure is reported once: a further poll adds no completion.
             let soon = io.clock().now.after(core::time::Duration::from_millis(100));
             io.poll(Wait::Until(soon), &mut completions);
             assert_eq!(completions.len(), 1, "{completions:?}");
         })
         .join()
-        .expect("no panic");
+        .expect("the spawned thread does not panic");
     }
 }
 
@@ -193,22 +210,22 @@ fn writes_fail_after_kernel_out_of_memory_timeout() {
 fn poll_honours_deadline_without_epoll_pwait2() {
     std::thread::spawn(|| {
         forbid(libc::SYS_epoll_pwait2, libc::ENOSYS);
-        let mut io = BlockingIo::open(&IoOptions::small()).expect("it opens");
+        let mut io = BlockingIo::open(&IoOptions::small()).expect("the backend opens");
         let deadline = io.clock().now.after(core::time::Duration::from_micros(1500));
         let mut completions = Vec::new();
         io.poll(Wait::Until(deadline), &mut completions);
         assert!(io.clock().now >= deadline && completions.is_empty());
     })
     .join()
-    .expect("no panic");
+    .expect("the spawned thread does not panic");
 }
 
 #[test]
 fn full_device_reports_no_space_exactly_once() {
-    // /dev/full does not support direct I/O, but still opens. It does not accept write flags either, hence fdatasync.
+    // /dev/full does not support direct I/O, but still opens. It rejects `RWF_DSYNC`, so the test uses `fdatasync`.
     for mut io in back_ends(SyncMode::Fdatasync) {
         let file = open(io.as_mut(), Path::new("/dev/full"), OpenMode::ReadWrite);
-        let data = page(io.as_ref());
+        let data = zeroed_page(io.as_ref());
         let ops = vec![
             Op::WriteDurable { file, offset: 0, data: vec![data.clone()] },
             Op::WriteDurable { file, offset: 0, data: vec![data.clone(), data.clone()] },
@@ -226,26 +243,31 @@ fn full_device_reports_no_space_exactly_once() {
 
 #[test]
 fn exceeding_file_or_connection_limit_fails() {
-    let scratch = scratch();
+    let scratch = scratch_dir();
     let options = filled!(IoOptions { files_max: 1, connections_max: 2, ..IoOptions::small() });
     for kind in [BackEnd::Uring, BackEnd::Blocking] {
-        let mut io = open_back_end(kind, &options).expect("it opens");
-        let first = open(io.as_mut(), &scratch.path().join(format!("{kind:?}")), OpenMode::Create);
+        let mut io = open_back_end(kind, &options).expect("the backend opens");
+        let first_file = open(io.as_mut(), &scratch.path().join(format!("{kind:?}")), OpenMode::Create);
         let mut foreground = Foreground::new(io.as_mut());
-        let second = Op::Open { path: scratch.path().join(format!("{kind:?}")), mode: OpenMode::Read };
-        assert_eq!(foreground.run(second).expect_err("one file").kind, IoErrorKind::Other);
-        assert!(foreground.run(Op::CloseFile { file: first }).is_ok());
-        let address: std::net::SocketAddr = "127.0.0.1:0".parse().expect("an address");
+        let second_open = Op::Open { path: scratch.path().join(format!("{kind:?}")), mode: OpenMode::Read };
+        assert_eq!(
+            foreground.run(second_open).expect_err("`files_max` allows only one open file").kind,
+            IoErrorKind::Other
+        );
+        assert!(foreground.run(Op::CloseFile { file: first_file }).is_ok());
+        let address: std::net::SocketAddr = "127.0.0.1:0".parse().expect("the address is valid");
         let Ok(Output::Listening { listener, address }) =
             foreground.run(Op::Listen { address: address.into() })
         else {
-            panic!("it listens")
+            panic!("the listen failed")
         };
         // Both ends are in this backend, so one connection counts twice.
         let ends = foreground.run_all(vec![Op::Accept { listener }, Op::Connect { address: address.into() }]);
-        let Ok(Output::Connected { conn, .. }) = &ends[0] else { panic!("accepted") };
+        let Ok(Output::Connected { conn, .. }) = &ends[0] else { panic!("the accept failed") };
         assert!(matches!(ends[1], Ok(Output::Connected { .. })));
-        let error = foreground.run(Op::Connect { address: address.into() }).expect_err("two connections");
+        let error = foreground
+            .run(Op::Connect { address: address.into() })
+            .expect_err("`connections_max` allows only two ends");
         assert_eq!(error.kind, IoErrorKind::Other);
         // Closing a connection makes room for another.
         assert!(foreground.run(Op::Close { conn: *conn }).is_ok());
@@ -258,38 +280,47 @@ fn exceeding_file_or_connection_limit_fails() {
 
 #[test]
 fn directory_lock_is_exclusive() {
-    let scratch = scratch();
-    let lock = lock_directory(scratch.path()).expect("nobody holds it");
-    let error = lock_directory(scratch.path()).expect_err("held");
+    let scratch = scratch_dir();
+    let lock = lock_directory(scratch.path()).expect("the directory is not locked yet");
+    let error = lock_directory(scratch.path()).expect_err("the directory is already locked");
     let holder = Some(std::process::id());
     assert_eq!(error, LockError::Held { directory: scratch.path().to_path_buf(), holder });
     assert!(error.to_string().contains("in use by this process"), "{error}");
     assert!(
         LockError::in_use_message(Some(u32::MAX)).starts_with("in use by another process (pid 4294967295)")
     );
-    // An operator may remove the file as a leftover.
+    // An operator may mistake the lock file for a leftover and remove it. The directory must stay locked.
     std::fs::remove_file(lock.path()).unwrap();
     assert!(matches!(lock_directory(scratch.path()), Err(LockError::Held { .. })));
     drop(lock);
     let relocked = lock_directory(scratch.path()).expect("the lock was released");
     assert!(relocked.path().ends_with("LOCK"));
-    let missing_dir_error = lock_directory(&scratch.path().join("nothing")).expect_err("no directory");
+    let missing_dir_error =
+        lock_directory(&scratch.path().join("nothing")).expect_err("the directory does not exist");
     assert!(matches!(missing_dir_error, LockError::Io(error) if error.kind == IoErrorKind::NotFound));
 }
 
-/// A forked child shares the open file. This test simulates that with a duplicated descriptor.
+/// A forked child inherits the lock's descriptor, which must not keep the directory locked once the owner has dropped
+/// the lock. This test simulates the child with a duplicated descriptor.
 #[test]
 fn lock_is_released_despite_duplicated_descriptor() {
-    let scratch = scratch();
-    let lock = lock_directory(scratch.path()).expect("nobody holds it");
-    let fds = std::fs::read_dir("/proc/self/fd").expect("proc").flatten();
-    let is_lock = |path: &std::path::Path| std::fs::read_link(path).is_ok_and(|to| to == lock.path());
-    let fd = fds.map(|entry| entry.path()).find(|path| is_lock(path)).expect("the lock's descriptor");
-    let fd: i32 = fd.file_name().and_then(|n| n.to_str()).and_then(|n| n.parse().ok()).expect("a number");
+    let scratch = scratch_dir();
+    let lock = lock_directory(scratch.path()).expect("the directory is not locked yet");
+    let fds = std::fs::read_dir("/proc/self/fd").expect("/proc/self/fd can be listed").flatten();
+    let is_lock = |path: &std::path::Path| std::fs::read_link(path).is_ok_and(|target| target == lock.path());
+    let fd_path = fds
+        .map(|entry| entry.path())
+        .find(|path| is_lock(path))
+        .expect("a descriptor refers to the lock file");
+    let fd: i32 = fd_path
+        .file_name()
+        .and_then(|n| n.to_str())
+        .and_then(|n| n.parse().ok())
+        .expect("the name is the descriptor's number");
     // SAFETY: no memory is passed.
     let duplicate = unsafe { libc::dup(fd) };
     assert!(duplicate >= 0);
-    lock_directory(scratch.path()).expect_err("held");
+    lock_directory(scratch.path()).expect_err("the directory is already locked");
     drop(lock);
     let relocked = lock_directory(scratch.path()).expect("the lock was released");
     // SAFETY: this test owns the descriptor.
@@ -298,25 +329,30 @@ fn lock_is_released_despite_duplicated_descriptor() {
     drop(relocked);
 }
 
+/// The preflight check inspects the kernel, the file system and the limits, and measures the latency of durable writes.
 #[test]
 fn preflight_probes_and_measures_host() {
-    let scratch = scratch();
-    let preflight = probe(scratch.path(), &IoOptions::small()).expect("a usable directory");
+    let scratch = scratch_dir();
+    let preflight = probe(scratch.path(), &IoOptions::small()).expect("the directory is usable");
     assert!(preflight.io_uring.is_ok(), "{preflight:?}");
     assert!(!preflight.kernel.is_empty() && !preflight.file_system.name.is_empty());
     assert!(preflight.descriptors.soft <= preflight.descriptors.hard);
-    let latency = measure_sync(scratch.path(), 4096, 8).expect("a usable directory");
+    let (write_bytes, write_count) = (4096, 8);
+    let latency = measure_sync(scratch.path(), write_bytes, write_count).expect("the directory is usable");
     for method in [latency.dsync, latency.fdatasync] {
         assert!(!method.p50.is_zero() && method.p50 <= method.p99 && method.p99 <= method.max, "{latency:?}");
     }
-    let leftovers = std::fs::read_dir(scratch.path()).expect("a directory").count();
-    assert_eq!(leftovers, 0, "nothing is left behind");
+    let leftovers = std::fs::read_dir(scratch.path()).expect("the directory can be listed").count();
+    assert_eq!(leftovers, 0, "the checks must remove their temporary files");
     let missing_dir = scratch.path().join("nothing");
     assert_eq!(
-        probe(&missing_dir, &IoOptions::small()).expect_err("no directory").kind,
+        probe(&missing_dir, &IoOptions::small()).expect_err("the directory does not exist").kind,
         IoErrorKind::NotFound
     );
-    assert_eq!(measure_sync(&missing_dir, 4096, 8).expect_err("no directory").kind, IoErrorKind::NotFound);
+    assert_eq!(
+        measure_sync(&missing_dir, write_bytes, write_count).expect_err("the directory does not exist").kind,
+        IoErrorKind::NotFound
+    );
 }
 
 #[test]
@@ -338,13 +374,13 @@ fn no_wakeup_is_lost() {
                 }
             })
         };
-        let mut seen = 0;
-        while seen < ROUNDS {
+        let mut last_seen_round = 0;
+        while last_seen_round < ROUNDS {
             // A lost wake-up would block here forever, because the other thread waits for the acknowledgement.
             assert_eq!(io.poll(Wait::Forever, &mut Vec::new()), 0);
-            seen = requested.load(Ordering::Acquire);
-            acknowledged.store(seen, Ordering::Release);
+            last_seen_round = requested.load(Ordering::Acquire);
+            acknowledged.store(last_seen_round, Ordering::Release);
         }
-        waking_thread.join().expect("no panic");
+        waking_thread.join().expect("the spawned thread does not panic");
     }
 }

@@ -11,7 +11,9 @@ mod signals;
 mod wake_ups;
 
 /// Creates an empty directory under Cargo's temporary directory for tests, which is on a real disk.
-fn scratch() -> tempfile::TempDir {
+fn scratch_dir() -> tempfile::TempDir {
     let parent = env!("CARGO_TARGET_TMPDIR");
-    std::fs::create_dir_all(parent).and_then(|()| tempfile::tempdir_in(parent)).expect("a scratch directory")
+    std::fs::create_dir_all(parent)
+        .and_then(|()| tempfile::tempdir_in(parent))
+        .expect("the temporary directory can be created")
 }

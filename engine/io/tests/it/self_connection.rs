@@ -7,21 +7,22 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use tidelog_io::{BackEnd, Foreground, Io, IoErrorKind, IoOptions, Op, open_back_end};
 
-/// The ephemeral port range.
+/// The first and the last port of the ephemeral port range.
 fn ephemeral_port_range() -> (u16, u16) {
     let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")
         .expect("the port range is readable");
-    let mut ports = text.split_whitespace().map(|port| port.parse().expect("a port"));
-    (ports.next().expect("the first"), ports.next().expect("the last"))
+    let mut ports = text.split_whitespace().map(|port| port.parse().expect("the port is a number"));
+    (ports.next().expect("the range has a first port"), ports.next().expect("the range has a last port"))
 }
 
-/// An unused port among those of the range that the kernel tries first.
+/// An unused local address whose port the kernel will assign to an outgoing socket. The kernel prefers every second
+/// port of the range, so the port is one of those.
 fn unused_ephemeral_address() -> SocketAddr {
     let (first, last) = ephemeral_port_range();
-    let tried_first = (first..last).step_by(2).skip(1000);
-    let addresses = tried_first.map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
-    let mut free = addresses.filter(|address| TcpListener::bind(address).is_ok());
-    free.next().expect("a port that is free")
+    let preferred_ports = (first..last).step_by(2).skip(1000);
+    let addresses = preferred_ports.map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+    let mut free_addresses = addresses.filter(|address| TcpListener::bind(address).is_ok());
+    free_addresses.next().expect("some port is free")
 }
 
 /// Whether the kernel lists a socket that is connected to itself at this address. Trying to listen there would prove
@@ -33,15 +34,19 @@ fn has_self_connection(address: SocketAddr) -> bool {
         .contains(&format!("{endpoint} {endpoint}"))
 }
 
+/// Connects to an unused port until the socket connects to itself. The backend must report that as a refused
+/// connection, and close the socket.
 fn check_self_connection_is_rejected(kind: BackEnd) {
     let address = unused_ephemeral_address();
-    let mut io = open_back_end(kind, &IoOptions::small()).expect("it opens");
+    let mut io = open_back_end(kind, &IoOptions::small()).expect("the backend opens");
     let (first, last) = ephemeral_port_range();
     let mut self_connections = 0;
+    // One pass through the range should reach the port. Allow 16, because other sockets may take it first.
     for _ in 0..16 * u32::from(last - first) {
         let io: &mut dyn Io = io.as_mut();
-        let error =
-            Foreground::new(io).run(Op::Connect { address: address.into() }).expect_err("nobody listens");
+        let error = Foreground::new(io)
+            .run(Op::Connect { address: address.into() })
+            .expect_err("nothing listens on the port");
         assert_eq!(error.kind, IoErrorKind::ConnectionRefused, "{error}");
         if error.message.contains("itself") {
             self_connections += 1;
@@ -55,7 +60,8 @@ fn check_self_connection_is_rejected(kind: BackEnd) {
     assert_eq!(self_connections, 1, "no self-connection occurred, so the test proves nothing on this kernel");
 }
 
-/// The backends run one after the other, because each would otherwise connect to the other's listener.
+/// The backends run one after the other because both choose the same port. Otherwise one backend could connect to the
+/// listener with which the other checks that the port is free.
 #[test]
 fn self_connection_is_rejected_and_frees_port() {
     check_self_connection_is_rejected(BackEnd::Uring);

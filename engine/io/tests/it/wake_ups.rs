@@ -1,4 +1,5 @@
-//! Model-checks the wake-up protocol between a polling thread and its wakers.
+//! Model-checks the wake-up protocol between a thread that waits for I/O (the *poller*) and the threads that wake it.
+//! They share a `SleepState`, so that a waker writes to the poller's eventfd only if the poller may be asleep.
 //!
 //! The loom model checker runs each test under all thread interleavings and all values that the atomics may return. A
 //! lost wake-up would be a deadlock, which loom reports.

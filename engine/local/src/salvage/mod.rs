@@ -1,7 +1,8 @@
-//! Recovery from [`Error::Corrupt`]: inspect what each group would lose, and copy the rest into a new log.
+//! Recovery of a local log from [`Error::Corrupt`]: inspect what each group (an independent sequence of entries, with a
+//! few keys) would lose, and copy the rest into a new log.
 //!
 //! The corrupt log is never modified. The new log has the state after a prefix of the writes, and in that state each
-//! group ends before its first corrupt entry. `tidelog wal repair` makes the same calls.
+//! group ends before its first corrupt entry. The command `tidelog wal repair` uses these functions.
 //!
 //! **A Raft member that has lost any data may violate its earlier votes and acknowledgements.** Let it rejoin its group
 //! as a new member.
@@ -52,9 +53,10 @@ pub struct Report {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 #[non_exhaustive]
 pub struct GroupReport {
-    /// The entries that the group keeps.
+    /// The indexes of the entries that the group keeps.
     pub kept: Range<u64>,
-    /// The entries that the group loses: those from the first corrupt entry on, and those of lost writes.
+    /// The indexes of the entries that the group loses: all entries from the first corrupt one on, and the entries of
+    /// lost writes.
     pub lost: Range<u64>,
     /// The keys that lost writes had set or removed.
     pub outdated_keys: BTreeSet<Vec<u8>>,
@@ -97,6 +99,7 @@ pub fn copy(dir: impl AsRef<Path>, target_dir: impl AsRef<Path>) -> Result<Repor
 /// [`copy`] on any I/O backend and without directory locks, for tests in the simulator. This is not a stable interface.
 #[doc(hidden)]
 pub fn copy_unlocked(mut io: Box<dyn Io>, dir: &Path, target_dir: &Path) -> Result<Report, Error> {
+    // Mark the target as incomplete before anything is written to it.
     NewLog::claim(&mut *io, target_dir)?;
     let source = CorruptLog::read(&mut *io, dir)?;
     let mut target = NewLog::create(io, target_dir, source.segment_bytes)?;

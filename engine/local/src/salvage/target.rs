@@ -1,4 +1,5 @@
-//! The target of a salvage: a new log that cannot be opened until it is complete.
+//! The target of a salvage, which copies the intact data of a corrupt local log into a new log. The new log cannot be
+//! opened until it is complete.
 //!
 //! An empty marker file identifies the directory as incomplete. The marker is durable before any other file, and is
 //! removed once all other files are durable.
@@ -15,11 +16,14 @@ use tidelog_io::{Foreground, Io, Op, OpenMode};
 
 /// A batch is written when it has this many bytes.
 const BATCH_BYTES: usize = 4 << 20;
+/// The longest wait for I/O in one iteration (tick) of the log's event loop.
 const TICK_WAIT_MAX: Duration = Duration::from_millis(100);
 
 pub(super) struct NewLog {
+    /// The new log has no thread, so this module runs its event loop by calling `Driver::tick`.
     pub(super) driver: Driver,
     dir: PathBuf,
+    /// The changes that have not been written yet.
     batch: Batch,
 }
 
@@ -47,7 +51,7 @@ impl NewLog {
         map_io_error(disk.run(Op::SyncDir { path: dir.to_path_buf() })).map(drop)
     }
 
-    /// Creates a log in a directory that was claimed.
+    /// Creates a log in a directory that `claim` has prepared.
     pub(super) fn create(mut io: Box<dyn Io>, dir: &Path, segment_bytes: u64) -> Result<NewLog, Error> {
         let options = Options { segment_bytes, cache_bytes: 0, ..Options::new(dir) };
         let identity = StoreIdentity::create(&mut *io, &options)?;
@@ -58,7 +62,7 @@ impl NewLog {
         })
     }
 
-    /// The batch for the next changes.
+    /// The batch for the next changes. If the current batch is full, it is written first.
     pub(super) fn batch(&mut self) -> Result<&mut Batch, Error> {
         if self.batch.bytes >= BATCH_BYTES {
             self.flush()?;
@@ -77,12 +81,15 @@ impl NewLog {
         map_io_error(disk.run(Op::SyncDir { path: self.dir })).map(drop)
     }
 
+    /// Writes the batch, and runs the event loop until the batch is durable.
     fn flush(&mut self) -> Result<(), Error> {
         let frontend = &self.driver.log().frontend;
-        let Poll::Ready((write, _)) = frontend.write(&mut self.batch, Waker::noop(), false)? else {
+        let is_blocking = false;
+        let Poll::Ready((write_number, _)) = frontend.write(&mut self.batch, Waker::noop(), is_blocking)?
+        else {
             unreachable!("a log without pending writes accepts a write immediately");
         };
-        while !frontend.is_durable(write) {
+        while !frontend.is_durable(write_number) {
             if !self.driver.tick(TICK_WAIT_MAX) {
                 return Err(frontend.stop_reason());
             }

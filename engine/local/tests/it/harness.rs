@@ -1,4 +1,8 @@
-//! The test harness: a log in the simulator, next to an independent reference model that shares no code with it.
+//! The test harness: a local log on the simulator's disk, next to an independent reference model that shares no code
+//! with it.
+//!
+//! The log holds *groups*, each a sequence of entries with a few keys. Here it has no thread of its own: the test runs
+//! its event loop, one *tick* at a time.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -10,10 +14,16 @@ use tidelog_local::internal::{Driver, open_unlocked};
 use tidelog_local::{Batch, Bytes, Error, LocalLog, Options};
 use tidelog_sim::{Random, World};
 
+/// The id of the simulated machine on which the log runs.
 pub(crate) const NODE: u64 = 1;
 pub(crate) const DIR: &str = "/data/log";
-/// With this segment size, a WAL batch has 64 KiB and a chunk 8 KiB.
+/// With this segment size, a WAL batch has 64 KiB, and entries are split into WAL records (chunks) of at most 8 KiB.
 pub(crate) const SEGMENT_BYTES: u64 = 256 << 10;
+/// The seed of the simulator in tests that need only one.
+pub(crate) const SEED: u64 = 1;
+/// The number of ticks after which a wait counts as hung.
+const TICKS_MAX: u32 = 100_000;
+/// The only keys that the model knows.
 const KEYS: [&str; 2] = ["a", "b"];
 
 /// The seeds of a randomised test. `TIDELOG_TEST_ROUNDS` multiplies their number.
@@ -25,22 +35,31 @@ pub(crate) fn seeds(count: u64) -> std::ops::RangeInclusive<u64> {
 pub(crate) fn random_bytes(random: &mut Random, len: usize) -> Bytes {
     let mut bytes = random.bits().to_le_bytes().repeat(len.div_ceil(8));
     bytes.truncate(len);
-    bytes.chunks_mut(1000).for_each(|part| part[0] = random.bits() as u8);
+    // The bytes repeat one random word, which is fast. Vary one byte in every 1000, so that the chunks of an entry
+    // differ too.
+    bytes.chunks_mut(1000).for_each(|block| block[0] = random.bits() as u8);
     bytes.into()
 }
 
+/// One change to a group, which is applied both to the log and to the model.
 #[derive(Clone, Debug)]
 pub(crate) enum Change {
+    /// The index of the first entry, and the entries.
     Append(u64, Vec<Bytes>),
+    /// Removes the entries from this index on.
     Truncate(u64),
+    /// Removes the entries below this index.
     Purge(u64),
     Put(&'static str, Bytes),
     Remove(&'static str),
+    /// Removes the entire group.
     Drop,
 }
 
+/// The expected content of one group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Group {
+    /// The highest index to which the group was purged.
     purged: u64,
     pub(crate) entries: BTreeMap<u64, Bytes>,
     pub(crate) keys: BTreeMap<&'static str, Bytes>,
@@ -48,13 +67,15 @@ pub(crate) struct Group {
 
 impl Group {
     pub(crate) fn bounds(&self) -> std::ops::Range<u64> {
-        let ends = self.entries.keys().next().zip(self.entries.keys().next_back());
-        ends.map_or(self.purged..self.purged, |(first, last)| *first..last + 1)
+        let first_and_last = self.entries.keys().next().zip(self.entries.keys().next_back());
+        first_and_last.map_or(self.purged..self.purged, |(first, last)| *first..last + 1)
     }
 }
 
+/// The expected content of the log, by group id.
 pub(crate) type Model = BTreeMap<u64, Group>;
 
+/// Applies `change` to the group `id` of the model, and adds it to `batch`.
 fn apply(model: &mut Model, batch: &mut Batch, id: u64, change: Change) {
     let group = model.entry(id).or_default();
     match change {
@@ -87,9 +108,11 @@ fn apply(model: &mut Model, batch: &mut Batch, id: u64, change: Change) {
 }
 
 pub(crate) struct Harness {
+    /// The simulated disk and clock.
     pub(crate) world: World,
     pub(crate) options: Options,
     pub(crate) random: Random,
+    /// The log and the driver of its event loop, while the simulated process is running.
     running: Option<(LocalLog, Driver)>,
     /// The model at the last open, and after each write since then.
     history: Vec<Model>,
@@ -98,6 +121,7 @@ pub(crate) struct Harness {
 }
 
 impl Harness {
+    /// Creates a harness whose log has not been opened yet.
     pub(crate) fn new(seed: u64) -> Harness {
         let mut options = Options::new(DIR);
         (options.segment_bytes, options.cache_bytes) = (SEGMENT_BYTES, 4 << 10);
@@ -105,6 +129,7 @@ impl Harness {
         Harness { world, options, random, running: None, history, acknowledged: Arc::default() }
     }
 
+    /// Creates a harness with a new, open log.
     pub(crate) fn opened(seed: u64) -> Harness {
         let mut harness = Harness::new(seed);
         harness.open().unwrap();
@@ -118,12 +143,15 @@ impl Harness {
         Ok(())
     }
 
+    /// Kills the process. Unlike a power loss, this keeps the writes that have not been fsynced.
     pub(crate) fn kill(&mut self) {
         self.running = None;
     }
 
     /// Closes the log cleanly, and then simulates a power loss.
     pub(crate) fn close(&mut self) {
+        // The test thread is the log's thread, so `close` cannot wait. It still begins the close, which the ticks
+        // finish.
         assert_eq!(self.log().close(), Err(Error::WouldDeadlock));
         while self.tick() {}
         self.lose_power();
@@ -135,13 +163,15 @@ impl Harness {
     }
 
     pub(crate) fn log(&self) -> LocalLog {
-        self.running.as_ref().unwrap().0.clone()
+        let (log, _) = self.running.as_ref().unwrap();
+        log.clone()
     }
 
     pub(crate) fn model(&self) -> &Model {
         self.history.last().unwrap()
     }
 
+    /// The number of writes that have not been reported durable yet.
     pub(crate) fn unacknowledged(&self) -> usize {
         self.history.len() - 1 - self.acknowledged.load(Ordering::Relaxed)
     }
@@ -153,9 +183,11 @@ impl Harness {
 
     /// Runs one tick. Returns whether the log is still running.
     pub(crate) fn tick(&mut self) -> bool {
-        self.running.as_mut().unwrap().1.tick(Duration::from_millis(20))
+        let (_, driver) = self.running.as_mut().unwrap();
+        driver.tick(Duration::from_millis(20))
     }
 
+    /// Ticks the log for `duration` of simulated time, or until it stops.
     pub(crate) fn run_for(&mut self, duration: Duration) {
         let deadline = self.world.clock(NODE).now.after(duration);
         while self.world.is_up(NODE) && self.world.clock(NODE).now < deadline && self.tick() {}
@@ -164,7 +196,7 @@ impl Harness {
     /// Ticks the log until `future` completes.
     pub(crate) fn block_on<T>(&mut self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
-        for _ in 0..100_000 {
+        for _ in 0..TICKS_MAX {
             if let Poll::Ready(value) = future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
                 return value;
             }
@@ -175,7 +207,7 @@ impl Harness {
 
     /// Ticks the log until all writes are durable, or the log has stopped.
     pub(crate) fn wait_durable(&mut self) {
-        for _ in 0..100_000 {
+        for _ in 0..TICKS_MAX {
             if self.unacknowledged() == 0 || !self.tick() {
                 return;
             }
@@ -183,25 +215,31 @@ impl Harness {
         panic!("a write never completed");
     }
 
+    /// Writes one batch of `(group, change)` pairs to the log and the model. It does not wait for durability.
     pub(crate) fn write(&mut self, changes: impl IntoIterator<Item = (u64, Change)>) -> Result<(), Error> {
         let (mut model, mut batch) = (self.model().clone(), Batch::new());
         changes.into_iter().for_each(|(group, change)| apply(&mut model, &mut batch, group, change));
-        let (acknowledged, number) = (Arc::clone(&self.acknowledged), self.history.len());
+        let (acknowledged, write_number) = (Arc::clone(&self.acknowledged), self.history.len());
         // An acknowledgement that arrives out of order does not advance the count, and so fails `wait_durable`.
         self.log().write(batch)?.then(move |result| {
             if result.is_ok() {
-                let _ =
-                    acknowledged.compare_exchange(number - 1, number, Ordering::Relaxed, Ordering::Relaxed);
+                let _ = acknowledged.compare_exchange(
+                    write_number - 1,
+                    write_number,
+                    Ordering::Relaxed,
+                    Ordering::Relaxed,
+                );
             }
         });
         self.history.push(model);
         Ok(())
     }
 
-    pub(crate) fn append(&mut self, group: u64, lens: &[usize]) -> Result<(), Error> {
-        let next = self.model().get(&group).map_or(0, |group| group.bounds().end);
-        let entries = lens.iter().map(|len| random_bytes(&mut self.random, *len)).collect();
-        self.write([(group, Change::Append(next, entries))])
+    /// Appends one random entry of each of these lengths to `group`. It does not wait for durability.
+    pub(crate) fn append(&mut self, group: u64, entry_lengths: &[usize]) -> Result<(), Error> {
+        let next_index = self.model().get(&group).map_or(0, |group| group.bounds().end);
+        let entries = entry_lengths.iter().map(|len| random_bytes(&mut self.random, *len)).collect();
+        self.write([(group, Change::Append(next_index, entries))])
     }
 
     /// Writes a random batch. Some of these batches are larger than a WAL batch.
@@ -217,6 +255,7 @@ impl Harness {
                 0..10 => {
                     let first = if bounds.end == 0 && random.coin() { nearby_index } else { bounds.end };
                     let entries = (0..random.between((1, 3))).map(|_| {
+                        // The lengths include exactly one chunk, one byte more than a chunk, and more than a WAL batch.
                         let lens = [0, 1, 40, 700, 700, 3000, 3000, 8192, 8193, 20_000, 70_000];
                         let len = *random.pick(&lens).unwrap();
                         random_bytes(random, len)
@@ -226,6 +265,7 @@ impl Harness {
                 10..12 => Change::Truncate(nearby_index),
                 12..16 => Change::Purge(nearby_index),
                 16 => Change::Put(key, random_bytes(random, 10)),
+                // This value makes the record of the changes span several WAL records.
                 17 => Change::Put(key, random_bytes(random, 9000)),
                 18 => Change::Remove(key),
                 _ => Change::Drop,
@@ -242,6 +282,8 @@ impl Harness {
             if self.write_random().is_err() {
                 return;
             }
+            // Vary how much of the log's work happens before the next write: all of it, up to durability, one tick, or
+            // none.
             match self.random.below(8) {
                 0 => self.run_for(Duration::from_millis(150)),
                 1..4 => self.wait_durable(),
@@ -269,42 +311,51 @@ impl Harness {
     }
 
     /// Checks that the log reflects every write so far.
-    pub(crate) fn check(&mut self) {
+    pub(crate) fn assert_matches_model(&mut self) {
         assert!(matches_model(&self.contents().unwrap(), self.model()), "the log differs from its model");
     }
 
     /// Checks that a freshly opened log contains a prefix of the writes that includes all acknowledged writes. That
-    /// state must then survive every further crash. Returns the number of writes that were lost.
+    /// state becomes the new start of the history, so it must survive every further crash. Returns the number of
+    /// (unacknowledged) writes that were lost.
     pub(crate) fn check_recovered(&mut self, description: &str) -> usize {
         let contents = self.contents().unwrap_or_else(|error| panic!("{description}: {error}"));
         let acknowledged = self.acknowledged.load(Ordering::Relaxed);
         let matches_history = |index: &usize| matches_model(&contents, &self.history[*index]);
         let Some(index) = (acknowledged..self.history.len()).rfind(matches_history) else {
-            let earlier = (0..acknowledged).rfind(matches_history);
+            let earlier_match = (0..acknowledged).rfind(matches_history);
             panic!(
-                "{description}: {acknowledged} writes were acknowledged, and the log has the state after {earlier:?}"
+                "{description}: {acknowledged} writes were acknowledged, and the log has the state after write {earlier_match:?}"
             );
         };
-        let lost = self.history.len() - 1 - index;
-        // States with the same visible content may differ in `purged`. A purge up to the first entry makes them equal.
+        let lost_writes = self.history.len() - 1 - index;
+        // Several states of the history may match, and differ only in `purged`, which is not visible. In that case,
+        // purge each group up to its first entry, which makes the model agree with the log whichever state it has.
         let first_indexes: Vec<_> = contents.iter().map(|(id, group)| (*id, group.bounds().start)).collect();
         let is_ambiguous = (acknowledged..index)
             .filter(matches_history)
-            .any(|other| self.history[other] != self.history[index]);
+            .any(|other_index| self.history[other_index] != self.history[index]);
         (self.history, self.acknowledged) = (vec![self.history.swap_remove(index)], Arc::default());
         if is_ambiguous {
             self.write(first_indexes.into_iter().map(|(id, first)| (id, Change::Purge(first)))).unwrap();
             self.wait_durable();
         }
-        lost
+        lost_writes
     }
 
+    /// Kills the process, reopens the log, and checks it with `check_recovered`. Returns the number of lost writes.
     pub(crate) fn recover(&mut self, description: &str) -> usize {
         self.open().unwrap_or_else(|error| panic!("{description}: {error}"));
         self.check_recovered(description)
     }
 
-    /// The paths of the segments, oldest first.
+    /// Like `recover`, but also checks that no write was lost, acknowledged or not.
+    #[track_caller]
+    pub(crate) fn recover_without_loss(&mut self, description: &str) {
+        assert_eq!(self.recover(description), 0, "{description}: writes were lost");
+    }
+
+    /// The paths of the WAL segments in use, oldest first. Preallocated segments are named `free-*`.
     pub(crate) fn segments(&self) -> Vec<String> {
         let paths = self.world.files(NODE).into_iter().map(|(path, _)| path);
         paths.filter(|path| path.ends_with(".wal") && !path.contains("free-")).collect()
@@ -325,12 +376,12 @@ impl Harness {
                 copies += usize::from(self.world.flip_bit(NODE, &path, locate(offset as u64)));
             }
         }
-        assert!(copies > 0, "the bytes are on the disk");
+        assert!(copies > 0, "the bytes to corrupt were not found in any segment");
     }
 }
 
 fn matches_model(contents: &Model, model: &Model) -> bool {
-    let same =
+    let is_same_group =
         |(a, b): (&Group, &Group)| a.bounds() == b.bounds() && a.keys == b.keys && a.entries == b.entries;
-    contents.keys().eq(model.keys()) && contents.values().zip(model.values()).all(same)
+    contents.keys().eq(model.keys()) && contents.values().zip(model.values()).all(is_same_group)
 }

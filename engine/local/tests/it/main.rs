@@ -1,4 +1,4 @@
-//! The integration tests of the local log.
+//! The integration tests of the local log (`LocalLog`), which is the WAL as a library, without replication.
 
 mod api;
 mod faults;

@@ -1,15 +1,18 @@
-//! Tests of the log with its own thread, on a real disk.
+//! Tests of a local log with its own thread, on a real disk. The log holds *groups* (sequences of entries), and the
+//! first argument of `append`, `bounds` and `read` is a group id.
 
 use std::path::Path;
 use std::sync::mpsc;
 use tidelog_local::{Batch, Error, LocalLog, Options};
 
+/// Settings with small segments and no cache, so that reads of durable entries go to the disk.
 pub(crate) fn options(dir: &Path) -> Options {
     let mut options = Options::new(dir.join("log"));
     (options.segment_bytes, options.cache_bytes) = (1 << 20, 0);
     options
 }
 
+/// Returns a batch that appends one entry to `group` at `index`.
 pub(crate) fn append(group: u64, index: u64, entry: Vec<u8>) -> Batch {
     let mut batch = Batch::new();
     batch.append(group, index, [entry]);
@@ -23,10 +26,10 @@ fn local_log_locks_its_directory_until_closed() {
     let rejection = LocalLog::open(options(dir.path())).unwrap_err();
     assert_eq!(rejection, Error::Locked { dir: dir.path().join("log"), holder: Some(std::process::id()) });
     // Closing waits for the write.
-    let (clone, durable) = (log.clone(), log.write(append(1, 0, vec![1])).unwrap());
+    let (second_handle, durable) = (log.clone(), log.write(append(1, 0, vec![1])).unwrap());
     log.close().unwrap();
-    assert_eq!((durable.wait(), clone.bounds(1)), (Ok(()), Err(Error::Closed)));
-    // Dropping the last handle waits for it too.
+    assert_eq!((durable.wait(), second_handle.bounds(1)), (Ok(()), Err(Error::Closed)));
+    // Dropping the last handle also waits for the pending write.
     LocalLog::open(options(dir.path())).unwrap().write(append(1, 1, vec![2])).unwrap();
     assert_eq!(LocalLog::open(options(dir.path())).unwrap().bounds(1), Ok(0..2));
 }
@@ -34,18 +37,22 @@ fn local_log_locks_its_directory_until_closed() {
 #[test]
 fn entry_larger_than_wal_record_is_read_back() {
     let dir = tempfile::tempdir().unwrap();
+    // About 5 MiB, in a pattern whose prime period reveals misplaced parts.
     let entry: Vec<u8> = (0..=250).collect::<Vec<_>>().repeat((5 << 20) / 251);
     let mut options = options(dir.path());
     LocalLog::open(options.clone()).unwrap().write(append(1, 0, entry.clone())).unwrap().wait().unwrap();
-    // The log keeps its original segment size, and with it its chunk size.
+    // The log must keep its original segment size, from which it derives the size of the records that an entry was
+    // split into.
     options.segment_bytes = 256 << 10;
-    assert!(LocalLog::open(options).unwrap().read(1, 0..1, 0).wait().unwrap() == [entry]);
+    let bytes_max = 0; // the first entry is returned regardless of the limit
+    assert!(LocalLog::open(options).unwrap().read(1, 0..1, bytes_max).wait().unwrap() == [entry]);
 }
 
 #[test]
 fn threads_write_and_read_concurrently_under_backpressure() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = options(dir.path());
+    // Only about three entries may be pending, so the eight writers must block.
     options.pending_bytes_max = 3000;
     let log = LocalLog::open(options).unwrap();
     std::thread::scope(|scope| {
@@ -68,20 +75,21 @@ fn threads_write_and_read_concurrently_under_backpressure() {
 fn callback_can_neither_deadlock_nor_crash_its_log() {
     let dir = tempfile::tempdir().unwrap();
     let log = LocalLog::open(options(dir.path())).unwrap();
-    let caller = std::thread::current().id();
-    // A callback runs on the caller's thread if its write is already durable, so repeat until one runs on the log's
-    // thread.
-    let result = std::iter::repeat_with(|| {
-        let (callback_log, (send, receive)) = (log.clone(), mpsc::channel());
+    let test_thread = std::thread::current().id();
+    // A callback runs on the caller's thread if its write is already durable, so repeat until a callback runs on the
+    // log's thread. That callback waits for a write, which must fail instead of deadlocking, and then panics.
+    let attempts = std::iter::repeat_with(|| {
+        let (callback_log, (result_tx, result_rx)) = (log.clone(), mpsc::channel());
         log.write(Batch::new()).unwrap().then(move |_| {
-            if std::thread::current().id() != caller {
-                send.send(callback_log.write(Batch::new()).unwrap().wait()).unwrap();
+            if std::thread::current().id() != test_thread {
+                result_tx.send(callback_log.write(Batch::new()).unwrap().wait()).unwrap();
                 panic!("this callback panics on purpose");
             }
         });
-        receive.recv().ok()
+        result_rx.recv().ok()
     });
-    assert_eq!(result.flatten().next(), Some(Err(Error::WouldDeadlock)));
+    assert_eq!(attempts.flatten().next(), Some(Err(Error::WouldDeadlock)));
+    // The log has survived the panic.
     log.write(Batch::new()).unwrap().wait().unwrap();
     log.close().unwrap();
 }
@@ -89,10 +97,12 @@ fn callback_can_neither_deadlock_nor_crash_its_log() {
 #[test]
 fn invalid_options_and_directories_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
-    let mut small = options(dir.path());
-    small.segment_bytes = 4096;
-    assert!(matches!(LocalLog::open(small), Err(Error::Options { .. })));
+    let mut small_segments = options(dir.path());
+    small_segments.segment_bytes = 4096;
+    assert!(matches!(LocalLog::open(small_segments), Err(Error::Options { .. })));
+    // The parent of the log's directory does not exist.
     assert!(matches!(LocalLog::open(options(&dir.path().join("missing"))), Err(Error::Io { .. })));
+    // The directory contains an unrelated file.
     std::fs::write(dir.path().join("notes"), "").unwrap();
     assert!(matches!(LocalLog::open(Options::new(dir.path())), Err(Error::Foreign { .. })));
 }

@@ -24,6 +24,8 @@ impl Leases {
         }
         let claim = Claim::Group(name.clone());
         let (resource, membership_key) = (resource_id(&name), member_key(&name, &holder));
+        // Each task of a new group counts as a new resource. An existing group without members is a candidate for
+        // eviction, and `free_since` is then the version under which it is listed in `self.free`.
         let (new_resources, free_since) = match self.groups.get(name.as_bytes()) {
             Some(group) => {
                 let task_count = group.tasks.len();
@@ -55,6 +57,7 @@ impl Leases {
         if let Some(version) = free_since {
             self.free.remove(&free_key(version, &claim));
         }
+        // Subtract the group's usage before its members change, and add it again afterwards.
         self.held_resources.adjust(self.claim_usage(&claim), -1);
         let name = name.into_bytes();
         if new_resources > 0 {
@@ -79,6 +82,7 @@ impl Leases {
                     assignee.is_none_or(|assignee| group.members.binary_search(&assignee).is_ok());
                 let task = group.tasks.get_mut(*number as usize)?;
                 tidelog_types::Branch::LateAssignment.mark_if(task.token != *token);
+                // An assignment needs a free task, and a release request needs a task that is held.
                 if task.token != *token || !is_member || assignee.is_some() != (task.lease == 0) {
                     return None;
                 }
@@ -111,7 +115,7 @@ impl Leases {
             return rejected;
         }
         let version = token_at(position);
-        let found = self.groups.update(name.as_bytes(), |group| {
+        let group_found = self.groups.update(name.as_bytes(), |group| {
             let is_held = |task: &&mut Task| task.token == held_token && task.lease != 0;
             if let Some(task) = group.tasks.get_mut(task as usize).filter(is_held) {
                 (task.lease, task.release_requested) = (0, false);
@@ -119,7 +123,7 @@ impl Leases {
                 tidelog_types::Branch::TaskReleased.mark();
             }
         });
-        match found {
+        match group_found {
             Some(()) => Outcome::Done { version },
             None => Outcome::Rejected(format!("there is no group {name:?}")),
         }
@@ -146,6 +150,7 @@ mod tests {
         Position::new(Index(index), Generation(1))
     }
 
+    /// Joins the group `jobs`, which has 7 tasks, with a TTL of 1000 ms. Returns the lease id.
     fn join(leases: &mut Leases, index: u64, holder: &str) -> u64 {
         match leases.join(at(index), "jobs".into(), 7, (holder.into(), Default::default()), 1000) {
             Outcome::Granted { lease, .. } => lease,
@@ -163,7 +168,7 @@ mod tests {
                 break;
             }
             leases.assign(at(index), &assignments);
-            for release in assignments.iter().filter(|assignments| assignments.assignee.is_none()) {
+            for release in assignments.iter().filter(|assignment| assignment.assignee.is_none()) {
                 releases += 1;
                 leases.release_task(at(index), "jobs", release.task, release.token);
             }
@@ -176,30 +181,30 @@ mod tests {
         let mut leases = Leases::default();
         let rejected = leases.join(at(1), "jobs".into(), 0, ("a".into(), Default::default()), 1000);
         assert!(matches!(rejected, Outcome::Rejected(reason) if reason.contains("no such group")));
-        let one = join(&mut leases, 2, "a");
-        assert_eq!(settle(&mut leases, 10), (vec![one; 7], 0));
-        let two = join(&mut leases, 20, "b");
-        assert_eq!(join(&mut leases, 21, "b"), two, "joining again returns the same lease");
+        let lease_a = join(&mut leases, 2, "a");
+        assert_eq!(settle(&mut leases, 10), (vec![lease_a; 7], 0));
+        let lease_b = join(&mut leases, 20, "b");
+        assert_eq!(join(&mut leases, 21, "b"), lease_b, "joining again returns the same lease");
         let (holders, releases) = settle(&mut leases, 30);
         assert_eq!(
-            (holders.iter().filter(|lease| **lease == two).count(), releases),
+            (holders.iter().filter(|lease| **lease == lease_b).count(), releases),
             (3, 3),
             "only the necessary tasks move"
         );
-        let before = holders;
-        let three = join(&mut leases, 40, "c");
+        let old_holders = holders;
+        let lease_c = join(&mut leases, 40, "c");
         let (holders, releases) = settle(&mut leases, 50);
         assert!(
-            before.iter().zip(&holders).all(|(before, now)| now == before || *now == three),
-            "{before:?} {holders:?}"
+            old_holders.iter().zip(&holders).all(|(old, new)| new == old || *new == lease_c),
+            "{old_holders:?} {holders:?}"
         );
-        assert_eq!((holders.iter().filter(|lease| **lease == three).count(), releases), (2, 2));
+        assert_eq!((holders.iter().filter(|lease| **lease == lease_c).count(), releases), (2, 2));
         // The second member stops renewing its lease.
-        assert!(leases.end(at(60), two, Some(7)).is_none(), "the renewal count does not match");
-        let renewals = leases.leases.get(&lease_key(two)).unwrap().renewals;
-        assert!(leases.end(at(60), two, Some(renewals)).is_some());
+        assert!(leases.end(at(60), lease_b, Some(7)).is_none(), "the renewal count does not match");
+        let renewals = leases.leases.get(&lease_key(lease_b)).unwrap().renewals;
+        assert!(leases.end(at(60), lease_b, Some(renewals)).is_some());
         let (holders, releases) = settle(&mut leases, 70);
-        assert!(!holders.contains(&two) && !holders.contains(&0) && releases == 0, "{holders:?}");
+        assert!(!holders.contains(&lease_b) && !holders.contains(&0) && releases == 0, "{holders:?}");
         let rejected = leases.join(at(80), "jobs".into(), 8, ("d".into(), Default::default()), 1000);
         assert!(matches!(rejected, Outcome::Rejected(reason) if reason.contains("has 7 tasks")));
     }
@@ -207,26 +212,33 @@ mod tests {
     #[test]
     fn stale_assignment_changes_nothing() {
         let mut leases = Leases::default();
-        let one = join(&mut leases, 1, "a");
-        let stale = leases.assignments();
-        leases.assign(at(2), &stale);
-        leases.end(at(3), one, None);
-        let two = join(&mut leases, 4, "b");
-        let before = leases.clone();
-        leases.assign(at(5), &stale);
-        assert_eq!(leases, before, "the member has left, and the tasks have new tokens");
-        let fresh = leases.assignments();
-        leases.assign(at(6), &fresh);
-        let before = leases.clone();
-        leases.assign(at(7), &fresh);
-        assert_eq!(leases, before, "the same assignment was sent twice");
+        let lease_a = join(&mut leases, 1, "a");
+        let stale_assignments = leases.assignments();
+        leases.assign(at(2), &stale_assignments);
+        leases.end(at(3), lease_a, None);
+        let lease_b = join(&mut leases, 4, "b");
+        let leases_before = leases.clone();
+        leases.assign(at(5), &stale_assignments);
+        assert_eq!(leases, leases_before, "the member has left, and the tasks have new tokens");
+        let fresh_assignments = leases.assignments();
+        leases.assign(at(6), &fresh_assignments);
+        let leases_before = leases.clone();
+        leases.assign(at(7), &fresh_assignments);
+        assert_eq!(leases, leases_before, "the same assignment was sent twice");
         assert!(
-            leases.groups.get(b"jobs").unwrap().tasks.iter().all(|task| (task.lease, task.token) == (two, 6))
+            leases
+                .groups
+                .get(b"jobs")
+                .unwrap()
+                .tasks
+                .iter()
+                .all(|task| (task.lease, task.token) == (lease_b, 6))
         );
+        // A token is the index of the assigning entry: 6 for the current assignment, and 2 for the first.
         leases.release_task(at(7), "jobs", 0, 2);
         assert_eq!(
             leases.groups.get(b"jobs").unwrap().tasks[0].lease,
-            two,
+            lease_b,
             "the release has the token of an earlier assignment"
         );
     }

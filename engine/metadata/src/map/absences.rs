@@ -1,5 +1,8 @@
-//! Counts the absences of nodes in each interval, and decides which hold applies. [`crate::rereplication`] explains the
-//! counters and the holds.
+//! Counts how long nodes have been offline, so that their replicas are eventually re-replicated to other nodes.
+//!
+//! In each *interval* (a fifteenth of the cluster setting `heal-new_state`), the absence counter of an offline node
+//! increases and that of any other node decreases. At 15, the node counts as drained. A *hold* is a reason not to
+//! re-replicate, and caps the counter at 10. [`crate::rereplication`] has the details.
 
 use super::{PartitionMap, apply_each};
 use crate::rereplication::{RereplicationHold, RereplicationState};
@@ -23,20 +26,20 @@ pub fn rereplication_states_after(
     let is_enabled = map.settings().heal_after_ms > 0;
     let absent: BTreeSet<NodeId> =
         absent.iter().copied().filter(|node| is_enabled && !map.has_left(*node)).collect();
-    let registered = map.registry().iter().filter(|(_, it)| !it.has_left).map(|(node, _)| node);
-    let nodes: BTreeSet<NodeId> = registered.chain(absent.iter().copied()).collect();
+    let registered_nodes = map.registry().iter().filter(|(_, entry)| !entry.has_left).map(|(node, _)| node);
+    let nodes: BTreeSet<NodeId> = registered_nodes.chain(absent.iter().copied()).collect();
     let is_missing = |node| absent.contains(&node) || map.nodes().rereplication(node).is_failed;
     let hold = match map.is_frozen() {
         true => Some(RereplicationHold::BalancingOff),
         false => is_outage(map, &nodes, is_missing).then_some(RereplicationHold::Outage),
     };
-    let changed = |node: NodeId| {
-        let before = map.nodes().rereplication(node);
-        let after = before.after_interval(map.settings().interval(), absent.contains(&node), hold);
-        (after != before).then_some((node, after))
+    let state_change = |node: NodeId| {
+        let old_state = map.nodes().rereplication(node);
+        let new_state = old_state.after_interval(map.settings().interval(), absent.contains(&node), hold);
+        (new_state != old_state).then_some((node, new_state))
     };
     let other_nodes = map.nodes().iter().map(|(node, _)| node).filter(|node| !nodes.contains(node));
-    nodes.iter().copied().chain(other_nodes).filter_map(changed).collect()
+    nodes.iter().copied().chain(other_nodes).filter_map(state_change).collect()
 }
 
 /// Whether the missing nodes look like a network or power failure. See [`RereplicationHold::Outage`].
@@ -89,6 +92,8 @@ mod tests {
         assert!(advance(&mut map, 1, &[]).is_empty() && map.accepts_replicas(NodeId(1)));
     }
 
+    /// In each round, node 5 is online for one interval and offline for three. Its counter is 3 after round 0, and then
+    /// gains 2 per round, so it reaches 15 in round 6.
     #[test]
     fn flapping_node_is_rereplicated() {
         let mut map = map();
@@ -97,6 +102,8 @@ mod tests {
         assert_eq!((0..99).find(is_drained_after_round), Some(6));
     }
 
+    /// A whole zone is offline, or more than a quarter of the nodes. The hold caps their counters at 10, so a node that
+    /// stays offline after the outage is drained five intervals later.
     #[test]
     fn outage_holds_rereplication_and_stragglers_get_grace_period() {
         for absent in [&[11, 12][..], &[1, 3, 5, 7]] {
@@ -129,6 +136,7 @@ mod tests {
         assert_eq!(advance(&mut map, 5, &[5, 7]), [1, 3, 5, 7]);
     }
 
+    /// An interval is a minute. The maintenance caps the counter at 10 for 120 intervals, and five more take it to 15.
     #[test]
     fn maintenance_holds_rereplication_for_its_full_duration() {
         let mut map = map();
@@ -140,8 +148,9 @@ mod tests {
 
     #[test]
     fn nothing_is_rereplicated_while_balancing_or_rereplication_is_off() {
-        let off = Command::SetClusterSettings { heal_after_ms: Some(0), disk_high_percent: None };
-        for command in [Command::Freeze(true), off] {
+        let disable_rereplication =
+            Command::SetClusterSettings { heal_after_ms: Some(0), disk_high_percent: None };
+        for command in [Command::Freeze(true), disable_rereplication] {
             let mut map = map();
             assert_eq!(advance(&mut map, 15, &[1]), [1]);
             map.apply(command);

@@ -3,6 +3,9 @@
 //! The core's leader adds to each command the list of nodes and which of them are up. The replicas are chosen here,
 //! while the command is applied, because only then do the loads include all earlier creations. The choice is therefore
 //! part of the format: every version must choose the same replicas.
+//!
+//! The [catalog](crate::catalog) holds the desired state of each log. A partition is *pending* until it has reported
+//! that it has committed that state to its own Raft log.
 
 use super::PartitionMap;
 use crate::catalog::{
@@ -21,7 +24,10 @@ use tidelog_types::{Incarnation, LogId, LogName, LogSettings, NodeId, PartitionI
 
 /// The number of replicas of a log whose creator specifies none, unless the cluster was bootstrapped with more.
 const REPLICAS_DEFAULT: u32 = 3;
+/// The maximum total size of a log's Kafka properties.
 const PROPERTY_BYTES_MAX: usize = 2 << 10;
+/// The overhead that is counted for each property, in addition to its name and value.
+const PROPERTY_OVERHEAD_BYTES: usize = 32;
 /// The maximum number of pending partitions that the description of a log lists.
 const PENDING_LISTED_MAX: usize = 64;
 
@@ -104,7 +110,7 @@ impl PartitionMap {
         &mut self,
         id: LogId,
         author: PrincipalId,
-        expected: Option<u64>,
+        expected_version: Option<u64>,
         spec: LogSpec,
         placement_nodes: &PlacementNodes,
         cursors: InitialCursors,
@@ -117,7 +123,7 @@ impl PartitionMap {
         if requested == (log.partitions.len(), log.replicas, log.settings) {
             return Ok(log);
         }
-        if expected.is_some_and(|expected| expected != log.version) {
+        if expected_version.is_some_and(|expected_version| expected_version != log.version) {
             return Err(LogRejection::VersionConflict { version: log.version });
         }
         let grows = spec.partitions > log.partitions.len();
@@ -131,10 +137,11 @@ impl PartitionMap {
         Ok(log)
     }
 
+    /// Replaces a log's settings and Kafka properties. A retry finds that both already match, and changes nothing.
     pub(super) fn alter_topic(
         &mut self,
         id: LogId,
-        expected: u64,
+        expected_version: u64,
         settings: LogSettings,
         properties: Properties,
     ) -> Result<LogInfo, LogRejection> {
@@ -146,7 +153,7 @@ impl PartitionMap {
             .clone();
         if (settings, &properties) == (log.settings, &log.properties) {
             return Ok(log);
-        } else if expected != log.version {
+        } else if expected_version != log.version {
             return Err(LogRejection::VersionConflict { version: log.version });
         }
         let spec = LogSpec { settings, ..log.spec() };
@@ -166,21 +173,24 @@ impl PartitionMap {
         spec: LogSpec,
         placement_nodes: &PlacementNodes,
     ) -> Result<LogInfo, LogRejection> {
-        let (old_count, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
+        let (old_partition_count, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
+        // Avoid nodes that are known to run no state machine for the log's existing partitions.
         let is_log_only = |node| log.partitions.iter().any(|partition| self.is_log_only(partition, node));
         let nodes = Vec::from_iter(
             self.candidates(placement_nodes).map(|(node, penalty)| (node, (penalty, is_log_only(node)))),
         );
-        let added = self.check_spec(&log, spec, self.candidate_host_count(placement_nodes))?;
-        let ids = || nodes.iter().map(|(node, _)| *node);
-        let mut loads = self.loads(ids(), |node| self.table.replica_counts(node));
-        let mut leaders = self.loads(ids(), |node| self.table.preferred_leader_counts(node));
-        // The skipped ids count as deleted.
-        let skipped = loads.ids_to_skip(self.ids.next(), added);
-        let exhausted = || LogRejection::TooManyPartitions { requested: added.into(), free: 0 };
-        let first =
-            (added > 0).then(|| self.ids.allocate(skipped + added).ok_or_else(exhausted)).transpose()?;
-        let first = first.map(|first| PartitionId(first.get() + u64::from(skipped)));
+        let added_count = self.check_spec(&log, spec, self.candidate_host_count(placement_nodes))?;
+        let node_ids = || nodes.iter().map(|(node, _)| *node);
+        let mut loads = self.loads(node_ids(), |node| self.table.replica_counts(node));
+        let mut leader_loads = self.loads(node_ids(), |node| self.table.preferred_leader_counts(node));
+        // A partition's id determines its shard, so skip ids until the new partitions land on the emptiest shards. The
+        // skipped ids are allocated too, and so count as deleted.
+        let skipped_ids = loads.ids_to_skip(self.ids.next(), added_count);
+        let exhausted = || LogRejection::TooManyPartitions { requested: added_count.into(), free: 0 };
+        let first_id = (added_count > 0)
+            .then(|| self.ids.allocate(skipped_ids + added_count).ok_or_else(exhausted))
+            .transpose()?;
+        let first_id = first_id.map(|first_id| PartitionId(first_id.get() + u64::from(skipped_ids)));
 
         self.version += 1;
         for partition in log.partitions.iter() {
@@ -191,14 +201,16 @@ impl PartitionMap {
                 entry.is_shrinking = is_lowered && (is_moving || entry.has_surplus_voters());
             });
         }
-        if let Some(first) = first {
-            if old_count > 0 {
+        if let Some(first_id) = first_id {
+            if old_partition_count > 0 {
                 self.catalog.last_growth_version = self.version;
             }
-            log.partitions.push(first, added);
-            for (partition, number) in (first.get()..).map(PartitionId).zip(old_count..spec.partitions) {
+            log.partitions.push(first_id, added_count);
+            for (partition, number) in
+                (first_id.get()..).map(PartitionId).zip(old_partition_count..spec.partitions)
+            {
                 let initial_replicas =
-                    self.place_partition(partition, &nodes, replicas, [&mut loads, &mut leaders]);
+                    self.place_partition(partition, &nodes, replicas, [&mut loads, &mut leader_loads]);
                 let entry = PartitionEntry::new(log.id, number, self.version, initial_replicas);
                 self.table.insert(partition, entry);
             }
@@ -214,13 +226,13 @@ impl PartitionMap {
     /// partitions to add.
     fn check_spec(&self, log: &LogInfo, spec: LogSpec, hosts: u32) -> Result<u32, LogRejection> {
         let invalid = |reason: String| Err(LogRejection::Invalid(reason));
-        let (old_count, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
+        let (old_partition_count, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
         if spec.partitions == 0 {
             return invalid("a log has at least one partition".into());
         }
-        let Some(added) = spec.partitions.checked_sub(old_count) else {
+        let Some(added) = spec.partitions.checked_sub(old_partition_count) else {
             return invalid(format!(
-                "the log {} has {old_count} partitions, and none can be removed",
+                "the log {} has {old_partition_count} partitions, and none can be removed",
                 log.name
             ));
         };
@@ -233,6 +245,7 @@ impl PartitionMap {
         if !(1..=VOTERS_MAX).contains(&(replicas as usize)) {
             return invalid(format!("a log has 1 to {VOTERS_MAX} replicas, not {replicas}"));
         }
+        // A restore suspends some functions of a new log. An alteration may lift a suspension, but never extend it.
         if spec.settings.suspended > log.settings.suspended {
             return invalid(format!("the log {} exists, and only a new log can be restored", log.name));
         }
@@ -242,15 +255,19 @@ impl PartitionMap {
                 log.name
             ));
         }
-        if log.properties.iter().map(|(name, value)| 32 + name.len() + value.len()).sum::<usize>()
+        if log
+            .properties
+            .iter()
+            .map(|(name, value)| PROPERTY_OVERHEAD_BYTES + name.len() + value.len())
+            .sum::<usize>()
             > PROPERTY_BYTES_MAX
         {
             return invalid(format!("the properties of a log have at most {PROPERTY_BYTES_MAX} bytes"));
         }
-        let largest = spec.settings.record_bytes_max;
-        if !(1..=PAYLOAD_BYTES_MAX).contains(&(largest as usize)) {
+        let record_bytes_max = spec.settings.record_bytes_max;
+        if !(1..=PAYLOAD_BYTES_MAX).contains(&(record_bytes_max as usize)) {
             return invalid(format!(
-                "the largest record of a log has 1 to {PAYLOAD_BYTES_MAX} bytes, not {largest}"
+                "the largest record of a log has 1 to {PAYLOAD_BYTES_MAX} bytes, not {record_bytes_max}"
             ));
         }
         if replicas > hosts && (added > 0 || replicas > log.replicas) {
@@ -263,12 +280,13 @@ impl PartitionMap {
         Ok(added)
     }
 
-    /// The nodes that may get new partitions, each with its penalties in order of importance. Lower is better.
+    /// The nodes that may get new partitions, each with its penalties in order of importance: whether it is down, has a
+    /// full disk, is drained or has failed, and has a nearly full disk. Lower is better.
     fn candidates(&self, placement_nodes: &PlacementNodes) -> impl Iterator<Item = (NodeId, [bool; 4])> {
-        let staying =
+        let staying_nodes =
             placement_nodes.iter().filter(|(node, _)| **node != NodeId(0) && !self.is_leaving(**node));
         let watermark = DiskWatermark::Repair.percent(self.settings.disk_high_percent);
-        staying.map(move |(&node, status)| {
+        staying_nodes.map(move |(&node, status)| {
             let is_above_watermark =
                 self.nodes.disk(node).is_some_and(|disk| disk.report.usage.used_percent > watermark);
             (
@@ -292,26 +310,26 @@ impl PartitionMap {
         partition: PartitionId,
         nodes: &[(NodeId, U)],
         replicas: u32,
-        [loads, leaders]: [&mut Loads; 2],
+        [loads, leader_loads]: [&mut Loads; 2],
     ) -> Vec<(NodeId, Incarnation)> {
         let mut chosen: Vec<(NodeId, U)> = Vec::new();
         for _ in 0..replicas {
-            let others = || chosen.iter().map(|(other, _)| *other);
-            let is_on_distinct_host =
-                |&(node, _): &(NodeId, U)| others().all(|it| it != node && !self.nodes.share_host(node, it));
+            let chosen_nodes = || chosen.iter().map(|(other, _)| *other);
+            let is_on_distinct_host = |&(node, _): &(NodeId, U)| {
+                chosen_nodes().all(|other| other != node && !self.nodes.share_host(node, other))
+            };
             let cost = |&(node, penalty): &(NodeId, U)| {
-                let replicas_in_zone = self
-                    .nodes
-                    .zone(node)
-                    .map_or(0, |zone| others().filter(|it| self.nodes.zone(*it) == Some(zone)).count());
+                let replicas_in_zone = self.nodes.zone(node).map_or(0, |zone| {
+                    chosen_nodes().filter(|other| self.nodes.zone(*other) == Some(zone)).count()
+                });
                 (penalty, replicas_in_zone, loads.load_if_added(node, partition), node)
             };
-            let best = nodes.iter().copied().filter(is_on_distinct_host).min_by_key(cost);
-            chosen.extend(best);
+            let best_node = nodes.iter().copied().filter(is_on_distinct_host).min_by_key(cost);
+            chosen.extend(best_node);
         }
-        chosen.sort_by_key(|&(node, penalty)| (penalty, leaders.load_if_added(node, partition), node));
+        chosen.sort_by_key(|&(node, penalty)| (penalty, leader_loads.load_if_added(node, partition), node));
         chosen.iter().for_each(|(node, _)| loads.add(*node, partition, 1));
-        chosen.first().into_iter().for_each(|(node, _)| leaders.add(*node, partition, 1));
+        chosen.first().into_iter().for_each(|(node, _)| leader_loads.add(*node, partition, 1));
         chosen.into_iter().map(|(node, _)| (node, self.directory(node).unwrap_or_default())).collect()
     }
 
@@ -359,8 +377,8 @@ impl PartitionMap {
     pub(super) fn report_committed_state(&mut self, partition: PartitionId, committed: DesiredState) -> bool {
         let Some(log) = self.entry(partition).and_then(|entry| self.log(entry.log)) else { return false };
         let (id, desired) = (log.id, log.desired_state());
-        let is_newer = desired.version < committed.version && committed.version <= self.version;
-        if !desired.deleted && (committed.deleted || is_newer) {
+        let is_ahead_of_catalog = desired.version < committed.version && committed.version <= self.version;
+        if !desired.deleted && (committed.deleted || is_ahead_of_catalog) {
             let mut log = log.clone();
             match committed.deleted {
                 true => log.state = LogState::Deleting,

@@ -1,4 +1,7 @@
 //! The commands that change the nodes in the partition map, and the predicates that say which roles a node may take.
+//!
+//! A node's data directory is identified by its *incarnation*, a random id that changes when the directory is wiped.
+//! The [registry](crate::registry) records which directory is *admitted* for each node, that is, may act as that node.
 
 use super::PartitionMap;
 use crate::disk_forecast::DiskForecast;
@@ -149,8 +152,12 @@ impl PartitionMap {
         })
     }
 
+    /// Keeps the replicas of `nodes` from being re-replicated for `duration_ms`. A duration of 0 ends the maintenance.
     pub(super) fn set_maintenance(&mut self, nodes: &[NodeId], duration_ms: u64) -> Result<bool, Outcome> {
-        if let Some(node) = nodes.iter().find(|node| self.registry.get(**node).is_none_or(|it| it.has_left)) {
+        if let Some(node) = nodes
+            .iter()
+            .find(|node| self.registry.get(**node).is_none_or(|registered_node| registered_node.has_left))
+        {
             return Err(Outcome::Rejected(format!("node {node} is no member of a cluster of several nodes")));
         }
         let interval = self.settings.interval();
@@ -161,7 +168,8 @@ impl PartitionMap {
         })
     }
 
-    /// Cancels a move that brings a replica to `node`, and starts the node's state machine backoff.
+    /// Cancels a move that brings a replica to `node`, because the replica's state machine has stopped. The node then
+    /// gets no partitions that feed a state machine for [`STATE_MACHINE_BACKOFF`].
     pub(super) fn reject_move(
         &mut self,
         partition: PartitionId,
@@ -186,9 +194,9 @@ impl PartitionMap {
         node: NodeId,
         change: impl FnOnce(&mut NodeEntry),
     ) -> Result<bool, Outcome> {
-        let shards = self.nodes.shard_count(node);
+        let old_shard_count = self.nodes.shard_count(node);
         let changed = self.nodes.update(node, change)?;
-        if self.nodes.shard_count(node) != shards {
+        if self.nodes.shard_count(node) != old_shard_count {
             self.rebuild_table(self.table.pages().clone());
         }
         Ok(changed)
@@ -221,7 +229,7 @@ impl PartitionMap {
         replaces: Option<Incarnation>,
     ) -> Result<(), Outcome> {
         let DirectoryRegistration { node, incarnation, joined, .. } = request;
-        let current_directory = self.registry.get(node).map(|it| it.incarnation);
+        let current_directory = self.registry.get(node).map(|registered_node| registered_node.incarnation);
         let is_same_directory = current_directory == Some(incarnation);
         // A delayed command must not replace a directory that was admitted since.
         if !is_same_directory && current_directory != replaces
@@ -236,13 +244,17 @@ impl PartitionMap {
                 "node {node} names no data directory, or too many nodes are joining"
             )));
         }
-        let stored = self.registration(node).filter(|_| is_same_directory);
-        let registration =
-            request.registration.superseding(stored.as_ref()).or(stored).unwrap_or(request.registration);
+        let stored_registration = self.registration(node).filter(|_| is_same_directory);
+        let registration = request
+            .registration
+            .superseding(stored_registration.as_ref())
+            .or(stored_registration)
+            .unwrap_or(request.registration);
         self.register_node(DirectoryRegistration { node, incarnation, joined, registration })?;
         self.update_node(node, |entry| {
             (entry.leaving, entry.forced) = (false, false);
             entry.rereplication.reset();
+            // The last disk report described the old directory, so forget it.
             entry.disk.take_if(|_| !is_same_directory);
         })?;
         self.joining.insert(node);

@@ -1,5 +1,8 @@
 //! The catalog after a recovery in which logs have lost their tails: settings that may be stale, and orphans, which are
 //! partitions whose creation the core has lost.
+//!
+//! The consistent core and each partition have their own *recovery epoch*, which advances whenever their Raft log may
+//! have lost its tail.
 
 use super::PartitionMap;
 use crate::catalog::{LogInfo, LogRejection, LogState, OrphanPartition, check_log_name};
@@ -39,8 +42,8 @@ impl PartitionMap {
             .cloned()
         {
             self.version += 1;
-            // No alteration uses this version, so an alteration that has survived in another partition has a higher
-            // version, and wins.
+            // `apply_spec` advances a log's version by at least 2, so no alteration uses this version. An alteration
+            // that has survived in another partition therefore has a higher version, and wins.
             (log.version, log.settings.suspended) = (log.version.saturating_add(1), Suspended::Retention);
             self.update_desired_state(&mut log);
         }
@@ -52,12 +55,12 @@ impl PartitionMap {
         &mut self,
         id: LogId,
         name: String,
-        first: u32,
+        first_number: u32,
         orphans: &[OrphanPartition],
     ) -> Result<LogInfo, LogRejection> {
         check_log_name(&name)?;
         let invalid = |reason: String| Err(LogRejection::Invalid(reason));
-        let (Some(head), ..=ITEMS_MAX) = (orphans.first(), orphans.len()) else {
+        let (Some(first_orphan), ..=ITEMS_MAX) = (orphans.first(), orphans.len()) else {
             return invalid(format!("name 1 to {ITEMS_MAX} orphans at a time"));
         };
         let mut log = match self.catalog.get_by_name(&name) {
@@ -73,17 +76,18 @@ impl PartitionMap {
                 name,
                 PrincipalId::NONE,
                 1,
-                u32::try_from(head.initial_replicas.len()).unwrap_or(0),
+                u32::try_from(first_orphan.initial_replicas.len()).unwrap_or(0),
             ),
         };
-        let existing = log.partitions.iter().skip(first as usize).take(orphans.len());
-        if existing.eq(orphans.iter().map(|orphan| orphan.id)) {
+        let existing_ids = log.partitions.iter().skip(first_number as usize).take(orphans.len());
+        if existing_ids.eq(orphans.iter().map(|orphan| orphan.id)) {
             return Ok(log);
-        } else if log.sealed && first > 0 {
+        } else if log.sealed && first_number > 0 {
             return Err(LogRejection::Sealed { name: log.name });
-        } else if first > log.partitions.len() {
+        } else if first_number > log.partitions.len() {
             return invalid(format!("partition {} of the log {} is missing", log.partitions.len(), log.name));
-        } else if first < log.partitions.len() || log.partitions.iter().last() >= Some(head.id) {
+        } else if first_number < log.partitions.len() || log.partitions.iter().last() >= Some(first_orphan.id)
+        {
             return Err(LogRejection::Exists { name: log.name, log: log.id });
         }
         let free = PARTITIONS_MAX.saturating_sub(self.table.len() as u64);
@@ -91,23 +95,23 @@ impl PartitionMap {
             return Err(LogRejection::TooManyPartitions { requested: orphans.len() as u64, free });
         }
         let mut entries: Vec<(PartitionId, PartitionEntry)> = Vec::new();
-        for (orphan, number) in orphans.iter().zip(first..) {
+        for (orphan, number) in orphans.iter().zip(first_number..) {
             let initial_replicas = orphan
                 .initial_replicas
                 .iter()
                 .map(|&(node, tag)| (node, self.directory_of(node, tag)))
                 .collect();
-            // Version 0 means that no initial replica is started, because the replica may already have existed and
-            // voted.
+            // A `created_version` of 0 means that no initial replica is started, because the replica may already have
+            // existed and voted.
             let entry = PartitionEntry {
                 reported: false,
                 replicas: log.replicas,
                 ..PartitionEntry::new(log.id, number, 0, initial_replicas)
             };
-            let is_next =
+            let can_append =
                 entries.last().is_none_or(|(last, _)| *last < orphan.id) && log.partitions.can_grow();
             if self.lifecycle(orphan.id) != PartitionLifecycle::Orphan
-                || !is_next
+                || !can_append
                 || !entry.members.is_valid()
             {
                 return invalid(format!("partition {} is no orphan that can be number {number}", orphan.id));
@@ -125,9 +129,11 @@ impl PartitionMap {
         Ok(log)
     }
 
-    /// Returns the data directory with this tag. For a tag that the registry does not know, returns an incarnation that
-    /// no node has.
+    /// Returns the incarnation (random id) of the node's data directory with this [tag](directory_tag). For a tag that
+    /// the registry does not know, returns an incarnation that no node has.
     fn directory_of(&self, node: NodeId, tag: u32) -> Incarnation {
-        self.directory(node).filter(|it| directory_tag(Some(*it)) == tag).unwrap_or(Incarnation(tag.into()))
+        self.directory(node)
+            .filter(|directory| directory_tag(Some(*directory)) == tag)
+            .unwrap_or(Incarnation(tag.into()))
     }
 }

@@ -14,10 +14,13 @@ struct Cluster {
     placement_nodes: BTreeMap<NodeId, PlacementNode>,
     /// The index of the last reported configuration entry.
     last_index: u64,
-    moved: usize,
+    /// The number of moves that `settle` has completed.
+    completed_moves: usize,
 }
 
 impl Cluster {
+    /// Returns a cluster of the nodes 1 to `initial_members`, with one log of `partitions` partitions that each have
+    /// `replication` replicas.
     fn new(initial_members: u64, partitions: u64, replication: usize) -> Cluster {
         let spec = crate::LogSpec {
             partitions: partitions as u32,
@@ -33,7 +36,8 @@ impl Cluster {
         map.apply(Command::ReportCommittedState(
             map.entries().map(|(id, _)| (id, map.desired_state(id).unwrap())).collect(),
         ));
-        let mut cluster = Cluster { map, placement_nodes: BTreeMap::new(), last_index: 0, moved: 0 };
+        let mut cluster =
+            Cluster { map, placement_nodes: BTreeMap::new(), last_index: 0, completed_moves: 0 };
         (1..=initial_members).for_each(|node| cluster.join(node));
         cluster
     }
@@ -50,6 +54,7 @@ impl Cluster {
         self.map.apply(Command::ReportMembers(vec![(PartitionId(0), members)]));
     }
 
+    /// Adds a node that is up and has an empty disk.
     fn join(&mut self, node: u64) {
         self.placement_nodes.insert(NodeId(node), PlacementNode { is_up: true });
         report_disk(self, node, false);
@@ -57,7 +62,7 @@ impl Cluster {
 
     /// Plans and completes moves until nothing is left to do. Returns the number of replicas that moved.
     fn settle(&mut self) -> usize {
-        let before = self.moved;
+        let moves_before = self.completed_moves;
         for round in 0.. {
             assert!(round < 10_000, "planning does not end");
             let planned = self.plan();
@@ -67,28 +72,29 @@ impl Cluster {
             self.map.apply(Command::Plan(planned));
             for node in self.placement_nodes.keys() {
                 let moves = self.map.move_requests().map(|(_, request)| request.targets_and_sources());
-                let busy = moves
+                let move_count = moves
                     .filter(|(targets, sources)| targets.contains(node) || sources.contains(node))
                     .count();
-                assert!(busy <= MOVES_PER_NODE, "node {node} has {busy} moves");
+                assert!(move_count <= MOVES_PER_NODE, "node {node} has {move_count} moves");
             }
             let requests: Vec<(PartitionId, Members)> = self
                 .map
                 .move_requests()
                 .map(|(partition, request)| (partition, request.to.clone()))
                 .collect();
-            assert!(!requests.is_empty(), "a plan is accepted");
+            assert!(!requests.is_empty(), "the map accepted none of the planned changes");
             for (partition, to) in requests {
                 self.last_index += 1;
-                self.moved += 1;
+                self.completed_moves += 1;
                 let position = Position::new(Index(self.last_index), Generation(1));
                 self.map.apply(Command::ReportMembers(vec![(partition, Members { position, ..to })]));
             }
             assert_eq!(self.map.move_requests().count(), 0);
         }
-        self.moved - before
+        self.completed_moves - moves_before
     }
 
+    /// The number of voters on each node.
     fn loads(&self) -> BTreeMap<NodeId, usize> {
         let mut loads: BTreeMap<NodeId, usize> = self.placement_nodes.keys().map(|node| (*node, 0)).collect();
         for (_, entry) in self.map.entries() {
@@ -102,6 +108,7 @@ impl Cluster {
         loads.values().max().unwrap() - loads.values().min().unwrap()
     }
 
+    /// The number of voters, over all partitions, that are in the same zone as an earlier voter of their partition.
     fn zone_conflicts(&self) -> usize {
         let zone = |node: &NodeId| self.map.nodes().zone(*node);
         let conflicts = |entry: &PartitionEntry| {
@@ -112,7 +119,7 @@ impl Cluster {
     }
 }
 
-/// R1: a new node gets its share, and nothing else moves.
+/// Requirement R1 in `docs/requirements.md`: a new node gets its share, and nothing else moves.
 #[test]
 fn joining_node_gets_its_share_and_no_more() {
     for (initial_members, partitions) in [(3, 1), (3, 8), (3, 300), (4, 64), (7, 100)] {
@@ -234,15 +241,15 @@ fn cancelled_move_leaves_no_learner() {
 fn planner_does_not_wait_for_leaving_learner() {
     let mut cluster = Cluster::new(4, 1, 3);
     let mut voters = cluster.map.entry(PartitionId(0)).unwrap().members.voters.clone();
-    let lost = voters.pop().unwrap();
+    let lost_node = voters.pop().unwrap();
     cluster.last_index = 9;
-    cluster.report(9, &voters, &[lost]);
-    cluster.placement_nodes.insert(lost, PlacementNode { is_up: false });
+    cluster.report(9, &voters, &[lost_node]);
+    cluster.placement_nodes.insert(lost_node, PlacementNode { is_up: false });
     assert_eq!(cluster.settle(), 0, "the node may come back");
-    cluster.map.apply(Command::Remove { node: lost, force: false });
+    cluster.map.apply(Command::Remove { node: lost_node, force: false });
     assert_eq!(cluster.settle(), 1);
     assert!(
-        !cluster.map.has_replicas_on(lost)
+        !cluster.map.has_replicas_on(lost_node)
             && cluster.map.entry(PartitionId(0)).unwrap().members.voters.len() == 3
     );
 }
@@ -252,14 +259,14 @@ fn planner_does_not_wait_for_leaving_learner() {
 fn leaving_node_loses_its_learner_replicas() {
     let mut cluster = Cluster::new(4, 1, 3);
     let voters = cluster.map.entry(PartitionId(0)).unwrap().members.voters.clone();
-    let fourth = (1..=4).map(NodeId).find(|node| !voters.contains(node)).unwrap();
-    cluster.report(9, &voters, &[fourth]);
+    let learner_node = (1..=4).map(NodeId).find(|node| !voters.contains(node)).unwrap();
+    cluster.report(9, &voters, &[learner_node]);
     cluster.last_index = 9;
     assert_eq!(cluster.settle(), 0, "the operator's learner stays");
-    cluster.map.apply(Command::Remove { node: fourth, force: false });
+    cluster.map.apply(Command::Remove { node: learner_node, force: false });
     assert_eq!(cluster.settle(), 1);
     assert!(
-        !cluster.map.has_replicas_on(fourth)
+        !cluster.map.has_replicas_on(learner_node)
             && cluster.map.entry(PartitionId(0)).unwrap().members.voters == voters
     );
 }
@@ -278,8 +285,8 @@ fn offline_node_keeps_replicas_until_drained() {
 fn partition_recovered_on_one_node_regains_replicas() {
     let mut cluster = Cluster::new(4, 4, 3);
     let position = Position::new(Index(9), Generation(70_000));
-    let alone = Members { position, voters: vec![NodeId(1)], learners: vec![], directories: vec![] };
-    cluster.map.apply(Command::ReportMembers(vec![(PartitionId(2), alone)]));
+    let single_voter = Members { position, voters: vec![NodeId(1)], learners: vec![], directories: vec![] };
+    cluster.map.apply(Command::ReportMembers(vec![(PartitionId(2), single_voter)]));
     cluster.last_index = 100;
     cluster.map.apply(Command::Freeze(true));
     assert_eq!(cluster.plan(), [], "balancing is off, so operators add replicas themselves");
@@ -297,14 +304,14 @@ fn partition_recovered_on_one_node_regains_replicas() {
 #[test]
 fn partition_is_not_moved_while_replica_is_replaced() {
     let mut cluster = Cluster::new(4, 1, 3);
-    let lost = *cluster.map.entry(PartitionId(0)).unwrap().members.voters.last().unwrap();
+    let lost_node = *cluster.map.entry(PartitionId(0)).unwrap().members.voters.last().unwrap();
     let voters = cluster.map.entry(PartitionId(0)).unwrap().members.voters[..2].to_vec();
-    cluster.report(9, &voters, &[lost]);
-    cluster.placement_nodes.insert(lost, PlacementNode { is_up: false });
+    cluster.report(9, &voters, &[lost_node]);
+    cluster.placement_nodes.insert(lost_node, PlacementNode { is_up: false });
     assert_eq!(cluster.plan(), []);
-    cluster.placement_nodes.insert(lost, PlacementNode { is_up: true });
+    cluster.placement_nodes.insert(lost_node, PlacementNode { is_up: true });
     let planned = cluster.plan();
-    assert!(planned[0].voters.contains(&lost) && planned[0].voters.len() == 3);
+    assert!(planned[0].voters.contains(&lost_node) && planned[0].voters.len() == 3);
 }
 
 /// Regression: `tidelog member replace` made the loads look uneven, and partitions with two voters were moved to
@@ -313,20 +320,23 @@ fn partition_is_not_moved_while_replica_is_replaced() {
 fn replacing_node_does_not_trigger_rebalancing() {
     for is_up in [false, true] {
         let mut cluster = Cluster::new(5, 60, 3);
-        let (lost, position) = (NodeId(3), Position::new(Index(9), Generation(1)));
-        let demoted = cluster.map.entries().filter(|(_, entry)| entry.members.contains(lost)).take(20).map(
-            |(id, entry)| {
-                let voters = entry.members.voters.iter().copied().filter(|node| *node != lost).collect();
-                (id, Members { position, voters, learners: vec![lost], directories: vec![] })
-            },
-        );
+        let (lost_node, position) = (NodeId(3), Position::new(Index(9), Generation(1)));
+        let demoted =
+            cluster.map.entries().filter(|(_, entry)| entry.members.contains(lost_node)).take(20).map(
+                |(id, entry)| {
+                    let voters =
+                        entry.members.voters.iter().copied().filter(|node| *node != lost_node).collect();
+                    (id, Members { position, voters, learners: vec![lost_node], directories: vec![] })
+                },
+            );
         let demoted: Vec<_> = demoted.collect();
         cluster.map.apply(Command::ReportMembers(demoted.clone()));
-        cluster.placement_nodes.insert(lost, PlacementNode { is_up });
+        cluster.placement_nodes.insert(lost_node, PlacementNode { is_up });
         cluster.join(6);
         let planned = cluster.plan();
-        let missing = planned.iter().filter(|planned| planned.reason == MoveReason::MissingReplica).count();
-        assert!(!planned.is_empty() && missing == if is_up { demoted.len() } else { 0 });
+        let missing_replica_moves =
+            planned.iter().filter(|planned| planned.reason == MoveReason::MissingReplica).count();
+        assert!(!planned.is_empty() && missing_replica_moves == if is_up { demoted.len() } else { 0 });
         for planned in planned {
             let is_demoted = demoted.iter().any(|(id, _)| *id == planned.partition);
             assert_eq!(
@@ -396,8 +406,9 @@ proptest! {
 /// Whether a majority of these voters survives the loss of any one zone. `zones` has each node's zone, starting at node
 /// 1.
 fn survives_zone_loss(zones: &[u8], voters: &[NodeId]) -> bool {
-    let survivors = |lost: &u8| voters.iter().filter(|node| zones[node.0 as usize - 1] != *lost).count();
-    zones.iter().all(|lost| 2 * survivors(lost) > voters.len())
+    let survivors =
+        |lost_zone: &u8| voters.iter().filter(|node| zones[node.0 as usize - 1] != *lost_zone).count();
+    zones.iter().all(|lost_zone| 2 * survivors(lost_zone) > voters.len())
 }
 
 /// Whether some subset of `replication` of these nodes would survive the loss of any zone.
@@ -432,13 +443,14 @@ proptest! {
                 _ => _ = cluster.map.apply(Command::Drain { node: NodeId(drained), drained: true }),
             }
             let eligible: Vec<NodeId> = cluster.placement_nodes.keys().copied().filter(|node| !cluster.map.is_drained(*node)).collect();
-            let possible = can_survive_zone_loss(&zones, &eligible, replication);
+            let can_survive = can_survive_zone_loss(&zones, &eligible, replication);
             loop {
                 cluster.map.apply(Command::Plan(cluster.plan()));
                 let mut completed = Vec::new();
                 for (partition, request) in cluster.map.move_requests() {
-                    let [before, after] = [&request.from, &request.to].map(|members| survives_zone_loss(&zones, &members.voters));
-                    prop_assert!(after || !before || !possible, "{request:?}");
+                    let [survives_before, survives_after] = [&request.from, &request.to].map(|members| survives_zone_loss(&zones, &members.voters));
+                    prop_assert!(survives_after || !survives_before || !can_survive, "{request:?}");
+                    // Complete the first move, and each other move with a pseudo-random chance of one in four.
                     completion_seed = completion_seed.rotate_left(7).wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
                     if completed.is_empty() || completion_seed >> 62 == 0 {
                         cluster.last_index += 1;
@@ -452,12 +464,13 @@ proptest! {
                 cluster.map.apply(Command::ReportMembers(completed));
             }
             for (_, entry) in cluster.map.entries() {
-                prop_assert!(!possible || survives_zone_loss(&zones, &entry.members.voters), "{entry:?}");
+                prop_assert!(!can_survive || survives_zone_loss(&zones, &entry.members.voters), "{entry:?}");
             }
         }
     }
 }
 
+/// Gives a node a new, empty data directory with the id `directory`, so that its replicas are lost.
 fn admit(cluster: &mut Cluster, node: u64, directory: u64) {
     cluster.map.apply(crate::registry::tests::admission(&cluster.map, NodeId(node), Some(directory)));
     report_disk(cluster, node, false);
@@ -473,15 +486,15 @@ fn partitions_with_fewest_copies_are_repaired_first() {
     let planned = cluster.plan();
     assert!(
         planned.len() == MOVES_PER_NODE
-            && planned.iter().all(|it| it.reason == MoveReason::Replaced(NodeId(3)))
+            && planned.iter().all(|change| change.reason == MoveReason::Replaced(NodeId(3)))
     );
     assert!(
-        planned.iter().all(|it| has_member(it.partition, 5)),
+        planned.iter().all(|change| has_member(change.partition, 5)),
         "these partitions have only one replica that is up"
     );
-    let before = cluster.loads();
-    assert_eq!(cluster.settle(), before[&NodeId(3)]);
-    assert_eq!(cluster.loads(), before);
+    let loads_before = cluster.loads();
+    assert_eq!(cluster.settle(), loads_before[&NodeId(3)]);
+    assert_eq!(cluster.loads(), loads_before);
     assert!(cluster.map.entries().all(|(_, entry)| !cluster.map.is_lost(&entry.members, NodeId(3))));
 }
 
@@ -514,7 +527,8 @@ fn only_forced_removal_under_replicates_and_last_replica_stays() {
 }
 
 proptest! {
-    /// When the planner is done, each partition either has its desired members or is counted in a stall.
+    /// When the planner is done, each partition either has its desired members or is counted in a [`Stall`], a reason
+    /// why its change waits for an operator.
     #[test]
     fn every_unresolved_partition_is_reported_as_stall(steps in proptest::collection::vec((0u8..8, 1u64..6), 1..14)) {
         let mut cluster = Cluster::new(3, 6, 3);
@@ -535,12 +549,13 @@ proptest! {
                 members.voters.len() < 3 || members.all().any(|node| map.is_drained(node) || map.is_lost(members, node))
             };
             let stalls: BTreeMap<Stall, _> = stalls(map, &cluster.placement_nodes);
-            let counted: usize = stalls.values().map(|(_, partitions)| partitions).sum();
-            prop_assert_eq!(counted, map.entries().filter(|(_, entry)| needs_change(&entry.members)).count(), "{:?}", stalls);
+            let stalled_partitions: usize = stalls.values().map(|(_, partitions)| partitions).sum();
+            prop_assert_eq!(stalled_partitions, map.entries().filter(|(_, entry)| needs_change(&entry.members)).count(), "{:?}", stalls);
         }
     }
 }
 
+/// Reports a disk of 1000 GiB with no usage. `is_full` sets the flag that a shard is out of space.
 fn report_disk(cluster: &mut Cluster, node: u64, is_full: bool) {
     let usage = DiskUsage { is_full, ..DiskUsage::new(1000 * GIB, 1000 * GIB, 0) };
     cluster.map.apply(Command::ReportDisk {
@@ -609,6 +624,8 @@ fn move_to_full_disk_yields_to_drain() {
     assert!(drained_node_moves.all(|(_, request)| !request.to.contains(NodeId(5))));
 }
 
+/// Node 3 is log-only: it stores the log but runs no state machine, so it holds no copy of the state. Its replicas move
+/// to the new node 4, but the replicas of node 1 never move to node 3, and a forced removal keeps the last state copy.
 #[test]
 fn state_copy_replaces_log_only_voter_but_not_vice_versa() {
     use crate::StateMachineReport::{LogOnly, Running};

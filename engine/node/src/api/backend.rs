@@ -1,10 +1,10 @@
-//! [`EmbeddedBackend`]: the backend that delivers the requests of handles to this node's shards, or forwards them to
-//! other nodes.
+//! [`EmbeddedBackend`]: the backend that delivers the requests of *handles* (the application's `Cluster` and
+//! `Partition` objects) to this node's shards, or forwards them to other nodes.
 //!
 //! A write goes to the local replica if that replica is the leader, and a read goes to the local replica if one exists.
-//! Every other request is forwarded through a network client, with its session and its fence. This choice is made once
-//! per request. A write with an unknown outcome is never retried here, because only the caller knows whether a retry is
-//! safe.
+//! Every other request is forwarded through a network client. A forwarded write keeps its session (which deduplicates
+//! retries) and its fencing token. The route is chosen once per request. A write with an unknown outcome is never
+//! retried here, because only the caller knows whether a retry is safe.
 
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::inboxes::Inboxes;
@@ -21,7 +21,7 @@ use tidelog_types::PartitionId;
 
 /// The default timeout for a read that waits until this node's log is fresh enough.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout of a call to the consistent core.
+/// The timeout of a call to the consistent core, the partition that stores the cluster's metadata.
 const CORE_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Connects a client to the cluster of this node.
@@ -30,8 +30,10 @@ pub type Connect = Box<dyn Fn() -> Result<Cluster, Error> + Send + Sync>;
 /// The part of a node that handles use. It does not keep the node open.
 #[derive(Debug)]
 pub(crate) struct BackendState {
+    /// The request queues of the node's shards.
     pub(crate) inboxes: Inboxes,
     pub(crate) clock: Clock,
+    /// Not set if the node has no network.
     pub(crate) forwarder: OnceLock<Forwarder>,
     open_logs: OpenLogs,
 }
@@ -40,8 +42,8 @@ pub(crate) struct BackendState {
 pub(crate) struct Forwarder {
     connect: Connect,
     client: OnceLock<Cluster>,
-    /// Whether the node started as a single-node cluster. Unless such a node knows of another leader, it is about to
-    /// become the leader itself.
+    /// Whether the node started as a single-node cluster. Unless the node knows of another leader, it is then about to
+    /// become the leader itself, so its requests are not forwarded.
     started_alone: bool,
 }
 
@@ -79,7 +81,8 @@ impl BackendState {
     }
 
     pub(crate) fn cluster(self: &Arc<Self>) -> Cluster {
-        Cluster::new(EmbeddedBackend::new(self, PartitionId::CORE, true), CORE_CALL_TIMEOUT)
+        let may_forward = true;
+        Cluster::new(EmbeddedBackend::new(self, PartitionId::CORE, may_forward), CORE_CALL_TIMEOUT)
     }
 }
 
@@ -147,7 +150,8 @@ impl Backend for EmbeddedBackend {
             wait_policy.time = send_options.timeout.unwrap_or(READ_TIMEOUT);
         }
         let inbox = self.shared.inboxes.for_partition(request.partition().unwrap_or(PartitionId::CORE));
-        inbox.enqueue(request, responder).then(|| inbox.waker())
+        let must_wake_shard = inbox.enqueue(request, responder);
+        must_wake_shard.then(|| inbox.waker())
     }
 
     fn on_read_dropped(&self, partition: PartitionId) {
@@ -158,7 +162,8 @@ impl Backend for EmbeddedBackend {
     }
 
     fn reads_locally(&self) -> bool {
-        self.forwarder(true, &Target::Leader).is_none()
+        let is_read = true;
+        self.forwarder(is_read, &Target::Leader).is_none()
     }
 
     fn cluster_tag(&self) -> Option<u32> {

@@ -51,13 +51,14 @@ impl Engine {
         Engine { owner: Arc::new(NodeOwner { shared: BackendState::new(inboxes, Clock::default()), opened }) }
     }
 
-    /// Makes the handles forward requests that this node cannot serve. The network crate calls this, once.
+    /// Makes the handles ([`Cluster`] and [`Partition`]) forward requests that this node cannot serve. The network
+    /// crate calls this, once. `started_alone` says whether the node started as a single-node cluster.
     #[doc(hidden)]
     pub fn forward_through(&self, connect: Connect, started_alone: bool) {
         drop(self.owner.shared.forwarder.set(Forwarder::new(connect, started_alone)));
     }
 
-    /// The result of opening the node.
+    /// Returns the information that was gathered when the node was opened. The call does not wait.
     pub fn ready(&self) -> &OpenedNode {
         &self.owner.opened
     }
@@ -85,7 +86,7 @@ impl Engine {
         LocalReplica::new(&self.owner.shared, id)
     }
 
-    /// The number of the shard that holds this node's replica of a partition, if the node has one. It never changes.
+    /// The number of the shard that holds, or would hold, this node's replica of a partition. The number never changes.
     pub fn shard_of(&self, id: PartitionId) -> u32 {
         self.owner.shared.inboxes.shard_of(id) as u32
     }
@@ -154,7 +155,8 @@ impl Engine {
     #[doc(hidden)]
     pub fn status_from(&self, first: PartitionId) -> Pending<NodeStatus> {
         let request = Request::Read(Read::Status { first, partitions_max: u32::MAX });
-        let backend = EmbeddedBackend::new(&self.owner.shared, PartitionId::CORE, false);
+        let may_forward = false;
+        let backend = EmbeddedBackend::new(&self.owner.shared, PartitionId::CORE, may_forward);
         send(&*backend, request, &SendOptions::default(), |reply| match reply {
             Reply::Status(status) => Ok(*status),
             _ => Err(tidelog_api::Error::unexpected_reply()),
@@ -170,7 +172,7 @@ impl Engine {
     /// ```
     /// # let dir = tempfile::tempdir()?;
     /// let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
-    /// engine.wait_serving(|obstacle| eprintln!("waiting: {obstacle}")).wait()?; // a task: .await
+    /// engine.wait_serving(|reason| eprintln!("waiting: {reason}")).wait()?; // in async code, use .await
     /// # engine.close()?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
@@ -182,8 +184,8 @@ impl Engine {
     /// and the WAL is closed. The directory is then unlocked.
     ///
     /// # Errors
-    /// The cause of the failure, if the node had already failed. [`Error::OwnThread`] inside a state machine or a
-    /// waker; the node is still asked to stop.
+    /// The cause of the failure, if the node had already failed. [`Error::OwnThread`] if called from a state machine or
+    /// a waker, because the node's thread cannot wait for itself; the node is still asked to stop.
     ///
     /// # Examples
     /// ```
@@ -191,7 +193,7 @@ impl Engine {
     /// use tidelog::{Engine, config::Config};
     /// let engine = Engine::open(Config::single(dir.path()))?;
     /// engine.close()?;
-    /// let again = Engine::open(Config::single(dir.path()))?;
+    /// let reopened = Engine::open(Config::single(dir.path()))?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn close(&self) -> Result<(), Error> {
@@ -203,15 +205,16 @@ impl Engine {
     /// it.
     ///
     /// # Errors
-    /// The cause of the failure, if the node has failed. [`Error::OwnThread`] inside a state machine or a waker.
+    /// The cause of the failure, if the node has failed. [`Error::OwnThread`] if called from a state machine or a
+    /// waker, because the node's thread cannot wait for itself.
     ///
     /// # Examples
     /// ```
     /// # let dir = tempfile::tempdir()?;
     /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
-    /// let another = engine.clone();
-    /// std::thread::spawn(move || another.stop());
-    /// engine.join()?; // returns when the node has ended
+    /// let engine_clone = engine.clone();
+    /// std::thread::spawn(move || engine_clone.stop());
+    /// engine.join()?; // returns when the node has stopped
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn join(&self) -> Result<(), Error> {
@@ -227,7 +230,7 @@ impl Engine {
     /// let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
     /// assert!(engine.ended().wait_timeout(Duration::ZERO).is_none());
     /// engine.stop();
-    /// let outcome = engine.ended().wait_timeout(Duration::from_secs(60)); // a task: engine.ended().await
+    /// let outcome = engine.ended().wait_timeout(Duration::from_secs(60)); // in async code, use .await
     /// assert!(matches!(outcome, Some(Ok(()))));
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
@@ -244,8 +247,8 @@ impl Engine {
 impl Drop for NodeOwner {
     fn drop(&mut self) {
         self.shared.inboxes.stop();
-        // The result can be ignored, because a failure has already been logged. On one of the node's own threads, the
-        // node stops after the current tick.
+        // The result can be ignored, because a failure has already been logged. On one of the node's own threads,
+        // waiting would deadlock, so the node stops after the current event-loop tick instead.
         if !node_thread::on_shard_thread() {
             drop(self.shared.inboxes.first().lifecycle().wait());
         }
@@ -276,7 +279,8 @@ impl CommandSender {
     /// Returns the handles of a node with several shards. `others` lists the shards after shard 0, in order.
     pub fn handles_with(self, others: Vec<CommandSender>) -> Handles {
         let inboxes = Inboxes::new(self.inbox, others.into_iter().map(|other| other.inbox).collect());
-        Handles { shared: BackendState::new(inboxes, Clock::manual(Monotonic(0), 1)) }
+        let default_seed = 1;
+        Handles { shared: BackendState::new(inboxes, Clock::manual(Monotonic(0), default_seed)) }
     }
 }
 
@@ -289,8 +293,8 @@ pub fn connect_shards(channels: &mut [(CommandSender, InboxReceiver)]) {
     channels.iter_mut().for_each(|(_, receiver)| receiver.shared_view = Some(Arc::clone(&shared_view)));
 }
 
-/// The handles of an [`Engine`], for a shard that the caller drives itself. They do not keep the node open, and nothing
-/// may block on them.
+/// The handles of an [`Engine`], for a shard that the caller drives itself. They do not keep the node open. The caller
+/// must not block on their requests, because the shard makes no progress in the meantime.
 #[doc(hidden)]
 #[derive(Clone, Debug)]
 pub struct Handles {
@@ -298,9 +302,16 @@ pub struct Handles {
 }
 
 impl Handles {
-    /// The node's cached copy of the catalog and of the permissions.
+    /// The node's cached copy of the catalog (the list of the cluster's logs) and of the permissions.
     pub fn catalog(&self) -> CatalogView {
-        self.shared.inboxes.first().lifecycle().catalog.lock().map(|it| it.clone()).unwrap_or_default()
+        self.shared
+            .inboxes
+            .first()
+            .lifecycle()
+            .catalog
+            .lock()
+            .map(|catalog| catalog.clone())
+            .unwrap_or_default()
     }
 
     /// As [`Engine::cluster`]. Nothing is forwarded.

@@ -31,7 +31,8 @@ impl std::ops::Deref for LocalReplica {
 
 impl LocalReplica {
     pub(crate) fn new(shared: &Arc<BackendState>, id: PartitionId) -> LocalReplica {
-        let backend = EmbeddedBackend::new(shared, id, false);
+        let may_forward = false;
+        let backend = EmbeddedBackend::new(shared, id, may_forward);
         LocalReplica {
             partition: Partition::new(backend.clone(), LogId::default(), id, SendOptions::default()),
             backend,
@@ -59,12 +60,14 @@ impl LocalReplica {
     /// # let engine = tidelog::Engine::open_with(tidelog::config::Config::single(dir.path()), tidelog::machines(|_| Some(Counter(0))))?;
     /// # let orders = engine.replica(tidelog::PartitionId(0));
     /// use tidelog::ConsistencyLevel;
-    /// let at = orders.append("two apples").wait()?;
-    /// let applied = orders.read_barrier(ConsistencyLevel::Linearizable).wait()?; // a task: .await
-    /// assert!(applied >= at.offsets.end); // the state machine has counted them
+    /// let appended = orders.append("two apples").wait()?;
+    /// let applied_end = orders.read_barrier(ConsistencyLevel::Linearizable).wait()?; // in async code, use .await
+    /// assert!(applied_end >= appended.offsets.end); // the state machine has applied the record
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn read_barrier(&self, consistency: ConsistencyLevel) -> Pending<Offset> {
+        // The barrier is a read of which only the offset in the reply is used. A wait time of zero selects the default
+        // timeout.
         let wait_policy = WaitPolicy { time: Duration::ZERO, until: Until::Applied };
         let (partition, from, to, bytes_max) = (self.id(), Start::First, None, 1);
         self.request(
@@ -79,7 +82,8 @@ impl LocalReplica {
 
     /// Takes a snapshot of the state machine on this node, and returns the last entry that it covers. The call
     /// completes when the snapshot is durable, has been read back, and is recorded in the WAL. The snapshot covers at
-    /// least what was applied before the call. State that is stored on disk is only flushed.
+    /// least what was applied before the call. A state machine that stores its state on disk is flushed instead of
+    /// copied.
     ///
     /// Fails with [`Invalid`](crate::RequestError::Invalid) if the partition has no state machine, and with
     /// [`Unavailable`](crate::RequestError::Unavailable) if no snapshot could be taken.
@@ -91,9 +95,9 @@ impl LocalReplica {
     /// # let dir = tempfile::tempdir()?;
     /// # let engine = tidelog::Engine::open_with(tidelog::config::Config::single(dir.path()), tidelog::machines(|_| Some(Counter(0))))?;
     /// # let orders = engine.replica(tidelog::PartitionId(0));
-    /// let at = orders.append("two apples").wait()?;
-    /// let covered = orders.snapshot().wait()?;
-    /// assert!(covered.index >= at.index);
+    /// let appended = orders.append("two apples").wait()?;
+    /// let last_covered = orders.snapshot().wait()?;
+    /// assert!(last_covered.index >= appended.index);
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn snapshot(&self) -> Pending<Position> {
@@ -117,7 +121,7 @@ impl LocalReplica {
     /// # let engine = tidelog::Engine::open(tidelog::config::Config::single(dir.path()))?;
     /// # let orders = engine.replica(tidelog::PartitionId(0));
     /// use std::time::Duration;
-    /// let leader = orders.wait_for_leader().wait_timeout(Duration::from_secs(10))?; // a task: .await
+    /// let leader = orders.wait_for_leader().wait_timeout(Duration::from_secs(10))?; // in async code, use .await
     /// println!("node {leader} leads");
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```

@@ -44,8 +44,8 @@ impl Engine {
     /// # let dir = tempfile::tempdir()?;
     /// use tidelog::{Engine, config::Config, machines};
     /// let engine = Engine::open_with(Config::single(dir.path()), machines(|_| Some(Counter(0))))?;
-    /// let at = engine.cluster().open_log("default").wait()?.partition(0).append("two apples").wait()?;
-    /// assert_eq!(at.result?, "1");
+    /// let appended = engine.cluster().open_log("default").wait()?.partition(0).append("two apples").wait()?;
+    /// assert_eq!(appended.result?, "1");
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Error> {
@@ -94,8 +94,8 @@ impl Engine {
     /// The reason why the node stopped before it was open.
     #[doc(hidden)]
     pub fn run_on_threads((opening, shards): (Opening, Vec<UnstartedShard>)) -> Result<Engine, Error> {
-        let spawned = runtime::spawn(shards);
-        spawned.and(opening.wait_for_threads())
+        let spawn_result = runtime::spawn(shards);
+        spawn_result.and(opening.wait_for_threads())
     }
 }
 
@@ -113,8 +113,10 @@ pub struct Opening {
 }
 
 struct OpeningState {
+    /// The state that the node's shards share during startup and shutdown. Each shard reports there that it is open.
     rendezvous: Arc<Rendezvous>,
     on_open: OpenHook,
+    /// Created by the first clone of the [`Opening`] that finds the node open.
     engine: OnceLock<Engine>,
 }
 
@@ -161,8 +163,8 @@ impl Future for Opening {
             };
             return Poll::Ready(Ok(engine.get_or_init(create_engine).clone()));
         }
-        let stopped = || Error::Host { reason: "the node ended while opening".into() };
-        outcome.map_or(Poll::Pending, |outcome| Poll::Ready(Err(outcome.err().unwrap_or_else(stopped))))
+        let stopped_error = || Error::Host { reason: "the node ended while opening".into() };
+        outcome.map_or(Poll::Pending, |outcome| Poll::Ready(Err(outcome.err().unwrap_or_else(stopped_error))))
     }
 }
 
@@ -174,6 +176,7 @@ impl Clone for Opening {
 
 impl Drop for OpeningState {
     fn drop(&mut self) {
+        // If no engine was created, the application has no other handle with which it could stop the node.
         if self.engine.get().is_none() {
             self.rendezvous.lifecycle.stop();
         }

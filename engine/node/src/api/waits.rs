@@ -156,10 +156,12 @@ mod tests {
     fn wait_serving_reports_each_reason_once() {
         let io = open_back_end(BackEnd::Blocking, &IoOptions::small()).unwrap();
         let lifecycle = Arc::<Lifecycle>::default();
-        let (inbox, _commands) = inbox(1, io.waker(), Arc::clone(&lifecycle));
-        let reported = Mutex::new(Vec::new());
+        let (inbox, _receiver) = inbox(1, io.waker(), Arc::clone(&lifecycle));
+        let reported_reasons = Mutex::new(Vec::new());
         let wait_serving = || {
-            WaitServing::new(inbox.clone(), |reason: &str| reported.lock().unwrap().push(reason.to_owned()))
+            WaitServing::new(inbox.clone(), |reason: &str| {
+                reported_reasons.lock().unwrap().push(reason.to_owned())
+            })
         };
         let mut waiting = wait_serving();
         let mut poll = || Pin::new(&mut waiting).poll(&mut Context::from_waker(Waker::noop()));
@@ -168,7 +170,7 @@ mod tests {
             lifecycle.publish_serving(Err(reason.into()));
             assert!(poll().is_pending() && poll().is_pending());
         }
-        assert_eq!(*reported.lock().unwrap(), ["not formed", "refused"]);
+        assert_eq!(*reported_reasons.lock().unwrap(), ["not formed", "refused"]);
         let timeout_error = wait_serving().wait_timeout(Duration::from_millis(1)).unwrap_err();
         assert!(timeout_error.to_string().ends_with(": refused"), "{timeout_error}");
 

@@ -1,6 +1,6 @@
-//! Tracks which nodes are offline. The leader of the consistent core commits the absent nodes once per interval, which
-//! is a fifteenth of `heal-after`. A node that is absent for long enough has its replicas re-replicated to other nodes;
-//! `tidelog-metadata` has those rules.
+//! Tracks which nodes are offline. The leader of the consistent core commits the list of absent nodes once per
+//! interval, which is a fifteenth of the cluster setting `heal-after`. A node that is absent for about `heal-after` has
+//! its replicas re-replicated to other nodes; `tidelog-metadata` has the exact rules.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,7 +13,8 @@ use tidelog_types::{NodeId, WallMs};
 pub(super) struct AbsenceCounter {
     /// The length of the current interval, and its number counted from the Unix epoch.
     current_interval: Option<(Duration, u128)>,
-    absent: BTreeSet<NodeId>,
+    /// The nodes that were absent at any check during the current interval.
+    absent_nodes: BTreeSet<NodeId>,
 }
 
 impl AbsenceCounter {
@@ -23,26 +24,25 @@ impl AbsenceCounter {
         &mut self,
         wall: WallMs,
         map: &PartitionMap,
-        absent: impl Iterator<Item = NodeId>,
+        absent_nodes: impl Iterator<Item = NodeId>,
     ) -> Option<Command> {
-        self.absent.extend(absent);
+        self.absent_nodes.extend(absent_nodes);
         let length = map.settings().interval();
         let number = u128::from(wall.get()) / length.as_millis();
-        if self
-            .current_interval
-            .replace((length, number))
-            .is_none_or(|previous| previous.0 != length || previous.1 == number)
-        {
+        // No interval has ended if this is the first check, the setting has changed, or the number is still the same.
+        if self.current_interval.replace((length, number)).is_none_or(|(previous_length, previous_number)| {
+            previous_length != length || previous_number == number
+        }) {
             return None;
         }
-        let absent = Vec::from_iter(std::mem::take(&mut self.absent));
-        let changes = rereplication_states_after(map, &absent);
+        let absent_nodes = Vec::from_iter(std::mem::take(&mut self.absent_nodes));
+        let changes = rereplication_states_after(map, &absent_nodes);
         for (node, _) in changes
             .iter()
             .filter(|(node, new_state)| new_state.is_failed && !map.nodes().rereplication(*node).is_failed)
         {
             tracing::warn!(%node, "node was offline for heal-after: re-replicating its replicas to other nodes");
         }
-        (!changes.is_empty()).then_some(Command::CountAbsences(absent))
+        (!changes.is_empty()).then_some(Command::CountAbsences(absent_nodes))
     }
 }

@@ -1,9 +1,9 @@
 //! The admission of nodes that join the cluster after its bootstrap.
 //!
 //! An operator specifies the node's id and an address. The leader of the consistent core connects to that address, and
-//! learns the incarnation (the identity of the data directory) and the registration of the node that is waiting there.
-//! The core records both in its registry. Every node follows the registry: it connects to the new node, accepts its
-//! connections, and advertises its address to clients.
+//! learns the incarnation (the random id of the data directory) and the registration (address, topology and TLS key) of
+//! the node that is waiting there. This step is called a lookup. The core records both in its node registry. Every node
+//! follows the registry: it connects to the new node, accepts its connections, and advertises its address to clients.
 //!
 //! The incarnation of a data directory is never revealed to clients, so the leader has to look it up itself. The
 //! operator's command retries until the lookup has completed.
@@ -66,13 +66,14 @@ impl Admission {
 
     /// Forgets the lookups of nodes that were admitted between two versions of the address book. Such a lookup may have
     /// found the directory that the admission replaced.
-    pub(crate) fn on_address_book_change(&mut self, before: &AddressBook, after: &AddressBook) {
-        self.lookups.retain(|node, _| before.joined_node(*node) == after.joined_node(*node));
+    pub(crate) fn on_address_book_change(&mut self, old_book: &AddressBook, new_book: &AddressBook) {
+        self.lookups.retain(|node, _| old_book.joined_node(*node) == new_book.joined_node(*node));
     }
 
     /// Admits the node at an address to the cluster, and sets `action` if a step is due. The core completes the
     /// admission in the background; until the node is a member of the core, the request is rejected as retryable. `map`
-    /// is the state of the replica `core`, or `None` while that state is being restored.
+    /// is the state of the replica `core`, or `None` while that state is being restored. `replace` allows a new data
+    /// directory to take the place of an existing member's directory (`tidelog member replace`).
     pub(crate) fn admit(
         &mut self,
         now: Monotonic,
@@ -120,24 +121,28 @@ impl Admission {
             );
             return reject(false, reason);
         }
+        // The admission has yet to be recorded if the map lists another directory for the node, if the node is neither
+        // a member nor joining, or if a node that is being removed is added again.
         if joined_node != joined_node_in(map, node)
             || !is_member && !is_joining
             || map.is_leaving(node) && !replace
         {
-            let others =
+            let other_nodes =
                 configuration.members().into_iter().chain(map.joining()).filter(|other| *other != node);
-            let shards = BTreeMap::from_iter(others.map(|other| (other, map.nodes().shard_count(other))))
-                .into_values();
+            let shard_counts =
+                BTreeMap::from_iter(other_nodes.map(|other| (other, map.nodes().shard_count(other))))
+                    .into_values();
             if let Some(reason) = size_limit_error(&Vec::from_iter(
-                shards.chain([directory.registration.topology.shards.max(1)]),
+                shard_counts.chain([directory.registration.topology.shards.max(1)]),
             )) {
                 return reject(false, format!("node {node} is not admitted: {reason}"));
             }
-            let replaces = map.registry().get(node).map(|it| it.incarnation);
+            let replaces = map.registry().get(node).map(|registered| registered.incarnation);
             *action = Some(AdmissionAction::Record(Command::Admit { registration: directory, replaces }));
             return reject(true, format!("the consistent core is recording the admission of node {node}"));
         }
         // With an even number of voters, a learner is about to be promoted, so this node's role may not be final yet.
+        // A node whose disk is full, or that shares a host with a voter, is not promoted and so stays a learner.
         let has_final_role = configuration.is_voter(node)
             || configuration.voters().len() % 2 == 1
             || map.nodes().is_full(node)
@@ -155,7 +160,8 @@ impl Admission {
         }
     }
 
-    /// Returns the data directory and the registration of the node at an address.
+    /// Returns the data directory and the registration of the node at an address, and sets `action` if a lookup must be
+    /// started first.
     fn identify(
         &mut self,
         now: Monotonic,
@@ -166,10 +172,12 @@ impl Admission {
         let permanent_error = |reason: String| NotFound { is_retryable: false, reason };
         if node == nodes.local_node {
             // This node needs no lookup at its own address.
-            if let Some(local) =
-                nodes.addresses.node_registration(node).filter(|local| local.registration.address == *address)
+            if let Some(local_registration) = nodes
+                .addresses
+                .node_registration(node)
+                .filter(|local_registration| local_registration.registration.address == *address)
             {
-                return Ok(local.clone());
+                return Ok(local_registration.clone());
             }
             return Err(permanent_error(format!(
                 "node {node} leads the consistent core: it is a member, and runs at another address than {address}. A node states its own address (node.advertise)"
@@ -190,7 +198,7 @@ impl Admission {
             return Err(NotFound { is_retryable: true, reason });
         }
         let incarnation = match (pending_directory, connected_directory) {
-            (Some(pending_directory), Some(running)) if pending_directory != running => {
+            (Some(pending_directory), Some(running_directory)) if pending_directory != running_directory => {
                 let reason = format!(
                     "node {node} runs already, on another data directory than the node that waits at {address}. Give the new node another id. If it is to take the place of the other one, stop that one first"
                 );
@@ -210,7 +218,7 @@ impl Admission {
         }
         // A connected directory was admitted before, even if a recovery of the core has lost that admission.
         let has_other_directory = match nodes.addresses.joined_node(node) {
-            Some(known) => known.incarnation != incarnation,
+            Some(joined_node) => joined_node.incarnation != incarnation,
             None => nodes.initial_directory(node).is_some(),
         };
         if has_other_directory && !replace && connected_directory != Some(incarnation) {
@@ -230,8 +238,9 @@ impl Admission {
         address: &Address,
         start_lookup: impl FnOnce(),
     ) -> LookupResult {
-        let existing = self.lookups.get(&node).filter(|lookup| lookup.address == *address);
-        let fresh = existing.and_then(|lookup| {
+        let existing_lookup = self.lookups.get(&node).filter(|lookup| lookup.address == *address);
+        // `None` if a new lookup is needed, and `Some(None)` if a recent lookup is still waiting for its response.
+        let fresh_result = existing_lookup.and_then(|lookup| {
             let age = now.since(lookup.started_at);
             match &lookup.result {
                 Some(Ok(_)) if age >= LOOKUP_TTL => None,
@@ -240,8 +249,8 @@ impl Admission {
                 result => Some(result.clone()),
             }
         });
-        let previous_result = existing.and_then(|lookup| lookup.result.clone());
-        if fresh.is_none() {
+        let previous_result = existing_lookup.and_then(|lookup| lookup.result.clone());
+        if fresh_result.is_none() {
             if self.lookups.len() >= LOOKUPS_MAX {
                 self.lookups.clear();
             }
@@ -249,11 +258,11 @@ impl Admission {
                 .insert(node, PendingLookup { address: address.clone(), started_at: now, result: None });
             start_lookup();
         }
-        let in_progress = || NotFound {
+        let in_progress_error = || NotFound {
             is_retryable: true,
             reason: format!("node {node} is being looked for at {address}"),
         };
-        match (fresh.flatten(), previous_result) {
+        match (fresh_result.flatten(), previous_result) {
             // A permanent error is reported only once, because the operator may fix its cause and retry.
             (Some(Err(not_found)), _) if !not_found.is_retryable => {
                 self.lookups.remove(&node);
@@ -263,7 +272,7 @@ impl Admission {
             // While a lookup is repeated, report the previous error, unless it was permanent, because the operator may
             // have fixed its cause.
             (None, Some(Err(not_found))) if not_found.is_retryable => Err(not_found),
-            (None, _) => Err(in_progress()),
+            (None, _) => Err(in_progress_error()),
         }
     }
 }
@@ -310,7 +319,7 @@ pub(crate) fn check_members(
             ),
         ));
     }
-    // A new member that is not connected would only hold the log back.
+    // A new member that is not connected could not catch up, so the leader would only have to retain its log for it.
     if let Some(offline_node) =
         new_members().find(|node| *node != nodes.local_node && nodes.peers.directory(*node).is_none())
     {
@@ -330,8 +339,8 @@ mod tests {
     use crate::control::fixtures::{Cluster, FakeReplica, P, address, at, ids, registration_of};
     use tidelog_types::Incarnation;
 
-    /// Requests twice the admission of a node that is waiting with a new data directory. Returns whether the operator's
-    /// command may retry, and the actions.
+    /// Requests the admission of a node that is waiting with a new data directory, once before and once after its
+    /// lookup completes. Returns whether the operator's command may retry after that, and the actions of both requests.
     fn admit(cluster: &Cluster, node: u64, replace: bool) -> (bool, Vec<AdmissionAction>) {
         let (mut admission, mut actions) = (Admission::default(), Vec::new());
         let (core, address) = (FakeReplica::leader(&[1, 2, 3]), address(node));
@@ -362,13 +371,14 @@ mod tests {
     #[test]
     fn member_is_replaced_only_on_request_and_when_offline() {
         let mut cluster = Cluster::new(3, &[]);
-        let outcome = |(retryable, actions): (bool, Vec<_>)| {
+        let retryable_and_recorded = |(retryable, actions): (bool, Vec<_>)| {
             (retryable, matches!(actions[..], [_, AdmissionAction::Record(_)]))
         };
-        assert_eq!(outcome(admit(&cluster, 3, true)), (true, false));
+        // Node 3 is still connected on its old directory, so even a request to replace it is not recorded.
+        assert_eq!(retryable_and_recorded(admit(&cluster, 3, true)), (true, false));
         cluster.peers.on_disconnected(NodeId(3));
-        assert_eq!(outcome(admit(&cluster, 3, false)), (false, false));
-        assert_eq!(outcome(admit(&cluster, 3, true)), (true, true));
+        assert_eq!(retryable_and_recorded(admit(&cluster, 3, false)), (false, false));
+        assert_eq!(retryable_and_recorded(admit(&cluster, 3, true)), (true, true));
     }
 
     #[test]
@@ -379,6 +389,7 @@ mod tests {
             check_members((P, &leader), (&ids(voters), &[], force), None, cluster.nodes()).is_ok()
         };
         assert!(accepts(&[1, 3, 4], false) && accepts(&[1, 2], true));
+        // Two voters are too few without `force`, node 5 is new and offline, and node 9 is unknown.
         assert!(!accepts(&[1, 2], false) && !accepts(&[1, 2, 5], true) && !accepts(&[1, 2, 9], true));
     }
 
@@ -387,6 +398,7 @@ mod tests {
     fn permanent_lookup_error_is_not_cached() {
         let (node, address) = (NodeId(3), "db3:7301".parse::<Address>().unwrap());
         let mut admission = Admission::default();
+        // Delivers `result`, if any, and looks the node up. An error is reduced to whether it is retryable.
         let mut look_up = |ms, result: Option<LookupResult>| {
             result.into_iter().for_each(|discovered| admission.on_lookup_result(node, discovered));
             admission.look_up(at(ms), node, &address, || {}).map_err(|not_found| not_found.is_retryable)

@@ -7,13 +7,13 @@
 //!
 //! **Balancing.** After a restart, the first node to come up leads every partition. Once no leader has changed for
 //! `replication.balance_after`, a shard that leads more partitions than it is the preferred leader of transfers the
-//! surplus to their preferred leaders. The leader of the consistent core spreads the preferred leaders evenly over all
-//! shards. Each transfer brings one more partition to its preferred leader, so balancing converges. The consistent
-//! core's own partition is not counted, because it carries little load.
+//! surplus to their preferred leaders. The partition map names one preferred leader for each partition, and the leader
+//! of the consistent core spreads them evenly over all shards. Each transfer brings one more partition to its preferred
+//! leader, so balancing converges. The consistent core's own partition is not counted, because it carries little load.
 //!
-//! **Moves.** Leadership is not transferred to a replica that is about to move to another node, because it would only
-//! have to transfer it again. Nor is it transferred to a log-only replica, which does not run its partition's state
-//! machine.
+//! **Moves.** Leadership is not transferred to a replica that is about to move to another node, because that replica
+//! would have to pass the leadership on again. Nor is it transferred to a log-only replica, which does not run its
+//! partition's state machine.
 //!
 //! **Failures.** After a failed transfer, the same target is not tried again until all other nodes have been tried.
 //! Each check that finds a failure doubles the interval to the next check, because clients are blocked during a
@@ -58,7 +58,7 @@ pub(crate) struct LeaderBalancer {
     /// Whether the disk is full, and since when it has been in that state.
     disk_state: Option<(bool, Monotonic)>,
     /// Whether the disk has been full for so long that other nodes should lead.
-    is_full: bool,
+    is_stably_full: bool,
     /// The time of the next check.
     next_check_at: Monotonic,
     /// Transfers that have started and whose outcome is not known yet.
@@ -79,11 +79,11 @@ impl LeaderBalancer {
         if self.drained != drained {
             tracing::info!(drained, "an operator changed the drain state of this node");
             let next_check_at = if drained { now } else { now.after(self.balance_after) };
-            let (disk_state, is_full) = (self.disk_state, self.is_full);
+            let (disk_state, is_stably_full) = (self.disk_state, self.is_stably_full);
             *self = LeaderBalancer {
                 drained,
                 disk_state,
-                is_full,
+                is_stably_full,
                 next_check_at,
                 ..Self::new(self.local_node, self.balance_after)
             };
@@ -97,7 +97,7 @@ impl LeaderBalancer {
 
     /// Whether this node gives up its leaderships wherever another node can lead.
     pub(crate) const fn yields_leadership(&self) -> bool {
-        self.drained || self.is_full
+        self.drained || self.is_stably_full
     }
 
     /// Records whether the disk is full. While it stays full, other nodes lead.
@@ -105,7 +105,8 @@ impl LeaderBalancer {
         self.disk_state =
             self.disk_state.filter(|(was_full, _)| *was_full == is_full).or(Some((is_full, now)));
         let is_stably_full = self.debounced_disk_full(now) == Some(true);
-        if is_stably_full != std::mem::replace(&mut self.is_full, is_stably_full) && is_stably_full {
+        // If the disk has just become stably full, check at once, so that the leaderships move away without delay.
+        if is_stably_full != std::mem::replace(&mut self.is_stably_full, is_stably_full) && is_stably_full {
             self.next_check_at = now;
         }
     }
@@ -118,7 +119,8 @@ impl LeaderBalancer {
         self.disk_state.filter(is_stable).map(|(full, _)| full)
     }
 
-    /// Records that a partition's leader has changed.
+    /// Records that a partition's leader has changed. This postpones balancing, which waits for stable leaders. A node
+    /// that yields its leaderships instead resumes its checks, because it may have become a leader again.
     pub(crate) fn on_leader_change(&mut self, now: Monotonic) {
         if !self.yields_leadership() {
             self.next_check_at = now.after(self.check_interval());
@@ -181,10 +183,11 @@ impl LeaderBalancer {
         if finished.is_empty() {
             return;
         }
-        let failed_before = self.failed.len();
+        let failed_count_before = self.failed.len();
+        // A finished transfer has failed if this node still leads the partition.
         self.failed.extend(finished.into_iter().filter(|(id, _)| leads(*id)));
         self.consecutive_failures =
-            if self.failed.len() > failed_before { self.consecutive_failures + 1 } else { 0 };
+            if self.failed.len() > failed_count_before { self.consecutive_failures + 1 } else { 0 };
     }
 
     /// Whether `to` could become the partition's leader now, will keep its replica, and was not the target of a failed
@@ -216,12 +219,13 @@ impl LeaderBalancer {
                 continue;
             }
             let has_not_failed = |node: NodeId| !self.failed.contains(&(id, node));
+            // Prefer a target that can keep the leadership, but any other voter is better than this node.
             let lasting_target = replica
                 .successor(clock, &|node| has_not_failed(node) && can_remain_leader(view.map, (id, node)));
             match lasting_target.or_else(|| replica.successor(clock, &has_not_failed)) {
                 Some(to) => transfers.push((id, to)),
                 // Every voter has been tried without success, so the next check starts over.
-                None => self.failed.retain(|(failed, _)| *failed != id),
+                None => self.failed.retain(|(partition, _)| *partition != id),
             }
         }
         transfers
@@ -238,14 +242,18 @@ impl LeaderBalancer {
                 .all()
                 .filter_map(|(id, replica)| Some((id, replica, view.map?.entry(id)?.preferred_leader)))
         };
-        let led = || partitions().filter(|(_, replica, _)| replica.is_leader() && !replica.is_transferring());
-        let surplus = led()
+        let led_partitions =
+            || partitions().filter(|(_, replica, _)| replica.is_leader() && !replica.is_transferring());
+        let surplus = led_partitions()
             .count()
             .saturating_sub(partitions().filter(|(.., preferred)| *preferred == self.local_node).count());
-        let candidates =
-            led().map(|(id, _, preferred)| (id, preferred)).filter(|(_, to)| *to != self.local_node);
+        let candidates = led_partitions()
+            .map(|(id, _, preferred)| (id, preferred))
+            .filter(|(_, to)| *to != self.local_node);
         let transfers = Vec::from_iter(
-            candidates.filter(|it| self.is_eligible(clock, view, *it)).take(surplus.min(TRANSFERS_MAX)),
+            candidates
+                .filter(|transfer| self.is_eligible(clock, view, *transfer))
+                .take(surplus.min(TRANSFERS_MAX)),
         );
         if transfers.is_empty() {
             self.failed.clear(); // The next check may retry the failed targets.
@@ -288,6 +296,7 @@ mod tests {
         let (partition, rejecting_node) = (PartitionId(3), NodeId(2));
         let in_progress = vec![(partition, rejecting_node)];
         let mut balancer = LeaderBalancer { drained: true, in_progress, ..LeaderBalancer::default() };
+        // The two closures tell whether this node still leads the partition, and whether it is still transferring.
         balancer.record_outcomes(|_| true, |_| true);
         assert_eq!(
             (balancer.in_progress.len(), balancer.consecutive_failures),
@@ -318,28 +327,31 @@ mod tests {
         let mut balancer = LeaderBalancer::new(NodeId(1), Duration::ZERO);
         assert_eq!(balancer.deadline(), None);
         balancer.set_drained(at(0), true);
-        let led = replicas([FakeReplica::leader(&[1, 2, 3])]);
-        assert_eq!(check(&mut balancer, 0, &led), [(P, NodeId(2))]);
-        assert_eq!(check(&mut balancer, 100, &led), [(P, NodeId(3))]);
-        let transferred = replicas([FakeReplica { leader: NodeId(3), ..FakeReplica::leader(&[1, 2, 3]) }]);
-        assert_eq!((check(&mut balancer, 300, &transferred), balancer.deadline()), (vec![], Some(NEVER)));
+        let while_leading = replicas([FakeReplica::leader(&[1, 2, 3])]);
+        assert_eq!(check(&mut balancer, 0, &while_leading), [(P, NodeId(2))]);
+        assert_eq!(check(&mut balancer, 100, &while_leading), [(P, NodeId(3))]);
+        let after_transfer = replicas([FakeReplica { leader: NodeId(3), ..FakeReplica::leader(&[1, 2, 3]) }]);
+        assert_eq!((check(&mut balancer, 300, &after_transfer), balancer.deadline()), (vec![], Some(NEVER)));
     }
 
+    /// The preferred leaders of the four partitions are nodes 1, 2, 3 and 3, so node 1 should lead only one partition.
+    /// It leads the last three, and `first_leader` leads the first.
     #[test]
     fn only_surplus_is_transferred_to_caught_up_preferred_leaders() {
         let cluster = Cluster::new(3, &[&[1, 2, 3], &[2, 1, 3], &[3, 1, 2], &[3, 1, 2]]);
         let targets = |first_leader, lagging: &[u64]| {
-            let led = FakeReplica {
+            let led_replica = FakeReplica {
                 lagging: crate::control::fixtures::ids(lagging),
                 ..FakeReplica::leader(&[1, 2, 3])
             };
-            let all = replicas([
-                FakeReplica { leader: NodeId(first_leader), ..led.clone() },
-                led.clone(),
-                led.clone(),
-                led,
+            let all_replicas = replicas([
+                FakeReplica { leader: NodeId(first_leader), ..led_replica.clone() },
+                led_replica.clone(),
+                led_replica.clone(),
+                led_replica,
             ]);
-            let view = BalancerView { replicas: &all, map: Some(cluster.map()), is_disk_healthy: true };
+            let view =
+                BalancerView { replicas: &all_replicas, map: Some(cluster.map()), is_disk_healthy: true };
             let transfers = LeaderBalancer::new(NodeId(1), Duration::from_secs(1)).check(clock(0), &view);
             Vec::from_iter(transfers.into_iter().map(|(_, to)| to.0))
         };

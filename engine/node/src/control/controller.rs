@@ -4,14 +4,15 @@
 //! replica of the core in shard 0, which publishes each new map to the node. The shards reconcile their state with that
 //! map:
 //!
-//! - The leader of a partition carries out the map's move request for it, using the same membership changes that an
-//!   operator can request ([`MoveExecutor`]).
+//! - The leader of a partition carries out the partition's move request (a reassignment of its replicas, recorded in
+//!   the map), using the same membership changes that an operator can request ([`MoveExecutor`]).
 //! - The leader reports the members of its partition until the map shows them ([`MemberReporter`]).
-//! - The leader replicates its log's settings and deletion in the partition, and reports them too ([`Reconciler`]).
+//! - The leader replicates its log's desired state (settings and deletion) in the partition, and reports it too
+//!   ([`Reconciler`]). The desired state comes from the catalog, the part of the map that lists the logs.
 //! - Every replica reports whether it runs a state machine ([`StateMachineReporter`]).
 //! - Leaders report the sizes of their partitions, and shard 0 reports the node's disk usage ([`DiskReporter`]).
 //! - The core's own leader plans the next move requests and maintains the core's membership ([`Planner`]). It also
-//!   expires leases that were not renewed, and assigns tasks ([`LeaseManager`]).
+//!   expires clients' leases that were not renewed, and assigns tasks to the members of task groups ([`LeaseManager`]).
 //!
 //! All of this is driven by state, not by messages, so the next check detects anything that was lost or was decided by
 //! a deposed leader. Partitions do not need the core to commit, to elect a leader or to serve requests.
@@ -44,11 +45,12 @@ pub(crate) struct Controller {
     local_node: NodeId,
     /// Whether this shard hosts the node's replica of the core.
     hosts_core: bool,
-    /// The deadlines of the next check by the core's leader, the next check of move requests, and the next member
-    /// report.
+    /// The time of the next check by the core's leader. In all three deadlines, `Monotonic(0)` means immediately.
     core_check_at: Monotonic,
+    /// The time of the next check of move requests.
     moves_check_at: Monotonic,
-    report_at: Monotonic,
+    /// The time of the next report of partition members.
+    member_report_at: Monotonic,
     /// The last map and the highest fencing token that were published to the node.
     published_map: Option<Arc<PartitionMap>>,
     published_token: u64,
@@ -68,7 +70,7 @@ impl Controller {
             hosts_core,
             core_check_at: if hosts_core { Monotonic(0) } else { NEVER },
             moves_check_at: Monotonic(0),
-            report_at: Monotonic(0),
+            member_report_at: Monotonic(0),
             published_map: None,
             published_token: 0,
             planner: Planner::default(),
@@ -84,7 +86,7 @@ impl Controller {
     /// Records that the leader or the members of a partition have changed.
     pub(crate) fn on_partition_change(&mut self, now: Monotonic, partition: PartitionId) {
         if self.member_reporter.is_idle() {
-            self.report_at = now.after(REPORT_DELAY);
+            self.member_report_at = now.after(REPORT_DELAY);
         }
         self.member_reporter.watch(partition);
         self.state_machine_reporter.watch(now, partition);
@@ -101,7 +103,7 @@ impl Controller {
     /// Brings all checks forward, because there may be work for the partitions of this shard.
     pub(crate) fn schedule_checks_soon(&mut self, now: Monotonic) {
         self.moves_check_at = Monotonic(0);
-        self.report_at = self.report_at.min(now.after(REPORT_DELAY));
+        self.member_report_at = self.member_report_at.min(now.after(REPORT_DELAY));
         if self.hosts_core {
             // The core's leader causes such changes itself, so waking it immediately would be a busy loop.
             self.core_check_at = self.core_check_at.min(now.after(REPORT_DELAY));
@@ -110,7 +112,7 @@ impl Controller {
 
     /// Cancels all checks, because the shard is stopping.
     pub(crate) fn suspend(&mut self) {
-        (self.core_check_at, self.moves_check_at, self.report_at) = (NEVER, NEVER, NEVER);
+        (self.core_check_at, self.moves_check_at, self.member_report_at) = (NEVER, NEVER, NEVER);
         self.state_machine_reporter = StateMachineReporter::default();
         self.reconciler = Reconciler::default();
     }
@@ -132,15 +134,15 @@ impl Controller {
 
     /// The time of the next check.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
-        let report_at = if self.member_reporter.is_idle() { NEVER } else { self.report_at };
+        let member_report_at = if self.member_reporter.is_idle() { NEVER } else { self.member_report_at };
         Some(
             self.moves_check_at
-                .min(report_at)
+                .min(member_report_at)
                 .min(self.core_check_at)
                 .min(self.reconciler.deadline())
                 .min(self.state_machine_reporter.deadline()),
         )
-        .filter(|at| *at != NEVER)
+        .filter(|deadline| *deadline != NEVER)
     }
 
     /// Returns status entries for the blocked membership changes that this shard knows of.
@@ -154,7 +156,7 @@ impl Controller {
 
     // --- Work of the shard that hosts the core -----------------------------------------------------------
 
-    /// Whether [`Self::publish`] has nothing to send.
+    /// Whether the node already has the map and the fencing tokens of `state`, so [`Self::publish`] would send nothing.
     pub(crate) fn has_published(&self, state: &Core) -> bool {
         self.has_published_map(state) && self.published_token == state.granted_tokens().last()
     }
@@ -236,7 +238,7 @@ impl Controller {
     /// Postpones the checks of move requests and the reports, because the node has no map yet.
     pub(crate) fn postpone_until_map(&mut self, now: Monotonic) {
         self.moves_check_at = NEVER;
-        self.report_at = now.after(RETRY_INTERVAL);
+        self.member_report_at = now.after(RETRY_INTERVAL);
         self.reconciler = Reconciler::default(); // The first map counts as a change for every partition.
         self.state_machine_reporter = StateMachineReporter::default();
     }
@@ -256,7 +258,7 @@ impl Controller {
         self.is_reconcile_due(now)
             || self.is_moves_check_due(now)
             || now >= self.state_machine_reporter.deadline()
-            || now >= self.report_at && !self.member_reporter.is_idle()
+            || now >= self.member_report_at && !self.member_reporter.is_idle()
     }
 
     /// Whether [`Self::reconcile`] is due.
@@ -277,14 +279,15 @@ impl Controller {
         replicas: &impl ReplicaSet,
         nodes: ClusterNodes<'_>,
     ) -> ControlActions {
-        let due = self.moves.check(clock, map, replicas, nodes);
+        let move_actions = self.moves.check(clock, map, replicas, nodes);
         // Report these members again, because the core may have lost the report with the tail of its log.
-        due.to_report.into_iter().for_each(|partition| self.member_reporter.watch(partition));
+        move_actions.to_report.into_iter().for_each(|partition| self.member_reporter.watch(partition));
         self.moves_check_at =
             if self.moves.has_active_moves() { clock.now.after(MOVE_CHECK_INTERVAL) } else { NEVER };
-        let confirm = (!due.to_confirm.is_empty()).then_some(Command::ConfirmMoves(due.to_confirm));
-        let commands = confirm.into_iter().chain(due.rejections).collect();
-        ControlActions { changes: due.changes, commands, copy_checks: due.to_query_copies }
+        let confirm_command =
+            (!move_actions.to_confirm.is_empty()).then_some(Command::ConfirmMoves(move_actions.to_confirm));
+        let commands = confirm_command.into_iter().chain(move_actions.rejections).collect();
+        ControlActions { changes: move_actions.changes, commands, copy_checks: move_actions.to_query_copies }
     }
 
     /// Returns the node to which a leader should transfer its leadership instead of proposing `change`.
@@ -317,11 +320,11 @@ impl Controller {
         map: &PartitionMap,
         replicas: &impl ReplicaSet,
     ) -> Option<Command> {
-        if now < self.report_at || self.member_reporter.is_idle() {
+        if now < self.member_report_at || self.member_reporter.is_idle() {
             return None;
         }
         let (report, next_check_in) = self.member_reporter.check(now, map, replicas);
-        self.report_at = now.after(next_check_in);
+        self.member_report_at = now.after(next_check_in);
         report
     }
 
@@ -378,6 +381,7 @@ mod tests {
         cluster.apply([Command::ConfirmMoves(vec![(P, cluster.map().move_request(P).unwrap().number)])]);
         let mut controller = Controller::new(NodeId(1), false);
         let actions = controller.check_moves(clock(0), cluster.map(), &replicas, cluster.nodes());
+        // The move removes the leader's own vote. Only the first call names a transfer target.
         let mut transfer =
             || controller.transfer_target_before_change(clock(0), &actions.changes[0], &replicas[&P]);
         assert_eq!((transfer(), transfer()), (Some(NodeId(2)), None));

@@ -1,7 +1,8 @@
 //! Tracks what peers report about data directories, both their own and this node's.
 //!
 //! A cluster member is a data directory, identified by a random incarnation. A node whose directory was replaced or
-//! rolled back may have lost acknowledged data, so it excludes itself from the cluster when peers report this.
+//! rolled back may have lost acknowledged data, so it excludes itself from the cluster when peers report this. Peers
+//! detect a rollback from the WAL epochs in the node's handshake: each open of a WAL begins a new epoch.
 
 use crate::model::identity::ExclusionReason;
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,10 +51,11 @@ impl PeerDirectories {
     pub(crate) fn on_replaced_report(
         &mut self,
         reporter: NodeId,
-        other_nodes: usize,
+        other_node_count: usize,
     ) -> Option<ExclusionReason> {
         self.replacement_reporters.insert(reporter);
-        (self.replacement_reporters.len() >= other_nodes.clamp(1, 2)).then_some(ExclusionReason::Replaced)
+        (self.replacement_reporters.len() >= other_node_count.clamp(1, 2))
+            .then_some(ExclusionReason::Replaced)
     }
 
     /// Handles a node's report that it has seen a newer state of this data directory, which means that the directory
@@ -75,9 +77,9 @@ mod tests {
 
     #[test]
     fn replacement_needs_two_reports_unless_there_is_one_peer() {
-        let mut peers = PeerDirectories::default();
+        let (mut peers, other_node_count) = (PeerDirectories::default(), 4);
         assert_eq!(
-            [2, 2, 3].map(|by| peers.on_replaced_report(NodeId(by), 4).is_some()),
+            [2, 2, 3].map(|reporter| peers.on_replaced_report(NodeId(reporter), other_node_count).is_some()),
             [false, false, true]
         );
         assert!(PeerDirectories::default().on_replaced_report(NodeId(2), 1).is_some());

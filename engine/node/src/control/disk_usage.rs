@@ -2,6 +2,9 @@
 //!
 //! Each shard measures its replicas about once a second. It reports the sizes of the partitions that it leads to the
 //! consistent core, and its total to the node. Shard 0 reports the node's total to the core.
+//!
+//! The partition map also keeps running totals of the replica bytes that have moved to and off each node
+//! ([`MovedBytes`]). A report says which of these moves its measurement includes, so that none is counted twice.
 
 use super::RETRY_INTERVAL;
 use crate::model::space::ShardSpace;
@@ -28,16 +31,18 @@ pub(crate) struct ReplicaSizes {
 /// core has received the report, so the interval doubles for as long as the map shows no new report.
 #[derive(Debug, Default)]
 struct Backoff {
+    /// How many times the interval has doubled so far.
     doublings: u32,
-    until: Monotonic,
+    /// The earliest time of the next report.
+    next_report_at: Monotonic,
 }
 
 impl Backoff {
     /// Returns whether a report may be sent now, and if so, starts the next, longer interval.
     fn try_acquire(&mut self, now: Monotonic) -> bool {
-        let has_elapsed = now >= self.until;
+        let has_elapsed = now >= self.next_report_at;
         if has_elapsed {
-            self.until = now.after(RETRY_INTERVAL * (1 << self.doublings));
+            self.next_report_at = now.after(RETRY_INTERVAL * (1 << self.doublings));
             self.doublings = (self.doublings + 1).min(BACKOFF_DOUBLINGS_MAX);
         }
         has_elapsed
@@ -73,21 +78,25 @@ impl DiskReporter {
         usage: DiskUsage,
         disk: Option<&Disk>,
     ) -> Option<DiskReport> {
-        let (in_map, moved) = (disk.map(|disk| disk.report), disk.map(|disk| disk.moved).unwrap_or_default());
-        if std::mem::replace(&mut self.report_in_map, in_map) != in_map {
+        let (report_in_map, moved) =
+            (disk.map(|disk| disk.report), disk.map(|disk| disk.moved).unwrap_or_default());
+        // A new report in the map shows that this node's copy is being updated, so the backoff starts over.
+        if std::mem::replace(&mut self.report_in_map, report_in_map) != report_in_map {
             self.backoff.doublings = 0;
-            self.backoff.until = self.backoff.until.min(now.after(RETRY_INTERVAL));
+            self.backoff.next_report_at = self.backoff.next_report_at.min(now.after(RETRY_INTERVAL));
         }
         if let Some((moved, _)) = self.unmeasured_moves.take_if(|(_, measured_at)| now >= *measured_at) {
             self.measured_moves = Some(moved);
         }
-        let included_moves =
-            self.measured_moves.or(in_map.map(|in_map| in_map.included_moves)).unwrap_or_default();
+        let included_moves = self
+            .measured_moves
+            .or(report_in_map.map(|report_in_map| report_in_map.included_moves))
+            .unwrap_or_default();
         if included_moves != moved {
             self.unmeasured_moves.get_or_insert((moved, now.after(MEASUREMENT_DELAY)));
         }
-        let is_outdated = in_map.is_none_or(|in_map| {
-            usage.should_report(&in_map.usage) || included_moves != in_map.included_moves
+        let is_outdated = report_in_map.is_none_or(|report_in_map| {
+            usage.should_report(&report_in_map.usage) || included_moves != report_in_map.included_moves
         });
         if !is_outdated {
             self.backoff = Backoff::default();
@@ -105,14 +114,14 @@ mod tests {
     /// updated.
     #[test]
     fn report_missing_from_map_is_repeated_with_backoff() {
-        let (mut reporter, full) =
+        let (mut reporter, full_disk) =
             (DiskReporter::default(), DiskUsage { is_full: true, ..DiskUsage::default() });
-        let mut sent = |from, to| {
-            (from..to)
-                .filter_map(|second: u64| reporter.report_for_core(at(second * 1000), full, None))
+        let mut reports_sent = |from_second, to_second| {
+            (from_second..to_second)
+                .filter_map(|second: u64| reporter.report_for_core(at(second * 1000), full_disk, None))
                 .count()
         };
-        assert_eq!((sent(0, 60), sent(60, 600)), (7, 9));
+        assert_eq!((reports_sent(0, 60), reports_sent(60, 600)), (7, 9));
     }
 
     #[test]
@@ -124,11 +133,12 @@ mod tests {
             moved,
             ..Default::default()
         };
-        let reported = |(ms, used)| {
+        // Returns the used percentage and the included moved bytes of the report, if one is sent at that time.
+        let report_at = |(ms, used)| {
             disk.report = reporter.report_for_core(at(ms), usage(used), Some(&disk))?;
             Some((disk.report.usage.used_percent, disk.report.included_moves.added))
         };
-        let reports = [(0, 100), (1000, 400), (2000, 400), (3000, 400), (9000, 400)].map(reported);
+        let reports = [(0, 100), (1000, 400), (2000, 400), (3000, 400), (9000, 400)].map(report_at);
         assert_eq!(reports, [None, Some((40, 0)), None, Some((40, 300)), None]);
     }
 }

@@ -23,7 +23,7 @@ impl FeatureUpgrade {
     /// raise could not be persisted.
     pub(crate) fn request(
         &mut self,
-        (current_level, level): (u32, u32),
+        (current_level, new_level): (u32, u32),
         replicas: Option<&impl ReplicaSet>,
         nodes: ClusterNodes<'_>,
     ) -> Result<(), RequestError> {
@@ -34,19 +34,20 @@ impl FeatureUpgrade {
         }
         let replicas = replicas.into_iter().flat_map(|replicas| replicas.all());
         let members: BTreeSet<NodeId> = replicas
-            .flat_map(|(_, it)| it.configuration().members())
+            .flat_map(|(_, replica)| replica.configuration().members())
             .filter(|node| *node != local_node)
             .collect();
-        let blocker = |node: NodeId| match nodes.peers.feature_level(node) {
+        let blocking_reason = |node: NodeId| match nodes.peers.feature_level(node) {
             None => Some(format!("node {node} is not connected to node {local_node}")),
-            Some(supported) => (supported < level)
-                .then(|| format!("node {node} runs an earlier program, which speaks level {supported}")),
+            Some(supported_level) => (supported_level < new_level).then(|| {
+                format!("node {node} runs an earlier program, which speaks level {supported_level}")
+            }),
         };
-        if let Some(reason) = members.into_iter().find_map(blocker) {
-            let reason = format!("the feature level is not raised to {level}: {reason}");
+        if let Some(reason) = members.into_iter().find_map(blocking_reason) {
+            let reason = format!("the feature level is not raised to {new_level}: {reason}");
             return Err(RequestError::invalid(InvalidReason::NotPermitted, reason));
         }
-        self.accepted_level = (level > current_level).then_some(level);
+        self.accepted_level = (new_level > current_level).then_some(new_level);
         Ok(())
     }
 
@@ -77,6 +78,7 @@ mod tests {
         );
         cluster.peers.on_connected(NodeId(2), Incarnation(2), 2);
         upgrade.record_failure("no space".into());
+        // The first request reports the failed write, and the second is accepted.
         let mut request =
             || (upgrade.request((1, 2), Some(&replicas), cluster.nodes()).is_ok(), upgrade.take_accepted());
         assert_eq!([request(), request()], [(false, None), (true, Some(2))]);

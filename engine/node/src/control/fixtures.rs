@@ -12,9 +12,14 @@ use tidelog_types::{
     Address, Clock, ClusterId, Generation, Incarnation, Index, Monotonic, NodeId, PartitionId, Position,
 };
 
+/// The first partition, which is the only one in most tests.
 pub(super) const P: PartitionId = PartitionId(0);
 const LOCAL_NODE: NodeId = NodeId(1);
+/// The feature level that the peers support.
+const FEATURE_LEVEL: u32 = 1;
+const REPLICATION_FACTOR: usize = 3;
 
+/// The monotonic time `ms` milliseconds after the start of a test.
 pub(super) fn at(ms: u64) -> Monotonic {
     Monotonic(ms * 1_000_000)
 }
@@ -48,18 +53,24 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Creates a cluster of `nodes` nodes. `placement` lists the initial voters of each partition.
-    pub(super) fn new(nodes: u64, placement: &[&[u64]]) -> Cluster {
-        let member = |it: DirectoryRegistration| Member { node: it.node, incarnation: it.incarnation };
-        let members: Vec<Member> = (1..=nodes).map(registration_of).map(member).collect();
+    /// Creates a cluster of `node_count` nodes. `placement` lists the initial voters of each partition.
+    pub(super) fn new(node_count: u64, placement: &[&[u64]]) -> Cluster {
+        let member = |directory: DirectoryRegistration| Member {
+            node: directory.node,
+            incarnation: directory.incarnation,
+        };
+        let members: Vec<Member> = (1..=node_count).map(registration_of).map(member).collect();
         let mut peers = PeerDirectories::default();
-        members[1..].iter().for_each(|it| peers.on_connected(it.node, it.incarnation, 1));
+        members[1..].iter().for_each(|peer| peers.on_connected(peer.node, peer.incarnation, FEATURE_LEVEL));
         Cluster {
-            core: Core::bootstrap(placement.iter().map(|voters| ids(voters)), 3),
+            core: Core::bootstrap(placement.iter().map(|voters| ids(voters)), REPLICATION_FACTOR),
             peers,
             applied_index: 0,
             bootstrapped: BootstrapRecord { cluster: ClusterId(1), members },
-            addresses: AddressBook::new(LOCAL_NODE, (1..=nodes).map(|node| (NodeId(node), address(node)))),
+            addresses: AddressBook::new(
+                LOCAL_NODE,
+                (1..=node_count).map(|node| (NodeId(node), address(node))),
+            ),
         }
     }
 
@@ -90,10 +101,12 @@ impl Cluster {
     }
 }
 
+/// The local node's replica of a partition, with fields that a test sets directly.
 #[derive(Clone)]
 pub(super) struct FakeReplica {
     pub(super) leader: NodeId,
     pub(super) configuration: Configuration,
+    /// Whether the configuration is committed and is not a joint configuration.
     pub(super) is_stable: bool,
     /// Peers that have not caught up, so they cannot become voters or leaders yet.
     pub(super) lagging: Vec<NodeId>,
@@ -126,8 +139,10 @@ impl FakeReplica {
 }
 
 /// The replicas of partitions 0, 1 and so on.
-pub(super) fn replicas(all: impl IntoIterator<Item = FakeReplica>) -> BTreeMap<PartitionId, FakeReplica> {
-    (0..).map(PartitionId).zip(all).collect()
+pub(super) fn replicas(
+    in_partition_order: impl IntoIterator<Item = FakeReplica>,
+) -> BTreeMap<PartitionId, FakeReplica> {
+    (0..).map(PartitionId).zip(in_partition_order).collect()
 }
 
 impl ReplicaView for FakeReplica {

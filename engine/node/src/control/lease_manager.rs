@@ -1,4 +1,6 @@
-//! Lease expiry and task assignment, which the leader of the consistent core performs.
+//! Lease expiry and task assignment, which the leader of the consistent core performs. These are the leases that
+//! clients hold in the core, not Raft leader leases. Tasks are units of work that the core distributes among the
+//! members of a task group.
 //!
 //! Only the core's leader reads a clock for leases. It expires a lease that was not renewed within its TTL. The command
 //! carries the lease's renewal count, so it has no effect if the holder has renewed in the meantime.
@@ -48,7 +50,8 @@ impl LeaseManager {
         commands
     }
 
-    /// Updates the timers of all leases, and returns the id and renewal count of each expired lease.
+    /// Updates the timers of all `leases`, each given as its id, renewal count and TTL in milliseconds. Returns the id
+    /// and renewal count of each expired lease.
     fn update_timers(
         &mut self,
         now: Monotonic,
@@ -65,9 +68,13 @@ impl LeaseManager {
         let mut old_timers = std::mem::take(&mut self.timers).into_iter().peekable();
         let mut expired = Vec::new();
         for (id, renewals, ttl_ms) in leases {
-            while old_timers.next_if(|timer| timer.0 < id).is_some() {}
-            let since = old_timers.next_if(|timer| timer.0 == id).filter(|timer| timer.1 == renewals);
-            let since = since.map_or(now, |timer| timer.2);
+            // Both lists are sorted by id, so the old timers before this id belong to leases that have ended.
+            while old_timers.next_if(|(timer_id, ..)| *timer_id < id).is_some() {}
+            // The old timer keeps running only if the lease has not been renewed since the last check.
+            let running_timer = old_timers
+                .next_if(|(timer_id, ..)| *timer_id == id)
+                .filter(|(_, seen_renewals, _)| *seen_renewals == renewals);
+            let since = running_timer.map_or(now, |(.., since)| since);
             self.timers.push((id, renewals, since));
             if now.since(since) >= Duration::from_millis(u64::from(ttl_ms)) && expired.len() < ITEMS_MAX {
                 expired.push((id, renewals));
@@ -94,6 +101,7 @@ mod tests {
     #[test]
     fn lease_expires_if_not_renewed_within_ttl() {
         let mut manager = LeaseManager::default();
+        // A lease is (id, renewal count, TTL in milliseconds), and an expired lease is (id, renewal count).
         let mut expired_at = |ms, leases: &[(u64, u64, u32)]| {
             manager.update_timers(at(ms), Generation(1), leases.iter().copied())
         };
@@ -111,8 +119,12 @@ mod tests {
     #[test]
     fn leader_ticks_every_second_while_leases_exist() {
         let mut manager = LeaseManager::default();
-        let mut ticks_at = |ms, generation, leases: usize| {
-            manager.update_timers(at(ms), Generation(generation), [(1, 0, 9000)].into_iter().take(leases));
+        let mut ticks_at = |ms, generation, lease_count: usize| {
+            manager.update_timers(
+                at(ms),
+                Generation(generation),
+                [(1, 0, 9000)].into_iter().take(lease_count),
+            );
             manager.take_due_tick()
         };
         assert_eq!([5000, 5900, 6000, 6900].map(|ms| ticks_at(ms, 1, 1)), [false, false, true, false]);

@@ -1,5 +1,7 @@
 //! The control plane: the decisions about the members and the leaders of partitions, and about the nodes of the
-//! cluster. It works from the state of the consistent core, the Raft group that stores the cluster's metadata.
+//! cluster. It works from the state of the consistent core, the Raft group that stores the cluster's metadata. That
+//! state includes the partition map, which lists the members of each partition, and the move requests, each of which
+//! names the members that a partition should have instead (like a partition reassignment in Kafka).
 //!
 //! | Part | Decides |
 //! |---|---|
@@ -7,14 +9,15 @@
 //! | `planner` | for the controller: the core's members, the nodes' registrations, and the next move requests |
 //! | `lease_manager` | for the controller: what the core's leader does for leases and tasks |
 //! | `moves` | for the controller: the next step of a move request, at the leader of its partition |
+//! | `reconciler` | for the controller: the entries that replicate a log's settings and deletion in its partitions |
 //! | `reports` | for the controller: the reports to the core, and their retries |
 //! | `disk_usage` | for the controller: the reports of replica sizes and of disk usage |
 //! | `absences` | for the planner: the nodes that were offline in each interval, which triggers re-replication |
 //! | `stalls` | for the controller: changes that cannot be planned, and move requests that nobody executes |
 //! | [`LeaderBalancer`] | which leaderships are transferred to other nodes |
 //! | [`Admission`] | the admission of a node to the cluster |
-//! | [`PeerDirectories`] | whether the reports of peers exclude this node |
-//! | [`FeatureUpgrade`] | whether the feature level may be raised |
+//! | [`PeerDirectories`] | whether peers' reports of a replaced or rolled-back data directory exclude this node |
+//! | [`FeatureUpgrade`] | whether the feature level (the version of the formats in use) may be raised |
 //! | [`RouteCache`] | the routes that are returned to clients |
 //!
 //! Each part owns its state. It takes the time and a read-only view (`view`), and returns its decisions as data. No

@@ -1,6 +1,10 @@
 //! Carries out the move requests in the partition map. A move request names the members that a partition should have,
 //! and the partition's leader gets there by a series of membership changes, called steps.
 //!
+//! A step that removes a voter from the partition first needs the core's confirmation: the leader sends
+//! `Command::ConfirmMoves` to the consistent core, and waits until the map shows the move request as confirmed. This
+//! proves that the request was still current when the new voters had caught up.
+//!
 //! [`MoveExecutor`] decides which steps are due, and records what blocks the others. It does no I/O.
 
 use super::view::{joined_node_in, member_directory_tag};
@@ -40,7 +44,8 @@ pub(crate) struct MemberChange {
     next: Members,
     /// The nodes that joined after the bootstrap and whose data directories enter the configuration with this change.
     joined_nodes: Vec<JoinedNode>,
-    /// The members that do not run the partition's state machine. They would hand a leadership straight back.
+    /// The members that do not run the partition's state machine. Leadership is not transferred to them, because they
+    /// would immediately transfer it away again.
     log_only_nodes: Vec<NodeId>,
 }
 
@@ -142,9 +147,11 @@ impl MoveExecutor {
             let is_already_member = |node: &&NodeId| {
                 member_directory_tag(configuration, **node) == Some(request.to.directory(**node))
             };
-            let stopped = targets.iter().find(|node| replica.has_stopped_state_machine(**node, clock));
-            progress.stopped_since = stopped.map(|_| progress.stopped_since.unwrap_or(clock.now));
-            if let Some(&node) = stopped.filter(|node| request.reason != MoveReason::Replaced(**node))
+            let stopped_target = targets.iter().find(|node| replica.has_stopped_state_machine(**node, clock));
+            progress.stopped_since = stopped_target.map(|_| progress.stopped_since.unwrap_or(clock.now));
+            // Cancel a move whose target cannot run the state machine, unless the move restores that node's own replica
+            // after its data directory was replaced.
+            if let Some(&node) = stopped_target.filter(|node| request.reason != MoveReason::Replaced(**node))
                 && progress
                     .stopped_since
                     .take_if(|since| clock.now.since(*since) >= STOPPED_STATE_MACHINE_TIMEOUT)
@@ -169,9 +176,10 @@ impl MoveExecutor {
                 nodes.connected_directory_tag(**node) != Some(request.to.directory(**node))
                     || map.is_lost(&request.to, **node)
             };
-            let offline = targets.iter().filter(|node| !is_already_member(node)).find(is_unavailable);
-            let lagging = next.voters.iter().copied().find(is_lagging);
-            progress.blocker = offline.copied().map(Blocker::Disconnected).or(lagging.map(Blocker::Lagging));
+            let offline_target = targets.iter().filter(|node| !is_already_member(node)).find(is_unavailable);
+            let lagging_voter = next.voters.iter().copied().find(is_lagging);
+            progress.blocker =
+                offline_target.copied().map(Blocker::Disconnected).or(lagging_voter.map(Blocker::Lagging));
             if progress.blocker.is_some() {
                 continue;
             }
@@ -203,6 +211,7 @@ impl MoveExecutor {
         actions
     }
 
+    /// Returns the progress of a partition's `step`, which starts afresh if the partition was at another step before.
     fn progress_mut(
         &mut self,
         now: Monotonic,
@@ -225,7 +234,7 @@ impl MoveExecutor {
     }
 
     /// Tracks a membership change of the core itself, which has no move requests. `changing_from` is the position of
-    /// the configuration that must change, or `None` if the core has the right members.
+    /// the configuration that must change, or `None` if the core has the right members. Its step has request number 0.
     pub(super) fn track_core_change(&mut self, now: Monotonic, changing_from: Option<Position>) {
         match changing_from {
             Some(position) => _ = self.progress_mut(now, PartitionId::CORE, (0, position)),
@@ -267,6 +276,7 @@ impl MoveExecutor {
                 Blocker::TooFewStateCopies(reason) => format!("a usable copy of the state ({reason})"),
                 Blocker::Rejected(reason) => format!("its leader to accept it ({reason})"),
             };
+            // The CLI command that the status suggests to the operator.
             let command = match (blocker, map.move_request(*partition).map(|request| request.reason)) {
                 (
                     Blocker::Disconnected(node) | Blocker::Lagging(node),
@@ -320,27 +330,33 @@ mod tests {
         };
         let (replicas, mut moves) = (replicas([leader]), MoveExecutor::default());
         let mut cluster = cluster_with_moves(&replicas);
-        let [first, early, due] =
+        let [at_start, before_timeout, at_timeout] =
             [0, 9999, 10_000].map(|ms| moves.check(clock(ms), cluster.map(), &replicas, cluster.nodes()));
-        assert!(first.rejections.is_empty() && early.rejections.is_empty() && due.changes.is_empty());
-        cluster.apply(due.rejections);
+        assert!(
+            at_start.rejections.is_empty()
+                && before_timeout.rejections.is_empty()
+                && at_timeout.changes.is_empty()
+        );
+        cluster.apply(at_timeout.rejections);
         assert_eq!(cluster.map().move_request(P).unwrap().reason, MoveReason::Cancelled);
         assert_eq!(cluster.map().nodes().rereplication(NodeId(4)).state_machine_backoff_ms, 3_600_000);
     }
 
     #[test]
     fn voter_is_removed_only_after_catch_up_and_core_confirmation() {
-        let ready = FakeReplica::leader(&[1, 2, 3]).with_learner(4);
-        let (lagging, ready) =
-            (replicas([FakeReplica { lagging: vec![NodeId(4)], ..ready.clone() }]), replicas([ready]));
-        let (mut cluster, mut moves) = (cluster_with_moves(&ready), MoveExecutor::default());
+        let caught_up = FakeReplica::leader(&[1, 2, 3]).with_learner(4);
+        let (lagging, caught_up) = (
+            replicas([FakeReplica { lagging: vec![NodeId(4)], ..caught_up.clone() }]),
+            replicas([caught_up]),
+        );
+        let (mut cluster, mut moves) = (cluster_with_moves(&caught_up), MoveExecutor::default());
         let actions = moves.check(clock(0), cluster.map(), &lagging, cluster.nodes());
         assert!(actions.changes.is_empty() && actions.to_confirm.is_empty());
         let wait = moves.wait_statuses(at(2000), cluster.map()).next().unwrap();
         assert_eq!(wait.waits_for, "node 4 to catch up with the log");
-        let actions = moves.check(clock(2000), cluster.map(), &ready, cluster.nodes());
+        let actions = moves.check(clock(2000), cluster.map(), &caught_up, cluster.nodes());
         assert!(actions.changes.is_empty() && actions.to_confirm[0].0 == P);
         cluster.apply([Command::ConfirmMoves(actions.to_confirm)]);
-        assert_eq!(moves.check(clock(2050), cluster.map(), &ready, cluster.nodes()).changes.len(), 1);
+        assert_eq!(moves.check(clock(2050), cluster.map(), &caught_up, cluster.nodes()).changes.len(), 1);
     }
 }

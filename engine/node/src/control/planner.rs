@@ -1,6 +1,9 @@
 //! The decisions that the leader of the consistent core makes about the cluster: the core's own membership, the
-//! registration of nodes, and the next move requests. The placement rules are in `tidelog-metadata`; this module tells
-//! them which nodes are up.
+//! registration of nodes (their addresses and topologies), and the next move requests (reassignments of a partition's
+//! replicas). The placement rules are in `tidelog-metadata`; this module tells them which nodes are up.
+//!
+//! The *initial members* are the nodes that bootstrapped the cluster. A *directory tag* is a short identifier of a
+//! node's data directory, which shows whether a node still runs on the directory with which it became a member.
 
 use super::absences::AbsenceCounter;
 use super::stalls::StallTracker;
@@ -32,6 +35,7 @@ pub(crate) struct CoreView<'a, R> {
     pub(crate) replica: &'a R,
     /// Whether the core's state machine has applied everything that was committed before this node became the leader.
     pub(crate) is_current: bool,
+    /// The current wall-clock time.
     pub(crate) wall: tidelog_types::WallMs,
     pub(crate) nodes: ClusterNodes<'a>,
     pub(crate) initial_members: &'a [NodeId],
@@ -44,8 +48,8 @@ pub(crate) struct CoreView<'a, R> {
 pub(super) struct Planner {
     /// The last time at which each node was connected during the current leadership.
     last_seen: BTreeMap<NodeId, Monotonic>,
-    /// The inputs of the last plan (map version, nodes that are up, absent nodes), and the time at which that plan is
-    /// repeated.
+    /// The inputs of the last plan (map version, nodes that are up, nodes that are not connected), and the time at
+    /// which that plan is repeated.
     last_plan: Option<(u64, [Vec<NodeId>; 2], Monotonic)>,
     /// The end of the cooldown after the last plan, and whether another plan is waiting for it.
     cooldown_until: Monotonic,
@@ -106,14 +110,14 @@ impl Planner {
                     },
                 )
             };
-            let absent = presence.iter().filter(|(_, (state, _))| *state != Presence::Connected);
-            let absent: Vec<NodeId> = absent.map(|(node, _)| *node).collect();
+            let disconnected_nodes = presence.iter().filter(|(_, (state, _))| *state != Presence::Connected);
+            let disconnected_nodes: Vec<NodeId> = disconnected_nodes.map(|(node, _)| *node).collect();
             let placement_nodes = presence
                 .into_iter()
                 .filter(|(node, _)| members.contains(*node))
                 .map(placement_node)
                 .collect();
-            commands.extend(self.plan_moves(now, map, &placement_nodes, &absent));
+            commands.extend(self.plan_moves(now, map, &placement_nodes, &disconnected_nodes));
         }
         ControlActions { changes, commands, copy_checks: Vec::new() }
     }
@@ -160,16 +164,16 @@ impl Planner {
         now: Monotonic,
         map: &PartitionMap,
         placement_nodes: &BTreeMap<NodeId, PlacementNode>,
-        absent: &[NodeId],
+        disconnected_nodes: &[NodeId],
     ) -> Option<Command> {
-        let up: Vec<NodeId> = placement_nodes
+        let up_nodes: Vec<NodeId> = placement_nodes
             .iter()
             .filter(|(_, placement_node)| placement_node.is_up)
             .map(|(node, _)| *node)
             .collect();
-        let nodes = [up, absent.to_vec()];
-        if let Some((version, last_nodes, repeat_at)) = &self.last_plan
-            && (*version == map.version() && *last_nodes == nodes && now < *repeat_at)
+        let node_lists = [up_nodes, disconnected_nodes.to_vec()];
+        if let Some((version, last_node_lists, repeat_at)) = &self.last_plan
+            && (*version == map.version() && *last_node_lists == node_lists && now < *repeat_at)
         {
             return None;
         }
@@ -179,20 +183,29 @@ impl Planner {
         }
         self.stalls.update(now, map, placement_nodes);
         // The map accepts only the first planned change for each partition.
-        let planned = [self.stray_learners.plan(map), plan(map, placement_nodes, absent)].concat();
-        let leaders = if planned.is_empty() { plan_leaders(map, placement_nodes) } else { Vec::new() };
-        let repeat_at =
-            if planned.is_empty() && leaders.is_empty() { NEVER } else { now.after(RETRY_INTERVAL) };
-        self.last_plan = Some((map.version(), nodes, repeat_at));
-        let cooldown =
-            if planned.is_empty() && map.move_requests().next().is_none() { COOLDOWN } else { COOLDOWN / 10 };
+        let planned_changes =
+            [self.stray_learners.plan(map), plan(map, placement_nodes, disconnected_nodes)].concat();
+        let preferred_leaders =
+            if planned_changes.is_empty() { plan_leaders(map, placement_nodes) } else { Vec::new() };
+        let repeat_at = if planned_changes.is_empty() && preferred_leaders.is_empty() {
+            NEVER
+        } else {
+            now.after(RETRY_INTERVAL)
+        };
+        self.last_plan = Some((map.version(), node_lists, repeat_at));
+        let cooldown = if planned_changes.is_empty() && map.move_requests().next().is_none() {
+            COOLDOWN
+        } else {
+            COOLDOWN / 10
+        };
         self.cooldown_until =
             now.after(cooldown * u32::try_from(map.partition_count() / PARTITIONS_PER_COOLDOWN).unwrap_or(0));
-        for planned in &planned {
-            tracing::info!(partition = %planned.partition, voters = ?planned.voters, reason = %planned.reason, "planned a move of the partition");
+        for change in &planned_changes {
+            tracing::info!(partition = %change.partition, voters = ?change.voters, reason = %change.reason, "planned a move of the partition");
         }
-        let preferences = (!leaders.is_empty()).then_some(Command::SetPreferredLeaders(leaders));
-        (!planned.is_empty()).then_some(Command::Plan(planned)).or(preferences)
+        let leaders_command =
+            (!preferred_leaders.is_empty()).then_some(Command::SetPreferredLeaders(preferred_leaders));
+        (!planned_changes.is_empty()).then_some(Command::Plan(planned_changes)).or(leaders_command)
     }
 }
 
@@ -200,8 +213,9 @@ impl Planner {
 /// `position` dates from a recovery or later. After the core has lost its quorum, the initial members may run on data
 /// directories that an operator has abandoned.
 fn implicitly_admitted(position: Position, initial_members: &[NodeId]) -> &[NodeId] {
-    let recovered = position.generation.0 > RECOVERY_GENERATION_GAP;
-    if recovered { &[] } else { initial_members }
+    // A recovery skips this many generations, which ordinary elections are not expected to reach.
+    let is_after_recovery = position.generation.0 > RECOVERY_GENERATION_GAP;
+    if is_after_recovery { &[] } else { initial_members }
 }
 
 /// Returns the cluster's nodes as input for the placement of new partitions. A node is up if it is currently connected
@@ -214,11 +228,12 @@ pub(crate) fn placement_nodes(
     let initial_members = nodes.initial_members();
     let implicit_members = implicitly_admitted(core.configured_at(), &initial_members).iter().copied();
     let placement_node = |node| {
-        let registered = directory_tag(map.and_then(|map| map.directory(node)));
+        let registered_tag = directory_tag(map.and_then(|map| map.directory(node)));
         (
             node,
             PlacementNode {
-                is_up: node == nodes.local_node || nodes.connected_directory_tag(node) == Some(registered),
+                is_up: node == nodes.local_node
+                    || nodes.connected_directory_tag(node) == Some(registered_tag),
             },
         )
     };
@@ -243,19 +258,20 @@ fn next_core_change(
             .is_some_and(|joined_node| configuration.joined_node(*node) != Some(joined_node))
             && !(map.is_lost(current, *node) && current.voters.contains(node))
     };
-    let admitted =
+    let admitted_node =
         map.joining().find(|node| !current.contains(*node)).or_else(|| current.all().find(needs_admission));
     let mut core_members = CoreMembers { voters: current.voters.clone(), learners: current.learners.clone() };
-    core_members.learners.extend(admitted.filter(|node| !current.contains(*node)));
-    let CoreMembers { voters, learners } = if admitted.is_some() {
+    core_members.learners.extend(admitted_node.filter(|node| !current.contains(*node)));
+    let CoreMembers { voters, learners } = if admitted_node.is_some() {
         core_members
     } else {
         next_core_members(map, &core_members, implicit_members, &states)?
     };
-    let joined_nodes = Vec::from_iter(admitted.and_then(|node| joined_node_in(map, node)));
+    let joined_nodes = Vec::from_iter(admitted_node.and_then(|node| joined_node_in(map, node)));
     Some(MemberChange::new(
         PartitionId::CORE,
         current.clone(),
+        // The directory tags are placeholders, because the proposal names new directories in `joined_nodes`.
         Members::new(voters, learners, |_| 0),
         joined_nodes,
     ))
@@ -264,13 +280,14 @@ fn next_core_change(
 /// Returns the command that records in the map the new registrations (address and topology) which this node has
 /// accepted from currently connected members.
 fn register_nodes(map: &PartitionMap, members: &Members, nodes: ClusterNodes<'_>) -> Option<Command> {
-    let is_connected = |it: &&DirectoryRegistration| {
-        it.node == nodes.local_node || nodes.peers.directory(it.node) == Some(it.incarnation)
+    let is_connected = |directory: &&DirectoryRegistration| {
+        directory.node == nodes.local_node
+            || nodes.peers.directory(directory.node) == Some(directory.incarnation)
     };
     let registrations =
         members.all().filter_map(|node| nodes.addresses.node_registration(node)).filter(is_connected);
     let updates: Vec<DirectoryRegistration> =
-        registrations.filter(|it| map.registration_update(it).is_some()).cloned().collect();
+        registrations.filter(|directory| map.registration_update(directory).is_some()).cloned().collect();
     // A single-node cluster does not need its address recorded.
     (!updates.is_empty() && members.all().count() > 1).then_some(Command::RegisterNodes(updates))
 }
@@ -281,17 +298,17 @@ fn complete_join_or_removal(
     members: &Members,
     initial_members: &[NodeId],
 ) -> Option<Command> {
-    let departed = map
+    let departed_node = map
         .nodes()
         .iter()
         .find(|(node, entry)| entry.leaving && !members.contains(*node) && !map.has_replicas_on(*node));
-    let joined = map.joining().find(|node| members.contains(*node));
+    let joined_node = map.joining().find(|node| members.contains(*node));
     // The map remembers the nodes that have left, but an id that never belonged to a node is simply forgotten.
     let removal_command = |node| match initial_members.contains(&node) || map.directory(node).is_some() {
         true => Command::NodeLeft(node),
         false => Command::Drain { node, drained: false },
     };
-    departed.map(|(node, _)| removal_command(node)).or(joined.map(Command::NodeJoined))
+    departed_node.map(|(node, _)| removal_command(node)).or(joined_node.map(Command::NodeJoined))
 }
 
 #[cfg(test)]
@@ -319,6 +336,7 @@ mod tests {
         let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 3]).with_learner(4));
         assert!(check(&mut planner, 0, &cluster, &core).changes.is_empty());
         planner.resign();
+        // The new leadership first sees node 3 offline at 200 s, so `UNREACHABLE_AFTER` (300 s) ends at 500 s.
         assert!(check(&mut planner, 200_000, &cluster, &core).changes.is_empty());
         assert!(check(&mut planner, 499_999, &cluster, &core).changes.is_empty());
         let change = check(&mut planner, 500_000, &cluster, &core).changes.remove(0).into_proposal();
@@ -352,12 +370,13 @@ mod tests {
     fn planning_is_rate_limited_for_large_maps() {
         let mut cluster = Cluster::new(3, &vec![&[1, 2, 3][..]; 4 * PARTITIONS_PER_COOLDOWN]);
         let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 3]));
-        let postponed = |ms| {
+        // Each call changes the map, which calls for a new plan. The cooldown for this map is 4 * 5 ms.
+        let postponed_until_at = |ms| {
             cluster.apply([Command::Freeze(!cluster.map().is_frozen())]);
             check(&mut planner, ms, &cluster, &core);
             planner.postponed_until()
         };
-        assert_eq!([0, 1, 19, 20].map(postponed), [NEVER, at(20), at(20), NEVER]);
+        assert_eq!([0, 1, 19, 20].map(postponed_until_at), [NEVER, at(20), at(20), NEVER]);
     }
 
     #[test]
@@ -369,6 +388,7 @@ mod tests {
         cluster.apply([Command::ReportDisk { node: NodeId(4), report }]);
         cluster.apply([Command::Drain { node: NodeId(3), drained: true }]);
         let (mut planner, core) = (Planner::default(), FakeReplica::leader(&[1, 2, 4]).with_learner(3));
+        // The command is never applied, as if it had been lost, so the plan is repeated after `RETRY_INTERVAL`.
         let plans = |ms| matches!(check(&mut planner, ms, &cluster, &core).commands[..], [Command::Plan(_)]);
         assert_eq!([0, 250, 500].map(plans), [true, false, true]);
     }

@@ -1,5 +1,5 @@
-//! Reconciles the partitions that this shard leads with their desired state in the catalog: their settings and their
-//! deletion.
+//! Reconciles the partitions that this shard leads with their desired state: their log's settings, and whether the log
+//! is deleted. The desired state comes from the catalog, the part of the partition map that lists the logs.
 //!
 //! A leader compares its partition's log with the node's copy of the catalog, proposes the missing entry, and reports
 //! to the consistent core once that entry is committed. The proposal is made immediately, because a new partition
@@ -118,6 +118,8 @@ fn next_step(
     };
     // The core may have lost a deletion or newer settings with the tail of its log.
     let is_ahead = committed.deleted || committed.version > desired.version;
+    // A new recovery epoch means that the partition's log or the core's log may have lost its tail, so the core has to
+    // verify the partition's settings again.
     let has_new_recovery_epoch =
         RecoveryEpochs { partition: committed.recovery_epoch, core: map.recovery_epoch() }
             .any_advanced_since(entry.verified_epochs);
@@ -132,10 +134,10 @@ mod tests {
     #[test]
     fn deletion_is_proposed_immediately_and_reported_once_committed() {
         let (mut cluster, mut reconciler) = (Cluster::new(3, &[&[1, 2, 3]]), Reconciler::default());
-        let live = replicas([FakeReplica::leader(&[1, 2, 3])]);
+        let before_deletion = replicas([FakeReplica::leader(&[1, 2, 3])]);
         reconciler.watch(P);
         assert!(
-            reconciler.check(at(0), cluster.map(), &live).to_propose.is_empty()
+            reconciler.check(at(0), cluster.map(), &before_deletion).to_propose.is_empty()
                 && reconciler.deadline() == NEVER
         );
         cluster.apply([Command::DeleteLog { log: cluster.map().entry(P).unwrap().log, force: false }]);
@@ -143,16 +145,16 @@ mod tests {
         reconciler.watch(P);
         for ms in [100, 120] {
             assert!(reconciler.deadline() <= at(ms));
-            let actions = reconciler.check(at(ms), cluster.map(), &live);
+            let actions = reconciler.check(at(ms), cluster.map(), &before_deletion);
             assert_eq!((actions.to_propose, actions.report), (vec![(P, committed_state)], None));
         }
-        let deleted = replicas([FakeReplica { committed_state, ..FakeReplica::leader(&[1, 2, 3]) }]);
-        let [first, early, repeated] =
-            [140, 639, 640].map(|ms| reconciler.check(at(ms), cluster.map(), &deleted).report);
-        assert!(first.is_some() && early.is_none() && repeated == first);
-        cluster.apply(first);
+        let after_deletion = replicas([FakeReplica { committed_state, ..FakeReplica::leader(&[1, 2, 3]) }]);
+        let [first_report, early_report, repeated_report] =
+            [140, 639, 640].map(|ms| reconciler.check(at(ms), cluster.map(), &after_deletion).report);
+        assert!(first_report.is_some() && early_report.is_none() && repeated_report == first_report);
+        cluster.apply(first_report);
         assert_eq!(
-            (reconciler.check(at(1140), cluster.map(), &deleted).report, reconciler.deadline()),
+            (reconciler.check(at(1140), cluster.map(), &after_deletion).report, reconciler.deadline()),
             (None, NEVER)
         );
     }
@@ -161,11 +163,12 @@ mod tests {
     fn leader_with_stale_catalog_does_not_revert_settings() {
         let (cluster, mut reconciler) = (Cluster::new(3, &[&[1, 2, 3]]), Reconciler::default());
         let committed_state = DesiredState { version: 7, ..DesiredState::default() };
-        let ahead = replicas([FakeReplica { committed_state, ..FakeReplica::leader(&[1, 2, 3]) }]);
+        let with_newer_settings =
+            replicas([FakeReplica { committed_state, ..FakeReplica::leader(&[1, 2, 3]) }]);
         reconciler.watch(P);
-        assert!(reconciler.check(at(0), cluster.map(), &ahead).to_propose.is_empty());
+        assert!(reconciler.check(at(0), cluster.map(), &with_newer_settings).to_propose.is_empty());
         assert_eq!(
-            reconciler.check(at(20), cluster.map(), &ahead).report,
+            reconciler.check(at(20), cluster.map(), &with_newer_settings).report,
             Some(Command::ReportCommittedState(vec![(P, committed_state)]))
         );
     }

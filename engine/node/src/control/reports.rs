@@ -44,6 +44,7 @@ impl MemberReporter {
                 return false;
             };
             match replica.members_if_leader() {
+                // The map already shows these members, or later ones.
                 Some(members) if entry.reported && entry.members.position >= members.position => {
                     return false;
                 }
@@ -52,7 +53,8 @@ impl MemberReporter {
                     (*reported_position, *repeat_at) = (members.position, now.after(RETRY_INTERVAL));
                     reports.push((*partition, members));
                 }
-                // The next step of the partition's move waits for this report, so check again soon.
+                // A membership change is in progress, or the report is full. The next step of the partition's move
+                // waits for this report, so check again soon.
                 _ => next_check_in = MOVE_CHECK_INTERVAL,
             }
             true
@@ -61,7 +63,8 @@ impl MemberReporter {
     }
 }
 
-/// Reports for which partitions this shard runs a state machine, and for which it only has a log-only replica.
+/// Reports for which partitions this shard runs a state machine, and for which it has a log-only replica, one that
+/// stores the log without applying it.
 #[derive(Debug, Default)]
 pub(crate) struct StateMachineReporter {
     /// Partitions for which the map may be wrong, each with the number of reports sent so far and the time of the next
@@ -114,6 +117,7 @@ impl StateMachineReporter {
                     self.log_only.extend(entry.state_machines.has_state_machine.then_some(partition));
                     StateMachineReport::LogOnly
                 }
+                // Without a replica, this process's own log-only report stands, and any other report is withdrawn.
                 None if self.log_only.contains(&partition) => return false,
                 None => StateMachineReport::Unknown,
             };
@@ -127,7 +131,8 @@ impl StateMachineReporter {
             }
             changes_map
         });
-        self.check_at = self.pending.values().map(|(_, at)| now.after(REPORT_DELAY).max(*at)).min();
+        self.check_at =
+            self.pending.values().map(|(_, repeat_at)| now.after(REPORT_DELAY).max(*repeat_at)).min();
         (!reports.is_empty()).then_some(Command::ReportStateMachines { node, reports })
     }
 }
@@ -148,6 +153,7 @@ mod tests {
             (report.is_some(), next_check_in)
         };
         assert_eq!(check(0, false), (false, MOVE_CHECK_INTERVAL));
+        // The report is never applied to the map, so it is repeated after `RETRY_INTERVAL` (500 ms).
         assert_eq!([50, 549, 550].map(|ms| check(ms, true).0), [true, false, true]);
     }
 }

@@ -1,5 +1,5 @@
 //! Tracks the blocked work that only the leader of the consistent core can see: membership changes that cannot be
-//! planned (stalls), and move requests that no leader carries out.
+//! planned (stalls), and move requests (reassignments of a partition's replicas) that no leader carries out.
 
 use crate::request::WaitStatus;
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ const IDLE_AFTER: Duration = Duration::from_secs(10);
 /// The stalled changes and idle move requests, as seen by the core's leader.
 #[derive(Debug, Default)]
 pub(super) struct StallTracker {
-    /// For each stall, its start time, its first partition, and the number of its partitions.
+    /// For each cause of a stall: its start time, the first partition that it blocks, and how many it blocks.
     stalls: BTreeMap<Stall, (Monotonic, PartitionId, usize)>,
     /// The start time of each move request's current step, keyed by partition, request number and configuration
     /// position.
@@ -30,8 +30,10 @@ impl StallTracker {
         placement_nodes: &BTreeMap<NodeId, PlacementNode>,
     ) {
         let since = |stall| self.stalls.get(&stall).map_or(now, |(since, ..)| *since);
-        let found = stalls(map, placement_nodes).into_iter();
-        self.stalls = found.map(|(stall, (first, count))| (stall, (since(stall), first, count))).collect();
+        let current_stalls = stalls(map, placement_nodes).into_iter();
+        self.stalls = current_stalls
+            .map(|(stall, (first_partition, count))| (stall, (since(stall), first_partition, count)))
+            .collect();
         let steps = map
             .move_requests()
             .filter_map(|(id, request)| Some((id, request.number, map.entry(id)?.members.position)));
@@ -40,25 +42,28 @@ impl StallTracker {
 
     /// Returns status entries for the stalls and the idle move requests.
     pub(super) fn wait_statuses(&self, now: Monotonic, map: &PartitionMap) -> Vec<WaitStatus> {
-        let wait_status =
-            |kind: &str, (since, first, count): (Monotonic, PartitionId, usize), waits_for, command| {
-                let others = if count > 1 { format!(" and of {} more", count - 1) } else { String::new() };
-                filled!(WaitStatus {
-                    kind: kind.to_owned(),
-                    subject: format!("the change of the members of partition {first}{others}"),
-                    waits_for,
-                    waited_ms: u64::try_from(now.since(since).as_millis()).unwrap_or(u64::MAX),
-                    command,
-                })
-            };
+        let wait_status = |kind: &str,
+                           (since, first_partition, count): (Monotonic, PartitionId, usize),
+                           waits_for,
+                           command| {
+            let others_suffix = if count > 1 { format!(" and of {} more", count - 1) } else { String::new() };
+            filled!(WaitStatus {
+                kind: kind.to_owned(),
+                subject: format!("the change of the members of partition {first_partition}{others_suffix}"),
+                waits_for,
+                waited_ms: u64::try_from(now.since(since).as_millis()).unwrap_or(u64::MAX),
+                command,
+            })
+        };
         let (add_command, recover_command) =
             ("tidelog member add NODE --address ADDRESS", "tidelog recover plan");
-        let remedy = |node| match map.is_leaving(node) || map.is_auto_drained(node) {
+        let remedy_command = |node| match map.is_leaving(node) || map.is_auto_drained(node) {
             true => add_command.to_owned(),
             false => format!("tidelog node undrain {node}"),
         };
         let mut waits = Vec::new();
         for (stall, partitions) in &self.stalls {
+            // Each status says what the change waits for, and suggests a CLI command to the operator.
             let (kind, waits_for, command) = match *stall {
                 Stall::NoTarget(node) => (
                     "no_place",
@@ -66,12 +71,12 @@ impl StallTracker {
                         "another node that is up and has room for the replicas of node {node}, on a host that has none of them{}",
                         if map.is_auto_drained(node) { " and in a zone that keeps them spread" } else { "" }
                     ),
-                    remedy(node),
+                    remedy_command(node),
                 ),
                 Stall::NoStateMachine(node) => (
                     "no_machine",
                     format!("another node that runs the state machines of the replicas on node {node}"),
-                    remedy(node),
+                    remedy_command(node),
                 ),
                 Stall::TooFewNodes => (
                     "too_few_nodes",
@@ -119,12 +124,12 @@ impl StallTracker {
             };
             waits.push(wait_status(kind, *partitions, waits_for, command));
         }
-        let idle = || self.steps.iter().filter(|(_, since)| now.since(**since) >= IDLE_AFTER);
-        if let Some(((first, ..), since)) = idle().min_by_key(|(_, since)| **since) {
+        let idle_steps = || self.steps.iter().filter(|(_, since)| now.since(**since) >= IDLE_AFTER);
+        if let Some(((first_partition, ..), since)) = idle_steps().min_by_key(|(_, since)| **since) {
             let waits_for = "the partition's leader to take the next step".to_owned();
             waits.push(wait_status(
                 "move_idle",
-                (*since, *first, idle().count()),
+                (*since, *first_partition, idle_steps().count()),
                 waits_for,
                 recover_command.into(),
             ));

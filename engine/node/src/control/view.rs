@@ -1,4 +1,7 @@
 //! The read-only views through which the control plane sees the replicas of its shard and the nodes of the cluster.
+//!
+//! A node's data directory has a random id, its incarnation. The partition map refers to a member's directory by a
+//! shorter *tag*, which is 0 for the directory that the node had when the cluster was bootstrapped.
 
 use super::PeerDirectories;
 use crate::model::address_book::AddressBook;
@@ -27,7 +30,7 @@ pub(crate) trait ReplicaView {
     fn has_caught_up(&self, node: NodeId, clock: Clock) -> bool;
     /// Whether a peer of this leader has recently reported that its state machine has stopped.
     fn has_stopped_state_machine(&self, node: NodeId, clock: Clock) -> bool;
-    /// The committed settings and deletion flag of the log, or `None` while corruption makes them unreadable.
+    /// The log's committed settings and whether it is deleted, or `None` while corruption makes them unreadable.
     fn committed_state(&self) -> Option<DesiredState>;
     /// Whether this node runs a state machine for the partition.
     fn has_state_machine(&self) -> bool;
@@ -87,7 +90,7 @@ impl<'a> ClusterNodes<'a> {
 
     /// The nodes that took part in the bootstrap.
     pub(crate) fn initial_members(&self) -> Vec<NodeId> {
-        self.bootstrapped.iter().flat_map(|it| &it.members).map(|member| member.node).collect()
+        self.bootstrapped.iter().flat_map(|record| &record.members).map(|member| member.node).collect()
     }
 
     /// The data directory with which a node took part in the bootstrap.
@@ -98,14 +101,17 @@ impl<'a> ClusterNodes<'a> {
     /// The tag (short identifier) of the data directory on which a node runs, if the node is connected.
     pub(super) fn connected_directory_tag(&self, node: NodeId) -> Option<u32> {
         let directory = self.peers.directory(node)?;
-        Some(directory_tag(Some(directory).filter(|it| self.initial_directory(node) != Some(*it))))
+        Some(directory_tag(
+            Some(directory).filter(|incarnation| self.initial_directory(node) != Some(*incarnation)),
+        ))
     }
 
     /// Whether a connected node runs on a directory that the local copy of the node registry does not list.
     pub(super) fn is_unregistered(&self, node: NodeId) -> bool {
         let directory = self.peers.directory(node);
-        directory
-            .is_some_and(|it| self.initial_directory(node) != Some(it) && !self.addresses.admits(node, it))
+        directory.is_some_and(|incarnation| {
+            self.initial_directory(node) != Some(incarnation) && !self.addresses.admits(node, incarnation)
+        })
     }
 }
 

@@ -99,7 +99,7 @@ pub enum Event {
 /// Distributes the node's events to the subscribers.
 #[derive(Debug, Default)]
 pub(crate) struct EventHub {
-    /// The number of subscribers.
+    /// The number of subscribers, kept outside the lock so that publishing can skip the lock if there are none.
     subscriber_count: AtomicUsize,
     inner: Mutex<HubState>,
 }
@@ -119,6 +119,7 @@ struct Subscriber {
 
 #[derive(Debug, Default)]
 struct SubscriptionState {
+    /// The total number of events that did not fit into the subscriber's queue.
     lost: AtomicU64,
     waker: AtomicWaker,
     /// Set when the subscriber is dropped.
@@ -177,6 +178,7 @@ impl HubState {
         self.subscribers.retain(|subscriber| !subscriber.shared.is_dropped.load(Ordering::Acquire));
         for Subscriber { events, shared } in &self.subscribers {
             let is_final = matches!(event, Event::Stopped { .. });
+            // The last slot is reserved for the final event.
             let has_room = events.capacity().is_none_or(|capacity| events.len() + 1 < capacity);
             if !(is_final || has_room) || events.try_send(event.clone()).is_err() {
                 shared.lost.fetch_add(1, Ordering::AcqRel);
@@ -195,9 +197,9 @@ impl HubState {
 /// use tidelog::{Engine, config::Config, embedded::Event};
 /// # let dir = tempfile::tempdir()?;
 /// let engine = Engine::open(Config::single(dir.path()))?;
-/// let (events, mut of_a_task) = (engine.events(64), engine.events(64));
+/// let (events, mut task_events) = (engine.events(64), engine.events(64));
 /// let task = async move {
-///     while let Some(event) = of_a_task.recv().await {
+///     while let Some(event) = task_events.recv().await {
 ///         match event {
 ///             Event::SpaceLow { free_bytes, .. } => eprintln!("only {free_bytes} bytes are free"),
 ///             Event::DiskStalled { oldest } => eprintln!("the disk has not answered for {oldest:?}"),
@@ -225,7 +227,8 @@ impl Events {
         std::future::poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    /// Polls for the next event, as [`Stream::poll_next`](crate::reads::Stream::poll_next) does. Yields `None` after the last event.
+    /// Polls for the next event, as [`Stream::poll_next`](crate::reads::Stream::poll_next) does. Yields `None` after
+    /// the last event.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Event>> {
         if let Poll::Ready(next) = self.next_buffered() {
             return Poll::Ready(next);
@@ -256,20 +259,20 @@ impl Events {
 
     /// Returns the next event. A loss is reported after the events that were queued before it.
     fn next_buffered(&mut self) -> Poll<Option<Event>> {
-        let lost = self.shared.lost.load(Ordering::Acquire) - self.reported_lost;
+        let unreported_lost = self.shared.lost.load(Ordering::Acquire) - self.reported_lost;
         match self.events.try_recv() {
-            Ok(event @ Event::Stopped { .. }) if lost > 0 => {
+            Ok(event @ Event::Stopped { .. }) if unreported_lost > 0 => {
                 // Requeue the final event so that it follows the loss report. No other event can arrive.
-                self.reported_lost += lost;
+                self.reported_lost += unreported_lost;
                 let (sender, receiver) = bounded(1);
                 drop(sender.try_send(event));
                 self.events = receiver;
-                Poll::Ready(Some(Event::Lost { count: lost }))
+                Poll::Ready(Some(Event::Lost { count: unreported_lost }))
             }
             Ok(event) => Poll::Ready(Some(event)),
-            Err(_) if lost > 0 => {
-                self.reported_lost += lost;
-                Poll::Ready(Some(Event::Lost { count: lost }))
+            Err(_) if unreported_lost > 0 => {
+                self.reported_lost += unreported_lost;
+                Poll::Ready(Some(Event::Lost { count: unreported_lost }))
             }
             Err(TryRecvError::Empty) => Poll::Pending,
             Err(TryRecvError::Disconnected) => Poll::Ready(None),
@@ -335,8 +338,8 @@ mod tests {
             ),
             "{received:?}"
         );
-        let late: Vec<_> = hub.subscribe(1).collect();
-        assert!(matches!(late[..], [Event::Stopped { .. }]), "{late:?}");
+        let received_late: Vec<_> = hub.subscribe(1).collect();
+        assert!(matches!(received_late[..], [Event::Stopped { .. }]), "{received_late:?}");
     }
 
     #[test]

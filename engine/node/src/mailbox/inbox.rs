@@ -1,11 +1,11 @@
-//! A shard's inbox: a bounded request queue with a waker, which handles on any thread can send to (requirement R14).
+//! A shard's inbox: a bounded request queue with a waker, to which an application's handles can send from any thread.
 //!
 //! Handles push their requests into a buffer under a lock. The shard swaps that buffer for an empty one, so it takes
 //! the lock only once for all requests that have arrived. Requests that are still queued when the shard stops are
 //! rejected.
 //!
-//! While a shard cannot write, it lets small appends accumulate, so that they wake it only in groups. Otherwise the
-//! shard would run an event-loop tick, and contend for the lock, for every few appends.
+//! While a shard cannot start another WAL write, it lets small appends accumulate, so that they wake it only in groups.
+//! Otherwise the shard would run an event-loop tick, and contend for the lock, for every few appends.
 
 use crate::mailbox::lifecycle::Lifecycle;
 use crate::mailbox::metrics::SharedMetrics;
@@ -24,7 +24,7 @@ use tidelog_types::PartitionId;
 #[derive(Debug, Default)]
 pub(super) struct SharedQueue {
     buffer: Mutex<Buffer>,
-    /// The length of the buffer. It is written under the lock.
+    /// The number of requests in the buffer. It is written under the lock, but the shard reads it without the lock.
     pub(super) queued: AtomicUsize,
     /// The number of requests that the shard has swapped out but left for a later tick. It only increases under the
     /// lock.
@@ -96,10 +96,11 @@ impl Inbox {
             return false;
         }
         let partition = request.partition().unwrap_or(PartitionId::CORE);
-        let is_small = matches!(&request, Request::Write(Write::Append { batch, .. }) if batch.payload().len() <= COALESCED_RECORD_BYTES_MAX);
+        let is_small_append = matches!(&request, Request::Write(Write::Append { batch, .. }) if batch.payload().len() <= COALESCED_RECORD_BYTES_MAX);
         buffer.requests.push_back(QueuedRequest::new(ReplyTo::Local(responder), partition, request));
         self.shared.queued.store(buffer.requests.len(), Ordering::Relaxed);
-        !is_small
+        // The threshold is capped, so that the shard is woken well before the accumulated appends fill the queue.
+        !is_small_append
             || buffer.requests.len()
                 > self.shared.wake_threshold.load(Ordering::Relaxed).min(self.capacity / 4)
     }
@@ -159,7 +160,8 @@ impl Inbox {
 #[cfg(test)]
 impl TestResponse {
     pub(crate) fn wait(mut self) -> crate::request::Response {
-        tidelog_io::wait_on_this_thread(None, |cx| self.poll(cx)).expect("there is no time limit")
+        tidelog_io::wait_on_this_thread(None, |cx| self.poll(cx))
+            .expect("a wait without a timeout returns a value")
     }
 
     pub(crate) fn poll(

@@ -17,7 +17,7 @@ pub struct InboxReceiver {
     shared: Arc<SharedQueue>,
     /// The remaining requests of the buffer that was last swapped out.
     received: VecDeque<QueuedRequest>,
-    /// The threshold that was last published to the handles.
+    /// The last value passed to [`Self::set_wake_threshold`], which the senders see too.
     wake_threshold: usize,
     pub(crate) lifecycle: Arc<Lifecycle>,
     /// Whether the shard runs on a thread of its own and may use worker threads.
@@ -71,7 +71,7 @@ impl InboxReceiver {
         !self.received.is_empty() || self.len() > self.wake_threshold
     }
 
-    /// Returns the capacity of the popped requests to the senders.
+    /// Stops counting the popped requests against the inbox's capacity, so that senders can queue new requests.
     pub(crate) fn release_capacity(&self) {
         self.shared.unprocessed.store(self.received.len(), Ordering::Relaxed);
     }
@@ -118,6 +118,7 @@ mod tests {
     #[test]
     fn unprocessed_requests_count_against_capacity() {
         let (inbox, mut receiver) = inbox(3, Waker::new(|| {}), Arc::default());
+        // Tries to queue more requests than fit, and returns how many were accepted.
         let fill = || (0..9).filter(|_| inbox.enqueue(REQUEST, tidelog_api::backend::channel().0)).count();
         assert_eq!(fill(), 3);
         receiver.oldest().pop_front().unwrap();
@@ -135,6 +136,7 @@ mod tests {
         receiver.set_wake_threshold(0);
         assert!(receiver.needs_tick());
         receiver.set_wake_threshold(4);
+        // An admin request and a large append always wake the shard. A small append does so only as the fifth request.
         assert_eq!([REQUEST, append(5000), append(1), append(1)].map(wakes), [true, true, false, true]);
     }
 
@@ -142,12 +144,12 @@ mod tests {
     fn requests_racing_with_shutdown_are_rejected() {
         for _ in 0..200 {
             let (inbox, mut receiver) = inbox(100, Waker::new(|| {}), Arc::default());
-            let [_, unprocessed] = [(); 2].map(|()| inbox.request(REQUEST));
+            let [_, unprocessed_response] = [(); 2].map(|()| inbox.request(REQUEST));
             receiver.oldest().pop_front().unwrap();
             let shard = std::thread::spawn(move || drop(receiver));
-            let racing = [(); 50].map(|()| inbox.request(REQUEST));
+            let racing_responses = [(); 50].map(|()| inbox.request(REQUEST));
             shard.join().unwrap();
-            for mut response in racing.into_iter().chain([unprocessed]) {
+            for mut response in racing_responses.into_iter().chain([unprocessed_response]) {
                 let cx = &mut std::task::Context::from_waker(std::task::Waker::noop());
                 assert_eq!(response.poll(cx), Err(inbox.stopped_error()).into());
             }

@@ -8,7 +8,9 @@ use tidelog_types::PartitionId;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Inboxes {
+    /// The inbox of shard 0.
     first: Inbox,
+    /// The inboxes of shards 1, 2 and so on.
     others: Arc<[Inbox]>,
 }
 
@@ -28,8 +30,8 @@ impl Inboxes {
         if self.others.is_empty() {
             return 0;
         }
-        let shards = u32::try_from(1 + self.others.len()).unwrap_or(u32::MAX);
-        router::owner(partition, shards).get() as usize
+        let shard_count = u32::try_from(1 + self.others.len()).unwrap_or(u32::MAX);
+        router::owner(partition, shard_count).get() as usize
     }
 
     /// The inbox of a shard.
@@ -56,6 +58,7 @@ impl Inboxes {
 
     /// Requests that all shards stop, without waiting for them.
     pub(crate) fn stop(&self) {
+        // The shards share one stop flag, so the other shards only need to be woken.
         self.first.stop();
         self.others.iter().for_each(Inbox::wake);
     }

@@ -33,9 +33,11 @@ pub(crate) struct Lifecycle {
     stop_requested: AtomicBool,
     /// The wakers of the shards.
     shard_wakers: Mutex<Vec<Waker>>,
+    /// How the node ended, or `None` while it runs.
     outcome: Mutex<Option<Result<(), Error>>>,
     /// `None` before the node's first tick.
     serving: Mutex<Option<ServingStatus>>,
+    /// Notified when `outcome` is stored.
     ended: Condvar,
     /// Tasks that wait for a change of leadership or of `serving`, or for the node to stop.
     waiting_tasks: Mutex<Vec<Weak<AtomicWaker>>>,
@@ -44,7 +46,7 @@ pub(crate) struct Lifecycle {
     pub(crate) catalog: Mutex<CatalogView>,
 }
 
-/// A node's view of the logs and permissions, for use by a protocol gateway.
+/// A node's view of the catalog (its logs) and of the permissions, for a protocol gateway such as the Kafka listener.
 #[derive(Clone, Debug, Default)]
 pub struct CatalogView {
     /// The node's copy of the partition map.
@@ -70,7 +72,7 @@ impl Lifecycle {
         self.process.0 != std::process::id()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Result<(), Error>>> {
+    fn lock_outcome(&self) -> MutexGuard<'_, Option<Result<(), Error>>> {
         self.outcome.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -94,7 +96,7 @@ impl Lifecycle {
 
     /// Stores the node's outcome and wakes all waiters. The node must have released all its resources.
     pub(crate) fn finish(&self, outcome: Result<(), Error>) {
-        *self.lock() = Some(outcome.clone());
+        *self.lock_outcome() = Some(outcome.clone());
         self.ended.notify_all();
         self.wake_tasks();
         self.events.close(Event::Stopped { reason: outcome.err() });
@@ -102,7 +104,7 @@ impl Lifecycle {
 
     /// The outcome of the node, or `None` while it runs.
     pub(crate) fn outcome(&self) -> Option<Result<(), Error>> {
-        self.lock().clone()
+        self.lock_outcome().clone()
     }
 
     /// Blocks until the node has stopped. Every caller gets the same outcome.
@@ -110,7 +112,7 @@ impl Lifecycle {
         if self.is_forked() {
             return Err(Error::Forked);
         }
-        let mut outcome = self.lock();
+        let mut outcome = self.lock_outcome();
         loop {
             if let Some(outcome) = &*outcome {
                 return outcome.clone();
@@ -135,16 +137,18 @@ impl Lifecycle {
 
     /// Wakes the tasks that wait for any change of the node.
     pub(crate) fn wake_tasks(&self) {
-        let waiting = std::mem::take(&mut *self.waiting_tasks.lock().unwrap_or_else(PoisonError::into_inner));
-        waiting.iter().filter_map(Weak::upgrade).for_each(|waker| waker.wake());
+        let waiting_tasks =
+            std::mem::take(&mut *self.waiting_tasks.lock().unwrap_or_else(PoisonError::into_inner));
+        waiting_tasks.iter().filter_map(Weak::upgrade).for_each(|waker| waker.wake());
     }
 
     /// Registers the task of `cx` to be woken at the next change. Dropping `waker` cancels the registration.
     pub(crate) fn wake_on_change(&self, waker: &Arc<AtomicWaker>, cx: &Context<'_>) {
         waker.register(cx.waker());
-        let mut waiting = self.waiting_tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        waiting.retain(|other| other.strong_count() > 0 && !std::ptr::eq(other.as_ptr(), Arc::as_ptr(waker)));
-        waiting.push(Arc::downgrade(waker));
+        let mut waiting_tasks = self.waiting_tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        waiting_tasks
+            .retain(|other| other.strong_count() > 0 && !std::ptr::eq(other.as_ptr(), Arc::as_ptr(waker)));
+        waiting_tasks.push(Arc::downgrade(waker));
     }
 }
 
@@ -161,8 +165,8 @@ mod tests {
     /// Regression test: a forked child hung when it dropped its copy of the engine.
     #[test]
     fn forked_child_neither_stops_nor_waits_for_node() {
-        let copy = Lifecycle { process: OwnerProcess(std::process::id() + 1), ..Lifecycle::default() };
-        copy.stop();
-        assert!(!copy.is_stopping() && matches!(copy.wait(), Err(Error::Forked)));
+        let forked_copy = Lifecycle { process: OwnerProcess(std::process::id() + 1), ..Lifecycle::default() };
+        forked_copy.stop();
+        assert!(!forked_copy.is_stopping() && matches!(forked_copy.wait(), Err(Error::Forked)));
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! A shard publishes its metrics after each event-loop tick that changes them, alternating between two copies (a
 //! double-buffered seqlock). A reader takes the latest complete copy. Neither side blocks the other: a reader retries
-//! only if the shard has published in the meantime. Publishing costs one store per metric. The larger report is
-//! published once a second.
+//! only if the shard has published in the meantime. Publishing costs one store per metric. The shard's detailed
+//! report ([`ShardReport`]) is larger, so it is published under a lock, and only once a second.
 
 use crate::request::{Metrics, ShardReport};
 use std::sync::atomic::{AtomicU64, Ordering, fence};
@@ -22,13 +22,14 @@ impl SharedMetrics {
     /// Publishes the metrics. Only one thread may call this.
     #[inline]
     pub(crate) fn publish(&self, metrics: &Metrics) {
-        let next = self.sequence.load(Ordering::Relaxed) + 1;
-        // A reader that sees any word written below also sees the previous publication.
+        let next_sequence = self.sequence.load(Ordering::Relaxed) + 1;
+        // With this fence, a reader that sees any word written below also sees the sequence number of the previous
+        // publication, and so notices that the copy it was reading is being overwritten.
         fence(Ordering::Release);
-        for (word, value) in self.copies[(next % 2) as usize].iter().zip(&metrics.to_words()) {
+        for (word, value) in self.copies[(next_sequence % 2) as usize].iter().zip(&metrics.to_words()) {
             word.store(*value, Ordering::Relaxed);
         }
-        self.sequence.store(next, Ordering::Release);
+        self.sequence.store(next_sequence, Ordering::Release);
     }
 
     /// Returns the newest metrics.
@@ -38,7 +39,7 @@ impl SharedMetrics {
             let words =
                 self.copies[(sequence % 2) as usize].each_ref().map(|word| word.load(Ordering::Relaxed));
             fence(Ordering::Acquire);
-            // This copy is overwritten only after the next publication.
+            // This copy is overwritten only after the next publication, so an unchanged sequence means an intact read.
             if self.sequence.load(Ordering::Relaxed) == sequence {
                 return Metrics::from_words(words);
             }
@@ -65,15 +66,16 @@ mod tests {
     #[test]
     fn load_never_returns_torn_metrics() {
         let shared = SharedMetrics::default();
+        // All words of a publication are equal, so a mix of two publications is easy to detect.
         let uniform = |n: u64| Metrics::from_words([n; Metrics::WORDS]);
         std::thread::scope(|scope| {
             scope.spawn(|| (1..=300_000).for_each(|n| shared.publish(&uniform(n))));
-            let mut last = 0;
-            while last < 300_000 {
+            let mut last_seen = 0;
+            while last_seen < 300_000 {
                 let metrics = shared.load();
                 assert_eq!(metrics, uniform(metrics.records), "torn read");
-                assert!(metrics.records >= last, "the metrics went backwards");
-                last = metrics.records;
+                assert!(metrics.records >= last_seen, "the metrics went backwards");
+                last_seen = metrics.records;
             }
         });
     }

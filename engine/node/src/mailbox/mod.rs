@@ -1,7 +1,8 @@
 //! The queues and values that are shared between threads: a shard's inbox, responses, watermarks, metrics and events.
 //!
 //! Each module contains both ends of one such queue or value, except that each end of the inbox has its own module. The
-//! end that an application holds is exported from the crate root. Nothing in this module depends on a shard or a replica.
+//! end that an application holds is exported from the crate root. Nothing in this module depends on a shard or a
+//! replica.
 
 /// Delivery of responses from the shard's thread to the caller.
 pub(crate) mod response {

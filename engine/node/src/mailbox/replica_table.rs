@@ -1,4 +1,5 @@
-//! The table in which an application's handles look up the watermarks of a node's replicas.
+//! The table in which an application's handles look up the watermarks (commit index, applied index and so on) of a
+//! node's replicas.
 //!
 //! A handle looks up its watermarks only once, so an append never takes the lock.
 
@@ -18,7 +19,7 @@ struct ReplicaTableState {
     /// Partitions that handles have looked up, but that have had no replica on this node so far.
     unhosted: BTreeMap<PartitionId, Arc<SharedWatermarks>>,
     /// The size of `unhosted` at which the entries without a handle are removed.
-    sweep_threshold: usize,
+    cleanup_threshold: usize,
 }
 
 impl ReplicaTable {
@@ -32,9 +33,10 @@ impl ReplicaTable {
         if let Some(watermarks) = table.hosted.get(&id) {
             return Arc::clone(watermarks);
         }
-        if table.unhosted.len() >= table.sweep_threshold {
+        if table.unhosted.len() >= table.cleanup_threshold {
             table.unhosted.retain(|_, watermarks| Arc::strong_count(watermarks) > 1);
-            table.sweep_threshold = 2 * table.unhosted.len() + 16;
+            // Doubling the threshold keeps the amortized cost of a lookup constant.
+            table.cleanup_threshold = 2 * table.unhosted.len() + 16;
         }
         Arc::clone(table.unhosted.entry(id).or_default())
     }
@@ -58,13 +60,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn handle_sees_later_replica_and_unused_entries_are_swept() {
+    fn handle_sees_later_replica_and_unused_entries_are_removed() {
         let table = ReplicaTable::default();
-        let early = table.watermarks(PartitionId(7));
+        let early_handle = table.watermarks(PartitionId(7));
         (100..10_000).for_each(|id| drop(table.watermarks(PartitionId(id))));
         assert!(table.lock().unhosted.len() < 100);
-        assert!(Arc::ptr_eq(&early, &table.register(PartitionId(7))));
+        assert!(Arc::ptr_eq(&early_handle, &table.register(PartitionId(7))));
         table.remove(PartitionId(7));
-        assert_eq!(Arc::strong_count(&early), 1);
+        assert_eq!(Arc::strong_count(&early_handle), 1);
     }
 }

@@ -24,6 +24,7 @@ impl QueuedRequest {
         QueuedRequest { reply_to, partition, request, is_paced }
     }
 
+    /// Takes the destination of the response, and leaves [`ReplyTo::Node`], which gets no response, in its place.
     #[inline]
     pub(crate) fn take_reply_to(&mut self) -> ReplyTo {
         std::mem::replace(&mut self.reply_to, ReplyTo::Node)
@@ -42,7 +43,8 @@ pub(crate) enum ReplyTo {
 }
 
 impl ReplyTo {
-    /// See [`Responder::merge`].
+    /// Absorbs `next`, so that one destination stands for both requests, and returns whether that was possible. Only
+    /// consecutive requests of local handles can be merged: see [`Responder::merge`].
     #[inline]
     pub(crate) fn merge(&mut self, next: &mut ReplyTo) -> bool {
         if let (ReplyTo::Local(responder), ReplyTo::Local(next)) = (self, next) {

@@ -1,4 +1,5 @@
-//! The shared state through which a multi-shard node communicates with its shards.
+//! The shared state through which a multi-shard node communicates with its shards. "The node" here is the node-wide
+//! logic, which runs on the thread of shard 0.
 //!
 //! The node publishes its [`NodeView`], and each shard checks for a newer view once per event-loop tick. The shards
 //! send events (`ShardEvent`) to the node, and requests to each other's inboxes. Nothing here is on the append path.
@@ -50,7 +51,7 @@ impl SharedView {
         self.inboxes.get()?.get(usize::try_from(shard.get()).ok()?)
     }
 
-    /// Publishes a new view and wakes the other shards.
+    /// Publishes a new view and wakes all shards except shard 0, on whose thread the caller runs.
     pub(crate) fn publish(&self, view: &Arc<NodeView>) {
         *self.view.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(view);
         self.version.fetch_add(1, Ordering::Release);
@@ -83,8 +84,8 @@ impl SharedView {
                 }
             }
         }
-        if has_sent && let Some(coordinator_inbox) = self.inbox(ShardId(0)) {
-            coordinator_inbox.wake();
+        if has_sent && let Some(first_shard_inbox) = self.inbox(ShardId(0)) {
+            first_shard_inbox.wake();
         }
     }
 

@@ -51,19 +51,20 @@ pub(crate) struct SharedWatermarks {
     applied: AtomicU64,
     durable: AtomicU64,
     high_water: AtomicU64,
-    /// The cluster tag shifted left by one. The low bit is set once the tag is known.
+    /// The cluster tag (a 32-bit digest of the cluster id) shifted left by one. The low bit is set once the tag is
+    /// known.
     cluster: AtomicU64,
     /// The shard takes this lock only when the leadership changes.
     leadership: Mutex<Option<Leadership>>,
 }
 
 impl SharedWatermarks {
-    /// Marks the entries up to `to` as committed. The high-water mark never decreases, even while a reopened WAL has
-    /// yet to learn it again.
-    pub(crate) fn raise_high_water(&self, to: Index) {
-        // The shard is the only writer.
-        if self.high_water.load(Ordering::Relaxed) < to.0 {
-            self.high_water.store(to.0, Ordering::Release);
+    /// Marks the entries up to `commit_index` as committed. The high-water mark never decreases, even if the replica's
+    /// own commit index is lower for a while after its WAL was reopened.
+    pub(crate) fn raise_high_water(&self, commit_index: Index) {
+        // The shard is the only writer, so a separate load and store cannot race.
+        if self.high_water.load(Ordering::Relaxed) < commit_index.0 {
+            self.high_water.store(commit_index.0, Ordering::Release);
         }
     }
 

@@ -8,6 +8,9 @@
 //!
 //! All other addresses are only candidates to try: *seeds* from the configuration, and *hints*, which are unverified
 //! addresses that other nodes have reported. A node can therefore find its peers without any quorum.
+//!
+//! A data directory is identified by its random id, the *incarnation*. It belongs either to an *initial member*, which
+//! took part in the cluster's bootstrap, or to a *joined* node, which the core admitted later.
 
 mod file;
 
@@ -61,6 +64,7 @@ pub struct AddressBook {
     seeds: BTreeMap<NodeId, Address>,
     /// The accepted registrations, including this node's own.
     registrations: BTreeMap<NodeId, DirectoryRegistration>,
+    /// This node's copy of the core's node registry, which may be stale.
     registry: NodeRegistry,
     /// Unverified addresses of each node, oldest first.
     hints: BTreeMap<NodeId, Vec<Address>>,
@@ -109,9 +113,12 @@ impl AddressBook {
     /// Raises the version of this node's registration above `version`, which another node has stored for it. The
     /// current registration must supersede the stored one, even if this node has forgotten that one.
     pub fn raise_local_version_above(&mut self, version: u64) -> bool {
-        let local = self.registrations.get_mut(&self.local_node).map(|local| &mut local.registration.version);
-        let Some(local) = local.filter(|local| **local < version) else { return false };
-        *local = version.min(local.saturating_add(Registration::VERSION_STEP_MAX - 1)).saturating_add(1);
+        let local_version =
+            self.registrations.get_mut(&self.local_node).map(|local| &mut local.registration.version);
+        let Some(local_version) = local_version.filter(|current| **current < version) else { return false };
+        // The increase is limited, so that no message from a peer can exhaust the versions.
+        *local_version =
+            version.min(local_version.saturating_add(Registration::VERSION_STEP_MAX - 1)).saturating_add(1);
         true
     }
 
@@ -148,12 +155,12 @@ impl AddressBook {
         self.hints.retain(|node, _| registry.get(*node).is_none_or(|registered| !registered.has_left));
         for (node, registered) in registry.iter() {
             let Some(registration) = map.registration(node) else { continue };
-            let known = self.registrations.get(&node);
+            let accepted = self.registrations.get(&node);
             // Retain the registration of a different directory that is not marked as replaced yet, because this copy of
             // the registry may be stale.
-            if known.is_some_and(|known| {
-                known.incarnation != registered.incarnation
-                    || known.registration.version >= registered.version
+            if accepted.is_some_and(|accepted| {
+                accepted.incarnation != registered.incarnation
+                    || accepted.registration.version >= registered.version
             }) {
                 continue;
             }
@@ -211,7 +218,7 @@ impl AddressBook {
             && !address.is_wildcard()
             && address.port() != 0
             && !self.candidates(node).contains(address)
-            && self.registry.get(node).is_none_or(|it| !it.has_left)
+            && self.registry.get(node).is_none_or(|registered| !registered.has_left)
             && (self.hints.len() < NODES_MAX || self.hints.contains_key(&node))
     }
 
@@ -223,13 +230,13 @@ impl AddressBook {
     /// The accepted registration of a specific data directory.
     pub fn registration(&self, node: NodeId, incarnation: Incarnation) -> Option<&Registration> {
         self.node_registration(node)
-            .filter(|known| known.incarnation == incarnation)
-            .map(|known| &known.registration)
+            .filter(|accepted| accepted.incarnation == incarnation)
+            .map(|accepted| &accepted.registration)
     }
 
     /// The address of a node: its registered address, or else its seed.
     pub fn get(&self, node: &NodeId) -> Option<&Address> {
-        self.node_registration(*node).map(|known| &known.registration.address).or(self.seeds.get(node))
+        self.node_registration(*node).map(|accepted| &accepted.registration.address).or(self.seeds.get(node))
     }
 
     /// Whether the node's address is known.
@@ -239,7 +246,8 @@ impl AddressBook {
 
     /// All nodes with their addresses, in ascending order of node id.
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Address)> {
-        let registered = self.registrations.iter().map(|(node, known)| (*node, &known.registration.address));
+        let registered =
+            self.registrations.iter().map(|(node, accepted)| (*node, &accepted.registration.address));
         let seeds = self.seeds.iter().map(|(node, address)| (*node, address));
         seeds.chain(registered).collect::<BTreeMap<_, _>>().into_iter().take(KNOWN_NODES_MAX)
     }
@@ -265,9 +273,10 @@ impl AddressBook {
 
     /// Whether this address comes from the configuration or from an admitted directory of the node. Hints do not count.
     pub fn is_trusted_address(&self, node: NodeId, address: &Address) -> bool {
-        let admitted =
-            self.node_registration(node).filter(|it| !it.joined || self.admits(node, it.incarnation));
-        admitted.is_some_and(|it| it.registration.address == *address)
+        let admitted = self
+            .node_registration(node)
+            .filter(|accepted| !accepted.joined || self.admits(node, accepted.incarnation));
+        admitted.is_some_and(|accepted| accepted.registration.address == *address)
             || self.seeds.get(&node) == Some(address)
     }
 
@@ -276,13 +285,13 @@ impl AddressBook {
         self.node_shards.get(&node)
     }
 
-    /// The address of the shard that hosts a partition on a node.
+    /// The address of the shard that hosts a partition on a node, or the node's address if the shard's port is unknown.
     pub(crate) fn partition_address(&self, node: NodeId, partition: PartitionId) -> Option<Address> {
         let node_address = self.get(&node)?;
         let shards = self.node_shards.get(&node);
-        let exact =
+        let shard_address =
             shards.and_then(|shards| shards.address(node_address, router::owner(partition, shards.shards)));
-        Some(exact.unwrap_or_else(|| node_address.clone()))
+        Some(shard_address.unwrap_or_else(|| node_address.clone()))
     }
 
     /// The admitted data directory of a node, if the cluster was not bootstrapped with it.
@@ -308,7 +317,9 @@ fn is_replaced_or_departed(
     &DirectoryRegistration { node, incarnation, joined, .. }: &DirectoryRegistration,
 ) -> bool {
     registry.is_replaced(node, incarnation, joined)
-        || registry.get(node).is_some_and(|it| it.has_left && it.incarnation == incarnation)
+        || registry
+            .get(node)
+            .is_some_and(|registered| registered.has_left && registered.incarnation == incarnation)
 }
 
 #[cfg(test)]
@@ -325,6 +336,7 @@ mod tests {
         format!("db:{port}").parse().unwrap()
     }
 
+    /// A registration at `db:{port}`. Nodes 1 to 3 are initial members, and all others are joined nodes.
     pub(super) fn registration_of(
         node: u64,
         incarnation: u64,
@@ -350,7 +362,8 @@ mod tests {
     fn map_with_admitted(directories: &[DirectoryRegistration]) -> PartitionMap {
         let mut core = Core::bootstrap([nodes(&[1, 2, 3])], 3);
         for registration in directories.iter().cloned() {
-            let replaces = core.map().registry().get(registration.node).map(|it| it.incarnation);
+            let replaces =
+                core.map().registry().get(registration.node).map(|registered| registered.incarnation);
             core.apply(Position::ZERO, &Command::Admit { registration, replaces }.encode());
         }
         core.map().clone()
@@ -368,7 +381,7 @@ mod tests {
 
     #[test]
     fn newest_registration_wins_and_seeds_and_hints_are_only_candidates() {
-        let (mut addresses, two) = (address_book(), NodeId(2));
+        let (mut addresses, node_2) = (address_book(), NodeId(2));
         assert!(
             addresses.accept_registration(&registration_of(2, 7, 5, 50))
                 && addresses.accept_registration(&registration_of(2, 7, 6, 40))
@@ -378,12 +391,13 @@ mod tests {
                 && !addresses.accept_registration(&registration_of(2, 7, 6, 40))
         );
         assert!(
-            (60..65).all(|port| addresses.add_hint(two, &address(port)))
-                && !addresses.add_hint(two, &address(2))
+            (60..65).all(|port| addresses.add_hint(node_2, &address(port)))
+                && !addresses.add_hint(node_2, &address(2))
         );
-        assert_eq!(addresses.candidates(two), [40, 2, 64, 63, 62].map(address));
+        // The registered address comes first, then the seed, and then the three latest hints, newest first.
+        assert_eq!(addresses.candidates(node_2), [40, 2, 64, 63, 62].map(address));
         assert_eq!(
-            [40, 2, 64].map(|port| addresses.is_trusted_address(two, &address(port))),
+            [40, 2, 64].map(|port| addresses.is_trusted_address(node_2, &address(port))),
             [true, true, false]
         );
         assert!(addresses.add_hint(NodeId(9), &address(9)) && !addresses.contains_key(&NodeId(9)));
@@ -394,26 +408,28 @@ mod tests {
         );
     }
 
+    /// Node 4's `first` directory is replaced by its `second`. A stale registry that lists only the first directory
+    /// must not revoke the registration of the second, but the current registry must revoke that of the first.
     #[test]
     fn registry_revokes_replaced_registration_unless_stale() {
-        let (mut addresses, four) = (address_book(), NodeId(4));
+        let (mut addresses, node_4) = (address_book(), NodeId(4));
         let (first, second) = (registration_of(4, 99, 8, 80), registration_of(4, 11, 1, 10));
         assert!(
             addresses.accept_registration(&second)
                 && addresses.update_from_map(&map_with_admitted(std::slice::from_ref(&first)))
         );
-        assert_eq!(addresses.get(&four), Some(&address(10)));
-        assert!(!addresses.is_replaced(four, second.incarnation, true));
+        assert_eq!(addresses.get(&node_4), Some(&address(10)));
+        assert!(!addresses.is_replaced(node_4, second.incarnation, true));
         assert!(
             addresses.accept_registration(&first)
                 && addresses.update_from_map(&map_with_admitted(&[first.clone(), second.clone()]))
         );
         assert_eq!(
-            (addresses.get(&four), addresses.admits(four, second.incarnation)),
+            (addresses.get(&node_4), addresses.admits(node_4, second.incarnation)),
             (Some(&address(10)), true)
         );
         assert!(
-            addresses.is_replaced(four, first.incarnation, true) && !addresses.accept_registration(&first)
+            addresses.is_replaced(node_4, first.incarnation, true) && !addresses.accept_registration(&first)
         );
     }
 

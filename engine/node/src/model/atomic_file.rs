@@ -15,7 +15,7 @@ use tidelog_io::{FileId, IoError, IoErrorKind, Op, OpenMode, Output};
 #[derive(Debug)]
 pub(crate) struct AtomicFile {
     path: PathBuf,
-    temporary: PathBuf,
+    temporary_path: PathBuf,
     file: Option<FileId>,
     /// The expected length in bytes, if the file is to be read back.
     read_back_bytes: Option<u64>,
@@ -64,8 +64,8 @@ impl AtomicFile {
     }
 
     /// Starts a file with a custom temporary name, which must be in the same directory.
-    pub(crate) fn with_temporary(temporary: PathBuf, path: PathBuf) -> AtomicFile {
-        AtomicFile { path, temporary, file: None, read_back_bytes: None, stage: FileStage::RemoveStale }
+    pub(crate) fn with_temporary(temporary_path: PathBuf, path: PathBuf) -> AtomicFile {
+        AtomicFile { path, temporary_path, file: None, read_back_bytes: None, stage: FileStage::RemoveStale }
     }
 
     /// Continues the temporary file of an earlier attempt.
@@ -76,14 +76,14 @@ impl AtomicFile {
     pub(crate) fn step(&self) -> FileStep {
         let file = || self.file.expect("an abandoned file must not be continued");
         FileStep::Run(match self.stage {
-            FileStage::RemoveStale => Op::Remove { path: self.temporary.clone() },
-            FileStage::Open(mode) => Op::Open { path: self.temporary.clone(), mode },
+            FileStage::RemoveStale => Op::Remove { path: self.temporary_path.clone() },
+            FileStage::Open(mode) => Op::Open { path: self.temporary_path.clone(), mode },
             FileStage::Write => return FileStep::Write(file()),
             FileStage::Sync => Op::Sync { file: file() },
             FileStage::Close | FileStage::CloseAfterReadBack => Op::CloseFile { file: file() },
-            FileStage::Reopen => Op::Open { path: self.temporary.clone(), mode: OpenMode::Read },
+            FileStage::Reopen => Op::Open { path: self.temporary_path.clone(), mode: OpenMode::Read },
             FileStage::ReadBack => return FileStep::ReadBack(file()),
-            FileStage::Rename => Op::Rename { from: self.temporary.clone(), to: self.path.clone() },
+            FileStage::Rename => Op::Rename { from: self.temporary_path.clone(), to: self.path.clone() },
             FileStage::SyncDir => {
                 Op::SyncDir { path: self.path.parent().unwrap_or(Path::new(".")).to_owned() }
             }
@@ -109,7 +109,7 @@ impl AtomicFile {
                 return Err(IoError {
                     kind: IoErrorKind::Other,
                     operation: "open",
-                    subject: self.temporary.display().to_string(),
+                    subject: self.temporary_path.display().to_string(),
                     message: format!("{bytes} bytes are there, {written} were written"),
                 });
             }
@@ -151,7 +151,7 @@ impl AtomicFile {
 
     /// Abandons the attempt. Returns the operations that close and remove the temporary file.
     pub(crate) fn discard(&mut self) -> impl Iterator<Item = Op> + use<> {
-        self.close().into_iter().chain([Op::Remove { path: self.temporary.clone() }])
+        self.close().into_iter().chain([Op::Remove { path: self.temporary_path.clone() }])
     }
 }
 
@@ -159,9 +159,9 @@ impl AtomicFile {
 mod tests {
     use super::*;
 
-    /// Returns the names of the operations of an attempt on an 8-byte file, in which the operation named `failing`
+    /// Returns the names of the operations of an attempt on an 8-byte file, in which the operation named `failing_op`
     /// fails.
-    fn trace(mut file: AtomicFile, read_back_bytes: Option<u64>, failing: &str) -> String {
+    fn trace(mut file: AtomicFile, read_back_bytes: Option<u64>, failing_op: &str) -> String {
         let name = |op: &Op| format!("{op:?}").split(' ').next().unwrap().to_owned();
         let mut names = Vec::new();
         loop {
@@ -170,7 +170,9 @@ mod tests {
                     names.push(name(&op));
                     let (kind, (subject, message)) = (IoErrorKind::NotFound, Default::default());
                     let result = match op {
-                        _ if name(&op) == failing => Err(IoError { kind, operation: "", subject, message }),
+                        _ if name(&op) == failing_op => {
+                            Err(IoError { kind, operation: "", subject, message })
+                        }
                         Op::Open { .. } => Ok(Output::Opened { file: FileId(1), bytes: 8 }),
                         _ => Ok(Output::Done),
                     };
@@ -189,8 +191,10 @@ mod tests {
     #[test]
     fn only_complete_and_durable_file_is_renamed() {
         let new = || AtomicFile::new("/data/a".into());
+        // It is no error if there is no stale temporary file to remove.
         assert_eq!(trace(new(), None, "Remove"), "Remove Open Sync CloseFile Rename SyncDir");
         assert_eq!(trace(new().resumed(), Some(8), ""), "Open Sync CloseFile Open CloseFile Rename SyncDir");
+        // A wrong length on read-back, a failed fsync and a failed close each discard the file without renaming it.
         assert_eq!(trace(new(), Some(9), ""), "Remove Open Sync CloseFile Open CloseFile Remove");
         assert_eq!(trace(new(), None, "Sync"), "Remove Open Sync CloseFile Remove");
         assert_eq!(trace(new(), None, "CloseFile"), "Remove Open Sync CloseFile Remove");

@@ -64,7 +64,7 @@ pub struct Hello {
     pub shard_count: u32,
     /// The ports of the shards. Empty for a node with one shard, and until all shards are listening.
     pub ports: Vec<u16>,
-    /// Version of the key hash ([`crate::internal::MAP_VERSION`]).
+    /// The version of the hash that maps routing keys to partitions ([`crate::internal::MAP_VERSION`]).
     pub key_hash: u32,
     /// The format's limit on the size of a payload, in bytes.
     pub payload_bytes_max: u32,
@@ -79,7 +79,8 @@ pub struct Hello {
     /// Whether the directory was created to join an existing cluster. See
     /// [`crate::internal::identity::Identity::joined`].
     pub joined: bool,
-    /// The most recent epochs of the shard's WAL, oldest first, from which peers detect a rolled-back directory.
+    /// The most recent epochs of the shard's WAL, oldest first, from which peers detect a rolled-back directory. Each
+    /// open of the WAL begins a new epoch.
     pub epoch_history: Vec<WalEpoch>,
     /// Set once the node is bootstrapped.
     pub bootstrapped: Option<BootstrapRecord>,
@@ -242,7 +243,7 @@ pub enum HelloRejected {
 /// The result of accepting a peer's hello.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum HelloOutcome {
-    /// Both nodes are bootstrapped and know each other. The channel may carry messages.
+    /// Both nodes are bootstrapped and know each other. The connection may carry messages.
     Established,
     /// One of the nodes is not bootstrapped yet. The connection stays open but carries nothing else.
     Bootstrapping,
@@ -259,7 +260,7 @@ impl BootstrapRecord {
 
     /// Returns the initial member with this id.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
-        self.members.iter().find(|m| m.node == node)
+        self.members.iter().find(|member| member.node == node)
     }
 }
 
@@ -319,7 +320,8 @@ impl Hello {
         Some(DirectoryRegistration { node, incarnation, joined, registration: self.registration.clone()? })
     }
 
-    /// Returns the reduced hello that nodes exchange when one of them only requests the other's identity.
+    /// Returns the introduction: the reduced hello that nodes exchange when one of them only requests the other's
+    /// identity.
     ///
     /// An operator names the address at which a new node is waiting, and anyone who can reach the port can do the same.
     /// So an introduction reveals neither the cluster's id nor a member's data directory, because either would let an
@@ -340,9 +342,10 @@ impl Hello {
 }
 
 /// Returns a message if a cluster whose nodes have these shard counts would exceed the limit on nodes or on channels.
-pub(crate) fn size_limit_error(shards: &[u32]) -> Option<String> {
-    let channels = channels_per_shard(shards) as usize;
-    match shards.len() > NODES_MAX {
+/// A shard needs a channel (a connection) to each shard of another node with which it can share a partition.
+pub(crate) fn size_limit_error(shard_counts: &[u32]) -> Option<String> {
+    let channels = channels_per_shard(shard_counts) as usize;
+    match shard_counts.len() > NODES_MAX {
         true => Some(format!("a cluster has at most {NODES_MAX} nodes. Stripe several drives under one node")),
         false => (channels > CHANNELS_MAX).then(|| {
             format!(
@@ -358,10 +361,10 @@ pub(crate) fn layout_error<'a>(
     others: impl Iterator<Item = &'a Hello> + Clone,
 ) -> Option<String> {
     // If two initial members shared a host, the core's first voters would fail together.
-    let with_host = others.clone().filter(|hello| !hello.host().is_empty());
-    let shared_host_error = with_host.clone().find_map(|first| {
+    let hellos_with_host = others.clone().filter(|hello| !hello.host().is_empty());
+    let shared_host_error = hellos_with_host.clone().find_map(|first| {
         let other =
-            with_host.clone().find(|other| other.node > first.node && other.host() == first.host())?;
+            hellos_with_host.clone().find(|other| other.node > first.node && other.host() == first.host())?;
         Some(format!(
             "the initial members {} and {} are on the host {}. List one node of each host in [cluster] nodes",
             first.node,
@@ -409,9 +412,10 @@ pub fn validate_hello(
         |bootstrapped: &BootstrapRecord, node: NodeId, incarnation: Incarnation| match bootstrapped
             .member(node)
         {
-            Some(m) if m.incarnation == incarnation => Ok(()),
+            Some(member) if member.incarnation == incarnation => Ok(()),
             _ => Err(HelloRejected::Incarnation { node }),
         };
+    // First, check the peer against what this node knows about the cluster.
     if let Some(bootstrapped) = &local.bootstrapped {
         if peer.joined && peer.bootstrapped.is_none() && !addresses.admits(node, peer.incarnation) {
             return Err(HelloRejected::NotAdmitted { node });
@@ -438,6 +442,7 @@ pub fn validate_hello(
     {
         return Err(HelloRejected::SharedHost { node, host: local.host().to_owned() });
     }
+    // Then check both directories against the peer's list of initial members.
     if let Some(bootstrapped) = &peer.bootstrapped {
         if !local.joined {
             check_member(bootstrapped, local.node, local.incarnation)?;
@@ -449,7 +454,12 @@ pub fn validate_hello(
         }
         if local.bootstrapped.is_none() && !local.joined {
             check_member(bootstrapped, node, peer.incarnation)?;
-            if !bootstrapped.members.iter().map(|m| m.node).eq(addresses.iter().map(|(node, _)| node)) {
+            if !bootstrapped
+                .members
+                .iter()
+                .map(|member| member.node)
+                .eq(addresses.iter().map(|(node, _)| node))
+            {
                 return Err(HelloRejected::Members { node });
             }
         }
@@ -591,12 +601,14 @@ mod tests {
     fn cluster_limits_nodes_and_channels_per_shard() {
         assert_eq!((channels_per_shard(&[8; 96]), size_limit_error(&[64; NODES_MAX])), (95, None));
         assert!(size_limit_error(&[1; NODES_MAX + 1]).unwrap().contains("at most 120 nodes"));
+        // 7 and 8 are coprime, so each shard of the node with 7 needs a channel to all 65 * 8 other shards.
         assert!(size_limit_error(&[&[8; 65][..], &[7]].concat()).unwrap().contains("520 channels"));
     }
 
     #[test]
     fn bootstrap_is_rejected_if_shards_need_too_many_channels() {
         let others = vec![Hello { shard_count: 64, ..Hello::default() }; 9];
+        // Each of 32 shards needs channels to 2 shards of each other node, but each of 63 shards to all 9 * 64 shards.
         assert_eq!(layout_error(32, others.iter()), None);
         assert!(layout_error(63, others.iter()).unwrap().contains("576 channels"));
     }

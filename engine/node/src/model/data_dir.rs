@@ -89,12 +89,12 @@ impl DataDir {
 
     /// Durably creates the directory and its parents, if they are missing.
     pub(crate) fn create(&self, fg: &mut Foreground<'_>) -> Result<(), Error> {
-        let mut missing = Vec::new();
+        let mut missing_dirs = Vec::new();
         let mut current = Some(self.path());
-        while let Some(path) = current.filter(|p| !p.as_os_str().is_empty()) {
+        while let Some(path) = current.filter(|path| !path.as_os_str().is_empty()) {
             match fg.run(Op::List { path: path.to_owned() }) {
-                Err(e) if e.kind == IoErrorKind::NotFound => missing.push(path.to_owned()),
-                Err(e) => return Err(e.into()),
+                Err(error) if error.kind == IoErrorKind::NotFound => missing_dirs.push(path.to_owned()),
+                Err(error) => return Err(error.into()),
                 Ok(_) => {
                     // A killed process may have created the directory without an fsync of its parent.
                     sync_parent(fg, path)?;
@@ -103,7 +103,7 @@ impl DataDir {
             }
             current = path.parent();
         }
-        for path in missing.into_iter().rev() {
+        for path in missing_dirs.into_iter().rev() {
             fg.run(Op::CreateDir { path: path.clone() })?;
             sync_parent(fg, &path)?;
         }
@@ -160,6 +160,7 @@ mod tests {
 
     #[test]
     fn created_directories_survive_a_power_loss() {
+        // Each seed makes the simulated power loss drop different changes that were not fsynced.
         for world in (0..16).map(World::new) {
             let (dir, mut io) = (DataDir::new("/data/a/b"), world.boot(1));
             let mut fg = Foreground::new(&mut io);

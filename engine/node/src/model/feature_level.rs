@@ -17,6 +17,6 @@ pub const SUPPORTED: u32 = 1;
 pub(crate) const INITIAL_LEVEL: u32 = 1;
 
 /// Returns the highest level that all initial members support.
-pub(crate) fn common_level<'a>(local: u32, others: impl Iterator<Item = &'a Hello>) -> u32 {
-    others.map(|hello| hello.feature_level).fold(local, u32::min).max(INITIAL_LEVEL)
+pub(crate) fn common_level<'a>(local_level: u32, other_hellos: impl Iterator<Item = &'a Hello>) -> u32 {
+    other_hellos.map(|hello| hello.feature_level).fold(local_level, u32::min).max(INITIAL_LEVEL)
 }

@@ -31,12 +31,12 @@ pub struct Identity {
     pub incarnation: Incarnation,
     /// Number of shards, each with its own WAL. Fixed at creation.
     pub shard_count: u32,
-    /// Version of the key hash ([`crate::internal::MAP_VERSION`]).
+    /// The version of the hash that maps routing keys to partitions ([`crate::internal::MAP_VERSION`]).
     pub key_hash: u32,
     /// Set once the cluster is bootstrapped.
     pub bootstrapped: Option<BootstrapRecord>,
-    /// The epoch that this shard's WAL began at the node's last start, or 0 if the WAL was never opened. A WAL that
-    /// does not contain this epoch has been rolled back.
+    /// The epoch that this shard's WAL began at the node's last start, or 0 if the WAL was never opened. Each open of a
+    /// WAL begins a new epoch, so a WAL that does not contain this epoch has been rolled back.
     pub wal_epoch: u32,
     /// The most recent recorded epochs of the WAL, oldest first.
     pub epoch_history: Vec<WalEpoch>,
@@ -50,7 +50,8 @@ pub struct Identity {
     /// none of a partition's initial replicas, regardless of its node id.
     pub joined: bool,
     /// The number of recovery epochs (blocks of 65,536 generations) to skip when this shard's WAL is next opened, at
-    /// most 7. Adopting a moved directory sets this, because the WAL may have lost its tail.
+    /// most 7. It is set when an operator makes the node accept (adopt) a moved directory, because the WAL may have
+    /// lost its tail.
     pub skip_recovery_epochs: u8,
     /// The [feature level](crate::internal::feature_level) that the node uses.
     pub feature_level: u32,
@@ -154,7 +155,11 @@ impl Identity {
     /// # Panics
     /// If a field is out of bounds, which validation of the configuration rules out beforehand.
     pub fn encode(&self) -> [u8; PAGE_BYTES] {
-        assert_eq!(self.check_bounds(), Ok(()), "the page could not be decoded again");
+        assert_eq!(
+            self.check_bounds(),
+            Ok(()),
+            "an identity that is out of bounds could not be decoded again"
+        );
         FORMAT.encode(&(PAYLOAD_BYTES_MAX, self)).try_into().expect("a bounded identity fits a page")
     }
 
@@ -271,28 +276,28 @@ pub(crate) mod tests {
         };
         assert_eq!(Identity::decode(&largest.encode()), Ok(largest.clone()));
         let mutations: [fn(&mut Identity); 6] = [
-            |it| it.cluster_name.push('n'),
-            |it| it.epoch_history.extend_from_within(..1),
-            |it| it.bootstrapped.as_mut().unwrap().members.extend_from_within(..1),
-            |it| it.bootstrapped = None,
-            |it| it.incarnation = Incarnation(0),
-            |it| it.skip_recovery_epochs = 8,
+            |identity| identity.cluster_name.push('n'),
+            |identity| identity.epoch_history.extend_from_within(..1),
+            |identity| identity.bootstrapped.as_mut().unwrap().members.extend_from_within(..1),
+            |identity| identity.bootstrapped = None,
+            |identity| identity.incarnation = Incarnation(0),
+            |identity| identity.skip_recovery_epochs = 8,
         ];
         for mutate in mutations {
-            let mut bad = largest.clone();
-            mutate(&mut bad);
-            let decoded = Identity::decode(&FORMAT.encode(&(PAYLOAD_BYTES_MAX, bad)));
+            let mut invalid_identity = largest.clone();
+            mutate(&mut invalid_identity);
+            let decoded = Identity::decode(&FORMAT.encode(&(PAYLOAD_BYTES_MAX, invalid_identity)));
             assert!(matches!(decoded, Err(IdentityError::Field(_))), "{decoded:?}");
         }
     }
 
     #[test]
     fn every_flipped_bit_is_detected() {
-        let good = sample().encode();
-        for bit in 0..good.len() * 8 {
-            let mut bad = good;
-            bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(Identity::decode(&bad).is_err(), "bit {bit}");
+        let intact_page = sample().encode();
+        for bit in 0..intact_page.len() * 8 {
+            let mut corrupt_page = intact_page;
+            corrupt_page[bit / 8] ^= 1 << (bit % 8);
+            assert!(Identity::decode(&corrupt_page).is_err(), "bit {bit}");
         }
     }
 

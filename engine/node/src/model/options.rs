@@ -41,7 +41,7 @@ pub struct Options {
     /// The nodes in the configuration and the addresses of their shard 0, sorted by id. This node is among them, with
     /// the address that it advertises.
     pub nodes: Vec<(NodeId, Address)>,
-    /// Addresses of further nodes, whose ids are not known.
+    /// The addresses of further nodes to contact, whose ids are not known.
     pub seeds: Vec<Address>,
     /// The node's zone. If empty, the node shares a zone with no other.
     pub zone: String,
@@ -55,7 +55,7 @@ pub struct Options {
     pub partitions: u64,
     /// The number of replicas of each of these partitions.
     pub replicas: usize,
-    /// The age at which their records are removed.
+    /// The age at which the records of these partitions are removed.
     pub retention_age: Option<Duration>,
     /// The number of bytes that each of these partitions retains.
     pub retention_bytes: Option<u64>,
@@ -125,12 +125,12 @@ impl Options {
 
     /// Returns the number of shards for a new data directory.
     pub fn shard_count_for_new_dir(&self) -> u32 {
-        let usable = || std::thread::available_parallelism().map_or(1, |cores| cores.get());
+        let usable_cores = || std::thread::available_parallelism().map_or(1, |cores| cores.get());
         match self.shards {
             0 if !self.cores.is_empty() => {
                 u32::try_from(self.cores.len()).unwrap_or(SHARDS_MAX).min(SHARDS_MAX)
             }
-            0 => u32::try_from(usable()).unwrap_or(SHARDS_MAX).min(SHARDS_MAX),
+            0 => u32::try_from(usable_cores()).unwrap_or(SHARDS_MAX).min(SHARDS_MAX),
             shards => shards,
         }
     }
@@ -149,14 +149,14 @@ impl Options {
         if self.cores.is_empty() {
             return Ok(());
         }
-        let usable = tidelog_io::cores()?;
-        let missing: Vec<&u16> =
-            self.cores.iter().filter(|core| !usable.contains(&usize::from(**core))).collect();
-        if missing.is_empty() {
+        let usable_cores = tidelog_io::cores()?;
+        let unusable_cores: Vec<&u16> =
+            self.cores.iter().filter(|core| !usable_cores.contains(&usize::from(**core))).collect();
+        if unusable_cores.is_empty() {
             return Ok(());
         }
         let reason = format!(
-            "node.cores names cores that this process may not use: {missing:?}. It may use {usable:?}: correct the list, or set \"any\""
+            "node.cores names cores that this process may not use: {unusable_cores:?}. It may use {usable_cores:?}: correct the list, or set \"any\""
         );
         Err(Error::Host { reason })
     }
@@ -181,10 +181,11 @@ impl From<&Config> for Options {
     fn from(config: &Config) -> Options {
         let (wal, replication, retention) = (&config.wal, &config.replication, &config.retention);
         let non_zero = |time: Duration| (!time.is_zero()).then_some(time);
-        let listed = config.cluster.nodes.iter().filter_map(|it| Some((it.id, it.address(ShardId(0))?)));
-        let local = config.advertised_address().map(|address| (config.node.id, address));
-        let nodes: BTreeMap<NodeId, Address> = listed.chain(local).collect();
-        let shown = crate::config::keys().iter().filter(|key| {
+        let listed_nodes =
+            config.cluster.nodes.iter().filter_map(|node| Some((node.id, node.address(ShardId(0))?)));
+        let local_node = config.advertised_address().map(|address| (config.node.id, address));
+        let nodes: BTreeMap<NodeId, Address> = listed_nodes.chain(local_node).collect();
+        let keys_shown_in_status = crate::config::keys().iter().filter(|key| {
             matches!(key.section(), "replication" | "limits" | "admin")
                 || key.section() == "kafka" && config.kafka.listen.is_some()
         });
@@ -215,7 +216,9 @@ impl From<&Config> for Options {
             starts_small: wal.start_small == Switch::On
                 && wal.segment_size >= 4 * tidelog_wal::Options::small_segment_bytes(wal.batch_max),
             settings: Arc::new(
-                shown.filter_map(|key| Some((key.name.to_owned(), config.get(key.name)?))).collect(),
+                keys_shown_in_status
+                    .filter_map(|key| Some((key.name.to_owned(), config.get(key.name)?)))
+                    .collect(),
             ),
             lease_drift_ppm: (replication.lease_reads == Switch::On).then_some(replication.clock_drift),
             fences_retained: FENCES_MAX / 4 * 3,
@@ -243,8 +246,8 @@ mod tests {
 
     #[test]
     fn retention_is_disabled_unless_configured() {
-        let options = |rest: &str| {
-            Options::from(&Config::parse(&format!("{MINIMAL_CONFIG}{rest}"), "node.toml").unwrap())
+        let options = |extra_toml: &str| {
+            Options::from(&Config::parse(&format!("{MINIMAL_CONFIG}{extra_toml}"), "node.toml").unwrap())
         };
         let (log, retention) = (options("").default_log(), options("").retention);
         assert_eq!((log.settings, retention.snapshot_interval), (LogSettings::UNTIL_TRIMMED, None));

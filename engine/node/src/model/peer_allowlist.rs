@@ -2,8 +2,8 @@
 //!
 //! A certificate proves only that its holder was once meant to be a node. The allowlist says whether the holder is a
 //! member now. It is derived from the node registry of the consistent core. A node needs the allowlist before it has
-//! the core's latest state, so it persists the list, and accepts a newer list from the hello of any node that is on its
-//! current list.
+//! the core's latest state, so it persists the list, and accepts a newer list from the hello (handshake message) of any
+//! node that is on its current list.
 
 use std::collections::BTreeMap;
 use tidelog_metadata::PartitionMap;
@@ -22,7 +22,8 @@ pub struct PeerAllowlist {
     /// The map version that last changed the permissions of clients. An older map must not be used to authorize
     /// requests.
     pub access_version: u64,
-    /// The data directory of each member. Its key is `None` until the core has recorded one.
+    /// The data directory of each member: its incarnation (random id), and the key with which it authenticates over
+    /// TLS. The key is `None` until the core has recorded one, and until then any key is accepted.
     #[serde(serialize_with = "first_members")]
     pub members: Members,
 }
@@ -33,7 +34,7 @@ impl PeerAllowlist {
         initial_members: impl Iterator<Item = (NodeId, Incarnation)>,
     ) -> PeerAllowlist {
         let initial = initial_members.map(|(node, incarnation)| (node, (incarnation, None)));
-        let registered = map.registry().iter().map(|(node, it)| (node, (it.incarnation, it.key)));
+        let registered = map.registry().iter().map(|(node, entry)| (node, (entry.incarnation, entry.key)));
         let members = initial.chain(registered).filter(|(node, _)| !map.has_left(*node)).collect();
         PeerAllowlist { version: map.version(), access_version: map.access().version(), members }
     }

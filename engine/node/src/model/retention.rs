@@ -40,7 +40,8 @@ impl RetentionOptions {
     }
 }
 
-/// The reason why a log's low-water mark (its first retained index) cannot advance.
+/// The reason why a log's low-water mark (its first retained index) cannot advance. The *log start* is the first index
+/// that readers may still see after trimming and retention, as agreed by all replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RetentionBlocker {
     /// There is neither a snapshot nor a log start that would allow entries to be removed.
@@ -53,9 +54,9 @@ pub(crate) enum RetentionBlocker {
     Apply,
     /// A read is in progress.
     Reader,
-    /// The effect of an entry is unknown. As long as the entry is retained, a peer can repair it.
+    /// An entry is corrupt, so its effect is unknown. As long as the entry is retained, a peer can repair it.
     Repair,
-    /// This replica is lagging.
+    /// The given follower is lagging, and still needs the entries.
     Follower(NodeId),
     /// This node is not the leader, so it does not know the progress of the other replicas. If it is elected, it must
     /// be able to send them the entries that they are missing.

@@ -1,7 +1,7 @@
 //! Maps each partition to the shard that hosts it on a node.
 //!
 //! Each node decides this for itself, because nodes may have different numbers of shards and the cluster's partition
-//! map does not name shards. A peer's hello says which shard sends it, and how many shards the peer has.
+//! map does not name shards. A peer's handshake says which shard sends it, and how many shards the peer has.
 
 use tidelog_types::{NodeId, PartitionId, ShardId};
 
@@ -18,14 +18,15 @@ pub fn owner(partition: PartitionId, shards: u32) -> ShardId {
 /// Whether two shards can have a partition in common. Each is given with its node's shard count.
 pub fn share_partition(local: (ShardId, u32), other: (ShardId, u32)) -> bool {
     // A partition id with both remainders exists if they agree modulo the greatest common divisor of the shard counts.
-    let (mut divisor, mut rest) = (local.1.max(1), other.1.max(1));
-    while rest != 0 {
-        (divisor, rest) = (rest, divisor % rest);
+    // Euclid's algorithm computes that divisor.
+    let (mut divisor, mut remainder) = (local.1.max(1), other.1.max(1));
+    while remainder != 0 {
+        (divisor, remainder) = (remainder, divisor % remainder);
     }
     local.0.get() % divisor == other.0.get() % divisor
 }
 
-/// A shard of a node: one end of a channel between two nodes.
+/// A shard of a node: one end of a channel (a connection) between two nodes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct PeerShard {
     /// The node.
@@ -55,13 +56,19 @@ mod tests {
 
     #[test]
     fn shards_with_a_partition_in_common_are_found() {
-        for (local, other) in [(1, 1), (2, 4), (4, 2), (3, 5), (6, 4)] {
-            for (s, t) in (0..local).flat_map(|s| (0..other).map(move |t| (ShardId(s), ShardId(t)))) {
-                let common = (0..100)
-                    .map(PartitionId)
-                    .any(|partition| owner(partition, local) == s && owner(partition, other) == t);
-                let computed = share_partition((s, local), (t, other));
-                assert_eq!(computed, common, "{s} of {local}, {t} of {other}");
+        for (local_count, other_count) in [(1, 1), (2, 4), (4, 2), (3, 5), (6, 4)] {
+            for (local_shard, other_shard) in (0..local_count).flat_map(|local_shard| {
+                (0..other_count).map(move |other_shard| (ShardId(local_shard), ShardId(other_shard)))
+            }) {
+                let found_by_search = (0..100).map(PartitionId).any(|partition| {
+                    owner(partition, local_count) == local_shard
+                        && owner(partition, other_count) == other_shard
+                });
+                let computed = share_partition((local_shard, local_count), (other_shard, other_count));
+                assert_eq!(
+                    computed, found_by_search,
+                    "{local_shard} of {local_count}, {other_shard} of {other_count}"
+                );
             }
         }
     }

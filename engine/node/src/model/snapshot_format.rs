@@ -3,6 +3,15 @@
 //! A file consists of a header page, page-aligned chunks, and a trailer page, all covered by checksums. Each chunk
 //! records its number and the checksum of its file's header, and the trailer records the number of chunks.
 //! [`SnapshotVerifier`] verifies arbitrary bytes from start to end, and does no I/O.
+//!
+//! Each part begins with its magic number (bytes 0..4) and its checksum (bytes 4..8). The other fields are
+//! little-endian, at these byte offsets:
+//!
+//! | Part | Fields |
+//! |---|---|
+//! | header | 8 version, 12 cluster tag, 16 partition, 24 index, 32 generation, 40 salt, 48 is stateless |
+//! | chunk | 8 chunk number, 16 kind, 20 payload length, 24 header checksum, 28 zero, 32 file offset, 40 payload |
+//! | trailer | 8 chunks, 16 metadata bytes, 24 state bytes, 32 checksum of chunks, 36 header checksum, 40 file length |
 
 use bytes::Bytes;
 use tidelog_io::{AlignedBuf, BufferPool};
@@ -182,8 +191,8 @@ impl SnapshotWriter {
     pub fn chunk(&mut self, mut buffer: AlignedBuf, kind: ChunkKind, len: usize) -> Bytes {
         assert!((1..=CHUNK_PAYLOAD_MAX).contains(&len), "a chunk holds 1..={CHUNK_PAYLOAD_MAX} bytes: {len}");
         let end = CHUNK_HEADER_BYTES + len;
-        let padded = end.next_multiple_of(PAGE_BYTES);
-        buffer.truncate(padded);
+        let padded_len = end.next_multiple_of(PAGE_BYTES);
+        buffer.truncate(padded_len);
         buffer[end..].fill(0);
         buffer[..CHUNK_HEADER_BYTES].fill(0);
         put(&mut buffer, 0, &CHUNK_MAGIC);
@@ -195,7 +204,7 @@ impl SnapshotWriter {
         put(&mut buffer, 32, &self.offset.to_le_bytes());
         let crc = write_checksum(&mut buffer[..end]);
         self.totals.add(kind, len, crc);
-        self.offset += padded as u64;
+        self.offset += padded_len as u64;
         buffer.freeze()
     }
 
@@ -289,17 +298,17 @@ impl SnapshotVerifier {
         expected: SnapshotHeader,
         mut on_chunk: impl FnMut(ChunkKind, &'a [u8]),
     ) -> Result<bool, FormatError> {
-        let start = self.offset;
+        let start_offset = self.offset;
         loop {
-            let consumed = usize::try_from(self.offset - start).unwrap_or(usize::MAX);
-            match self.verify_next(bytes.get(consumed..).unwrap_or_default()) {
+            let consumed_bytes = usize::try_from(self.offset - start_offset).unwrap_or(usize::MAX);
+            match self.verify_next(bytes.get(consumed_bytes..).unwrap_or_default()) {
                 Ok(VerifiedPart::Header(found)) if found != expected => {
                     return Err(FormatError::WrongSnapshot { found, expected });
                 }
                 Ok(VerifiedPart::Header(_)) => {}
                 Ok(VerifiedPart::Chunk(kind, payload)) => on_chunk(kind, payload),
                 Ok(VerifiedPart::End(_)) => return Ok(true),
-                Err(_) if consumed > 0 => return Ok(false),
+                Err(_) if consumed_bytes > 0 => return Ok(false),
                 Err(error) => return Err(error),
             }
         }
@@ -356,11 +365,12 @@ impl SnapshotVerifier {
         let part = "chunk";
         let len = usize::try_from(u32_at(header, 20)).unwrap_or(usize::MAX);
         if !(1..=CHUNK_PAYLOAD_MAX).contains(&len) {
+            // The checksum cannot be computed without a valid length, so this counts as a checksum failure.
             return Err(FormatError::Checksum { offset, part });
         }
         let end = CHUNK_HEADER_BYTES + len;
-        let padded = end.next_multiple_of(PAGE_BYTES);
-        let padded_chunk = bytes.get(..padded).ok_or(FormatError::Truncated { offset })?;
+        let padded_len = end.next_multiple_of(PAGE_BYTES);
+        let padded_chunk = bytes.get(..padded_len).ok_or(FormatError::Truncated { offset })?;
         let crc = u32_at(header, 4);
         if padded_chunk.get(8..end).map(crc32c::crc32c) != Some(crc) {
             return Err(FormatError::Checksum { offset, part });
@@ -374,13 +384,14 @@ impl SnapshotVerifier {
             && u32_at(header, 24) == header_crc
             && u32_at(header, 28) == 0
             && u64_at(header, 32) == offset;
+        // All metadata chunks must come before the first state chunk.
         let is_in_order = kind == ChunkKind::State || self.totals.state_bytes == 0;
-        let is_padding_zero = padded_chunk.get(end..).is_some_and(|rest| rest.iter().all(|b| *b == 0));
+        let is_padding_zero = padded_chunk.get(end..).is_some_and(|padding| padding.iter().all(|b| *b == 0));
         if !is_in_sequence || !is_in_order || !is_padding_zero {
             return Err(FormatError::Inconsistent { offset, part });
         }
         self.totals.add(kind, len, crc);
-        self.offset += padded as u64;
+        self.offset += padded_len as u64;
         Ok(VerifiedPart::Chunk(kind, padded_chunk.get(CHUNK_HEADER_BYTES..end).unwrap_or_default()))
     }
 }
@@ -461,25 +472,29 @@ mod tests {
     #[test]
     #[ignore = "a search: `.ci/long` runs it"]
     fn every_flipped_bit_is_detected() {
-        let good = encode_file(b"what the protocol knows", b"what the state machine knows");
-        for bit in 0..good.len() * 8 {
-            let mut bad = good.clone();
-            bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(verify_file(&bad).is_err(), "bit {bit}");
+        let intact = encode_file(b"what the protocol knows", b"what the state machine knows");
+        for bit in 0..intact.len() * 8 {
+            let mut corrupt = intact.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(verify_file(&corrupt).is_err(), "bit {bit}");
         }
     }
 
     #[test]
     fn truncated_file_or_misplaced_chunk_is_detected() {
-        let good = encode_file(b"base", &[7; 200_000]);
-        for pages in 0..good.len() / PAGE_BYTES {
-            assert!(verify_file(&good[..pages * PAGE_BYTES]).is_err(), "{pages} pages");
+        let intact = encode_file(b"base", &[7; 200_000]);
+        for pages in 0..intact.len() / PAGE_BYTES {
+            assert!(verify_file(&intact[..pages * PAGE_BYTES]).is_err(), "{pages} pages");
         }
+        // The offset of the nth state chunk, after the header page and the one-page metadata chunk.
         let chunk_offset = |n: usize| PAGE_BYTES * 2 + n * CHUNK_BYTES;
-        let mut swapped = good.clone();
-        swapped.copy_within(chunk_offset(0)..chunk_offset(1), chunk_offset(1));
-        assert!(matches!(verify_file(&swapped), Err(FormatError::Inconsistent { .. })), "a duplicated chunk");
-        let mut missing_chunk = good.clone();
+        let mut duplicated_chunk = intact.clone();
+        duplicated_chunk.copy_within(chunk_offset(0)..chunk_offset(1), chunk_offset(1));
+        assert!(
+            matches!(verify_file(&duplicated_chunk), Err(FormatError::Inconsistent { .. })),
+            "a duplicated chunk"
+        );
+        let mut missing_chunk = intact.clone();
         missing_chunk.drain(chunk_offset(0)..chunk_offset(1));
         assert!(
             matches!(verify_file(&missing_chunk), Err(FormatError::Inconsistent { .. })),
@@ -503,11 +518,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), at in 0usize..20_000) {
+        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), file_offset in 0usize..20_000) {
             let mut file = encode_file(b"base", b"state");
             for (i, byte) in bytes.iter().enumerate() {
-                let at = (at + i) % file.len();
-                file[at] = *byte;
+                let file_offset = (file_offset + i) % file.len();
+                file[file_offset] = *byte;
             }
             let _ = verify_file(&file);
         }

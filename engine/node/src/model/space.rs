@@ -23,24 +23,27 @@ impl ShardSpace {
     /// Whether the difference is large enough to change the node's reported usage by one step (1/1024 of the usable
     /// space).
     pub(crate) fn differs_from(&self, previous: &ShardSpace) -> bool {
-        let step = previous.disk.free_bytes.saturating_add(previous.wal_file_bytes) / 1024;
+        let step_bytes = previous.disk.free_bytes.saturating_add(previous.wal_file_bytes) / 1024;
         let byte_counts =
-            |it: &ShardSpace| [it.disk.free_bytes, it.wal_file_bytes, it.used_bytes].into_iter();
+            |shard: &ShardSpace| [shard.disk.free_bytes, shard.wal_file_bytes, shard.used_bytes].into_iter();
         self.is_full != previous.is_full
-            || byte_counts(self).zip(byte_counts(previous)).any(|(new, old)| new.abs_diff(old) > step)
+            || byte_counts(self).zip(byte_counts(previous)).any(|(new, old)| new.abs_diff(old) > step_bytes)
     }
 
-    /// Sums the usage of `all` shards, of which `self` is the most recent report. If the disk `was_full`, it counts as
+    /// Sums the usage of `shards`, of which `self` is the most recent report. If the disk `was_full`, it counts as
     /// full until every shard has had free space for some time.
     pub(crate) fn usage<'a>(
         &self,
-        all: impl Iterator<Item = &'a ShardSpace> + Clone,
+        shards: impl Iterator<Item = &'a ShardSpace> + Clone,
         was_full: bool,
     ) -> DiskUsage {
-        let sum = |field: fn(&ShardSpace) -> u64| all.clone().map(field).fold(0, u64::saturating_add);
-        let size_bytes = self.disk.free_bytes.saturating_add(sum(|it| it.wal_file_bytes));
-        let is_full = all.clone().any(|it| it.is_full.unwrap_or(was_full));
-        DiskUsage { is_full, ..DiskUsage::new(self.disk.total_bytes, size_bytes, sum(|it| it.used_bytes)) }
+        let sum = |field: fn(&ShardSpace) -> u64| shards.clone().map(field).fold(0, u64::saturating_add);
+        let size_bytes = self.disk.free_bytes.saturating_add(sum(|shard| shard.wal_file_bytes));
+        let is_full = shards.clone().any(|shard| shard.is_full.unwrap_or(was_full));
+        DiskUsage {
+            is_full,
+            ..DiskUsage::new(self.disk.total_bytes, size_bytes, sum(|shard| shard.used_bytes))
+        }
     }
 }
 
@@ -87,19 +90,19 @@ impl SpaceRequirement {
 
     /// Returns a message if the free `space` plus the `wal_file_bytes` that the WAL already occupies is too small.
     pub fn describe_shortfall(&self, space: Space, wal_file_bytes: u64) -> Option<String> {
-        let available = space.free_bytes.saturating_add(wal_file_bytes);
-        if available < self.min_bytes {
+        let available_bytes = space.free_bytes.saturating_add(wal_file_bytes);
+        if available_bytes < self.min_bytes {
             return Some(format!(
                 "too small: the WAL needs at least {} for its segments, and the disk has {}. Use a larger disk, or a smaller wal.segment_size",
                 format_size(self.min_bytes),
-                format_rounded_size(available)
+                format_rounded_size(available_bytes)
             ));
         }
-        (available < self.bytes()).then(|| {
+        (available_bytes < self.bytes()).then(|| {
             format!(
                 "too small for the records to be kept: they need {}, and the disk has {}. Use a larger disk, or a smaller retention.bytes",
                 format_rounded_size(self.bytes()),
-                format_rounded_size(available)
+                format_rounded_size(available_bytes)
             )
         })
     }
@@ -170,6 +173,7 @@ mod tests {
         );
         let bounded = requirement(100 << 20);
         assert_eq!(bounded.retained_bytes, Some(400 << 20), "four partitions");
+        // The minimum, one more segment, and the retained 400 MiB plus a quarter.
         assert_eq!(bounded.bytes(), (64 + 16 + 500) << 20);
         assert!(
             bounded.describe_shortfall(free(579), 0).is_some_and(|text| text.contains("retention.bytes"))

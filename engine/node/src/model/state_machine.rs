@@ -113,8 +113,8 @@ pub type Snapshot = Box<dyn Read + Send>;
 ///
 /// # let dir = tempfile::tempdir()?;
 /// let engine = Engine::open_with(Config::single(dir.path()), tidelog::machines(|_| Some(Size::default())))?;
-/// let at = engine.partition_by_id(PartitionId(0)).append("two apples").wait()?;
-/// assert_eq!(at.result?[..], 10u64.to_le_bytes());
+/// let appended = engine.partition_by_id(PartitionId(0)).append("two apples").wait()?;
+/// assert_eq!(appended.result?[..], 10u64.to_le_bytes());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub trait StateMachine: Any + Send {
@@ -219,7 +219,7 @@ pub enum Stored {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Applied {
-    /// The tag of the cluster, which `tidelog status` shows in hexadecimal.
+    /// The tag of the cluster (a 32-bit digest of its id), which `tidelog status` shows in hexadecimal.
     pub cluster: u32,
     /// The partition.
     pub partition: PartitionId,
@@ -280,7 +280,9 @@ pub struct Entry<'a> {
     /// [`SessionId::without_recovery_epoch`](tidelog_types::SessionId::without_recovery_epoch) of the client's session
     /// id.
     pub session: Option<SessionRef>,
+    /// The cluster tag and the partition, which together identify the log.
     log: (u32, PartitionId),
+    /// Describes how the records are laid out in `payload`.
     head: BatchHead,
     payload: &'a [u8],
 }
@@ -325,6 +327,7 @@ impl<'a> Entry<'a> {
 /// The results of the entries of one batch.
 #[derive(Debug, Default)]
 pub struct Results {
+    /// The index of the batch's first entry.
     first: Index,
     /// The range of each entry's result in `bytes`, starting with the entry `first`. `None` marks a result that is too
     /// long.
@@ -462,16 +465,17 @@ fn insert_name(names: &mut BTreeSet<PathBuf>, name: &Path) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::InvalidFilename, format!("{} {reason}", name.display())))
 }
 
+/// Opens the files, each given as its name in the snapshot and its path on disk.
 fn snapshot_from_files(files: Vec<(PathBuf, PathBuf)>) -> io::Result<Snapshot> {
     let (mut parts, mut names) = (Vec::new(), BTreeSet::new());
     for (name, path) in files {
         insert_name(&mut names, &name)?;
         let name = name.to_str().ok_or(io::ErrorKind::InvalidFilename)?;
         let file = File::open(path)?;
-        let bytes = file.metadata()?.len();
-        let name_bytes = u8::try_from(name.len()).map_err(|_| io::ErrorKind::InvalidFilename)?;
-        let header = [&[name_bytes], name.as_bytes(), &bytes.to_le_bytes()].concat();
-        parts.push((Cursor::new(header), file.take(bytes)));
+        let file_len = file.metadata()?.len();
+        let name_len = u8::try_from(name.len()).map_err(|_| io::ErrorKind::InvalidFilename)?;
+        let header = [&[name_len], name.as_bytes(), &file_len.to_le_bytes()].concat();
+        parts.push((Cursor::new(header), file.take(file_len)));
     }
     parts.reverse();
     Ok(Box::new(SnapshotFileStream(parts)))
@@ -504,18 +508,19 @@ impl Read for SnapshotFileStream {
 pub fn unpack(snapshot: &mut dyn Read, dir: &Path) -> io::Result<()> {
     let create = |dir: &Path| std::fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
     create(dir)?;
-    let (mut name_bytes, mut names) = ([0], BTreeSet::new());
-    while snapshot.read(&mut name_bytes)? > 0 {
-        let (mut name, mut bytes) = (vec![0; name_bytes[0].into()], [0; 8]);
+    let (mut name_len, mut names) = ([0], BTreeSet::new());
+    while snapshot.read(&mut name_len)? > 0 {
+        let (mut name, mut file_len) = (vec![0; name_len[0].into()], [0; 8]);
         snapshot.read_exact(&mut name)?;
-        snapshot.read_exact(&mut bytes)?;
+        snapshot.read_exact(&mut file_len)?;
         let name = PathBuf::from(String::from_utf8(name).map_err(|_| io::ErrorKind::InvalidFilename)?);
         insert_name(&mut names, &name)?;
         create(dir.join(&name).parent().unwrap_or(dir))?;
         let file =
             File::options().write(true).create(true).truncate(true).mode(0o600).open(dir.join(name))?;
-        let (mut file, bytes) = (io::BufWriter::with_capacity(1 << 20, file), u64::from_le_bytes(bytes));
-        if io::copy(&mut snapshot.take(bytes), &mut file)? < bytes {
+        let (mut file, file_len) =
+            (io::BufWriter::with_capacity(1 << 20, file), u64::from_le_bytes(file_len));
+        if io::copy(&mut snapshot.take(file_len), &mut file)? < file_len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         file.into_inner()?.sync_all()?;
@@ -543,10 +548,14 @@ mod tests {
     #[test]
     fn file_snapshot_rejects_path_traversal_and_truncation() {
         let dir = tempfile::tempdir().unwrap();
-        let outside = [&[4], &b"../x"[..], &0u64.to_le_bytes()].concat();
-        assert!(unpack(&mut &outside[..], &dir.path().join("in")).is_err() && !dir.path().join("x").exists());
-        let short = [&[1], &b"x"[..], &9u64.to_le_bytes(), b"rows"].concat();
-        assert!(unpack(&mut &short[..], dir.path()).is_err());
+        // A file in a snapshot is encoded as the length of its name, its name, its length, and its content.
+        let escaping_snapshot = [&[4], &b"../x"[..], &0u64.to_le_bytes()].concat();
+        assert!(
+            unpack(&mut &escaping_snapshot[..], &dir.path().join("in")).is_err()
+                && !dir.path().join("x").exists()
+        );
+        let truncated_snapshot = [&[1], &b"x"[..], &9u64.to_le_bytes(), b"rows"].concat();
+        assert!(unpack(&mut &truncated_snapshot[..], dir.path()).is_err());
         std::fs::write(dir.path().join("x"), "rows").unwrap();
         let mut snapshot = files([dir.path().join("x")]).unwrap();
         std::fs::write(dir.path().join("x"), "ro").unwrap();

@@ -7,7 +7,12 @@
 //! | [`ClientTransport`] | the handlers of requests |
 //! | [`MembershipTransport`] | the shard, when the identity of this node or the members of the cluster change |
 //!
-//! The network crate implements them. A single node without a network uses [`NoTransport`].
+//! The network crate implements these traits. A single node without a network uses [`NoTransport`].
+//!
+//! A *channel* is the connection between a shard of this node and a shard of a peer. A *hello* is the handshake in
+//! which a node introduces itself. A data directory is identified by its [`Incarnation`], a random ID that it gets when
+//! it is created. A node is *excluded* when it may no longer vote or acknowledge entries, because its directory was
+//! replaced or has lost acknowledged data. A client's *account* tracks its resource usage against its quotas.
 
 use crate::config::Config;
 use crate::model::address_book::{AddressBook, DirectoryRegistration, Registration};
@@ -77,7 +82,8 @@ pub enum PeerBody {
         /// The status in a response, or `None` in a request.
         copy: Option<StateCopy>,
     },
-    /// A request that asks whether the receiver's catalog has deleted the partition, or the response that it has.
+    /// A request that asks whether the receiver's catalog (its copy of the partition map) lists the partition as
+    /// deleted, or the response that it does.
     Deleted {
         /// Whether this is the response.
         is_response: bool,
@@ -210,16 +216,18 @@ impl ClientRef {
     /// request.
     const REQUEST_BITS: u32 = 56;
 
-    /// Splits a well-formed coalesced request into its appends. Each append must then get a response, instead of the
-    /// coalesced request.
+    /// Splits a well-formed coalesced request (several appends that a client sent as one request) into its appends.
+    /// Each append must then get a response, instead of the coalesced request.
     pub fn split_coalesced(self, coalesced: &Request) -> Option<impl Iterator<Item = (ClientRef, Request)>> {
-        let refs =
-            (1u64..).map(move |n| ClientRef { request: self.request | n << Self::REQUEST_BITS, ..self });
+        let refs = (1u64..).map(move |append_number| ClientRef {
+            request: self.request | append_number << Self::REQUEST_BITS,
+            ..self
+        });
         Some(refs.zip(coalesced.split_coalesced()?))
     }
 
-    /// Splits [`Self::request`] into the transport's request number and n, for the n-th append of a coalesced request
-    /// that was split, or else 0.
+    /// Splits [`Self::request`] into the transport's request number and an append number. The append number counts the
+    /// appends of a split coalesced request from 1, and is 0 for any other request.
     #[inline]
     pub fn parts(request: u64) -> (u64, u64) {
         (request & ((1 << Self::REQUEST_BITS) - 1), request >> Self::REQUEST_BITS)
@@ -227,6 +235,8 @@ impl ClientRef {
 }
 
 /// Additional work for a client's request, which is charged to the client's account and must be within its quota.
+///
+/// When the transport *takes a request back*, the shard drops the request, and the transport delivers it again later.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Work {
     /// A read of records from this position on. If it is not allowed, the transport has taken the request back.
@@ -281,7 +291,8 @@ pub enum ReportedExclusion {
 /// An event that a transport reports to its shard.
 #[derive(Debug)]
 pub enum TransportEvent {
-    /// The current process of a peer sent a hello, or sent an updated one. `Shard` decides about the bootstrap.
+    /// The current process of a peer sent a hello, or sent an updated one. The shard passes it on to the node's
+    /// coordinator, which decides about the bootstrap.
     Hello {
         /// The peer's hello.
         hello: Box<Hello>,
@@ -425,7 +436,7 @@ pub trait MembershipTransport {
     fn restore_peer_epochs(&mut self, epochs: PeerEpochs);
     /// Sends this hello on every connection, after something about this node has changed, such as its bootstrap.
     fn update_hello(&mut self, io: &mut dyn Io, hello: Hello);
-    /// Records the epoch of this node's WAL, and its last durable batch that contained anything reported as durable.
+    /// Records the epoch of this node's WAL, and the last durable batch whose contents this node has acknowledged.
     /// Later messages carry both to the peers, so that they can detect a rollback of this node's directory.
     fn record_durable(&mut self, epoch: u64, batch: u64);
     /// The key with which the data directory authenticates itself, available once the transport has started. `None`

@@ -19,7 +19,7 @@ pub(crate) struct NodeView {
     /// The reason why the node is not serving its log or takes no part in its cluster.
     pub(crate) not_serving_reason: Option<String>,
     pub(crate) address: Option<SocketAddr>,
-    /// The random value that identifies this process in hellos.
+    /// The random value that identifies this process in its hellos (handshakes).
     pub(crate) process_nonce: u64,
     /// `None` before the data directory is open.
     pub(crate) identity: Option<Identity>,
@@ -27,8 +27,9 @@ pub(crate) struct NodeView {
     pub(crate) ports: Vec<u16>,
     /// The nodes of the cluster.
     pub(crate) addresses: Arc<AddressBook>,
+    /// The number of this node's shards.
     pub(crate) shards: u32,
-    /// The feature level that the node uses.
+    /// The feature level that the node uses, which determines the records and messages that it may write.
     pub(crate) feature_level: u32,
     /// The partition map of this node's replica of the consistent core, or `None` if there is no such replica.
     pub(crate) map: Option<Arc<PartitionMap>>,
@@ -43,18 +44,19 @@ impl NodeView {
     /// replicas.
     pub(crate) fn is_disk_space_low(&self, free_bytes: u64) -> bool {
         self.disk.zip(self.map.as_ref()).is_some_and(|(disk, map)| {
-            let free_percent = 100 - DiskWatermark::Balance.percent(map.settings().disk_high_percent);
-            free_bytes < disk.size_bytes / 100 * u64::from(free_percent)
+            let free_percent_min = 100 - DiskWatermark::Balance.percent(map.settings().disk_high_percent);
+            free_bytes < disk.size_bytes / 100 * u64::from(free_percent_min)
         })
     }
 
-    /// Whether the replicas need more of the disk than the watermark `disk-high` allows.
+    /// Whether the replicas use a larger percentage of the disk than the cluster setting `disk-high` allows.
     pub(crate) fn is_above_disk_high(&self) -> bool {
         let disk_and_map = self.disk.zip(self.map.as_ref());
         disk_and_map.is_some_and(|(disk, map)| disk.used_percent > map.settings().disk_high_percent)
     }
 
-    /// Builds a shard's hello. `identity` must have the epoch history of the shard's own WAL.
+    /// Builds a shard's hello, the handshake that it sends to peers. `identity` must have the epoch history of the
+    /// shard's own WAL.
     pub(crate) fn hello(&self, options: &Options, identity: &Identity) -> Hello {
         Hello {
             cluster_name: options.cluster_name.clone(),
@@ -95,7 +97,7 @@ pub(crate) enum ShardEvent {
     Down(NodeId),
     /// A peer rejects this node, or this node rejects the peer, for the given reason.
     Rejected(NodeId, String),
-    /// This node must be excluded, because it is missing data that it had acknowledged.
+    /// This node must be excluded (stop voting and acknowledging), because it is missing data that it had acknowledged.
     Excluded(ExclusionReason),
     /// An operator raises the feature level, and every member that the shard knows supports it.
     RaiseFeatureLevel(u32),

@@ -34,11 +34,16 @@ pub struct WalEpoch {
     pub recovered_batch: u64,
 }
 
-/// Adds a new epoch to a node's history. `recovered` is an earlier epoch and the last batch that the new epoch
-/// recovered from it.
-pub(crate) fn begin_epoch(history: &mut Vec<WalEpoch>, recovered: (u64, u64), epoch: u32, nonce: u64) {
-    if let Some(last) = history.last_mut().filter(|last| u64::from(last.epoch) == recovered.0) {
-        last.recovered_batch = recovered.1;
+/// Adds a new epoch to a node's history. `recovered_batch` is the last batch that the new epoch recovered from
+/// `previous_epoch`.
+pub(crate) fn begin_epoch(
+    history: &mut Vec<WalEpoch>,
+    (previous_epoch, recovered_batch): (u64, u64),
+    epoch: u32,
+    nonce: u64,
+) {
+    if let Some(newest) = history.last_mut().filter(|newest| u64::from(newest.epoch) == previous_epoch) {
+        newest.recovered_batch = recovered_batch;
     }
     history.retain(|entry| entry.epoch < epoch);
     history.push(WalEpoch { epoch, nonce, recovered_batch: 0 });
@@ -77,9 +82,10 @@ pub enum Contradiction {
 
 /// A WAL, identified by the node and shard that write it.
 pub type WalId = (NodeId, ShardId);
-/// A WAL and the incarnation of its data directory.
+/// A WAL and the incarnation (random ID) of its data directory.
 pub type WalIncarnation = (WalId, Incarnation);
 
+/// What this node remembers of one peer's WAL.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 struct KnownEpoch {
     incarnation: Incarnation,
@@ -108,8 +114,8 @@ impl PeerEpochs {
     ) -> Result<(), Contradiction> {
         let known = self.known.get(&wal).filter(|known| known.incarnation == incarnation);
         let Some(&KnownEpoch { epoch, nonce, durable, .. }) = known else { return Ok(()) };
-        let listed = history.iter().find(|entry| entry.epoch == epoch);
-        match listed {
+        let listed_epoch = history.iter().find(|entry| entry.epoch == epoch);
+        match listed_epoch {
             Some(entry) if entry.nonce != nonce => Err(Contradiction::Diverged { epoch }),
             Some(&WalEpoch { recovered_batch, .. }) if recovered_batch != 0 && recovered_batch < durable => {
                 Err(Contradiction::LostTail { epoch, durable, recovered_batch })
@@ -128,9 +134,9 @@ impl PeerEpochs {
     /// written.
     pub fn record(&mut self, (wal, incarnation): WalIncarnation, history: &[WalEpoch]) -> bool {
         let Some(&WalEpoch { epoch, nonce, .. }) = history.last() else { return false };
-        let same =
+        let is_same_epoch =
             |known: &KnownEpoch| (known.incarnation, known.epoch, known.nonce) == (incarnation, epoch, nonce);
-        if self.known.get(&wal).is_some_and(same)
+        if self.known.get(&wal).is_some_and(is_same_epoch)
             || self.known.len() >= PEERS_MAX && !self.known.contains_key(&wal)
         {
             return false;
@@ -166,11 +172,11 @@ mod tests {
     const WAL: WalId = (NodeId(2), ShardId(0));
     const WAL_INCARNATION: WalIncarnation = (WAL, Incarnation(102));
 
-    /// Returns the history of a node that was started `times` times. Epoch n has the nonce 100 + n, and 10 * n batches
-    /// were recovered from it.
-    fn history_after_starts(times: u32) -> Vec<WalEpoch> {
+    /// Returns the history of a node that was started `start_count` times. Epoch n has the nonce 100 + n, and 10 * n
+    /// batches were recovered from it.
+    fn history_after_starts(start_count: u32) -> Vec<WalEpoch> {
         let mut history = Vec::new();
-        for epoch in 1..=times {
+        for epoch in 1..=start_count {
             let previous_epoch = u64::from(epoch - 1);
             begin_epoch(&mut history, (previous_epoch, 10 * previous_epoch), epoch, 100 + u64::from(epoch));
         }
@@ -180,16 +186,20 @@ mod tests {
     #[test]
     fn directory_with_continuous_history_is_accepted() {
         let mut peers = PeerEpochs::default();
-        for times in [1, 2, 2, 5, 300] {
-            assert_eq!(peers.validate(WAL_INCARNATION, &history_after_starts(times)), Ok(()), "{times}");
-            peers.record(WAL_INCARNATION, &history_after_starts(times));
-            peers.record_durable(WAL, u64::from(times), 10 * u64::from(times));
+        for start_count in [1, 2, 2, 5, 300] {
+            assert_eq!(
+                peers.validate(WAL_INCARNATION, &history_after_starts(start_count)),
+                Ok(()),
+                "{start_count}"
+            );
+            peers.record(WAL_INCARNATION, &history_after_starts(start_count));
+            peers.record_durable(WAL, u64::from(start_count), 10 * u64::from(start_count));
         }
         assert_eq!(history_after_starts(300).len(), EPOCH_HISTORY_MAX);
         // A peer that was offline for more epochs than the history holds cannot detect a rollback.
-        let mut offline = PeerEpochs::default();
-        offline.record(WAL_INCARNATION, &history_after_starts(3));
-        assert_eq!(offline.validate(WAL_INCARNATION, &history_after_starts(300)), Ok(()));
+        let mut offline_peer = PeerEpochs::default();
+        offline_peer.record(WAL_INCARNATION, &history_after_starts(3));
+        assert_eq!(offline_peer.validate(WAL_INCARNATION, &history_after_starts(300)), Ok(()));
         // Another directory of the node has its own history.
         assert_eq!(peers.validate((WAL, Incarnation(7)), &history_after_starts(1)), Ok(()));
     }
@@ -207,14 +217,15 @@ mod tests {
             Err(Contradiction::StaleHistory { epoch: 5 })
         );
         assert_eq!(peers.validate(WAL_INCARNATION, &[]), Err(Contradiction::StaleHistory { epoch: 5 }));
+        // The directory is rolled back to epoch 4 and started twice, so its epoch 5 has a different nonce.
         let mut rolled_back = history_after_starts(4);
         begin_epoch(&mut rolled_back, (4, 40), 5, 999);
         assert_eq!(peers.validate(WAL_INCARNATION, &rolled_back), diverged);
         begin_epoch(&mut rolled_back, (5, 50), 6, 1000);
         assert_eq!(peers.validate(WAL_INCARNATION, &rolled_back), diverged);
-        let stored = PeerEpochs::decode(&peers.encode()).unwrap();
+        let reloaded_peers = PeerEpochs::decode(&peers.encode()).unwrap();
         assert_eq!(
-            stored.validate(WAL_INCARNATION, &rolled_back),
+            reloaded_peers.validate(WAL_INCARNATION, &rolled_back),
             diverged,
             "after a restart of the peer as well"
         );
@@ -228,8 +239,8 @@ mod tests {
         peers.record_durable(WAL, 4, 1000); // a delayed message from an earlier epoch
         assert_eq!(peers.validate(WAL_INCARNATION, &history_after_starts(6)), Ok(()));
         peers.record_durable(WAL, 5, 51);
-        let lost = Err(Contradiction::LostTail { epoch: 5, durable: 51, recovered_batch: 50 });
-        assert_eq!(peers.validate(WAL_INCARNATION, &history_after_starts(6)), lost);
+        let lost_tail = Err(Contradiction::LostTail { epoch: 5, durable: 51, recovered_batch: 50 });
+        assert_eq!(peers.validate(WAL_INCARNATION, &history_after_starts(6)), lost_tail);
         // An epoch that could not be recorded is not listed, and what it recovered is unknown.
         let mut with_gap = history_after_starts(5);
         begin_epoch(&mut with_gap, (6, 3), 7, 107);
@@ -241,7 +252,10 @@ mod tests {
         let mut peers = PeerEpochs::default();
         peers.record(WAL_INCARNATION, &history_after_starts(5));
         peers.record_durable(WAL, 5, 50);
+        // The version (2) and the payload length (6), followed by the payload: one entry, with node 2, shard 0,
+        // incarnation 102, epoch 5 and nonce 105. The durable batch is not stored.
         assert_eq!(peers.encode()[12..26], [2, 0, 0, 0, 6, 0, 0, 0, 1, 2, 0, 102, 5, 105]);
+        // A file with more than `PEERS_MAX` entries is rejected.
         let known = peers.known[&WAL];
         peers.known.extend((0..PEERS_MAX as u64).map(|node| ((NodeId(node), ShardId(1)), known)));
         assert_eq!(PeerEpochs::decode(&peers.encode()), None);
@@ -259,9 +273,9 @@ mod tests {
         let file = peers.encode();
         assert_eq!((file.len(), PeerEpochs::decode(&file)), (2 * PAGE_BYTES, Some(peers)));
         for offset in (0..file.len()).step_by(37) {
-            let mut bad = file.clone();
-            bad[offset] ^= 1 << (offset % 8);
-            assert_eq!(PeerEpochs::decode(&bad), None, "byte {offset}");
+            let mut corrupt_file = file.clone();
+            corrupt_file[offset] ^= 1 << (offset % 8);
+            assert_eq!(PeerEpochs::decode(&corrupt_file), None, "byte {offset}");
             assert_eq!(PeerEpochs::decode(&file[..offset]), None, "{offset} bytes");
         }
     }

@@ -14,11 +14,11 @@ use std::path::Path;
 use tidelog_io::{FileIdentity, Foreground, Io};
 use tidelog_types::ShardId;
 
-/// The number of recovery epochs that a move skips. A recovery skips three, and a move skips fewer, so that a recovery
-/// on a node that missed the move still ends up in a later epoch.
+/// The number of recovery epochs that a moved directory skips. A recovery from a lost quorum skips three, and a move
+/// skips fewer, so that such a recovery on a node that missed the move still ends up in a later epoch.
 const MOVE_RECOVERY_EPOCHS: u8 = 1;
-/// The number of recovery epochs that a restore skips. It skips more, so that it gets past a recovery or three moves
-/// that happened after the backup.
+/// The number of recovery epochs that a restored directory skips. It is higher than the three of a recovery, so that
+/// the directory gets past one recovery or three moves that happened after the backup.
 const RESTORE_RECOVERY_EPOCHS: u8 = 4;
 
 /// The state in which a data directory was found, and what was done to it.
@@ -41,7 +41,8 @@ pub struct Adoption {
 
 /// Inspects the directory of a stopped node, whose lock the caller must hold. With `apply`, durably records the current
 /// inode and creation time of its identity files. With `lift_exclusion`, an excluded directory takes part in the
-/// cluster again; only an operator can know that its disk is intact.
+/// cluster again. A directory is excluded when it has lost acknowledged data, and only an operator can know that its
+/// disk is intact.
 ///
 /// # Errors
 /// If there is no valid identity, or it cannot be written.
@@ -73,18 +74,21 @@ pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift_exclusion: bool) -> 
     }
     if adopted || exclusion_lifted {
         let recovery_epochs = if lift_exclusion { RESTORE_RECOVERY_EPOCHS } else { MOVE_RECOVERY_EPOCHS };
-        // The directory may belong to a copy of a cluster whose original is still running.
+        // The directory may belong to a copy of a cluster whose original is still running, so discard the stored
+        // addresses, which would lead to the original's nodes.
         crate::shard::files::peer_files::remove_addresses_file(&mut fg, dir)?;
         for (shard, mut shard_identity) in shard_identities {
             if lift_exclusion {
                 shard_identity.wal_epoch = shard_identity.wal_epoch.min(1);
             }
             shard_identity.skip_recovery_epochs = shard_identity.skip_recovery_epochs.max(recovery_epochs);
-            shard_identity.store_for_shard(&mut fg, dir, shard, true)?;
+            let update_file_identity = true;
+            shard_identity.store_for_shard(&mut fg, dir, shard, update_file_identity)?;
         }
         identity.excluded = identity.excluded.filter(|_| !lift_exclusion);
         if lift_exclusion {
-            // Accept any existing WAL, because the operator declares it to be the latest.
+            // The operator declares the existing WAL to be the latest. Requiring only epoch 1 accepts a WAL of any age,
+            // but still rejects a missing WAL.
             identity.wal_epoch = identity.wal_epoch.min(1);
         }
         identity.skip_recovery_epochs = identity.skip_recovery_epochs.max(recovery_epochs);

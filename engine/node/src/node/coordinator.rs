@@ -3,6 +3,10 @@
 //! The coordinator holds the node's [`Identity`], bootstraps the cluster together with the other initial members
 //! ([`crate::model::bootstrap`]), maintains the address book, and reports whether the node is serving. It handles the
 //! events of all shards, and publishes a new [`NodeView`] when something changes.
+//!
+//! A [`Hello`] is the handshake in which a node introduces itself to a peer. A node's *registration* is its entry in
+//! the address book: its address and topology. An *excluded* node no longer votes or acknowledges entries, because its
+//! data directory was replaced or has lost acknowledged data.
 
 use super::directory_checks;
 use super::shard_identity::ShardIdentity;
@@ -29,7 +33,7 @@ use tidelog_io::Io;
 use tidelog_types::{Address, ClusterId, Monotonic, NodeId, ShardId};
 
 /// How long a rejection is reported as the reason why the node is not serving. A rejected node reconnects within a few
-/// seconds.
+/// seconds, so a rejection whose cause persists is renewed before it expires.
 const REJECTION_TTL: Duration = Duration::from_secs(15);
 
 /// The node-wide state: the node's identity, its bootstrap progress and its address book.
@@ -39,7 +43,8 @@ pub(super) struct Coordinator {
     shard_identity: ShardIdentity,
     /// Hellos received before the bootstrap.
     hellos: BTreeMap<NodeId, Hello>,
-    /// The latest rejection by or of each peer since it was last connected, with its time.
+    /// For each peer, the time and reason of the latest rejected handshake since the peer was last connected. Either
+    /// side may have rejected the other.
     rejections: BTreeMap<NodeId, (Monotonic, String)>,
     /// The nodes of the cluster. The view has a copy.
     addresses: AddressBook,
@@ -77,9 +82,10 @@ impl Coordinator {
         let process_nonce = io.random();
         let lifecycle = Arc::clone(&inbox.lifecycle);
         let shared_view = inbox.shared_view.clone();
-        let others = (1..identity.shard_count).filter(|_| shared_view.is_some());
-        let closed_wal_reasons =
-            others.map(|other| (ShardId(other), format!("shard {other} opens its WAL"))).collect();
+        let other_shards = (1..identity.shard_count).filter(|_| shared_view.is_some());
+        let closed_wal_reasons = other_shards
+            .map(|shard_number| (ShardId(shard_number), format!("shard {shard_number} opens its WAL")))
+            .collect();
         let mut shard = Shard::new(io, options.clone(), transport, inbox, machines);
         shard.load_saved_time(io)?;
         let mut coordinator = Coordinator {
@@ -140,13 +146,13 @@ impl Coordinator {
             }
             self.handle_shard_event(io, shard, from, event)?;
         }
-        let reopened = self.shard_identity.reopen_wal_if_needed(io, shard)?;
+        let reopened_wal = self.shard_identity.reopen_wal_if_needed(io, shard)?;
         let now = shard.clock().now;
         if !self.rejections.is_empty() {
-            self.rejections.retain(|_, (at, _)| now.since(*at) < REJECTION_TTL);
+            self.rejections.retain(|_, (rejected_at, _)| now.since(*rejected_at) < REJECTION_TTL);
         }
         self.publish_serving(shard);
-        Ok(had_events || reopened)
+        Ok(had_events || reopened_wal)
     }
 
     fn handle_shard_event(
@@ -159,8 +165,9 @@ impl Coordinator {
         match event {
             ShardEvent::Hello { hello, dialled, admitted } => {
                 // The other shards connect to a node only once its shards are known.
-                let is_new = self.shared_view.is_some() && self.addresses.shards(hello.node).is_none();
-                if self.addresses.record_shards(hello.node, hello.shards()) || is_new {
+                let had_unknown_shards =
+                    self.shared_view.is_some() && self.addresses.shards(hello.node).is_none();
+                if self.addresses.record_shards(hello.node, hello.shards()) || had_unknown_shards {
                     self.publish_addresses(io, shard);
                 }
                 self.on_hello(io, shard, hello, dialled, admitted)?;
@@ -195,15 +202,16 @@ impl Coordinator {
             }
             ShardEvent::AddressUpdate(update) => self.apply_address_update(io, shard, update),
             ShardEvent::Map(map) => {
+                // The peer allowlist is needed only with TLS, which is when the directory has a key.
                 let cluster =
                     shard.network().directory_key().and(self.shard_identity.identity.bootstrapped.as_ref());
-                let changed = self.addresses.update_from_map(&map)
+                let addresses_changed = self.addresses.update_from_map(&map)
                     | cluster.is_some_and(|cluster| {
                         let members = cluster.members.iter().map(|member| (member.node, member.incarnation));
                         self.addresses.update_allowlist(PeerAllowlist::from_map(&map, members))
                     });
                 self.publish(shard, |view| view.map = Some(map));
-                if changed {
+                if addresses_changed {
                     self.publish_addresses(io, shard);
                 }
             }
@@ -219,12 +227,13 @@ impl Coordinator {
 
     /// The address at which peers and clients reach this node. `None` before it is listening, or if it has no network.
     fn advertised_address(&self) -> Option<Address> {
-        let (_, configured) = self.options.nodes.iter().find(|(node, _)| *node == self.options.node)?;
+        let (_, configured_address) =
+            self.options.nodes.iter().find(|(node, _)| *node == self.options.node)?;
         let listen_address = self.view.address?;
-        Some(if configured.port() == 0 {
-            configured.with_port(listen_address.port())
+        Some(if configured_address.port() == 0 {
+            configured_address.with_port(listen_address.port())
         } else {
-            configured.clone()
+            configured_address.clone()
         })
     }
 
@@ -243,7 +252,7 @@ impl Coordinator {
     }
 
     fn apply_address_update(&mut self, io: &mut dyn Io, shard: &mut Shard, update: AddressUpdate) {
-        let changed = match update {
+        let addresses_changed = match update {
             AddressUpdate::Registration(registration) => self.addresses.accept_registration(&registration),
             AddressUpdate::Hints(hints) => {
                 hints.iter().filter(|(node, address)| self.addresses.add_hint(*node, address)).count() > 0
@@ -254,7 +263,7 @@ impl Coordinator {
                     && self.addresses.update_allowlist(allowlist)
             }
         };
-        if changed {
+        if addresses_changed {
             self.publish_addresses(io, shard);
         }
     }
@@ -267,9 +276,9 @@ impl Coordinator {
         shard.apply_addresses(io);
         let file = self.addresses.encode();
         // A node without peers and without a peer allowlist (no TLS) does not need the file.
-        let is_needed = self.shard_identity.identity.bootstrapped.is_some()
+        let needs_file = self.shard_identity.identity.bootstrapped.is_some()
             && (self.addresses.peers().next().is_some() || shard.network().directory_key().is_some());
-        if is_needed && file != self.stored_addresses {
+        if needs_file && file != self.stored_addresses {
             self.stored_addresses.clone_from(&file);
             shard.store_address_book(io, file);
         }
@@ -279,8 +288,8 @@ impl Coordinator {
     fn on_shard_usage(&mut self, shard: &mut Shard, from: ShardId, space: ShardSpace) {
         self.shard_usage.insert(from, space);
         let usage = space.usage(self.shard_usage.values(), self.view.disk.is_some_and(|disk| disk.is_full));
-        let is_known = usage.is_full || self.shard_usage.len() == self.view.shards as usize;
-        if is_known && self.view.disk.is_none_or(|previous| usage.should_report(&previous)) {
+        let is_usage_known = usage.is_full || self.shard_usage.len() == self.view.shards as usize;
+        if is_usage_known && self.view.disk.is_none_or(|previous| usage.should_report(&previous)) {
             self.publish(shard, |view| view.disk = Some(usage));
         }
     }
@@ -309,6 +318,7 @@ impl Coordinator {
         }
     }
 
+    /// Replaces the view with a copy to which `change` was applied, and passes the new view to all shards.
     fn publish(&mut self, shard: &mut Shard, change: impl FnOnce(&mut NodeView)) {
         let mut view = NodeView::clone(&self.view);
         change(&mut view);
@@ -324,7 +334,7 @@ impl Coordinator {
 
     /// Handles a peer's hello, before or after the bootstrap. Only hellos from the configured addresses can bootstrap
     /// the cluster or supply its member list, because anyone can connect to this node and claim the id of an initial
-    /// member.
+    /// member. See [`ShardEvent::Hello`] for `dialled` and `admitted`.
     fn on_hello(
         &mut self,
         io: &mut dyn Io,
@@ -333,16 +343,17 @@ impl Coordinator {
         dialled: bool,
         admitted: bool,
     ) -> Result<(), Error> {
-        let has_lowest_id = self.options.nodes.first().map(|(n, _)| *n) == Some(self.options.node);
+        let has_lowest_id = self.options.nodes.first().map(|(node, _)| *node) == Some(self.options.node);
         if self.shard_identity.identity.bootstrapped.is_some()
             || !dialled && (has_lowest_id || hello.bootstrapped.is_some())
         {
             return Ok(());
         }
         if let Some(bootstrapped) = &hello.bootstrapped {
-            let local =
+            let local_member =
                 Member { node: self.options.node, incarnation: self.shard_identity.identity.incarnation };
-            if bootstrapped.members.contains(&local) || self.shard_identity.identity.joined && admitted {
+            if bootstrapped.members.contains(&local_member) || self.shard_identity.identity.joined && admitted
+            {
                 let (bootstrapped, level) = (bootstrapped.clone(), hello.feature_level_used);
                 return self.become_bootstrapped(io, shard, bootstrapped, level);
             }
@@ -352,11 +363,11 @@ impl Coordinator {
             return Ok(()); // A joining node takes no part in a bootstrap.
         }
         self.hellos.insert(hello.node, hello);
-        let initial_members = self.options.nodes.iter().map(|(n, _)| *n);
-        // A hello names the host only once its node is listening.
+        let initial_members = self.options.nodes.iter().map(|(node, _)| *node);
+        // A hello includes the registration, which names the node's host, only once the node is listening.
         let has_registered = |node| self.hellos.get(&node).is_some_and(|hello| hello.registration.is_some());
         if has_lowest_id
-            && initial_members.filter(|n| *n != self.options.node).all(has_registered)
+            && initial_members.filter(|node| *node != self.options.node).all(has_registered)
             && self.layout_error().is_none()
         {
             return self.bootstrap(io, shard);
@@ -364,6 +375,8 @@ impl Coordinator {
         Ok(())
     }
 
+    /// The reason why the hosts or shard counts of the initial members, as their hellos describe them, do not allow a
+    /// bootstrap.
     fn layout_error(&self) -> Option<String> {
         layout_error(self.shard_identity.identity.shard_count, self.hellos.values())
     }
@@ -371,8 +384,11 @@ impl Coordinator {
     /// Bootstraps the cluster. This node must have the lowest id, and every other initial member must have sent a hello
     /// that says it is not bootstrapped.
     fn bootstrap(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<(), Error> {
-        let mut members: Vec<Member> =
-            self.hellos.values().map(|h| Member { node: h.node, incarnation: h.incarnation }).collect();
+        let mut members: Vec<Member> = self
+            .hellos
+            .values()
+            .map(|hello| Member { node: hello.node, incarnation: hello.incarnation })
+            .collect();
         members
             .push(Member { node: self.options.node, incarnation: self.shard_identity.identity.incarnation });
         members.sort();
@@ -393,7 +409,7 @@ impl Coordinator {
         } else {
             "cluster bootstrapped"
         };
-        tracing::info!(cluster = %format!("{:?} ({:08x})", self.shard_identity.identity.cluster_name, bootstrapped.cluster.tag()), initial_members = ?bootstrapped.members.iter().map(|m| m.node.get()).collect::<Vec<_>>(), "{message}");
+        tracing::info!(cluster = %format!("{:?} ({:08x})", self.shard_identity.identity.cluster_name, bootstrapped.cluster.tag()), initial_members = ?bootstrapped.members.iter().map(|member| member.node.get()).collect::<Vec<_>>(), "{message}");
         self.shard_identity.identity.bootstrapped = Some(bootstrapped.clone());
         self.shard_identity.identity.feature_level = level.max(feature_level::INITIAL_LEVEL);
         self.shard_identity.store(io, shard)?;
@@ -448,9 +464,12 @@ impl Coordinator {
             let address_flag = address.map_or(String::new(), |address| format!(" --address {address}"));
             let rejections_suffix =
                 if self.rejections.is_empty() { String::new() } else { format!(". {}", rejection_summary()) };
-            let is_late =
+            let has_waited_for_seeds =
                 shard.clock().now.since(self.listening_since) >= self.options.replication.election_timeout;
-            if is_late && self.addresses.peers().next().is_none() && !self.options.seeds.is_empty() {
+            if has_waited_for_seeds
+                && self.addresses.peers().next().is_none()
+                && !self.options.seeds.is_empty()
+            {
                 let seeds: Vec<String> = self.options.seeds.iter().map(Address::to_string).collect();
                 return Some(format!("no node of a cluster answers at {}", seeds.join(", ")));
             }
@@ -464,18 +483,18 @@ impl Coordinator {
         if let Some(reason) = self.layout_error() {
             return Some(format!("the cluster is not bootstrapped: {reason}"));
         }
-        let missing: Vec<String> = (self.options.nodes.iter())
+        let missing_nodes: Vec<String> = (self.options.nodes.iter())
             .filter(|(node, _)| *node != self.options.node && !self.hellos.contains_key(node))
             .map(|(node, _)| node.to_string())
             .collect();
-        Some(match missing.is_empty() {
+        Some(match missing_nodes.is_empty() {
             true => {
                 "the cluster is not bootstrapped yet: the initial member with the lowest id bootstraps it"
                     .to_owned()
             }
             false => format!(
                 "the cluster is not bootstrapped yet: all nodes in [cluster] nodes must run and be connected at the same time. Not connected: {}",
-                missing.join(", ")
+                missing_nodes.join(", ")
             ),
         })
     }

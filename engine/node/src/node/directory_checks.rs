@@ -2,6 +2,9 @@
 //!
 //! Opening the directory checks that it belongs to this node and is not a copy. A directory that fails a check is
 //! rejected and left unchanged.
+//!
+//! The directory's [`Identity`] records its node and cluster, and its *incarnation*: a random ID by which peers tell it
+//! apart from earlier directories of the same node.
 
 use super::copy_detection::check_not_copied;
 use super::shard_identity::ShardIdentity;
@@ -67,7 +70,8 @@ pub(crate) fn open(io: &mut dyn Io, options: &Options) -> Result<Identity, Error
 /// new one, they would bootstrap a second cluster.
 pub(crate) fn check_may_create(options: &Options) -> Result<(), Error> {
     // On a host with several drives, the directory is a mount point. If it is empty because the drive is not mounted,
-    // creating it would put the WAL on the root disk.
+    // creating it would put the WAL on the root disk. So a joining node creates its directory implicitly only if no
+    // `host` is configured.
     if options.create_if_missing || options.joins && options.host.is_empty() {
         return Ok(());
     }
@@ -97,7 +101,7 @@ pub fn init(config: &Config) -> Result<(), Error> {
         .map_err(|error| Error::Config { reason: error.to_string() })?;
     let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small())
         .map_err(|error| Error::Host { reason: error.to_string() })?;
-    let check_new = |io: &mut dyn Io| {
+    let check_uninitialized = |io: &mut dyn Io| {
         let mut fg = Foreground::new(io);
         let Some(LoadedIdentity { content: IdentityFile { identity, .. }, .. }) =
             Identity::load(&mut fg, dir)?
@@ -113,9 +117,9 @@ pub fn init(config: &Config) -> Result<(), Error> {
     dir.check_lockable()?;
     // The first check avoids leaving a lock file in a foreign directory. The second check, under the lock, is
     // authoritative.
-    check_new(&mut *io)?;
+    check_uninitialized(&mut *io)?;
     let _lock = dir.lock(&mut *io)?;
-    check_new(&mut *io)?;
+    check_uninitialized(&mut *io)?;
     let incarnation = Incarnation(io.random().max(1));
     create(&mut Foreground::new(&mut *io), &options, incarnation).map(drop)
 }
@@ -153,7 +157,7 @@ pub fn inspect(io: &mut dyn Io, options: &Options) -> Result<Option<Identity>, E
     drop(fg.finish());
     let shards = content.identity.shard_count;
     for shard in (0..shards).map(ShardId) {
-        let epoch = match shard {
+        let wal_epoch = match shard {
             ShardId(0) => content.identity.wal_epoch,
             _ => {
                 let shard_identity =
@@ -166,7 +170,8 @@ pub fn inspect(io: &mut dyn Io, options: &Options) -> Result<Option<Identity>, E
         tidelog_io::may_change(&wal_dir).map_err(|error| dir.unusable(&error))?;
         let mut files = list_dir(&mut fg, &wal_dir)?;
         files.retain(|name| name.ends_with(".wal"));
-        if epoch > 0 && files.iter().all(|name| name.starts_with("free-")) {
+        // The WAL was opened before, so it must have a segment other than the preallocated empty ones (`free-*`).
+        if wal_epoch > 0 && files.iter().all(|name| name.starts_with("free-")) {
             return Err(tidelog_wal::OpenError::WalMissing { dir: wal_dir }.into());
         }
         for name in &files {
@@ -185,7 +190,7 @@ pub fn inspect(io: &mut dyn Io, options: &Options) -> Result<Option<Identity>, E
 fn list_dir(fg: &mut Foreground<'_>, dir: &Path) -> Result<Vec<String>, Error> {
     match fg.run(Op::List { path: dir.to_owned() }) {
         Ok(Output::Names(names)) => Ok(names),
-        Err(e) if e.kind != IoErrorKind::NotFound => Err(e.into()),
+        Err(error) if error.kind != IoErrorKind::NotFound => Err(error.into()),
         _ => Ok(Vec::new()),
     }
 }
@@ -226,7 +231,7 @@ fn repair_identity(
             tracing::warn!(%error, "cannot rewrite the identity file. One copy is intact, and the next start will retry");
             Ok(())
         }
-        stored => stored,
+        result => result,
     }
 }
 
@@ -280,10 +285,10 @@ fn check_matches_config(identity: &Identity, options: &Options) -> Result<(), Er
             return reject(options, reason);
         }
     }
-    // A joined node finds the other nodes through its log.
+    // Only an initial member must list the initial members, because a joined node finds the others through its log.
     if let Some(bootstrapped) = identity.bootstrapped.as_ref().filter(|_| !identity.joined) {
-        let members: Vec<u64> = bootstrapped.members.iter().map(|m| m.node.get()).collect();
-        let configured: Vec<u64> = options.nodes.iter().map(|(n, _)| n.get()).collect();
+        let members: Vec<u64> = bootstrapped.members.iter().map(|member| member.node.get()).collect();
+        let configured: Vec<u64> = options.nodes.iter().map(|(node, _)| node.get()).collect();
         if members != configured {
             let reason = format!(
                 "its cluster was bootstrapped by the nodes {members:?}, but the configuration lists {configured:?}: correct [cluster] nodes"
@@ -297,17 +302,17 @@ fn check_matches_config(identity: &Identity, options: &Options) -> Result<(), Er
 /// Checks that a directory without an identity is empty, apart from known leftovers such as those of a killed
 /// `tidelog doctor`.
 fn check_empty(fg: &mut Foreground<'_>, options: &Options) -> Result<(), Error> {
-    let is_expected = |n: &str| {
-        ["LOCK", "identity.tmp", "lost+found"].contains(&n)
-            || n.starts_with("identity-")
-            || tidelog_io::is_probe_leftover(n)
+    let is_expected = |name: &str| {
+        ["LOCK", "identity.tmp", "lost+found"].contains(&name)
+            || name.starts_with("identity-")
+            || tidelog_io::is_probe_leftover(name)
     };
-    match list_dir(fg, options.data_dir.path())?.iter().find(|n| !is_expected(n)) {
+    match list_dir(fg, options.data_dir.path())?.iter().find(|name| !is_expected(name)) {
         None => Ok(()),
-        Some(foreign) => reject(
+        Some(foreign_name) => reject(
             options,
             format!(
-                "it has no identity file, and is not empty (it contains {foreign:?}). If it is the directory of a node, restore the identity file; otherwise use an empty directory"
+                "it has no identity file, and is not empty (it contains {foreign_name:?}). If it is the directory of a node, restore the identity file; otherwise use an empty directory"
             ),
         ),
     }
@@ -340,7 +345,8 @@ fn create(fg: &mut Foreground<'_>, options: &Options, incarnation: Incarnation) 
     };
     // The file of shard 0 is written last, because it makes the directory valid.
     for shard in (0..identity.shard_count).rev().map(ShardId) {
-        identity.store_for_shard(fg, dir, shard, true)?;
+        let update_file_identity = true;
+        identity.store_for_shard(fg, dir, shard, update_file_identity)?;
     }
     tracing::info!(directory = %dir.path().display(), incarnation = format!("{:016x}", incarnation.get()), "data directory created");
     Ok(identity)

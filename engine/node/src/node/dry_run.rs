@@ -1,4 +1,4 @@
-//! [`DryRun`]: a read-only rehearsal of one shard's startup, for tools (invariant 23).
+//! [`DryRun`]: a read-only rehearsal of one shard's startup, for tools (invariant 23 in `docs/INVARIANTS.md`).
 //!
 //! It has no rules of its own: the identity files, the other metadata files, the WAL and the snapshots are validated by
 //! the same functions that startup calls. It omits the checks that need more than the directory: whether the
@@ -24,7 +24,8 @@ pub struct DryRun {
     pub rejection: Option<Error>,
     /// The files outside the WAL that are missing or corrupt.
     pub corrupt_files: Vec<CorruptFile>,
-    /// Whether the directory is a copy, which startup rejects unless it was adopted or `node.place` is `unchecked`.
+    /// Whether the directory is a copy, which startup rejects unless an operator has accepted it with
+    /// `tidelog node adopt`, or `node.place` is `unchecked`.
     pub is_copy: bool,
 }
 
@@ -33,15 +34,17 @@ impl DryRun {
     /// counts only if a second run finds it too.
     pub fn for_directory(io: &mut dyn Io, dir: &DataDir, shard: ShardId) -> DryRun {
         let options = Options { shard, ..Options::from(&Config::single(dir.path())) };
-        let first = DryRun::for_shard(io, &options);
-        if first.rejection.is_none() && first.corrupt_files.is_empty() {
-            return first;
+        let first_run = DryRun::for_shard(io, &options);
+        if first_run.rejection.is_none() && first_run.corrupt_files.is_empty() {
+            return first_run;
         }
-        let mut second = DryRun::for_shard(io, &options);
-        second.corrupt_files.retain(|file| first.corrupt_files.contains(file));
-        let text = |error: &Error| error.to_string();
-        second.rejection.take_if(|error| Some(text(error)) != first.rejection.as_ref().map(text));
-        second
+        let mut second_run = DryRun::for_shard(io, &options);
+        second_run.corrupt_files.retain(|file| first_run.corrupt_files.contains(file));
+        let message_of = |error: &Error| error.to_string();
+        second_run
+            .rejection
+            .take_if(|error| Some(message_of(error)) != first_run.rejection.as_ref().map(message_of));
+        second_run
     }
 
     /// Examines the shard that `options` specifies. Its node must be stopped.

@@ -68,7 +68,8 @@ impl Node {
             let (coordinator, shard) = Coordinator::open(io, options, transport, inbox, machines)?;
             (ShardRole::Coordinator(coordinator), shard)
         } else {
-            let shared_view = inbox.shared_view.clone().expect("the shards of a node are connected");
+            let shared_view =
+                inbox.shared_view.clone().expect("a node with several shards has a shared view");
             let subscriber = ViewSubscriber::new(options.clone(), shared_view);
             (ShardRole::Subscriber(subscriber), Shard::new(io, options, transport, inbox, machines))
         };
@@ -97,8 +98,9 @@ impl Node {
             }
         }
         let outcome = shard.run_tick(io, wait, events)?;
-        let concerns_node = shard.ran_housekeeping() || !events.is_empty() || self.has_pending_events();
-        if concerns_node && outcome != TickOutcome::Stopped {
+        // Node-wide state can change only through events, or in a tick that ran the shard's periodic housekeeping.
+        let has_node_work = shard.ran_housekeeping() || !events.is_empty() || self.has_pending_events();
+        if has_node_work && outcome != TickOutcome::Stopped {
             self.after_tick(io, outcome)
         } else {
             Ok(outcome)
@@ -147,7 +149,7 @@ impl Node {
         self.shard_identity().map(|shard_identity| &shard_identity.identity)
     }
 
-    /// The shard's hello, once it knows the identity.
+    /// The hello (handshake) that the shard sends to peers, once it knows the identity.
     pub fn hello(&self) -> Option<Hello> {
         self.identity().map(|identity| self.shard.hello(identity))
     }

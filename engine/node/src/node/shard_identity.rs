@@ -80,8 +80,8 @@ impl ShardIdentity {
             );
             return Err(options.data_dir.rejection(reason));
         }
-        // A directory that was created for a bootstrap and then joined a cluster got its new incarnation before it had
-        // a WAL.
+        // A directory that was created for a bootstrap and then joined a cluster got a new incarnation (random ID)
+        // before it had a WAL. The shard's file may still have the old incarnation, and then has no epochs to retain.
         let (wal_epoch, epoch_history) = if incarnation == node_identity.incarnation {
             (wal_epoch, epoch_history)
         } else {
@@ -115,11 +115,11 @@ impl ShardIdentity {
     /// Writes the file durably.
     pub(super) fn store(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<(), Error> {
         let mut fg = Foreground::new(io);
-        let stored =
+        let result =
             self.identity.store_for_shard(&mut fg, &self.data_dir, self.shard, self.reject_copied_dir);
         let other_completions = fg.finish();
         shard.handle_completions(io, other_completions);
-        stored
+        result
     }
 
     /// Opens the WAL of a starting shard, if the cluster is bootstrapped.
@@ -152,31 +152,31 @@ impl ShardIdentity {
     /// # Errors
     /// If the WAL cannot be used, or its new epoch cannot be recorded.
     pub(super) fn open_wal(&mut self, io: &mut dyn Io, shard: &mut Shard) -> Result<(), Error> {
-        let Some(opened) = shard.open_wal(io, &self.identity)? else { return Ok(()) };
-        let previous = self.identity.clone();
-        (self.identity.wal_epoch, self.identity.skip_recovery_epochs) = (opened.epoch(), 0);
+        let Some(opened_wal) = shard.open_wal(io, &self.identity)? else { return Ok(()) };
+        let previous_identity = self.identity.clone();
+        (self.identity.wal_epoch, self.identity.skip_recovery_epochs) = (opened_wal.epoch(), 0);
         wal_epochs::begin_epoch(
             &mut self.identity.epoch_history,
-            opened.last_recovered_batch(),
-            opened.epoch(),
+            opened_wal.last_recovered_batch(),
+            opened_wal.epoch(),
             io.random(),
         );
         match self.store(io, shard) {
             Ok(()) => self.has_recorded_epoch = true,
-            // A node with a full disk must still be able to vote, and a WAL that failed may still continue. Peers do
-            // not learn the nonce of an unrecorded epoch, so they cannot detect a rollback of the directory to a state
-            // after that epoch began.
+            // A node with a full disk must still be able to vote, and a running node that reopens its WAL after a
+            // failure should continue, so the epoch stays unrecorded. The cost is that peers do not learn its nonce, so
+            // they cannot detect a rollback of the directory to a state after that epoch began.
             Err(Error::Io(error)) if self.has_recorded_epoch || error.kind == IoErrorKind::NoSpace => {
-                let is_first_open = previous.wal_epoch == 0;
-                self.identity = previous;
+                let is_first_open = previous_identity.wal_epoch == 0;
+                self.identity = previous_identity;
                 if is_first_open {
-                    shard.close_unused(io, opened, error.to_string());
+                    shard.close_unused(io, opened_wal, error.to_string());
                     return Ok(());
                 }
                 tracing::warn!(%error, "cannot record the new WAL epoch in the file `identity`");
             }
             Err(error) => return Err(error),
         }
-        shard.start_replicas(io, opened, self.identity.excluded.is_some())
+        shard.start_replicas(io, opened_wal, self.identity.excluded.is_some())
     }
 }

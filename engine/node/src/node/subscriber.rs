@@ -43,7 +43,8 @@ impl ViewSubscriber {
         self.shared_view.take_newer(&mut self.seen_version)
     }
 
-    /// Applies a new view of the node.
+    /// Applies a new view of the node. The first view that has the node's identity starts the shard: it loads its
+    /// files, opens its WAL if the cluster is bootstrapped, and begins to listen.
     pub(super) fn apply_view(
         &mut self,
         io: &mut dyn Io,
@@ -63,13 +64,14 @@ impl ViewSubscriber {
             events.push(ShardEvent::Listening(address));
             return Ok(());
         };
-        let previous = (shard_identity.identity.bootstrapped.is_some(), shard_identity.identity.excluded);
+        let was_bootstrapped = shard_identity.identity.bootstrapped.is_some();
+        let previous_exclusion = shard_identity.identity.excluded;
         shard_identity.update_from(identity);
         let (bootstrapped, excluded) = (identity.bootstrapped.is_some(), identity.excluded);
-        if let Some(excluded) = excluded.filter(|_| previous.1.is_none()) {
+        if let Some(excluded) = excluded.filter(|_| previous_exclusion.is_none()) {
             shard.exclude(excluded);
         }
-        if bootstrapped && !previous.0 {
+        if bootstrapped && !was_bootstrapped {
             shard_identity.open_wal(io, shard)?;
         }
         shard.apply_addresses(io);
@@ -86,7 +88,7 @@ impl ViewSubscriber {
         shard: &mut Shard,
         events: &mut Vec<ShardEvent>,
     ) -> Result<bool, Error> {
-        let reopened = self
+        let reopened_wal = self
             .shard_identity
             .as_mut()
             .map_or(Ok(false), |shard_identity| shard_identity.reopen_wal_if_needed(io, shard))?;
@@ -111,7 +113,7 @@ impl ViewSubscriber {
             events.push(ShardEvent::WalStatus(wal_status));
         }
         self.shared_view.send_events(self.options.shard, events);
-        Ok(reopened || self.has_newer_view())
+        Ok(reopened_wal || self.has_newer_view())
     }
 
     pub(super) fn shard_identity(&self) -> Option<&ShardIdentity> {

@@ -1,7 +1,7 @@
 //! Everything that a shard lends to a replica for one call.
 //!
 //! Only the shard and [`PartitionReplica`](super::PartitionReplica) see the [`Context`]. The parts of a replica get the
-//! [ports](super::ports) that they need, which are created here.
+//! [ports](super::ports) (narrow interfaces to the shard) that they need, which are created here.
 
 use super::apply::{ApplyBudget, ApplyPorts};
 use super::ports::{Clients, ClusterView, LogReader, Outbox, Peers};
@@ -94,9 +94,9 @@ impl Messaging<'_> {
 /// Buffers that the replicas of a shard use during one call, so that a call allocates nothing.
 #[derive(Debug, Default)]
 pub(crate) struct Scratch {
-    /// The effects of the current step.
+    /// The effects of the current Raft step: the writes, messages and notifications that it asks for.
     pub(super) effects: Effects,
-    /// The headers of the message that is being handled. They are taken out of here for its duration.
+    /// The buffer for the record headers of a peer's message. It is `None` while the message's handler has taken it.
     pub(super) headers: Option<Box<Headers>>,
     /// The result of an entry that is applied on the shard.
     results: Results,

@@ -1,8 +1,11 @@
 //! Routes the messages of peers to the parts of a replica, and lets the parts send their own.
+//!
+//! Received entries are written to the WAL's *growing batch*, which collects the records for its next write (group
+//! commit). To *step* the protocol is to pass a message to the Raft state machine, which returns *effects* to execute.
 
 use super::PartitionReplica;
 use super::context::Context;
-use super::members::{StateCopies, local_copy, removal_witnesses};
+use super::members::{StateCopies, local_copy, nodes_to_ask_about_removal};
 use super::ports::{Peers, ReceivedSnapshotMessage};
 use super::repair::{RepairHandler, RepairOutcome};
 use super::replication::{EntrySender, Heartbeats, count_for_full_disk, split_append};
@@ -37,26 +40,27 @@ impl PartitionReplica {
         if self.replica.is_leader() {
             self.replica.environment_mut().next_shard_heartbeat = cx.network.liveness.next_number();
         }
-        let malformed_before = self.replica.status().malformed_messages;
-        let is_done = match (message.records.last_mut().filter(|records| !records.is_empty()), &*body) {
-            (Some(records), _) => self.on_records(cx, from, body, records),
-            (None, PeerBody::Raft(raft_message)) => {
-                self.replica.step(
-                    cx.clock,
-                    from,
-                    raft_message.clone(),
-                    Entries::default(),
-                    &mut cx.scratch.effects,
-                );
-                self.process_effects(cx, AppendSource::None);
-                true
-            }
-            (None, _) => self.on_records(cx, from, body, &mut Bytes::new()),
-        };
-        if self.replica.status().malformed_messages > malformed_before {
+        let malformed_count_before = self.replica.status().malformed_messages;
+        let is_fully_handled =
+            match (message.records.last_mut().filter(|records| !records.is_empty()), &*body) {
+                (Some(records), _) => self.on_records(cx, from, body, records),
+                (None, PeerBody::Raft(raft_message)) => {
+                    self.replica.step(
+                        cx.clock,
+                        from,
+                        raft_message.clone(),
+                        Entries::default(),
+                        &mut cx.scratch.effects,
+                    );
+                    self.process_effects(cx, AppendSource::None);
+                    true
+                }
+                (None, _) => self.on_records(cx, from, body, &mut Bytes::new()),
+            };
+        if self.replica.status().malformed_messages > malformed_count_before {
             self.report_malformed(cx, from.node);
         }
-        is_done
+        is_fully_handled
     }
 
     fn report_malformed(&self, cx: &mut Context<'_>, from: NodeId) {
@@ -109,11 +113,11 @@ impl PartitionReplica {
     ) -> bool {
         let mut headers = cx.scratch.headers.take().unwrap_or_default();
         let entries = headers.verify(self.machine(), cx.cluster.tag, from.node, body, records);
-        let is_done = entries.is_none_or(|entries| {
+        let is_fully_handled = entries.is_none_or(|entries| {
             let has_no_space = cx.storage.wal.is_full() && !entries.metas.is_empty();
             match body {
-                // A corrupt core would never apply the deletion that frees a full disk, so its repairs are always
-                // accepted. Other repairs would exhaust the reserve.
+                // A corrupt consistent core would never apply the deletion that frees a full disk, so its repairs are
+                // always accepted. Other repairs would exhaust the space that is reserved for such deletions.
                 PeerBody::Repair(repair) if !has_no_space || self.id == PartitionId::CORE => {
                     self.on_repair(cx, from, repair, records, entries)
                 }
@@ -128,7 +132,7 @@ impl PartitionReplica {
             }
         });
         cx.scratch.headers = Some(headers);
-        is_done
+        is_fully_handled
     }
 
     /// Steps the protocol with as many entries as fit into the growing batch. If some remain, returns `false` and turns
@@ -233,7 +237,7 @@ impl PartitionReplica {
     /// Requests the current corrupt range from a peer, unless a request is outstanding.
     #[inline]
     pub(crate) fn poll_repair(&mut self, cx: &mut Context<'_>) {
-        if self.repairer.allocated().map_or(self.is_corrupt(), |it| !it.is_idle(&self.replica)) {
+        if self.repairer.allocated().map_or(self.is_corrupt(), |repairer| !repairer.is_idle(&self.replica)) {
             if self.repair_handler(cx).truncate_torn_write() {
                 self.process_effects(cx, AppendSource::None);
             }
@@ -268,7 +272,7 @@ impl PartitionReplica {
 
     /// Asks other nodes whether this leaderless replica was removed while it was offline.
     pub(crate) fn query_non_members(&mut self, cx: &mut Context<'_>, map: Option<&PartitionMap>) {
-        let nodes = removal_witnesses(&self.replica, cx.network.liveness, cx.network.addresses, map);
+        let nodes = nodes_to_ask_about_removal(&self.replica, cx.network.liveness, cx.network.addresses, map);
         self.handle(cx, Input::QueryNonMembers(&nodes));
     }
 
@@ -281,7 +285,8 @@ impl PartitionReplica {
         self.copies.probe(&self.replica, &mut cx.network.peers(), cx.clock.now);
     }
 
-    /// Handles the response to a probe. A log-only leader transfers its leadership to a member with a usable copy.
+    /// Handles a member's report about its copy of the state machine's state. A log-only leader, whose node does not
+    /// run the state machine, transfers its leadership to a member with a usable copy.
     fn on_state_copy(&mut self, cx: &mut Context<'_>, from: Member, probed_at: Monotonic, copy: StateCopy) {
         if !self.copies.on_response(&self.replica, (from, probed_at, copy), cx.clock.now) {
             return;

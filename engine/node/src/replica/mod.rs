@@ -5,9 +5,9 @@
 //! each event to one of its parts, and then executes the protocol's effects in `process_effects`. This file handles
 //! timers and WAL completions, `requests` handles client requests, and `messages` handles the messages of peers.
 //!
-//! Only these three files see the shard's [`Context`]. A part owns its state, borrows the few `ports` that it needs,
-//! and returns what remains to be done. It never executes effects itself, so it can be tested without a replica around
-//! it. A part imports only from the parts that are listed before it:
+//! Only these three files see the shard's [`Context`]. A part owns its state, borrows the few `ports` (narrow
+//! interfaces to the shard) that it needs, and returns what remains to be done. It never executes effects itself, so it
+//! can be tested without a replica around it. A part imports only from the parts that are listed before it:
 //!
 //! | Part | Subject | Reaches |
 //! |---|---|---|
@@ -27,6 +27,9 @@
 //! | `records`, `rejections` | encodings and errors that several parts share |
 //! | `schedule` | the table of a shard's replicas and their ticks |
 //! | `waits` | the waits that have no timeout, as the status reports them |
+//!
+//! The *snapshot point* is the position after which a replica's log begins. A *parked* read waits for an entry or for
+//! the state machine. R10, R14 and so on refer to `docs/requirements.md`.
 //!
 //! - **Guarantees.** No message in `send_when_durable` is sent before its ticket (the sequence number of a storage
 //!   write) is durable (R10). Every waiting request gets exactly one response (R20). Nothing above the commit index is
@@ -85,7 +88,8 @@ use tidelog_wal::{ReadError, RecordRange};
 use write::{AppendSource, LogWriter};
 
 /// The delay before retrying a read that the WAL rejected. This happens because the WAL reads only one segment without
-/// a summary at a time, and because an entry that is being moved cannot be read until its batch is written.
+/// a summary (the segment's index) at a time, and because an entry that is being moved cannot be read until its batch
+/// is written.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 const _: () =
@@ -120,13 +124,13 @@ impl PartitionReplica {
         clock: Clock,
     ) -> PartitionReplica {
         // Entries below the low-water mark were applied earlier.
-        let applied = replica.watermarks().low_water.prev();
+        let applied_index = replica.watermarks().low_water.prev();
         let mut partition = PartitionReplica {
             id,
             replica,
             writer: LogWriter::new(),
             replicator: Replicator::default(),
-            applier: Applier::new(machine, applied),
+            applier: Applier::new(machine, applied_index),
             reads: ReadQueue::default(),
             repairer: LazyBox::default(),
             retainer: Retainer::new(retention.for_partition(id), clock.now),
@@ -173,7 +177,7 @@ impl PartitionReplica {
     }
 
     /// The number of requests that will get a response soon, unless something fails. Parked reads and a follower's read
-    /// rounds are not counted, because they wait for others.
+    /// rounds are not counted, because they depend on future appends, the state machine or the leader.
     pub(crate) fn pending_requests(&self) -> usize {
         self.applier.waiting_count() + if self.replica.is_leader() { self.reads.round_count() } else { 0 }
     }
@@ -189,7 +193,8 @@ impl PartitionReplica {
             && self.reads.round_count() == 0
     }
 
-    /// The numbers of deferred messages, read rounds, parked reads, and requests that wait for a leadership transfer.
+    /// The numbers of messages that wait for a durable write, read rounds, parked reads, and requests that wait for a
+    /// leadership transfer.
     pub(crate) fn queue_lengths(&self) -> [usize; 4] {
         [
             self.writer.deferred_count(),
@@ -214,7 +219,7 @@ impl PartitionReplica {
         committed_bounds(&self.replica)
     }
 
-    /// An estimate of the stored bytes of the records from the committed start on.
+    /// An estimate of the stored bytes of the records at or after the committed log start.
     pub(crate) fn bytes(&self) -> u64 {
         self.replica.log().record_bytes_from(self.replica.state().start())
     }
@@ -328,6 +333,7 @@ impl PartitionReplica {
     }
 
     fn submit_log_ops(&mut self, cx: &mut Context<'_>, source: &AppendSource<'_>) {
+        // Popping from the reversed list yields the operations in order, and leaves `cx` free to be borrowed.
         cx.scratch.effects.log_ops.reverse();
         while let Some(op) = cx.scratch.effects.log_ops.pop() {
             match op.kind {
@@ -355,7 +361,7 @@ impl PartitionReplica {
     /// everything except log writes.
     fn process_other_effects(&mut self, cx: &mut Context<'_>) {
         let (effects, peers) = (&mut cx.scratch.effects, &mut cx.network.peers());
-        effects.send_now.drain(..).for_each(|out| peers.send_immediate(&self.replica, out));
+        effects.send_now.drain(..).for_each(|outgoing| peers.send_immediate(&self.replica, outgoing));
         self.writer.send_when_durable(&self.replica, peers, &mut effects.send_when_durable);
         if take(&mut effects.needs_shard_heartbeat) {
             cx.network.liveness.request_heartbeat(self.id);
@@ -370,12 +376,12 @@ impl PartitionReplica {
             self.on_committed(cx, high_water);
         }
         if let Some(mut reads) = reads {
-            let mut retries = Vec::new();
+            let mut reads_to_retry = Vec::new();
             for (round, outcome) in reads.drain(..) {
-                retries.extend(self.with_reader(cx, |reader| reader.end_round(round, outcome)));
+                reads_to_retry.extend(self.with_reader(cx, |reader| reader.end_round(round, outcome)));
             }
             cx.scratch.effects.reads = reads;
-            for read in retries {
+            for read in reads_to_retry {
                 self.with_reader(cx, |reader| reader.start_round(read));
             }
         }
@@ -384,12 +390,13 @@ impl PartitionReplica {
     /// Executes the rare effects: reported problems, role changes and aborted leadership transfers.
     fn process_rare_effects(&mut self, cx: &mut Context<'_>) {
         let effects = &mut cx.scratch.effects;
-        let (problems, aborted) = (take(&mut effects.anomalies), effects.transfer_aborted.take());
+        let (problems, transfer_abort_reason) =
+            (take(&mut effects.anomalies), effects.transfer_aborted.take());
         let (deposed, role_changed) = (effects.deposed.take(), take(&mut effects.role_changed));
         for problem in problems {
             cx.outbox.report_problem(self.id, &problem);
         }
-        if let Some(reason) = aborted {
+        if let Some(reason) = transfer_abort_reason {
             tracing::warn!(partition = %self.id, %reason, "leadership transfer aborted; this node remains the leader");
             self.transfers.fail(&mut cx.network.clients(), client_reason(&reason), &reason.to_string());
         }
@@ -410,8 +417,8 @@ impl PartitionReplica {
             );
             self.machine_driver().advance(&mut cx.apply_ports());
             self.transfers.poll(&mut cx.network.clients(), &self.replica, cx.clock.now);
-            // Only a checkpoint records that a recovery has skipped corrupt entries. If the node crashes before that,
-            // the operator must repeat the recovery.
+            // Only a WAL checkpoint records that a recovery has skipped corrupt entries, so request one now. If the
+            // node crashes before the checkpoint, the operator must repeat the recovery.
             if has_skipped_entries(&self.replica) {
                 cx.storage.wal.request_checkpoint();
                 cx.outbox.accept_corruption(self.id);
@@ -419,18 +426,18 @@ impl PartitionReplica {
         }
     }
 
-    /// Prepares for a new snapshot point, which replaces the entries up to `covered`. `retains_entries` is set if the
-    /// later entries stay in the log, and `has_snapshot` if a snapshot has the state at `covered`.
-    fn on_snapshot_point(&mut self, covered: Index, retains_entries: bool, has_snapshot: bool) {
+    /// Prepares for a new snapshot point, which replaces the entries up to `covered_index`. `retains_entries` is set if
+    /// the later entries stay in the log, and `has_snapshot` if a snapshot has the state at `covered_index`.
+    fn on_snapshot_point(&mut self, covered_index: Index, retains_entries: bool, has_snapshot: bool) {
         self.replicator.discard_all_reads();
         if !retains_entries {
             tracing::info!(
-                partition = %self.id, first = %covered.next(),
+                partition = %self.id, first = %covered_index.next(),
                 "this replica is missing entries that its leader has removed: its log begins anew after them"
             );
         }
         if !retains_entries && !has_snapshot {
-            self.machine_driver().on_entries_lost(covered);
+            self.machine_driver().on_entries_lost(covered_index);
         }
     }
 
@@ -483,10 +490,12 @@ impl PartitionReplica {
             self.applier.skip_to(self.replica.log().snapshot_point().index);
             self.machine_driver().report_status();
         }
-        let applied_on_commit = cx.scratch.effects.committed.is_some();
+        // An entry is applied only once it is both committed and durable here. `process_effects` applies entries if the
+        // high-water mark has advanced. Otherwise the entries that have just become durable are applied below.
+        let will_apply_on_commit = cx.scratch.effects.committed.is_some();
         self.process_effects(cx, AppendSource::None);
         self.writer.send_deferred(&self.replica, &mut cx.network.peers());
-        if !applied_on_commit {
+        if !will_apply_on_commit {
             self.apply(cx);
         }
     }

@@ -10,7 +10,7 @@ pub(super) struct Publisher {
     shared: Arc<SharedWatermarks>,
     leadership: Option<Leadership>,
     /// The position of the newest configuration entry at the last check. Before the first check, it is a position that
-    /// no log has.
+    /// no log has, so that the first check reports a change.
     configured_at: Position,
 }
 
@@ -30,8 +30,8 @@ impl Publisher {
         self.shared.raise_high_water(high_water);
     }
 
-    /// Publishes the watermarks, and asserts that they are consistent (invariants 5, 10). Returns the leadership if it
-    /// has changed since the last call.
+    /// Publishes the watermarks, and asserts that they are consistent (invariants 5 and 10 in `docs/INVARIANTS.md`).
+    /// Returns the leadership if it has changed since the last call.
     #[inline]
     pub(super) fn publish(&mut self, replica: &Replica, watermarks: Watermarks) -> Option<Leadership> {
         assert!(
@@ -57,8 +57,8 @@ impl Publisher {
     /// Whether the partition's configuration has changed since the last call.
     #[inline]
     pub(super) fn take_members_changed(&mut self, replica: &Replica) -> bool {
-        let current = replica.log().configured_at();
-        std::mem::replace(&mut self.configured_at, current) != current
+        let configured_at = replica.log().configured_at();
+        std::mem::replace(&mut self.configured_at, configured_at) != configured_at
     }
 
     /// Tells the handles that the partition has no replica on this node any more.
@@ -78,6 +78,7 @@ mod tests {
     fn leadership_and_members_are_reported_once_per_change() {
         let shared = Arc::<SharedWatermarks>::default();
         let mut publisher = Publisher::new(Arc::clone(&shared));
+        // Returns whether the leadership and the members have changed.
         let mut poll = |replica: &Replica| {
             let watermarks = Applier::new(None, Index::ZERO).watermarks(replica);
             (publisher.publish(replica, watermarks).is_some(), publisher.take_members_changed(replica))

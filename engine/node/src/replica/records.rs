@@ -13,7 +13,8 @@ pub(super) fn encode_record(header: &RecordHeader, payload: &[u8]) -> Bytes {
     Bytes::from(record)
 }
 
-/// Encodes a snapshot point as the record that carries it to a peer.
+/// Encodes a snapshot point (the last entry before the retained log, with the log's state at that entry) as the record
+/// that carries it to a peer. `cluster` is the cluster's tag, a digest of its ID that every record carries.
 pub(super) fn snapshot_point_record(cluster: u32, id: PartitionId, snapshot_point: &SnapshotPoint) -> Bytes {
     let (payload, start) = (snapshot_point.encode(), snapshot_point.start());
     let header = RecordHeader {
@@ -27,20 +28,22 @@ pub(super) fn snapshot_point_record(cluster: u32, id: PartitionId, snapshot_poin
     encode_record(&header, &payload)
 }
 
-/// Returns how many of the entries, and how many record bytes, are guaranteed to fit in a batch that has room for a
-/// payload of `room` bytes.
-pub(super) fn fitting_prefix(metas: &[EntryMeta], room: usize) -> (usize, usize) {
-    let (mut bytes, mut cost) = (0, 0);
+/// Returns how many of the entries, and how many record bytes, are guaranteed to fit in a WAL batch that has room for
+/// a payload of `room_bytes` bytes.
+pub(super) fn fitting_prefix(metas: &[EntryMeta], room_bytes: usize) -> (usize, usize) {
+    let (mut fitting_bytes, mut needed_bytes) = (0, 0);
     for (count, meta) in metas.iter().enumerate() {
-        let record = meta.record_bytes as usize;
-        // A change of generation also needs a span in the batch's footer.
-        cost += record + if meta.prev_generation == meta.position.generation { 0 } else { 2 * RECORD_ALIGN };
-        if cost > room {
-            return (count, bytes);
+        let record_bytes = meta.record_bytes as usize;
+        // The batch's footer has a *span* for each range of entries of one generation, so a change of generation
+        // needs room for another span.
+        needed_bytes += record_bytes
+            + if meta.prev_generation == meta.position.generation { 0 } else { 2 * RECORD_ALIGN };
+        if needed_bytes > room_bytes {
+            return (count, fitting_bytes);
         }
-        bytes += record;
+        fitting_bytes += record_bytes;
     }
-    (metas.len(), bytes)
+    (metas.len(), fitting_bytes)
 }
 
 #[cfg(test)]
@@ -51,8 +54,8 @@ mod tests {
     #[test]
     fn generation_change_needs_extra_room() {
         let metas = [1, 2, 3].map(|index| header(index).meta());
-        let record = metas[1].record_bytes as usize;
-        assert_eq!(fitting_prefix(&metas[1..], 2 * record), (2, 2 * record));
+        let record_bytes = metas[1].record_bytes as usize;
+        assert_eq!(fitting_prefix(&metas[1..], 2 * record_bytes), (2, 2 * record_bytes));
         assert_eq!(
             fitting_prefix(&metas, metas[0].record_bytes as usize),
             (0, 0),

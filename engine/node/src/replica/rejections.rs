@@ -14,7 +14,7 @@ use tidelog_types::limits::CURSORS_MAX;
 pub(super) const TRANSFERRING: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(2), reason: BusyReason::Transferring };
 
-/// The error that readers and writers get while a log is being restored.
+/// The error that readers and writers get while a log is being restored from a backup.
 pub(super) fn restoring_error() -> RequestError {
     RequestError::unavailable(UnavailableReason::Other, Rejection::Restoring.to_string())
 }
@@ -35,6 +35,7 @@ pub(super) fn request_error(
         Rejection::Transferring => TRANSFERRING,
         Rejection::SessionsFull { until_ms } => RequestError::SessionsFull {
             scope: SessionScope::Partition,
+            // A client whose share is limited may use only half of the session table.
             limit: SESSIONS_MAX as u64 >> u32::from(replica.limits_session_share()),
             retry_after: Duration::from_millis(until_ms),
         },

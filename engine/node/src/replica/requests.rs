@@ -1,4 +1,6 @@
 //! Routes client requests to the parts of a replica, and acts on the outcomes that the parts return.
+//!
+//! The *catalog* is the consistent core's list of all logs, with their settings and the placement of their partitions.
 
 use super::PartitionReplica;
 use super::apply::{AwaitedEntry, Waiter};
@@ -38,14 +40,14 @@ impl PartitionReplica {
         self.replica.awaits_settings() && self.replica.is_leader()
     }
 
-    /// The number of appends that are guaranteed to get the same admission decision here. A client's coalesced appends
-    /// must be split into single appends if there are more.
+    /// The number of appends that are guaranteed to get the same admission decision here. A client may *coalesce*
+    /// several small appends into one request, which must be split into single appends if it has more than this number.
     #[inline]
     pub(crate) fn coalesced_appends_max(&self) -> usize {
         let settings = self.replica.log().newest_state().settings();
-        let has_limit = settings.quota_bytes.is_some()
+        let has_size_limit = settings.quota_bytes.is_some()
             || (settings.record_bytes_max as usize) < COALESCED_RECORD_BYTES_MAX;
-        if (self.machine().runs_on_any_node() || has_limit) && self.replica.is_leader() {
+        if (self.machine().runs_on_any_node() || has_size_limit) && self.replica.is_leader() {
             0
         } else {
             self.replica.remaining_append_capacity(self.applier.waiting_count())
@@ -67,6 +69,7 @@ impl PartitionReplica {
         if self.is_leader_write(&first.request)
             && let Err(blocked) = first.check_room(&self.writer, cx.storage.wal)
         {
+            // A full disk still admits a deletion, because that frees space. Other writes without room wait.
             let bytes = cx.storage.wal.is_full().then(|| deletion_bytes(&first.request)).flatten();
             let (bytes, budget) = (bytes.ok_or(blocked)?, &mut *cx.storage.full_disk_budget);
             if let Err(error) = admit_deletion(cx.storage.wal, &self.writer, budget, cx.clock.now, bytes) {
@@ -110,13 +113,13 @@ impl PartitionReplica {
                 cx.respond(reply_to, Err(stall.rejection()));
             }
             Request::Read(Read::Query { consistency, wait_policy, ref query, .. }) => {
-                let awaits = if wait_policy.until == Until::NonEmptyResult {
+                let wait_condition = if wait_policy.until == Until::NonEmptyResult {
                     Until::NonEmptyResult
                 } else {
                     Until::Applied
                 };
                 let defaults = PendingRead::new(cx.clock.now, reply_to, consistency, wait_policy);
-                let read = PendingRead { wait_condition: awaits, query: Some(query.clone()), ..defaults };
+                let read = PendingRead { wait_condition, query: Some(query.clone()), ..defaults };
                 self.with_reader(cx, |reader| reader.read(read));
             }
             Request::Admin(Admin::Reconfigure {
@@ -136,16 +139,18 @@ impl PartitionReplica {
             Request::Admin(Admin::Transfer { to, .. }) => self.request_transfer(cx, reply_to, to),
             Request::Admin(Admin::Forget { .. }) => {
                 let is_last_copy = is_last_copy(self.machine(), cx.cluster.catalog);
-                if self.recover(cx, reply_to, |it| it.forget(is_last_copy)) {
+                if self.recover(cx, reply_to, |recovery| recovery.forget(is_last_copy)) {
                     self.process_effects(cx, AppendSource::None);
                 }
             }
             Request::Admin(Admin::PrepareRecovery { generation, chosen, .. }) => {
-                self.recover(cx, reply_to, |it| it.prepare(generation, chosen));
+                self.recover(cx, reply_to, |recovery| recovery.prepare(generation, chosen));
                 self.process_effects(cx, AppendSource::None);
             }
             Request::Admin(Admin::Recover { end, prepared, ref retained, .. }) => {
-                if self.recover(cx, reply_to, |it| it.recover_as_sole_voter(end, prepared, retained)) {
+                if self
+                    .recover(cx, reply_to, |recovery| recovery.recover_as_sole_voter(end, prepared, retained))
+                {
                     self.process_effects(cx, AppendSource::None);
                 }
             }
@@ -225,24 +230,26 @@ impl PartitionReplica {
     /// Responds to a write request, or hands it to the part in which it waits for its response.
     fn conclude_write(&mut self, cx: &mut Context<'_>, reply_to: ReplyTo, outcome: WriteOutcome) {
         let now = cx.clock.now;
-        let request = match outcome {
-            WriteOutcome::Proposed(ref meta, awaited) => {
+        let round_waiter = match outcome {
+            WriteOutcome::Proposed(ref meta, awaited_response) => {
                 cx.network.clients().record_arrival(now, &reply_to);
-                self.applier.await_new(meta.position, Waiter::new(reply_to, awaited, now));
+                self.applier.await_new(meta.position, Waiter::new(reply_to, awaited_response, now));
                 return self.process_effects(cx, AppendSource::Proposal { meta, payload: &Bytes::new() });
             }
-            WriteOutcome::Duplicate(position, awaited) => {
+            WriteOutcome::Duplicate(position, awaited_response) => {
                 self.publisher.raise_high_water(self.replica.watermarks().high_water);
-                let waiter = Waiter::new(reply_to, awaited, now);
+                let waiter = Waiter::new(reply_to, awaited_response, now);
                 self.applier.await_existing(&self.replica, position, waiter, &mut cx.apply_ports());
                 return self.process_effects(cx, AppendSource::None);
             }
-            WriteOutcome::Admitted(awaited) => RoundWaiter::Operation(reply_to, awaited),
+            WriteOutcome::Admitted(awaited_response) => RoundWaiter::Operation(reply_to, awaited_response),
             WriteOutcome::Rejected(rejection, offset) => {
                 // This request may have ended a leadership transfer that had timed out.
                 self.process_effects(cx, AppendSource::None);
                 let error =
                     request_error(&self.replica, &self.repairer, &cx.network.clients(), rejection, offset);
+                // A rejection that depends on the log waits until a majority has confirmed this leader, because a newer
+                // leader might have accepted the request.
                 if !rejection.needs_confirmation() {
                     return cx.respond(reply_to, Err(error));
                 }
@@ -251,7 +258,7 @@ impl PartitionReplica {
             WriteOutcome::FailedIfCommitted(error) => RoundWaiter::Rejection(reply_to, error),
             WriteOutcome::Failed(error) => return cx.respond(reply_to, Err(error)),
         };
-        self.with_reader(cx, |reader| reader.await_confirmation(request));
+        self.with_reader(cx, |reader| reader.await_confirmation(round_waiter));
         // The effects may include an operation's entry, or an entry whose timestamp proves that a session has expired.
         self.process_effects(cx, AppendSource::None);
     }
@@ -300,16 +307,17 @@ impl PartitionReplica {
         reply_to: ReplyTo,
         change: &MembershipChange,
     ) -> Result<(), ChangeRejected> {
-        // The peers of a quiesced partition are in contact only through shard heartbeats.
+        // An idle (quiesced) partition sends no heartbeats of its own, so only the heartbeats between the shards show
+        // which peers are reachable.
         self.heartbeats().refresh(cx.network.liveness, cx.clock);
-        let (members, connected) =
+        let (members, is_node_connected) =
             ((&*change.voters, &*change.learners), |node| cx.network.liveness.is_connected(node, self.id));
         let copy_check = self.copies.check_membership_change(
             self.machine(),
             cx.clock.now,
             members,
             cx.cluster.catalog,
-            &connected,
+            &is_node_connected,
         );
         let result = self.replica.propose_members(cx.clock, change, copy_check, &mut cx.scratch.effects);
         if matches!(result, Err(ChangeRejected::TooFewStateCopies { .. })) {
@@ -385,8 +393,8 @@ impl PartitionReplica {
     }
 
     /// Transfers the leadership if the state machine cannot serve. The target is the next voter in ID order, so that
-    /// all voters are tried round-robin. No append is accepted in the meantime, so it is no obstacle if the target's
-    /// disk has stalled earlier.
+    /// all voters are tried round-robin. A voter whose disk has stalled earlier is a valid target too, because this
+    /// leader accepts no appends at all while its state machine cannot serve.
     pub(super) fn transfer_if_stalled(&mut self, cx: &mut Context<'_>) {
         if self.replica.is_leader() && self.applier.should_transfer_leadership(&self.replica, cx.clock.now) {
             let local_node = self.replica.member().node;

@@ -18,8 +18,9 @@ use tidelog_types::{Monotonic, PartitionId, PartitionSlots};
 pub(crate) struct Partitions {
     slots: PartitionSlots<Box<PartitionReplica>>,
     ids: BTreeSet<PartitionId>,
-    /// The values that the replicas share.
+    /// Values that are equal in many replicas, which share one allocation to save memory.
     shared: SharedValues,
+    /// The retention options of the most recently inserted replica, which are shared in the same way.
     retention: Option<Arc<RetentionOptions>>,
 }
 
@@ -75,7 +76,7 @@ pub(super) struct ScheduleState {
     tick_at: Monotonic,
     /// The [`IdleTracker`] period in which the replica was last polled.
     last_used_period: u32,
-    /// Whether the replica is in each [`ReplicaList`].
+    /// Whether the replica is in each [`ReplicaList`], indexed by the list's `KIND`.
     is_listed: [bool; 2],
 }
 
@@ -126,8 +127,9 @@ impl<const KIND: usize> ReplicaList<KIND> {
 /// Finds replicas that were in use and have become idle, so that they can release memory.
 #[derive(Debug, Default)]
 pub(crate) struct IdleTracker {
-    /// The replicas that were polled in this period, and those polled in the previous one.
+    /// The replicas that were polled in this period.
     used: Vec<PartitionId>,
+    /// The replicas that were polled in the previous period and have not been checked yet.
     previously_used: Vec<PartitionId>,
     period: u32,
     period_ends_at: Monotonic,
@@ -158,6 +160,7 @@ impl IdleTracker {
         now >= self.period_ends_at && self.end_period(now, partitions, on_idle)
     }
 
+    /// Checks up to `CHECKS_MAX` replicas of the previous period, and begins a new period once all are checked.
     fn end_period(
         &mut self,
         now: Monotonic,
@@ -170,16 +173,16 @@ impl IdleTracker {
             partitions
                 .get_mut(id)
                 .into_iter()
-                .filter(|it| it.schedule.last_used_period != self.period)
+                .filter(|replica| replica.schedule.last_used_period != self.period)
                 .for_each(&mut on_idle);
         }
-        let ended = self.previously_used.is_empty();
-        if ended {
+        let has_period_ended = self.previously_used.is_empty();
+        if has_period_ended {
             core::mem::swap(&mut self.previously_used, &mut self.used);
             (self.period, self.period_ends_at) =
                 (self.period.wrapping_add(1), now.after(IdleTracker::PERIOD));
         }
-        ended
+        has_period_ended
     }
 }
 
@@ -195,13 +198,13 @@ pub(crate) struct TickQueue {
 const NEVER: Monotonic = Monotonic(u64::MAX);
 
 impl TickQueue {
-    /// Schedules a replica's tick for its deadline. If the deadline is later than the queued one, this is noticed only
-    /// when the queued one expires.
+    /// Schedules a replica's tick for its deadline. A deadline that was postponed leaves the queue unchanged, which
+    /// saves work: [`Self::pop`] queues the replica again when the earlier time arrives.
     #[inline]
     pub(crate) fn schedule(&mut self, replica: &mut PartitionReplica) {
-        let at = replica.deadline_before(replica.schedule.tick_at);
-        if at < replica.schedule.tick_at {
-            self.move_to(replica, at);
+        let deadline = replica.deadline_before(replica.schedule.tick_at);
+        if deadline < replica.schedule.tick_at {
+            self.move_to(replica, deadline);
         }
     }
 
@@ -227,21 +230,21 @@ impl TickQueue {
     }
 
     fn pop_first(&mut self, now: Monotonic, partitions: &mut Partitions) -> Option<PartitionId> {
-        let (_, id) = self.queue.pop_first().expect("the next time is in the queue");
-        self.next = self.queue.first().map(|(at, _)| *at);
+        let (_, id) = self.queue.pop_first().expect("`next` is set only while the queue is not empty");
+        self.next = self.queue.first().map(|(deadline, _)| *deadline);
         let replica = partitions.get_mut(id)?;
         replica.schedule.tick_at = NEVER;
-        let at = replica.deadline_before(NEVER);
-        if at > now {
-            self.move_to(replica, at);
+        let deadline = replica.deadline_before(NEVER);
+        if deadline > now {
+            self.move_to(replica, deadline);
         }
-        (at <= now).then_some(id)
+        (deadline <= now).then_some(id)
     }
 
     fn move_to(&mut self, replica: &mut PartitionReplica, at: Monotonic) {
-        let queued = core::mem::replace(&mut replica.schedule.tick_at, at);
-        if queued != NEVER {
-            self.queue.remove(&(queued, replica.id));
+        let queued_at = core::mem::replace(&mut replica.schedule.tick_at, at);
+        if queued_at != NEVER {
+            self.queue.remove(&(queued_at, replica.id));
         }
         if at != NEVER {
             self.queue.insert((at, replica.id));
@@ -255,7 +258,7 @@ mod tests {
     use super::*;
     use crate::replica::testing::{CLOCK, follower, retention};
 
-    const P: [PartitionId; 3] = [PartitionId(0), PartitionId(1 << 48), PartitionId::CORE];
+    const IDS: [PartitionId; 3] = [PartitionId(0), PartitionId(1 << 48), PartitionId::CORE];
 
     fn add(partitions: &mut Partitions, id: PartitionId) {
         partitions.insert(
@@ -266,72 +269,79 @@ mod tests {
 
     fn partitions() -> Partitions {
         let mut partitions = Partitions::default();
-        P.into_iter().for_each(|id| add(&mut partitions, id));
+        IDS.into_iter().for_each(|id| add(&mut partitions, id));
         partitions
     }
 
     /// Inserts `ids` into a list, and returns the replicas that draining it polls.
     fn polled_after_insert<const KIND: usize>(
         list: &mut ReplicaList<KIND>,
-        all: &mut Partitions,
+        replicas: &mut Partitions,
         ids: &[PartitionId],
     ) -> Vec<PartitionId> {
-        ids.iter().for_each(|id| list.insert(all.get_mut(*id).unwrap()));
+        ids.iter().for_each(|id| list.insert(replicas.get_mut(*id).unwrap()));
         let mut polled = Vec::new();
-        list.drain(all, |replica| polled.push(replica.id));
+        list.drain(replicas, |replica| polled.push(replica.id));
         polled
     }
 
     #[test]
     fn replicas_are_polled_once_in_insertion_order() {
-        let (all, touched, senders) =
+        let (replicas, touched, senders) =
             (&mut partitions(), &mut TouchedPartitions::default(), &mut WatermarkSenders::default());
-        senders.insert(all.get_mut(P[0]).unwrap());
-        assert_eq!(polled_after_insert(touched, all, &[P[1], P[0], P[1], P[2], P[0]]), [P[1], P[0], P[2]]);
-        assert_eq!(polled_after_insert(touched, all, &[P[1]]), [P[1]]);
-        assert_eq!(polled_after_insert(touched, all, &[]), []);
-        assert_eq!(polled_after_insert(senders, all, &[]), [P[0]]);
+        senders.insert(replicas.get_mut(IDS[0]).unwrap());
+        assert_eq!(
+            polled_after_insert(touched, replicas, &[IDS[1], IDS[0], IDS[1], IDS[2], IDS[0]]),
+            [IDS[1], IDS[0], IDS[2]]
+        );
+        assert_eq!(polled_after_insert(touched, replicas, &[IDS[1]]), [IDS[1]]);
+        assert_eq!(polled_after_insert(touched, replicas, &[]), []);
+        assert_eq!(polled_after_insert(senders, replicas, &[]), [IDS[0]]);
     }
 
     #[test]
     fn listed_replica_may_be_removed_or_replaced() {
-        let (all, touched) = (&mut partitions(), &mut TouchedPartitions::default());
-        for id in [P[0], P[1]] {
-            touched.insert(all.get_mut(id).unwrap());
-            all.remove(id);
+        let (replicas, touched) = (&mut partitions(), &mut TouchedPartitions::default());
+        for id in [IDS[0], IDS[1]] {
+            touched.insert(replicas.get_mut(id).unwrap());
+            replicas.remove(id);
         }
-        add(all, P[1]);
-        assert_eq!(polled_after_insert(touched, all, &[P[1]]), [P[1]]);
+        add(replicas, IDS[1]);
+        assert_eq!(polled_after_insert(touched, replicas, &[IDS[1]]), [IDS[1]]);
     }
 
     #[test]
     fn replica_is_reported_idle_once_after_unpolled_period() {
-        let (all, mut idle, mut found) = (&mut partitions(), IdleTracker::default(), Vec::new());
+        let (replicas, mut tracker, mut reported_idle) =
+            (&mut partitions(), IdleTracker::default(), Vec::new());
+        // Time advances in tenths of a period. The second replica is last polled at 1.5 periods, so the first entire
+        // period without a poll ends at 3.0.
         for tenth in 0..60 {
-            let polled = if tenth <= 15 { &P[..2] } else { &P[..1] };
-            polled.iter().for_each(|id| idle.record_poll(all.get_mut(*id).unwrap()));
-            idle.tick(Monotonic(0).after(IdleTracker::PERIOD / 10 * tenth), all, |it| {
-                found.push((tenth, it.id))
+            let polled = if tenth <= 15 { &IDS[..2] } else { &IDS[..1] };
+            polled.iter().for_each(|id| tracker.record_poll(replicas.get_mut(*id).unwrap()));
+            tracker.tick(Monotonic(0).after(IdleTracker::PERIOD / 10 * tenth), replicas, |replica| {
+                reported_idle.push((tenth, replica.id))
             });
         }
-        assert_eq!(found, [(30, P[1])]);
+        assert_eq!(reported_idle, [(30, IDS[1])]);
     }
 
     #[test]
     fn tick_fires_at_earliest_scheduled_deadline() {
-        let (all, mut ticks) = (&mut partitions(), TickQueue::default());
-        for (id, at) in [(P[1], 50), (P[1], 70), (P[2], 60), (P[2], 40), (P[0], 30)] {
-            let replica = all.get_mut(id).unwrap();
+        let (replicas, mut ticks) = (&mut partitions(), TickQueue::default());
+        for (id, at) in [(IDS[1], 50), (IDS[1], 70), (IDS[2], 60), (IDS[2], 40), (IDS[0], 30)] {
+            let replica = replicas.get_mut(id).unwrap();
             replica.read_retry_at = Some(Monotonic(at));
             ticks.schedule(replica);
         }
-        ticks.cancel(all.get_mut(P[0]).unwrap());
-        let mut pop = |now| (ticks.pop(Monotonic(now), all), ticks.next().map(|at| at.0));
+        ticks.cancel(replicas.get_mut(IDS[0]).unwrap());
+        // Returns the replica that is due at `now`, and the earliest time that remains in the queue.
+        let mut pop = |now| (ticks.pop(Monotonic(now), replicas), ticks.next().map(|at| at.0));
         assert_eq!(pop(39), (None, Some(40)));
-        assert_eq!(pop(50), (Some(P[2]), Some(50)));
+        assert_eq!(pop(50), (Some(IDS[2]), Some(50)));
         assert_eq!(pop(50), (None, Some(70)), "the later deadline is seen now");
-        assert_eq!(pop(100), (Some(P[1]), None), "each is queued once");
-        ticks.schedule(all.get_mut(P[1]).unwrap());
-        assert_eq!(ticks.pop(Monotonic(70), all), Some(P[1]));
+        assert_eq!(pop(100), (Some(IDS[1]), None), "each replica is queued only once");
+        ticks.schedule(replicas.get_mut(IDS[1]).unwrap());
+        assert_eq!(ticks.pop(Monotonic(70), replicas), Some(IDS[1]));
     }
 }

@@ -1,4 +1,5 @@
-//! Fixtures for the unit tests of a replica's components: logs, records, and the ports of a shard.
+//! Fixtures for the unit tests of a replica's components: logs, records, and the ports (the interfaces through which a
+//! replica reaches its shard).
 
 use super::ports::{Clients, LogReader, Peers};
 use crate::mailbox::reply_to::ReplyTo;
@@ -61,8 +62,8 @@ pub(super) fn follower(extend_log: impl FnOnce(&mut RestoredState)) -> Replica {
     replica(3, log)
 }
 
-/// Returns the leader of a new partition with one voter. `write` gets the log writes of its election, which count as
-/// durable immediately.
+/// Returns the leader of a new partition with one voter. `write` gets the log writes of its election, each with its
+/// ticket (sequence number). They count as durable immediately.
 pub(super) fn leader(mut write: impl FnMut(Ticket, &LogOpKind)) -> Replica {
     let (mut replica, mut effects) = (replica(1, RestoredState::new()), Effects::default());
     replica.handle(CLOCK, Input::FirstCampaign, &mut effects);
@@ -74,12 +75,13 @@ pub(super) fn leader(mut write: impl FnMut(Ticket, &LogOpKind)) -> Replica {
     replica
 }
 
-fn replica(voters: u64, log: RestoredState) -> Replica {
+/// Returns node 1 of a partition with this number of voters.
+fn replica(voter_count: u64, log: RestoredState) -> Replica {
     let second = Duration::from_secs(1);
     let config = Config {
         node: NodeId(1),
         partition: ID,
-        configuration: Configuration::new((1..=voters).map(NodeId).collect()),
+        configuration: Configuration::new((1..=voter_count).map(NodeId).collect()),
         election_timeout: second,
         stall_timeout: 2 * second,
         heartbeat: second / 10,

@@ -11,24 +11,24 @@ const COMMIT_STALL_THRESHOLD: Duration = Duration::from_secs(10);
 const RECOVER_PLAN_COMMAND: &str = "tidelog recover plan";
 
 /// Returns the reason why a replica that has a leader makes no progress. Unlike [`wait_status`], this is cheap.
-pub(crate) fn stall_reason(local: &PartitionReplica, now: Monotonic) -> Option<&'static str> {
-    let is_hung = local.applier.machine().is_some_and(|machine| machine.stalled_for(now).is_some());
-    if is_hung || local.machine().is_blocked() || local.machine().stall().is_some() {
+pub(crate) fn stall_reason(local_replica: &PartitionReplica, now: Monotonic) -> Option<&'static str> {
+    let is_hung = local_replica.applier.machine().is_some_and(|machine| machine.stalled_for(now).is_some());
+    if is_hung || local_replica.machine().is_blocked() || local_replica.machine().stall().is_some() {
         return Some("its state machine applies nothing");
     }
-    let since = local.replicator.uncommitted_since()?;
+    let since = local_replica.replicator.uncommitted_since()?;
     (now.since(since) >= COMMIT_STALL_THRESHOLD).then_some("no majority writes its entries")
 }
 
 /// Describes what a replica is waiting for, once it has waited longer than an election or a write would explain.
 pub(crate) fn wait_status(
-    local: &PartitionReplica,
+    local_replica: &PartitionReplica,
     status: &PartitionStatus,
     now: Monotonic,
 ) -> Option<WaitStatus> {
-    let (partition, node) = (status.partition, local.replica.member().node);
+    let (partition, node) = (status.partition, local_replica.replica.member().node);
     let node_ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.get()).collect::<Vec<_>>();
-    let wait = |kind: &str, waited: Duration, waits_for: String, command: String| {
+    let make_status = |kind: &str, waited: Duration, waits_for: String, command: String| {
         filled!(WaitStatus {
             kind: kind.into(),
             partition: Some(status.partition),
@@ -38,26 +38,28 @@ pub(crate) fn wait_status(
             command,
         })
     };
-    if let Some(reason) = local.applier.blocked_reason(&local.replica).filter(|_| !status.leaderless) {
+    if let Some(reason) =
+        local_replica.applier.blocked_reason(&local_replica.replica).filter(|_| !status.leaderless)
+    {
         let waits_for = format!("its state machine, which {reason}");
-        return Some(wait("state_machine", Duration::ZERO, waits_for, "tidelog status".into()));
+        return Some(make_status("state_machine", Duration::ZERO, waits_for, "tidelog status".into()));
     }
-    if let Some(waited) = local.applier.machine().and_then(|machine| machine.stalled_for(now)) {
+    if let Some(waited) = local_replica.applier.machine().and_then(|machine| machine.stalled_for(now)) {
         let waits_for = "its state machine, whose call hangs or keeps asking for another try".into();
-        return Some(wait("state_machine", waited, waits_for, "tidelog status".into()));
+        return Some(make_status("state_machine", waited, waits_for, "tidelog status".into()));
     }
     if !status.leaderless {
-        let since = local
+        let since = local_replica
             .replicator
             .uncommitted_since()
             .filter(|since| now.since(*since) >= COMMIT_STALL_THRESHOLD)?;
         let lagging = status.followers.iter().filter(|follower| follower.confirmed <= status.high_water);
-        let lagging: Vec<u64> = lagging.map(|follower| follower.node.get()).collect();
-        let entry = status.high_water.next();
+        let lagging_nodes: Vec<u64> = lagging.map(|follower| follower.node.get()).collect();
+        let first_uncommitted = status.high_water.next();
         let waits_for = format!(
-            "a majority to write entry {entry}. If the disks of the nodes {lagging:?} are full, free space or run `tidelog log trim`. Otherwise mend them, or stop these nodes"
+            "a majority to write entry {first_uncommitted}. If the disks of the nodes {lagging_nodes:?} are full, free space or run `tidelog log trim`. Otherwise mend them, or stop these nodes"
         );
-        return Some(wait("commit", now.since(since), waits_for, RECOVER_PLAN_COMMAND.into()));
+        return Some(make_status("commit", now.since(since), waits_for, RECOVER_PLAN_COMMAND.into()));
     }
     let (kind, waits_for, command) = match &status.corruption {
         _ if status.excluded => (
@@ -76,12 +78,12 @@ pub(crate) fn wait_status(
             ),
             format!("tidelog partition forget {partition} {node}"),
         ),
-        None if local.machine().is_missing_state() => (
+        None if local_replica.machine().is_missing_state() => (
             "leader",
             "a leader or a peer with a snapshot, because the state machine needs entries that this log has removed. If no peer has one, stop this node and give it a copy of another replica's state".into(),
             RECOVER_PLAN_COMMAND.into(),
         ),
-        Some(corruption) if corruption.generation_before.is_none() && local.replica.is_sole_member() => (
+        Some(corruption) if corruption.generation_before.is_none() && local_replica.replica.is_sole_member() => (
             "backup",
             format!(
                 "the bytes of the committed entry {}, which only a backup has",
@@ -98,5 +100,5 @@ pub(crate) fn wait_status(
             RECOVER_PLAN_COMMAND.into(),
         ),
     };
-    Some(wait(kind, local.replica.status().leaderless_for(now), waits_for, command))
+    Some(make_status(kind, local_replica.replica.status().leaderless_for(now), waits_for, command))
 }

@@ -63,8 +63,8 @@ pub(super) fn run(
         on_failure(Error::Config { reason })?;
     }
     options.check_cores().or_else(&mut *on_failure)?;
-    // The trial backend registers no memory, because the kernel is slow to release locked memory and the shards need
-    // it.
+    // The I/O backend for these checks registers no buffers with io_uring. Registered buffers count as locked memory,
+    // which the kernel is slow to release and which the shards need next.
     let mut trial_plan = plan.clone();
     trial_plan.options.registered_bytes = 0;
     let mut io = trial_plan.open().or_else(|error| {
@@ -85,9 +85,9 @@ pub(super) fn run(
         .check_shards(shard_count)
         .or_else(|error| on_failure(Error::Config { reason: error.to_string() }))?;
     if has_address {
-        let listen =
+        let check_listen_address =
             |shard| transport(&options.for_shard(ShardId(shard), shard_count))?.check_address(&mut *io);
-        (0..shard_count).try_for_each(listen).or_else(on_failure)?;
+        (0..shard_count).try_for_each(check_listen_address).or_else(on_failure)?;
     }
     Ok(StartChecks { io, shard_count })
 }

@@ -60,7 +60,7 @@ impl UnstartedShard {
 /// use tidelog::{Engine, config::Config, hosting::Next, embedded::no_machines};
 /// # use tidelog_io::wait_readable as poll;
 /// let (opening, mut shards) = Engine::hosted(Config::single(dir.path()), no_machines())?;
-/// let other = std::thread::spawn(move || opening.wait()?.close());
+/// let closing_thread = std::thread::spawn(move || opening.wait()?.close());
 /// let mut shard = shards.remove(0).start()?;
 /// loop {
 ///     match shard.tick(Duration::from_micros(500)) {
@@ -69,10 +69,11 @@ impl UnstartedShard {
 ///         Next::Ended => break,
 ///     }
 /// }
-/// other.join().expect("no panic")?;
+/// closing_thread.join().expect("no panic")?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Shard {
+    /// Runs the shard's event loop on the host's thread, one tick at a time.
     guest: Guest,
     number: u32,
     /// Marks this thread as a host. `None` once the shard has ended. It is dropped after `guest`.

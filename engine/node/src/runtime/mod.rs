@@ -42,20 +42,20 @@ pub(crate) fn prepare(
     machine_factory: MachineFactory,
 ) -> Result<(Arc<Rendezvous>, Vec<UnstartedShard>), Error> {
     let options = Options { boot_id: tidelog_io::Machine::boot_id(), ..Options::from(config) };
-    let (plan, shards, lock) = checks::on_unpinned_thread(|| {
+    let (plan, shard_count, lock) = checks::on_unpinned_thread(|| {
         let plan = back_end::plan(config);
-        let checks::StartChecks { mut io, shard_count: shards } =
-            checks::run(config, &options, &plan, &transport, &mut Err)?;
+        let checks::StartChecks { mut io, shard_count } =
+            checks::run(config, &options, &plan, &transport, &mut Err)?; // `Err` stops at the first failed check
         let lock = options.data_dir.lock(&mut *io)?;
-        Ok::<_, Error>((plan, shards, lock))
+        Ok::<_, Error>((plan, shard_count, lock))
     })??;
-    let rendezvous = Rendezvous::new(shards, lock);
+    let rendezvous = Rendezvous::new(shard_count, lock);
     let (transport, machine_factory) = (Arc::new(transport), Arc::new(Mutex::new(machine_factory)));
-    let make_shard = |make_shard| {
+    let make_shard = |shard_number| {
         let machine_factory = Arc::clone(&machine_factory);
         let inputs = ShardInputs {
             plan: plan.clone(),
-            options: options.for_shard(ShardId(make_shard), shards),
+            options: options.for_shard(ShardId(shard_number), shard_count),
             transport: Arc::clone(&transport),
             machine_factory: Box::new(move |name| {
                 machine_factory.lock().unwrap_or_else(PoisonError::into_inner)(name)
@@ -63,7 +63,7 @@ pub(crate) fn prepare(
         };
         UnstartedShard::new(ShardRunner::new(Arc::clone(&rendezvous), inputs))
     };
-    let shards = (0..shards).map(make_shard).collect();
+    let shards = (0..shard_count).map(make_shard).collect();
     Ok((rendezvous, shards))
 }
 

@@ -1,8 +1,8 @@
 //! The rendezvous of a node's shards. Each shard reports here, from its own thread, when it has started, when it is
 //! open, and when it has exited.
 //!
-//! No shard starts or joins another shard, so their hosts may run them in any order. The last shard to exit releases
-//! the data directory and then publishes the node's outcome.
+//! No shard starts or joins another shard, so the threads that drive them may run them in any order. The last shard to
+//! exit releases the data directory and then publishes the node's outcome.
 
 use crate::mailbox::inbox::Inbox;
 use crate::mailbox::inbox_receiver::{InboxReceiver, inbox};
@@ -32,11 +32,12 @@ pub struct OpenedNode {
 pub(crate) struct Rendezvous {
     shard_count: usize,
     pub(crate) lifecycle: Arc<Lifecycle>,
-    /// `None` if the node has only one shard.
+    /// The state that the shards share while they run, or `None` if the node has only one shard.
     shared_view: Option<Arc<SharedView>>,
     reports: Mutex<ShardReports>,
 }
 
+/// What the shards have reported so far, and the lock on the data directory.
 #[derive(Debug, Default)]
 struct ShardReports {
     inboxes: BTreeMap<ShardId, Inbox>,
@@ -59,11 +60,12 @@ impl Rendezvous {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Creates the inbox of a shard that has started. The last shard to arrive connects all shards and wakes them.
+    /// Creates the inbox (the queue of requests from other threads) of a shard that has started. The last shard to
+    /// arrive gives every shard access to all inboxes, and wakes the shards.
     pub(super) fn arrive(&self, options: &Options, waker: Waker) -> InboxReceiver {
         self.lifecycle.register_shard(waker.clone());
-        let (inbox, mut commands) = inbox(options.limits.inbox, waker, Arc::clone(&self.lifecycle));
-        (commands.has_threads, commands.shared_view) = (true, self.shared_view.clone());
+        let (inbox, mut inbox_receiver) = inbox(options.limits.inbox, waker, Arc::clone(&self.lifecycle));
+        (inbox_receiver.has_threads, inbox_receiver.shared_view) = (true, self.shared_view.clone());
         let mut reports = self.reports();
         reports.inboxes.insert(options.shard, inbox);
         if let Some(shared_view) =
@@ -74,7 +76,7 @@ impl Rendezvous {
             drop(reports);
             inboxes.iter().for_each(Inbox::wake);
         }
-        commands
+        inbox_receiver
     }
 
     /// Whether every shard has started.
@@ -94,9 +96,10 @@ impl Rendezvous {
         let mut opened =
             reports.open.values().next().filter(|_| reports.open.len() == self.shard_count)?.clone();
         if self.shard_count > 1 {
-            let recovered = reports.open.iter().filter(|(_, opened)| !opened.recovery.is_empty());
-            let parts = recovered.map(|(shard, opened)| format!("shard {shard}: {}", opened.recovery));
-            opened.recovery = Vec::from_iter(parts).join("; ");
+            let recovered_shards = reports.open.iter().filter(|(_, opened)| !opened.recovery.is_empty());
+            let descriptions =
+                recovered_shards.map(|(shard, opened)| format!("shard {shard}: {}", opened.recovery));
+            opened.recovery = Vec::from_iter(descriptions).join("; ");
         }
         let mut inboxes = reports.inboxes.values().cloned();
         Some((Inboxes::new(inboxes.next()?, inboxes.collect()), opened))

@@ -25,7 +25,7 @@ pub(super) enum ThreadOwner<'a> {
 impl<'a> ThreadOwner<'a> {
     /// Opens the shard's I/O backend on the calling thread.
     fn open_io(self, ShardInputs { plan, options, .. }: &ShardInputs) -> Result<Box<dyn Io + 'a>, Error> {
-        let opened = match self {
+        let open_result = match self {
             ThreadOwner::Engine => {
                 // The thread has inherited the CPU affinity of the thread that opened the engine.
                 tidelog_io::unpin();
@@ -34,9 +34,10 @@ impl<'a> ThreadOwner<'a> {
             }
             ThreadOwner::Application(guest_handle) => guest_handle.open(plan),
         };
-        opened.map_err(|e| Error::Host { reason: e.to_string() })
+        open_result.map_err(|e| Error::Host { reason: e.to_string() })
     }
 
+    /// Whether the application has dropped its handle to the shard, which must then exit.
     fn has_dropped_shard(self) -> bool {
         matches!(self, ThreadOwner::Application(guest_handle) if guest_handle.is_dropped())
     }
@@ -55,7 +56,9 @@ pub(super) struct ShardInputs {
 pub(super) struct ShardRunner {
     rendezvous: Arc<Rendezvous>,
     pub(super) shard: ShardId,
+    /// `None` once the shard has begun to run.
     inputs: Option<ShardInputs>,
+    /// The outcome to report on drop. It is [`Error::Dropped`] unless the shard has run.
     outcome: Result<(), Error>,
 }
 
@@ -74,7 +77,7 @@ impl ShardRunner {
 
     fn run_on_back_end(&self, inputs: ShardInputs, owner: ThreadOwner<'_>) -> Result<(), Error> {
         let mut io = owner.open_io(&inputs)?;
-        // The backend must outlive a panic, so that it can still yield to the host while it shuts down.
+        // The backend must outlive a panic, so that it can still yield to the application while it shuts down.
         let outcome = catch_panic(|| self.run_node(&mut *io, inputs, owner));
         if matches!(outcome, Err(Error::DiskHangs { .. })) {
             // The kernel may still write from the backend's memory into the directory, so neither the memory nor the
@@ -91,7 +94,7 @@ impl ShardRunner {
     fn run_node(&self, io: &mut dyn Io, inputs: ShardInputs, owner: ThreadOwner<'_>) -> Result<(), Error> {
         let ShardInputs { options, transport, machine_factory, .. } = inputs;
         let transport = transport(&options)?;
-        let commands = self.rendezvous.arrive(&options, io.waker());
+        let inbox_receiver = self.rendezvous.arrive(&options, io.waker());
         while !self.rendezvous.all_arrived() {
             if owner.has_dropped_shard() {
                 return Err(dropped_error(self.shard));
@@ -100,7 +103,7 @@ impl ShardRunner {
             }
             io.poll(Wait::Forever, &mut Vec::new());
         }
-        let mut node = Node::open(io, options, transport, commands, machine_factory)?;
+        let mut node = Node::open(io, options, transport, inbox_receiver, machine_factory)?;
         let outcome = self.drive(io, &mut node, owner);
         if let Err(error) = &outcome {
             tracing::error!(shard = %self.shard, %error, "shutting down the node after an error");
@@ -129,6 +132,7 @@ impl ShardRunner {
 
 impl Drop for ShardRunner {
     fn drop(&mut self) {
+        // Drop the inputs first, because a shard reports its exit only after it has released all its resources.
         self.inputs = None;
         self.rendezvous.record_exit(self.shard, std::mem::replace(&mut self.outcome, Ok(())));
     }

@@ -41,8 +41,8 @@ pub(crate) struct ApplyThreads {
     /// Without threads, the maximum delay before a call is executed.
     delay_max: Duration,
     /// Without threads, the time at which each lane's next call is due, and the earliest of these times.
-    due: BTreeMap<LaneKey, Monotonic>,
-    first_due: Option<Monotonic>,
+    due_times: BTreeMap<LaneKey, Monotonic>,
+    first_due_at: Option<Monotonic>,
     /// The calls that were running at the last stall check.
     running: BTreeMap<LaneKey, RunningCall>,
     next_stall_check: Monotonic,
@@ -55,10 +55,12 @@ pub(crate) struct RunningCall {
     pub(crate) call: &'static str,
     /// The time at which the shard first saw the call running.
     pub(crate) since: Monotonic,
+    /// Distinguishes this call from later calls in the same lane.
     sequence: u64,
     is_stalled: bool,
 }
 
+/// The state that the shard shares with its apply threads.
 struct Pool {
     state: Mutex<Lanes>,
     has_work: Condvar,
@@ -78,6 +80,7 @@ struct Lanes {
     ready: VecDeque<LaneKey>,
     /// The partitions whose calls have finished.
     finished: Vec<PartitionId>,
+    /// The first panic of a call, or the failure to start a thread. The node must then shut down.
     failure: Option<Error>,
     calls_started: u64,
     thread_count: usize,
@@ -127,9 +130,10 @@ impl Pool {
             return;
         }
         let mut lanes = self.lock();
-        let is_ready = !lanes.queues.contains_key(&key);
+        let was_lane_idle = !lanes.queues.contains_key(&key);
         lanes.queues.entry(key).or_default().waiting.push_back((name, job));
-        if !is_ready {
+        if !was_lane_idle {
+            // The lane is already in `ready`, or returns there when its running call finishes.
             return;
         }
         lanes.ready.push_back(key);
@@ -143,6 +147,7 @@ impl Pool {
                     (lanes.thread_count, lanes.idle_threads) =
                         (lanes.thread_count + 1, lanes.idle_threads + 1)
                 }
+                // One of the existing threads will execute the call.
                 Err(_) if lanes.thread_count > 0 => {}
                 Err(error) => {
                     let reason = format!("no thread could be started for the state machines: {error}");
@@ -206,12 +211,12 @@ impl ApplyThreads {
             is_shutting_down,
             results,
         };
-        let (due, running) = Default::default();
+        let (due_times, running) = Default::default();
         ApplyThreads {
             pool: Arc::new(pool),
             delay_max,
-            due,
-            first_due: None,
+            due_times,
+            first_due_at: None,
             running,
             next_stall_check: Monotonic(0),
         }
@@ -226,7 +231,7 @@ impl ApplyThreads {
     /// The time at which [`Self::take_finished`] has work, unless a thread wakes the shard earlier.
     #[inline]
     pub(crate) fn deadline(&self, now: Monotonic) -> Option<Monotonic> {
-        if self.pool.has_pending_events.load(Ordering::Acquire) { Some(now) } else { self.first_due }
+        if self.pool.has_pending_events.load(Ordering::Acquire) { Some(now) } else { self.first_due_at }
     }
 
     /// Returns the partitions whose calls have finished. Without threads, it first executes the calls that are due, and
@@ -250,19 +255,19 @@ impl ApplyThreads {
     fn run_due_calls(&mut self, io: &mut dyn Io, other_completions: &mut Vec<Completion>) {
         let now = io.precise_now();
         for key in std::mem::take(&mut self.pool.lock().ready) {
-            let delay = match u64::try_from(self.delay_max.as_nanos()).unwrap_or(u64::MAX) {
+            let delay_ns = match u64::try_from(self.delay_max.as_nanos()).unwrap_or(u64::MAX) {
                 0 => 0,
-                max => io.random() % max,
+                delay_max_ns => io.random() % delay_max_ns,
             };
-            self.due.insert(key, now.after(Duration::from_nanos(delay)));
+            self.due_times.insert(key, now.after(Duration::from_nanos(delay_ns)));
         }
-        for (key, _) in self.due.extract_if(.., |_, at| *at <= now) {
+        for (key, _) in self.due_times.extract_if(.., |_, at| *at <= now) {
             let (job, mut foreground) = (self.pool.lock().start_call(key), Foreground::new(io));
             job(&mut CallingThread { pool: &self.pool, shard_io: Some(&mut foreground) });
             other_completions.extend(foreground.finish());
             self.pool.lock().finish_call(key);
         }
-        self.first_due = self.due.values().copied().min();
+        self.first_due_at = self.due_times.values().copied().min();
         if !self.pool.lock().ready.is_empty() {
             self.pool.notify_shard();
         }
@@ -275,17 +280,23 @@ impl ApplyThreads {
             return;
         }
         self.next_stall_check = now.after(STALL_CHECK_INTERVAL);
-        let previous = std::mem::take(&mut self.running);
+        let previously_running = std::mem::take(&mut self.running);
         for (key, queue) in &self.pool.lock().queues {
             let Some((call, sequence)) = queue.running else { continue };
-            let new = RunningCall { partition: key.0, call, since: now, sequence, is_stalled: false };
-            self.running
-                .insert(*key, previous.get(key).copied().filter(|it| it.sequence == sequence).unwrap_or(new));
+            let new_call = RunningCall { partition: key.0, call, since: now, sequence, is_stalled: false };
+            self.running.insert(
+                *key,
+                previously_running
+                    .get(key)
+                    .copied()
+                    .filter(|running| running.sequence == sequence)
+                    .unwrap_or(new_call),
+            );
         }
         for running in self
             .running
             .values_mut()
-            .filter(|it| !it.is_stalled && now.since(it.since) >= CALL_STALL_THRESHOLD)
+            .filter(|running| !running.is_stalled && now.since(running.since) >= CALL_STALL_THRESHOLD)
         {
             running.is_stalled = true;
             report(running);
@@ -297,8 +308,8 @@ impl ApplyThreads {
         self.running.values().filter(|running| running.is_stalled)
     }
 
-    /// Shuts the pool down and waits for the remaining calls. It waits by polling `io`, so it does not block a host
-    /// thread, and it discards the completions.
+    /// Shuts the pool down and waits for the remaining calls. It waits by polling `io`, so that it does not block
+    /// an application's thread that drives the shard. The I/O completions that arrive meanwhile are discarded.
     ///
     /// # Errors
     /// Fails if a call has panicked or does not return in time. A hung thread is left running.
@@ -344,7 +355,7 @@ impl Drop for ApplyThreads {
             drop(
                 self.pool
                     .has_work
-                    .wait_timeout_while(self.pool.lock(), SHUTDOWN_TIMEOUT, |it| !it.queues.is_empty()),
+                    .wait_timeout_while(self.pool.lock(), SHUTDOWN_TIMEOUT, |lanes| !lanes.queues.is_empty()),
             );
         }
     }
@@ -418,6 +429,7 @@ impl<T> Clone for CallHandle<T> {
 /// The context of the thread that executes a call.
 pub(crate) struct CallingThread<'a, 'io> {
     pool: &'a Pool,
+    /// The shard's I/O backend, if there are no threads and the shard executes the call itself.
     shard_io: Option<&'a mut Foreground<'io>>,
 }
 

@@ -10,11 +10,12 @@ use std::time::Duration;
 use tidelog_types::Monotonic;
 use tidelog_wal::CommitDelay;
 
-/// A batch waits for network clients only if the maximum delay is longer than this. Their round trip is hardly ever
-/// shorter, and their late arrival would turn off the waiting for in-process writers too.
+/// A batch waits for network clients only if the maximum delay is longer than this, because their round trip is hardly
+/// ever shorter. Otherwise they would keep arriving too late, and [`CommitDelay`] would react by no longer waiting for
+/// in-process writers either.
 const ROUND_TRIP_MIN: Duration = Duration::from_micros(300);
-/// The maximum number of appends that accumulate in the inbox without waking the shard. Beyond that, they are encoded
-/// while the disk is writing, so that the next batch is ready in time.
+/// The maximum number of appends that accumulate in the shard's inbox (its request queue) without waking the shard.
+/// Beyond that, the shard wakes and encodes them while the disk is writing, so that the next batch is ready in time.
 const ACCUMULATED_APPENDS_MAX: u64 = 63;
 
 /// Decides whether the open batch waits, by counting the writers that were just acknowledged and are expected to append
@@ -22,6 +23,7 @@ const ACCUMULATED_APPENDS_MAX: u64 = 63;
 #[derive(Debug)]
 pub(crate) struct BatchDelay {
     delay: CommitDelay,
+    /// Whether batches wait for network clients too, and not only for writers in this process.
     awaits_clients: bool,
     write_interval_min: Duration,
     target_bytes: usize,
@@ -141,6 +143,7 @@ mod tests {
     #[test]
     fn write_after_idle_period_is_not_delayed() {
         let mut delay = BatchDelay::new(DELAY_MAX, Duration::from_nanos(10), TARGET_BYTES);
+        // Writes must be 10 ns apart. They begin at 5, 15 and 40 ns, so the batches at 6 and 49 ns have to wait.
         let deadlines = [5, 6, 15, 40, 49]
             .map(|now| delay.should_delay(Monotonic(now), Some(1)).then(|| delay.deadline()));
         assert_eq!(

@@ -50,7 +50,9 @@ pub(crate) struct DiskMonitor {
     /// After a process pause: the start time of the write that was oldest then, and the time from which its age counts
     /// instead.
     age_reset: Option<(Monotonic, Monotonic)>,
+    /// The time of the last call to [`Self::observe`].
     now: Monotonic,
+    /// The start time of the oldest write that is not yet durable.
     oldest_write: Option<Monotonic>,
     stall_count: u64,
     /// The times of recent WAL failures.
@@ -78,7 +80,7 @@ impl DiskMonitor {
     /// completions yet. The age of each write is reset only once.
     pub(crate) fn on_process_pause(&mut self, now: Monotonic) {
         if let Some(oldest_write) = self.oldest_write
-            && self.age_reset.is_none_or(|(write, _)| write != oldest_write)
+            && self.age_reset.is_none_or(|(reset_write, _)| reset_write != oldest_write)
         {
             self.age_reset = Some((oldest_write, now));
         }
@@ -119,7 +121,7 @@ impl DiskMonitor {
     /// The time from which the age of the oldest write counts.
     fn pending_since(&self) -> Option<Monotonic> {
         self.oldest_write.map(|oldest_write| match self.age_reset {
-            Some((write, from)) if write == oldest_write => from,
+            Some((reset_write, from)) if reset_write == oldest_write => from,
             _ => oldest_write,
         })
     }
@@ -183,21 +185,26 @@ fn millis(time: Duration) -> u64 {
 mod tests {
     use super::*;
 
-    const MS: u64 = 1_000_000;
+    const NANOS_PER_MS: u64 = 1_000_000;
 
     fn at(ms: u64) -> Monotonic {
-        Monotonic(ms * MS)
+        Monotonic(ms * NANOS_PER_MS)
     }
 
+    /// A monitor with a stall timeout of 200 ms and an election timeout of 100 ms, so that the first stall
+    /// deprioritizes the disk for 1000 ms.
     fn new_monitor() -> DiskMonitor {
         DiskMonitor::new(Duration::from_millis(200), Duration::from_millis(100), at(0))
     }
 
-    /// Stalls the disk at `from` for `ms`, and returns the milliseconds for which it is then deprioritized.
-    fn stall(monitor: &mut DiskMonitor, from: u64, ms: u64) -> u64 {
-        assert_eq!(monitor.observe(at(from), Some(at(from))), None);
-        assert!(matches!(monitor.observe(at(from + ms), Some(at(from))), Some(DiskChange::Stalled { .. })));
-        match monitor.observe(at(from + ms), None) {
+    /// Stalls the disk at `from_ms` for `duration_ms`, and returns the milliseconds for which it is then deprioritized.
+    fn stall(monitor: &mut DiskMonitor, from_ms: u64, duration_ms: u64) -> u64 {
+        assert_eq!(monitor.observe(at(from_ms), Some(at(from_ms))), None);
+        assert!(matches!(
+            monitor.observe(at(from_ms + duration_ms), Some(at(from_ms))),
+            Some(DiskChange::Stalled { .. })
+        ));
+        match monitor.observe(at(from_ms + duration_ms), None) {
             Some(DiskChange::Recovered { deprioritized_for, .. }) => millis(deprioritized_for),
             other => panic!("{other:?}"),
         }

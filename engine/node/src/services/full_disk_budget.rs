@@ -9,27 +9,28 @@ use std::time::Duration;
 use tidelog_types::Monotonic;
 
 /// The number of entries that are admitted without delay.
-const BURST: u32 = 64;
+const UNDELAYED_ENTRIES: u32 = 64;
 /// The amount by which each further entry increases the delay.
 const DELAY_STEP: Duration = Duration::from_millis(20);
 
 /// Counts the entries that a shard has admitted since its disk became full.
 #[derive(Debug, Default)]
 pub(crate) struct FullDiskBudget {
-    admitted: u32,
-    next_at: Monotonic,
+    admitted_count: u32,
+    /// The earliest time at which the next entry may be written.
+    next_entry_at: Monotonic,
 }
 
 impl FullDiskBudget {
     /// Returns the time until the next entry may be written, or `None` if it may be written now.
     pub(crate) fn retry_after(&self, now: Monotonic) -> Option<Duration> {
-        (now < self.next_at).then(|| self.next_at.since(now))
+        (now < self.next_entry_at).then(|| self.next_entry_at.since(now))
     }
 
     /// Records that an entry was admitted.
     pub(crate) fn record_entry(&mut self, now: Monotonic) {
-        self.admitted = self.admitted.saturating_add(1);
-        self.next_at = now.after(DELAY_STEP * self.admitted.saturating_sub(BURST));
+        self.admitted_count = self.admitted_count.saturating_add(1);
+        self.next_entry_at = now.after(DELAY_STEP * self.admitted_count.saturating_sub(UNDELAYED_ENTRIES));
     }
 }
 
@@ -39,12 +40,12 @@ mod tests {
 
     #[test]
     fn disk_full_for_one_day_admits_few_thousand_entries() {
-        let (mut budget, mut now, mut undelayed) = (FullDiskBudget::default(), Monotonic(0), 0);
-        while now.since(Monotonic(0)) < Duration::from_secs(86_400) && budget.admitted < 10_000 {
-            undelayed += u32::from(now == Monotonic(0));
+        let (mut budget, mut now, mut undelayed_count) = (FullDiskBudget::default(), Monotonic(0), 0);
+        while now.since(Monotonic(0)) < Duration::from_secs(86_400) && budget.admitted_count < 10_000 {
+            undelayed_count += u32::from(now == Monotonic(0));
             budget.record_entry(now);
             now = now.after(budget.retry_after(now).unwrap_or_default());
         }
-        assert_eq!((undelayed, budget.admitted), (BURST + 1, 3003));
+        assert_eq!((undelayed_count, budget.admitted_count), (UNDELAYED_ENTRIES + 1, 3003));
     }
 }

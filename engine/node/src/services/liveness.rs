@@ -2,18 +2,18 @@
 //! which covers all the partitions that they share. In this module, *heartbeat* always means a shard heartbeat.
 //!
 //! A shard sends a heartbeat to each connected shard once per interval, and acknowledges the heartbeats that it
-//! receives. Followers need no per-partition heartbeat while their leader's shard sends heartbeats, and quiesced
-//! leaders send none ([`tidelog_consensus`], `replica/shard_heartbeats.rs`). Both sides rely on being notified when
-//! this no longer holds:
+//! receives. An idle partition can therefore *quiesce*: its leader sends no per-partition heartbeats, and its followers
+//! expect none while the leader's shard sends heartbeats (see `raft/shard_heartbeats.rs` in [`tidelog_consensus`]).
+//! Both sides rely on being notified when the other side's role ends:
 //!
 //! - Every heartbeat and ack lists the partitions in which the sender has stopped leading or following the receiver
 //!   since its previous message ([`Liveness::end_following`]). Heartbeats are sent after the other messages of the same
 //!   tick, and are processed after all messages that arrived with them, so an older message is never processed after
 //!   them.
-//! - A heartbeat carries the sender's WAL epoch. When the WAL is closed or reopened, all of its replicas stop leading
-//!   and following.
-//! - If the channel breaks, or heartbeats or acks stop for an election timeout, each partition falls back to its own
-//!   heartbeats.
+//! - A heartbeat carries the sender's *WAL epoch*, a number that changes each time its WAL is opened and is 0 while the
+//!   WAL is closed. When the WAL is closed or reopened, all of its replicas stop leading and following.
+//! - If the *channel* (the connection between the two shards) breaks, or heartbeats or acks stop for an election
+//!   timeout, each partition falls back to its own heartbeats.
 //!
 //! A shard that acknowledges a peer's heartbeat in the second half of its own interval sends its own heartbeats
 //! together with the ack. The shards of a cluster thus synchronise, and an idle shard wakes only once per interval.
@@ -27,7 +27,7 @@
 //! cost every node a message and a wake-up.
 //!
 //! If lease reads are enabled, an ack is also a lease promise: the local replicas that follow the receiver will not
-//! help to elect another leader for a while ([`tidelog_consensus`], `replica/shard_heartbeats.rs`).
+//! help to elect another leader for a while (see `raft/shard_heartbeats.rs` in [`tidelog_consensus`]).
 //!
 //! This module does not count votes or entries.
 
@@ -44,9 +44,9 @@ use tidelog_types::{Clock, Generation, Monotonic, NodeId, PartitionId};
 /// The maximum number of send times retained per peer. Given [`SEND_TIME_DIVISOR`], they cover several election
 /// timeouts.
 const SEND_TIMES_MAX: usize = 256;
-/// Reads cause extra heartbeats, so only the first send time is recorded within each period of the heartbeat interval
-/// divided by this number. That time stands in for all heartbeats of the period, and is too early by at most its
-/// length.
+/// Reads cause many extra heartbeats, so at most this many send times are recorded per heartbeat interval. A heartbeat
+/// whose send time is not recorded counts as sent at the previous recorded time. That is safe, because an earlier send
+/// time only shortens a lease or a timeout.
 const SEND_TIME_DIVISOR: u32 = 4;
 /// After the heartbeat interval divided by this number, a heartbeat for reads is sent without waiting for the ack of
 /// the previous heartbeat, because the peer may be hung or far away.
@@ -149,7 +149,7 @@ pub(crate) struct Liveness {
     /// tree.
     peers: Vec<(PeerShard, PeerLiveness)>,
     /// The number of the last heartbeat sent.
-    last_number: u64,
+    last_sent_number: u64,
     /// The time at which the next heartbeats to all peers are due.
     next_broadcast_at: Monotonic,
     /// The time from which a broadcast includes the unused channels again.
@@ -174,7 +174,7 @@ impl Liveness {
             interval,
             timeout,
             peers: Vec::new(),
-            last_number: 0,
+            last_sent_number: 0,
             next_broadcast_at: Monotonic(0),
             include_unused_at: Monotonic(0),
             version: 0,
@@ -236,7 +236,7 @@ impl Liveness {
 
     /// The number of the next heartbeat, which is sent at the end of a tick.
     pub(crate) fn next_number(&self) -> u64 {
-        self.last_number + 1
+        self.last_sent_number + 1
     }
 
     /// Requests an early heartbeat for the reads of this partition. The partition is notified when acks arrive.
@@ -274,7 +274,7 @@ impl Liveness {
             .iter()
             .filter(|(peer, _)| peer.node == node)
             .map(|(_, state)| state.last_acked.as_ref());
-        acks.max_by_key(|ack| ack.map_or(Duration::MAX, |it| it.acked_at.since(it.sent_at)))?
+        acks.max_by_key(|ack| ack.map_or(Duration::MAX, |ack| ack.acked_at.since(ack.sent_at)))?
     }
 
     /// Whether there is a channel to the node's shard for this partition.
@@ -307,8 +307,9 @@ impl Liveness {
 
     /// Whether a heartbeat shows that its sender's WAL was closed or reopened.
     pub(crate) fn ends_wal_epoch(&self, from: PeerShard, heartbeat: &ShardHeartbeat) -> bool {
-        let previous = self.find_peer(from).ok().and_then(|i| self.peers[i].1.wal_epoch);
-        previous.is_some_and(|previous| previous != 0 && previous != heartbeat.wal_epoch)
+        let previous_epoch = self.find_peer(from).ok().and_then(|i| self.peers[i].1.wal_epoch);
+        previous_epoch
+            .is_some_and(|previous_epoch| previous_epoch != 0 && previous_epoch != heartbeat.wal_epoch)
     }
 
     /// Handles a heartbeat or an ack. The caller handles the partitions that the message lists.
@@ -318,7 +319,8 @@ impl Liveness {
         from: PeerShard,
         heartbeat: &ShardHeartbeat,
     ) -> LivenessChanges {
-        let (in_flight_number, wal_epoch_ended) = (self.last_number, self.ends_wal_epoch(from, heartbeat));
+        let (last_sent_number, wal_epoch_ended) =
+            (self.last_sent_number, self.ends_wal_epoch(from, heartbeat));
         let Ok(i) = self.find_peer(from) else { return LivenessChanges::default() };
         let (_, state) = &mut self.peers[i];
         state.wal_epoch = Some(heartbeat.wal_epoch);
@@ -328,10 +330,11 @@ impl Liveness {
         }
         let mut changes = LivenessChanges { wal_epoch_ended, ..LivenessChanges::default() };
         if heartbeat.wal_epoch == 0 {
+            // The peer's WAL is closed.
             return changes;
         }
         let acked_count = state.send_times.partition_point(|(number, _)| *number <= heartbeat.acked_number);
-        if heartbeat.acked_number <= in_flight_number
+        if heartbeat.acked_number <= last_sent_number
             && let Some(i) = acked_count.checked_sub(1)
             && let Some((_, sent_at)) = state.send_times.get(i).copied()
         {
@@ -349,6 +352,7 @@ impl Liveness {
             self.version += 1;
         }
         if heartbeat.number == 0 {
+            // The message only carries an ack or lists, so it is no heartbeat and needs no ack.
             return changes;
         }
         state.pending_ack = heartbeat.number;
@@ -357,8 +361,9 @@ impl Liveness {
         changes
     }
 
-    /// Restarts the peers' timeouts after this process was paused, except for peers that have sent no heartbeat since
-    /// the previous pause.
+    /// Restarts the peers' timeouts after this process was paused, because their heartbeats may not have been read yet.
+    /// A peer that has sent no heartbeat since the previous pause is excluded, since repeated pauses could otherwise
+    /// hide its failure forever.
     pub(crate) fn on_process_pause(&mut self, now: Monotonic) {
         for (_, state) in &mut self.peers {
             if !std::mem::replace(&mut state.timeout_extended, true) {
@@ -449,7 +454,7 @@ impl Liveness {
     ) {
         self.send_requested = false;
         let interval = self.interval;
-        self.last_number += u64::from(self.is_heartbeat_due(clock.now));
+        self.last_sent_number += u64::from(self.is_heartbeat_due(clock.now));
         let is_broadcast = self.is_broadcast_due(clock.now);
         if is_broadcast {
             self.next_broadcast_at = clock.now.after(interval);
@@ -459,9 +464,9 @@ impl Liveness {
             self.include_unused_at = clock.now.after(self.timeout / UNUSED_CHANNEL_DIVISOR);
         }
         for (peer, state) in &mut self.peers {
-            let is_regular =
+            let is_periodic =
                 is_broadcast && (includes_unused || state.is_used.get() || state.send_times.is_empty());
-            let is_due = is_regular || state.read_heartbeat_at(interval).is_some_and(|at| clock.now >= at);
+            let is_due = is_periodic || state.read_heartbeat_at(interval).is_some_and(|at| clock.now >= at);
             if !is_due && state.pending_ack == 0 && state.ended_roles.is_empty() {
                 continue;
             }
@@ -483,9 +488,10 @@ impl Liveness {
                     take_front(&mut state.ended_roles, ENDED_LEADERSHIPS_MAX),
                     take_front(&mut state.leader_marks, LEADER_WATERMARKS_MAX),
                 );
+                // The lists do not fit into one message. Only the last message carries the number and the ack.
                 send(*peer, heartbeat(0, 0, ended, watermarks));
             }
-            let number = if is_due { self.last_number } else { 0 };
+            let number = if is_due { self.last_sent_number } else { 0 };
             let acked_number = std::mem::take(&mut state.pending_ack);
             if acked_number > 0 && !lease_promise.is_zero() {
                 self.lease_promises.insert(peer.node, clock.now.after(lease_promise));
@@ -532,8 +538,8 @@ impl Liveness {
 
 /// Takes at most `max` items from the front of a list.
 fn take_front<T>(list: &mut Vec<T>, max: usize) -> Vec<T> {
-    let rest = list.split_off(max.min(list.len()));
-    std::mem::replace(list, rest)
+    let remainder = list.split_off(max.min(list.len()));
+    std::mem::replace(list, remainder)
 }
 
 #[cfg(test)]

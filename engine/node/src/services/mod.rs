@@ -6,7 +6,7 @@
 //! | Service | Subject |
 //! |---|---|
 //! | [`ApplyThreads`] | the threads that call state machines |
-//! | [`Liveness`] | shard heartbeats and lease promises |
+//! | [`Liveness`] | the heartbeats between shards, and the promises on which leader leases rest |
 //! | [`ReadScheduler`] | the order, the number and the rate of reads |
 //! | [`PendingRead`] | a client's read, from its arrival until its response |
 //! | `sweeps` | the order in which partitions read for a lagging peer |

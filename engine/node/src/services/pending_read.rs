@@ -20,6 +20,7 @@ pub(crate) struct PendingRead {
     pub(crate) from: Start,
     /// No record below this offset is needed. It rises while the search for the start of the read advances.
     pub(crate) min_offset: Offset,
+    /// The offset at which the read ends, or `None` to read up to the end of the log.
     pub(crate) to: Option<Offset>,
     pub(crate) search: SearchRange,
     pub(crate) bytes_max: usize,
@@ -81,8 +82,8 @@ impl PendingRead {
         self.reply_to.is_awaited() || self.merged_readers.iter().any(ReplyTo::is_awaited)
     }
 
-    /// Charges work to the readers' accounts, and removes the readers whose requests the transport takes back to submit
-    /// again later. Returns `false` if no reader remains.
+    /// Charges work to the readers' client accounts. The transport may throttle a client by taking its request back and
+    /// submitting it again later, so such readers are removed from this read. Returns `false` if no reader remains.
     pub(crate) fn charge(&mut self, transport: &mut dyn ClientTransport, work: Work) -> bool {
         self.remove_readers(
             |reply_to| matches!(reply_to, ReplyTo::Client(client) if !transport.charge(*client, work)),
@@ -92,7 +93,8 @@ impl PendingRead {
     /// Removes the readers for which `should_remove` is true. Returns `false` if no reader remains.
     pub(crate) fn remove_readers(&mut self, mut should_remove: impl FnMut(&ReplyTo) -> bool) -> bool {
         self.merged_readers.retain(|reply_to| !should_remove(reply_to));
+        // If the first reader is removed, one of the merged readers takes its place.
         !should_remove(&self.reply_to)
-            || self.merged_readers.pop().map(|other| self.reply_to = other).is_some()
+            || self.merged_readers.pop().map(|merged_reader| self.reply_to = merged_reader).is_some()
     }
 }

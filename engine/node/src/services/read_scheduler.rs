@@ -4,6 +4,10 @@
 //! Client reads wait in a queue. Each tick serves a bounded number of bytes, from memory or from disk, and a bounded
 //! number of reads is in flight at once. A tick therefore stays short and heartbeats are sent on time, however many
 //! reads are requested.
+//!
+//! Reads for a lagging peer are rate-limited, and are ordered by their position in the WAL, so that partitions whose
+//! entries share a block read it together. One pass over the WAL in this order is a *sweep* ([`Sweeps`]). A read is
+//! *urgent*, and exempt from the rate limit, if the partition's entries are still waiting for a majority.
 
 use super::PendingRead;
 use super::sweeps::{SweepPermit, Sweeps};
@@ -84,15 +88,19 @@ pub(crate) struct ReadScheduler {
     /// Orders the reads for lagging peers.
     sweeps: Sweeps,
     last_read_id: u64,
+    /// The number of client reads in flight.
     client_reads: usize,
     /// The sum of the maximum sizes of the client reads in flight.
     client_bytes: usize,
-    /// Two queues of client reads: reads from the inbox, and reads from this shard's own connections. They are served
-    /// round-robin, because this shard's client accounts cannot throttle reads that another shard has forwarded.
+    /// Two queues of client reads: first the reads that other threads have sent to this shard's inbox, and second the
+    /// reads from this shard's own connections. They are served round-robin, because this shard's client accounts
+    /// cannot throttle reads that another shard has forwarded, so those could otherwise starve the second queue.
     client_queues: [VecDeque<(PartitionId, PendingRead)>; 2],
     /// The index of the queue that is tried first.
     next_queue: usize,
+    /// The number of disk reads in flight for peers whose log is corrupt.
     repair_reads: usize,
+    /// The number of outstanding requests to peers for replacements of this shard's corrupt entries.
     repair_fetches: usize,
     in_flight: BTreeMap<ReadId, ReadPurpose>,
     /// The number of client reads that this tick has handled, and their bytes.
@@ -128,9 +136,9 @@ impl ReadScheduler {
 
     /// The time at which the queue or [`Self::sweep`] has work, unless a read completes earlier.
     pub(crate) fn deadline(&self, load: &WalLoad, now: Monotonic) -> Option<Monotonic> {
-        let sweep =
+        let next_sweep_at =
             (!self.sweeps.is_empty()).then(|| self.next_sweep_times(load, now).map(|(_, at)| at).min());
-        Monotonic::earliest([sweep.flatten(), self.has_backlog.then_some(now)])
+        Monotonic::earliest([next_sweep_at.flatten(), self.has_backlog.then_some(now)])
     }
 
     /// Calls `admit` for each partition that may start a read for a peer in this tick.
@@ -138,9 +146,9 @@ impl ReadScheduler {
         if self.sweeps.is_empty() {
             return;
         }
-        let due: Vec<NodeId> =
+        let due_peers: Vec<NodeId> =
             self.next_sweep_times(load, now).filter(|(_, at)| *at <= now).map(|(peer, _)| peer).collect();
-        self.sweeps.advance(&due).for_each(admit);
+        self.sweeps.advance(&due_peers).for_each(admit);
     }
 
     /// Registers a disk read. Returns `None` if there are too many.
@@ -178,15 +186,15 @@ impl ReadScheduler {
         let is_throttled = !urgent
             && !permit.is_some_and(|permit| permit.is_urgent)
             && self.catch_up.is_throttled(load, now);
-        let bytes =
+        let granted_bytes =
             if is_throttled { self.catch_up.allowed_bytes(load, now, peer, bytes_max) } else { bytes_max };
-        if let Some(SweepPermit { nearby_partitions, .. }) = permit.filter(|_| bytes > 0)
+        if let Some(SweepPermit { nearby_partitions, .. }) = permit.filter(|_| granted_bytes > 0)
             && let Some(read) = self.start(ReadPurpose::Peer { partition, peer })
         {
             if !is_throttled {
                 self.catch_up.reset(peer);
             }
-            return Some((read, bytes, ReadLocality { nearby_partitions }));
+            return Some((read, granted_bytes, ReadLocality { nearby_partitions }));
         }
         self.sweeps.enqueue(peer, partition, urgent, position);
         None
@@ -332,7 +340,7 @@ mod tests {
     use super::*;
     use crate::request::{ConsistencyLevel, WaitPolicy};
 
-    const P: PartitionId = PartitionId(0);
+    const PARTITION: PartitionId = PartitionId(0);
     const NOW: Monotonic = Monotonic(1);
 
     fn read(bytes_max: usize) -> PendingRead {
@@ -345,23 +353,26 @@ mod tests {
     #[test]
     fn client_reads_leave_slots_for_peers_and_state_machines() {
         let mut reads = ReadScheduler::new(0);
-        let started: Vec<_> = std::iter::from_fn(|| reads.start_for_client(P, read(1)).ok()).collect();
+        let started: Vec<_> =
+            std::iter::from_fn(|| reads.start_for_client(PARTITION, read(1)).ok()).collect();
         assert_eq!(started.len(), CLIENT_READS_MAX);
-        let other_reads = std::iter::from_fn(|| reads.start(ReadPurpose::Apply { partition: P })).count();
+        let other_reads =
+            std::iter::from_fn(|| reads.start(ReadPurpose::Apply { partition: PARTITION })).count();
         assert_eq!(other_reads, READS_MAX - CLIENT_READS_MAX);
-        assert!(reads.finish(started[0]).is_some() && reads.start_for_client(P, read(1)).is_ok());
+        assert!(reads.finish(started[0]).is_some() && reads.start_for_client(PARTITION, read(1)).is_ok());
     }
 
     #[test]
     fn reaching_tick_limit_schedules_another_tick() {
         let (mut reads, load) = (ReadScheduler::new(0), WalLoad::default());
-        (0..2).for_each(|_| reads.enqueue(P, read(1)).unwrap());
-        for backlog in [Some(NOW), None] {
+        (0..2).for_each(|_| reads.enqueue(PARTITION, read(1)).unwrap());
+        // The first tick leaves a read in the queue, so another tick is due immediately. The second tick leaves none.
+        for expected_deadline in [Some(NOW), None] {
             reads.begin_tick();
             assert!(reads.dequeue().is_some());
             reads.record_served(TICK_BYTES_MAX);
             assert!(reads.dequeue().is_none());
-            assert_eq!(reads.deadline(&load, NOW), backlog);
+            assert_eq!(reads.deadline(&load, NOW), expected_deadline);
         }
     }
 
@@ -369,13 +380,13 @@ mod tests {
     fn peer_read_waits_for_sweep() {
         let (mut reads, load) = (ReadScheduler::new(0), WalLoad::default());
         let start = |reads: &mut ReadScheduler, peer, urgent| {
-            reads.start_for_peer(&load, NOW, (P, NodeId(peer)), 100, urgent, || Lsn(0)).is_some()
+            reads.start_for_peer(&load, NOW, (PARTITION, NodeId(peer)), 100, urgent, || Lsn(0)).is_some()
         };
         assert!(!start(&mut reads, 2, false));
         assert_eq!(reads.deadline(&load, NOW), Some(NOW));
         let mut admitted = Vec::new();
         reads.sweep(&load, NOW, |id| admitted.push(id));
-        assert_eq!(admitted, [P]);
+        assert_eq!(admitted, [PARTITION]);
         assert!(start(&mut reads, 2, false) && !start(&mut reads, 2, false));
         assert_eq!(reads.deadline(&load, NOW), None, "one read for the peer is in flight");
     }
@@ -385,10 +396,13 @@ mod tests {
     #[test]
     fn urgent_read_stays_in_sweep_and_ignores_rate_limit() {
         let (mut reads, mut load, peer) = (ReadScheduler::new(1), WalLoad::default(), NodeId(2));
+        // The WAL is being written, so the limit of one byte per second applies, and the peer has far exceeded it.
         load.observe(NOW, 1);
         reads.charge(&load, NOW, peer, 1 << 20);
         let start = |reads: &mut ReadScheduler, id, urgent| {
-            reads.start_for_peer(&load, NOW, (PartitionId(id), peer), 100, urgent, || Lsn(0)).map(|it| it.2)
+            reads
+                .start_for_peer(&load, NOW, (PartitionId(id), peer), 100, urgent, || Lsn(0))
+                .map(|(_, _, locality)| locality)
         };
         assert!(start(&mut reads, 0, false).is_none() && reads.deadline(&load, NOW) > Some(NOW));
         assert!(start(&mut reads, 1, true).is_none() && reads.deadline(&load, NOW) == Some(NOW));

@@ -26,17 +26,19 @@ pub(crate) struct ResultCache {
 impl ResultCache {
     /// Caches the result of an entry. `None` records that the result is too large.
     pub(crate) fn insert(&mut self, partition: PartitionId, entry: Position, result: Option<&[u8]>) {
-        let (key, cost) = (
+        let (key, cost_bytes) = (
             (partition, entry.index, entry.generation),
             ENTRY_OVERHEAD_BYTES + result.map_or(0, <[u8]>::len),
         );
         if self.results.insert(key, result.map(Box::from).ok_or(NoResult::TooLarge)).is_none() {
-            self.eviction_order.push_back((key, cost));
-            self.bytes += cost;
+            self.eviction_order.push_back((key, cost_bytes));
+            self.bytes += cost_bytes;
         }
-        while let Some((oldest, cost)) = self.eviction_order.pop_front_if(|_| self.bytes > BYTES_MAX) {
-            self.results.remove(&oldest);
-            self.bytes -= cost;
+        while let Some((oldest_key, cost_bytes)) =
+            self.eviction_order.pop_front_if(|_| self.bytes > BYTES_MAX)
+        {
+            self.results.remove(&oldest_key);
+            self.bytes -= cost_bytes;
         }
     }
 
@@ -57,9 +59,11 @@ mod tests {
     fn cache_retains_newest_16_mib_of_results() {
         let (mut cache, position) =
             (ResultCache::default(), |index| Position::new(Index(index), Generation(1)));
+        // Each result costs 16 KiB, so 1024 results fit, and the 1025th evicts the result at index 0.
         (0..=1024).for_each(|index| {
             cache.insert(PartitionId(1), position(index), Some(&[7; (16 << 10) - ENTRY_OVERHEAD_BYTES]))
         });
+        // Look up the evicted result, the oldest retained result, and a result that was never cached.
         let errors = [(1, 0), (1, 1), (2, 1)]
             .map(|(partition, index)| cache.get(PartitionId(partition), position(index)).err());
         assert_eq!(errors, [Some(NoResult::Evicted), None, Some(NoResult::Evicted)]);

@@ -2,8 +2,8 @@
 //! after a WAL batch ran out of space.
 //!
 //! After a batch has failed for lack of space, it is unknown which of its bytes were written, so the WAL is reopened.
-//! It then rejects entries for a backoff period that doubles each time. This happens with quotas, and on file systems
-//! that do not overwrite in place.
+//! It then rejects entries for a backoff period that doubles each time. Although segments are preallocated, a write
+//! can run out of space under a quota, or on a file system that does not overwrite in place.
 
 use crate::mailbox::events::Event;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use tidelog_types::Monotonic;
 const QUERY_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval between queries while the shard is waiting for space.
 const QUERY_INTERVAL_SHORT: Duration = Duration::from_millis(500);
-/// The timeout of a query.
+/// The time after which an unanswered query is given up, so that a new query may start.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The initial and the maximum time for which entries are rejected after a batch ran out of space.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
@@ -64,7 +64,7 @@ impl SpaceMonitor {
         self.next_query_at = now.after(QUERY_INTERVAL_SHORT);
     }
 
-    /// The time of the next query.
+    /// The time of the next query, or `None` while a query is in flight.
     pub(crate) fn deadline(&self) -> Option<Monotonic> {
         self.query_started_at.is_none().then_some(self.next_query_at)
     }
@@ -85,8 +85,8 @@ impl SpaceMonitor {
     }
 
     /// Returns an event when space becomes low (appends are still accepted at that point), and when there is enough
-    /// space again. The extra segment provides hysteresis, so that alternately creating and freeing a segment causes no
-    /// events.
+    /// space again. Space counts as enough only at one segment above `needed_bytes`. This hysteresis prevents a stream
+    /// of events when segments are alternately created and freed.
     #[inline]
     pub(crate) fn observe(
         &mut self,
@@ -143,7 +143,9 @@ mod tests {
     #[test]
     fn low_space_is_reported_once_and_clears_with_hysteresis() {
         let mut space = SpaceMonitor::default();
-        let events = [100, 99, 50, 109, 110, 100].map(|free| space.observe(free, 100, 10));
+        let (needed_bytes, segment_bytes) = (100, 10);
+        let events = [100, 99, 50, 109, 110, 100]
+            .map(|free_bytes| space.observe(free_bytes, needed_bytes, segment_bytes));
         assert!(matches!(
             events,
             [None, Some(Event::SpaceLow { .. }), None, None, Some(Event::SpaceEnough { .. }), None]
@@ -152,14 +154,14 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_cap_then_resets() {
-        let (mut space, mut now) = (SpaceMonitor::default(), 0);
-        for duration in [1, 2, 4, 8, 16, 30, 30] {
-            space.start_backoff(at(now));
-            assert_eq!(space.backoff_until(at(now)), Some(at(now + duration)));
-            now += duration;
+        let (mut space, mut now_secs) = (SpaceMonitor::default(), 0);
+        for backoff_secs in [1, 2, 4, 8, 16, 30, 30] {
+            space.start_backoff(at(now_secs));
+            assert_eq!(space.backoff_until(at(now_secs)), Some(at(now_secs + backoff_secs)));
+            now_secs += backoff_secs;
         }
-        assert_eq!(space.backoff_until(at(now)), None);
-        space.start_backoff(at(now + 30));
-        assert_eq!(space.backoff_until(at(now + 30)), Some(at(now + 31)));
+        assert_eq!(space.backoff_until(at(now_secs)), None);
+        space.start_backoff(at(now_secs + 30));
+        assert_eq!(space.backoff_until(at(now_secs + 30)), Some(at(now_secs + 31)));
     }
 }

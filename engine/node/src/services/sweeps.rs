@@ -5,12 +5,13 @@
 //! read whenever they could, they would drift apart, and each would read every block separately. The partitions with
 //! the lowest position therefore go first, and the others wait until the sweep reaches them (the elevator algorithm).
 //!
-//! A partition is *urgent* if its entries are still waiting for a majority. It keeps its position in the queue, and no
-//! rate limit applies to its peer's queue meanwhile. A sweep may take hours, so each admitted group that has no urgent
-//! partition also includes the first urgent partition from further ahead.
+//! The sweep advances by *admitting* a group of partitions from the front of the queue. An admitted partition leaves
+//! the queue, and gets a permit to start one read during the rest of the shard's current tick (event-loop iteration).
+//! If it no longer needs to read, its permit expires unused, so a queued partition never has to be cancelled.
 //!
-//! An admitted partition may start its read during the rest of the shard's current tick. If it no longer needs to read,
-//! it simply drops out of the queue this way.
+//! A partition is *urgent* if its entries are still waiting for a majority. It keeps its position in the queue, but no
+//! rate limit applies to its peer's queue meanwhile. A sweep may take hours, so each admitted group that has no urgent
+//! partition also includes the first urgent partition from later in the WAL.
 
 use std::collections::{BTreeMap, BTreeSet};
 use tidelog_types::{Lsn, NodeId, PartitionId};
@@ -20,7 +21,8 @@ use tidelog_wal::ReadLocality;
 /// they are close to each other in the WAL.
 const GROUP_SIZE_MIN: usize = 3;
 const GROUP_SIZE_MAX: usize = 32;
-/// The maximum number of nearby partitions that are counted.
+/// The limit for counting *nearby* partitions, which are those within [`ReadLocality::NEAR_BYTES`] of the queue's
+/// front.
 const NEARBY_MAX: usize = 128;
 
 /// The partitions that are waiting to read for one peer. Each partition is queued at most once.
@@ -128,10 +130,12 @@ mod tests {
     #[test]
     fn partitions_that_are_ahead_wait_for_the_others() {
         let mut sweeps = Sweeps::default();
-        let mut blocks: Vec<u64> = (0..256).map(|id| 7 - id / 32).collect();
+        // The block that each partition reads next. Groups of 32 partitions start at each of the blocks 0 to 7, and
+        // every partition reads up to block 19.
+        let mut next_blocks: Vec<u64> = (0..256).map(|id| 7 - id / 32).collect();
         let position = |block: u64| move || Lsn(block * ReadLocality::NEAR_BYTES);
         (0..)
-            .zip(&blocks)
+            .zip(&next_blocks)
             .for_each(|(id, block)| sweeps.enqueue(PEER, PartitionId(id), false, position(*block)));
         let mut blocks_read = Vec::new();
         while sweeps.peers().next().is_some() {
@@ -141,7 +145,7 @@ mod tests {
                         .take_permit(PEER, id)
                         .is_some_and(|permit| permit.nearby_partitions >= GROUP_SIZE_MAX - 1)
                 );
-                let block = &mut blocks[id.0 as usize];
+                let block = &mut next_blocks[id.0 as usize];
                 blocks_read.push(std::mem::replace(block, *block + 1));
                 if *block < 20 {
                     sweeps.enqueue(PEER, id, false, position(*block));
@@ -154,14 +158,15 @@ mod tests {
 
     #[test]
     fn urgent_partition_does_not_wait_for_long_sweep() {
-        let (mut sweeps, urgent) = (Sweeps::default(), PartitionId(100));
+        let (mut sweeps, urgent_id) = (Sweeps::default(), PartitionId(100));
         (0..100).for_each(|id| sweeps.enqueue(PEER, PartitionId(id), false, || Lsn(0)));
+        // The last partition is queued far after the other 100, and becomes urgent while it waits.
         [false, true]
             .into_iter()
-            .for_each(|is_urgent| sweeps.enqueue(PEER, urgent, is_urgent, || Lsn(1 << 40)));
+            .for_each(|is_urgent| sweeps.enqueue(PEER, urgent_id, is_urgent, || Lsn(1 << 40)));
         assert_eq!(sweeps.advance(&[PEER]).count(), GROUP_SIZE_MAX + 1);
         assert_eq!(
-            sweeps.take_permit(PEER, urgent),
+            sweeps.take_permit(PEER, urgent_id),
             Some(SweepPermit { nearby_partitions: 0, is_urgent: true })
         );
         assert_eq!(sweeps.peers().next(), Some((PEER, false)));
@@ -172,6 +177,7 @@ mod tests {
         let (mut sweeps, id) = (Sweeps::default(), PartitionId(1));
         sweeps.enqueue(PEER, id, false, || Lsn(5));
         sweeps.enqueue(PEER, id, false, || Lsn(9));
+        // The partition is admitted once, only for its own peer, and its permit expires with the next advance.
         assert_eq!(sweeps.advance(&[NodeId(2)]).count(), 0);
         assert_eq!(sweeps.advance(&[PEER]).collect::<Vec<_>>(), [id]);
         assert_eq!(sweeps.advance(&[PEER]).count(), 0);

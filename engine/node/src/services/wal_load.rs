@@ -14,10 +14,11 @@ const CHUNK_BYTES: usize = 512 << 10;
 /// The burst allowance, expressed as time at the full rate.
 const BURST: Duration = Duration::from_millis(100);
 
-/// The write load of the WAL, as the shard's housekeeping observes it.
+/// The write load of the WAL, as sampled by the shard's housekeeping (its periodic background work).
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct WalLoad {
     bytes_written: u64,
+    /// The time from which the WAL counts as idle, unless it writes again first.
     idle_at: Monotonic,
     /// The start of the current window, and the total bytes written at that time.
     window: (Monotonic, u64),
@@ -33,9 +34,9 @@ impl WalLoad {
         let (window_start, bytes_at_start) = self.window;
         let elapsed = now.since(window_start);
         if elapsed >= WINDOW {
-            let per_ms =
+            let bytes_per_ms =
                 (bytes_written - bytes_at_start) / u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-            (self.bytes_per_second, self.window) = (per_ms.saturating_mul(1000), (now, bytes_written));
+            (self.bytes_per_second, self.window) = (bytes_per_ms.saturating_mul(1000), (now, bytes_written));
         }
     }
 
@@ -96,9 +97,10 @@ impl CatchUpThrottle {
     /// Records that `bytes` were read for a peer.
     pub(super) fn record_read(&mut self, load: &WalLoad, now: Monotonic, peer: NodeId, bytes: usize) {
         let rate = self.rate.max(load.bytes_per_second.saturating_mul(2)).max(1);
-        let cost = Duration::from_nanos((bytes as u64).saturating_mul(1_000_000_000) / rate);
+        let time_at_full_rate = Duration::from_nanos((bytes as u64).saturating_mul(1_000_000_000) / rate);
+        // A peer that has not read for a while gets credit for at most `BURST` of that time.
         let earliest = Monotonic(now.0.saturating_sub(BURST.as_nanos() as u64));
-        self.next_at.insert(peer, self.next_at(peer).max(earliest).after(cost));
+        self.next_at.insert(peer, self.next_at(peer).max(earliest).after(time_at_full_rate));
     }
 }
 
@@ -113,28 +115,29 @@ mod tests {
     }
 
     /// Returns the bytes read for each of two peers in ten seconds, with one tick per millisecond, while the WAL writes
-    /// at `wal_rate`.
+    /// at `wal_rate`. `rate` is the configured limit, and each peer requests 3 MiB in every tick.
     fn bytes_read(rate: u64, wal_rate: u64) -> u64 {
-        let (mut load, mut catch_up, mut sum) = (WalLoad::default(), CatchUpThrottle::new(rate), 0);
+        let (mut load, mut catch_up, mut bytes_per_peer) =
+            (WalLoad::default(), CatchUpThrottle::new(rate), 0);
         for ms in 0..10_000 {
             load.observe(at(ms), wal_rate * (ms + 1) / 1000);
             for peer in [2, 3].map(NodeId) {
                 let bytes = catch_up.allowed_bytes(&load, at(ms), peer, 3 << 20);
                 if bytes > 0 {
                     catch_up.record_read(&load, at(ms), peer, bytes);
-                    sum += bytes as u64 / 2;
+                    bytes_per_peer += bytes as u64 / 2;
                 }
             }
         }
-        sum
+        bytes_per_peer
     }
 
     #[test]
     fn lagging_peer_gets_configured_rate_or_twice_wal_rate() {
-        let is_near = |sum: u64, expected: u64| sum.abs_diff(expected) <= expected / 20;
+        let is_near = |bytes_per_peer: u64, expected: u64| bytes_per_peer.abs_diff(expected) <= expected / 20;
         assert!(is_near(bytes_read(8 * MIB, MIB), 80 * MIB), "{}", bytes_read(8 * MIB, MIB));
         assert!(is_near(bytes_read(8 * MIB, 20 * MIB), 400 * MIB), "{}", bytes_read(8 * MIB, 20 * MIB));
-        assert_eq!(bytes_read(0, MIB), 10_000 * 3 * MIB, "no limit");
-        assert!(bytes_read(8 * MIB, 0) >= 9000 * 3 * MIB, "an idle WAL");
+        assert_eq!(bytes_read(0, MIB), 10_000 * 3 * MIB, "a rate of 0 means no limit");
+        assert!(bytes_read(8 * MIB, 0) >= 9000 * 3 * MIB, "an idle WAL lifts the limit");
     }
 }

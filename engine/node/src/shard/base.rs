@@ -1,5 +1,8 @@
 //! [`ShardBase`]: the parts of a shard that outlive its WAL, and the steps of a tick that are the same in every state
 //! of the WAL.
+//!
+//! A *tick* is one iteration of the shard's event loop. Its *housekeeping* is the work that appends do not need, which
+//! most ticks skip (see `scheduler`). The *siblings* are the other shards of the same node.
 
 use super::MachineFactory;
 use super::control::ControlHost;
@@ -32,13 +35,16 @@ const INBOX_REQUESTS_PER_TICK: usize = 4096;
 pub(super) struct ShardBase {
     pub(super) options: Options,
     pub(super) network: Network,
+    /// The requests from other threads of this process.
     pub(super) inbox: InboxReceiver,
     pub(super) services: Scheduled<ShardServices>,
     pub(super) started_at: Monotonic,
+    /// Collects the shard's metrics.
     pub(super) meter: Meter,
     /// The time at which the last tick asked to run again.
     pub(super) next_tick_at: Monotonic,
-    /// The clock readings for this tick, with the steady clock in place of the wall clock.
+    /// The clock readings for this tick, with the steady clock (a time of day that does not jump) in place of the wall
+    /// clock.
     pub(super) clock: Clock,
     pub(super) completions: Vec<Completion>,
     pub(super) wal_events: Vec<WalEvent>,
@@ -111,7 +117,7 @@ impl ShardBase {
     }
 
     /// Detects a pause of this process, so that the lack of messages during the pause does not count against its peers
-    /// (R7). Returns whether there was a pause.
+    /// (requirement R7 in `docs/requirements.md`). Returns whether there was a pause.
     pub(super) fn detect_process_pause(&mut self) -> bool {
         let lateness = self.clock.now.since(self.next_tick_at);
         self.meter.on_tick_start(lateness);
@@ -251,9 +257,9 @@ impl ShardBase {
     /// responses.
     pub(super) fn poll_siblings(&mut self, wal: WalView<'_>) {
         let Some(siblings) = &mut self.siblings else { return };
-        let completed =
+        let completed_requests =
             siblings.poll(self.clock.now, |reply_to, response| self.network.respond(reply_to, response));
-        for NodeRequest { reply_to, request, responses, missing, .. } in completed {
+        for NodeRequest { reply_to, request, responses, missing, .. } in completed_requests {
             let response = match request {
                 Request::Read(Read::Status { first, partitions_max }) => {
                     let mut status = self.status(wal).page(first, partitions_max);
@@ -277,21 +283,25 @@ impl ShardBase {
         }
     }
 
-    /// Asks the node to persist a feature level that an admin request has raised.
+    /// Asks the node to persist a feature level (the version of the formats and protocols in use) that an admin request
+    /// has raised.
     pub(super) fn report_feature_level(&mut self, shard_events: &mut Vec<ShardEvent>) {
         shard_events.extend(
             self.services.modify().control.feature_upgrade.take_accepted().map(ShardEvent::RaiseFeatureLevel),
         );
     }
 
-    /// Publishes the counters and the gauges.
+    /// Publishes the counters and the gauges. `open` is `None` while the WAL is not open.
     pub(super) fn publish_metrics(&mut self, open: Option<&OpenWal>) {
-        let waiting = self.inbox.len() + open.map_or(0, |open| open.replicas.writes.paced_count());
-        let metrics = self.meter.update(open, waiting);
+        let waiting_requests = self.inbox.len() + open.map_or(0, |open| open.replicas.writes.paced_count());
+        let metrics = self.meter.update(open, waiting_requests);
         self.inbox.metrics.publish(metrics);
 
-        // The free space has changed because a new segment was allocated.
-        if open.and_then(|open| open.wal.free_bytes()).is_some_and(|free| free != metrics.free_bytes) {
+        // A new segment has changed the free space. Only the housekeeping updates the disk metrics, so make it due.
+        if open
+            .and_then(|open| open.wal.free_bytes())
+            .is_some_and(|free_bytes| free_bytes != metrics.free_bytes)
+        {
             self.services.expire();
         }
     }

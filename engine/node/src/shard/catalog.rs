@@ -1,5 +1,6 @@
 //! Tracks a shard's progress through the catalog of logs, which determines the replicas that it starts and the
-//! partitions that it drops.
+//! partitions that it drops. The *catalog* is the [`PartitionMap`] that the consistent core (the Raft group that stores
+//! the cluster's metadata) replicates. A partition's *initial replicas* are the replicas that it was created with.
 //!
 //! After a restart, the node's copy of the consistent core is older than the state that the shard has acted on, so it
 //! replays the creation of logs that were deleted long ago. The WAL therefore holds a [`CatalogMark`]: the catalog
@@ -56,9 +57,11 @@ pub(super) enum CatalogStep {
 pub(super) enum Presence {
     /// The partition belongs to another shard of the node.
     OtherShard,
+    /// The shard has no state for the partition.
     Absent,
     /// The WAL has state for the partition, but its origin is missing or differs from the catalog's.
     Dormant,
+    /// The WAL has state for the partition, which belongs to a running replica or to a removed one.
     Present,
 }
 
@@ -71,13 +74,14 @@ pub(super) struct CatalogFollower {
     /// The catalog from which `steps` were derived.
     map: Option<Arc<PartitionMap>>,
     steps: VecDeque<CatalogStep>,
-    /// Partitions of this shard that `map` does not list. A later catalog may have deleted them without ever listing them.
+    /// Partitions of this shard that `map` does not list. They are checked against every new catalog, because a
+    /// partition that was created and deleted between two catalogs appears in neither of them.
     unlisted: BTreeSet<PartitionId>,
 }
 
 impl CatalogFollower {
-    /// `local_node` is this node and the incarnation of its data directory. `found_partitions` holds the partitions for
-    /// which the shard has any state.
+    /// `local_node` is this node and the incarnation (unique id) of its data directory. `found_partitions` holds the
+    /// partitions for which the shard has any state.
     pub(super) fn new(
         local_node: (NodeId, Incarnation),
         mark: CatalogMark,
@@ -92,8 +96,8 @@ impl CatalogFollower {
     }
 
     /// Whether all steps for the node's newest catalog are done.
-    pub(super) fn is_caught_up(&self, newest: Option<&Arc<PartitionMap>>) -> bool {
-        self.steps.is_empty() && newest.map(Arc::as_ptr) == self.map.as_ref().map(Arc::as_ptr)
+    pub(super) fn is_caught_up(&self, newest_map: Option<&Arc<PartitionMap>>) -> bool {
+        self.steps.is_empty() && newest_map.map(Arc::as_ptr) == self.map.as_ref().map(Arc::as_ptr)
     }
 
     /// Returns the catalog if it is current enough to start, on a leader's message, a replica of a partition that is
@@ -133,6 +137,7 @@ impl CatalogFollower {
                     self.steps.push_back(CatalogStep::UpdateOrigin(id));
                 }
                 (_, PartitionLifecycle::Deleted) => drops.push(CatalogStep::Drop(id)),
+                // This catalog is too old to decide, so the partition is checked again with the next catalog.
                 _ => _ = self.unlisted.insert(id),
             }
         }
@@ -178,20 +183,25 @@ pub(super) mod tests {
         let (mut core, log) = (Core::bootstrap([vec![LOCAL_NODE.0]], 1), LogId(7));
         let mut create = Command::create_log(log, "orders", LogSpec::default());
         create.placement_nodes_mut().unwrap().insert(LOCAL_NODE.0, PlacementNode { is_up: true });
-        let before = Arc::new(core.map().clone());
-        let [live, after] =
-            [(1, create), (2, Command::DeleteLog { log, force: true })].map(|(index, command)| {
+        let map_before_create = Arc::new(core.map().clone());
+        let [map_with_log, map_after_delete] = [(1, create), (2, Command::DeleteLog { log, force: true })]
+            .map(|(index, command)| {
                 core.apply(Position::new(Index(index), Generation(1)), &command.encode());
                 Arc::new(core.map().clone())
             });
-        (live.log(log).unwrap().partitions.get(0).unwrap(), [before, live, after])
+        (
+            map_with_log.log(log).unwrap().partitions.get(0).unwrap(),
+            [map_before_create, map_with_log, map_after_delete],
+        )
     }
 
     fn mark_of(map: &PartitionMap) -> CatalogMark {
         CatalogMark { version: map.version() }
     }
 
-    fn steps(
+    /// Follows `map`, and completes and returns the resulting steps. Partition 0, which exists since the bootstrap, is
+    /// always present, and every other partition has `presence`.
+    fn run_steps(
         follower: &mut CatalogFollower,
         map: &Arc<PartitionMap>,
         presence: Presence,
@@ -202,48 +212,48 @@ pub(super) mod tests {
 
     #[test]
     fn mark_is_written_after_start_and_before_drop() {
-        let (id, [before, live, after]) = history();
+        let (id, [map_before_create, map_with_log, map_after_delete]) = history();
         let mut follower = CatalogFollower::new(LOCAL_NODE, CatalogMark::default(), BTreeSet::new());
-        assert_eq!(steps(&mut follower, &before, Presence::Absent), []);
+        assert_eq!(run_steps(&mut follower, &map_before_create, Presence::Absent), []);
         assert!(follower.awaits_partition(id));
         assert_eq!(
-            steps(&mut follower, &live, Presence::Absent),
-            [Start(id), CatalogStep::WriteMark(mark_of(&live))]
+            run_steps(&mut follower, &map_with_log, Presence::Absent),
+            [Start(id), CatalogStep::WriteMark(mark_of(&map_with_log))]
         );
         assert_eq!(
-            steps(&mut follower, &after, Presence::Present),
-            [CatalogStep::WriteMark(mark_of(&after)), Drop(id)]
+            run_steps(&mut follower, &map_after_delete, Presence::Present),
+            [CatalogStep::WriteMark(mark_of(&map_after_delete)), Drop(id)]
         );
         assert!(!follower.awaits_partition(id));
     }
 
     #[test]
     fn replayed_create_starts_nothing_and_stale_catalog_is_untrusted() {
-        let (id, [_, live, after]) = history();
+        let (id, [_, map_with_log, map_after_delete]) = history();
         for presence in [Presence::Absent, Presence::Dormant] {
-            let mut follower = CatalogFollower::new(LOCAL_NODE, mark_of(&after), [id].into());
-            assert_eq!(steps(&mut follower, &live, presence), []);
+            let mut follower = CatalogFollower::new(LOCAL_NODE, mark_of(&map_after_delete), [id].into());
+            assert_eq!(run_steps(&mut follower, &map_with_log, presence), []);
             assert!(follower.trusted_map().is_none());
-            steps(&mut follower, &after, presence);
+            run_steps(&mut follower, &map_after_delete, presence);
             assert!(follower.trusted_map().is_some());
         }
     }
 
     #[test]
     fn create_starts_no_replica_on_another_incarnation() {
-        let (_, [_, live, _]) = history();
+        let (_, [_, map_with_log, _]) = history();
         let mut follower =
             CatalogFollower::new((LOCAL_NODE.0, Incarnation(9)), CatalogMark::default(), BTreeSet::new());
-        assert_eq!(steps(&mut follower, &live, Presence::Absent), []);
+        assert_eq!(run_steps(&mut follower, &map_with_log, Presence::Absent), []);
     }
 
     #[test]
     fn partition_is_retained_until_catalog_reports_deletion() {
-        let (id, [before, live, after]) = history();
-        let mut follower = CatalogFollower::new(LOCAL_NODE, mark_of(&live), [id].into());
-        assert_eq!(steps(&mut follower, &before, Presence::Present), []);
+        let (id, [map_before_create, map_with_log, map_after_delete]) = history();
+        let mut follower = CatalogFollower::new(LOCAL_NODE, mark_of(&map_with_log), [id].into());
+        assert_eq!(run_steps(&mut follower, &map_before_create, Presence::Present), []);
         assert_eq!(
-            steps(&mut follower, &after, Presence::Present).last(),
+            run_steps(&mut follower, &map_after_delete, Presence::Present).last(),
             Some(&Drop(id)),
             "the partition is dropped although no catalog ever listed it"
         );
@@ -251,8 +261,11 @@ pub(super) mod tests {
 
     #[test]
     fn catalog_supplies_lost_origin() {
-        let (id, [_, live, _]) = history();
-        let mut follower = CatalogFollower::new(LOCAL_NODE, mark_of(&live), [id].into());
-        assert_eq!(steps(&mut follower, &live, Presence::Dormant).first(), Some(&UpdateOrigin(id)));
+        let (id, [_, map_with_log, _]) = history();
+        let mut follower = CatalogFollower::new(LOCAL_NODE, mark_of(&map_with_log), [id].into());
+        assert_eq!(
+            run_steps(&mut follower, &map_with_log, Presence::Dormant).first(),
+            Some(&UpdateOrigin(id))
+        );
     }
 }

@@ -1,6 +1,10 @@
 //! Connects the control plane (`crate::control`) to a shard: it presents the shard's replicas to the [`ControlPlane`]
 //! and executes the control plane's decisions. It never calls back into the shard. Commands for the consistent core are
 //! left in [`ControlPlane::commands`], from where the shard routes them.
+//!
+//! The *consistent core*, or just *core*, is the Raft group that stores the cluster's metadata. That metadata includes
+//! the *catalog* of logs and partitions, a [`PartitionMap`]. A node's data directory is *excluded* when it must no
+//! longer take part in the cluster, for example because it was replaced or rolled back.
 
 use super::network::Network;
 use super::open_wal::OpenWal;
@@ -47,18 +51,19 @@ impl ControlHost<'_> {
         self.node.map.iter().for_each(|map| self.network.transport.set_map(map));
         self.control.controller.schedule_checks_soon(self.clock.now);
         if let Some(map) = &self.node.map {
-            // In a new recovery epoch the consistent core may have lost anything, so every partition counts as changed.
+            // A new recovery epoch begins when the core may have lost committed entries, as in a disaster recovery. The
+            // two maps are then not comparable, so every partition counts as changed.
             let previous_map =
                 previous_view.map.as_deref().filter(|old| old.recovery_epoch() == map.recovery_epoch());
             for id in
                 map.changes_since(previous_map).into_iter().filter(|id| self.options.owns_partition(*id))
             {
-                let local = replicas.and_then(|replicas| replicas.get(id));
-                if local.is_some_and(ReplicaView::is_leader) {
+                let local_replica = replicas.and_then(|replicas| replicas.get(id));
+                if local_replica.is_some_and(ReplicaView::is_leader) {
                     self.control.controller.on_map_entry_change(id);
                 }
-                if local.is_some_and(ReplicaView::has_state_machine)
-                    || map.entry(id).is_some_and(|it| it.state_machines.has_state_machine)
+                if local_replica.is_some_and(ReplicaView::has_state_machine)
+                    || map.entry(id).is_some_and(|entry| entry.state_machines.has_state_machine)
                 {
                     self.control.controller.state_machine_reporter.watch(self.clock.now, id);
                 }
@@ -147,7 +152,7 @@ impl ControlHost<'_> {
     /// Whether the cluster has other nodes. A single node cannot move its replicas anywhere, so it wastes no space on
     /// disk reports.
     fn has_peers(&self, map: &PartitionMap) -> bool {
-        map.registry().iter().any(|(node, it)| node != self.options.node && !it.has_left)
+        map.registry().iter().any(|(node, registration)| node != self.options.node && !registration.has_left)
     }
 
     /// Reports the measured sizes of the replicas, and the shard's space usage on a disk whose capacity is `disk`.
@@ -240,27 +245,29 @@ impl ControlHost<'_> {
         if !self.control.controller.is_reconcile_due(self.clock.now) {
             return;
         }
-        let due = self.control.controller.reconcile(self.clock.now, map, &open.replicas.partitions);
+        let due_work = self.control.controller.reconcile(self.clock.now, map, &open.replicas.partitions);
         let (replicas, _, mut cx) = open.split(io, self.network, self.clock);
-        for (id, desired) in due.to_propose {
+        for (id, desired_state) in due_work.to_propose {
             let Some(leader) = replicas.touch(id) else { continue };
-            leader.propose_desired_state(&mut cx, &desired, map.initial_cursors(id));
+            leader.propose_desired_state(&mut cx, &desired_state, map.initial_cursors(id));
         }
         // The writes that were waiting for the settings go into the same batch, after the settings.
         replicas.resume_writes(&mut cx);
-        if let Some(report) = due.report {
+        if let Some(report) = due_work.report {
             self.control.commands.push(report);
         }
     }
 
     /// Adds the cluster's nodes to a client's command that may place partitions. In a new recovery epoch, the leader
-    /// first picks a random start for the partition ids.
+    /// first picks a random start for the partition ids, because the lost part of the core's log may have allocated the
+    /// next consecutive ids.
     pub(super) fn add_placement_nodes(&mut self, io: &mut dyn Io, open: &OpenWal, command: Bytes) -> Bytes {
-        let (Some(core), Some((mut decoded, author))) = (open.core(), Command::decode_with_author(&command))
+        let (Some(core), Some((mut decoded_command, author))) =
+            (open.core(), Command::decode_with_author(&command))
         else {
             return command;
         };
-        let Some(command_nodes) = decoded.placement_nodes_mut() else { return command };
+        let Some(command_nodes) = decoded_command.placement_nodes_mut() else { return command };
         let nodes = ClusterNodes::new(
             self.options.node,
             self.node,
@@ -274,17 +281,23 @@ impl ControlHost<'_> {
             let seed_command = Command::SeedPartitionIds(io.random());
             self.control.commands.push(seed_command);
         }
-        Command::with_author(&decoded.encode(), author).into()
+        Command::with_author(&decoded_command.encode(), author).into()
     }
 
     /// Advances each move request for a partition that this shard leads.
     fn advance_moves(&mut self, io: &mut dyn Io, open: &mut OpenWal, map: &PartitionMap) {
         let clock = self.clock;
         for (partition, _) in map.move_requests() {
-            // A quiesced partition hears from its peers only through shard heartbeats.
-            let leader =
-                open.replicas.partitions.get_mut(partition).filter(|local| local.replica().is_leader());
-            leader.into_iter().for_each(|local| local.heartbeats().refresh(&open.liveness, clock));
+            // A quiesced partition is idle and sends no heartbeats of its own. It hears from its peers only through the
+            // heartbeats between shards, so its view of them must be refreshed before the check.
+            let leader = open
+                .replicas
+                .partitions
+                .get_mut(partition)
+                .filter(|local_replica| local_replica.replica().is_leader());
+            leader
+                .into_iter()
+                .for_each(|local_replica| local_replica.heartbeats().refresh(&open.liveness, clock));
         }
         let nodes = ClusterNodes::new(
             self.options.node,
@@ -296,6 +309,8 @@ impl ControlHost<'_> {
         self.execute_actions(io, open, actions);
     }
 
+    /// Executes the controller's decisions. `copy_checks` lists the partitions whose leaders must ask the other members
+    /// about their copies of the state machine's state.
     fn execute_actions(
         &mut self,
         io: &mut dyn Io,
@@ -353,7 +368,8 @@ impl ControlHost<'_> {
         }
     }
 
-    /// Handles a request to admit a node to the cluster.
+    /// Handles a request to admit a node to the cluster. `request` holds the node's id, its address, and whether it
+    /// replaces an existing node.
     pub(super) fn admit_node(
         &mut self,
         io: &mut dyn Io,
@@ -377,7 +393,8 @@ impl ControlHost<'_> {
         response
     }
 
-    /// Drains or undrains this node. Returns how many partitions it leads now.
+    /// Drains this node, which makes it give up its leaderships, or ends the drain. Returns how many partitions this
+    /// shard still leads.
     pub(super) fn set_drained(&mut self, replicas: Option<&Partitions>, drained: bool) -> u64 {
         self.control.balancer.set_drained(self.clock.now, drained);
         let partitions = replicas.into_iter().flat_map(Partitions::iter);
@@ -488,14 +505,14 @@ impl ReplicaView for PartitionReplica {
     fn check_state_copies(
         &self,
         clock: Clock,
-        next: &Members,
+        next_members: &Members,
         map: &PartitionMap,
         is_connected: &dyn Fn(NodeId) -> bool,
     ) -> Result<(), ChangeRejected> {
         self.state_copies().check_membership_change(
             self.machine(),
             clock.now,
-            (&next.voters, &next.learners),
+            (&next_members.voters, &next_members.learners),
             Some(map),
             is_connected,
         )

@@ -33,8 +33,8 @@ impl DiskWatch {
     /// Checks whether the disk has stalled or has recovered from a stall.
     #[inline]
     pub(super) fn check_stall(&mut self, now: Monotonic, open: &mut OpenWal, events: &EventHub) {
-        let oldest_write_age = open.observe_writes(now);
-        match self.health.observe(now, oldest_write_age) {
+        let oldest_write_started_at = open.observe_writes(now);
+        match self.health.observe(now, oldest_write_started_at) {
             Some(DiskChange::Stalled { oldest_write_age }) => {
                 tracing::warn!(
                     oldest_ms = oldest_write_age.as_millis() as u64,
@@ -60,6 +60,7 @@ impl DiskWatch {
     #[inline]
     pub(super) fn check_space(&mut self, io: &mut dyn Io, now: Monotonic, wal: &mut Wal, events: &EventHub) {
         if self.query_space(io, now, || wal.is_full()) {
+            // An idle WAL would not notice by itself that its active segment was deleted.
             wal.check_segment(io);
         }
         if let Some(free_bytes) = wal.free_bytes()
@@ -76,7 +77,7 @@ impl DiskWatch {
         wal.tick(now);
     }
 
-    /// Asks the file system for its free space if that is due, and returns whether it was.
+    /// Asks the file system for its free space if that is due, and returns whether it asked.
     fn query_space(&mut self, io: &mut dyn Io, now: Monotonic, needs_space: impl FnOnce() -> bool) -> bool {
         let is_due = self.space.begin_query(now, needs_space);
         if is_due {
@@ -141,19 +142,23 @@ mod tests {
     #[test]
     fn wal_waiting_for_space_opens_only_when_segment_fits() {
         let (world, mut io, options) = sim_node();
-        let (mut disk, mut state) = (DiskWatch::new(&options, io.clock().now), OfflineWal::Unopened);
-        disk.wait_for_space(io.clock().now, &mut state, "full".into());
-        for (capacity, opens) in [(options.wal.segment_size / 2, false), (options.wal.segment_size * 2, true)]
+        let (mut disk, mut offline_wal) = (DiskWatch::new(&options, io.clock().now), OfflineWal::Unopened);
+        disk.wait_for_space(io.clock().now, &mut offline_wal, "full".into());
+        for (capacity, should_open) in
+            [(options.wal.segment_size / 2, false), (options.wal.segment_size * 2, true)]
         {
             world.set_capacity(1, Some(capacity));
             for _ in 0..3 {
                 let now = io.clock().now;
-                disk.check_space_offline(&mut io, now, &mut state);
+                disk.check_space_offline(&mut io, now, &mut offline_wal);
                 poll_for(&mut io, 1, |_, completion| {
-                    disk.on_space_report_offline(now, &mut state, &completion)
+                    disk.on_space_report_offline(now, &mut offline_wal, &completion)
                 });
             }
-            assert_eq!((disk.space.last_report().is_some(), state.should_reopen()), (true, opens));
+            assert_eq!(
+                (disk.space.last_report().is_some(), offline_wal.should_reopen()),
+                (true, should_open)
+            );
         }
     }
 }

@@ -1,8 +1,10 @@
-//! The *housekeeping* of a shard: the steps of a tick that appends do not need. This file has the steps that may change
-//! the state of the WAL, and `running::housekeeping` has the others. A tick runs either all of them or none, each at its
-//! place in the tick, and every step is safe to call when it has nothing to do.
+//! The *housekeeping* of a shard: the steps of a tick (one iteration of the event loop) that appends do not need. This
+//! file has the steps that may change the state of the WAL, and `running::housekeeping` has the others. The steps are
+//! spread over the phases of the tick. A tick runs either all of them or none, so every step must be safe to call when
+//! it has nothing to do.
 //!
-//! A service says when it needs the housekeeping by a task in `ShardServices::tasks` (invariant 49).
+//! A service declares when it needs the housekeeping by listing a task in `ShardServices::tasks`. A tick may skip the
+//! housekeeping only if no task has work or an expired deadline (invariant 49 in `docs/INVARIANTS.md`).
 
 use super::Shard;
 use super::offline::OfflineShard;
@@ -65,7 +67,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Completes a stop that has drained, or schedules the next housekeeping. Returns whether the shard has stopped.
+    /// Publishes the metrics and schedules the next housekeeping. During a graceful stop, this also closes the WAL once
+    /// the in-flight requests have finished or timed out. Returns whether the shard has stopped.
     pub(super) fn finish_housekeeping(&mut self, io: &mut dyn Io) -> Result<bool, Error> {
         if let WalState::Open(open) = &mut self.state {
             open.check_state_machines()?;
@@ -74,7 +77,7 @@ impl Shard {
         let newest_timestamp = || self.state.as_open().map(OpenWal::newest_timestamp).unwrap_or_default();
         self.base.services.modify().steady_clock.tick(io, newest_timestamp);
         let should_close = matches!(self.base.services.stop, StopState::Finishing { deadline } if self.state.is_drained() || self.base.clock.now >= deadline);
-        let closed = if should_close { self.close(io) } else { Ok(()) };
+        let close_result = if should_close { self.close(io) } else { Ok(()) };
         let (base, open) = (&mut self.base, self.state.as_open());
         base.meter.update_disk_metrics(open, &base.services.disk);
         base.publish_metrics(open);
@@ -83,7 +86,7 @@ impl Shard {
         }
         let tasks = base.services.tasks(self.state.view(), base.clock.now);
         base.services.reschedule(base.clock.now, tasks);
-        closed.map(|()| should_close)
+        close_result.map(|()| should_close)
     }
 
     /// Returns the name of any work that the last tick has skipped and that the next tick may skip too. By invariant

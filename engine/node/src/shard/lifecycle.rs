@@ -33,13 +33,13 @@ impl Shard {
         identity: &Identity,
     ) -> Result<Option<OpenedWal>, Error> {
         let mut other_completions = Vec::new();
-        let opened = OpenedWal::open(io, &self.base.options, identity, &mut other_completions);
+        let opened_wal = OpenedWal::open(io, &self.base.options, identity, &mut other_completions);
         self.base.handle_non_wal_completions(io, other_completions);
-        match opened {
-            Ok((opened, report)) => {
+        match opened_wal {
+            Ok((opened_wal, report)) => {
                 tracing::info!(found = recovery::describe(&report), "WAL opened");
                 self.base.services.modify().replica_manager.recovery_report = Some(report);
-                Ok(Some(opened))
+                Ok(Some(opened_wal))
             }
             Err(error) if is_out_of_space(&error) => {
                 self.wait_for_space(error.to_string());
@@ -64,40 +64,43 @@ impl Shard {
     }
 
     /// Closes a WAL that was opened but cannot be used for lack of space.
-    pub(crate) fn close_unused(&mut self, io: &mut dyn Io, mut opened: OpenedWal, reason: String) {
-        let other_completions = opened.wal.close(io).other_completions;
+    pub(crate) fn close_unused(&mut self, io: &mut dyn Io, mut opened_wal: OpenedWal, reason: String) {
+        let other_completions = opened_wal.wal.close(io).other_completions;
         self.base.handle_non_wal_completions(io, other_completions);
         self.wait_for_space(reason);
     }
 
     /// Leaves the WAL, which could not be opened, closed until there is space.
     fn wait_for_space(&mut self, reason: String) {
-        let WalState::Offline(wal) = &mut self.state else { unreachable!("an open WAL is not opened again") };
+        let WalState::Offline(wal) = &mut self.state else {
+            unreachable!("only a WAL that is not open can wait for space")
+        };
         self.base.services.modify().disk.wait_for_space(self.base.clock.now, wal, reason);
     }
 
-    /// Starts the replicas of an opened WAL, and begins to serve them.
+    /// Starts the replicas of an opened WAL, and begins to serve them. `is_excluded` tells whether this node's data
+    /// directory was excluded from the cluster, for example because it was replaced or rolled back.
     ///
     /// # Errors
     /// If a partition's data in the WAL, or its snapshot, is not a valid state for a replica to start from.
     pub(crate) fn start_replicas(
         &mut self,
         io: &mut dyn Io,
-        mut opened: OpenedWal,
+        mut opened_wal: OpenedWal,
         is_excluded: bool,
     ) -> Result<(), Error> {
         let mut other_completions = Vec::new();
         let clock = io.clock();
         if let Some(space) = self.base.services.disk.space.last_report() {
-            opened.wal.record_space(space);
+            opened_wal.wal.record_space(space);
         }
         if let Some(until) = self.base.services.disk.space.backoff_until(clock.now) {
-            opened.wal.reject_entries_until(until);
+            opened_wal.wal.reject_entries_until(until);
         }
         let mut open = self.base.services.modify().replica_manager.start(
             io,
             clock,
-            opened,
+            opened_wal,
             is_excluded,
             &mut other_completions,
         )?;
@@ -166,7 +169,8 @@ impl Shard {
     /// Responds to all remaining requests, and closes the WAL with a checkpoint.
     ///
     /// # Errors
-    /// If the disk does not finish a write. The directory must then stay locked.
+    /// If the disk does not finish a write. The directory must then stay locked, because the write could still land
+    /// after another process has opened the WAL.
     pub(super) fn close(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let is_drained = self.state.is_drained();
         if !is_drained {
@@ -182,7 +186,7 @@ impl Shard {
         }
         let deadline = io.clock().now.after(CLOSE_TIMEOUT);
         let base = &mut self.base;
-        let unfinished = match &mut self.state {
+        let unfinished_operations = match &mut self.state {
             WalState::Open(open) => RunningShard { base, open }.close_wal(io, deadline, is_drained),
             WalState::Offline(wal) => OfflineShard { base, wal }.close_wal(io, deadline),
         };
@@ -191,9 +195,9 @@ impl Shard {
         // One more submission sends the responses that were just queued.
         self.base.completions.clear();
         io.poll(Wait::No, &mut self.base.completions);
-        if unfinished > 0 {
+        if unfinished_operations > 0 {
             let path = self.base.options.data_dir.path().to_owned();
-            return Err(Error::DiskHangs { path, unfinished, waited: CLOSE_TIMEOUT });
+            return Err(Error::DiskHangs { path, unfinished: unfinished_operations, waited: CLOSE_TIMEOUT });
         }
         tracing::info!("stopped");
         Ok(())

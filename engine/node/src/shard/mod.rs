@@ -8,6 +8,9 @@
 //! A shard is a `ShardBase` and a `WalState`. Each phase of a tick checks the state once, and then runs as a
 //! `RunningShard`, which has the open WAL and its replicas, or as an `OfflineShard`.
 //!
+//! The *consistent core*, or just *core*, is the Raft group that stores the cluster's metadata. That metadata includes
+//! the *catalog*, or partition map, which lists the logs and their partitions.
+//!
 //! | Module | Content |
 //! |---|---|
 //! | `running` | the tick of a shard whose WAL is open |
@@ -34,8 +37,9 @@
 //! Further components are in [`crate::services`] and [`crate::control`].
 //!
 //! After a failed write or fsync, the shard has *failed*: waiting writers get `Unknown`, the replicas are dropped, and
-//! the node reopens the WAL from disk. The replicas then restart as followers (R12). The third failure within ten
-//! minutes stops the node. Running out of space does not count as a failure.
+//! the node reopens the WAL from disk. The replicas then restart as followers, so nothing is acknowledged that may not
+//! be durable (requirement R12 in `docs/requirements.md`). The third failure within ten minutes stops the node. Running
+//! out of space does not count towards this limit.
 
 mod base;
 mod catalog;
@@ -166,7 +170,7 @@ impl Shard {
         Ok(address)
     }
 
-    /// The node's current hello.
+    /// The node's current hello, which is the message with which it introduces itself to a peer.
     pub(crate) fn hello(&self, identity: &Identity) -> Hello {
         self.base.services.node.hello(&self.base.options, identity)
     }
@@ -275,7 +279,7 @@ impl Shard {
                     .node
                     .map
                     .as_ref()
-                    .is_some_and(|published| published.version() == map.version())
+                    .is_some_and(|published_map| published_map.version() == map.version())
         };
         self.state.view().space_wait().is_some()
             || self.state.as_open().is_some_and(|open| {
@@ -283,8 +287,9 @@ impl Shard {
                     || open.catalog.is_caught_up(self.base.services.node.map.as_ref())
                         && open.replicas.partitions.iter().all(|(_, partition)| {
                             let (replica, watermarks) = (partition.replica(), partition.watermarks());
-                            // Corruption may prevent the only voter from becoming leader, and waiting would not repair
-                            // it.
+                            // Waiting would not help if corruption prevents the only voter from becoming leader, or if
+                            // the state machine needs a snapshot or an operator, so these replicas count as settled
+                            // too.
                             partition.is_corrupt()
                                 && replica.first_blocking_entry().is_some()
                                 && !partition.machine().is_restoring()
@@ -430,7 +435,7 @@ impl Shard {
     /// If a call has panicked.
     fn resume_state_machines(&mut self, io: &mut dyn Io) -> Result<(), Error> {
         let mut other_completions = Vec::new();
-        let finished = self
+        let finished_partitions = self
             .base
             .services
             .modify_unscheduled()
@@ -438,11 +443,12 @@ impl Shard {
             .state_machines
             .threads
             .take_finished(io, &mut other_completions)?;
+        // Collecting the results may have waited for I/O, in which case the clock must be read again.
         if !other_completions.is_empty() || io.clock().now != self.base.clock.now {
             self.handle_completions(io, other_completions);
         }
         if let Some(mut running) = self.running() {
-            running.resume_replicas(io, finished);
+            running.resume_replicas(io, finished_partitions);
         }
         Ok(())
     }

@@ -1,7 +1,8 @@
 //! [`OfflineShard`]: the tick of a shard whose WAL is not open.
 //!
 //! Such a shard has no replicas. It stays connected to its peers, reports its status, forwards requests to the node's
-//! other shards, and rejects the requests for its own partitions. Each of its ticks runs the housekeeping.
+//! other shards, and rejects the requests for its own partitions. Each of its ticks (event-loop iterations) runs the
+//! housekeeping, which is the background work that a busy shard skips in most ticks.
 
 use super::base::ShardBase;
 use super::disk_watch::SPACE_QUERY_ID;
@@ -70,9 +71,9 @@ impl OfflineShard<'_> {
     /// the deadline.
     pub(super) fn close_wal(&mut self, io: &mut dyn Io, deadline: Monotonic) -> usize {
         let Some(mut draining) = self.wal.take_draining() else { return 0 };
-        let closed = draining.wal_mut().close_until(io, Some(deadline));
-        self.base.handle_non_wal_completions(io, closed.other_completions);
-        closed.unfinished
+        let close_outcome = draining.wal_mut().close_until(io, Some(deadline));
+        self.base.handle_non_wal_completions(io, close_outcome.other_completions);
+        close_outcome.unfinished
     }
 
     /// Processes the inputs of this tick, advances a graceful stop and the control plane, and sends the responses.
@@ -80,7 +81,7 @@ impl OfflineShard<'_> {
         for event in std::mem::take(&mut self.base.network.events) {
             self.handle_event(io, event, shard_events);
         }
-        self.base.inbox.take_cancelled_read(); // no read is waiting
+        self.base.inbox.take_cancelled_read(); // only clears the flag, because no read can be waiting
         if self.base.has_inbox_work() {
             for _ in 0..self.base.begin_inbox() {
                 let Some(queued) = self.base.inbox.oldest().pop_front() else { break };
@@ -95,7 +96,7 @@ impl OfflineShard<'_> {
         base.services.modify().stop.advance(
             base.clock.now,
             base.options.replication.heartbeat,
-            None::<fn(_) -> _>,
+            None::<fn(_) -> _>, // there are no leaderships to transfer
         );
         base.report_sizes(wal, shard_events);
         base.control_host().run_controller_offline();
@@ -108,7 +109,7 @@ impl OfflineShard<'_> {
     pub(super) fn end_tick(&mut self, io: &mut dyn Io) -> Monotonic {
         let base = &mut *self.base;
         base.meter.on_tick_end(base.clock.now, io.precise_now());
-        base.inbox.set_wake_threshold(0);
+        base.inbox.set_wake_threshold(0); // every request wakes the shard
         if base.inbox.needs_tick() { base.clock.now } else { base.deadline() }
     }
 
@@ -117,7 +118,8 @@ impl OfflineShard<'_> {
             TransportEvent::Request { client, request } => {
                 return self.handle_request(ReplyTo::Client(client), request);
             }
-            // The report counts towards an exclusion, but only a running shard acts on it.
+            // The peer reports that another data directory has replaced this node's. The report counts towards
+            // excluding this node from the cluster, but only a running shard carries out the exclusion.
             TransportEvent::Rejected { node, exclusion: Some(ReportedExclusion::Replaced), .. }
                 if self.base.network.is_peer(node) =>
             {

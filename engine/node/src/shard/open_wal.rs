@@ -1,5 +1,9 @@
-//! A shard's open WAL and everything that depends on it. All of this lives for one WAL epoch, until the WAL is closed
-//! or reopened.
+//! A shard's open WAL and everything that depends on it. All of this lives for one *WAL epoch*, which is the time from
+//! opening the WAL to closing it.
+//!
+//! The WAL has no *room* while the batch that it is filling is full, which is unrelated to free disk space. The
+//! *housekeeping* is the work of a tick (event-loop iteration) that appends do not need. A *shard heartbeat* is a
+//! single heartbeat between two shards that covers all the partitions that they share.
 
 use super::recovery::origins::InitialPlacement;
 use super::scheduler::Task;
@@ -26,12 +30,14 @@ use tidelog_wal::{Wal, WalError};
 
 /// The open WAL and everything that depends on it. They are dropped and reopened together.
 pub(super) struct OpenWal {
+    /// A short form of the cluster's id, which marks the files that belong to this cluster.
     pub(super) cluster_tag: u32,
     pub(super) initial_placement: InitialPlacement,
+    /// The shard's progress through the catalog, which is the cluster's list of logs and partitions.
     pub(super) catalog: CatalogFollower,
     /// The dropped partitions, each with the WAL batch that makes the drop durable, and with its state machine.
     pub(super) pending_drops: VecDeque<(u64, PartitionId, Option<crate::replica::Machine>)>,
-    /// Whether the node is excluded.
+    /// Whether the node's data directory is excluded from the cluster, for example because it was rolled back.
     pub(super) is_excluded: bool,
     pub(super) wal: Wal,
     pub(super) reads: ReadScheduler,
@@ -45,6 +51,7 @@ pub(super) struct OpenWal {
     full_disk_budget: crate::services::FullDiskBudget,
     /// The fencing tokens that the consistent core has granted, as far as this node knows.
     pub(super) granted_tokens: Arc<GrantedTokens>,
+    /// The notifications that the replicas leave for the shard.
     pub(super) outbox: Outbox,
     scratch: Scratch,
     pub(super) replicas: Replicas,
@@ -119,7 +126,8 @@ impl OpenWal {
         self.replicas.touch_all();
     }
 
-    /// Borrows the replicas, the snapshots and the context separately.
+    /// Borrows the replicas, the snapshots and the context separately, so that a replica can be called with a context
+    /// that refers to the other parts of the shard.
     #[inline]
     pub(super) fn split<'a>(
         &'a mut self,
@@ -232,13 +240,15 @@ impl OpenWal {
                 self.replicas.early_messages.push(from, message, self.new_partition_deadline(now));
             }
         }
+        // The queue is moved out temporarily, because the closure borrows all of `self`.
         let mut writes = std::mem::take(&mut self.replicas.writes);
-        let released = writes.release_leader_holds(now, |id| match self.replicas.partitions.get(id) {
-            Some(local) => local.replica().leader().is_some(),
-            None => !self.awaits_partition(id),
-        });
+        let released_requests =
+            writes.release_leader_holds(now, |id| match self.replicas.partitions.get(id) {
+                Some(local_replica) => local_replica.replica().leader().is_some(),
+                None => !self.awaits_partition(id),
+            });
         self.replicas.writes = writes;
-        released
+        released_requests
     }
 
     /// The consistent core's replica, if this shard hosts it.

@@ -1,8 +1,9 @@
 //! [`Scheduled`]: decides in which ticks a shard runs its housekeeping, which is all work that appends do not need.
 //!
 //! The schedule is derived from the state of the services: after each housekeeping, every [`Task`] says when it is due.
-//! Asking them all would cost more than an append, so the result is cached, and the cache owns the services. They can be
-//! read freely, but the only way to change them expires the cache. A change therefore cannot be left unscheduled.
+//! Asking all tasks in every tick (event-loop iteration) would cost more than an append, so [`Scheduled`] caches the
+//! result. It also owns the services, which can be read freely, but are changed through [`Scheduled::modify`]. That
+//! method expires the cached schedule, so the work that a change causes cannot be overlooked.
 
 use std::ops::Deref;
 use std::time::Duration;
@@ -42,6 +43,7 @@ pub(super) struct Scheduled<T> {
     services: T,
     /// Any tick from this time on runs the housekeeping.
     due_at: Monotonic,
+    /// The time at which the shard must wake for the housekeeping, even without any input. Never before `due_at`.
     deadline: Monotonic,
 }
 
@@ -140,11 +142,12 @@ mod tests {
 
     #[test]
     fn housekeeping_is_due_at_earliest_deadline_or_after_a_period() {
-        for (deadline, due) in [(5, 5), (500, 10)] {
+        // The housekeeping is due at the earliest deadline, but after `BUSY_INTERVAL` (10 ms) at the latest.
+        for (deadline_ms, due_ms) in [(5, 5), (500, 10)] {
             let services =
-                scheduled(&[None, Some(at(deadline)), Some(at(700))].map(|at| Task::timer("timer", at)));
-            assert_eq!(services.deadline(), at(deadline));
-            assert_eq!([due - 1, due].map(|ms| services.is_due(at(ms))), [false, true]);
+                scheduled(&[None, Some(at(deadline_ms)), Some(at(700))].map(|at| Task::timer("timer", at)));
+            assert_eq!(services.deadline(), at(deadline_ms));
+            assert_eq!([due_ms - 1, due_ms].map(|ms| services.is_due(at(ms))), [false, true]);
         }
     }
 

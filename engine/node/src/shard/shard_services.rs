@@ -1,4 +1,6 @@
-//! [`ShardServices`]: the components of a shard that only its housekeeping and its rare inputs change.
+//! [`ShardServices`]: the components of a shard that only its housekeeping and its rare inputs change. The
+//! *housekeeping* is the work of the event loop that appends do not need, and a *rare input* is any input that is not
+//! on the path of an append, such as an admin request or a lost connection.
 
 use super::MachineFactory;
 use super::disk_watch::DiskWatch;
@@ -67,7 +69,7 @@ impl ShardServices {
     /// Lists all tasks of the housekeeping. A service that is not listed runs only when the others do, which is at
     /// least once a second.
     pub(super) fn tasks(&self, wal: WalView<'_>, now: Monotonic) -> impl Iterator<Item = Task> + use<> {
-        let (running, offline) = match wal {
+        let (running_tasks, offline_task) = match wal {
             WalView::Open(open) => {
                 (Some(open.tasks(now).into_iter().chain(self.running_tasks(open, now))), None)
             }
@@ -76,12 +78,12 @@ impl ShardServices {
                 Some(Task { name: "the opening of the WAL", deadline: wal.deadline(now), has_work: true }),
             ),
         };
-        let common = [
+        let common_tasks = [
             Task { name: "the stop", deadline: self.stop.deadline(), has_work: self.stop.has_begun() },
             Task::timer("the files about peers", self.peer_files.deadline()),
             Task::timer("the query of the free space", self.disk.space.deadline()),
         ];
-        running.into_iter().flatten().chain(offline).chain(common)
+        running_tasks.into_iter().flatten().chain(offline_task).chain(common_tasks)
     }
 
     /// The tasks of these services that need an open WAL.

@@ -1,6 +1,6 @@
 //! The graceful stop of a shard, which begins by transferring its leaderships.
 //!
-//! All transfers run concurrently, each to the best-placed voter, while the node keeps serving its clients. The stop
+//! All transfers run concurrently, each to the most suitable voter, while the node keeps serving its clients. The stop
 //! proceeds once each partition either has another leader that this node knows or cannot be transferred, and after two
 //! election timeouts at the latest. A node that was a leader first stays for one more heartbeat interval and redirects
 //! its clients, because an append that hit a closed connection would have an unknown outcome.
@@ -74,6 +74,7 @@ impl StopState {
     ) {
         match (&mut *self, transfer) {
             (StopState::Transferring { deadline, remaining }, Some(transfer)) if now < *deadline => {
+                // `remaining` is only set if an earlier check found a partition that this shard led.
                 let was_leader = remaining.is_some();
                 let still_led = transfer(remaining.take());
                 if !still_led.is_empty() {
@@ -119,8 +120,8 @@ mod tests {
         stop
     }
 
-    /// Advances the stop of a shard that still leads `led_count` partitions. Returns whether the shard now rejects
-    /// work.
+    /// Advances the stop to the time `ms`, on a shard that still leads `led_count` partitions. Returns whether the
+    /// shard now rejects work.
     fn advance(stop: &mut StopState, ms: u64, led_count: u64) -> bool {
         stop.advance(at(ms), HEARTBEAT, Some(|_| (0..led_count).map(PartitionId).collect()));
         stop.rejects_work()
@@ -128,7 +129,9 @@ mod tests {
 
     #[test]
     fn only_former_leader_stays_to_redirect_clients() {
+        // A shard that leads nothing rejects work at once.
         assert!(advance(&mut begun_stop(), 0, 0));
+        // This shard has transferred its two leaderships at 5 ms, and then redirects for one heartbeat interval.
         let mut stop = begun_stop();
         assert!(!advance(&mut stop, 0, 2) && !advance(&mut stop, 5, 0) && !advance(&mut stop, 14, 0));
         assert_eq!(stop.deadline(), Some(at(15)));
@@ -138,6 +141,7 @@ mod tests {
     #[test]
     fn repeated_stop_request_does_not_extend_transfer_deadline() {
         let mut stop = begun_stop();
+        // The deadline stays at 200 ms, which is two election timeouts after the first request.
         stop.begin(at(150), Duration::from_millis(100));
         assert!(!advance(&mut stop, 199, 1) && advance(&mut stop, 200, 1));
         assert!(advance(&mut stop, 300, 1));

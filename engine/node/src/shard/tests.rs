@@ -1,4 +1,9 @@
 //! Tests of a shard's event loop on the simulated disk.
+//!
+//! A *tick* is one iteration of that loop, and *housekeeping* is the periodic work that most ticks skip. `P` is the
+//! partition under test, and the simulated node has the ID 1. The last argument of `Process::open_with` says whether
+//! partitions get a state machine. The simulated I/O backend has no waker, so a test sets `process.wait = Wait::No` to
+//! keep the next tick from sleeping.
 
 mod batches;
 mod checkpoints;
@@ -48,38 +53,41 @@ fn appends_keep_order_and_rejection_does_not_affect_neighbours() {
     assert_eq!(offsets, [Ok(0), Err(RequestError::Checksum), Ok(1), mismatch, Ok(2), Ok(3), Ok(4), Ok(5)]);
 }
 
+/// Appends that arrive in the same tick are packed into one log entry. When they have used up the limit, an append with
+/// a wrong expected offset must still get `Mismatch` instead of `Busy`, which would invite a retry.
 #[test]
 fn packed_append_limit_does_not_mask_permanent_rejection() {
-    let (world, mut limited) = (World::new(1), options(default_retention()));
-    limited.replication.uncommitted_entries = 16;
-    let mut process = Process::open_with(&world, limited, false).unwrap().unwrap();
+    let (world, mut limited_options) = (World::new(1), options(default_retention()));
+    limited_options.replication.uncommitted_entries = 16;
+    let mut process = Process::open_with(&world, limited_options, false).unwrap().unwrap();
     let _in_flight = [(); 16].map(|()| process.inbox.request(append_request("a".into())));
-    let stale = Request::append(P, crate::writes::AppendOptions::new().expect(Offset(0)), "b".into());
-    let [stale, extra] = [stale, append_request("c".into())].map(|it| process.inbox.request(it));
+    let stale_append = Request::append(P, crate::writes::AppendOptions::new().expect(Offset(0)), "b".into());
+    let [stale_append, excess_append] =
+        [stale_append, append_request("c".into())].map(|request| process.inbox.request(request));
     process.wait = Wait::No;
     process.run_for(Duration::from_secs(1)).unwrap();
-    assert_eq!(stale.wait(), Err(RequestError::Mismatch { end: Offset(16) }));
-    assert!(matches!(extra.wait(), Err(RequestError::Busy { .. })));
+    assert_eq!(stale_append.wait(), Err(RequestError::Mismatch { end: Offset(16) }));
+    assert!(matches!(excess_append.wait(), Err(RequestError::Busy { .. })));
 }
 
 #[test]
 fn packed_appends_each_count_against_uncommitted_entry_limit() {
-    let (world, mut limited) = (World::new(1), options(default_retention()));
-    limited.replication.uncommitted_entries = 16;
-    let mut process = Process::open_with(&world, limited, false).unwrap().unwrap();
+    let (world, mut limited_options) = (World::new(1), options(default_retention()));
+    limited_options.replication.uncommitted_entries = 16;
+    let mut process = Process::open_with(&world, limited_options, false).unwrap().unwrap();
     let record = |n: u64| Bytes::from(vec![n as u8; 20 * n as usize]);
     let responses = Vec::from_iter((0..20).map(|n| process.inbox.request(append_request(record(n)))));
     process.wait = Wait::No;
     process.run_for(Duration::from_secs(1)).unwrap();
-    let all = process.inbox.request(read(Start::First, MIB as u32));
+    let pending_read = process.inbox.request(read(Start::First, MIB as u32));
     process.run_for(Duration::from_secs(2)).unwrap();
-    let Ok(Reply::Records(all)) = all.wait() else { panic!("the log can be read") };
-    let all = all.decode().unwrap();
-    assert!(all.iter().map(|it| it.payload.clone()).eq((0..16).map(record)));
+    let Ok(Reply::Records(page)) = pending_read.wait() else { panic!("reading the log failed") };
+    let records = page.decode().unwrap();
+    assert!(records.iter().map(|record| record.payload.clone()).eq((0..16).map(record)));
     for (n, response) in (0..).zip(responses) {
         match response.wait() {
             Ok(Reply::Appended { offsets, position, .. }) if n < 16 => {
-                assert_eq!((offsets.start.0, offsets.len(), position.index), (n, 1, all[0].index));
+                assert_eq!((offsets.start.0, offsets.len(), position.index), (n, 1, records[0].index));
             }
             other => assert!(n >= 16 && matches!(other, Err(RequestError::Busy { .. })), "{other:?}"),
         }
@@ -91,9 +99,9 @@ fn packed_appends_each_count_against_uncommitted_entry_limit() {
 #[test]
 fn tick_serves_bounded_share_of_queued_reads() {
     let world = World::new(1);
-    let mut in_memory = options(default_retention());
-    in_memory.wal.cache = 64 * MIB;
-    let mut process = Process::open_with(&world, in_memory, false).unwrap().unwrap();
+    let mut cached_options = options(default_retention());
+    cached_options.wal.cache = 64 * MIB;
+    let mut process = Process::open_with(&world, cached_options, false).unwrap().unwrap();
     for _ in 0..3 {
         process.append(&vec![7; MIB]).unwrap();
     }
@@ -105,19 +113,20 @@ fn tick_serves_bounded_share_of_queued_reads() {
         // Let the simulated disk make progress in the meantime.
         process.wait = Wait::Until(process.io.clock().now.after(Duration::from_millis(1)));
         process.tick().unwrap();
-        let mut served = Vec::new();
+        let mut served_bytes = Vec::new();
         reads.retain_mut(|read| match read.poll(cx) {
             Poll::Ready(Ok(Reply::Records(records))) => {
-                served.push(records.records.iter().map(Bytes::len).sum::<usize>());
+                served_bytes.push(records.records.iter().map(Bytes::len).sum::<usize>());
                 false
             }
             Poll::Ready(other) => panic!("{other:?}"),
             Poll::Pending => true,
         });
-        let (last, before) = served.split_last().unwrap_or((&0, &[]));
+        // Only the last read of a tick may exceed the tick's byte budget.
+        let (last_read_bytes, earlier_read_bytes) = served_bytes.split_last().unwrap_or((&0, &[]));
         assert!(
-            before.iter().sum::<usize>() < TICK_BYTES_MAX,
-            "one tick served {served:?}, the last read with {last} bytes"
+            earlier_read_bytes.iter().sum::<usize>() < TICK_BYTES_MAX,
+            "one tick served {served_bytes:?}, the last read with {last_read_bytes} bytes"
         );
         if append.as_mut().is_some_and(|append| append.poll(cx).is_ready()) {
             append = None;
@@ -173,14 +182,14 @@ fn write_failure_during_blocking_wait_drops_wal_immediately() {
 /// zero-filled.
 #[test]
 fn steady_state_write_amplification_is_low() {
-    const PAYLOAD: usize = 1024;
+    const PAYLOAD_BYTES: usize = 1024;
     let world = World::new(1);
     let mut options = Options { retention_bytes: Some(32 << 20), ..options(default_retention()) };
     options.wal.cache = MIB;
     options.wal.checkpoint_every = 16 << 20;
     options.wal.marker_after = Duration::from_millis(50);
     let mut process = Process::open_with(&world, options, false).unwrap().unwrap();
-    let payload = Bytes::from(vec![7; PAYLOAD]);
+    let payload = Bytes::from(vec![7; PAYLOAD_BYTES]);
     let request = append_request(payload);
     let cx = &mut Context::from_waker(Waker::noop());
     // 256 clients, each of which appends again as soon as it has its response.
@@ -200,13 +209,14 @@ fn steady_state_write_amplification_is_low() {
     };
     // A segment lasts for two seconds, as on a real disk.
     world.slow_disk(1, 50);
+    // The first round reaches the steady state, in which retention frees segments. The second round is measured.
     append(&mut process, 100 << 10);
-    let before = world.disk_written(1);
+    let bytes_before = world.disk_written(1);
     append(&mut process, 100 << 10);
-    let written = world.disk_written(1) - before;
-    let payload = (100 << 10) * PAYLOAD as u64;
+    let written_bytes = world.disk_written(1) - bytes_before;
+    let payload_bytes = (100 << 10) * PAYLOAD_BYTES as u64;
     // Record headers take 6 %. The rest goes to the ends of batches, mark records and checkpoints.
-    assert!(written * 100 <= payload * 113, "{written} bytes written for {payload}");
+    assert!(written_bytes * 100 <= payload_bytes * 113, "{written_bytes} bytes written for {payload_bytes}");
 }
 
 #[test]
@@ -214,6 +224,7 @@ fn most_appends_skip_housekeeping_and_missed_work_is_detected() {
     let world = World::new(1);
     let mut process = Process::open_with(&world, options(default_retention()), false).unwrap().unwrap();
     process.run_for(Duration::from_secs(5)).unwrap();
+    // Of at most 100 appends, 50 must end in a tick without housekeeping.
     let mut appends = 0..100;
     for _ in 0..50 {
         loop {
@@ -225,6 +236,7 @@ fn most_appends_skip_housekeeping_and_missed_work_is_detected() {
             }
         }
     }
+    // Create work without scheduling housekeeping for it, as a bug would. `missed_work` must name that work.
     let shard = process.node.shard_mut();
     let now = shard.clock().now;
     shard.base.services.modify_unscheduled().control.controller.schedule_checks_soon(now);

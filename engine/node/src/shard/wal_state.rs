@@ -7,7 +7,7 @@
 //!                       +------------------------+
 //! ```
 //!
-//! Every state but `Open` is an [`OfflineWal`].
+//! Every state but `Open` is an [`OfflineWal`]. A WAL that fails is `Draining` until its I/O operations have completed.
 //!
 //! A graceful stop can begin in any of these states, and the WAL can fail during the stop. The progress of a stop is
 //! therefore tracked separately ([`super::stop::StopState`]).
@@ -88,7 +88,7 @@ impl<'a> WalView<'a> {
         self.space_wait().map(|wait| &*wait.reason)
     }
 
-    /// The total bytes of the WAL's segments, including the spare segments.
+    /// The total bytes of the WAL's segments, including the spare segments, which are preallocated but not yet used.
     pub(super) fn wal_bytes(self) -> u64 {
         self.as_open().map_or(0, |open| open.wal.disk_bytes())
     }
@@ -153,7 +153,7 @@ impl OfflineWal {
     /// The time at which this state may end, even if no I/O completes.
     pub(super) fn deadline(&self, now: Monotonic) -> Option<Monotonic> {
         match self {
-            // After that time, only completions end the drain.
+            // The drain waits for reads only until `abandon_reads_at`. After that time, only completions can end it.
             OfflineWal::Draining(draining) => {
                 Some(Wal::abandon_reads_at(draining.since)).filter(|at| *at > now)
             }
@@ -167,6 +167,7 @@ impl OfflineWal {
 pub(super) struct Draining {
     wal: Wal,
     snapshots: Snapshots,
+    /// The time at which the WAL failed.
     since: Monotonic,
     /// The error with which the node shuts down after the drain, if any.
     fatal_error: Option<Error>,
@@ -208,6 +209,7 @@ impl Draining {
 
 /// The state of a WAL that could not be opened and is waiting for disk space.
 pub(super) struct SpaceWait {
+    /// The error message of the last attempt to open the WAL.
     pub(super) reason: String,
     /// The time of the first attempt to open the WAL that ran out of space.
     pub(super) since: Monotonic,

@@ -2,8 +2,11 @@
 //!
 //! The shard writes one snapshot at a time, with one disk operation at a time and a pause after it
 //! ([`SnapshotThrottle`]), so that snapshots do not slow down the appends of all partitions. If a state machine is slow
-//! to produce the next chunk, its snapshot is parked so that others can proceed. A failed snapshot is retried after a
-//! delay, and its requesters get the reason for the failure.
+//! to produce the next chunk, its snapshot is parked (set aside until the chunk is ready) so that others can proceed. A
+//! failed snapshot is retried after a delay, and its requesters get the reason for the failure.
+//!
+//! *The mark* is the record in the WAL that makes a snapshot take effect, and `covered` is always the position of the
+//! last entry that a snapshot covers. An *apply thread* runs the calls of state machines outside the shard's thread.
 
 use super::export::Exports;
 use super::fetch::{FetchProgress, SnapshotReceiver};
@@ -43,16 +46,18 @@ pub(crate) struct Snapshots {
     data_dir: DataDir,
     /// The partitions that are waiting to take a snapshot, each with the requests to respond to.
     pending: BTreeMap<PartitionId, Vec<ReplyTo>>,
+    /// The earliest time of the next attempt, for partitions whose snapshot failed or could not start.
     not_before: BTreeMap<PartitionId, Monotonic>,
     /// The partition that was scheduled last. The round-robin search for the next one starts after it.
     last_scheduled: PartitionId,
+    /// The snapshot that is being written.
     job: Option<SnapshotJob>,
     /// The time at which the job will be parked, if it is waiting for an apply thread.
     park_at: Option<Monotonic>,
     parked: Vec<SnapshotJob>,
     /// The I/O tag and start time of the operation in flight.
     in_flight: Option<(u64, Monotonic)>,
-    /// The duration of the last bulk operation, stored until the pause after it is computed.
+    /// The duration of the last read or write of snapshot data, stored until the pause after it is computed.
     last_io_duration: Option<Duration>,
     throttle: SnapshotThrottle,
     tags: IoTags,
@@ -146,6 +151,7 @@ impl Snapshots {
     /// Handles a completed snapshot operation.
     pub(crate) fn complete(&mut self, completion: Completion, now: Monotonic) {
         let (tag, result) = (completion.tag.value, completion.result);
+        // Each component returns the result as `Err` if the operation is not its own, so that the next one can try.
         let Err(result) = self.sender.complete(tag, result) else { return };
         let Err(result) = self.receiver.complete(tag, result, now) else { return };
         let Err(result) = self.remover.complete(tag, result) else { return };
@@ -182,7 +188,7 @@ impl Snapshots {
             Some(job) if job.is_mark_submitted => None,
             Some(_) => self.resume_at.or(self.park_at),
             None => {
-                let earliest_start = |p| self.not_before.get(p).copied().unwrap_or(Monotonic(0));
+                let earliest_start = |id| self.not_before.get(id).copied().unwrap_or(Monotonic(0));
                 self.pending.keys().filter(|id| !self.is_taking(**id)).map(earliest_start).min()
             }
         };
@@ -204,19 +210,20 @@ impl Snapshots {
             cx.outbox.take_snapshot_messages()
         {
             let Some(partition) = partitions.get_mut(id) else { continue };
-            let SnapshotMessage::Fetch { covered, offset, min_index: above, .. } = message else {
+            let SnapshotMessage::Fetch { covered, offset, min_index, .. } = message else {
                 self.receiver.handle_incoming(cx, id, from, message, bytes);
                 continue;
             };
             let request = ChunkRequest { partition: id, to: from, covered, offset };
-            match partition.snapshots().offer(cx.clock.now, from.node, above) {
+            match partition.snapshots().offer(cx.clock.now, from.node, min_index) {
                 SnapshotOffer::File(file_covered) => {
+                    // If the peer has part of another snapshot, it must start from the beginning.
                     let offset = if file_covered == covered { offset } else { 0 };
                     self.sender
                         .enqueue(cx.clock.now, ChunkRequest { covered: file_covered, offset, ..request });
                     continue;
                 }
-                SnapshotOffer::Stream if self.streams.handle_request(cx, partition, request, above) => {
+                SnapshotOffer::Stream if self.streams.handle_request(cx, partition, request, min_index) => {
                     continue;
                 }
                 // A new snapshot may cover enough for the peer.
@@ -232,18 +239,18 @@ impl Snapshots {
         }
     }
 
-    /// Advances all snapshot work. Calls `touch` for each partition whose state changed.
+    /// Advances all snapshot work. Calls `on_changed` for each partition whose state changed.
     pub(crate) fn run(
         &mut self,
         cx: &mut Context<'_>,
         partitions: &mut Partitions,
-        touch: &mut impl FnMut(PartitionId),
+        on_changed: &mut impl FnMut(PartitionId),
     ) {
         self.handle_incoming(cx, partitions);
         self.sender.run(cx, partitions, &mut self.tags);
         self.streams.run(cx, partitions);
         self.exports.run(cx);
-        self.receiver.run(cx, partitions, &mut self.tags, touch);
+        self.receiver.run(cx, partitions, &mut self.tags, on_changed);
         let is_busy = |id| {
             self.job.iter().chain(&self.parked).any(|job| job.partition == id)
                 || self.receiver.is_receiving(id)
@@ -264,10 +271,10 @@ impl Snapshots {
                 continue;
             };
             let Some(partition) = partitions.get_mut(job.partition) else {
-                // The replica was removed from its partition.
-                let (requesters, close) = (std::mem::take(&mut job.requesters), job.file.close());
+                // The replica has been removed from this shard, so close the file and fail the waiting requests.
+                let (requesters, close_op) = (std::mem::take(&mut job.requesters), job.file.close());
                 self.job = None;
-                self.in_flight = close.map(|op| (self.tags.submit(cx.storage.io, op), now));
+                self.in_flight = close_op.map(|op| (self.tags.submit(cx.storage.io, op), now));
                 for requester in requesters {
                     let reason = "the partition has no replica on this node any more";
                     cx.respond(requester, Err(RequestError::unavailable(UnavailableReason::Other, reason)));
@@ -281,6 +288,7 @@ impl Snapshots {
             match job.next_step(&cx.storage.io.buffers(), io_bytes_max(cx.storage.load, now)) {
                 JobStep::AwaitChunk => {
                     self.resume_at = None;
+                    // Keep waiting, unless the job has waited for `PARK_AFTER` and there is room to park it.
                     if self.park_at.take_if(|at| now >= *at).is_none() || self.parked.len() >= PARKED_MAX {
                         self.park_at.get_or_insert(now.after(PARK_AFTER));
                         return;
@@ -295,7 +303,7 @@ impl Snapshots {
                     if partition.retention_view().may_write_snapshot_mark(job.covered) {
                         partition.handle(cx, tidelog_consensus::Input::SnapshotTaken(job.covered));
                         job.is_mark_submitted = true;
-                        touch(job.partition);
+                        on_changed(job.partition);
                         return;
                     }
                     job.abort("the log has advanced past the snapshot".into());
@@ -304,9 +312,9 @@ impl Snapshots {
                     job.is_mark_submitted = false;
                     job.on_mark_durable();
                     partition.enforce_retention(cx);
-                    touch(job.partition);
+                    on_changed(job.partition);
                 }
-                JobStep::WriteMark => return,
+                JobStep::WriteMark => return, // the mark is not durable yet
                 JobStep::Finished(outcome) => {
                     if let Some(job) = self.job.take() {
                         self.finish(cx, job, outcome);
@@ -320,7 +328,7 @@ impl Snapshots {
     fn start_next(&mut self, cx: &mut Context<'_>, partitions: &mut Partitions) -> bool {
         let now = cx.clock.now;
         let is_due =
-            |p: &PartitionId| self.not_before.get(p).is_none_or(|at| *at <= now) && !self.is_taking(*p);
+            |id: &PartitionId| self.not_before.get(id).is_none_or(|at| *at <= now) && !self.is_taking(*id);
         let after_last = self.pending.range((Bound::Excluded(self.last_scheduled), Bound::Unbounded));
         let Some(id) =
             after_last.chain(self.pending.range(..=self.last_scheduled)).map(|(id, _)| *id).find(is_due)
@@ -330,8 +338,9 @@ impl Snapshots {
         self.last_scheduled = id;
         self.not_before.remove(&id);
         let requesters = self.pending.remove(&id).unwrap_or_default();
-        let start =
-            partitions.get_mut(id).map_or(SnapshotStart::NoStateMachine, |p| p.snapshots().begin(now));
+        let start = partitions
+            .get_mut(id)
+            .map_or(SnapshotStart::NoStateMachine, |partition| partition.snapshots().begin(now));
         match start {
             SnapshotStart::Started(input) => {
                 tracing::info!(partition = %id, covered = ?input.covered, "snapshot started");

@@ -2,7 +2,8 @@
 //! snapshot.
 //!
 //! Both are returned as the entries that a restore will import. The client requests a snapshot chunk by chunk, and an
-//! apply thread reads each chunk. The last chunk is cached, so that a request can be retried.
+//! apply thread, which runs the calls of state machines outside the shard's thread, reads each chunk. The last chunk is
+//! cached, so that a request can be retried.
 
 use super::source::fill;
 use crate::mailbox::reply_to::ReplyTo;
@@ -28,6 +29,7 @@ struct ExportStream {
     snapshot_id: u64,
     /// The record header for each chunk, apart from the chunk's number.
     header: RecordHeader,
+    /// The queue through which calls run on an apply thread, one at a time.
     lane: Lane,
     /// The unread remainder of the snapshot. It is empty while an apply thread is reading.
     remainder: CallHandle<CapturedState>,
@@ -59,11 +61,13 @@ impl Exports {
             let response = check_leader(cx, replica, end).and_then(|()| export(replica));
             return cx.respond(reply_to, response);
         };
-        let existing = self
+        let existing_stream = self
             .0
-            .extract_if(.., |it| (it.header.partition, it.snapshot_id) == (replica.id(), snapshot_id))
+            .extract_if(.., |stream| {
+                (stream.header.partition, stream.snapshot_id) == (replica.id(), snapshot_id)
+            })
             .next();
-        let mut stream = match existing
+        let mut stream = match existing_stream
             .map_or_else(|| self.start_stream(cx, replica, end, (snapshot_id, chunk_number)), Ok)
         {
             Ok(stream) => stream,
@@ -72,12 +76,15 @@ impl Exports {
         if chunk_number == stream.chunk_number + 1 && matches!(stream.chunk, ExportChunk::Ready(_)) {
             (stream.chunk_number, stream.chunk) = (chunk_number, ExportChunk::Requested);
         }
-        let rejected = if chunk_number == stream.chunk_number {
+        // A retry replaces the earlier request for the same chunk. A request for any other chunk is itself rejected.
+        let rejected_requester = if chunk_number == stream.chunk_number {
             stream.requester.replace(reply_to)
         } else {
             Some(reply_to)
         };
-        rejected.into_iter().for_each(|reply_to| cx.respond(reply_to, Err(RequestError::busy(RETRY_AFTER))));
+        rejected_requester
+            .into_iter()
+            .for_each(|reply_to| cx.respond(reply_to, Err(RequestError::busy(RETRY_AFTER))));
         stream.last_request_at = cx.clock.now;
         if stream.advance(cx) {
             self.0.push(stream);
@@ -92,7 +99,7 @@ impl Exports {
         (snapshot_id, chunk_number): (u64, u64),
     ) -> Result<ExportStream, RequestError> {
         check_leader(cx, replica, end)?;
-        let applied = applied_end(replica)?;
+        let applied_end_offset = applied_end(replica)?;
         if chunk_number > 0 {
             return Err(restart_error("this node has not begun it, or has dropped it"));
         }
@@ -101,7 +108,7 @@ impl Exports {
         }
         let reason =
             "the state machine gives no snapshot now: it is behind, is being rebuilt, or has stopped";
-        let input = (Some(applied) >= end)
+        let input = (Some(applied_end_offset) >= end)
             .then(|| replica.snapshots().begin_stream(Index::ZERO))
             .flatten()
             .ok_or_else(|| RequestError::unavailable(UnavailableReason::NoSnapshot, reason))?;
@@ -175,6 +182,7 @@ impl ExportStream {
                     .and_then(|(entry, _)| entries_response(entry)),
             );
         }
+        // The stream ends after an error and after its last chunk.
         let Ok((entry, false)) = outcome else { return false };
         self.chunk = ExportChunk::Ready(entry);
         true
@@ -230,7 +238,7 @@ fn applied_end(replica: &PartitionReplica) -> Result<Offset, RequestError> {
     Ok(applied)
 }
 
-/// See [`Export::Applied`].
+/// Responds with the range of offsets that the state machine has applied. See [`Export::Applied`].
 fn export_applied(replica: &PartitionReplica) -> Response {
     let offsets = Offsets { start: Offset::ZERO, end: applied_end(replica)? };
     match replica.machine().no_progress_reason() {
@@ -242,15 +250,15 @@ fn export_applied(replica: &PartitionReplica) -> Response {
     }
 }
 
-/// See [`Export::Tokens`].
+/// Responds with the partition's fencing tokens and cursors, encoded as entries. See [`Export::Tokens`].
 fn export_tokens(replica: &PartitionReplica) -> Response {
     let (log, state) = (replica.replica().log(), replica.replica().state());
     let now = log.newest_timestamp();
-    let cursors = state.cursors(now).map(|it| Control::Cursor {
-        name: it.name.pack(),
-        offset: Some(it.offset),
-        expiry_ms: it.expires.map_or(0, |expires| expires.0 - now.0),
-        token: it.token,
+    let cursors = state.cursors(now).map(|cursor| Control::Cursor {
+        name: cursor.name.pack(),
+        offset: Some(cursor.offset),
+        expiry_ms: cursor.expires.map_or(0, |expires| expires.0 - now.0),
+        token: cursor.token,
     });
     let tokens = log.application_tokens().chain(log.newest_state().writer().map(Fence::writer));
     let controls = tokens.map(|fence| Control::Import(Import::Token(fence))).chain(cursors);
@@ -266,6 +274,7 @@ fn entries_response(entries: Bytes) -> Response {
     Ok(Reply::Records(Box::new(filled!(Records { records }))))
 }
 
+/// The error that tells the client to restart the export from its first chunk.
 fn restart_error(reason: &str) -> RequestError {
     RequestError::invalid(InvalidReason::Other, format!("the snapshot must begin anew: {reason}"))
 }

@@ -12,6 +12,10 @@
 //! - **Valid data is kept.** A late or duplicated chunk is ignored, and a file is discarded only for a later snapshot
 //!   or if it is corrupt.
 //! - **The replica decides** whether it needs a snapshot and whether a snapshot is usable. This module knows neither.
+//!
+//! A *part* is a checksummed unit of the file format: the header, a chunk of the file or the trailer. A peer sends
+//! either an existing file or a *stream*, which it encodes from its state machine on the fly. `covered` is always the
+//! position of the last entry that a snapshot covers.
 
 use super::files::{self, META_BYTES_MAX};
 use super::format::{ChunkKind, FormatError, SnapshotHeader, SnapshotVerifier};
@@ -48,13 +52,16 @@ enum ReceiveStage {
     /// Lists the directory to find a partial file from an earlier attempt.
     List,
     OpenPartial,
+    /// Reads the partial file to find out how much of it is valid.
     VerifyPartial,
     /// Requests the next chunk and waits for it.
     Request,
+    /// Creates the file for a new snapshot, after its first chunk has arrived.
     Create,
     Write,
     /// Fsyncs, verifies and renames the complete file.
     Commit,
+    /// Hands the snapshot to the replica, as soon as the replica can accept it.
     Install,
     Finished,
 }
@@ -81,6 +88,7 @@ struct IncomingChunk {
 struct FetchJob {
     partition: PartitionId,
     dir: PathBuf,
+    /// The tag of this cluster, which the file's header must contain.
     cluster: u32,
     /// The sending peer and the last entry that its snapshot covers. `None` before the first chunk.
     source: Option<(NodeId, Position)>,
@@ -91,6 +99,7 @@ struct FetchJob {
     file_bytes: u64,
     /// The encoded `SnapshotMeta`, which is collected while the file is read back.
     meta: Vec<u8>,
+    /// The chunk that is being written to the file.
     writing: Option<VerifiedChunk>,
     /// The next chunk, which waits here until `writing` has been written.
     incoming: Option<IncomingChunk>,
@@ -102,7 +111,7 @@ struct FetchJob {
     /// The round-robin counter that selects the next peer to try.
     next_peer: usize,
     started_at: Monotonic,
-    failed: bool,
+    has_failed: bool,
 }
 
 /// The progress of a snapshot that is being received, for the status.
@@ -125,6 +134,7 @@ pub(super) struct SnapshotReceiver {
     /// The result and duration of the last operation, until they are handled.
     io_result: Option<(Result<Output, IoError>, Duration)>,
     throttle: SnapshotThrottle,
+    /// The earliest time of the job's next step.
     resume_at: Monotonic,
 }
 
@@ -225,20 +235,21 @@ impl SnapshotReceiver {
                 job.response_deadline = None;
                 self.resume_at = cx.clock.now.after(POLL_DELAY);
                 if is_current_source {
-                    job.attempts = job.attempts.max(PEER_ATTEMPTS_MAX); // the peer has a later snapshot, or soon will
+                    // The peer cannot continue this file, so allow the next request to go to any peer.
+                    job.attempts = job.attempts.max(PEER_ATTEMPTS_MAX);
                 }
             }
             SnapshotMessage::Unavailable | SnapshotMessage::Fetch { .. } => {}
         }
     }
 
-    /// Advances the fetch. Calls `touch` for each partition whose state changed.
+    /// Advances the fetch. Calls `on_changed` for each partition whose state changed.
     pub(super) fn run(
         &mut self,
         cx: &mut Context<'_>,
         partitions: &mut Partitions,
         tags: &mut IoTags,
-        touch: &mut impl FnMut(PartitionId),
+        on_changed: &mut impl FnMut(PartitionId),
     ) {
         let now = cx.clock.now;
         if let Some((result, io_duration)) = self.io_result.take()
@@ -262,7 +273,8 @@ impl SnapshotReceiver {
             let Some(replica) =
                 replica.filter(|replica| replica.retention_view().required_snapshot_index().is_some())
             else {
-                // The partial file is kept, in case it is needed after all.
+                // The replica is gone or no longer needs a snapshot. The partial file is kept, in case it is needed
+                // after all.
                 let Some(close) = job.close() else {
                     self.job = None;
                     continue;
@@ -283,6 +295,7 @@ impl SnapshotReceiver {
                     job.stage = ReceiveStage::RunOps(ops, Box::new(ReceiveStage::Finished));
                 }
                 ReceiveStage::Request => job.request_chunk(cx, replica),
+                // Wait until the replica's new low-water mark or its own snapshot mark is durable.
                 ReceiveStage::Install
                     if replica.replica().status().low_water_pending
                         || replica.replica().status().snapshot_mark_pending =>
@@ -300,15 +313,16 @@ impl SnapshotReceiver {
                 }
                 ReceiveStage::Install => {
                     job.install(cx, replica);
-                    touch(job.partition);
+                    on_changed(job.partition);
                 }
                 ReceiveStage::Finished => {
-                    let pause = if job.failed { RETRY_AFTER } else { POLL_DELAY };
+                    let pause = if job.has_failed { RETRY_AFTER } else { POLL_DELAY };
                     self.pending.insert(job.partition, now.after(pause));
                     self.job = None;
                 }
                 _ => {
                     if let Some(op) = job.next_op(cx) {
+                        // Request the next chunk now, so that its transfer overlaps with this write.
                         if matches!(op, Op::Write { .. })
                             && job.writing.as_ref().is_some_and(|chunk| !chunk.is_last)
                         {
@@ -325,7 +339,9 @@ impl SnapshotReceiver {
     fn start_next(&mut self, cx: &Context<'_>, partitions: &Partitions) -> bool {
         let now = cx.clock.now;
         let needs_snapshot = |id: &PartitionId| {
-            partitions.get(*id).is_some_and(|p| p.retention_view().required_snapshot_index().is_some())
+            partitions
+                .get(*id)
+                .is_some_and(|replica| replica.retention_view().required_snapshot_index().is_some())
         };
         self.pending.retain(|id, _| needs_snapshot(id));
         let due = self.pending.iter().filter(|(_, at)| **at <= now);
@@ -351,7 +367,7 @@ impl SnapshotReceiver {
             attempts: 0,
             next_peer: 0,
             started_at: now,
-            failed: false,
+            has_failed: false,
         });
         true
     }
@@ -386,17 +402,18 @@ impl FetchJob {
         self.next_peer += usize::from(current_peer.is_none());
         self.response_deadline = Some(cx.clock.now.after(REQUEST_TIMEOUT));
         self.attempts += 1;
-        if let (Some(to), Some(above)) =
+        if let (Some(to), Some(min_index)) =
             (current_peer.or(sources.get(peer_index)), replica.retention_view().required_snapshot_index())
         {
-            let generation = self.source.filter(|(node, _)| *node == to.node);
-            let (covered, offset) =
-                generation.map_or((Position::ZERO, 0), |(_, covered)| (covered, self.verifier.offset()));
+            // Only the peer that sent the file can continue it. Another peer is asked for any snapshot, from its start.
+            let resumable_source = self.source.filter(|(node, _)| *node == to.node);
+            let (covered, offset) = resumable_source
+                .map_or((Position::ZERO, 0), |(_, covered)| (covered, self.verifier.offset()));
             let (log, high_water) = (replica.replica().log(), replica.watermarks().high_water);
             let committed = log
                 .generation_at(high_water)
                 .map_or(Position::ZERO, |generation| Position::new(high_water, generation));
-            let fetch = SnapshotMessage::Fetch { covered, offset, min_index: above, committed };
+            let fetch = SnapshotMessage::Fetch { covered, offset, min_index, committed };
             cx.network.peers().send_snapshot(replica.replica(), *to, fetch, Vec::new());
         }
     }
@@ -426,11 +443,11 @@ impl FetchJob {
     fn accept_chunk(&mut self, cx: &Context<'_>, chunk: IncomingChunk) -> Result<(), FormatError> {
         let IncomingChunk { source: chunk_source, offset, file_bytes, bytes } = chunk;
         let is_continuation = self.source == Some(chunk_source) && offset == self.verifier.offset();
-        let is_later = self.source.is_none_or(|(_, covered)| chunk_source.1.index > covered.index);
+        let is_later_snapshot = self.source.is_none_or(|(_, covered)| chunk_source.1.index > covered.index);
         let replaces_file = match self.source {
             Some(source) if source == chunk_source => !self.verifier.matches_header(&bytes),
             Some((node, _)) if node == chunk_source.0 => true,
-            _ => is_later || self.attempts >= PEER_ATTEMPTS_MAX,
+            _ => is_later_snapshot || self.attempts >= PEER_ATTEMPTS_MAX,
         };
         if !self.is_waiting_for_peer() || !(is_continuation || offset == 0 && replaces_file) {
             return Ok(());
@@ -503,19 +520,22 @@ impl FetchJob {
     /// Fails the fetch and discards its file.
     fn fail(&mut self, reason: &str) {
         tracing::warn!(partition = %self.partition, %reason, "a peer's snapshot could not be stored; the fetch will be retried");
-        self.failed = true;
+        self.has_failed = true;
         self.stage = ReceiveStage::RunOps(self.discard(), Box::new(ReceiveStage::Finished));
     }
 
     fn advance(&mut self, result: Result<Output, IoError>) -> Result<(), String> {
         let stage = std::mem::replace(&mut self.stage, ReceiveStage::Finished);
-        let expected = self.expected_header(self.source.map_or(Position::ZERO, |(_, covered)| covered));
+        let expected_header =
+            self.expected_header(self.source.map_or(Position::ZERO, |(_, covered)| covered));
         let result = match (&stage, &mut self.file) {
             (ReceiveStage::OpenPartial | ReceiveStage::Create | ReceiveStage::Commit, Some(file)) => {
                 file.complete(result)
             }
             _ => result,
         };
+        // Three errors do not fail the fetch: a missing file, an error during the final cleanup, and a partial file
+        // that cannot be opened, which is fetched again from its start.
         let output = match (&stage, result) {
             (ReceiveStage::RunOps(..), Err(error)) if error.kind == IoErrorKind::NotFound => Output::Done,
             (ReceiveStage::RunOps(_, next_stage), Err(_))
@@ -537,9 +557,13 @@ impl FetchJob {
                 if bytes == 0 { ReceiveStage::Request } else { ReceiveStage::VerifyPartial }
             }
             (ReceiveStage::VerifyPartial, Output::Read { buffer, bytes }) => {
-                match self.verifier.verify_all(buffer.get(..bytes).unwrap_or_default(), expected, |_, _| {}) {
+                match self.verifier.verify_all(
+                    buffer.get(..bytes).unwrap_or_default(),
+                    expected_header,
+                    |_, _| {},
+                ) {
                     Err(error @ FormatError::WrongSnapshot { .. }) => return Err(error.to_string()),
-                    Ok(true) => self.commit(),
+                    Ok(true) => self.commit(), // the file is already complete
                     Ok(false) if self.verifier.offset() < self.file_bytes => ReceiveStage::VerifyPartial,
                     // The rest of the file was still being written when the node stopped.
                     Ok(_) | Err(_) => ReceiveStage::Request,
@@ -550,6 +574,7 @@ impl FetchJob {
                 Some(chunk) if chunk.is_last => self.commit(),
                 _ => ReceiveStage::Request,
             },
+            // The file was reopened to be read back, so the verification starts again at its beginning.
             (ReceiveStage::Commit, Output::Opened { .. }) => {
                 (self.verifier, self.meta) = (SnapshotVerifier::default(), Vec::new());
                 ReceiveStage::Commit
@@ -560,7 +585,7 @@ impl FetchJob {
                 };
                 match self.verifier.verify_all(
                     buffer.get(..bytes).unwrap_or_default(),
-                    expected,
+                    expected_header,
                     collect_meta,
                 ) {
                     Err(error) => return Err(format!("read back: {error}")),
@@ -588,12 +613,14 @@ impl FetchJob {
 
     /// Chooses the newest partial file of an earlier attempt, if there is one, and removes the others.
     fn choose_partial_file(&mut self, names: &[String]) -> ReceiveStage {
-        let mut found: Vec<_> = names.iter().filter_map(|name| files::parse_receiving_name(name)).collect();
-        found.sort_unstable();
-        let newest = found.pop();
-        let old =
-            found.iter().map(|(covered, from)| self.dir.join(files::receiving_file_name(*covered, *from)));
-        let ops = old.map(|path| Op::Remove { path }).collect();
+        let mut partial_files: Vec<_> =
+            names.iter().filter_map(|name| files::parse_receiving_name(name)).collect();
+        partial_files.sort_unstable();
+        let newest = partial_files.pop();
+        let older_paths = partial_files
+            .iter()
+            .map(|(covered, from)| self.dir.join(files::receiving_file_name(*covered, *from)));
+        let ops = older_paths.map(|path| Op::Remove { path }).collect();
         self.source = newest.map(|(covered, from)| (from, covered));
         self.file = self.source.map(|source| self.new_file(source).resumed());
         ReceiveStage::RunOps(
@@ -606,11 +633,11 @@ impl FetchJob {
     fn install(&mut self, cx: &mut Context<'_>, replica: &mut PartitionReplica) {
         let (partition, meta_bytes) = (self.partition, std::mem::take(&mut self.meta));
         let Some((from, covered)) = self.source else { return self.stage = ReceiveStage::Finished };
-        let installed = match SnapshotMeta::decode(&meta_bytes) {
+        let is_installed = match SnapshotMeta::decode(&meta_bytes) {
             Ok(meta) if meta.position() == covered => replica.install_snapshot(cx, &meta, from),
             _ => false,
         };
-        if installed {
+        if is_installed {
             let ms = u64::try_from(cx.clock.now.since(self.started_at).as_millis()).unwrap_or(u64::MAX);
             tracing::info!(%partition, %from, covered = %covered.index, bytes = self.file_bytes, ms, "installed a peer's snapshot");
             self.stage = ReceiveStage::Finished;

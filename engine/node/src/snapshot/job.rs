@@ -1,5 +1,5 @@
-//! The steps of taking one snapshot, from its start to its snapshot mark in the WAL. Only one operation is in flight at
-//! a time, and each step starts when the previous one has completed:
+//! The steps of taking one snapshot, from its start to its *snapshot mark*, the record in the WAL that makes it take
+//! effect. Only one operation is in flight at a time, and each step starts when the previous one has completed:
 //!
 //! 1. create the directories, and make each directory entry durable;
 //! 2. write the `.tmp` file (header, chunks, trailer), and fsync it;
@@ -31,6 +31,7 @@ enum JobStage {
     ListOld,
     RemoveOld(VecDeque<PathBuf>),
     Done,
+    /// Runs these cleanup operations, and then fails with this reason.
     Abort(VecDeque<Op>, String),
 }
 
@@ -38,7 +39,7 @@ enum JobStage {
 pub(super) enum JobStep {
     /// Submit this operation, and pass its result to [`SnapshotJob::on_completion`].
     Op(Op),
-    /// The next chunk is not ready. Poll again when an apply thread has completed a call.
+    /// The next chunk is not ready. Poll again when an apply thread has completed a call of a state machine.
     AwaitChunk,
     /// Write the snapshot mark, and call [`SnapshotJob::on_mark_durable`] when it is durable.
     WriteMark,
@@ -87,7 +88,7 @@ impl SnapshotJob {
             file: AtomicFile::new(path.clone()),
             path,
             dir,
-            source: Some(SnapshotSource::new(header, 0, input)),
+            source: Some(SnapshotSource::new(header, 0, input)), // only streamed snapshots get a salt
             totals: SnapshotTotals::default(),
             written_bytes: 0,
             verifier: SnapshotVerifier::default(),
@@ -118,6 +119,7 @@ impl SnapshotJob {
         }
     }
 
+    /// Returns `Ok(None)` if the job has only moved to its next stage, so that the caller must try again.
     fn try_next_step(&mut self, buffers: &BufferPool, bytes_max: usize) -> Result<Option<JobStep>, String> {
         let op = match &mut self.stage {
             JobStage::CreateDirs(ops) => match ops.pop_front() {
@@ -175,7 +177,7 @@ impl SnapshotJob {
 
     fn advance(&mut self, result: Result<Output, IoError>) -> Result<(), String> {
         let result = match (&self.stage, result) {
-            (JobStage::Abort(..), _) => return Ok(()),
+            (JobStage::Abort(..), _) => return Ok(()), // errors during the cleanup are ignored
             (JobStage::WriteFile, result) => return self.advance_file(result),
             (JobStage::RemoveOld(_), Err(error)) => {
                 tracing::warn!(%error, "an older snapshot could not be removed; the next WAL recovery will retry");
@@ -194,14 +196,14 @@ impl SnapshotJob {
                 // Keep any later snapshot, which was or is being received from a peer.
                 let is_older =
                     |name: &str| files::position_of(name).is_some_and(|position| position <= self.covered);
-                let older = names.iter().filter(|name| **name != current_name && is_older(name));
-                JobStage::RemoveOld(older.map(|n| self.dir.join(n)).collect())
+                let older_names = names.iter().filter(|name| **name != current_name && is_older(name));
+                JobStage::RemoveOld(older_names.map(|name| self.dir.join(name)).collect())
             }
             JobStage::RemoveOld(mut paths) => {
                 paths.pop_front();
                 JobStage::RemoveOld(paths)
             }
-            step => step,
+            stage => stage,
         };
         Ok(())
     }
@@ -227,7 +229,7 @@ impl SnapshotJob {
             self.expected_header,
             |_, _| {},
         ) {
-            Ok(false) => Ok(()),
+            Ok(false) => Ok(()), // the end of the file has not been reached yet
             Ok(true)
                 if (self.verifier.totals(), self.verifier.offset()) == (self.totals, self.written_bytes) =>
             {

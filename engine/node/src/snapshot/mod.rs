@@ -1,6 +1,6 @@
 //! Snapshots: files that replace the beginning of a partition's log.
 //!
-//! - `source`: the contents of a new snapshot, which an apply thread encodes.
+//! - `source`: the contents of a new snapshot, which an apply thread (a thread that runs state machines) encodes.
 //! - `job`: the steps of writing one snapshot.
 //! - `driver`: schedules the snapshots of a shard, one at a time.
 //! - `throttle`: limits the share of the disk's time that snapshots use.
@@ -10,13 +10,13 @@
 //! - `export`: provides a snapshot to a backup.
 //! - `fetch`: receives a peer's snapshot.
 //!
-//! For a state machine that keeps its state on disk, the file contains only the replication protocol's state, and
-//! records that the state machine has flushed.
+//! For a state machine that keeps its state on disk, the file contains only the replication protocol's state. It
+//! serves as proof that the state machine has flushed its own state.
 //!
 //! A snapshot takes effect only once its *snapshot mark*, a record in the shard's WAL, is durable. The mark is written
 //! after the file has been fsynced, read back from the device, verified and renamed, and its directory has been
 //! fsynced. The newest marked snapshot is therefore intact after any crash. WAL recovery deletes unmarked files
-//! (invariants 10 and 11).
+//! (invariants 10 and 11 in `docs/INVARIANTS.md`).
 //!
 //! If a file cannot be written or read back, it is abandoned and the snapshot is retried later. A marked file that is
 //! missing or corrupt is never served. The state machine must then be rebuilt from the log or from a peer's snapshot.

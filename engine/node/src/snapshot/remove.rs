@@ -15,8 +15,9 @@ use tidelog_types::{Monotonic, PartitionId};
 pub(super) struct SnapshotRemover {
     data_dir: DataDir,
     pending: BTreeSet<PartitionId>,
-    /// The partition whose directory was listed last. `paths` has its remaining paths, which are removed from the back.
-    current: PartitionId,
+    /// The partition whose directory was listed last. `paths` has its remaining paths, which are removed from the back,
+    /// so that the directory itself, which is the first path, is removed last.
+    current_partition: PartitionId,
     paths: Vec<PathBuf>,
     /// The I/O tag of the operation in flight.
     in_flight: Option<u64>,
@@ -27,7 +28,7 @@ impl SnapshotRemover {
         SnapshotRemover {
             data_dir,
             pending: BTreeSet::new(),
-            current: PartitionId(0),
+            current_partition: PartitionId(0),
             paths: Vec::new(),
             in_flight: None,
         }
@@ -64,12 +65,13 @@ impl SnapshotRemover {
         }
         match result {
             Ok(Output::Names(names)) => {
-                let dir = self.data_dir.snapshots(self.current);
-                let snapshots = names.iter().filter(|name| files::position_of(name).is_some());
-                self.paths = [dir.clone()].into_iter().chain(snapshots.map(|name| dir.join(name))).collect();
+                let dir = self.data_dir.snapshots(self.current_partition);
+                let snapshot_names = names.iter().filter(|name| files::position_of(name).is_some());
+                self.paths =
+                    [dir.clone()].into_iter().chain(snapshot_names.map(|name| dir.join(name))).collect();
             }
             Err(error) if error.kind != IoErrorKind::NotFound => {
-                tracing::warn!(partition = %self.current, %error, "a snapshot of a deleted partition could not be removed");
+                tracing::warn!(partition = %self.current_partition, %error, "a snapshot of a deleted partition could not be removed");
             }
             _ => {}
         }
@@ -89,12 +91,12 @@ impl SnapshotRemover {
                 Op::Remove { path }
             } else if let Some(id) = self.pending.iter().copied().find(|id| !is_busy(*id)) {
                 self.pending.remove(&id);
-                self.current = id;
+                self.current_partition = id;
                 Op::List { path: self.data_dir.snapshots(id) }
             } else {
                 return;
             };
-            if !has_replica(self.current) {
+            if !has_replica(self.current_partition) {
                 self.in_flight = Some(tags.submit(io, op));
             }
         }

@@ -2,7 +2,8 @@
 //!
 //! A peer requests the file chunk by chunk, so the peer controls the rate. The sender keeps no state except the file
 //! that it read last, so after a broken channel or a restart of either node the peer can resume where it left off. One
-//! chunk is read at a time, and none is sent while the channel is full of more urgent data.
+//! chunk is read at a time, and none is sent while the channel (the connection to the peer) is full of more urgent
+//! data.
 
 use super::files;
 use super::format::CHUNK_BYTES;
@@ -18,8 +19,8 @@ use tidelog_consensus::Member;
 use tidelog_io::{FileId, IoError, Op, OpenMode, Output};
 use tidelog_types::{Monotonic, PartitionId, Position};
 
-/// The minimum free room in a channel for sending a chunk. The chunk takes half of that room, so it contains at least
-/// one complete chunk of the file format, wherever it starts.
+/// The minimum free bytes in a channel's send buffer for sending a chunk. The message takes half of that room, so it
+/// contains at least one complete chunk of the file format, wherever it starts.
 pub(super) const ROOM_MIN: usize = 4 * CHUNK_BYTES;
 /// The maximum number of waiting requests. Further requests are dropped, and the peers retry them.
 pub(crate) const WAITING_MAX: usize = 64;
@@ -64,6 +65,7 @@ pub(super) struct SnapshotSender {
     io_result: Option<Result<Output, IoError>>,
     /// The time of the last request from a peer.
     last_request_at: Monotonic,
+    /// The time at which a full channel is checked again.
     resume_at: Monotonic,
 }
 
@@ -151,10 +153,10 @@ impl SnapshotSender {
             }
             return;
         };
-        let room = cx.network.transport.send_capacity(request.to.node, request.partition);
-        match room {
-            0 => return, // the peer is offline, or will retry
-            room if room < ROOM_MIN => {
+        let room_bytes = cx.network.transport.send_capacity(request.to.node, request.partition);
+        match room_bytes {
+            0 => return, // drop the request, because the peer is either offline or will retry
+            room_bytes if room_bytes < ROOM_MIN => {
                 self.requests.push_back(request);
                 self.resume_at = now.after(CHANNEL_POLL_INTERVAL);
                 return;
@@ -167,10 +169,11 @@ impl SnapshotSender {
                     return notify(cx, partitions, &request, SnapshotMessage::Unavailable);
                 }
                 let (file, offset) = (open.file, request.offset);
-                let bytes = io_bytes_max(cx.storage.load, now).min(room / ROOM_MIN * ROOM_MIN / 2);
-                let op = Op::Read { file, offset, buffer: cx.storage.io.buffers().take(bytes) };
+                let read_bytes = io_bytes_max(cx.storage.load, now).min(room_bytes / ROOM_MIN * ROOM_MIN / 2);
+                let op = Op::Read { file, offset, buffer: cx.storage.io.buffers().take(read_bytes) };
                 self.submit(cx, tags, op, SenderOp::Read(request));
             }
+            // Another file is open, so close it first and handle the request afterwards.
             Some(open) => {
                 let op = Op::CloseFile { file: open.file };
                 self.requests.push_front(request);

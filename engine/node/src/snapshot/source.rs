@@ -1,7 +1,8 @@
 //! Produces the bytes of a new snapshot incrementally.
 //!
-//! An apply thread reads the state machine's snapshot and computes the checksums, so a slow snapshot does not delay the
-//! shard. The thread works one step ahead of the shard.
+//! An apply thread (a thread that runs the calls of state machines) reads the state machine's snapshot and computes the
+//! checksums, so a slow snapshot does not delay the shard. The thread encodes the next bytes while the shard writes or
+//! sends the previous ones.
 
 use super::format::{
     CHUNK_BYTES, CHUNK_PAYLOAD_MAX, ChunkKind, SnapshotHeader, SnapshotTotals, SnapshotWriter, payload_of,
@@ -27,13 +28,14 @@ pub(super) struct EncodedParts {
 
 /// A snapshot that is being encoded.
 pub(super) struct SnapshotSource {
+    /// The queue through which calls run on an apply thread, one at a time.
     lane: Lane,
     stage: SourceStage,
 }
 
 enum SourceStage {
-    /// The state machine is capturing its state. The other fields are the header, the salt and the encoded
-    /// `SnapshotMeta`.
+    /// The state machine is capturing its state. The other fields are the header, the salt (a number that
+    /// distinguishes files which cover the same entry) and the encoded `SnapshotMeta`.
     Capturing(CallHandle<CapturedState>, SnapshotHeader, u64, Vec<u8>),
     Encoding(CallHandle<io::Result<(Encoder, EncodedParts)>>),
     Finished,
@@ -122,6 +124,7 @@ impl Encoder {
             && (data.is_empty() || self.writer.offset() - offset + CHUNK_BYTES as u64 <= bytes_max as u64)
         {
             let mut buffer = SnapshotWriter::buffer(buffers);
+            // The metadata comes first, then the state, and the trailer once both are exhausted.
             let (mut kind, mut len) =
                 (ChunkKind::Meta, fill(&mut self.meta, payload_of(&mut buffer), shutdown)?);
             if let Some(state) = self.state.as_mut().filter(|_| len == 0) {

@@ -29,9 +29,10 @@ pub(super) struct PeerStreams(Vec<PeerStream>);
 struct PeerStream {
     partition: PartitionId,
     to: Member,
+    /// The last entry that the snapshot covers.
     covered: Position,
     source: SnapshotSource,
-    /// The chunk that the peer has not acknowledged yet.
+    /// The chunk that the peer has not acknowledged yet. The peer acknowledges a chunk by requesting the next one.
     chunk: Option<EncodedParts>,
     /// The time at which that chunk should be sent, if the peer is waiting for it.
     send_at: Option<Monotonic>,
@@ -49,8 +50,9 @@ impl PeerStreams {
         min_index: Index,
     ) -> bool {
         let now = cx.clock.now;
-        let existing = self.0.extract_if(.., |it| (it.partition, it.to) == (partition, to)).next();
-        let stream = existing.filter(|it| it.covered.index >= min_index).and_then(|it| it.resume_stream(covered, offset)).or_else(|| {
+        let existing_stream =
+            self.0.extract_if(.., |stream| (stream.partition, stream.to) == (partition, to)).next();
+        let stream = existing_stream.filter(|stream| stream.covered.index >= min_index).and_then(|stream| stream.resume_stream(covered, offset)).or_else(|| {
             let input = (self.0.len() < STREAMS_MAX).then(|| replica.snapshots().begin_stream(min_index))??;
             tracing::info!(%partition, to = %to.node, covered = %input.covered.index, "started streaming a snapshot to a peer");
             let header = SnapshotHeader { partition, covered: input.covered, cluster: cx.cluster.tag };
@@ -67,12 +69,15 @@ impl PeerStreams {
         !self.0.is_empty()
     }
 
-    /// The time of the next step that is not triggered by an apply thread.
+    /// The time of the next step that is not triggered by an apply thread, which encodes the chunks.
     pub(super) fn deadline(&self) -> Option<Monotonic> {
         self.0
             .iter()
-            .map(|it| {
-                it.send_at.filter(|_| it.chunk.is_some()).unwrap_or(it.last_request_at.after(IDLE_TIMEOUT))
+            .map(|stream| {
+                stream
+                    .send_at
+                    .filter(|_| stream.chunk.is_some())
+                    .unwrap_or(stream.last_request_at.after(IDLE_TIMEOUT))
             })
             .min()
     }
@@ -107,18 +112,20 @@ impl PeerStream {
     }
 
     fn send(&mut self, cx: &mut Context<'_>, replica: &PartitionReplica) -> Result<(), String> {
-        let (now, room) = (cx.clock.now, cx.network.transport.send_capacity(self.to.node, self.partition));
+        let (now, room_bytes) =
+            (cx.clock.now, cx.network.transport.send_capacity(self.to.node, self.partition));
         if self.chunk.is_none() {
-            let bytes_max = io_bytes_max(cx.storage.load, now).min(room.max(ROOM_MIN) / 2);
+            let bytes_max = io_bytes_max(cx.storage.load, now).min(room_bytes.max(ROOM_MIN) / 2);
             self.chunk = self.source.poll(cx.storage.io.buffers(), bytes_max)?;
         }
         let Some(chunk) = self.chunk.as_ref().filter(|_| self.send_at.is_some_and(|at| at <= now)) else {
             return Ok(());
         };
-        if (room as u64) < chunk.end - chunk.offset {
+        if (room_bytes as u64) < chunk.end - chunk.offset {
             self.send_at = Some(now.after(CHANNEL_POLL_INTERVAL));
             return Ok(());
         }
+        // The length of the file is unknown, and sent as 0, until the last chunk.
         let file_bytes = chunk.totals.map_or(0, |_| chunk.end);
         let message = SnapshotMessage::Chunk { covered: self.covered, offset: chunk.offset, file_bytes };
         cx.network.peers().send_snapshot(replica.replica(), self.to, message, chunk.data.clone());

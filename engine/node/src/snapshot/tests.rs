@@ -1,5 +1,9 @@
 //! Tests the snapshots and the log start of a single node on the simulated disk. Snapshots are taken, restored,
 //! interrupted at every step, and corrupted.
+//!
+//! The *log start* is the first entry that readers may see, and the low-water mark is the first entry that the node
+//! retains. A snapshot file is *marked* once the WAL has the record that makes it take effect. The simulated node has
+//! the ID 1, and the numbered invariants are those of `docs/INVARIANTS.md`.
 
 mod faults;
 mod results;
@@ -30,16 +34,19 @@ use tidelog_sim::{CrashPoint, SimIo, World};
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{AppendOptions, Index, Offset, PartitionId, Sequence, SessionId, SessionKey, SessionRef};
 
+/// The partition under test.
 pub(crate) const P: PartitionId = PartitionId(0);
 const DIR: &str = "/data/node";
 
 /// All applied entries, and how many of them the current process has applied.
 #[derive(Clone, Default)]
 struct AppliedEntries {
+    /// The index and the payload of each entry.
     entries: Vec<(u64, Vec<u8>)>,
     applied_since_start: u64,
     /// The number of zeros appended to a snapshot, so that it spans several chunks.
     padding: usize,
+    /// Whether the state machine runs on the shard's thread instead of an apply thread.
     on_shard: bool,
 }
 
@@ -50,7 +57,10 @@ impl StateMachine for RecordingMachine {
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> state_machine::Result<()> {
         let mut applied = self.0.lock().unwrap();
         for entry in batch {
-            assert!(applied.entries.last().is_none_or(|(last, _)| *last < entry.index.0), "applied twice");
+            assert!(
+                applied.entries.last().is_none_or(|(last_index, _)| *last_index < entry.index.0),
+                "applied twice"
+            );
             applied.entries.push((entry.index.0, entry.records().flatten().copied().collect()));
             applied.applied_since_start += 1;
             results.set(entry, (applied.entries.len() as u64).to_le_bytes());
@@ -70,15 +80,17 @@ impl StateMachine for RecordingMachine {
     fn install(&mut self, at: Applied, snapshot: &mut dyn std::io::Read) -> state_machine::Result<()> {
         let mut bytes = Vec::new();
         snapshot.read_to_end(&mut bytes)?;
-        let (mut rest, mut entries) = (&bytes[..], Vec::new());
-        while let Some((index, after)) = rest.split_first_chunk::<8>().filter(|(index, _)| **index != [0; 8])
+        let (mut unread_bytes, mut entries) = (&bytes[..], Vec::new());
+        // An index of zero is the beginning of the padding.
+        while let Some((index, tail)) =
+            unread_bytes.split_first_chunk::<8>().filter(|(index, _)| **index != [0; 8])
         {
-            let (len, after) = after.split_first_chunk::<8>().unwrap();
-            let (payload, after) = after.split_at(u64::from_le_bytes(*len) as usize);
+            let (len, tail) = tail.split_first_chunk::<8>().unwrap();
+            let (payload, tail) = tail.split_at(u64::from_le_bytes(*len) as usize);
             entries.push((u64::from_le_bytes(*index), payload.to_vec()));
-            rest = after;
+            unread_bytes = tail;
         }
-        assert!(entries.last().is_none_or(|(last, _)| *last <= at.position.index.0));
+        assert!(entries.last().is_none_or(|(last_index, _)| *last_index <= at.position.index.0));
         *self.0.lock().unwrap() = AppliedEntries { entries, ..AppliedEntries::default() };
         Ok(())
     }
@@ -88,7 +100,8 @@ impl StateMachine for RecordingMachine {
 }
 
 pub(crate) fn options(retention: RetentionOptions) -> Options {
-    // No scrubbing and no early roll, because tests count the WAL's operations and expect a fault at one of them to hit a write.
+    // Disable scrubbing and the small first segment, which would soon be rolled, because tests count the WAL's
+    // operations and expect a fault at one of them to hit a write.
     let mut options = Options { starts_small: false, retention, ..Options::from(&Config::single(DIR)) };
     (options.scrub.rate, options.wal.segment_size) = (0, 8192 + (10 << 20));
     options
@@ -173,10 +186,10 @@ impl Process {
     /// Checks invariant 10: the low-water mark passes only entries that a snapshot or the log start covers.
     fn check_low_water(&self) {
         let Some(replica) = self.node.shard().replica(P) else { return };
-        let covered = replica.log().snapshot().index.next().max(replica.log_start());
+        let first_uncovered = replica.log().snapshot().index.next().max(replica.log_start());
         assert!(
-            replica.watermarks().low_water <= covered,
-            "invariant 10: {:?}, {covered}",
+            replica.watermarks().low_water <= first_uncovered,
+            "invariant 10: {:?}, {first_uncovered}",
             replica.watermarks()
         );
     }
@@ -203,23 +216,23 @@ impl Process {
     }
 
     /// Requests a snapshot, keeps appending until it completes, and trims the records that it covers.
-    fn snapshot(&mut self, acked: &mut Vec<u64>) -> Option<Index> {
+    fn snapshot(&mut self, acked_indexes: &mut Vec<u64>) -> Option<Index> {
         let mut pending = self.inbox.request(Request::Admin(Admin::Snapshot { partition: P }));
         loop {
             match pending.poll(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(Ok(Reply::Admin(AdminReply::Snapshot { covered, .. }))) => {
-                    self.trim(offset_at(acked, covered.index.0 + 1))?;
+                    self.trim(offset_at(acked_indexes, covered.index.0 + 1))?;
                     return Some(covered.index);
                 }
                 Poll::Ready(other) => panic!("{other:?}"),
-                Poll::Pending => append_records(self, acked, 1)?,
+                Poll::Pending => append_records(self, acked_indexes, 1)?,
             }
         }
     }
 
     /// Trims the log, and gives the low-water mark time to follow.
-    fn trim(&mut self, before: u64) -> Option<()> {
-        let operation = Operation::Trim { before: Offset(before).into(), by: Default::default() };
+    fn trim(&mut self, before_offset: u64) -> Option<()> {
+        let operation = Operation::Trim { before: Offset(before_offset).into(), by: Default::default() };
         self.request(Request::operate(P, operation))?.unwrap();
         self.run_for(Duration::from_millis(200))
     }
@@ -248,11 +261,11 @@ impl Process {
     }
 
     fn low_water(&self) -> u64 {
-        self.node.shard().replica(P).map_or(0, |r| r.watermarks().low_water.0)
+        self.node.shard().replica(P).map_or(0, |replica| replica.watermarks().low_water.0)
     }
 
     fn snapshot_index(&self) -> u64 {
-        self.node.shard().replica(P).map_or(0, |r| r.log().snapshot().index.0)
+        self.node.shard().replica(P).map_or(0, |replica| replica.log().snapshot().index.0)
     }
 
     fn read(&mut self, from: u64) -> Option<Response> {
@@ -278,9 +291,10 @@ fn append(session: Option<SessionRef>, payload: &[u8]) -> Request {
     Request::append(P, options, Bytes::copy_from_slice(payload).into())
 }
 
-/// The offset of the first record in an entry at or after `index`. `acked` has the entry indexes of all records.
-fn offset_at(acked: &[u64], index: u64) -> u64 {
-    acked.partition_point(|acked_index| *acked_index < index) as u64
+/// The offset of the first record in an entry at or after `index`. `acked_indexes` has the entry indexes of all
+/// records.
+fn offset_at(acked_indexes: &[u64], index: u64) -> u64 {
+    acked_indexes.partition_point(|acked_index| *acked_index < index) as u64
 }
 
 fn truncated(first: u64) -> RequestError {
@@ -293,10 +307,10 @@ fn payload(number: usize) -> Vec<u8> {
     bytes
 }
 
-fn append_records(process: &mut Process, acked: &mut Vec<u64>, count: usize) -> Option<()> {
+fn append_records(process: &mut Process, acked_indexes: &mut Vec<u64>, count: usize) -> Option<()> {
     for _ in 0..count {
-        let acked_index = process.append(&payload(acked.len()))?;
-        acked.push(acked_index.0);
+        let acked_index = process.append(&payload(acked_indexes.len()))?;
+        acked_indexes.push(acked_index.0);
     }
     Some(())
 }
@@ -319,26 +333,26 @@ fn open_error(world: &World) -> String {
 }
 
 /// Checks what must hold after any restart: all acknowledged entries were applied exactly once and in order.
-fn assert_acked_applied(process: &Process, acked: &[u64]) {
+fn assert_acked_applied(process: &Process, acked_indexes: &[u64]) {
     let applied = process.machine.0.lock().unwrap();
-    for (number, (acked_index, entry)) in acked.iter().zip(&applied.entries).enumerate() {
+    for (number, (acked_index, entry)) in acked_indexes.iter().zip(&applied.entries).enumerate() {
         assert_eq!((*acked_index, &payload(number)), (entry.0, &entry.1), "record {number}");
     }
     assert!(
-        applied.entries.len() >= acked.len(),
+        applied.entries.len() >= acked_indexes.len(),
         "{} of {} acknowledged",
         applied.entries.len(),
-        acked.len()
+        acked_indexes.len()
     );
-    assert!(applied.entries.len() <= acked.len() + 1, "at most one append was in flight");
+    assert!(applied.entries.len() <= acked_indexes.len() + 1, "at most one append was in flight");
 }
 
 #[test]
 fn restart_recovers_from_snapshot() {
     let world = World::new(1);
     let mut process = open_node(&world, default_retention());
-    let mut acked = Vec::new();
-    append_records(&mut process, &mut acked, 60).unwrap();
+    let mut acked_indexes = Vec::new();
+    append_records(&mut process, &mut acked_indexes, 60).unwrap();
     let open = Write::OpenSession { partition: P, key: SessionKey(7), terms: Default::default() };
     let session = match process.request(Request::Write(open)).unwrap() {
         Ok(Reply::SessionOpened { session, .. }) => session,
@@ -346,32 +360,33 @@ fn restart_recovers_from_snapshot() {
     };
     let in_session =
         |session: SessionId, sequence| Some(SessionRef { session, sequence: Sequence(sequence) });
-    let session_payload = payload(acked.len());
-    let first = process.append_in_session(in_session(session, 1), &session_payload).unwrap();
-    acked.push(first.0);
-    let covered = process.snapshot(&mut acked).unwrap();
-    assert!(covered >= first);
-    assert_eq!((process.snapshot_index(), process.low_water()), (covered.0, covered.0 + 1));
-    let after_snapshot = acked.iter().filter(|acked_index| **acked_index > covered.0).count() as u64;
-    assert!(after_snapshot > 0, "appends continued during the snapshot");
-    let first_offset = offset_at(&acked, covered.0 + 1);
+    let session_payload = payload(acked_indexes.len());
+    let session_append_index = process.append_in_session(in_session(session, 1), &session_payload).unwrap();
+    acked_indexes.push(session_append_index.0);
+    let covered_index = process.snapshot(&mut acked_indexes).unwrap();
+    assert!(covered_index >= session_append_index);
+    assert_eq!((process.snapshot_index(), process.low_water()), (covered_index.0, covered_index.0 + 1));
+    let entries_after_snapshot =
+        acked_indexes.iter().filter(|acked_index| **acked_index > covered_index.0).count() as u64;
+    assert!(entries_after_snapshot > 0, "appends continued during the snapshot");
+    let first_offset = offset_at(&acked_indexes, covered_index.0 + 1);
     assert_eq!(process.read(first_offset - 1).unwrap().unwrap_err(), truncated(first_offset));
     assert!(process.read(first_offset).unwrap().is_ok());
     assert_eq!(snapshot_files(&world).len(), 1);
 
     process.crash(&world);
     let mut process = open_node(&world, default_retention());
-    assert_acked_applied(&process, &acked);
-    assert_eq!((process.snapshot_index(), process.low_water()), (covered.0, covered.0 + 1));
+    assert_acked_applied(&process, &acked_indexes);
+    assert_eq!((process.snapshot_index(), process.low_water()), (covered_index.0, covered_index.0 + 1));
     assert_eq!(
         process.machine.0.lock().unwrap().applied_since_start,
-        after_snapshot,
+        entries_after_snapshot,
         "entries that the snapshot covers are not applied again"
     );
     assert_eq!(
         process.append_in_session(in_session(session, 1), &session_payload).unwrap(),
-        first,
-        "a retry below the log's start"
+        session_append_index,
+        "a retry gets its original index, although that entry has been trimmed"
     );
     let rejected =
         process.request(append(in_session(session, 1), b"another payload under the same sequence"));
@@ -379,20 +394,24 @@ fn restart_recovers_from_snapshot() {
     assert_eq!(process.read(0).unwrap().unwrap_err(), truncated(first_offset));
 
     // A new snapshot replaces the first.
-    let next = process.snapshot(&mut acked).unwrap();
-    assert!(next > covered);
+    let next_covered_index = process.snapshot(&mut acked_indexes).unwrap();
+    assert!(next_covered_index > covered_index);
     process.run_for(Duration::from_millis(50)).unwrap();
     assert_eq!(snapshot_files(&world), [process.marked_file()]);
     process.run_for(Duration::from_millis(50)).unwrap();
-    let unchanged = process.request_snapshot();
-    assert!(matches!(unchanged, Ok(Reply::Admin(AdminReply::Snapshot { .. }))), "{unchanged:?}");
+    let repeated_response = process.request_snapshot();
+    assert!(
+        matches!(repeated_response, Ok(Reply::Admin(AdminReply::Snapshot { .. }))),
+        "{repeated_response:?}"
+    );
 }
 
 /// The workload of the power-loss test. Its observations survive a power loss.
 #[derive(Default)]
 struct Script {
-    acked: Vec<u64>,
-    covered: u64,
+    acked_indexes: Vec<u64>,
+    /// The last index that the newest acknowledged snapshot covers.
+    covered_index: u64,
     low_water: u64,
     /// The numbers of the first and the last disk operation at which the test cuts the power.
     crash_range: (u64, u64),
@@ -400,15 +419,15 @@ struct Script {
 
 impl Script {
     fn run(&mut self, world: &World, process: &mut Process) -> Option<()> {
-        append_records(process, &mut self.acked, 40)?;
-        self.covered = process.snapshot(&mut self.acked)?.0;
-        append_records(process, &mut self.acked, 20)?;
+        append_records(process, &mut self.acked_indexes, 40)?;
+        self.covered_index = process.snapshot(&mut self.acked_indexes)?.0;
+        append_records(process, &mut self.acked_indexes, 20)?;
         self.low_water = process.low_water();
         self.crash_range.0 = world.disk_ops(1);
-        self.covered = process.snapshot(&mut self.acked)?.0;
+        self.covered_index = process.snapshot(&mut self.acked_indexes)?.0;
         for _ in 0..20 {
             self.low_water = process.low_water();
-            append_records(process, &mut self.acked, 1)?;
+            append_records(process, &mut self.acked_indexes, 1)?;
         }
         self.low_water = process.low_water();
         self.crash_range.1 = world.disk_ops(1);
@@ -419,27 +438,28 @@ impl Script {
 #[test]
 #[ignore = "exhaustive search: `.ci/long` runs it"]
 fn power_loss_at_any_operation_leaves_old_or_new_snapshot() {
+    // A first run without a power loss finds the range of disk operations at which to cut the power.
     let world = World::new(5);
     let mut process = open_node(&world, default_retention());
     let mut script = Script::default();
     script.run(&world, &mut process).expect("no power loss");
     let (from, to) = script.crash_range;
     assert!(to - from > 20, "{from}..{to}");
-    let (mut old, mut new) = (0, 0);
-    for boundary in from..=to {
+    let (mut old_snapshot_count, mut new_snapshot_count) = (0, 0);
+    for crash_op in from..=to {
         for crash_point in [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After] {
             let world = World::new(5);
-            world.crash_at(1, boundary, crash_point);
+            world.crash_at(1, crash_op, crash_point);
             let mut process = open_node(&world, default_retention());
             let mut script = Script::default();
             let completed = script.run(&world, &mut process);
-            assert!(completed.is_none() || boundary == to, "{boundary} {crash_point:?}");
+            assert!(completed.is_none() || crash_op == to, "{crash_op} {crash_point:?}");
             if completed.is_some() {
                 continue;
             }
             drop(process);
             // Crash once more during the recovery, then recover fully.
-            world.crash_at(1, boundary % 7, crash_point);
+            world.crash_at(1, crash_op % 7, crash_point);
             let reopened = Process::open_with(&world, options(default_retention()), true);
             if let Some(process) = reopened {
                 let mut process = process.expect("the node opens");
@@ -447,22 +467,22 @@ fn power_loss_at_any_operation_leaves_old_or_new_snapshot() {
                 continue; // these extra appends are outside this test's model
             }
             let mut process = open_node(&world, default_retention());
-            assert_acked_applied(&process, &script.acked);
-            let context = format!("boundary {boundary} {crash_point:?}");
+            assert_acked_applied(&process, &script.acked_indexes);
+            let context = format!("boundary {crash_op} {crash_point:?}");
             assert!(
-                process.snapshot_index() >= script.covered,
+                process.snapshot_index() >= script.covered_index,
                 "{context}: an acknowledged snapshot survives"
             );
             assert!(process.low_water() >= script.low_water, "{context}: low-water went back (invariant 2)");
-            let marked = process.marked_file();
-            assert_eq!(snapshot_files(&world), [marked], "{context}: unmarked files are removed");
-            if process.snapshot_index() > script.covered {
-                new += 1
+            let marked_file_name = process.marked_file();
+            assert_eq!(snapshot_files(&world), [marked_file_name], "{context}: unmarked files are removed");
+            if process.snapshot_index() > script.covered_index {
+                new_snapshot_count += 1
             } else {
-                old += 1
+                old_snapshot_count += 1
             }
             // The node keeps working from there.
-            let mut acked: Vec<u64> = process
+            let mut acked_indexes: Vec<u64> = process
                 .machine
                 .0
                 .lock()
@@ -471,11 +491,14 @@ fn power_loss_at_any_operation_leaves_old_or_new_snapshot() {
                 .iter()
                 .map(|(acked_index, _)| *acked_index)
                 .collect();
-            let covered = process.snapshot(&mut acked).expect("no power loss");
-            assert!(covered.0 > script.covered);
+            let covered_index = process.snapshot(&mut acked_indexes).expect("no power loss");
+            assert!(covered_index.0 > script.covered_index);
         }
     }
-    assert!(old > 10 && new > 3, "both sides of the commit point were reached: {old} {new}");
+    assert!(
+        old_snapshot_count > 10 && new_snapshot_count > 3,
+        "both sides of the commit point were reached: {old_snapshot_count} {new_snapshot_count}"
+    );
 }
 
 #[test]
@@ -491,9 +514,9 @@ fn corrupt_snapshot_file_is_reported_and_never_served() {
     assert_eq!(process.node.shard().replica(P).unwrap().watermarks().low_water, covered.index.next());
     process.crash(&world);
     let path = DataDir::new(DIR).snapshots(P).join(files::file_name(covered));
-    let bytes = world.read_raw(1, &path).expect("the file").len();
-    assert!(bytes > 40 * PAGE_BYTES);
-    for page in 0..bytes / PAGE_BYTES {
+    let file_bytes = world.read_raw(1, &path).expect("the snapshot file exists").len();
+    assert!(file_bytes > 40 * PAGE_BYTES);
+    for page in 0..file_bytes / PAGE_BYTES {
         // The first byte of each page is significant: it belongs to a magic, a payload or a trailer.
         let offset = (page * PAGE_BYTES) as u64;
         assert!(world.flip_bit(1, &path, offset));
@@ -519,13 +542,13 @@ fn log_without_state_machine_has_no_snapshot_and_expires_by_size() {
         }
         other => panic!("{other:?}"),
     }
-    let mut acked = Vec::new();
-    append_records(&mut process, &mut acked, 100).unwrap();
+    let mut acked_indexes = Vec::new();
+    append_records(&mut process, &mut acked_indexes, 100).unwrap();
     process.run_for(Duration::from_secs(3)).unwrap();
     let low_water = process.low_water();
     assert!((81..=91).contains(&low_water), "50 kB of 100 records of 3 kB: {low_water}");
-    assert_eq!(process.read(0).unwrap().unwrap_err(), truncated(offset_at(&acked, low_water)));
-    assert!(process.read(offset_at(&acked, low_water)).unwrap().is_ok());
+    assert_eq!(process.read(0).unwrap().unwrap_err(), truncated(offset_at(&acked_indexes, low_water)));
+    assert!(process.read(offset_at(&acked_indexes, low_water)).unwrap().is_ok());
     let last = process.append(b"x").unwrap();
     process.run_for(Duration::from_secs(20)).unwrap();
     let end = process.node.shard().replica(P).unwrap().watermarks().last;
@@ -534,8 +557,8 @@ fn log_without_state_machine_has_no_snapshot_and_expires_by_size() {
     process.crash(&world);
     let mut process = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
     assert_eq!(process.low_water(), low_water);
-    assert_eq!(process.read(0).unwrap().unwrap_err(), truncated(offset_at(&acked, low_water)));
-    assert!(process.read(offset_at(&acked, low_water)).unwrap().is_ok());
+    assert_eq!(process.read(0).unwrap().unwrap_err(), truncated(offset_at(&acked_indexes, low_water)));
+    assert!(process.read(offset_at(&acked_indexes, low_water)).unwrap().is_ok());
 }
 
 #[test]
@@ -546,14 +569,14 @@ fn idle_log_expires_by_age() {
     let mut process = Process::open_with(&world, options.clone(), false).unwrap().unwrap();
     append_records(&mut process, &mut Vec::new(), 10).unwrap();
     process.run_for(Duration::from_secs(50)).unwrap();
-    assert_eq!(process.low_water(), 1, "not yet");
+    assert_eq!(process.low_water(), 1, "no record has expired yet");
     process.run_for(Duration::from_secs(15)).unwrap();
     let low_water = process.low_water();
     assert!(low_water >= 11, "all records expired, although nothing was appended since: {low_water}");
     let end = process.node.shard().replica(P).unwrap().watermarks().last;
     process.run_for(Duration::from_secs(300)).unwrap();
-    let later = process.node.shard().replica(P).unwrap().watermarks().last;
-    assert_eq!(later, end, "a log-start entry does not trigger another one");
+    let later_end = process.node.shard().replica(P).unwrap().watermarks().last;
+    assert_eq!(later_end, end, "a log-start entry does not trigger another one");
 }
 
 #[test]
@@ -562,15 +585,15 @@ fn state_machine_retains_entries_not_covered_by_snapshot() {
     let retention = RetentionOptions { snapshot_every: 100_000, ..default_retention() };
     let options = Options { retention_bytes: Some(10_000), ..options(retention) };
     let mut process = Process::open_with(&world, options, true).unwrap().unwrap();
-    let mut acked = Vec::new();
-    append_records(&mut process, &mut acked, 20).unwrap();
+    let mut acked_indexes = Vec::new();
+    append_records(&mut process, &mut acked_indexes, 20).unwrap();
     process.run_for(Duration::from_secs(3)).unwrap();
     assert!(process.node.shard().replica(P).unwrap().log_start().0 > 10);
     assert_eq!(process.low_water(), 1, "without a snapshot a restart needs the entire log");
     let error = process.read(1).unwrap().unwrap_err();
     assert!(matches!(error, RequestError::Truncated { .. }), "readers still see the log start: {error}");
     // The applied bytes trigger a snapshot, without any request.
-    append_records(&mut process, &mut acked, 60).unwrap();
+    append_records(&mut process, &mut acked_indexes, 60).unwrap();
     process.run_for(Duration::from_secs(3)).unwrap();
     assert!(
         process.snapshot_index() > 20 && process.low_water() == process.snapshot_index() + 1,
@@ -578,5 +601,5 @@ fn state_machine_retains_entries_not_covered_by_snapshot() {
         process.snapshot_index()
     );
     process.crash(&world);
-    assert_acked_applied(&open_node(&world, retention), &acked);
+    assert_acked_applied(&open_node(&world, retention), &acked_indexes);
 }

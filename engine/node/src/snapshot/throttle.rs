@@ -22,14 +22,14 @@ pub(super) fn io_bytes_max(load: &WalLoad, now: Monotonic) -> usize {
 #[derive(Debug, Default)]
 pub(super) struct SnapshotThrottle {
     /// The bytes that the WAL had written when the last operation completed.
-    wal_bytes: u64,
+    wal_written_bytes: u64,
 }
 
 impl SnapshotThrottle {
     /// Returns the pause after an operation that took `io_duration`.
     pub(super) fn pause(&mut self, load: &WalLoad, io_duration: Duration) -> Duration {
         let overlapped_wal_write =
-            std::mem::replace(&mut self.wal_bytes, load.bytes_written()) != load.bytes_written();
+            std::mem::replace(&mut self.wal_written_bytes, load.bytes_written()) != load.bytes_written();
         if overlapped_wal_write { io_duration.min(PAUSE_MAX) } else { Duration::ZERO }
     }
 }
@@ -43,9 +43,10 @@ mod tests {
     #[test]
     fn pauses_only_after_io_that_overlapped_wal_write() {
         let (mut throttle, mut load) = (SnapshotThrottle::default(), WalLoad::default());
-        let mut step = |ms, wal_bytes, io_duration| {
-            let now = Monotonic(0).after(Duration::from_millis(ms));
-            load.observe(now, wal_bytes);
+        // Returns the pause, and the size of the next operation in chunks.
+        let mut step = |now_ms, wal_written_bytes, io_duration| {
+            let now = Monotonic(0).after(Duration::from_millis(now_ms));
+            load.observe(now, wal_written_bytes);
             (throttle.pause(&load, io_duration), io_bytes_max(&load, now) / CHUNK_BYTES)
         };
         assert_eq!(step(5000, 5000, IO_DURATION), (IO_DURATION, 4));

@@ -1,4 +1,4 @@
-//! Tests state machine calls on real apply threads.
+//! Tests state machine calls on real apply threads, which run those calls outside the shard's thread.
 //!
 //! Tests start in alphabetical order, so the other modules run while a call hangs in this one.
 
@@ -29,9 +29,9 @@ fn entries_committed_during_apply_form_one_batch_that_barrier_awaits() {
     let (mut barrier, query) =
         (log.read_barrier(ConsistencyLevel::Linearizable), log.query("", ConsistencyLevel::Linearizable));
     (0..2).for_each(|_| drop(engine.replica(PartitionId(1)).append("elsewhere").wait().unwrap()));
-    let before_release = poll(&mut barrier);
+    let barrier_while_blocked = poll(&mut barrier);
     store.unblock_calls();
-    assert!(before_release.is_pending(), "{before_release:?}");
+    assert!(barrier_while_blocked.is_pending(), "{barrier_while_blocked:?}");
     assert_eq!((barrier.wait().unwrap(), query.wait().unwrap()), (Offset(100), "100".into()));
     for (number, append) in (1..).zip(appends) {
         assert_eq!(append.wait().unwrap().result.unwrap(), number.to_string());
@@ -101,5 +101,6 @@ fn only_state_machine_of_deleted_log_is_notified_of_removal() {
     engine.cluster().delete_log("orders").wait().unwrap();
     store.await_call("removed");
     engine.close().unwrap();
+    // The two initial partitions and the partition of "orders" were opened.
     assert_eq!((store.call_count("open"), store.call_count("removed")), (3, 1));
 }

@@ -1,5 +1,6 @@
 //! Tests that a data directory that was copied or restored is rejected, while the original is accepted. The identity
-//! file detects a copy because it records its own inode number and birth time.
+//! file detects a copy because it records its own inode number and birth time. An operator can *adopt* a copy
+//! (`tidelog node adopt`), which makes it count as the original.
 
 use crate::sim_node::{NODE, options};
 use std::path::Path;
@@ -35,7 +36,8 @@ fn load_identity(world: &World) -> LoadedIdentity {
     loaded.unwrap().unwrap()
 }
 
-/// Runs `adopt`. Returns whether the directory was already the original, and whether it was adopted.
+/// Runs `adopt`. Returns whether the directory was already the original, and whether it was adopted. Without
+/// `apply`, this is a dry run.
 fn run_adopt(world: &World, apply: bool) -> (bool, bool) {
     let adoption = adopt(&mut world.boot(NODE), Path::new(DIR), apply, false).unwrap();
     world.crash(NODE);
@@ -46,9 +48,9 @@ fn run_adopt(world: &World, apply: bool) -> (bool, bool) {
 fn copied_directory_is_rejected_unmodified_until_adopted() {
     let world = initialized_world(1);
     start(&world, options()).unwrap();
-    let original = world.disk_image(NODE);
-    world.restore_image_as_copy(NODE, &original);
-    let before = load_identity(&world);
+    let original_image = world.disk_image(NODE);
+    world.restore_image_as_copy(NODE, &original_image);
+    let identity_before = load_identity(&world);
     for _ in 0..2 {
         let message = start(&world, options()).unwrap_err();
         assert!(
@@ -56,14 +58,14 @@ fn copied_directory_is_rejected_unmodified_until_adopted() {
             "{message}"
         );
     }
-    assert_eq!(load_identity(&world), before, "a rejected copy is not modified");
+    assert_eq!(load_identity(&world), identity_before, "a rejected copy is not modified");
     assert_eq!(run_adopt(&world, false), (false, false), "a dry run adopts nothing");
     assert!(start(&world, options()).is_err());
     assert_eq!(run_adopt(&world, true), (false, true));
     assert_eq!(run_adopt(&world, true), (true, false), "nothing is left to adopt");
     start(&world, options()).unwrap();
     // Conversely, the adoption of the copy does not invalidate the original.
-    world.restore_image(NODE, &original);
+    world.restore_image(NODE, &original_image);
     start(&world, options()).expect("the original's identity is still valid");
 }
 
@@ -86,11 +88,12 @@ fn copy_check_uses_inode_alone_without_birth_times() {
         for _ in 0..copies {
             world.restore_image_as_copy(NODE, &world.disk_image(NODE));
         }
-        let found = load_identity(&world);
-        let (written, found) = (found.content.identity.file_identity.unwrap(), found.file_identity);
-        assert_eq!((written.created_ns, found.created_ns), (None, None));
-        assert_eq!(start(&world, options()).is_ok(), written.inode == found.inode);
-        reused_inodes += u32::from(written.inode == found.inode);
+        let loaded = load_identity(&world);
+        let (recorded_identity, actual_identity) =
+            (loaded.content.identity.file_identity.unwrap(), loaded.file_identity);
+        assert_eq!((recorded_identity.created_ns, actual_identity.created_ns), (None, None));
+        assert_eq!(start(&world, options()).is_ok(), recorded_identity.inode == actual_identity.inode);
+        reused_inodes += u32::from(recorded_identity.inode == actual_identity.inode);
         // If the file system records birth times, a copy never has the file identity of the original.
         let world = initialized_world(1);
         for _ in 0..copies {
@@ -126,6 +129,7 @@ fn directory_in_earlier_format_is_rejected_unmodified() {
     for version in 1..=3 {
         let world = initialized_world(1);
         let mut page = load_identity(&world).content.identity.encode();
+        // The format version is at byte 12, after the checksum. The file has two copies of the page.
         page[12] = version;
         let crc = crc32c::crc32c(&page[12..]);
         page[8..12].copy_from_slice(&crc.to_le_bytes());
@@ -134,14 +138,14 @@ fn directory_in_earlier_format_is_rejected_unmodified() {
             let with_bytes = |(name, _): (String, _)| (world.read_raw(NODE, &name), name);
             world.files(NODE).into_iter().map(with_bytes).collect::<Vec<_>>()
         };
-        let before = files();
+        let files_before = files();
         for joins in [false, true] {
             let message = start(&world, Options { joins, ..options() }).unwrap_err();
             let parts = [&format!("format {version} of an earlier version"), "Nothing was changed", DIR];
             assert!(parts.iter().all(|part| message.contains(part)), "{message}");
         }
         assert!(adopt(&mut world.boot(NODE), Path::new(DIR), true, true).is_err());
-        assert!(files() == before, "the directory is not modified");
+        assert!(files() == files_before, "the directory is not modified");
     }
 }
 
@@ -165,27 +169,27 @@ fn rename_within_file_system_preserves_file_identity() {
 fn identity_left_by_killed_process_is_made_durable_before_use() {
     let world = initialized_world(6);
     // `None` while a power loss may undo the rename.
-    let durable = || {
+    let durable_identity = || {
         let bytes = world.durable_contents(NODE, Path::new(DIR).join("identity"))?;
         Some(Identity::decode(&bytes[..4096]).unwrap())
     };
-    let old = load_identity(&world).content.identity;
+    let old_identity = load_identity(&world).content.identity;
     let mut io = world.boot(NODE);
     // Fail the directory fsync, which follows five operations: remove the leftover file, create, write, fsync and
     // rename.
     world.fail_at(NODE, 5, DiskFault::NameError);
-    let stored = old.clone().store(&mut Foreground::new(&mut io), &DataDir::new(DIR));
+    let stored = old_identity.clone().store(&mut Foreground::new(&mut io), &DataDir::new(DIR));
     assert!(stored.unwrap_err().to_string().contains("sync directory"));
     drop(io);
     world.kill(NODE);
-    assert_eq!(durable(), None, "a power loss may bring the old identity file back");
+    assert_eq!(durable_identity(), None, "a power loss may bring the old identity file back");
 
     let mut io = world.boot(NODE);
     let node =
         Node::open(&mut io, options(), Box::new(NoTransport), InboxReceiver::detached(), no_machines());
     let node = node.unwrap();
-    assert_ne!(node.identity().unwrap().file_identity, old.file_identity);
-    assert_eq!(durable().as_ref(), node.identity());
+    assert_ne!(node.identity().unwrap().file_identity, old_identity.file_identity);
+    assert_eq!(durable_identity().as_ref(), node.identity());
 }
 
 /// Regression test: one adversarial test restored only an older WAL, and another removed its newest segments. The node
@@ -194,33 +198,35 @@ fn identity_left_by_killed_process_is_made_durable_before_use() {
 #[test]
 fn wal_older_than_identity_is_rejected_until_operator_overrides() {
     let world = initialized_world(3);
-    let older = world.disk_image(NODE);
+    let older_image = world.disk_image(NODE);
     start(&world, options()).unwrap();
-    let newest = world.read_raw(NODE, "/data/n/identity").unwrap();
-    world.restore_image(NODE, &older);
-    assert!(world.write_raw(NODE, "/data/n/identity", 0, &newest));
-    let unchecked = || Options { reject_copied_dir: false, ..options() };
+    let newest_identity = world.read_raw(NODE, "/data/n/identity").unwrap();
+    world.restore_image(NODE, &older_image);
+    assert!(world.write_raw(NODE, "/data/n/identity", 0, &newest_identity));
+    let without_copy_check = || Options { reject_copied_dir: false, ..options() };
     for _ in 0..3 {
-        let message = start(&world, unchecked()).unwrap_err();
+        let message = start(&world, without_copy_check()).unwrap_err();
         assert!(message.contains("an older state of itself") && message.contains("--lift-bar"), "{message}");
     }
-    adopt(&mut world.boot(NODE), Path::new(DIR), true, true).unwrap();
+    let (apply, lift_exclusion) = (true, true);
+    adopt(&mut world.boot(NODE), Path::new(DIR), apply, lift_exclusion).unwrap();
     world.crash(NODE);
     start(&world, options()).unwrap();
     start(&world, options()).unwrap();
 }
 
-/// Recording the new WAL epoch in the identity needs space, but a node with a full disk must still be able to vote.
+/// The WAL epoch counts how often the WAL was opened. Recording the new epoch in the identity needs space, but a node
+/// with a full disk must still be able to vote.
 #[test]
 fn start_on_full_disk_succeeds_without_recording_wal_epoch() {
     let world = initialized_world(4);
     start(&world, options()).unwrap();
-    let before = load_identity(&world).content.identity.wal_epoch;
+    let epoch_before = load_identity(&world).content.identity.wal_epoch;
     world.set_capacity(NODE, Some(world.disk_used(NODE)));
     start(&world, options()).unwrap();
     world.set_capacity(NODE, None);
     start(&world, options()).unwrap();
-    assert!(load_identity(&world).content.identity.wal_epoch > before);
+    assert!(load_identity(&world).content.identity.wal_epoch > epoch_before);
 }
 
 /// Regression test: `tidelog doctor` measures the disk with a file in the data directory. If it was killed, the node's

@@ -28,9 +28,9 @@ fn timed_out_append_has_unknown_outcome_and_may_commit() {
 #[test]
 fn timed_out_read_has_no_effect_and_no_disk_io() {
     // Disable the cache, so that reads go to the disk.
-    let mut uncached = options();
-    uncached.wal.cache = 0;
-    let mut node = SimNode::open(World::new(2), uncached);
+    let mut uncached_options = options();
+    uncached_options.wal.cache = 0;
+    let mut node = SimNode::open(World::new(2), uncached_options);
     let log = node.log();
     let appended = node.run(log.append("a")).unwrap();
     let reads = |node: &SimNode| node.node.shard().wal().unwrap().stats().reads;
@@ -42,10 +42,10 @@ fn timed_out_read_has_no_effect_and_no_disk_io() {
     }
     node.tick();
     assert_eq!(reads(&node), 0);
-    let awaited = log.read_page(appended.offsets, ConsistencyLevel::Local);
+    let awaited_read = log.read_page(appended.offsets, ConsistencyLevel::Local);
     node.tick();
     assert_eq!(reads(&node), 1);
-    assert_eq!(node.run(awaited).unwrap().records.len(), 1);
+    assert_eq!(node.run(awaited_read).unwrap().records.len(), 1);
 }
 
 #[test]
@@ -68,24 +68,26 @@ fn every_pending_call_is_spawnable_future() {
     spawnable(log.snapshot());
     spawnable(log.wait_for_leader());
     spawnable(async { node.handles.events(1).recv().await });
-    let (mut queue, mut done) = (node.handles.request_queue(1), Vec::new());
-    spawnable(async { queue.next(&mut done).await });
+    let (mut queue, mut completions) = (node.handles.request_queue(1), Vec::new());
+    spawnable(async { queue.next(&mut completions).await });
 }
 
-/// Regression test: the reads of dropped tails kept their slots at the partition, until live tails were rejected.
+/// Regression test: a tail follows the end of a log, and its read is parked in a bounded queue until a record arrives.
+/// The reads of dropped tails kept their slots in that queue, until live tails were rejected.
 #[test]
 fn dropped_tails_release_their_slots() {
     let mut node = SimNode::open(World::new(1), options());
     let log = node.log();
-    let parked = |node: &tidelog::internal::Node| {
+    let parked_reads = |node: &tidelog::internal::Node| {
         node.status()
             .bounds
             .into_iter()
             .find(|queue| queue.name == "parked_reads")
             .expect("the status lists this queue")
     };
-    let (limit, started_at) = (parked(&node.node).limit, node.now());
+    let (limit, started_at) = (parked_reads(&node.node).limit, node.now());
     let mut cx = Context::from_waker(Waker::noop());
+    // Each round drops its 500 tails, and all rounds together create more tails than the queue holds.
     for _ in 0..limit / 500 + 2 {
         let mut tails = Vec::from_iter((0..500).map(|_| log.tail(Start::End)));
         for _ in 0..8 {
@@ -96,7 +98,7 @@ fn dropped_tails_release_their_slots() {
             }
             node.tick_without_wait();
         }
-        assert!(parked(&node.node).used >= 500, "the tails are parked");
+        assert!(parked_reads(&node.node).used >= 500, "the tails are parked");
     }
     assert!(node.now().since(started_at) < Duration::from_secs(20), "no read has timed out");
 }

@@ -38,18 +38,18 @@ fn low_space_is_reported_before_appends_are_rejected() {
     world.set_capacity(NODE, Some(world.disk_used(NODE) + 6 * SEGMENT));
     // The file system's free space is queried every few seconds.
     node.run_for(6 * SECOND);
-    let mut received = Vec::new();
+    let mut received_events = Vec::new();
     let payload = vec![7u8; 1 << 20];
-    while !matches!(received.last(), Some(Event::DiskFull)) {
+    while !matches!(received_events.last(), Some(Event::DiskFull)) {
         let result = node.run(node.log().append(payload.clone()));
-        received.extend(std::iter::from_fn(|| events.try_next()));
+        received_events.extend(std::iter::from_fn(|| events.try_next()));
         assert!(
-            result.is_ok() || matches!(received.last(), Some(Event::DiskFull)),
-            "{result:?} after {received:?}"
+            result.is_ok() || matches!(received_events.last(), Some(Event::DiskFull)),
+            "{result:?} after {received_events:?}"
         );
     }
-    let [Event::SpaceLow { free_bytes, needed_bytes }, Event::DiskFull] = received[..] else {
-        panic!("{received:?}")
+    let [Event::SpaceLow { free_bytes, needed_bytes }, Event::DiskFull] = received_events[..] else {
+        panic!("{received_events:?}")
     };
     assert!(free_bytes < needed_bytes, "{free_bytes} of {needed_bytes}");
     world.set_capacity(NODE, None);
@@ -80,30 +80,33 @@ fn async_task_can_wait_for_events() {
 fn failed_write_reports_failure_reopen_and_new_leader_in_order() {
     let mut node = SimNode::open(World::new(4), options());
     let mut events = node.handles.events(64);
-    let before = node.log().leadership().expect("the node is the leader").generation;
+    let generation_before = node.log().leadership().expect("the node is the leader").generation;
     node.world.fail_next(NODE, DiskFault::WriteError);
     node.run(node.log().append("lost?")).unwrap_err();
-    let mut received = Vec::new();
+    let mut received_events = Vec::new();
     let is_leader_event = |event: &Event| matches!(event, Event::Leadership { role: Role::Leader, .. });
     node.run_until(|_| {
-        received.extend(std::iter::from_fn(|| events.try_next()));
-        received.last().filter(|event| is_leader_event(event)).map(drop)
+        received_events.extend(std::iter::from_fn(|| events.try_next()));
+        received_events.last().filter(|event| is_leader_event(event)).map(drop)
     });
     let position_of = |predicate: &dyn Fn(&Event) -> bool| {
         assert_eq!(
-            received.iter().filter(|event| predicate(event)).count(),
+            received_events.iter().filter(|event| predicate(event)).count(),
             1,
-            "expected exactly once: {received:?}"
+            "expected exactly once: {received_events:?}"
         );
-        received.iter().position(predicate)
+        received_events.iter().position(predicate)
     };
-    let failed =
+    let failure_position =
         position_of(&|event| matches!(event, Event::ShardFailed { reason } if reason.contains("write")));
-    let reopened = position_of(&|event| matches!(event, Event::Reopened));
-    assert!(failed < reopened && reopened < position_of(&is_leader_event), "{received:?}");
-    let Some(Event::Leadership { partition, generation, leader, .. }) = received.last() else {
-        panic!("{received:?}")
+    let reopen_position = position_of(&|event| matches!(event, Event::Reopened));
+    assert!(
+        failure_position < reopen_position && reopen_position < position_of(&is_leader_event),
+        "{received_events:?}"
+    );
+    let Some(Event::Leadership { partition, generation, leader, .. }) = received_events.last() else {
+        panic!("{received_events:?}")
     };
     assert_eq!((*partition, leader.map(|node| node.0)), (node.log().id(), Some(NODE)));
-    assert!(*generation > before, "the node was re-elected: {received:?}");
+    assert!(*generation > generation_before, "the node was re-elected: {received_events:?}");
 }

@@ -43,9 +43,9 @@ pub(crate) fn poll<T>(future: impl Future<Output = T>) -> Poll<T> {
 
 /// Waits for all requests in flight, and returns their results.
 pub(crate) fn drain(queue: &mut RequestQueue) -> Vec<Completed> {
-    let mut done = Vec::new();
+    let mut completions = Vec::new();
     while queue.in_flight() > 0 {
-        queue.wait(None, &mut done);
+        queue.wait(None, &mut completions);
     }
-    done
+    completions
 }

@@ -36,6 +36,7 @@ fn identity_file_matches_documented_example() {
 
     let file = example(IDENTITY, 0);
     assert_eq!(file.len(), 8192);
+    // The file has two copies of one page: magic, checksum, version, body length, a body of varints, and padding.
     for page in [&file[..4096], &file[4096..]] {
         assert_eq!(&page[..8], b"TIDELOGI");
         assert_eq!(read_le(page, 8, 4), u64::from(crc(&page[12..])));

@@ -1,4 +1,5 @@
-//! Tests hosted shards, which the test's own thread drives, acting as a host that sleeps in `ppoll(2)`.
+//! Tests hosted shards, which have no thread of their own: the application (the *host*) runs each iteration of their
+//! event loop by calling `tick`. Here the test's thread is the host, and it sleeps in `ppoll(2)`.
 #![allow(clippy::disallowed_methods)] // a host has its own clock
 
 use crate::fixtures::poll;
@@ -105,7 +106,8 @@ fn tick_does_not_block_on_hung_disk_during_wal_open() {
         let wal = tidelog::internal::DataDir::new(dir.path()).wal(tidelog_types::ShardId(0));
         let files =
             std::fs::read_dir(wal).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_file());
-        // The kernel may close the files of an io_uring instance shortly after the ring itself.
+        // Take a file lease on each file, so that opening it blocks as on a hung disk. This is retried, because the
+        // kernel may close the files of the previous io_uring instance shortly after the ring itself.
         let hold =
             |path: std::path::PathBuf| std::iter::repeat_with(|| HeldFile::hold(&path)).flatten().next();
         let blocked_files: Vec<HeldFile> = files.filter_map(hold).collect();
@@ -126,6 +128,7 @@ fn tick_does_not_block_on_hung_disk_during_wal_open() {
     }
 }
 
+/// Stands in for an async task, and counts how often it is woken.
 #[derive(Default)]
 struct Task(AtomicU32);
 
@@ -194,8 +197,11 @@ fn dropped_shard_keeps_acknowledged_records_and_unlocks_directory() {
             drop(host);
             assert!(matches!(opening.wait(), Err(EngineError::Dropped { shard: 0 })));
         }
-        let found = payloads(config, P);
-        assert!(found == ["kept", "in flight"] || found == ["kept"] && !is_acknowledged, "{found:?}");
+        let stored_payloads = payloads(config, P);
+        assert!(
+            stored_payloads == ["kept", "in flight"] || stored_payloads == ["kept"] && !is_acknowledged,
+            "{stored_payloads:?}"
+        );
     }
 }
 
@@ -207,7 +213,7 @@ fn node_exits_when_shard_is_never_started() {
     let mut shards = shards.into_iter();
     let mut host = Host(shards.by_ref().take(2).map(|shard| shard.start().unwrap()).collect());
     (0..3).for_each(|_| host.tick());
-    host.0.pop(); // while it waits for the third shard
+    host.0.pop(); // drops the second shard while it waits for the third
     drop(shards);
     assert!(matches!(host.run(opening), Err(EngineError::Dropped { shard: 1 })));
     drop(Engine::hosted(config, no_machines()).expect("the directory is unlocked"));
@@ -220,14 +226,16 @@ fn engine_opened_from_pinned_thread_sees_all_cores() {
             tidelog_io::pin_to_core(tidelog_io::cores().unwrap()[0]).unwrap();
         }
         let dir = tempfile::tempdir().unwrap();
-        let shards = Engine::hosted(config(dir.path(), BackEnd::Auto, 0), no_machines()).unwrap().1.len();
+        // A shard count of 0 means "auto", which depends on the number of usable cores.
+        let shard_count =
+            Engine::hosted(config(dir.path(), BackEnd::Auto, 0), no_machines()).unwrap().1.len();
         // State machines are created on the shard's thread.
         let (sender, receiver) = std::sync::mpsc::channel();
         let machines = move |_: &tidelog::embedded::PartitionName| {
             sender.send(tidelog_io::cores().unwrap()).ok().and(None)
         };
         drop(Engine::open_with(config(dir.path(), BackEnd::Auto, 1), Box::new(machines)).unwrap());
-        (shards, receiver.recv().unwrap())
+        (shard_count, receiver.recv().unwrap())
     };
     let open_on_new_thread = |is_pinned| std::thread::spawn(move || open(is_pinned)).join().unwrap();
     assert_eq!(open_on_new_thread(true), open_on_new_thread(false));

@@ -29,13 +29,13 @@ fn open_with(dir: &TempDir, apply: impl FnMut(&[u8]) + Send + 'static) -> Engine
 fn close_waits_while_another_thread_joins() {
     let dir = TempDir::new().unwrap();
     let engine = open(&dir);
-    let (joining, (sender, joined)) = (engine.clone(), mpsc::channel());
-    std::thread::spawn(move || sender.send(joining.join().is_ok()).unwrap());
+    let (joining_engine, (sender, join_receiver)) = (engine.clone(), mpsc::channel());
+    std::thread::spawn(move || sender.send(joining_engine.join().is_ok()).unwrap());
     engine.replica(PartitionId(0)).append("a").wait().unwrap();
     engine.close().unwrap();
     // The directory is unlocked as soon as `close` returns, even if another thread was waiting too.
     let reopened = open(&dir);
-    assert!(joined.recv_timeout(TIMEOUT).unwrap());
+    assert!(join_receiver.recv_timeout(TIMEOUT).unwrap());
     // Closing and joining can be repeated.
     engine.close().unwrap();
     engine.join().unwrap();
@@ -47,7 +47,7 @@ fn close_waits_while_another_thread_joins() {
 #[test]
 #[ignore = "a stress test: `.ci/long` runs it"]
 fn requests_queued_at_shutdown_get_responses() {
-    let is_stopped: [fn(Engine); 3] = [
+    let stop_methods: [fn(Engine); 3] = [
         |engine| engine.close().unwrap(),
         |engine| {
             engine.stop();
@@ -63,18 +63,18 @@ fn requests_queued_at_shutdown_get_responses() {
             let (partition, finished_tx) = (engine.replica(PartitionId(0)), finished_tx.clone());
             let mut queue = engine.request_queue(16);
             std::thread::spawn(move || {
-                let mut done = Vec::new();
+                let mut completions = Vec::new();
                 loop {
                     let is_stopped = match thread % 3 {
                         0 => partition.append("a").wait().is_err(),
                         1 => partition.read_page(.., ConsistencyLevel::Local).wait().is_err(),
                         _ => {
                             while queue.append(&partition, 0, "b").is_ok() {}
-                            done.clear();
-                            queue.wait(None, &mut done);
-                            done.iter().any(|d| {
+                            completions.clear();
+                            queue.wait(None, &mut completions);
+                            completions.iter().any(|completion| {
                                 matches!(
-                                    d.outcome,
+                                    completion.outcome,
                                     Err(Error::Rejected(RequestError::Unavailable {
                                         reason: UnavailableReason::Stopped,
                                         ..
@@ -92,7 +92,7 @@ fn requests_queued_at_shutdown_get_responses() {
             });
         }
         std::thread::park_timeout(Duration::from_micros(500 * round));
-        is_stopped[round as usize % 3](engine);
+        stop_methods[round as usize % 3](engine);
         for thread in 0..8 {
             finished_rx
                 .recv_timeout(TIMEOUT)
@@ -112,15 +112,15 @@ fn requests_queued_after_panic_get_responses() {
             let payload = if n == 100 * round { "bad" } else { "good" };
             queue.append(&partition, n, payload).unwrap();
         }
-        let mut done = Vec::new();
+        let mut completions = Vec::new();
         // Give up after many consecutive waits without a response.
-        let mut idle = 0;
-        while queue.in_flight() > 0 && idle < 600 {
-            let before = done.len();
-            queue.wait(Some(TIMEOUT / 600), &mut done);
-            idle = if done.len() == before { idle + 1 } else { 0 };
+        let mut idle_waits = 0;
+        while queue.in_flight() > 0 && idle_waits < 600 {
+            let count_before = completions.len();
+            queue.wait(Some(TIMEOUT / 600), &mut completions);
+            idle_waits = if completions.len() == count_before { idle_waits + 1 } else { 0 };
         }
-        assert_eq!(done.len(), 10_000);
+        assert_eq!(completions.len(), 10_000);
         assert!(matches!(engine.join(), Err(EngineError::Panicked { .. })));
     }
 }
@@ -156,8 +156,8 @@ fn panic_in_apply_reaches_all_callers_and_leaves_log_intact() {
     let log = engine.replica(PartitionId(0));
     log.append("good").wait().unwrap();
     // The caller that appended the entry waits for its result.
-    let bad = log.append("bad").wait();
-    assert!(matches!(bad, Err(Error::Unknown { .. })), "{bad:?}");
+    let bad_result = log.append("bad").wait();
+    assert!(matches!(bad_result, Err(Error::Unknown { .. })), "{bad_result:?}");
     for _ in 0..3 {
         let outcome = engine.close();
         assert!(
@@ -175,7 +175,7 @@ fn panic_in_apply_reaches_all_callers_and_leaves_log_intact() {
     reopened.close().unwrap();
 }
 
-/// A waker that runs its function on the waking thread, which is the shard's.
+/// A waker that runs its function on the waking thread, which is the shard's, and then sets its flag.
 struct OnWake(Mutex<Option<Box<dyn FnOnce() + Send>>>, AtomicBool);
 
 impl Wake for OnWake {
@@ -224,11 +224,11 @@ fn last_drop_inside_waker_stops_engine() {
 fn close_inside_waker_is_rejected_and_engine_stops() {
     let dir = TempDir::new().unwrap();
     let engine = open(&dir);
-    let outside = engine.clone();
+    let outside_handle = engine.clone();
     let (sender, receiver) = mpsc::channel();
     on_wake(engine, move |engine| sender.send(engine.close()).unwrap());
     assert!(matches!(receiver.recv_timeout(TIMEOUT).unwrap(), Err(EngineError::OwnThread)));
-    outside.join().unwrap();
+    outside_handle.join().unwrap();
 }
 
 #[test]
@@ -299,12 +299,12 @@ fn single_node_reports_itself_as_leader() {
     engine.close().unwrap();
 }
 
-/// The lengths of the files of the WAL.
+/// The lengths of the WAL's segments, which are taken to be all files larger than 1 MiB below `dir`.
 fn segment_lengths(dir: &Path) -> Vec<u64> {
     let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap());
     let lengths = |entry: std::fs::DirEntry| match entry.metadata().unwrap() {
-        it if it.is_dir() => segment_lengths(&entry.path()),
-        it => Vec::from_iter(Some(it.len()).filter(|bytes| *bytes > 1 << 20)),
+        metadata if metadata.is_dir() => segment_lengths(&entry.path()),
+        metadata => Vec::from_iter(Some(metadata.len()).filter(|bytes| *bytes > 1 << 20)),
     };
     entries.flat_map(lengths).collect()
 }

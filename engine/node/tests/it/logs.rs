@@ -1,5 +1,9 @@
 //! Tests the operations on a log of a single node: batches, trims, seals, writer acquisition, cursors, settings and
 //! invalid input.
+//!
+//! A *trim* removes the records before an offset, and a *cursor* is a named offset at which trims and retention stop. A
+//! *seal* ends all appends to a log, and a *tail* is a reader that follows its end. Acquiring the writer returns a
+//! `Fence`, a fencing token that invalidates the tokens of all earlier writers.
 
 use crate::sim_node::{NODE, SEGMENT, SimNode, options, ready};
 use std::io::Read;
@@ -78,7 +82,7 @@ impl Node {
         }
     }
 
-    /// The offsets of the records from `from` on.
+    /// The offsets of the records from `from` on. The limit of one byte makes each request fetch a single batch.
     fn offsets(&mut self, from: impl Into<Start>) -> Vec<u64> {
         offsets(&self.run(|log| log.read_from(from).at_most(1).all()))
     }
@@ -89,8 +93,8 @@ fn record(offset: u64) -> String {
 }
 
 fn offsets(records: &[Record]) -> Vec<u64> {
-    assert!(records.iter().all(|found| found.payload == record(found.offset.0)), "{records:?}");
-    records.iter().map(|found| found.offset.0).collect()
+    assert!(records.iter().all(|stored| stored.payload == record(stored.offset.0)), "{records:?}");
+    records.iter().map(|stored| stored.offset.0).collect()
 }
 
 #[test]
@@ -104,6 +108,7 @@ fn reads_begin_and_end_inside_batches_by_offset_and_by_time() {
         node.sim.run_for(SECOND);
     }
     let times: Vec<_> = node.run(|log| log.read(..).all()).iter().map(|record| record.timestamp.0).collect();
+    // The second round runs after a restart.
     for _ in 0..2 {
         let page = node.run(|log| log.read_page(Offset(7)..Offset(23), ConsistencyLevel::Linearizable));
         assert_eq!((offsets(&page.records), page.next.offset), (Vec::from_iter(7..23), Offset(23)));
@@ -113,8 +118,8 @@ fn reads_begin_and_end_inside_batches_by_offset_and_by_time() {
             assert_eq!(node.offsets(Start::Time(ReplicatedMs(time))), Vec::from_iter(first..30), "at {time}");
         }
         assert!(node.offsets(Start::End).is_empty() && node.offsets(Offset(30)).is_empty());
-        let beyond = RequestError::BeyondEnd { requested: Offset(31), end: Offset(30) };
-        assert_eq!(node.rejection(|log| log.read(Offset(31)..).all()), beyond);
+        let beyond_end_error = RequestError::BeyondEnd { requested: Offset(31), end: Offset(30) };
+        assert_eq!(node.rejection(|log| log.read(Offset(31)..).all()), beyond_end_error);
         node = node.restart();
     }
     node.fill(3..4);
@@ -150,13 +155,14 @@ fn records_before_corrupt_trim_are_not_served() {
         let (world, id) = (node.sim.world.clone(), node.log.id());
         world.crash(NODE);
         drop(node);
-        let is_trim =
-            |bytes: &[u8]| RecordHeader::decode(bytes).is_ok_and(|it| it.kind == RecordKind::LogStart);
-        let found = world.files(NODE).into_iter().find_map(|(path, _)| {
+        let is_trim = |bytes: &[u8]| {
+            RecordHeader::decode(bytes).is_ok_and(|header| header.kind == RecordKind::LogStart)
+        };
+        let trim_location = world.files(NODE).into_iter().find_map(|(path, _)| {
             let bytes = world.read_raw(NODE, &path)?;
             Some((path, (0..bytes.len().min(1 << 18)).step_by(8).find(|offset| is_trim(&bytes[*offset..]))?))
         });
-        assert!(found.is_some_and(|(path, offset)| world.flip_bit(NODE, path, offset as u64 + 20)));
+        assert!(trim_location.is_some_and(|(path, offset)| world.flip_bit(NODE, path, offset as u64 + 20)));
 
         let mut sim = SimNode::start(world, uncached(), no_machines());
         sim.run_for(SECOND);
@@ -171,16 +177,19 @@ fn records_before_corrupt_trim_are_not_served() {
     }
 }
 
+/// A disaster recovery may reuse offsets, so it starts a new recovery epoch. This position names an epoch that the log
+/// never had.
 #[test]
 fn position_from_unknown_recovery_epoch_is_rejected_as_diverged() {
     let mut node = Node::create(LogOptions::until_trimmed());
     node.fill(0..1);
     let recovery_epoch = node.run(|log| log.describe()).bounds.recovery_epoch;
     assert_eq!(node.offsets(OffsetAndEpoch::new(Offset(8), recovery_epoch)), [8, 9]);
-    let foreign = OffsetAndEpoch::new(Offset(8), RecoveryEpoch(recovery_epoch.0 + 1));
-    let rejected = node.rejection(|log| log.read_from(foreign).consistency(ConsistencyLevel::Local).all());
+    let foreign_position = OffsetAndEpoch::new(Offset(8), RecoveryEpoch(recovery_epoch.0 + 1));
+    let rejected =
+        node.rejection(|log| log.read_from(foreign_position).consistency(ConsistencyLevel::Local).all());
     assert_eq!(rejected, RequestError::Diverged { from: Offset(0) });
-    assert!(matches!(node.rejection(|log| log.trim(foreign)), RequestError::Diverged { .. }));
+    assert!(matches!(node.rejection(|log| log.trim(foreign_position)), RequestError::Diverged { .. }));
 }
 
 #[test]
@@ -204,10 +213,10 @@ fn trim_is_exact_inside_batch_and_preserves_offsets() {
         );
         node = node.restart();
     }
-    let last = node.log.watermarks().high_water;
+    let last_index = node.log.watermarks().high_water;
     node.run(|log| log.trim(Offset(30)));
     node.sim.run_for(SECOND);
-    assert!(node.log.watermarks().low_water > last, "a trim of everything releases everything");
+    assert!(node.log.watermarks().low_water > last_index, "a trim of everything releases everything");
     node = node.restart();
     node.fill(3..4);
     assert_eq!(node.offsets(Start::First), Vec::from_iter(30..40));
@@ -218,7 +227,7 @@ fn seal_ends_appends_and_tails_but_still_deduplicates_retries() {
     let mut node = Node::create(LogOptions::until_trimmed());
     let session_ref =
         SessionRef { session: node.run(|log| log.open_session(SessionKey(1))), sequence: Sequence(1) };
-    let first = node.run(|log| log.append_once(session_ref, Batch::from_iter(["a", "b"])));
+    let first_attempt = node.run(|log| log.append_once(session_ref, Batch::from_iter(["a", "b"])));
     let (mut tail, end) = (node.log.tail(Start::End), Offset(2));
     assert_eq!(node.sim.run(tail.next()), Some(Ok(TailEvent::CaughtUp { end })));
     assert!(ready(tail.poll_next(&mut Context::from_waker(Waker::noop()))).is_none());
@@ -233,7 +242,7 @@ fn seal_ends_appends_and_tails_but_still_deduplicates_retries() {
     assert_eq!(node.rejection(|log| log.append("c")), RequestError::Sealed { end });
     assert_eq!(
         node.run(|log| log.append_once(session_ref, Batch::from_iter(["a", "b"]))).offsets,
-        first.offsets
+        first_attempt.offsets
     );
     assert_eq!(node.run(|log| log.trim(Offset(1))).start, Offset(1));
 }
@@ -267,20 +276,20 @@ fn acquire_writer_fences_every_earlier_writer() {
         writer.fence().unwrap()
     });
     node = node.restart();
-    let ([old, new], fenced) = (fences, |fence: Fence| AppendOptions::new().fence(fence));
-    let outdated = RequestError::TokenTooOld { newest: new.token };
-    assert_eq!(node.rejection(|log| log.append_with(fenced(old), "old")), outdated);
-    assert_eq!(node.rejection(|log| log.trim_with(old, Offset(5))), outdated);
-    assert_eq!(node.rejection(|log| log.seal_with(old)), outdated);
-    assert_eq!(node.rejection(|log| log.set_cursor_with(old, "a", Offset(5), None)), outdated);
+    let ([old_fence, new_fence], fenced) = (fences, |fence: Fence| AppendOptions::new().fence(fence));
+    let outdated_error = RequestError::TokenTooOld { newest: new_fence.token };
+    assert_eq!(node.rejection(|log| log.append_with(fenced(old_fence), "old")), outdated_error);
+    assert_eq!(node.rejection(|log| log.trim_with(old_fence, Offset(5))), outdated_error);
+    assert_eq!(node.rejection(|log| log.seal_with(old_fence)), outdated_error);
+    assert_eq!(node.rejection(|log| log.set_cursor_with(old_fence, "a", Offset(5), None)), outdated_error);
     assert_eq!(node.rejection(|log| log.trim(Offset(5))), RequestError::FenceRequired);
     assert_eq!(node.rejection(|log| log.seal()), RequestError::FenceRequired);
     assert_eq!(node.rejection(|log| log.append("unfenced")), RequestError::FenceRequired);
     assert_eq!(
-        node.run(|log| log.append_with(fenced(new).expect(Offset(10)), "new")).offsets.end,
+        node.run(|log| log.append_with(fenced(new_fence).expect(Offset(10)), "new")).offsets.end,
         Offset(11)
     );
-    assert_eq!(node.run(|log| log.describe()).writer_token, Some(new.token));
+    assert_eq!(node.run(|log| log.describe()).writer_token, Some(new_fence.token));
 }
 
 #[test]
@@ -293,23 +302,28 @@ fn cursor_blocks_trims_and_retention_until_it_expires() {
     node.sim.run_for(5 * SECOND);
     let cursor_error = RequestError::HeldByCursor { name: "backup".parse().unwrap(), offset: Offset(5) };
     assert_eq!(node.rejection(|log| log.trim(Offset(6))), cursor_error);
-    let described = node.run(|log| log.describe());
-    assert!(described.bounds.start <= Offset(5) && described.cursors[0].bytes >= 195 * 100, "{described:?}");
+    let description = node.run(|log| log.describe());
+    assert!(
+        description.bounds.start <= Offset(5) && description.cursors[0].bytes >= 195 * 100,
+        "{description:?}"
+    );
     node.sim.run_for(30 * SECOND);
-    let described = node.run(|log| log.describe());
-    assert!(described.bounds.start > Offset(100) && described.cursors.is_empty(), "{described:?}");
-    let first = described.bounds.start;
+    let description = node.run(|log| log.describe());
+    assert!(description.bounds.start > Offset(100) && description.cursors.is_empty(), "{description:?}");
+    let first = description.bounds.start;
     assert_eq!(node.rejection(|log| log.set_cursor("late", Offset(5))), RequestError::Truncated { first });
 }
 
 /// Regression test: the entry that crossed the size limit was removed, even if it contained all of the log's records.
+/// Here an entry has many records, because appends that arrive together are packed into one entry.
 #[test]
 fn size_retention_keeps_newest_records_of_packed_entry() {
     let mut node = Node::create(LogOptions::until_trimmed().retention_bytes(4096));
     node.fill(0..1);
     for range in [10..100, 100..200, 200..205] {
         let appends = Vec::from_iter(range.clone().map(|offset| node.log.append(record(offset))));
-        let entries = Vec::from_iter(appends.into_iter().map(|it| node.sim.run(it).unwrap().position));
+        let entries =
+            Vec::from_iter(appends.into_iter().map(|append| node.sim.run(append).unwrap().position));
         assert_eq!(entries.first(), entries.last(), "the appends are packed");
         node.sim.run_for(5 * SECOND);
         let start = node.run(|log| log.describe()).bounds.start;
@@ -333,14 +347,15 @@ fn added_partition_inherits_cursors_common_to_all_partitions() {
         node.sim.run(partition.set_cursor("billing", Offset(0))).unwrap();
         node.sim.run(partition.set_cursor_for("brief", Offset(0), 60 * SECOND)).unwrap();
     }
-    let grown = node.sim.run(cluster.alter_log("wal", LogChange::new().partitions(3))).unwrap();
-    node.log = node.sim.handles.replica(grown.partition(2).id());
+    let grown_log = node.sim.run(cluster.alter_log("wal", LogChange::new().partitions(3))).unwrap();
+    node.log = node.sim.handles.replica(grown_log.partition(2).id());
     node.fill(0..1);
     node.sim.run_for(4 * SECOND);
-    let described = node.run(|log| log.describe());
-    let cursors =
-        Vec::from_iter(described.cursors.iter().map(|it| (it.name.as_str(), it.expires_in.is_some())));
-    assert_eq!((described.bounds.start, cursors), (Offset(0), vec![("billing", false), ("brief", true)]));
+    let description = node.run(|log| log.describe());
+    let cursors = Vec::from_iter(
+        description.cursors.iter().map(|cursor| (cursor.name.as_str(), cursor.expires_in.is_some())),
+    );
+    assert_eq!((description.bounds.start, cursors), (Offset(0), vec![("billing", false), ("brief", true)]));
 }
 
 #[test]
@@ -351,7 +366,7 @@ fn settings_apply_from_first_record() {
     let session_ref =
         SessionRef { session: node.run(|log| log.open_session(SessionKey(1))), sequence: Sequence(1) };
     let batch = || Batch::from_iter((0..20).map(record));
-    let first = node.run(|log| log.append_once(session_ref, batch()));
+    let first_attempt = node.run(|log| log.append_once(session_ref, batch()));
     assert!(matches!(
         node.rejection(|log| log.append("a")),
         RequestError::QuotaExceeded { bytes: 2000.., limit: 2000 }
@@ -362,7 +377,7 @@ fn settings_apply_from_first_record() {
     node.sim.run(node.sim.handles.cluster().alter_log("wal", change)).unwrap();
     assert_eq!(
         node.run(|log| log.append_once(session_ref, batch())).offsets,
-        first.offsets,
+        first_attempt.offsets,
         "a retry gets the original response"
     );
     assert_eq!(node.rejection(|log| log.append(record(0))), RequestError::TooLarge { bytes: 100, limit: 10 });
@@ -371,7 +386,7 @@ fn settings_apply_from_first_record() {
 #[test]
 fn invalid_batch_is_rejected_and_changes_nothing() {
     let mut node = Node::create(LogOptions::until_trimmed());
-    let before = node.run(|log| log.describe());
+    let description_before = node.run(|log| log.describe());
     for head in [
         BatchHead::NONE,
         BatchHead::framed(2),
@@ -383,7 +398,7 @@ fn invalid_batch_is_rejected_and_changes_nothing() {
     }
     let oversized = Batch::from_iter([vec![0; 1 << 20], vec![0; 1 << 20]]);
     assert!(matches!(node.rejection(|log| log.append(oversized)), RequestError::TooLarge { .. }));
-    assert_eq!(node.run(|log| log.describe()), before);
+    assert_eq!(node.run(|log| log.describe()), description_before);
     node.log = node.sim.handles.replica(PartitionId::CORE);
     assert!(matches!(node.rejection(|core| core.seal()), RequestError::Invalid { .. }));
 }
@@ -393,23 +408,23 @@ fn full_disk_limits_cursor_updates_and_accepts_trim() {
     let mut node = Node::create(LogOptions::until_trimmed());
     let world = node.sim.world.clone();
     world.set_capacity(NODE, Some(world.disk_used(NODE) + 2 * SEGMENT));
-    let large = bytes::Bytes::from(vec![7u8; 1 << 20]);
+    let large_record = bytes::Bytes::from(vec![7u8; 1 << 20]);
     let is_full = |error: Error| {
         matches!(error, Error::Rejected(RequestError::Busy { reason: BusyReason::DiskFull, .. }))
     };
     // A full WAL first reclaims the unused ends of its segments, so fill it until a pause frees no more.
-    while !node.sim.run(node.log.append(large.clone())).is_err_and(is_full) {
+    while !node.sim.run(node.log.append(large_record.clone())).is_err_and(is_full) {
         node.sim.run_for(SECOND);
     }
-    let accepted = (0..200)
+    let accepted_count = (0..200)
         .take_while(|n| !node.sim.run(node.log.set_cursor("a", Offset(n % 2))).is_err_and(is_full))
         .count();
-    assert!((64..100).contains(&accepted), "{accepted} cursors were set");
+    assert!((64..100).contains(&accepted_count), "{accepted_count} cursors were set");
     node.run(|log| log.delete_cursor("a"));
     let end = node.run(|log| log.describe()).bounds.end;
     node.run(|log| log.trim(end));
     node.sim.run_for(10 * SECOND);
-    assert_eq!(node.run(|log| log.append(large)).offsets.start, end);
+    assert_eq!(node.run(|log| log.append(large_record)).offsets.start, end);
 }
 
 /// Records the offset of each applied record. An entry's result is its last record.
@@ -443,12 +458,12 @@ impl StateMachine for OffsetRecorder {
 
 #[test]
 fn state_machine_gets_each_record_and_snapshot_removes_none() {
-    let seen = OffsetRecorder::default();
-    let mut node = Node::create_with(LogOptions::until_trimmed(), seen.clone().factory());
+    let recorder = OffsetRecorder::default();
+    let mut node = Node::create_with(LogOptions::until_trimmed(), recorder.clone().factory());
     let result = node.run(|log| log.append(Batch::from_iter((0..3).map(record)))).result;
     assert_eq!(result.unwrap(), record(2));
-    assert_eq!(*seen.0.lock().unwrap(), [0, 1, 2]);
-    let covered = node.run(|log| log.snapshot()).index;
+    assert_eq!(*recorder.0.lock().unwrap(), [0, 1, 2]);
+    let covered_index = node.run(|log| log.snapshot()).index;
     node.run(|log| log.append(record(3)));
     node.sim.run_for(2 * SECOND);
     assert_eq!(node.offsets(Start::First), [0, 1, 2, 3]);
@@ -456,7 +471,7 @@ fn state_machine_gets_each_record_and_snapshot_removes_none() {
     node.sim.run_for(2 * SECOND);
     assert_eq!(
         node.log.watermarks().low_water,
-        covered.next(),
+        covered_index.next(),
         "a restart needs the record after the snapshot"
     );
 }

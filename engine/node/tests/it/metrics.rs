@@ -7,18 +7,20 @@ use tidelog_sim::{DiskFault, World};
 #[test]
 fn counters_include_acknowledged_appends_and_survive_wal_failure() {
     let mut node = SimNode::open(World::new(1), options());
-    let before = node.handles.metrics();
-    assert_eq!((before.elections_won, before.wal_failures), (1, 0));
+    let at_start = node.handles.metrics();
+    assert_eq!((at_start.elections_won, at_start.wal_failures), (1, 0));
     for n in 1..=50 {
         node.run(node.log().append(vec![7; 100])).unwrap();
         let metrics = node.handles.metrics();
         assert!(
-            metrics.records >= before.records + n && metrics.payload_bytes >= before.payload_bytes + 100 * n
+            metrics.records >= at_start.records + n
+                && metrics.payload_bytes >= at_start.payload_bytes + 100 * n
         );
     }
     let after_appends = node.handles.metrics();
     assert!(
-        after_appends.batches >= before.batches + 50 && after_appends.log_bytes > after_appends.payload_bytes
+        after_appends.batches >= at_start.batches + 50
+            && after_appends.log_bytes > after_appends.payload_bytes
     );
     node.run_for(Duration::from_secs(2));
     let report = node.handles.reports().remove(0);
@@ -27,20 +29,20 @@ fn counters_include_acknowledged_appends_and_survive_wal_failure() {
         (report.metrics.batches, report.metrics.log_bytes)
     );
     assert!(report.commit_us.count() >= 50 && report.commit_us.sum() > 0 && report.alarms.is_empty());
-    let writes = report.write_us;
-    assert!(writes.count() >= 50 && writes.quantile(0.5).unwrap() < 5000);
-    assert!(writes.quantile(0.5) <= writes.quantile(0.99));
+    let write_us_histogram = report.write_us;
+    assert!(write_us_histogram.count() >= 50 && write_us_histogram.quantile(0.5).unwrap() < 5000);
+    assert!(write_us_histogram.quantile(0.5) <= write_us_histogram.quantile(0.99));
 
     node.world.fail_next(NODE, DiskFault::WriteError);
     assert!(node.run(node.log().append("lost?")).is_err());
     node.run_until(|node| node.shard().is_settled().then_some(()));
     node.run(node.log().append("again")).unwrap();
-    let after = node.handles.metrics();
-    assert_eq!(after.wal_failures, 1);
+    let after_failure = node.handles.metrics();
+    assert_eq!(after_failure.wal_failures, 1);
     assert!(
-        after.records > after_appends.records
-            && after.syncs > after_appends.syncs
-            && after.elections_won == 2
+        after_failure.records > after_appends.records
+            && after_failure.syncs > after_appends.syncs
+            && after_failure.elections_won == 2
     );
     node.run_for(Duration::from_secs(2));
     assert!(node.handles.reports()[0].commit_us.count() > report.commit_us.count());

@@ -27,6 +27,7 @@ struct Echo {
     payloads: Arc<Mutex<Vec<Vec<u8>>>>,
     /// If set, the payload "fatal" no longer fails.
     is_fixed: bool,
+    /// Whether the state machine runs on the shard's thread instead of an apply thread.
     on_shard: bool,
 }
 
@@ -103,15 +104,15 @@ fn many_appends_in_flight_each_get_their_own_result() {
                 let payload_for = |tag| format!("{thread}/{tag}");
                 drain(&mut queue)
                     .into_iter()
-                    .map(|d| (d.outcome.unwrap(), payload_for(d.tag)))
+                    .map(|completion| (completion.outcome.unwrap(), payload_for(completion.tag)))
                     .collect::<Vec<_>>()
             })
         })
         .collect();
-    let mut all: Vec<_> = threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect();
-    all.sort_by_key(|(appended, _)| appended.index);
-    assert_eq!(all.len() as u64, 3 * APPENDS_PER_THREAD);
-    for (number, (appended, payload)) in all.iter().enumerate() {
+    let mut responses: Vec<_> = threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect();
+    responses.sort_by_key(|(appended, _)| appended.index);
+    assert_eq!(responses.len() as u64, 3 * APPENDS_PER_THREAD);
+    for (number, (appended, payload)) in responses.iter().enumerate() {
         assert_eq!(result_text(appended), Some(format!("{number} 0 {payload}")));
     }
     engine.close().unwrap();
@@ -132,6 +133,8 @@ fn empty_result_is_returned_and_oversized_result_is_not() {
     engine.close().unwrap();
 }
 
+/// The state machine is slow, so retries can arrive before the entry is committed, between its commit and its
+/// application, and after its application.
 #[test]
 fn retry_gets_result_of_first_attempt() {
     let echo = Echo { time_per_entry: Duration::from_millis(2), on_shard: true, ..Echo::default() };
@@ -141,20 +144,20 @@ fn retry_gets_result_of_first_attempt() {
     let session = node.run(log.open_session(SessionKey(7))).unwrap();
     let append =
         |n: u64| log.append_once(SessionRef { session, sequence: Sequence(n) }, format!("record {n}"));
-    let before = log.watermarks().high_water.get();
+    let high_water_before = log.watermarks().high_water.get();
     let first_attempts: Vec<_> = (1..=300).map(append).collect();
-    let uncommitted = append(300);
-    node.run_until(|_| (log.watermarks().high_water.get() == before + 300).then_some(()));
+    let retry_before_commit = append(300);
+    node.run_until(|_| (log.watermarks().high_water.get() == high_water_before + 300).then_some(()));
     assert!(echo.payloads.lock().unwrap().len() < 200, "the last entry is committed, and far from applied");
-    let committed = node.run(append(300)).unwrap();
-    assert_eq!(result_text(&committed).unwrap(), "299 300 record 300");
-    assert_eq!(result_text(&node.run(uncommitted).unwrap()), result_text(&committed));
+    let retry_after_commit = node.run(append(300)).unwrap();
+    assert_eq!(result_text(&retry_after_commit).unwrap(), "299 300 record 300");
+    assert_eq!(result_text(&node.run(retry_before_commit).unwrap()), result_text(&retry_after_commit));
     for (n, first) in (1..).zip(first_attempts) {
         let (first, retry) = (node.run(first).unwrap(), node.run(append(n)).unwrap());
         assert_eq!(result_text(&first), Some(format!("{} {n} record {n}", n - 1)));
         assert_eq!(retry, first, "applied before the retry arrived");
     }
-    assert_eq!(committed.position, node.run(append(300)).unwrap().position);
+    assert_eq!(retry_after_commit.position, node.run(append(300)).unwrap().position);
 }
 
 /// Sequence numbers start at 1. An application that numbers from 0 must get an error, not a response that its record is
@@ -182,21 +185,25 @@ fn fatal_state_machine_error_stops_node_without_data_loss() {
     let echo = Echo { on_shard: true, ..Echo::default() };
     let engine = open(dir.path(), &echo);
     let log = engine.replica(PartitionId(0));
-    let good = log.append("good").wait().unwrap();
+    let good_append = log.append("good").wait().unwrap();
     let mut queue = engine.request_queue(100);
     for tag in 0..100 {
         queue.append(&log, tag, if tag == 10 { "fatal" } else { "more" }).unwrap();
     }
-    let mut done = drain(&mut queue);
-    done.sort_by_key(|d| d.tag);
-    assert!(done[..10].iter().all(|d| d.outcome.as_ref().is_ok_and(|done| done.result.is_ok())));
-    for later in &done[10..] {
+    let mut completions = drain(&mut queue);
+    completions.sort_by_key(|completion| completion.tag);
+    assert!(
+        completions[..10]
+            .iter()
+            .all(|completion| completion.outcome.as_ref().is_ok_and(|appended| appended.result.is_ok()))
+    );
+    for later in &completions[10..] {
         // Appends that the node had not accepted yet when it stopped are rejected.
         let error = later.outcome.as_ref().unwrap_err();
         let is_expected = matches!(error, Error::Unknown { .. }) || later.tag > 10;
         assert!(is_expected, "{}: {error}", later.tag);
     }
-    let fatal_index = Index(good.index.get() + 11);
+    let fatal_index = Index(good_append.index.get() + 11);
     match engine.join() {
         Err(EngineError::StateMachine { partition: PartitionId(0), index, reason }) => {
             assert_eq!((index, reason.as_str()), (fatal_index, "`apply` has failed: its index file is gone"));
@@ -212,15 +219,15 @@ fn fatal_state_machine_error_stops_node_without_data_loss() {
     // The node does not open while the state machine keeps failing. Once that is fixed, it continues where it stopped.
     let mut config = Config::single(dir.path());
     config.cluster.partitions = 2;
-    let failing = Echo::default();
+    let failing_echo = Echo::default();
     let opened =
-        Engine::open_with(config, Box::new(move |_: &PartitionName| Some(Box::new(failing.clone()))));
+        Engine::open_with(config, Box::new(move |_: &PartitionName| Some(Box::new(failing_echo.clone()))));
     assert!(matches!(opened, Err(EngineError::StateMachine { .. })), "{opened:?}");
-    let fixed = Echo { is_fixed: true, ..Echo::default() };
-    let engine = open(dir.path(), &fixed);
+    let fixed_echo = Echo { is_fixed: true, ..Echo::default() };
+    let engine = open(dir.path(), &fixed_echo);
     let log = engine.replica(PartitionId(0));
     log.append("last").wait().unwrap();
-    let payloads = fixed.payloads.lock().unwrap().clone();
+    let payloads = fixed_echo.payloads.lock().unwrap().clone();
     assert_eq!((&payloads[0][..], &payloads[11][..]), (&b"good"[..], &b"fatal"[..]));
     assert!(payloads.len() >= 13);
     engine.close().unwrap();
@@ -262,5 +269,6 @@ fn entries_do_not_wait_for_queued_queries() {
     log.append("urgent").wait().unwrap();
     drop(queries);
     log.query("slow", tidelog::ConsistencyLevel::Local).wait().unwrap();
+    // Most queries were dropped before they ran, so the append cannot have waited for them.
     assert!(echo.payloads.lock().unwrap().len() < 100);
 }

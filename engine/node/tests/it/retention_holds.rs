@@ -1,4 +1,7 @@
 //! Tests, through the public API, that the entries which a backup or a state machine still needs are retained.
+//!
+//! A backup protects its records with a *cursor*, a named offset at which trims and retention stop. The *log start* is
+//! the first entry that readers may see, whereas the low-water mark is the first entry that the node retains.
 
 use crate::sim_node::{SEGMENT, SimNode};
 use std::io::{Cursor, Read, Result};
@@ -96,10 +99,10 @@ fn cursor_retains_entries_despite_retention_and_snapshot() {
     let appended = node.append(100);
     let set_cursor = |node: &mut Node, name, offset| node.sim.run(node.log.set_cursor(name, Offset(offset)));
     set_cursor(&mut node, "backup", 19).unwrap();
-    let covered = node.snapshot();
-    assert!(covered >= appended[99].index, "{covered:?}");
+    let covered_index = node.snapshot();
+    assert!(covered_index >= appended[99].index, "{covered_index:?}");
     let status = node.wait_low_water(appended[19].index);
-    assert_eq!((status.snapshot, status.low_water_held_by.as_str()), (covered, "log_start"));
+    assert_eq!((status.snapshot, status.low_water_held_by.as_str()), (covered_index, "log_start"));
     assert_eq!(node.read_from(Offset(19)).unwrap(), 81);
     let truncated = RequestError::Truncated { first: Offset(19) };
     assert_eq!(set_cursor(&mut node, "late", 18).unwrap_err(), truncated);
@@ -118,7 +121,7 @@ fn cursor_retains_entries_despite_retention_and_snapshot() {
     assert_eq!(node.read_from(Offset(79)).unwrap(), 21);
     node.sim.run(node.log.delete_cursor("backup")).unwrap();
     node.append(20);
-    assert_eq!(node.wait_low_water(covered.next()).low_water_held_by, "snapshot");
+    assert_eq!(node.wait_low_water(covered_index.next()).low_water_held_by, "snapshot");
 }
 
 /// Retention lets readers see only the newest entries, but the state machine still needs the older ones, because no
@@ -131,10 +134,13 @@ fn reads_start_at_log_start_while_older_entries_are_retained() {
     });
     node.append(300);
     node.sim.run_for(Duration::from_secs(10));
-    let marks = node.log.watermarks();
+    let watermarks = node.log.watermarks();
     let first = node.sim.run(node.log.describe()).unwrap().bounds.start;
     assert!(first > Offset(0) && first < Offset(300), "retention has moved the start: {first}");
-    assert!(marks.low_water <= Index(1) && marks.first_readable > Index(1), "nothing is removed: {marks:?}");
+    assert!(
+        watermarks.low_water <= Index(1) && watermarks.first_readable > Index(1),
+        "nothing is removed: {watermarks:?}"
+    );
     assert!(node.read_from(first).unwrap() > 0);
     assert_eq!(node.read_from(Offset(first.0 - 1)).unwrap_err(), RequestError::Truncated { first });
     let page = node.sim.run(node.log.read_page(.., ConsistencyLevel::Local)).unwrap();

@@ -31,13 +31,13 @@ fn read_all(engine: &Engine) -> BTreeMap<u64, Vec<Vec<u8>>> {
 fn appends_from_several_threads_survive_restart() {
     let dir = tempfile::tempdir().unwrap();
     let engine = Engine::open(config(dir.path(), SHARDS)).unwrap();
-    let appended = std::thread::scope(|scope| {
+    let appended_count = std::thread::scope(|scope| {
         let threads: Vec<_> = (0..3u64)
             .map(|thread| {
                 let engine = &engine;
                 scope.spawn(move || {
                     let mut queue = engine.request_queue(64);
-                    let mut done = Vec::new();
+                    let mut completions = Vec::new();
                     for number in 0..40u64 {
                         for partition in 0..PARTITIONS {
                             let log = engine.replica(PartitionId(partition));
@@ -47,43 +47,45 @@ fn appends_from_several_threads_survive_restart() {
                                 continue;
                             }
                             while queue.append(&log, number, payload.clone()).is_err() {
-                                queue.wait(None, &mut done);
+                                queue.wait(None, &mut completions);
                             }
                         }
                     }
-                    done.extend(drain(&mut queue));
-                    assert!(done.iter().all(|done| done.outcome.is_ok()));
+                    completions.extend(drain(&mut queue));
+                    assert!(completions.iter().all(|completion| completion.outcome.is_ok()));
                     40 * PARTITIONS
                 })
             })
             .collect();
         threads.into_iter().map(|thread| thread.join().unwrap()).sum::<u64>()
     });
-    let before = read_all(&engine);
-    assert_eq!(before.values().map(Vec::len).sum::<usize>() as u64, appended);
-    for (partition, payloads) in &before {
-        let has_own_records =
-            payloads.iter().all(|p| String::from_utf8_lossy(p).contains(&format!("/{partition}/")));
+    let payloads_before_restart = read_all(&engine);
+    assert_eq!(payloads_before_restart.values().map(Vec::len).sum::<usize>() as u64, appended_count);
+    for (partition, payloads) in &payloads_before_restart {
+        let has_own_records = payloads
+            .iter()
+            .all(|payload| String::from_utf8_lossy(payload).contains(&format!("/{partition}/")));
         assert!(has_own_records, "partition {partition} has its own records");
     }
     let status = engine.status().wait().unwrap();
     assert_eq!(status.shards, SHARDS);
-    let listed: Vec<u64> = status.partitions.iter().map(|partition| partition.partition.get()).collect();
+    let listed_partitions: Vec<u64> =
+        status.partitions.iter().map(|partition| partition.partition.get()).collect();
     assert_eq!(
-        listed,
+        listed_partitions,
         (0..PARTITIONS).chain([PartitionId::CORE.get()]).collect::<Vec<_>>(),
         "the partitions of all shards, in order"
     );
     assert_eq!(status.scrub.len(), SHARDS as usize);
     engine.close().unwrap();
     // A shard publishes its counters at the end of a tick, which may be after it has sent its responses.
-    assert!(engine.metrics().records >= appended);
+    assert!(engine.metrics().records >= appended_count);
     for shard in 0..SHARDS {
         assert!(dir.path().join(format!("shard-{shard:04}")).is_dir());
     }
 
     let reopened = Engine::open(config(dir.path(), SHARDS)).unwrap();
-    assert_eq!(read_all(&reopened), before);
+    assert_eq!(read_all(&reopened), payloads_before_restart);
     reopened.close().unwrap();
 }
 
@@ -94,36 +96,36 @@ fn shard_count_is_fixed_and_shard_identities_are_checked() {
     let engine = open_with_shards(2).unwrap();
     engine.replica(PartitionId(3)).append("three").wait().unwrap();
     engine.close().unwrap();
-    for other in [1, 3] {
-        let rejected = open_with_shards(other).unwrap_err();
+    for other_count in [1, 3] {
+        let rejected = open_with_shards(other_count).unwrap_err();
         let message = rejected.to_string();
         assert!(matches!(rejected, EngineError::Directory { .. }), "{message}");
         assert!(message.contains("[node] shards = 2") && message.contains("member replace"), "{message}");
     }
-    // "auto" applies only when the directory is created.
+    // A shard count of 0 means "auto", which applies only when the directory is created.
     let engine = open_with_shards(0).unwrap();
     assert_eq!(engine.status().wait().unwrap().shards, 2);
     assert_eq!(read_all(&engine)[&3], [b"three".to_vec()]);
     engine.close().unwrap();
 
     // Simulate restoring only shard 1 to an older state, whose WAL is missing entries that were acknowledged since.
-    let file = dir.path().join("identity-0001");
-    std::fs::copy(&file, dir.path().join("copy")).unwrap();
-    std::fs::rename(&file, dir.path().join("newest")).unwrap();
-    std::fs::rename(dir.path().join("copy"), &file).unwrap();
+    let identity_file = dir.path().join("identity-0001");
+    std::fs::copy(&identity_file, dir.path().join("copy")).unwrap();
+    std::fs::rename(&identity_file, dir.path().join("newest")).unwrap();
+    std::fs::rename(dir.path().join("copy"), &identity_file).unwrap();
     let message = open_with_shards(2).unwrap_err().to_string();
     assert!(message.contains("copied or restored") && message.contains("`identity-0001`"), "{message}");
-    std::fs::rename(dir.path().join("newest"), &file).unwrap();
+    std::fs::rename(dir.path().join("newest"), &identity_file).unwrap();
     open_with_shards(2).unwrap().close().unwrap();
 
     // The identity file of another node is not valid for this WAL.
-    let other = tempfile::tempdir().unwrap();
-    Engine::open(config(other.path(), 2)).unwrap().close().unwrap();
-    std::fs::rename(&file, dir.path().join("newest")).unwrap();
-    std::fs::rename(other.path().join("identity-0001"), &file).unwrap();
+    let other_dir = tempfile::tempdir().unwrap();
+    Engine::open(config(other_dir.path(), 2)).unwrap().close().unwrap();
+    std::fs::rename(&identity_file, dir.path().join("newest")).unwrap();
+    std::fs::rename(other_dir.path().join("identity-0001"), &identity_file).unwrap();
     let message = open_with_shards(2).unwrap_err().to_string();
     assert!(message.contains("another data directory"), "{message}");
-    std::fs::rename(dir.path().join("newest"), &file).unwrap();
+    std::fs::rename(dir.path().join("newest"), &identity_file).unwrap();
 
     // Without this file, an older WAL of shard 1 could be mistaken for the newest one.
     std::fs::remove_file(dir.path().join("identity-0001")).unwrap();
@@ -140,7 +142,7 @@ fn state_machines_of_different_shards_run_at_the_same_time() {
         (partition.number < 2).then(|| on_shard_machine(move |_| _ = barrier.wait()))
     };
     let engine = Engine::open_with(config(dir.path(), 2), Box::new(machines)).unwrap();
-    let [one, other] = [0, 1].map(|p| engine.replica(PartitionId(p)).append("together"));
+    let [one, other] = [0, 1].map(|id| engine.replica(PartitionId(id)).append("together"));
     one.wait_timeout(Duration::from_secs(60)).unwrap();
     other.wait_timeout(Duration::from_secs(60)).unwrap();
     engine.close().unwrap();
@@ -166,7 +168,7 @@ fn failed_shard_stops_node_and_unlocks_directory() {
 
 /// The cores that each thread with this name prefix may run on, as reported by the kernel.
 fn cores_of(name_prefix: &str) -> Vec<(String, String)> {
-    let mut found = Vec::new();
+    let mut threads = Vec::new();
     for task in std::fs::read_dir("/proc/self/task").unwrap().flatten() {
         // A thread may exit in the meantime.
         let Ok(status) = std::fs::read_to_string(task.path().join("status")) else { continue };
@@ -175,31 +177,32 @@ fn cores_of(name_prefix: &str) -> Vec<(String, String)> {
             line.unwrap_or_default().trim().to_owned()
         };
         if field("Name:").starts_with(name_prefix) {
-            found.push((field("Name:"), field("Cpus_allowed_list:")));
+            threads.push((field("Name:"), field("Cpus_allowed_list:")));
         }
     }
-    found.sort();
-    found
+    threads.sort();
+    threads
 }
 
 #[test]
 fn shards_run_on_configured_cores() {
-    let usable = tidelog_io::cores().unwrap();
-    let last = u16::try_from(*usable.last().unwrap()).unwrap();
+    let usable_cores = tidelog_io::cores().unwrap();
+    let last_core = u16::try_from(*usable_cores.last().unwrap()).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let open = |cores: Vec<u16>| {
         let mut config = config(dir.path(), 0);
         config.node.cores = cores;
         Engine::open(config)
     };
-    let error = open(vec![last, 1023]).unwrap_err().to_string();
+    let error = open(vec![last_core, 1023]).unwrap_err().to_string();
     assert!(error.contains("node.cores") && error.contains("[1023]"), "{error}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "nothing was created");
 
-    // "auto" uses one shard for each listed core.
-    let engine = open(vec![last]).unwrap();
+    // A shard count of 0 means "auto", which uses one shard for each listed core.
+    let engine = open(vec![last_core]).unwrap();
     assert_eq!(engine.status().wait().unwrap().shards, 1);
-    let pinned = cores_of("tidelog-shard-").iter().filter(|(_, cores)| *cores == last.to_string()).count();
-    assert!(pinned >= 1, "{:?}", cores_of("tidelog-shard-"));
+    let pinned_count =
+        cores_of("tidelog-shard-").iter().filter(|(_, cores)| *cores == last_core.to_string()).count();
+    assert!(pinned_count >= 1, "{:?}", cores_of("tidelog-shard-"));
     engine.close().unwrap();
 }

@@ -25,17 +25,17 @@ fn stop_while_disk_hangs(hang_duration: Duration) -> ShutdownResult {
     );
     let log = node.log();
     // Appends are rejected until the node is the leader.
-    let mut first = log.append("a");
+    let mut first_append = log.append("a");
     loop {
         node.short_tick().expect("the disk works");
-        match poll(&mut first) {
+        match poll(&mut first_append) {
             Poll::Ready(Ok(_)) => break,
-            Poll::Ready(Err(_)) => first = log.append("a"),
+            Poll::Ready(Err(_)) => first_append = log.append("a"),
             Poll::Pending => {}
         }
     }
     node.world.hang_disk(NODE, hang_duration);
-    let mut second = log.append("b");
+    let mut second_append = log.append("b");
     for _ in 0..10 {
         node.short_tick().expect("the disk only hangs");
     }
@@ -45,7 +45,7 @@ fn stop_while_disk_hangs(hang_duration: Duration) -> ShutdownResult {
     let outcome = loop {
         let tick_result = node.short_tick();
         if append.is_none()
-            && let Poll::Ready(result) = poll(&mut second)
+            && let Poll::Ready(result) = poll(&mut second_append)
         {
             append = Some((node.now().since(started_at), result));
         }

@@ -60,23 +60,26 @@ fn append_all(node: &mut SimNode) -> RequestQueue {
 
 /// Collects the responses. All of them must be available, and each must confirm that its entry is in the log.
 fn take_responses(mut queue: RequestQueue) -> Vec<Completed> {
-    let mut done = Vec::new();
-    queue.wait(Some(Duration::ZERO), &mut done);
-    assert!(done.len() as u64 == ENTRIES && done.iter().all(|d| d.outcome.is_ok()));
-    done
+    let mut completions = Vec::new();
+    queue.wait(Some(Duration::ZERO), &mut completions);
+    assert!(
+        completions.len() as u64 == ENTRIES
+            && completions.iter().all(|completion| completion.outcome.is_ok())
+    );
+    completions
 }
 
-fn has_result(done: &Completed) -> bool {
-    done.outcome.as_ref().is_ok_and(|appended| appended.result.is_ok())
+fn has_result(completion: &Completed) -> bool {
+    completion.outcome.as_ref().is_ok_and(|appended| appended.result.is_ok())
 }
 
 #[test]
 fn other_partition_does_not_wait_for_slow_state_machine() {
     let (mut node, slow) = open(&World::new(1), Duration::from_millis(1));
     let queue = append_all(&mut node);
-    let quick = node.handles.replica(PartitionId(1));
+    let other_log = node.handles.replica(PartitionId(1));
     for _ in 0..3 {
-        node.run(quick.append("beside it")).unwrap();
+        node.run(other_log.append("beside it")).unwrap();
         assert!(slow.applied() < ENTRIES, "the append waited for the slow state machine");
     }
     node.run_until(|_| (slow.applied() == ENTRIES).then_some(()));
@@ -92,8 +95,8 @@ fn shutdown_does_not_wait_for_slow_state_machine() {
     node.stop();
     drop(node);
     assert!(slow.applied() < ENTRIES, "the shutdown waited for the slow state machine");
-    let with_result = take_responses(queue).into_iter().filter(has_result).count() as u64;
-    assert_eq!(with_result, slow.applied(), "the other appends are acknowledged without a result");
+    let result_count = take_responses(queue).into_iter().filter(has_result).count() as u64;
+    assert_eq!(result_count, slow.applied(), "the other appends are acknowledged without a result");
     // The log has all entries, and the next start applies them from the beginning.
     let (_node, restarted) = open(&world, Duration::ZERO);
     assert_eq!(restarted.applied(), ENTRIES);
@@ -106,11 +109,11 @@ fn tick_ends_after_first_entry_that_exceeds_time_budget() {
     let (mut node, slow) = open(&World::new(1), Duration::from_millis(50));
     let (log, mut queue) = (node.log(), node.handles.request_queue(64));
     (0..64).for_each(|n| queue.append(&log, n, "small").unwrap());
-    let mut before = 0;
+    let mut applied_before = 0;
     node.run_until(|_| {
         let applied = slow.applied();
-        assert!(applied - before <= 1, "one tick applied the entries {before} to {applied}");
-        before = applied;
+        assert!(applied - applied_before <= 1, "one tick applied the entries {applied_before} to {applied}");
+        applied_before = applied;
         (applied == 64).then_some(())
     });
 }
@@ -124,8 +127,8 @@ fn two_slow_state_machines_are_scheduled_round_robin() {
         cpu_time: cpu_time.clone(),
         ..SlowMachine::default()
     };
-    let both = [machine(), machine()];
-    let factory_machines = both.clone();
+    let slow_machines = [machine(), machine()];
+    let factory_machines = slow_machines.clone();
     let machines = move |name: &PartitionName| Some(factory_machines[name.number as usize].machine());
     let options = Options { partitions: 2, ..sim_node::options() };
     let mut node = SimNode::open_with_cpu_time(World::new(1), options, Box::new(machines), &cpu_time);
@@ -133,6 +136,10 @@ fn two_slow_state_machines_are_scheduled_round_robin() {
     for n in 0..200 {
         queue.append(&node.handles.replica(PartitionId(n % 2)), n, "small").unwrap();
     }
-    node.run_until(|_| both.iter().any(|slow| slow.applied() == 100).then_some(()));
-    assert!(both.iter().all(|slow| slow.applied() >= 90), "{:?}", both.each_ref().map(SlowMachine::applied));
+    node.run_until(|_| slow_machines.iter().any(|slow| slow.applied() == 100).then_some(()));
+    assert!(
+        slow_machines.iter().all(|slow| slow.applied() >= 90),
+        "{:?}",
+        slow_machines.each_ref().map(SlowMachine::applied)
+    );
 }

@@ -25,14 +25,18 @@ struct Count {
 #[derive(Default)]
 pub(crate) struct StoreState {
     in_memory: bool,
+    /// The current state, which queries see.
     visible: Count,
+    /// The state as of the last flush, which is all that a restart preserves.
     flushed: Count,
+    /// The names of the calls so far.
     calls: Vec<&'static str>,
     pub(crate) longest_batch: usize,
     /// The next call with this name fails with this error.
     fail_next: Option<(&'static str, MachineError)>,
     /// Calls with this name block.
     block_on: Option<&'static str>,
+    /// Calls with this name panic.
     pub(crate) panic_on: Option<&'static str>,
 }
 
@@ -57,7 +61,7 @@ impl Store {
         shared.calls.push(name);
         self.0.1.notify_all();
         assert!(shared.panic_on != Some(name), "no more of this");
-        let mut shared = self.0.1.wait_while(shared, |it| it.block_on == Some(name)).unwrap();
+        let mut shared = self.0.1.wait_while(shared, |state| state.block_on == Some(name)).unwrap();
         shared.fail_next.take_if(|(call, _)| *call == name).map_or(Ok(shared), |(_, error)| Err(error))
     }
 
@@ -72,7 +76,7 @@ impl Store {
     }
 
     pub(crate) fn await_call(&self, name: &'static str) {
-        drop(self.0.1.wait_while(self.shared(), |it| !it.calls.contains(&name)).unwrap());
+        drop(self.0.1.wait_while(self.shared(), |state| !state.calls.contains(&name)).unwrap());
     }
 
     pub(crate) fn unblock_calls(&self) {
@@ -180,6 +184,7 @@ impl SimNode {
         SimNode::start(world, options, store.factory())
     }
 
+    /// Waits until the node is the leader, and has committed and applied its whole log.
     fn wait_settled(mut self) -> SimNode {
         self.run_until(|node| node.shard().is_settled().then_some(()));
         self
@@ -203,12 +208,17 @@ fn on_disk_state_is_flushed_and_never_copied() {
     let (mut node, store) = open_on_disk(1, options());
     node.append(110);
     node.run_for(2 * SECOND);
-    let flushed = store.shared().flushed.records;
-    node.trim(flushed);
-    let (marks, flushed) =
+    let flushed_records = store.shared().flushed.records;
+    node.trim(flushed_records);
+    let (watermarks, flushed_index) =
         (node.log().watermarks(), store.shared().flushed.last_applied.unwrap().position.index);
-    assert!(Index(80) < marks.flushed && marks.flushed <= flushed && flushed < marks.applied, "{marks:?}");
-    assert_eq!((marks.low_water, store.call_count("snapshot")), (marks.flushed.next(), 0));
+    assert!(
+        Index(80) < watermarks.flushed
+            && watermarks.flushed <= flushed_index
+            && flushed_index < watermarks.applied,
+        "{watermarks:?}"
+    );
+    assert_eq!((watermarks.low_water, store.call_count("snapshot")), (watermarks.flushed.next(), 0));
     // The entries after the last flush are applied again.
     let mut node = node.restart(options(), &store).wait_settled();
     assert_eq!((node.append(1).as_str(), store.call_count("install")), ("111", 0));
@@ -233,12 +243,12 @@ fn lagging_state_machine_pauses_at_later_entry_for_snapshot() {
             node.run_for(SECOND);
             log.watermarks().high_water
         };
-        let committed = write(&mut node);
+        let committed_index = write(&mut node);
         let snapshot = node.log().snapshot();
         node.run_for(SECOND);
-        assert!(committed > Index(3_000) && write(&mut node) > Index(6_000));
+        assert!(committed_index > Index(3_000) && write(&mut node) > Index(6_000));
         node.run_for(55 * SECOND);
-        assert_eq!(node.run(snapshot).unwrap().index, committed);
+        assert_eq!(node.run(snapshot).unwrap().index, committed_index);
         assert_eq!(node.restart(sim_node::options(), &store).wait_settled().append(1), "6001");
     }
 }
@@ -258,13 +268,14 @@ fn up_to_date_state_is_kept_and_needs_no_snapshot() {
     let (mut node, store) = open_on_disk(2, options());
     node.append(3);
     let mut node = node.restart(options(), &store).wait_settled();
-    let covered = node.run(node.log().snapshot()).unwrap().index;
+    let covered_index = node.run(node.log().snapshot()).unwrap().index;
     node.trim(3);
     assert!(
-        store.shared().flushed.last_applied.unwrap().position.index < covered
-            && node.log().watermarks().low_water > covered
+        store.shared().flushed.last_applied.unwrap().position.index < covered_index
+            && node.log().watermarks().low_water > covered_index
     );
     let mut node = node.restart(options(), &store).wait_settled();
+    // The state machine is up to date, so even a corrupt snapshot file does not matter.
     assert!(node.world.flip_bit(NODE, &node.snapshot_files()[0].0, 100));
     node = node.restart(options(), &store).wait_settled();
     assert_eq!((node.append(1).as_str(), store.call_count("install")), ("4", 0));
@@ -276,12 +287,12 @@ fn corrupt_snapshot_is_rebuilt_from_retained_log() {
     let options = sim_node::options();
     let mut node = SimNode::open_with(World::new(3), options.clone(), store.factory());
     node.append(5);
-    let covered = node.run(node.log().snapshot()).unwrap().index;
+    let covered_index = node.run(node.log().snapshot()).unwrap().index;
     assert!(node.world.flip_bit(NODE, &node.snapshot_files()[0].0, 2 * 4096 + 42));
     let mut node = node.restart(options.clone(), &store).wait_settled();
     assert_eq!((node.append(1).as_str(), store.call_count("install")), ("6", 0));
     node.run_for(SECOND);
-    assert!(node.log().watermarks().flushed > covered);
+    assert!(node.log().watermarks().flushed > covered_index);
     assert_eq!(
         (node.restart(options, &store).wait_settled().append(1).as_str(), store.call_count("install")),
         ("7", 1)
@@ -308,6 +319,8 @@ fn state_of_another_cluster_or_partition_is_rejected() {
     node.restart(options(), &store).assert_state_rejected("holds the state of partition 7");
 }
 
+/// The node's disk is restored from a backup, while the state machine keeps its later state. The restored log is either
+/// too short for that state, or has since grown with different entries.
 #[test]
 fn state_that_diverges_from_restored_backup_is_rejected() {
     for appends_after_restore in [0, 9] {
@@ -410,11 +423,12 @@ fn state_machine_survives_wal_reopen() {
     let options = Options { call_delay_max: SECOND / 10, ..options() };
     let mut node = SimNode::open_with(World::new(11), options, store.factory());
     node.append(5);
+    // The WAL epoch changes whenever the WAL is reopened.
     let epoch = |node: &tidelog::internal::Node| node.shard().recovery().map(|report| report.epoch);
-    let before = epoch(&node.node);
+    let epoch_before = epoch(&node.node);
     node.world.fail_next(NODE, DiskFault::WriteError);
     assert!(node.run(node.log().append("in the log or not")).is_err());
-    node.run_until(|node| (epoch(node) != before && node.shard().is_settled()).then_some(()));
+    node.run_until(|node| (epoch(node) != epoch_before && node.shard().is_settled()).then_some(()));
     assert!(["6", "7"].contains(&node.append(1).as_str()) && store.call_count("open") == 1);
 }
 

@@ -12,18 +12,18 @@ use std::time::{Duration, Instant};
 use tidelog::writes::SessionKey;
 use tidelog::{Engine, LocalReplica, PartitionId};
 
-/// A waker that reads the watermarks when its owner is woken. It runs on the waking thread, in the middle of the tick
-/// that sent the response.
+/// A waker that reads the watermarks when its owner is woken. It runs on the waking thread, in the middle of the
+/// event-loop iteration that sent the response.
 struct WatermarkWaker {
     log: LocalReplica,
     owner: Thread,
     /// One more than the high-water mark that the waker saw, or 0 if it has not been invoked yet.
-    seen: AtomicU64,
+    seen_high_water: AtomicU64,
 }
 
 impl Wake for WatermarkWaker {
     fn wake(self: Arc<Self>) {
-        self.seen.store(self.log.watermarks().high_water.0 + 1, Ordering::SeqCst);
+        self.seen_high_water.store(self.log.watermarks().high_water.0 + 1, Ordering::SeqCst);
         self.owner.unpark();
     }
 }
@@ -31,13 +31,16 @@ impl Wake for WatermarkWaker {
 /// Waits for a request. Returns its result, and the high-water mark at the wake-up, which is `None` if there was no
 /// need to wait.
 fn wait_observing_mark<T>(log: &LocalReplica, request: impl IntoFuture<Output = T>) -> (T, Option<u64>) {
-    let observer =
-        Arc::new(WatermarkWaker { log: log.clone(), owner: std::thread::current(), seen: AtomicU64::new(0) });
+    let observer = Arc::new(WatermarkWaker {
+        log: log.clone(),
+        owner: std::thread::current(),
+        seen_high_water: AtomicU64::new(0),
+    });
     let waker = Waker::from(Arc::clone(&observer));
     let mut future = pin!(request.into_future());
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            return (output, observer.seen.load(Ordering::SeqCst).checked_sub(1));
+            return (output, observer.seen_high_water.load(Ordering::SeqCst).checked_sub(1));
         }
         std::thread::park();
     }
@@ -52,13 +55,13 @@ fn high_water_mark_covers_acknowledged_entries() {
     assert!(log.watermarks().high_water.0 >= session.unwrap().0);
     let mut wakeups = 0;
     for n in 0..100u64 {
-        let (position, seen) = wait_observing_mark(&log, log.append(n.to_le_bytes().to_vec()));
-        let index = position.unwrap().index;
+        let (appended, seen_high_water) = wait_observing_mark(&log, log.append(n.to_le_bytes().to_vec()));
+        let index = appended.unwrap().index;
         assert!(log.watermarks().high_water >= index, "append {n} is at {index}, {:?}", log.watermarks());
-        if let Some(seen) = seen {
+        if let Some(seen_high_water) = seen_high_water {
             assert!(
-                seen >= index.0,
-                "append {n} is at {index}, and the mark was {seen} when it was acknowledged"
+                seen_high_water >= index.0,
+                "append {n} is at {index}, and the mark was {seen_high_water} when it was acknowledged"
             );
             wakeups += 1;
         }
@@ -77,10 +80,14 @@ fn high_water_mark_advances_during_continuous_status_requests() {
     let deadline = Instant::now() + Duration::from_secs(120);
     let high_water = || engine.status().wait().unwrap().partitions[0].high_water;
     for _ in 0..50 {
-        let before = high_water();
+        let high_water_before = high_water();
         drop(log.append("record"));
-        while high_water() == before {
-            assert!(Instant::now() < deadline, "the write of entry {} does not complete", before.next());
+        while high_water() == high_water_before {
+            assert!(
+                Instant::now() < deadline,
+                "the write of entry {} does not complete",
+                high_water_before.next()
+            );
         }
     }
     engine.close().unwrap();

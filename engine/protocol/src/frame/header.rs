@@ -1,4 +1,7 @@
 //! The 64-byte header that begins every frame, as specified in `docs/formats/wire.md`.
+//!
+//! The header is followed by the frame's metadata (`meta`) and then its payload, each padded to a multiple of 64 bytes.
+//! Frames travel between clients and nodes, and between the shards (the threads that own partitions) of peer nodes.
 
 use super::WireError;
 use bytes::BufMut;
@@ -6,16 +9,25 @@ use tidelog_types::limits::{APPEND_BYTES_MAX, PAYLOAD_BYTES_MAX, RESULT_BYTES_MA
 use tidelog_types::record::record_bytes;
 use tidelog_types::{checksum, u32_at, u64_at};
 
-/// Length of the payload of a *Read* frame.
+/// Length of the encoded wait policy and consistency level, which are the payload of a *Read* frame and the start of
+/// the payload of a *Query* frame.
 pub(super) const WAIT_POLICY_BYTES: usize = 64;
 /// Length of the header. Frames and their parts are padded to a multiple of it.
 pub const HEADER_BYTES: usize = 64;
 /// The version of the wire format.
 pub const VERSION: u8 = 2;
 const MAGIC: [u8; 4] = *b"TIDW";
+
+// Byte offsets within the header. The header's own checksum is in the first four bytes.
+const MAGIC_OFFSET: usize = 4;
+const VERSION_OFFSET: usize = 8;
+const META_LEN_OFFSET: usize = 12;
+const META_CRC_OFFSET: usize = 16;
+const PAYLOAD_LEN_OFFSET: usize = 20;
 const FIELDS_OFFSET: usize = 24;
 
-/// The size of the encoded conditions, which are the metadata of an *AppendIf* frame.
+/// The size of an append's encoded conditions (the expected end of the log and a fencing token), which are the metadata
+/// of an *AppendIf* frame.
 pub(super) const CONDITIONS_BYTES: usize = 48;
 /// The metadata limit, in bytes, of most kinds of frame.
 pub const META_BYTES_MAX: u32 = 64 << 10;
@@ -40,9 +52,9 @@ pub enum FrameKind {
     Messages = 4,
     /// One append message with its records.
     Append = 5,
-    /// Records that repair a peer's corrupt log.
+    /// Log entries or snapshot data that a peer has fetched, for example to repair its corrupt log.
     Fetched = 6,
-    /// One heartbeat for all partitions that two shards share.
+    /// One heartbeat from a shard to a shard of another node. It covers all partitions that both of them replicate.
     ShardHeartbeat = 7,
     /// A client's first frame.
     ClientHello = 16,
@@ -50,7 +62,7 @@ pub enum FrameKind {
     ServerHello = 17,
     /// Append one batch.
     AppendRequest = 32,
-    /// Open a session.
+    /// Open a session, which makes a client's appends idempotent.
     OpenSession = 33,
     /// Read records.
     Read = 34,
@@ -62,7 +74,7 @@ pub enum FrameKind {
     Query = 45,
     /// Request the cluster's nodes and the partitions' leaders.
     Routes = 46,
-    /// Submit a command to the consistent core.
+    /// Submit a command to the consistent core, the Raft group that stores the cluster's metadata.
     Command = 51,
     /// Change or describe the state of a partition.
     Operate = 52,
@@ -154,7 +166,7 @@ pub struct FrameHeader {
     pub meta_crc: u32,
     /// Bytes of payload, without padding.
     pub payload_len: u32,
-    /// Five numbers whose meaning depends on the kind.
+    /// Five numbers whose meaning depends on the kind, such as the request ID and the partition of a request.
     pub fields: [u64; 5],
 }
 
@@ -198,11 +210,11 @@ impl FrameHeader {
             panic!("{error}");
         }
         let mut put = |offset: usize, bytes: &[u8]| out[offset..offset + bytes.len()].copy_from_slice(bytes);
-        put(4, &MAGIC);
-        put(8, &[VERSION, self.kind as u8, 0, 0]);
-        put(12, &self.meta_len.to_le_bytes());
-        put(16, &self.meta_crc.to_le_bytes());
-        put(20, &self.payload_len.to_le_bytes());
+        put(MAGIC_OFFSET, &MAGIC);
+        put(VERSION_OFFSET, &[VERSION, self.kind as u8, 0, 0]); // the two flag bytes are always 0
+        put(META_LEN_OFFSET, &self.meta_len.to_le_bytes());
+        put(META_CRC_OFFSET, &self.meta_crc.to_le_bytes());
+        put(PAYLOAD_LEN_OFFSET, &self.payload_len.to_le_bytes());
         for (i, field) in self.fields.iter().enumerate() {
             put(FIELDS_OFFSET + 8 * i, &field.to_le_bytes());
         }
@@ -227,10 +239,11 @@ impl FrameHeader {
     /// If the bytes are not a valid header.
     #[inline]
     pub fn decode(bytes: &[u8]) -> Result<Option<FrameHeader>, WireError> {
-        if bytes.get(4..8).is_some_and(|magic| magic != MAGIC) {
+        if bytes.get(MAGIC_OFFSET..VERSION_OFFSET).is_some_and(|magic| magic != MAGIC) {
             return Err(WireError::Magic);
         }
         let Some(raw) = bytes.first_chunk::<HEADER_BYTES>() else { return Ok(None) };
+        // Skip the checksum and the magic, which take four bytes each.
         let [_, _, _, _, _, _, _, _, version, code, flags @ ..] = raw;
         if *version != VERSION {
             return Err(WireError::Version(*version));
@@ -247,7 +260,8 @@ impl FrameHeader {
         for (i, field) in fields.iter_mut().enumerate() {
             *field = u64_at(raw, FIELDS_OFFSET + 8 * i);
         }
-        let (meta_len, meta_crc, payload_len) = (u32_at(raw, 12), u32_at(raw, 16), u32_at(raw, 20));
+        let (meta_len, meta_crc, payload_len) =
+            (u32_at(raw, META_LEN_OFFSET), u32_at(raw, META_CRC_OFFSET), u32_at(raw, PAYLOAD_LEN_OFFSET));
         let header = FrameHeader { kind, meta_len, meta_crc, payload_len, fields };
         header.check_lengths()?;
         if header.meta_len == 0 && header.meta_crc != 0 {
@@ -270,8 +284,8 @@ impl FrameHeader {
     }
 }
 
-/// Computes the checksum of the header bytes after the checksum field. The field is replaced with a neutral value
-/// rather than skipped, because full, aligned words are checksummed fastest.
+/// Computes the checksum of the header bytes after the checksum field. Instead of skipping that field, it substitutes
+/// four bytes that do not affect the CRC, because full, aligned words are checksummed fastest.
 #[inline]
 fn header_checksum(header: &[u8; HEADER_BYTES]) -> u32 {
     #[repr(align(8))]
@@ -324,7 +338,7 @@ pub fn put_frame_head(
 
 /// Returns the length of the frame at the start of `bytes`, or `None` if its header is incomplete or invalid.
 pub fn frame_length(bytes: &[u8]) -> Option<usize> {
-    FrameHeader::decode(bytes).ok().flatten().map(|h| h.frame_bytes())
+    FrameHeader::decode(bytes).ok().flatten().map(|header| header.frame_bytes())
 }
 
 const _: () = assert!(

@@ -1,4 +1,7 @@
 //! The handshake frames of a client connection (hellos), and the frame that rejects a connection.
+//!
+//! A connection reaches one *shard* of a node: a thread that owns some of the node's partitions and has its own port.
+//! Peer nodes send a different hello, which `tidelog-net` defines, but they are rejected with the same frame.
 
 use super::header::{META_BYTES_MAX, TEXT_BYTES_MAX, put_frame};
 use super::reader::{Reader, text, truncate_utf8};
@@ -12,7 +15,8 @@ pub const NODES_MAX: usize = 1024;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[repr(u8)]
 pub enum RejectionCode {
-    /// The identities of the two nodes are incompatible.
+    /// The peer's hello does not agree with the identity that this node has stored, for example because the peer
+    /// belongs to another cluster.
     Identity = 1,
     /// The node has too many connections.
     TooManyConnections = 2,
@@ -24,17 +28,17 @@ pub enum RejectionCode {
     WrongShard = 5,
     /// The client expects a cluster with a different name.
     ClusterName = 6,
-    /// Another process with the same node ID has a live channel.
+    /// Another process with the same node ID already has a live connection to this node.
     DuplicateProcess = 7,
-    /// The node sent a message that no correct peer sends.
+    /// The rejected node sent a message that no correct peer sends.
     ProtocolViolation = 8,
-    /// The node is not admitted yet, and may try again soon.
+    /// The rejected node has not been admitted to the cluster yet, and may try again soon.
     NotAdmitted = 9,
-    /// The node's data directory has been replaced by another one.
+    /// The rejected node's data directory has been replaced by another data directory.
     Replaced = 10,
-    /// The node's data directory was rolled back to an older state.
+    /// The rejected node's data directory was rolled back to an older state.
     RolledBack = 11,
-    /// The connection requires TLS, or its principal is not allowed to connect.
+    /// The connection requires TLS, or the identity in its certificate is not allowed to connect.
     Denied = 12,
 }
 
@@ -109,10 +113,11 @@ pub fn decode_client_hello(header: &FrameHeader, meta: &[u8]) -> Result<String, 
 pub struct ServerHello {
     /// The node's ID.
     pub node: NodeId,
-    /// The tag of the node's cluster, which every record also carries, or `None` before bootstrap. The cluster ID
-    /// itself is never disclosed to clients.
+    /// The cluster's tag (a 32-bit digest of the cluster ID, which every WAL record also carries), or `None` before the
+    /// cluster is bootstrapped. The cluster ID itself is never disclosed to clients.
     pub cluster: Option<u32>,
-    /// The number of partitions whose IDs begin at 0, or 0 if the node does not know it yet.
+    /// The number of partitions that the cluster's first log was created with, or 0 if the node does not know it yet.
+    /// These partitions have consecutive IDs from 0.
     pub partitions: u64,
     /// The shard that was reached.
     pub shard: u32,
@@ -144,10 +149,14 @@ impl ServerHello {
             put_len(&mut meta, address.len());
             meta.extend_from_slice(address.as_bytes());
         }
-        assert!(meta.len() <= META_BYTES_MAX as usize, "the configuration bounds name and nodes");
+        assert!(
+            meta.len() <= META_BYTES_MAX as usize,
+            "the cluster name and the node list must fit in a hello"
+        );
         let shards = u64::from(self.shard) | u64::from(self.shard_count) << 32;
         let fields = [
             self.node.0,
+            // Bit 32 distinguishes a tag of 0 from no tag.
             self.cluster.map_or(0, |tag| 1 << 32 | u64::from(tag)),
             self.partitions,
             shards,
@@ -161,20 +170,20 @@ impl ServerHello {
     /// # Errors
     /// If the frame is not valid.
     pub fn decode(header: &FrameHeader, meta: &[u8]) -> Result<ServerHello, WireError> {
-        let [node, cluster, partitions, shards, in_flight] = header.fields;
+        let [node, cluster, partitions, shards, in_flight_max] = header.fields;
         let low_half =
             |word: u64| u32::try_from(word & u64::from(u32::MAX)).map_err(|_| WireError::Field("half"));
-        let mut r = Reader::new(meta);
-        let (name_len, node_count) = (r.len()?, r.len()?);
+        let mut reader = Reader::new(meta);
+        let (name_len, node_count) = (reader.len()?, reader.len()?);
         if node_count > NODES_MAX {
             return Err(WireError::Field("number of nodes"));
         }
-        let cluster_name = r.text(name_len, "cluster name")?;
+        let cluster_name = reader.text(name_len, "cluster name")?;
         let mut nodes = Vec::new();
         for _ in 0..node_count {
-            let node = NodeId(r.u64()?);
-            let address_len = r.len()?;
-            nodes.push((node, r.text(address_len, "address")?));
+            let node = NodeId(reader.u64()?);
+            let address_len = reader.len()?;
+            nodes.push((node, reader.text(address_len, "address")?));
         }
         // Fields that later versions append are ignored.
         Ok(ServerHello {
@@ -183,7 +192,7 @@ impl ServerHello {
             partitions,
             shard: low_half(shards)?,
             shard_count: low_half(shards >> 32)?,
-            in_flight_max: low_half(in_flight)?,
+            in_flight_max: low_half(in_flight_max)?,
             cluster_name,
             nodes,
         })

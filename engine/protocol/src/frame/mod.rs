@@ -1,5 +1,8 @@
 //! Client frames, and the frame header that all connections share. `docs/formats/wire.md` specifies the format.
 //!
+//! A frame is a 64-byte header, followed by optional metadata (`meta` in the code) and an optional payload. The header
+//! says which kind of frame it is, and the kind determines what the other two parts hold.
+//!
 //! Encoders append to a `Vec<u8>`. Decoders accept any bytes and return a typed error: they never panic, and never
 //! allocate more than the size of their input justifies. This module knows nothing about connections or time. Frames
 //! between nodes use the same header, but `tidelog-net` defines their contents.
@@ -12,9 +15,9 @@
 //! use tidelog_types::PartitionId;
 //! let bytes = encode_request(7, &Request::Read(Read::Routes { around: PartitionId(3) }));
 //! let header = FrameHeader::decode(&bytes)?.expect("a complete header");
-//! let call = decode_request(&header, &[], Default::default())?;
-//! assert_eq!(call.request_id, 7);
-//! assert!(matches!(call.request, Request::Read(Read::Routes { around: PartitionId(3) })));
+//! let decoded = decode_request(&header, &[], Default::default())?;
+//! assert_eq!(decoded.request_id, 7);
+//! assert!(matches!(decoded.request, Request::Read(Read::Routes { around: PartitionId(3) })));
 //! # Ok::<(), tidelog_protocol::frame::WireError>(())
 //! ```
 
@@ -53,7 +56,7 @@ pub enum WireError {
     /// The frame has an unsupported version.
     #[error("frame version {0} is not known to this version ({VERSION})")]
     Version(u8),
-    /// A peer runs a version with an incompatible peer format.
+    /// A peer runs a version of Tidelog whose format for frames between nodes (the peer format) is incompatible.
     #[error(
         "nodes with the peer formats {found} and {local} cannot run together (version 0.1 has format 0). Run `tidelog backup create` with the older version, and `tidelog restore` into a new cluster of the newer one"
     )]
@@ -91,10 +94,10 @@ pub enum WireError {
         /// The limit.
         max: u32,
     },
-    /// The envelope in a frame is not valid.
+    /// The frame's envelope (a checksum, a version and a length around a serialized value) is not valid.
     #[error("envelope of a frame: {0}")]
     Envelope(#[from] tidelog_types::envelope::EnvelopeError),
-    /// A field is out of range.
+    /// The named field or part of the frame has an invalid value.
     #[error("{0} out of bounds")]
     Field(&'static str),
     /// The metadata is truncated.

@@ -39,6 +39,7 @@ impl<'a> Reader<'a> {
         Ok(head)
     }
 
+    /// Reads the next `N` bytes as an array.
     pub(super) fn chunk<const N: usize>(&mut self) -> Result<[u8; N], WireError> {
         let (head, rest) = self.rest.split_first_chunk().ok_or(WireError::Truncated)?;
         self.rest = rest;
@@ -73,7 +74,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// If too few bytes remain.
-    #[allow(clippy::len_without_is_empty)] // it reads a length, it does not have one
+    #[allow(clippy::len_without_is_empty)] // `len` decodes a length field; it is not the reader's size
     pub fn len(&mut self) -> Result<usize, WireError> {
         self.u32().and_then(|n| usize::try_from(n).map_err(|_| WireError::Field("length")))
     }
@@ -96,6 +97,7 @@ impl<'a> Reader<'a> {
     pub(super) fn address(&mut self) -> Result<Address, WireError> {
         let len = u16::from_le_bytes(self.chunk()?);
         let text = self.text(usize::from(len), "address")?;
+        // Accept only the text that `put_address` would write, so that each address has exactly one encoding.
         text.parse()
             .ok()
             .filter(|parsed: &Address| parsed.to_string() == text)
@@ -125,7 +127,7 @@ pub(super) fn truncate_utf8(text: &str, max: usize) -> &str {
 /// Appends an address as text, prefixed with its two-byte length.
 pub(super) fn put_address(out: &mut Vec<u8>, address: &Address) {
     let text = address.to_string();
-    out.extend(u16::try_from(text.len()).expect("an address is short").to_le_bytes());
+    out.extend(u16::try_from(text.len()).expect("an address is shorter than 64 KiB").to_le_bytes());
     out.extend(text.as_bytes());
 }
 
@@ -135,6 +137,7 @@ mod tests {
 
     #[test]
     fn truncation_respects_character_boundaries() {
+        // "ü" takes two bytes, so it is dropped if only its first byte fits.
         assert_eq!(
             (
                 truncate_utf8("grün", 3),

@@ -1,4 +1,5 @@
-//! The wire codes of the reason enums in error responses.
+//! The numeric wire codes of the reason enums in error responses. The enums document the meaning of each reason, and
+//! `docs/formats/wire.md` lists the codes.
 
 use crate::{BusyReason, InvalidReason, TransferReason, UnavailableReason};
 
@@ -10,6 +11,7 @@ pub(super) trait WireReason: Sized {
     fn from_code(code: u64) -> Option<Self>;
 }
 
+/// Implements `WireReason` for each listed enum, from its table of variants and codes.
 macro_rules! reasons {
     ($($reason:ident { $($variant:ident = $code:literal,)* })*) => {$(
         impl WireReason for $reason {

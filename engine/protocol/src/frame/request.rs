@@ -1,4 +1,17 @@
 //! Encoding and decoding of request frames (`docs/formats/wire.md`).
+//!
+//! A frame consists of a header with five 64-bit fields, optional metadata, and an optional payload. In a request, the
+//! first field is the request ID and the second is the partition. The meaning of the other three (`field2` to `field4`)
+//! depends on the kind of frame.
+//!
+//! Some requests use these terms:
+//!
+//! - A *session* numbers a client's appends, which makes them idempotent. Its *window* is the number of appends that
+//!   the client may have in flight.
+//! - A *recovery epoch* is a number that rises whenever a partition recovers in a way that may lose records. An offset
+//!   can be qualified with it, so that the node can detect such a loss.
+//! - A *coalesced* request carries several single-record appends without a session in one frame.
+//! - A *cursor* is a named offset that protects the records from there on against trimming.
 
 use super::header::{CONDITIONS_BYTES, STATUS_PARTITIONS_MAX, WAIT_POLICY_BYTES};
 use super::reader::Reader;
@@ -15,7 +28,7 @@ use tidelog_types::{
     SessionTerms, envelope,
 };
 
-/// The envelope version of an admin request.
+/// The version in the envelope (a checksum, a version and a length) around an encoded admin request.
 const ADMIN_VERSION: u32 = 1;
 /// The wire value for a read without an end offset.
 const NO_END: u64 = u64::MAX;
@@ -44,18 +57,19 @@ pub fn request_head(request_id: u64, request: &Request) -> (FrameKind, [u64; 5])
         }) => {
             let (session, sequence) = session.map_or((0, 0), |s| (s.session.0, s.sequence.0));
             let BatchHead { format, count } = batch.head();
-            let crc = if batch.is_checksum_missing {
+            let payload_checksum = if batch.is_checksum_missing {
                 tidelog_types::checksum(batch.payload())
             } else {
                 *payload_crc
             };
-            let batch = u64::from(crc) | u64::from(count.min(COUNT_MAX)) << 32 | u64::from(format) << 56;
+            let batch_field =
+                u64::from(payload_checksum) | u64::from(count.min(COUNT_MAX)) << 32 | u64::from(format) << 56;
             let kind = if conditions.is_some() { FrameKind::AppendIf } else { FrameKind::AppendRequest };
             let kind = request.as_coalesced().map_or(kind, |_| FrameKind::AppendCoalesced);
-            (kind, [request_id, partition.0, session, sequence, batch])
+            (kind, [request_id, partition.0, session, sequence, batch_field])
         }
         Request::Write(Write::OpenSession { partition, key, terms }) => {
-            // The truncation is intended: these are the two halves.
+            // The truncating casts are intended: they split the 128-bit key into two fields.
             let (low, high) = (key.0 as u64, (key.0 >> 64) as u64);
             (FrameKind::OpenSession, [request_id, partition.0, low, high, terms.to_word()])
         }
@@ -87,14 +101,16 @@ pub fn request_head(request_id: u64, request: &Request) -> (FrameKind, [u64; 5])
             (FrameKind::Import, [request_id, partition.0, 0, 0, 0])
         }
         Request::Read(Read::Export { partition, end, part }) => {
-            let (snapshot_id, chunk) = match *part {
+            // A chunk field of 0 selects a part other than a snapshot, so snapshot chunks are numbered from 1 on the
+            // wire.
+            let (part_field, chunk_field) = match *part {
                 Export::Tokens => (0, 0),
                 Export::Applied => (1, 0),
                 Export::State { snapshot_id, chunk } => (snapshot_id, chunk.saturating_add(1)),
             };
             (
                 FrameKind::Export,
-                [request_id, partition.0, end.map_or(NO_END, Offset::get), snapshot_id, chunk],
+                [request_id, partition.0, end.map_or(NO_END, Offset::get), part_field, chunk_field],
             )
         }
         Request::Admin(_) => (FrameKind::Admin, [request_id, 0, 0, 0, 0]),
@@ -119,7 +135,7 @@ pub fn request_payload(request: &Request) -> Bytes {
             [&encode_wait_policy(*consistency, *wait_policy, None)[..], query].concat().into()
         }
         Request::Read(Read::Records { from, consistency, wait_policy, .. }) => {
-            let recovery_epoch = if let Start::At(at) = from { at.recovery_epoch } else { None };
+            let recovery_epoch = if let Start::At(position) = from { position.recovery_epoch } else { None };
             encode_wait_policy(*consistency, *wait_policy, recovery_epoch).into()
         }
         Request::Admin(admin) => envelope::encode(ADMIN_VERSION, admin).into(),
@@ -127,6 +143,8 @@ pub fn request_payload(request: &Request) -> Bytes {
     }
 }
 
+/// Encodes an operation. Serde skips the authority (the caller's fencing token or override) of a cursor operation, so
+/// it is appended as a trailing field unless it is `Authority::None`.
 fn encode_operation(operation: &Operation) -> Vec<u8> {
     let bytes = match operation {
         Operation::SetCursor { by: authority, .. } | Operation::DeleteCursor { by: authority, .. }
@@ -139,6 +157,7 @@ fn encode_operation(operation: &Operation) -> Vec<u8> {
     bytes.expect("an operation holds only numbers and strings, so it always serializes")
 }
 
+/// The inverse of `encode_operation`. Returns `None` if the bytes are not exactly one encoded operation.
 fn decode_operation(bytes: &[u8]) -> Option<Operation> {
     let (mut operation, mut tail) = postcard::take_from_bytes(bytes).ok()?;
     if let Operation::SetCursor { by: authority, .. } | Operation::DeleteCursor { by: authority, .. } =
@@ -151,8 +170,8 @@ fn decode_operation(bytes: &[u8]) -> Option<Operation> {
     tail.is_empty().then_some(operation)
 }
 
-/// Copies the session window from a frame's header into its operation. Only the operation that acquires the writer has
-/// a window.
+/// Copies the session window from a frame's header into its operation. Only `Operation::AcquireWriter` opens a session,
+/// so the window must be 0 for all other operations.
 fn with_window(operation: Operation, window: u64) -> Result<Operation, WireError> {
     match (operation, u16::try_from(window)) {
         (Operation::AcquireWriter { key, token, .. }, Ok(window)) => {
@@ -171,7 +190,10 @@ pub fn request_meta(request: &Request) -> Option<[u8; CONDITIONS_BYTES]> {
     }
 }
 
+/// Encodes the conditions as six words: three for the expected end of the log, and three for the fence (the two halves
+/// of a resource's ID, and its fencing token).
 fn encode_conditions(conditions: &Conditions) -> [u8; CONDITIONS_BYTES] {
+    // The first word is 0 if no end is expected, 1 for an offset alone, and 2 for an offset with a recovery epoch.
     let expected = conditions.expected.map_or([0; 3], |end| match end.recovery_epoch {
         None => [1, end.offset.0, 0],
         Some(recovery_epoch) => [2, end.offset.0, recovery_epoch.0],
@@ -187,6 +209,7 @@ fn encode_conditions(conditions: &Conditions) -> [u8; CONDITIONS_BYTES] {
     out
 }
 
+/// The inverse of `encode_conditions`. At least one of the two conditions must be set.
 fn decode_conditions(bytes: &[u8]) -> Result<Conditions, WireError> {
     const INVALID: WireError = WireError::Field("conditions of an append");
     let (&[expected_kind, offset, recovery_epoch, low, high, token], []) = bytes.as_chunks::<8>() else {
@@ -210,7 +233,7 @@ fn decode_conditions(bytes: &[u8]) -> Result<Conditions, WireError> {
     if expected.is_none() && fence.is_none() { Err(INVALID) } else { Ok(Conditions { expected, fence }) }
 }
 
-/// Whether the request is a read that a replica may keep waiting, or may serve without being the leader.
+/// Whether the request is a read of records that a replica may keep waiting, or may serve without being the leader.
 pub fn is_waitable_read(request: &Request) -> bool {
     match request {
         Request::Read(Read::Records { consistency, wait_policy, .. }) => {
@@ -246,12 +269,15 @@ const fn until_code(until: Until) -> u64 {
 #[inline]
 pub fn request_count(header: &FrameHeader) -> usize {
     if header.kind == FrameKind::AppendCoalesced {
+        // The record count is in bits 32 to 55 of the last field.
         ((header.fields[4] >> 32) as u32 & COUNT_MAX) as usize
     } else {
         1
     }
 }
 
+/// Encodes the parameters of a read or query that do not fit in the frame header: the longest wait, the arguments of
+/// the consistency level, and the recovery epoch of the start offset. A checksum follows them.
 fn encode_wait_policy(
     consistency: ConsistencyLevel,
     wait_policy: WaitPolicy,
@@ -279,17 +305,20 @@ fn encode_wait_policy(
     bytes
 }
 
+/// The inverse of `encode_wait_policy`. `codes` comes from the frame header, and holds the `consistency_code` in its
+/// low byte and the `until_code` above it.
 fn decode_wait_policy(
     codes: u64,
     payload: &[u8],
 ) -> Result<(ConsistencyLevel, WaitPolicy, RecoveryEpoch), WireError> {
-    let mut r = Reader::new(payload);
+    let mut reader = Reader::new(payload);
     let (consistency, until) = (codes & 0xff, codes >> 8);
-    let [time, staleness] = [r.u64()?, r.u64()?];
-    let [cluster, partition, generation, index] = [r.u64()?, r.u64()?, r.u64()?, r.u64()?];
-    let recovery_epoch = RecoveryEpoch(r.u64()?);
+    let [time, staleness] = [reader.u64()?, reader.u64()?];
+    let [cluster, partition, generation, index] =
+        [reader.u64()?, reader.u64()?, reader.u64()?, reader.u64()?];
+    let recovery_epoch = RecoveryEpoch(reader.u64()?);
     let crc = payload.get(..WAIT_POLICY_BYTES - 8).map(tidelog_types::checksum).map(u64::from);
-    if Some(r.u64()?) != crc || !r.is_empty() {
+    if Some(reader.u64()?) != crc || !reader.is_empty() {
         return Err(WireError::Field("checksum of a read"));
     }
     let until = match until {
@@ -328,18 +357,20 @@ pub fn decode_request(
     if !matches!(header.kind, FrameKind::AppendRequest | FrameKind::AppendIf | FrameKind::AppendCoalesced) {
         return decode_non_append(header, payload);
     }
-    let [request_id, partition, a, b, c] = header.fields;
+    let [request_id, partition, session_id, sequence, batch_field] = header.fields;
     let partition = PartitionId(partition);
-    let session = match (a, b) {
+    let session = match (session_id, sequence) {
         (0, 0) => None,
-        (1.., 1..) => Some(SessionRef { session: SessionId(a), sequence: Sequence(b) }),
+        (1.., 1..) => Some(SessionRef { session: SessionId(session_id), sequence: Sequence(sequence) }),
         _ => return Err(WireError::Field("session or sequence")),
     };
     let conditions = (header.kind == FrameKind::AppendIf).then(|| decode_conditions(meta)).transpose()?;
-    // The truncations are intended: the field packs the format, the record count and the checksum.
-    let head = BatchHead { format: (c >> 56) as u8, count: (c >> 32) as u32 & COUNT_MAX };
+    // The truncating casts are intended: `batch_field` packs the format (bits 56 to 63), the record count (bits 32 to
+    // 55) and the payload's checksum (bits 0 to 31).
+    let head = BatchHead { format: (batch_field >> 56) as u8, count: (batch_field >> 32) as u32 & COUNT_MAX };
     let mut batch = Batch::from_parts(head, payload);
     if header.kind == FrameKind::AppendCoalesced {
+        // A coalesced request has no session, and holds a bounded number of length-prefixed records.
         if session.is_some()
             || head.format != BatchHead::FRAMED
             || !(1..=COALESCED_APPENDS_MAX).contains(&batch.len())
@@ -353,7 +384,7 @@ pub fn decode_request(
         session,
         conditions,
         batch,
-        payload_crc: c as u32,
+        payload_crc: batch_field as u32,
         principal: PrincipalId::NONE,
     });
     Ok(DecodedRequest { request_id, request })
@@ -361,79 +392,95 @@ pub fn decode_request(
 
 /// Decodes any request other than an append.
 fn decode_non_append(header: &FrameHeader, payload: Bytes) -> Result<DecodedRequest, WireError> {
-    let [request_id, partition, a, b, c] = header.fields;
+    let [request_id, partition, field2, field3, field4] = header.fields;
     let partition = PartitionId(partition);
     let request = match header.kind {
         FrameKind::OpenSession => {
-            let terms = SessionTerms::from_word(c)
-                .filter(|it| it.key != tidelog_types::KeyKind::Producer)
+            // Only the Kafka gateway may open the session of a Kafka producer, so that kind of key is invalid in a
+            // frame.
+            let terms = SessionTerms::from_word(field4)
+                .filter(|terms| terms.key != tidelog_types::KeyKind::Producer)
                 .ok_or(WireError::Field("terms of a session"))?;
             Request::Write(Write::OpenSession {
                 partition,
-                key: SessionKey(u128::from(b) << 64 | u128::from(a)),
+                key: SessionKey(u128::from(field3) << 64 | u128::from(field2)),
                 terms,
             })
         }
-        FrameKind::Command if [partition.0, a, b] == [0; 3] => {
-            if u64::from(tidelog_types::checksum(&payload)) != c {
+        FrameKind::Command if [partition.0, field2, field3] == [0; 3] => {
+            if u64::from(tidelog_types::checksum(&payload)) != field4 {
                 return Err(WireError::Field("checksum of a command"));
             }
             Request::Write(Write::Command { command: payload })
         }
         FrameKind::Read => {
-            let (consistency, wait_policy, recovery_epoch) = decode_wait_policy(c >> 32 & 0xffff, &payload)?;
-            let from = match (c >> 48, a, recovery_epoch.0) {
-                (0, _, 0) => Offset(a).into(),
-                (1, _, _) => OffsetAndEpoch::new(Offset(a), recovery_epoch).into(),
+            // `field2` is the start (an offset or a time) and `field3` the end. `field4` packs `bytes_max` (bits 0 to
+            // 31), the codes of the consistency level and the wait (bits 32 to 47), and the kind of start (from bit
+            // 48).
+            let (consistency, wait_policy, recovery_epoch) =
+                decode_wait_policy(field4 >> 32 & 0xffff, &payload)?;
+            let from = match (field4 >> 48, field2, recovery_epoch.0) {
+                (0, _, 0) => Offset(field2).into(),
+                (1, _, _) => OffsetAndEpoch::new(Offset(field2), recovery_epoch).into(),
                 (2, 0, 0) => Start::First,
-                (3, _, 0) => Start::Time(ReplicatedMs(a)),
+                (3, _, 0) => Start::Time(ReplicatedMs(field2)),
                 (4, 0, 0) => Start::End,
                 _ => return Err(WireError::Field("start of a read")),
             };
             // The truncation is intended: `bytes_max` is the low half of the field.
-            let (to, bytes_max) = ((b != NO_END).then_some(Offset(b)), c as u32);
+            let (to, bytes_max) = ((field3 != NO_END).then_some(Offset(field3)), field4 as u32);
             Request::Read(Read::Records { partition, from, to, bytes_max, consistency, wait_policy })
         }
-        FrameKind::Operate if a == 0 => match decode_operation(&payload) {
-            Some(operation) if u64::from(tidelog_types::checksum(&payload)) == c => {
-                Request::operate(partition, with_window(operation, b)?)
+        // `field3` is the session window, and `field4` the checksum of the payload.
+        FrameKind::Operate if field2 == 0 => match decode_operation(&payload) {
+            Some(operation) if u64::from(tidelog_types::checksum(&payload)) == field4 => {
+                Request::operate(partition, with_window(operation, field3)?)
             }
             _ => return Err(WireError::Field("operation")),
         },
-        FrameKind::Status if [b, c] == [0; 2] => {
+        FrameKind::Status if [field3, field4] == [0; 2] => {
+            // `field2` is the number of partitions requested, where 0 means as many as possible.
             let max = u64::from(STATUS_PARTITIONS_MAX);
-            let requested = if a == 0 { max } else { a.min(max) };
+            let requested = if field2 == 0 { max } else { field2.min(max) };
             let partitions_max =
                 u32::try_from(requested).map_err(|_| WireError::Field("count of a status"))?;
             Request::Read(Read::Status { first: partition, partitions_max })
         }
-        FrameKind::Import if [a, b, c] == [0; 3] => {
+        FrameKind::Import if [field2, field3, field4] == [0; 3] => {
             Request::Write(Write::Import { partition, entries: payload })
         }
-        FrameKind::Export if c > 0 || b <= 1 => {
-            let non_snapshot_part = if b == 0 { Export::Tokens } else { Export::Applied };
-            let part =
-                c.checked_sub(1).map_or(non_snapshot_part, |chunk| Export::State { snapshot_id: b, chunk });
-            Request::Read(Read::Export { partition, end: (a != NO_END).then_some(Offset(a)), part })
+        // `field2` is the end offset. If `field4` is 0, `field3` selects the part to export. Otherwise `field3` is the
+        // snapshot ID, and `field4` is the chunk number plus 1.
+        FrameKind::Export if field4 > 0 || field3 <= 1 => {
+            let non_snapshot_part = if field3 == 0 { Export::Tokens } else { Export::Applied };
+            let part = field4
+                .checked_sub(1)
+                .map_or(non_snapshot_part, |chunk| Export::State { snapshot_id: field3, chunk });
+            Request::Read(Read::Export { partition, end: (field2 != NO_END).then_some(Offset(field2)), part })
         }
-        FrameKind::Routes if [a, b, c] == [0; 3] => Request::Read(Read::Routes { around: partition }),
-        FrameKind::Query if b == 0 => {
+        FrameKind::Routes if [field2, field3, field4] == [0; 3] => {
+            Request::Read(Read::Routes { around: partition })
+        }
+        FrameKind::Query if field3 == 0 => {
+            // `field2` holds the codes of the consistency level and the wait, and `field4` the checksum of the query.
             let invalid = WireError::Field("question");
-            let head = payload.get(..WAIT_POLICY_BYTES).ok_or(invalid)?;
-            let (consistency, wait_policy, recovery_epoch) = decode_wait_policy(a, head)?;
-            // Copy the query, because a long-lived watch must not keep the entire receive buffer alive.
+            let encoded_policy = payload.get(..WAIT_POLICY_BYTES).ok_or(invalid)?;
+            let (consistency, wait_policy, recovery_epoch) = decode_wait_policy(field2, encoded_policy)?;
+            // Copy the query, because a query that waits for a long time (a watch) must not keep the entire receive
+            // buffer alive.
             let query = Bytes::copy_from_slice(&payload.slice(WAIT_POLICY_BYTES..));
-            if u64::from(tidelog_types::checksum(&query)) != c || recovery_epoch.0 != 0 {
+            if u64::from(tidelog_types::checksum(&query)) != field4 || recovery_epoch.0 != 0 {
                 return Err(WireError::Field("question"));
             }
             Request::Read(Read::Query { partition, consistency, wait_policy, query })
         }
-        FrameKind::Admin if [partition.0, a, b, c] == [0; 4] => {
+        FrameKind::Admin if [partition.0, field2, field3, field4] == [0; 4] => {
             match envelope::decode::<Admin>(ADMIN_VERSION, &payload)? {
                 (admin, []) if admin.is_valid() => Request::Admin(admin),
                 _ => return Err(WireError::Field("order")),
             }
         }
+        // The guards above did not match, so a field that must be 0 for this kind is set.
         FrameKind::Operate
         | FrameKind::Command
         | FrameKind::Status

@@ -20,6 +20,53 @@ const HEAD_BYTES: usize = 32;
 /// Size of the first record's offset, which precedes the result in an append response.
 const OFFSET_BYTES: usize = 8;
 
+/// The response codes. Each is named after the variant of `Reply` or `RequestError` that it encodes, and that variant
+/// documents its meaning.
+mod codes {
+    // Replies.
+    pub(super) const APPENDED: u8 = 1;
+    pub(super) const SESSION_OPENED: u8 = 2;
+    pub(super) const APPENDED_WITH_RESULT: u8 = 4;
+    pub(super) const QUERY_RESULT: u8 = 10;
+    pub(super) const ROUTES: u8 = 11;
+    pub(super) const BOUNDS: u8 = 64;
+    pub(super) const WRITER_ACQUIRED: u8 = 65;
+    pub(super) const DESCRIBED: u8 = 66;
+    pub(super) const ADMIN: u8 = 67;
+
+    // Errors.
+    pub(super) const NOT_LEADER: u8 = 16;
+    pub(super) const BUSY: u8 = 17;
+    pub(super) const TOKEN_TOO_OLD: u8 = 18;
+    pub(super) const TRUNCATED: u8 = 19;
+    pub(super) const UNKNOWN: u8 = 20;
+    pub(super) const SESSION_EXPIRED: u8 = 21;
+    pub(super) const SEQUENCE_GAP: u8 = 22;
+    pub(super) const SEQUENCE_TOO_OLD: u8 = 23;
+    pub(super) const TOO_LARGE: u8 = 24;
+    pub(super) const CHECKSUM: u8 = 25;
+    pub(super) const NO_SUCH_PARTITION: u8 = 26;
+    pub(super) const AHEAD: u8 = 27;
+    pub(super) const UNAVAILABLE: u8 = 28;
+    pub(super) const INVALID: u8 = 29;
+    pub(super) const PARTITION_SESSIONS_FULL: u8 = 30;
+    pub(super) const CONNECTION_SESSIONS_FULL: u8 = 31;
+    pub(super) const SEQUENCE_REUSED: u8 = 32;
+    pub(super) const MEMBERS_UNCHANGED: u8 = 33;
+    pub(super) const NOT_TRANSFERRED: u8 = 34;
+    pub(super) const MISMATCH: u8 = 40;
+    pub(super) const FENCES_FULL: u8 = 41;
+    pub(super) const BEYOND_END: u8 = 42;
+    pub(super) const DIVERGED: u8 = 43;
+    pub(super) const SEALED: u8 = 44;
+    pub(super) const LOG_DELETED: u8 = 45;
+    pub(super) const QUOTA_EXCEEDED: u8 = 46;
+    pub(super) const FENCE_REQUIRED: u8 = 47;
+    pub(super) const HELD_BY_CURSOR: u8 = 48;
+    pub(super) const CURSORS_FULL: u8 = 49;
+    pub(super) const DENIED: u8 = 50;
+}
+
 /// A response, together with the ID of the request that it responds to.
 #[derive(Clone, Debug)]
 pub struct DecodedResponse {
@@ -38,8 +85,8 @@ pub fn encode_response(out: &mut Vec<u8>, request_id: u64, response: &Response) 
     use RequestError as E;
     let session_bytes;
     let body;
-    let reason_text = |detail| truncate_utf8(detail, TEXT_BYTES_MAX as usize).as_bytes();
-    let micros = |d: &Duration| u64::try_from(d.as_micros()).unwrap_or(u64::MAX);
+    let reason_text = |message| truncate_utf8(message, TEXT_BYTES_MAX as usize).as_bytes();
+    let micros = |duration: &Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
     let (code, a, b, extra): (u8, u64, u64, &[u8]) = match response {
         Ok(Reply::Appended { offsets, position, result }) => {
             return encode_appended(
@@ -47,28 +94,28 @@ pub fn encode_response(out: &mut Vec<u8>, request_id: u64, response: &Response) 
                 request_id,
                 *offsets,
                 *position,
-                result.as_deref().map_err(|detail| *detail),
+                result.as_deref().map_err(|reason| *reason),
             );
         }
         Ok(Reply::Bounds(bounds)) => {
             body = to_bytes(bounds);
-            (64, 0, 0, &body)
+            (codes::BOUNDS, 0, 0, &body)
         }
         Ok(Reply::WriterAcquired(acquired)) => {
             body = to_bytes(acquired);
-            (65, 0, 0, &body)
+            (codes::WRITER_ACQUIRED, 0, 0, &body)
         }
         Ok(Reply::Described(description)) => {
             body = to_bytes(description);
-            (66, 0, 0, &body)
+            (codes::DESCRIBED, 0, 0, &body)
         }
         Ok(Reply::SessionOpened { session: id, position }) => {
             session_bytes = id.0.to_le_bytes();
-            (2, position.index.0, position.generation.0, &session_bytes)
+            (codes::SESSION_OPENED, position.index.0, position.generation.0, &session_bytes)
         }
         Ok(Reply::Admin(reply)) => {
             body = to_bytes(reply);
-            (67, 0, 0, &body)
+            (codes::ADMIN, 0, 0, &body)
         }
         Ok(Reply::QueryResult { result: query_result }) => {
             assert!(
@@ -76,55 +123,61 @@ pub fn encode_response(out: &mut Vec<u8>, request_id: u64, response: &Response) 
                 "a query result of {} bytes is over the limit",
                 query_result.len()
             );
-            (10, 0, 0, query_result)
+            (codes::QUERY_RESULT, 0, 0, query_result)
         }
         Ok(Reply::Routes(cluster_routes)) => {
             body = routes::encode(cluster_routes);
-            (11, cluster_routes.map_version, cluster_routes.first.0, &body)
+            (codes::ROUTES, cluster_routes.map_version, cluster_routes.first.0, &body)
         }
         Ok(Reply::Records(_) | Reply::Status(_)) => panic!("records and status have frames of their own"),
         Err(E::NotLeader { hint, address }) => (
-            16,
-            hint.map_or(0, |n| n.0),
+            codes::NOT_LEADER,
+            hint.map_or(0, |node| node.0),
             0,
             truncate_utf8(address.as_deref().unwrap_or_default(), TEXT_BYTES_MAX as usize).as_bytes(),
         ),
-        Err(E::Busy { retry_after, reason }) => (17, micros(retry_after), reason.code(), &[]),
-        Err(E::TokenTooOld { newest }) => (18, *newest, 0, &[]),
-        Err(E::Mismatch { end }) => (40, end.0, 0, &[]),
-        Err(E::BeyondEnd { requested: asked, end }) => (42, asked.0, end.0, &[]),
-        Err(E::Diverged { from }) => (43, from.0, 0, &[]),
-        Err(E::Sealed { end }) => (44, end.0, 0, &[]),
-        Err(E::LogDeleted) => (45, 0, 0, &[]),
-        Err(E::QuotaExceeded { bytes, limit }) => (46, *bytes, *limit, &[]),
-        Err(E::FenceRequired) => (47, 0, 0, &[]),
-        Err(E::HeldByCursor { name, offset }) => (48, offset.0, 0, name.as_str().as_bytes()),
-        Err(E::CursorsFull { limit }) => (49, *limit, 0, &[]),
-        Err(E::Denied { reason: detail }) => (50, 0, 0, reason_text(detail)),
-        Err(E::FencesFull { limit }) => (41, *limit, 0, &[]),
-        Err(E::Truncated { first }) => (19, first.0, 0, &[]),
-        Err(E::Unknown) => (20, 0, 0, &[]),
-        Err(E::SessionExpired) => (21, 0, 0, &[]),
-        Err(E::SequenceGap { expected }) => (22, expected.0, 0, &[]),
-        Err(E::SequenceTooOld) => (23, 0, 0, &[]),
-        Err(E::TooLarge { bytes, limit }) => (24, *bytes, *limit, &[]),
-        Err(E::Checksum) => (25, 0, 0, &[]),
-        Err(E::NoSuchPartition(partition)) => (26, partition.0, 0, &[]),
-        Err(E::Ahead { requested: asked, high_water }) => (27, asked.0, high_water.0, &[]),
-        Err(E::Unavailable { reason, message: detail }) => (28, reason.code(), 0, reason_text(detail)),
+        Err(E::Busy { retry_after, reason }) => (codes::BUSY, micros(retry_after), reason.code(), &[]),
+        Err(E::TokenTooOld { newest }) => (codes::TOKEN_TOO_OLD, *newest, 0, &[]),
+        Err(E::Mismatch { end }) => (codes::MISMATCH, end.0, 0, &[]),
+        Err(E::BeyondEnd { requested, end }) => (codes::BEYOND_END, requested.0, end.0, &[]),
+        Err(E::Diverged { from }) => (codes::DIVERGED, from.0, 0, &[]),
+        Err(E::Sealed { end }) => (codes::SEALED, end.0, 0, &[]),
+        Err(E::LogDeleted) => (codes::LOG_DELETED, 0, 0, &[]),
+        Err(E::QuotaExceeded { bytes, limit }) => (codes::QUOTA_EXCEEDED, *bytes, *limit, &[]),
+        Err(E::FenceRequired) => (codes::FENCE_REQUIRED, 0, 0, &[]),
+        Err(E::HeldByCursor { name, offset }) => {
+            (codes::HELD_BY_CURSOR, offset.0, 0, name.as_str().as_bytes())
+        }
+        Err(E::CursorsFull { limit }) => (codes::CURSORS_FULL, *limit, 0, &[]),
+        Err(E::Denied { reason: message }) => (codes::DENIED, 0, 0, reason_text(message)),
+        Err(E::FencesFull { limit }) => (codes::FENCES_FULL, *limit, 0, &[]),
+        Err(E::Truncated { first }) => (codes::TRUNCATED, first.0, 0, &[]),
+        Err(E::Unknown) => (codes::UNKNOWN, 0, 0, &[]),
+        Err(E::SessionExpired) => (codes::SESSION_EXPIRED, 0, 0, &[]),
+        Err(E::SequenceGap { expected }) => (codes::SEQUENCE_GAP, expected.0, 0, &[]),
+        Err(E::SequenceTooOld) => (codes::SEQUENCE_TOO_OLD, 0, 0, &[]),
+        Err(E::TooLarge { bytes, limit }) => (codes::TOO_LARGE, *bytes, *limit, &[]),
+        Err(E::Checksum) => (codes::CHECKSUM, 0, 0, &[]),
+        Err(E::NoSuchPartition(partition)) => (codes::NO_SUCH_PARTITION, partition.0, 0, &[]),
+        Err(E::Ahead { requested, high_water }) => (codes::AHEAD, requested.0, high_water.0, &[]),
+        Err(E::Unavailable { reason, message }) => {
+            (codes::UNAVAILABLE, reason.code(), 0, reason_text(message))
+        }
         Err(E::SessionsFull { scope, limit, retry_after }) => {
             let code = match scope {
-                SessionScope::Partition => 30,
-                SessionScope::Connection => 31,
+                SessionScope::Partition => codes::PARTITION_SESSIONS_FULL,
+                SessionScope::Connection => codes::CONNECTION_SESSIONS_FULL,
             };
             (code, *limit, micros(retry_after), &[])
         }
-        Err(E::SequenceReused { offset }) => (32, offset.0, 0, &[]),
-        Err(E::MembersUnchanged { current, retryable: again, reason: detail }) => {
-            (33, current.0, u64::from(*again), reason_text(detail))
+        Err(E::SequenceReused { offset }) => (codes::SEQUENCE_REUSED, offset.0, 0, &[]),
+        Err(E::MembersUnchanged { current, retryable, reason: message }) => {
+            (codes::MEMBERS_UNCHANGED, current.0, u64::from(*retryable), reason_text(message))
         }
-        Err(E::NotTransferred { reason, message: detail }) => (34, reason.code(), 0, reason_text(detail)),
-        Err(E::Invalid { reason, message: detail }) => (29, reason.code(), 0, reason_text(detail)),
+        Err(E::NotTransferred { reason, message }) => {
+            (codes::NOT_TRANSFERRED, reason.code(), 0, reason_text(message))
+        }
+        Err(E::Invalid { reason, message }) => (codes::INVALID, reason.code(), 0, reason_text(message)),
     };
     out.extend_from_slice(&request_id.to_le_bytes());
     out.extend_from_slice(&[code, 0, 0, 0]);
@@ -132,6 +185,7 @@ pub fn encode_response(out: &mut Vec<u8>, request_id: u64, response: &Response) 
     out.extend_from_slice(&a.to_le_bytes());
     out.extend_from_slice(&b.to_le_bytes());
     out.extend_from_slice(extra);
+    // Pad the response to a multiple of 8 bytes.
     out.resize(out.len() + extra.len().next_multiple_of(8) - extra.len(), 0);
 }
 
@@ -148,17 +202,20 @@ pub fn encode_appended(
     result: Result<&[u8], NoResult>,
 ) {
     let reason_byte;
+    // Without a result, one byte gives the reason. It is omitted if the partition has no state machine.
     let (code, result) = match result {
-        Err(NoResult::NoStateMachine) => (1, None),
+        Err(NoResult::NoStateMachine) => (codes::APPENDED, None),
         Err(reason) => {
             reason_byte = [reason as u8];
-            (1, Some(&reason_byte[..]))
+            (codes::APPENDED, Some(&reason_byte[..]))
         }
-        Ok(result) => (4, Some(result)),
+        Ok(result) => (codes::APPENDED_WITH_RESULT, Some(result)),
     };
     let len = result.map_or(0, <[u8]>::len);
     assert!(len <= RESULT_BYTES_MAX, "a result of {len} bytes is over the limit");
-    let code_and_sizes = code | (offsets.len() & 0xff_ffff) << 8 | ((OFFSET_BYTES + len) as u64) << 32;
+    // This word is bytes 8 to 15 of the head: the code (1 byte), the record count (3) and the length of `extra` (4).
+    let code_and_sizes =
+        u64::from(code) | (offsets.len() & 0xff_ffff) << 8 | ((OFFSET_BYTES + len) as u64) << 32;
     let words = [request_id, code_and_sizes, position.index.0, position.generation.0, offsets.start.0];
     out.extend_from_slice(words.map(u64::to_le_bytes).as_flattened());
     if let Some(result) = result {
@@ -172,7 +229,8 @@ fn to_bytes(body: &impl serde::Serialize) -> Vec<u8> {
         .expect("a response body holds only numbers and strings, so it always serializes")
 }
 
-/// Ignores trailing fields that a later release may have added (`docs/formats/envelope.md`).
+/// Decodes the `extra` bytes of a response. Ignores trailing fields that a later release may have added
+/// (`docs/formats/envelope.md`).
 fn from_bytes<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     postcard::from_bytes(bytes).map_err(|_| WireError::Field("answer to an operation"))
 }
@@ -182,109 +240,137 @@ pub const APPENDED_BYTES: usize = HEAD_BYTES + OFFSET_BYTES;
 /// The maximum number of bytes that [`encode_response`] appends.
 pub const RESPONSE_BYTES_MAX: usize = HEAD_BYTES + OFFSET_BYTES + RESULT_BYTES_MAX;
 
-const _: () = assert!(TEXT_BYTES_MAX as usize <= RESULT_BYTES_MAX, "a result is the longest extra part");
+const _: () =
+    assert!(TEXT_BYTES_MAX as usize <= RESULT_BYTES_MAX, "no text may be longer than the longest result");
 const _: () = assert!(RESULT_BYTES_MAX.is_multiple_of(8), "the longest response needs no padding");
 
-fn decode_response(r: &mut Reader<'_>) -> Result<DecodedResponse, WireError> {
+fn decode_response(reader: &mut Reader<'_>) -> Result<DecodedResponse, WireError> {
     use RequestError as E;
-    let request_id = r.u64()?;
-    let [code, low, middle, high] = r.chunk()?;
-    let count = u32::from_le_bytes([low, middle, high, 0]);
-    let extra_len = r.len()?;
-    let (a, b) = (r.u64()?, r.u64()?);
-    let extra = r.bytes(extra_len)?;
-    r.zeros(extra_len.next_multiple_of(8) - extra_len, "padding of an answer")?;
+    let request_id = reader.u64()?;
+    let [code, count_low, count_middle, count_high] = reader.chunk()?;
+    let count = u32::from_le_bytes([count_low, count_middle, count_high, 0]);
+    let extra_len = reader.len()?;
+    let (a, b) = (reader.u64()?, reader.u64()?);
+    let extra = reader.bytes(extra_len)?;
+    reader.zeros(extra_len.next_multiple_of(8) - extra_len, "padding of an answer")?;
     // For each code: how many of the words `a` and `b` it uses, and the maximum length of `extra`.
     let (words_used, extra_max) = match code {
-        1 => (2, OFFSET_BYTES + 1),
-        4 => (2, OFFSET_BYTES + RESULT_BYTES_MAX),
-        17 | 24 | 27 | 30 | 31 | 42 | 46 => (2, 0),
-        33 => (2, TEXT_BYTES_MAX as usize),
-        50 => (0, TEXT_BYTES_MAX as usize),
-        2 => (2, 8),
-        11 => (2, RESULT_BYTES_MAX),
-        10 | 64..=67 => (0, RESULT_BYTES_MAX),
-        16 | 28 | 29 | 34 | 48 => (1, TEXT_BYTES_MAX as usize),
-        18 | 19 | 22 | 26 | 32 | 40 | 41 | 43 | 44 | 49 => (1, 0),
+        codes::APPENDED => (2, OFFSET_BYTES + 1),
+        codes::APPENDED_WITH_RESULT => (2, OFFSET_BYTES + RESULT_BYTES_MAX),
+        codes::BUSY
+        | codes::TOO_LARGE
+        | codes::AHEAD
+        | codes::PARTITION_SESSIONS_FULL
+        | codes::CONNECTION_SESSIONS_FULL
+        | codes::BEYOND_END
+        | codes::QUOTA_EXCEEDED => (2, 0),
+        codes::MEMBERS_UNCHANGED => (2, TEXT_BYTES_MAX as usize),
+        codes::DENIED => (0, TEXT_BYTES_MAX as usize),
+        codes::SESSION_OPENED => (2, size_of::<u64>()), // the session ID
+        codes::ROUTES => (2, RESULT_BYTES_MAX),
+        codes::QUERY_RESULT | codes::BOUNDS | codes::WRITER_ACQUIRED | codes::DESCRIBED | codes::ADMIN => {
+            (0, RESULT_BYTES_MAX)
+        }
+        codes::NOT_LEADER
+        | codes::UNAVAILABLE
+        | codes::INVALID
+        | codes::NOT_TRANSFERRED
+        | codes::HELD_BY_CURSOR => (1, TEXT_BYTES_MAX as usize),
+        codes::TOKEN_TOO_OLD
+        | codes::TRUNCATED
+        | codes::SEQUENCE_GAP
+        | codes::NO_SUCH_PARTITION
+        | codes::SEQUENCE_REUSED
+        | codes::MISMATCH
+        | codes::FENCES_FULL
+        | codes::DIVERGED
+        | codes::SEALED
+        | codes::CURSORS_FULL => (1, 0),
         _ => (0, 0),
     };
     if (words_used < 1 && a != 0)
         || (words_used < 2 && b != 0)
         || extra_len > extra_max
-        || (count != 0 && !matches!(code, 1 | 4))
+        || (count != 0 && !matches!(code, codes::APPENDED | codes::APPENDED_WITH_RESULT))
     {
         return Err(WireError::Field("unused parts of an answer"));
     }
     let position = Position::new(Index(a), Generation(b));
     let response = match code {
-        1 | 4 => {
-            let (first, result) = extra.split_first_chunk().ok_or(WireError::Truncated)?;
-            let offsets = Offsets::new(Offset(u64::from_le_bytes(*first)), count);
+        codes::APPENDED | codes::APPENDED_WITH_RESULT => {
+            let (first_offset, result) = extra.split_first_chunk().ok_or(WireError::Truncated)?;
+            let offsets = Offsets::new(Offset(u64::from_le_bytes(*first_offset)), count);
             let result = match result {
-                _ if code == 4 => Ok(Bytes::copy_from_slice(result)),
+                _ if code == codes::APPENDED_WITH_RESULT => Ok(Bytes::copy_from_slice(result)),
                 [] => Err(NoResult::NoStateMachine),
                 [reason @ 1..=4] => Err(NoResult::ALL[usize::from(*reason)]),
                 _ => return Err(WireError::Field("reason for a missing result")),
             };
             Ok(Reply::Appended { offsets, position, result })
         }
-        64 => Ok(Reply::Bounds(from_bytes(extra)?)),
-        65 => Ok(Reply::WriterAcquired(from_bytes(extra)?)),
-        66 => Ok(Reply::Described(from_bytes(extra)?)),
-        67 => Ok(Reply::Admin(from_bytes(extra)?)),
-        2 => Ok(Reply::SessionOpened { session: SessionId(Reader::new(extra).u64()?), position }),
-        10 => Ok(Reply::QueryResult { result: Bytes::copy_from_slice(extra) }),
-        11 => Ok(Reply::Routes(routes::decode(a, PartitionId(b), extra)?.into())),
-        16 => Err(E::NotLeader {
+        codes::BOUNDS => Ok(Reply::Bounds(from_bytes(extra)?)),
+        codes::WRITER_ACQUIRED => Ok(Reply::WriterAcquired(from_bytes(extra)?)),
+        codes::DESCRIBED => Ok(Reply::Described(from_bytes(extra)?)),
+        codes::ADMIN => Ok(Reply::Admin(from_bytes(extra)?)),
+        codes::SESSION_OPENED => {
+            Ok(Reply::SessionOpened { session: SessionId(Reader::new(extra).u64()?), position })
+        }
+        codes::QUERY_RESULT => Ok(Reply::QueryResult { result: Bytes::copy_from_slice(extra) }),
+        codes::ROUTES => Ok(Reply::Routes(routes::decode(a, PartitionId(b), extra)?.into())),
+        codes::NOT_LEADER => Err(E::NotLeader {
             hint: (a != 0).then_some(NodeId(a)),
             address: if extra.is_empty() { None } else { Some(text(extra, "leader's address")?) },
         }),
-        17 => Err(E::Busy {
+        codes::BUSY => Err(E::Busy {
             retry_after: Duration::from_micros(a),
             reason: WireReason::from_code(b).unwrap_or_default(),
         }),
-        18 => Err(E::TokenTooOld { newest: a }),
-        40 => Err(E::Mismatch { end: Offset(a) }),
-        42 => Err(E::BeyondEnd { requested: Offset(a), end: Offset(b) }),
-        43 => Err(E::Diverged { from: Offset(a) }),
-        44 => Err(E::Sealed { end: Offset(a) }),
-        45 => Err(E::LogDeleted),
-        46 => Err(E::QuotaExceeded { bytes: a, limit: b }),
-        47 => Err(E::FenceRequired),
-        48 => {
+        codes::TOKEN_TOO_OLD => Err(E::TokenTooOld { newest: a }),
+        codes::MISMATCH => Err(E::Mismatch { end: Offset(a) }),
+        codes::BEYOND_END => Err(E::BeyondEnd { requested: Offset(a), end: Offset(b) }),
+        codes::DIVERGED => Err(E::Diverged { from: Offset(a) }),
+        codes::SEALED => Err(E::Sealed { end: Offset(a) }),
+        codes::LOG_DELETED => Err(E::LogDeleted),
+        codes::QUOTA_EXCEEDED => Err(E::QuotaExceeded { bytes: a, limit: b }),
+        codes::FENCE_REQUIRED => Err(E::FenceRequired),
+        codes::HELD_BY_CURSOR => {
             let name = text(extra, "cursor")?.parse().map_err(|_| WireError::Field("name of a cursor"))?;
             Err(E::HeldByCursor { name, offset: Offset(a) })
         }
-        49 => Err(E::CursorsFull { limit: a }),
-        50 => Err(E::Denied { reason: text(extra, "reason")? }),
-        41 => Err(E::FencesFull { limit: a }),
-        19 => Err(E::Truncated { first: Offset(a) }),
-        20 => Err(E::Unknown),
-        21 => Err(E::SessionExpired),
-        22 => Err(E::SequenceGap { expected: Sequence(a) }),
-        23 => Err(E::SequenceTooOld),
-        24 => Err(E::TooLarge { bytes: a, limit: b }),
-        25 => Err(E::Checksum),
-        26 => Err(E::NoSuchPartition(PartitionId(a))),
-        27 => Err(E::Ahead { requested: Index(a), high_water: Index(b) }),
-        28 => Err(E::Unavailable {
+        codes::CURSORS_FULL => Err(E::CursorsFull { limit: a }),
+        codes::DENIED => Err(E::Denied { reason: text(extra, "reason")? }),
+        codes::FENCES_FULL => Err(E::FencesFull { limit: a }),
+        codes::TRUNCATED => Err(E::Truncated { first: Offset(a) }),
+        codes::UNKNOWN => Err(E::Unknown),
+        codes::SESSION_EXPIRED => Err(E::SessionExpired),
+        codes::SEQUENCE_GAP => Err(E::SequenceGap { expected: Sequence(a) }),
+        codes::SEQUENCE_TOO_OLD => Err(E::SequenceTooOld),
+        codes::TOO_LARGE => Err(E::TooLarge { bytes: a, limit: b }),
+        codes::CHECKSUM => Err(E::Checksum),
+        codes::NO_SUCH_PARTITION => Err(E::NoSuchPartition(PartitionId(a))),
+        codes::AHEAD => Err(E::Ahead { requested: Index(a), high_water: Index(b) }),
+        codes::UNAVAILABLE => Err(E::Unavailable {
             reason: WireReason::from_code(a).unwrap_or_default(),
             message: text(extra, "reason")?,
         }),
-        29 => Err(E::Invalid {
+        codes::INVALID => Err(E::Invalid {
             reason: WireReason::from_code(a).unwrap_or_default(),
             message: text(extra, "reason")?,
         }),
-        30 | 31 => Err(E::SessionsFull {
-            scope: if code == 30 { SessionScope::Partition } else { SessionScope::Connection },
+        codes::PARTITION_SESSIONS_FULL | codes::CONNECTION_SESSIONS_FULL => Err(E::SessionsFull {
+            scope: if code == codes::PARTITION_SESSIONS_FULL {
+                SessionScope::Partition
+            } else {
+                SessionScope::Connection
+            },
             limit: a,
             retry_after: Duration::from_micros(b),
         }),
-        32 => Err(E::SequenceReused { offset: Offset(a) }),
-        33 if b <= 1 => {
+        codes::SEQUENCE_REUSED => Err(E::SequenceReused { offset: Offset(a) }),
+        codes::MEMBERS_UNCHANGED if b <= 1 => {
             Err(E::MembersUnchanged { current: Index(a), retryable: b == 1, reason: text(extra, "reason")? })
         }
-        34 => Err(E::NotTransferred {
+        codes::NOT_TRANSFERRED => Err(E::NotTransferred {
             reason: WireReason::from_code(a).unwrap_or_default(),
             message: text(extra, "reason")?,
         }),
@@ -319,14 +405,15 @@ pub fn decode_records(
 ) -> Result<DecodedResponse, WireError> {
     let [request_id, start, end, high_water, staleness] = header.fields;
     let offsets = Offsets { start: Offset(start), end: Offset(end) };
-    let mut r = Reader::new(meta);
-    let (first, committed, recovery_epoch, sealed) = (r.u64()?, r.u64()?, r.u64()?, r.u64()?);
-    if start > end || first > committed || sealed > 1 || !r.is_empty() {
+    let mut reader = Reader::new(meta);
+    let (log_start, committed_end, recovery_epoch, sealed) =
+        (reader.u64()?, reader.u64()?, reader.u64()?, reader.u64()?);
+    if start > end || log_start > committed_end || sealed > 1 || !reader.is_empty() {
         return Err(WireError::Field("offsets of an answer"));
     }
     let bounds = Bounds {
-        start: Offset(first),
-        end: Offset(committed),
+        start: Offset(log_start),
+        end: Offset(committed_end),
         recovery_epoch: RecoveryEpoch(recovery_epoch),
         sealed: sealed == 1,
     };
@@ -339,11 +426,12 @@ pub fn decode_records(
 /// Returns the header fields and the metadata of a *Records* frame.
 pub fn records_head(request_id: u64, records: &Records) -> ([u64; 5], [[u8; 8]; 4]) {
     let Records { offsets, bounds, high_water, staleness, .. } = records;
-    let micros =
+    // The field holds the staleness in microseconds plus 1, because 0 means that it is unknown.
+    let staleness_field =
         |time: Duration| u64::try_from(time.as_nanos().div_ceil(1000)).unwrap_or(u64::MAX).saturating_add(1);
     let meta =
         [bounds.start.0, bounds.end.0, bounds.recovery_epoch.0, bounds.sealed.into()].map(u64::to_le_bytes);
-    ([request_id, offsets.start.0, offsets.end.0, high_water.0, staleness.map_or(0, micros)], meta)
+    ([request_id, offsets.start.0, offsets.end.0, high_water.0, staleness.map_or(0, staleness_field)], meta)
 }
 
 /// Encodes the metadata of a *StatusResponse* frame. Returns `None` if the status exceeds the frame's size limit.

@@ -1,4 +1,8 @@
-//! The wire encoding of [`Routes`] in a response.
+//! The wire encoding of [`Routes`] (a cluster's nodes, and the node to contact for each partition) in a response.
+//!
+//! The encoding is the number of hosts, then each host's node ID, address and further ports, and then one byte for each
+//! partition. That byte is 0 if no route is known. Otherwise it is the host's index plus 1, with `LEADER_BIT` set if
+//! the host is the leader.
 
 use super::WireError;
 use super::reader::{Reader, put_address};
@@ -25,7 +29,7 @@ fn within_limits(hosts: &[Host], partitions: &[PartitionRoute]) -> bool {
 
 /// Returns the variable-length (`extra`) part of the response.
 pub(super) fn encode(Routes { hosts, partitions, .. }: &Routes) -> Vec<u8> {
-    assert!(within_limits(hosts, partitions), "routes are within their limits");
+    assert!(within_limits(hosts, partitions), "the routes exceed the size limits of a response");
     let mut out = vec![hosts.len() as u8];
     for Host { node, address, ports } in hosts {
         out.extend(node.get().to_le_bytes());
@@ -41,18 +45,24 @@ pub(super) fn encode(Routes { hosts, partitions, .. }: &Routes) -> Vec<u8> {
     out
 }
 
-pub(super) fn decode(map_version: u64, first: PartitionId, extra: &[u8]) -> Result<Routes, WireError> {
-    let mut r = Reader::new(extra);
-    let host_count = r.u8()?;
+/// Decodes the `extra` part of the response. `map_version` (the version of the cluster's partition map) and the first
+/// partition come from the response's fixed-size head.
+pub(super) fn decode(
+    map_version: u64,
+    first_partition: PartitionId,
+    extra: &[u8],
+) -> Result<Routes, WireError> {
+    let mut reader = Reader::new(extra);
+    let host_count = reader.u8()?;
     let mut hosts = Vec::new();
     for _ in 0..host_count {
-        let (node, address) = (NodeId(r.u64()?), r.address()?);
+        let (node, address) = (NodeId(reader.u64()?), reader.address()?);
         let ports: Vec<u16> =
-            (0..r.u8()?).map(|_| r.chunk().map(u16::from_le_bytes)).collect::<Result<_, _>>()?;
+            (0..reader.u8()?).map(|_| reader.chunk().map(u16::from_le_bytes)).collect::<Result<_, _>>()?;
         hosts.push(Host { node, address, ports });
     }
     let mut partitions = Vec::new();
-    while let Ok(byte) = r.u8() {
+    while let Ok(byte) = reader.u8() {
         partitions.push(match (byte & !LEADER_BIT).checked_sub(1).filter(|host| *host < host_count) {
             Some(host) if byte & LEADER_BIT == 0 => PartitionRoute::Replica(host),
             Some(host) => PartitionRoute::Leader(host),
@@ -61,7 +71,7 @@ pub(super) fn decode(map_version: u64, first: PartitionId, extra: &[u8]) -> Resu
         });
     }
     within_limits(&hosts, &partitions)
-        .then_some(Routes { map_version, hosts, first, partitions })
+        .then_some(Routes { map_version, hosts, first: first_partition, partitions })
         .ok_or(INVALID)
 }
 
@@ -82,18 +92,23 @@ mod tests {
     #[test]
     fn encoding_matches_wire_format() {
         let bytes = encode(&example());
+        // Two hosts, the first of which is node 1.
         assert_eq!(bytes[..9], [2, 1, 0, 0, 0, 0, 0, 0, 0]);
+        // Its address of 14 bytes, and no further ports.
         assert_eq!(bytes[9..26], *b"\x0e\x00127.0.0.1:7101\0");
+        // The second host's two further ports, and then the three routes.
         assert_eq!(bytes[44..], [2, 0x34, 0x12, 2, 0, 0x82, 0, 1]);
         assert_eq!(decode(5, PartitionId(u64::MAX), &bytes), Ok(example()));
     }
 
     proptest! {
+        // The encoded example has 52 bytes. Change one of them, and cut off up to ten at the end.
         #[test]
         fn mutated_bytes_are_rejected_or_round_trip(position in 0..52usize, byte: u8, len in 42..=52usize) {
             let mut bytes = encode(&example());
             bytes[position] = byte;
             if let Ok(routes) = decode(5, PartitionId(u64::MAX), &bytes[..len]) {
+                // The first partition has the highest possible ID, so the routes after it must be ignored.
                 prop_assert!(routes.known().count() <= 1);
                 prop_assert_eq!(encode(&routes), &bytes[..len]);
             }

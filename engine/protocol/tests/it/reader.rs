@@ -4,6 +4,7 @@ use tidelog_protocol::frame::FrameHeader;
 
 /// A bit-by-bit reference implementation of CRC32C.
 pub(crate) fn crc(bytes: &[u8]) -> u32 {
+    // 0x82F6_3B78 is the bit-reversed Castagnoli polynomial.
     !bytes.iter().fold(!0u32, |mut crc, byte| {
         crc ^= u32::from(*byte);
         for _ in 0..8 {
@@ -24,12 +25,14 @@ pub(crate) fn u64_at(bytes: &[u8], offset: usize) -> u64 {
 /// Returns the bytes of the hex dump that follows `heading` in `docs/formats/wire.md`.
 pub(crate) fn documented_bytes(heading: &str) -> Vec<u8> {
     let doc = include_str!("../../../../docs/formats/wire.md");
-    let section = doc.split(heading).nth(1).expect("the heading is there");
-    let dump = section.split("```").nth(1).expect("a dump follows it");
+    let section = doc.split(heading).nth(1).expect("wire.md contains the heading");
+    let dump = section.split("```").nth(1).expect("a hex dump follows the heading");
     dump.lines()
-        .filter(|l| !l.is_empty())
-        .flat_map(|l| l.split_once(' ').expect("an offset, then bytes").1.split_whitespace())
-        .map(|b| u8::from_str_radix(b, 16).expect("a byte in hex"))
+        .filter(|line| !line.is_empty())
+        .flat_map(|line| {
+            line.split_once(' ').expect("each line has an offset, followed by bytes").1.split_whitespace()
+        })
+        .map(|hex_byte| u8::from_str_radix(hex_byte, 16).expect("each byte is written in hex"))
         .collect()
 }
 
@@ -37,6 +40,7 @@ pub(crate) fn documented_bytes(heading: &str) -> Vec<u8> {
 pub(crate) fn parse_frame(bytes: &[u8]) -> (FrameHeader, &[u8]) {
     let header = FrameHeader::decode(bytes).unwrap().unwrap();
     assert_eq!(header.frame_bytes(), bytes.len());
+    // The metadata follows the 64-byte header.
     header.check_meta(&bytes[64..64 + header.meta_padded()]).unwrap();
     (header, &bytes[64..64 + header.meta_len as usize])
 }

@@ -1,5 +1,10 @@
 //! Tests of the client wire format: the documented examples are checked against a decoder written from the
 //! specification alone, values round-trip, and decoders accept arbitrary bytes.
+//!
+//! The specification is `docs/formats/wire.md`. Byte offsets and codes are written as literals on purpose, so that the
+//! tests do not depend on the constants of the code under test. A frame is a 64-byte header with five 64-bit fields,
+//! followed by metadata (`meta`) and a payload. The functions that return a `Strategy` or use `prop_compose!` generate
+//! arbitrary values of the protocol's types.
 
 use crate::reader::{crc, documented_bytes, parse_frame, u32_at, u64_at};
 use bytes::Bytes;
@@ -25,11 +30,15 @@ use tidelog_types::{
 fn append_request_matches_documented_example() {
     let bytes = documented_bytes("A plain append of the three bytes");
     assert_eq!(bytes.len(), 128);
+    // The header's checksum, and the magic.
     assert_eq!(u32_at(&bytes, 0), crc(&bytes[4..64]));
     assert_eq!(&bytes[4..8], b"TIDW");
+    // Version 2, kind 32 (`AppendRequest`), and no flags.
     assert_eq!((bytes[8], bytes[9], &bytes[10..12]), (2, 32, &[0u8, 0][..]));
+    // The length and checksum of the absent metadata, and the length of the payload.
     assert_eq!((u32_at(&bytes, 12), u32_at(&bytes, 16), u32_at(&bytes, 20)), (0, 0, 3));
     let fields: Vec<u64> = (0..5).map(|i| u64_at(&bytes, 24 + 8 * i)).collect();
+    // Request 7, partition 5, no session or sequence number, and one record with the payload's checksum.
     assert_eq!(fields, [7, 5, 0, 0, 1 << 32 | u64::from(crc(b"abc"))]);
     assert_eq!(crc(b"abc"), 0x364b_3fb7);
     assert_eq!(&bytes[64..67], b"abc");
@@ -38,8 +47,8 @@ fn append_request_matches_documented_example() {
     // Now decode the same bytes with the production decoder.
     let header = FrameHeader::decode(&bytes).unwrap().unwrap();
     assert_eq!((header.kind, header.frame_bytes()), (FrameKind::AppendRequest, 128));
-    let call = wire::decode_request(&header, &[], Bytes::from_static(b"abc")).unwrap();
-    assert_eq!(call.request_id, 7);
+    let decoded = wire::decode_request(&header, &[], Bytes::from_static(b"abc")).unwrap();
+    assert_eq!(decoded.request_id, 7);
     let Request::Write(Write::Append {
         partition: PartitionId(5),
         session: None,
@@ -47,9 +56,9 @@ fn append_request_matches_documented_example() {
         batch,
         payload_crc,
         ..
-    }) = call.request
+    }) = decoded.request
     else {
-        panic!("{call:?}")
+        panic!("{decoded:?}")
     };
     assert_eq!((batch, payload_crc), ("abc".into(), 0x364b_3fb7));
     assert_eq!(wire::frame_length(&bytes), Some(128));
@@ -58,14 +67,14 @@ fn append_request_matches_documented_example() {
 
 #[test]
 fn header_decode_detects_every_bit_flip() {
-    let good = documented_bytes("A plain append of the three bytes");
+    let intact = documented_bytes("A plain append of the three bytes");
     for bit in 0..64 * 8 {
-        let mut bad = good.clone();
-        bad[bit / 8] ^= 1 << (bit % 8);
-        assert!(FrameHeader::decode(&bad).is_err(), "bit {bit}");
+        let mut corrupt = intact.clone();
+        corrupt[bit / 8] ^= 1 << (bit % 8);
+        assert!(FrameHeader::decode(&corrupt).is_err(), "bit {bit}");
     }
     for len in 0..64 {
-        assert_eq!(FrameHeader::decode(&good[..len]), Ok(None));
+        assert_eq!(FrameHeader::decode(&intact[..len]), Ok(None));
     }
 }
 
@@ -73,7 +82,7 @@ fn header_decode_detects_every_bit_flip() {
 fn forged_header(kind: u8, meta_len: u32, payload_len: u32) -> [u8; 64] {
     let mut header = [0u8; 64];
     header[4..8].copy_from_slice(b"TIDW");
-    (header[8], header[9]) = (2, kind);
+    (header[8], header[9]) = (2, kind); // version and kind
     header[12..16].copy_from_slice(&meta_len.to_le_bytes());
     header[20..24].copy_from_slice(&payload_len.to_le_bytes());
     let checksum = crc(&header[4..]);
@@ -83,7 +92,7 @@ fn forged_header(kind: u8, meta_len: u32, payload_len: u32) -> [u8; 64] {
 
 #[test]
 fn header_decode_rejects_oversized_lengths() {
-    for kind in (0..=255).filter(|k| FrameKind::from_code(*k).is_some()) {
+    for kind in (0..=255).filter(|code| FrameKind::from_code(*code).is_some()) {
         let (meta_max, payload_max) = FrameKind::from_code(kind).unwrap().limits();
         assert!(matches!(FrameHeader::decode(&forged_header(kind, meta_max, payload_max)), Ok(Some(_))));
         for (meta, payload) in
@@ -103,7 +112,7 @@ prop_compose! {
 }
 
 prop_compose! {
-    fn at()(offset in any::<u64>(), recovery_epoch in any::<Option<u64>>()) -> OffsetAndEpoch {
+    fn offset_and_epoch()(offset in any::<u64>(), recovery_epoch in any::<Option<u64>>()) -> OffsetAndEpoch {
         OffsetAndEpoch { offset: Offset(offset), recovery_epoch: recovery_epoch.map(RecoveryEpoch) }
     }
 }
@@ -119,15 +128,21 @@ fn cursor_name() -> impl Strategy<Value = CursorName> {
     "[a-z][a-z0-9._-]{0,39}".prop_map(|name| name.parse().unwrap())
 }
 
+/// The `Authority` of an operation (none, a fencing token, or a forced override) must keep the encoding of the first
+/// release.
 #[test]
 fn operation_encoding_matches_first_release() {
     let encode = |operation| wire::request_payload(&Request::operate(PartitionId(0), operation));
     let fence = Fence { resource: ResourceId::numbered(5), token: 6 };
     let (authorities, name) = ([Authority::None, fence.into(), Authority::Force], "a".parse().unwrap());
+    // The first byte is the operation (1: seal). The authority follows as 0 (none), 1 with resource and token, or 2
+    // (force).
     assert_eq!(
         authorities.map(|authority| encode(Operation::Seal { by: authority })),
         [&[1, 0][..], &[1, 1, 5, 6], &[1, 2]]
     );
+    // Operation 4 deletes a cursor (a named offset), here with the one-byte name "a" (97). `Authority::None` is
+    // omitted.
     let deletions = authorities.map(|authority| encode(Operation::DeleteCursor { name, by: authority }));
     assert_eq!(deletions, [&[4, 1, 97][..], &[4, 1, 97, 1, 5, 6], &[4, 1, 97, 2]]);
 }
@@ -140,7 +155,8 @@ fn operation() -> impl Strategy<Value = Operation> {
         ]
     };
     prop_oneof![
-        (at(), authority()).prop_map(|(before, authority)| Operation::Trim { before, by: authority }),
+        (offset_and_epoch(), authority())
+            .prop_map(|(before, authority)| Operation::Trim { before, by: authority }),
         authority().prop_map(|authority| Operation::Seal { by: authority }),
         any::<(u128, Option<u64>)>().prop_map(|(key, token)| Operation::AcquireWriter {
             key: SessionKey(key),
@@ -149,7 +165,7 @@ fn operation() -> impl Strategy<Value = Operation> {
         }),
         any::<(u128, u64)>()
             .prop_map(|(key, id)| Operation::CloseSession { key: SessionKey(key), session: SessionId(id) }),
-        (cursor_name(), at(), any::<Option<Duration>>(), authority()).prop_map(
+        (cursor_name(), offset_and_epoch(), any::<Option<Duration>>(), authority()).prop_map(
             |(name, at, expiry, authority)| {
                 Operation::SetCursor { name: name.pack(), at, expiry: expiry.into(), by: authority }
             }
@@ -163,12 +179,12 @@ fn operation() -> impl Strategy<Value = Operation> {
 
 fn start() -> impl Strategy<Value = Start> {
     let time = any::<u64>().prop_map(|ms| Start::Time(ReplicatedMs(ms)));
-    prop_oneof![Just(Start::First), at().prop_map(Start::At), time, Just(Start::End)]
+    prop_oneof![Just(Start::First), offset_and_epoch().prop_map(Start::At), time, Just(Start::End)]
 }
 
 prop_compose! {
     fn error()(
-        (a, b, time, flag) in any::<(u64, u64, u32, bool)>(), (choice, reason) in any::<(Choice, Choice)>(),
+        (first_number, second_number, retry_delay, is_connection_scope) in any::<(u64, u64, u32, bool)>(), (error_choice, reason_choice) in any::<(Choice, Choice)>(),
         hint in prop::option::of(1u64..), address in prop::option::of("[a-z0-9.:]{1,40}"),
         name in cursor_name(), detail in "\\PC{0,40}",
     ) -> RequestError {
@@ -178,38 +194,38 @@ prop_compose! {
         let invalid = [I::Other, I::NoStateMachine, I::UnknownNode, I::NotPermitted];
         let transfer = [T::Other, T::NotVoter, T::ChangeInProgress, T::Unhealthy, T::Behind, T::TimedOut, T::OtherLeaderElected];
         let busy = [BusyReason::Load, BusyReason::DiskFull];
-        let scope = if flag { SessionScope::Connection } else { SessionScope::Partition };
+        let scope = if is_connection_scope { SessionScope::Connection } else { SessionScope::Partition };
         let errors = [
             E::NotLeader { hint: hint.map(NodeId), address },
-            E::Busy { retry_after: Duration::from_micros(time.into()), reason: *reason.get(&busy) },
-            E::TokenTooOld { newest: a },
-            E::FencesFull { limit: a },
-            E::Mismatch { end: Offset(a) },
-            E::BeyondEnd { requested: Offset(a), end: Offset(b) },
-            E::Diverged { from: Offset(a) },
-            E::Sealed { end: Offset(a) },
+            E::Busy { retry_after: Duration::from_micros(retry_delay.into()), reason: *reason_choice.get(&busy) },
+            E::TokenTooOld { newest: first_number },
+            E::FencesFull { limit: first_number },
+            E::Mismatch { end: Offset(first_number) },
+            E::BeyondEnd { requested: Offset(first_number), end: Offset(second_number) },
+            E::Diverged { from: Offset(first_number) },
+            E::Sealed { end: Offset(first_number) },
             E::LogDeleted,
-            E::QuotaExceeded { bytes: a, limit: b },
+            E::QuotaExceeded { bytes: first_number, limit: second_number },
             E::FenceRequired,
             E::Denied { reason: name.to_string() },
-            E::HeldByCursor { name, offset: Offset(a) },
-            E::CursorsFull { limit: a },
-            E::Truncated { first: Offset(a) },
+            E::HeldByCursor { name, offset: Offset(first_number) },
+            E::CursorsFull { limit: first_number },
+            E::Truncated { first: Offset(first_number) },
             E::Unknown,
             E::SessionExpired,
-            E::SequenceGap { expected: Sequence(a) },
+            E::SequenceGap { expected: Sequence(first_number) },
             E::SequenceTooOld,
-            E::SequenceReused { offset: Offset(a) },
-            E::SessionsFull { scope, limit: a, retry_after: Duration::from_millis(time.into()) },
-            E::TooLarge { bytes: a, limit: b },
+            E::SequenceReused { offset: Offset(first_number) },
+            E::SessionsFull { scope, limit: first_number, retry_after: Duration::from_millis(retry_delay.into()) },
+            E::TooLarge { bytes: first_number, limit: second_number },
             E::Checksum,
-            E::NoSuchPartition(PartitionId(a)),
-            E::Ahead { requested: Index(a), high_water: Index(b) },
-            E::unavailable(*reason.get(&unavailable), &detail),
-            E::invalid(*reason.get(&invalid), &detail),
-            E::NotTransferred { reason: *reason.get(&transfer), message: detail },
+            E::NoSuchPartition(PartitionId(first_number)),
+            E::Ahead { requested: Index(first_number), high_water: Index(second_number) },
+            E::unavailable(*reason_choice.get(&unavailable), &detail),
+            E::invalid(*reason_choice.get(&invalid), &detail),
+            E::NotTransferred { reason: *reason_choice.get(&transfer), message: detail },
         ];
-        choice.get(&errors).clone()
+        error_choice.get(&errors).clone()
     }
 }
 
@@ -217,14 +233,15 @@ fn small_response() -> impl Strategy<Value = Response> {
     use tidelog_protocol::NoResult::*;
     prop_oneof![
         (position(), any::<u64>(), 1..=1u32 << 16, any::<Option<Vec<u8>>>()).prop_map(
-            |(position, first, count, result)| {
-                let offsets = Offsets::new(Offset(first / 2), count);
+            |(position, seed, count, result)| {
+                // Halve the seed so that the range of offsets cannot overflow.
+                let offsets = Offsets::new(Offset(seed / 2), count);
                 Ok(Reply::Appended {
                     offsets,
                     position,
                     result: result
                         .map(Bytes::from)
-                        .ok_or([NoStateMachine, TooLarge, NotApplied, NoMemory, Evicted][first as usize % 5]),
+                        .ok_or([NoStateMachine, TooLarge, NotApplied, NoMemory, Evicted][seed as usize % 5]),
                 })
             }
         ),
@@ -244,7 +261,7 @@ fn small_response() -> impl Strategy<Value = Response> {
             Ok(Reply::Described(Box::new(Description { bounds, cursors, ..Description::default() })))
         }),
         (any::<u64>(), position())
-            .prop_map(|(s, position)| Ok(Reply::SessionOpened { session: SessionId(s), position })),
+            .prop_map(|(id, position)| Ok(Reply::SessionOpened { session: SessionId(id), position })),
         error().prop_map(Err),
     ]
 }
@@ -281,14 +298,16 @@ prop_compose! {
     fn write()(
         (partition, key, format, payload_crc, choice) in any::<(u64, u128, u8, u32, Choice)>(),
         session in prop::option::of((1u64.., 1u64..)), fence in prop::option::of((1u128.., 1u64..)),
-        expected in prop::option::of(at()), operation in operation(),
+        expected in prop::option::of(offset_and_epoch()), operation in operation(),
         count in 0..1u32 << 24, bytes in prop::collection::vec(any::<u8>(), 0..200),
     ) -> Request {
         let (partition, principal) = (PartitionId(partition), tidelog_types::PrincipalId::NONE);
-        let session = session.map(|(s, q)| SessionRef { session: SessionId(s), sequence: Sequence(q) });
+        let session = session.map(|(id, sequence)| SessionRef { session: SessionId(id), sequence: Sequence(sequence) });
         let fence = fence.and_then(|(id, token)| Some(Fence { resource: ResourceId::new(id)?, token }));
-        let conditions = Some(Conditions { expected, fence }).filter(|it| *it != Conditions::default());
+        let conditions = Some(Conditions { expected, fence }).filter(|conditions| *conditions != Conditions::default());
         let batch = Batch::from_parts(BatchHead { format, count }, bytes.clone().into());
+        // Derive arbitrary session terms from the key: any window (the low 16 bits), and one of the three key kinds
+        // that a frame may carry.
         let terms = SessionTerms::from_word(key as u64 % (3 << 16)).unwrap();
         let writes = [
             Write::Append { partition, session, conditions, batch, payload_crc, principal },
@@ -303,12 +322,12 @@ prop_compose! {
 
 prop_compose! {
     fn read()(
-        (partition, end, bytes_max, state, choice) in any::<(u64, u64, u32, Option<(u64, u32)>, Choice)>(),
+        (partition, end, bytes_max, snapshot_chunk, choice) in any::<(u64, u64, u32, Option<(u64, u32)>, Choice)>(),
         from in start(), to in prop::option::of(0..u64::MAX), consistency in consistency_level(), wait_policy in wait_policy(),
         query in prop::collection::vec(any::<u8>(), 0..60), partitions_max in 1u32..=256,
     ) -> Request {
         let partition = PartitionId(partition);
-        let part = state.map_or(Export::Tokens, |(snapshot_id, chunk)| Export::State { snapshot_id, chunk: chunk.into() });
+        let part = snapshot_chunk.map_or(Export::Tokens, |(snapshot_id, chunk)| Export::State { snapshot_id, chunk: chunk.into() });
         let reads = [
             Read::Records { partition, from, to: to.map(Offset), bytes_max, consistency, wait_policy },
             Read::Query { partition, consistency, wait_policy, query: query.into() },
@@ -357,7 +376,7 @@ proptest! {
             shard_count: halves[1],
             in_flight_max: halves[2],
             cluster_name: name,
-            nodes: nodes.into_iter().map(|(n, a)| (NodeId(n), a)).collect(),
+            nodes: nodes.into_iter().map(|(node, address)| (NodeId(node), address)).collect(),
         };
         let mut out = Vec::new();
         hello.put(&mut out);
@@ -375,9 +394,9 @@ proptest! {
         let (meta, payload) = encoded[wire::HEADER_BYTES..].split_at(header.meta_padded());
         header.check_meta(meta).unwrap();
         let payload = encoded.slice_ref(&payload[..header.payload_len as usize]);
-        let call = wire::decode_request(&header, &meta[..header.meta_len as usize], payload).unwrap();
-        prop_assert_eq!(call.request_id, request_id);
-        prop_assert_eq!(format!("{:?}", call.request), format!("{request:?}"));
+        let decoded = wire::decode_request(&header, &meta[..header.meta_len as usize], payload).unwrap();
+        prop_assert_eq!(decoded.request_id, request_id);
+        prop_assert_eq!(format!("{:?}", decoded.request), format!("{request:?}"));
     }
 
     #[test]
@@ -387,8 +406,9 @@ proptest! {
             wire::encode_response(&mut meta, *request_id, response);
         }
         let decoded: Vec<_> =
-            wire::decode_responses(&meta).map(|a| a.map(|a| (a.request_id, a.response))).collect::<Result<_, _>>().unwrap();
+            wire::decode_responses(&meta).map(|item| item.map(|it| (it.request_id, it.response))).collect::<Result<_, _>>().unwrap();
         prop_assert_eq!(&decoded, &responses);
+        // Truncated metadata must neither panic nor yield additional responses.
         for len in 0..meta.len() {
             let decoded_count = wire::decode_responses(&meta[..len]).take_while(Result::is_ok).count();
             prop_assert!(decoded_count <= responses.len());
@@ -406,11 +426,11 @@ proptest! {
 
     #[test]
     fn decoders_never_panic_on_arbitrary_bytes(
-        code in any::<u8>(), fields in any::<[u64; 5]>(), small in any::<[u8; 5]>(),
+        coin in any::<u8>(), fields in any::<[u64; 5]>(), small_fields in any::<[u8; 5]>(),
         bytes in prop::collection::vec(any::<u8>(), 0..400),
     ) {
         // Use small numbers half of the time, because they pass more of the decoders' checks.
-        let fields = if code & 1 == 0 { fields } else { small.map(u64::from) };
+        let fields = if coin & 1 == 0 { fields } else { small_fields.map(u64::from) };
         let _ = FrameHeader::decode(&bytes);
         let _ = wire::frame_length(&bytes);
         let _ = wire::decode_responses(&bytes).count();
@@ -445,7 +465,10 @@ fn append_response_matches_documented_example() {
     assert_eq!(bytes.len(), 128);
     let (header, meta) = parse_frame(&bytes);
     assert_eq!((header.kind, header.meta_len), (FrameKind::Responses, 48));
+    // Request 7; code 4 (appended, with a result) for one record; and 11 bytes after the head: the offset and the
+    // result.
     assert_eq!((u64_at(meta, 0), &meta[8..12], u32_at(meta, 12)), (7, &[4, 1, 0, 0][..], 11));
+    // The index, the generation (Raft's term) and the offset.
     assert_eq!((u64_at(meta, 16), u64_at(meta, 24), u64_at(meta, 32)), (41, 2, 38));
     assert_eq!(&meta[40..], b"old\0\0\0\0\0");
     let position = Position::new(Index(41), Generation(2));
@@ -474,13 +497,17 @@ fn absent_empty_and_maximum_results_round_trip() {
         out
     };
     let longest = Bytes::from(vec![9; RESULT_BYTES_MAX]);
-    for (result, bytes) in [(None, 40), (Some(Bytes::new()), 40), (Some(longest), wire::RESPONSE_BYTES_MAX)] {
+    // Without result bytes, a response is its 32-byte head and the 8-byte offset.
+    for (result, expected_len) in
+        [(None, 40), (Some(Bytes::new()), 40), (Some(longest), wire::RESPONSE_BYTES_MAX)]
+    {
         let frame_meta = encode(result.clone());
-        assert_eq!(frame_meta.len(), bytes);
+        assert_eq!(frame_meta.len(), expected_len);
         let decoded = wire::decode_responses(&frame_meta).next().unwrap().unwrap();
         assert_eq!(decoded.response, appended(result));
     }
-    // No node sends a longer result.
+    // No node sends a longer result, so forge one: raise the length field and append 8 bytes. The decoder must reject
+    // it.
     let mut forged = encode(Some(Bytes::from(vec![9; RESULT_BYTES_MAX])));
     forged[12..16].copy_from_slice(&(RESULT_BYTES_MAX as u32 + 16).to_le_bytes());
     forged.extend_from_slice(&[9; 8]);
@@ -491,11 +518,15 @@ fn absent_empty_and_maximum_results_round_trip() {
 #[test]
 fn status_request_clamps_partition_count() {
     for (count, expected_max) in [(0, 256), (1, 1), (256, 256), (257, 256), (u64::MAX, 256)] {
+        // The fields are the request ID, the first partition and the count.
         let header = FrameHeader::new(FrameKind::Status, [7, 1000, count, 0, 0]);
-        let call = wire::decode_request(&header, &[], Bytes::new()).unwrap();
-        let Request::Read(Read::Status { first, partitions_max }) = call.request else { panic!("{call:?}") };
-        assert_eq!((call.request_id, first, partitions_max), (7, PartitionId(1000), expected_max));
+        let decoded = wire::decode_request(&header, &[], Bytes::new()).unwrap();
+        let Request::Read(Read::Status { first, partitions_max }) = decoded.request else {
+            panic!("{decoded:?}")
+        };
+        assert_eq!((decoded.request_id, first, partitions_max), (7, PartitionId(1000), expected_max));
     }
+    // The fourth field is unused, so it must be 0.
     let header = FrameHeader::new(FrameKind::Status, [7, 0, 0, 1, 0]);
     assert!(wire::decode_request(&header, &[], Bytes::new()).is_err());
 }
@@ -503,9 +534,10 @@ fn status_request_clamps_partition_count() {
 /// Older nodes send no reason code, and newer nodes may send codes that this version does not know.
 #[test]
 fn unknown_reason_code_decodes_as_other() {
-    let rejected = RequestError::unavailable(UnavailableReason::Stopped, "the node is stopping");
+    let error = RequestError::unavailable(UnavailableReason::Stopped, "the node is stopping");
     let mut encoded = Vec::new();
-    wire::encode_response(&mut encoded, 7, &Err(rejected));
+    wire::encode_response(&mut encoded, 7, &Err(error));
+    // The reason code is at byte 16, and 3 stands for `Stopped`.
     assert_eq!(u64_at(&encoded, 16), 3);
     for code in [0, 99] {
         encoded[16] = code;
@@ -522,19 +554,27 @@ fn description_decoding_ignores_added_settings() {
         Ok(Reply::Described(Box::new(Description { settings_version: 9, ..Description::default() })));
     let mut encoded = Vec::new();
     wire::encode_response(&mut encoded, 7, &described);
+    // Byte 12 is the length of the body, which starts at byte 32. Bytes 38 to 49 are its end: the default log settings
+    // (three absent limits, the 2 MiB record limit as a varint, and two zero bytes), version 9, no writer token and no
+    // cursors.
     assert_eq!((encoded[12], &encoded[38..50]), (18, &[0, 0, 0, 0x80, 0x80, 0x80, 1, 0, 0, 9, 0, 0][..]));
     // Simulate a newer node that adds a setting where the padding was.
     (encoded[12], encoded[50]) = (19, 5);
     assert_eq!(wire::decode_responses(&encoded).next().unwrap().unwrap().response, described);
+    // A body that is one byte shorter than the released format is invalid.
     (encoded[12], encoded[50]) = (17, 0);
-    assert!(wire::decode_responses(&encoded).next().unwrap().is_err(), "a released field is missing");
+    assert!(
+        wire::decode_responses(&encoded).next().unwrap().is_err(),
+        "a body without its last field must be rejected"
+    );
 }
 
+/// Wraps `body` in an envelope (a checksum, version 1 and the length), and decodes it as an *Admin* frame (kind 57).
 fn decode_admin_request(body: &[u8]) -> Result<Request, WireError> {
     let checksummed = [&[1, 0, 0, 0, body.len() as u8, 0, 0, 0], body].concat();
     let payload = [&crc(&checksummed).to_le_bytes()[..], &checksummed].concat();
     let header = FrameHeader::new(FrameKind::from_code(57).unwrap(), [7, 0, 0, 0, 0]);
-    wire::decode_request(&header, &[], payload.into()).map(|call| call.request)
+    wire::decode_request(&header, &[], payload.into()).map(|decoded| decoded.request)
 }
 
 #[test]
@@ -542,6 +582,7 @@ fn admin_requests_match_documented_encoding() {
     let (partition, node, generation) = (PartitionId(20), NodeId(21), Generation(22));
     let end = Position::new(Index(23), Generation(24));
     let (voters, learners) = (vec![node], Vec::new());
+    // Each body is the number of the request's variant, followed by its fields.
     let requests: [(Admin, &[u8]); 10] = [
         (Admin::Snapshot { partition }, &[0, 20]),
         (
@@ -585,6 +626,7 @@ fn admin_requests_match_documented_encoding() {
 #[test]
 fn admin_replies_match_documented_encoding() {
     let position = Position::new(Index(20), Generation(21));
+    // Each body is the number of the reply's variant, followed by its fields. The -2 is zigzag-encoded as 3.
     let replies: [(AdminReply, &[u8]); 8] = [
         (AdminReply::Snapshot { covered: position, bytes: 22 }, &[0, 20, 21, 22]),
         (AdminReply::Reconfigured { position }, &[1, 20, 21]),
@@ -598,6 +640,8 @@ fn admin_replies_match_documented_encoding() {
     for (reply, extra) in replies {
         let (response, mut encoded) = (Ok(Reply::Admin(reply)), Vec::new());
         wire::encode_response(&mut encoded, 7, &response);
+        // Byte 8 is the response code (67: admin reply), byte 12 the length of the body, and the body starts at byte
+        // 32.
         assert_eq!((encoded[8], &encoded[32..][..u32_at(&encoded, 12) as usize]), (67, extra));
         assert_eq!(wire::decode_responses(&encoded).next().unwrap().unwrap().response, response);
     }

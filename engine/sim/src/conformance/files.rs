@@ -1,4 +1,7 @@
-//! Conformance checks of files and directories.
+//! Conformance checks of files and directories, which every I/O backend must pass.
+//!
+//! `h.pages(count, seed)` generates `count` pages of test data, which differs for each seed, and
+//! `h.create_with_pages(name, count, seed)` writes such data to a new file.
 
 use super::{Check, Harness};
 use bytes::Bytes;
@@ -35,13 +38,13 @@ fn files_round_trip(h: &mut Harness) {
     let data = h.pages(2, 1);
     h.run_ok(Op::Write { file, offset: 0, data: vec![data.clone()] });
     h.run_ok(Op::Sync { file });
-    let more = h.pages(1, 2);
-    h.write(file, 2 * PAGE_BYTES as u64, vec![more.clone()]);
-    let (actual, n) = h.read(file, 0, 3 * PAGE_BYTES);
-    ensure!(h, n == 3 * PAGE_BYTES, "the entire file is read");
+    let appended_page = h.pages(1, 2);
+    h.write(file, 2 * PAGE_BYTES as u64, vec![appended_page.clone()]);
+    let (actual, bytes_read) = h.read(file, 0, 3 * PAGE_BYTES);
+    ensure!(h, bytes_read == 3 * PAGE_BYTES, "the entire file is read");
     ensure!(
         h,
-        actual[..2 * PAGE_BYTES] == data[..] && actual[2 * PAGE_BYTES..] == more[..],
+        actual[..2 * PAGE_BYTES] == data[..] && actual[2 * PAGE_BYTES..] == appended_page[..],
         "a read returns the written data"
     );
     // Overwrite a page in the middle.
@@ -60,8 +63,8 @@ fn allocate_extends_with_zeros(h: &mut Harness) {
     h.run_ok(Op::Allocate { file, bytes: 4 * PAGE_BYTES as u64, zeroed: false });
     h.run_ok(Op::Allocate { file, bytes: 2 * PAGE_BYTES as u64, zeroed: false });
     h.write(file, 2 * PAGE_BYTES as u64, vec![data.clone()]);
-    let (actual, n) = h.read(file, 0, 8 * PAGE_BYTES);
-    ensure!(h, n == 4 * PAGE_BYTES, "the file grows, and does not shrink");
+    let (actual, bytes_read) = h.read(file, 0, 8 * PAGE_BYTES);
+    ensure!(h, bytes_read == 4 * PAGE_BYTES, "the file grows, and does not shrink");
     let pages: Vec<&[u8]> = actual.chunks(PAGE_BYTES).collect();
     ensure!(h, pages[0] == &data[..] && pages[2] == &data[..], "written pages are read");
     ensure!(h, pages[1].iter().chain(pages[3]).all(|byte| *byte == 0), "the other pages are zeros");
@@ -73,10 +76,10 @@ fn zeroed_allocate_works_or_is_unsupported(h: &mut Harness) {
     let tag = h.submit(Op::Allocate { file, bytes: 4 * PAGE_BYTES as u64, zeroed: true });
     match h.wait(tag) {
         Ok(_) => {
-            let (actual, n) = h.read(file, 0, 8 * PAGE_BYTES);
+            let (actual, bytes_read) = h.read(file, 0, 8 * PAGE_BYTES);
             ensure!(
                 h,
-                n == 4 * PAGE_BYTES && actual[..n].iter().all(|byte| *byte == 0),
+                bytes_read == 4 * PAGE_BYTES && actual[..bytes_read].iter().all(|byte| *byte == 0),
                 "the file contains only zeros"
             );
         }
@@ -96,12 +99,16 @@ fn create_is_exclusive(h: &mut Harness) {
 fn vectored_write(h: &mut Harness) {
     let file = h.create("file");
     let data = h.pages(8, 7);
-    let page = |from: usize, to: usize| data.slice(from * PAGE_BYTES..to * PAGE_BYTES);
+    let page_range = |from: usize, to: usize| data.slice(from * PAGE_BYTES..to * PAGE_BYTES);
     // Write slices of one buffer, out of order, with both kinds of write.
-    h.write(file, 0, vec![page(4, 8), page(0, 1), page(1, 4)]);
-    h.run_ok(Op::Write { file, offset: 8 * PAGE_BYTES as u64, data: vec![page(7, 8), page(7, 8)] });
-    let (actual, n) = h.read(file, 0, 10 * PAGE_BYTES);
-    ensure!(h, n == 10 * PAGE_BYTES, "all buffers are written");
+    h.write(file, 0, vec![page_range(4, 8), page_range(0, 1), page_range(1, 4)]);
+    h.run_ok(Op::Write {
+        file,
+        offset: 8 * PAGE_BYTES as u64,
+        data: vec![page_range(7, 8), page_range(7, 8)],
+    });
+    let (actual, bytes_read) = h.read(file, 0, 10 * PAGE_BYTES);
+    ensure!(h, bytes_read == 10 * PAGE_BYTES, "all buffers are written");
     ensure!(h, actual[..4 * PAGE_BYTES] == data[4 * PAGE_BYTES..], "the first buffer is written first");
     ensure!(
         h,
@@ -118,31 +125,31 @@ fn vectored_write(h: &mut Harness) {
 
 fn reading_past_the_end(h: &mut Harness) {
     let file = h.create("file");
-    let (_, n) = h.read(file, 0, PAGE_BYTES);
-    ensure!(h, n == 0, "a read of an empty file returns no bytes");
+    let (_, bytes_read) = h.read(file, 0, PAGE_BYTES);
+    ensure!(h, bytes_read == 0, "a read of an empty file returns no bytes");
     let data = h.pages(3, 5);
     h.write(file, 0, vec![data.clone()]);
-    let (actual, n) = h.read(file, PAGE_BYTES as u64, 8 * PAGE_BYTES);
-    ensure!(h, n == 2 * PAGE_BYTES, "a read across the end returns the bytes up to the end");
+    let (actual, bytes_read) = h.read(file, PAGE_BYTES as u64, 8 * PAGE_BYTES);
+    ensure!(h, bytes_read == 2 * PAGE_BYTES, "a read across the end returns the bytes up to the end");
     ensure!(h, actual.len() == 8 * PAGE_BYTES, "the buffer keeps its length");
-    ensure!(h, actual[..n] == data[PAGE_BYTES..], "a short read returns the right bytes");
-    let (_, n) = h.read(file, 3 * PAGE_BYTES as u64, PAGE_BYTES);
-    ensure!(h, n == 0, "a read at the end returns no bytes");
-    let (_, n) = h.read(file, 300 * PAGE_BYTES as u64, PAGE_BYTES);
-    ensure!(h, n == 0, "a read past the end returns no bytes");
+    ensure!(h, actual[..bytes_read] == data[PAGE_BYTES..], "a short read returns the right bytes");
+    let (_, bytes_read) = h.read(file, 3 * PAGE_BYTES as u64, PAGE_BYTES);
+    ensure!(h, bytes_read == 0, "a read at the end returns no bytes");
+    let (_, bytes_read) = h.read(file, 300 * PAGE_BYTES as u64, PAGE_BYTES);
+    ensure!(h, bytes_read == 0, "a read past the end returns no bytes");
     h.close(file);
 }
 
 fn large_read(h: &mut Harness) {
     let (file, data) = h.create_with_pages("file", 1024, 9);
-    let (actual, n) = h.read(file, 0, 1024 * PAGE_BYTES);
-    ensure!(h, n == 1024 * PAGE_BYTES && actual[..] == data[..], "one read returns 4 MiB");
+    let (actual, bytes_read) = h.read(file, 0, 1024 * PAGE_BYTES);
+    ensure!(h, bytes_read == 1024 * PAGE_BYTES && actual[..] == data[..], "one read returns 4 MiB");
     h.close(file);
 }
 
 fn misalignment_is_an_error(h: &mut Harness) {
     let (file, data) = h.create_with_pages("file", 2, 1);
-    let kind = IoErrorKind::Other;
+    let expected_kind = IoErrorKind::Other;
     for durable in [false, true] {
         let mut write = |offset: u64, data: Vec<Bytes>| {
             let op = if durable {
@@ -150,36 +157,39 @@ fn misalignment_is_an_error(h: &mut Harness) {
             } else {
                 Op::Write { file, offset, data }
             };
-            h.expect_error(op, kind);
+            h.expect_error(op, expected_kind);
         };
+        // The offset is not a multiple of a page.
         write(1, vec![data.clone()]);
         write(512, vec![data.clone()]);
+        // The length or the memory address of a buffer is not a multiple of a page.
         write(0, vec![data.slice(..PAGE_BYTES - 1)]);
         write(0, vec![data.slice(64..PAGE_BYTES + 64)]);
         write(0, vec![data.clone(), data.slice(..64)]);
+        // There is no data.
         write(0, vec![]);
         write(0, vec![Bytes::new()]);
     }
     let buffer = h.setup.io.buffers().take(PAGE_BYTES);
-    h.expect_error(Op::Read { file, offset: 100, buffer }, kind);
+    h.expect_error(Op::Read { file, offset: 100, buffer }, expected_kind);
     let mut buffer = h.setup.io.buffers().take(PAGE_BYTES);
     buffer.truncate(100);
-    h.expect_error(Op::Read { file, offset: 0, buffer }, kind);
-    let (actual, n) = h.read(file, 0, 2 * PAGE_BYTES);
-    ensure!(h, n == 2 * PAGE_BYTES && actual[..] == data[..], "rejected operations change nothing");
+    h.expect_error(Op::Read { file, offset: 0, buffer }, expected_kind);
+    let (actual, bytes_read) = h.read(file, 0, 2 * PAGE_BYTES);
+    ensure!(h, bytes_read == 2 * PAGE_BYTES && actual[..] == data[..], "rejected operations change nothing");
     h.close(file);
 }
 
 fn not_found(h: &mut Harness) {
     let path = h.path("nothing");
-    let kind = IoErrorKind::NotFound;
-    h.expect_error(Op::Open { path: path.clone(), mode: OpenMode::Read }, kind);
-    h.expect_error(Op::Open { path: path.clone(), mode: OpenMode::ReadWrite }, kind);
-    h.expect_error(Op::Remove { path: path.clone() }, kind);
-    h.expect_error(Op::Rename { from: path.clone(), to: h.path("else") }, kind);
-    h.expect_error(Op::List { path: path.clone() }, kind);
-    h.expect_error(Op::SyncDir { path: path.clone() }, kind);
-    h.expect_error(Op::Open { path: path.join("file"), mode: OpenMode::Create }, kind);
+    let expected_kind = IoErrorKind::NotFound;
+    h.expect_error(Op::Open { path: path.clone(), mode: OpenMode::Read }, expected_kind);
+    h.expect_error(Op::Open { path: path.clone(), mode: OpenMode::ReadWrite }, expected_kind);
+    h.expect_error(Op::Remove { path: path.clone() }, expected_kind);
+    h.expect_error(Op::Rename { from: path.clone(), to: h.path("else") }, expected_kind);
+    h.expect_error(Op::List { path: path.clone() }, expected_kind);
+    h.expect_error(Op::SyncDir { path: path.clone() }, expected_kind);
+    h.expect_error(Op::Open { path: path.join("file"), mode: OpenMode::Create }, expected_kind);
 }
 
 fn read_only(h: &mut Harness) {
@@ -187,9 +197,9 @@ fn read_only(h: &mut Harness) {
     h.close(file);
     let path = h.path("file");
     let (file, _) = h.open(&path, OpenMode::Read);
-    let other = h.pages(1, 2);
-    h.run_err(Op::Write { file, offset: 0, data: vec![other.clone()] });
-    h.run_err(Op::WriteDurable { file, offset: 0, data: vec![other] });
+    let rejected_data = h.pages(1, 2);
+    h.run_err(Op::Write { file, offset: 0, data: vec![rejected_data.clone()] });
+    h.run_err(Op::WriteDurable { file, offset: 0, data: vec![rejected_data] });
     let (actual, _) = h.read(file, 0, PAGE_BYTES);
     ensure!(h, actual[..] == data[..], "a rejected write changes nothing");
     h.close(file);
@@ -198,13 +208,13 @@ fn read_only(h: &mut Harness) {
 fn closed_files(h: &mut Harness) {
     let file = h.create("file");
     h.close(file);
-    let kind = IoErrorKind::Other;
-    h.expect_error(Op::CloseFile { file }, kind);
-    h.expect_error(Op::Sync { file }, kind);
+    let expected_kind = IoErrorKind::Other;
+    h.expect_error(Op::CloseFile { file }, expected_kind);
+    h.expect_error(Op::Sync { file }, expected_kind);
     let data = h.pages(1, 1);
-    h.expect_error(Op::WriteDurable { file, offset: 0, data: vec![data] }, kind);
+    h.expect_error(Op::WriteDurable { file, offset: 0, data: vec![data] }, expected_kind);
     let buffer = h.setup.io.buffers().take(PAGE_BYTES);
-    h.expect_error(Op::Read { file, offset: 0, buffer }, kind);
+    h.expect_error(Op::Read { file, offset: 0, buffer }, expected_kind);
     let path = h.path("file");
     let (reopened, _) = h.open(&path, OpenMode::Read);
     ensure!(h, reopened != file, "file IDs are never reused");
@@ -216,10 +226,11 @@ fn close_waits_for_writes(h: &mut Harness) {
     let data = h.pages(16, 4);
     let write = h.submit(Op::WriteDurable { file, offset: 0, data: vec![data.clone()] });
     let close = h.submit(Op::CloseFile { file });
-    let other = h.create("other");
+    // If the backend closed the descriptor too early, this file could reuse it and receive the write.
+    let other_file = h.create("other");
     h.wait_ok(write);
     h.wait_ok(close);
-    h.close(other);
+    h.close(other_file);
     let path = h.path("file");
     let (file, bytes) = h.open(&path, OpenMode::Read);
     ensure!(h, bytes == data.len() as u64, "the write in flight was not lost");
@@ -231,6 +242,7 @@ fn close_waits_for_writes(h: &mut Harness) {
 fn directory_operations(h: &mut Harness) {
     let dir = h.path("sub");
     h.run_ok(Op::CreateDir { path: dir.clone() });
+    // Creating a directory that already exists succeeds.
     h.run_ok(Op::CreateDir { path: dir.clone() });
     h.run_ok(Op::SyncDir { path: h.setup.dir.clone() });
     let list = |h: &mut Harness| match h.run_ok(Op::List { path: dir.clone() }) {
@@ -247,7 +259,7 @@ fn directory_operations(h: &mut Harness) {
     }
     ensure!(h, list(h) == ["a", "b", "c"], "names are sorted");
     h.run_ok(Op::Rename { from: dir.join("c"), to: dir.join("d") });
-    ensure!(h, list(h) == ["a", "b", "d"], "renamed");
+    ensure!(h, list(h) == ["a", "b", "d"], "a renamed file is listed only under its new name");
     h.run_ok(Op::Rename { from: dir.join("d"), to: dir.join("a") });
     ensure!(h, list(h) == ["a", "b"], "a rename replaces the target");
     let (file, _) = h.open(&dir.join("a"), OpenMode::Read);
@@ -255,10 +267,14 @@ fn directory_operations(h: &mut Harness) {
     ensure!(h, actual[..] == h.pages(1, 0)[..], "the target has the content of the renamed file");
     // An open file stays readable after it is unlinked.
     h.run_ok(Op::Remove { path: dir.join("a") });
-    let (reread, n) = h.read(file, 0, PAGE_BYTES);
-    ensure!(h, n == PAGE_BYTES && reread[..] == actual[..], "a removed file that is still open can be read");
+    let (reread, bytes_read) = h.read(file, 0, PAGE_BYTES);
+    ensure!(
+        h,
+        bytes_read == PAGE_BYTES && reread[..] == actual[..],
+        "a removed file that is still open can be read"
+    );
     h.close(file);
-    ensure!(h, list(h) == ["b"], "removed");
+    ensure!(h, list(h) == ["b"], "a removed file is no longer listed");
     h.run_ok(Op::SyncDir { path: dir.clone() });
     h.expect_error(Op::Open { path: dir.join("a"), mode: OpenMode::Read }, IoErrorKind::NotFound);
     // A directory can be removed only once it is empty.
@@ -282,24 +298,26 @@ fn renamed_while_open(h: &mut Harness) {
     h.close(file);
 }
 
+/// A file's identity (its inode number and birth time) survives a rename, but differs in a copy. A node relies on this
+/// to detect a copied data directory.
 fn file_identity(h: &mut Harness) {
     let dir = h.path("place");
     h.run_ok(Op::CreateDir { path: dir.clone() });
     let identity_of = |h: &mut Harness, file| match h.run_ok(Op::Identify { file }) {
         Output::Identity(identity) => identity,
-        other => h.fail(format!("locate returned {other:?}")),
+        other => h.fail(format!("identify returned {other:?}")),
     };
     let (file, _) = h.open(&dir.join("a"), OpenMode::Create);
     let data = h.pages(1, 0);
     h.write(file, 0, vec![data.clone()]);
-    let first = identity_of(h, file);
+    let original_identity = identity_of(h, file);
     h.close(file);
     h.run_ok(Op::Rename { from: dir.join("a"), to: dir.join("b") });
     let (file, _) = h.open(&dir.join("b"), OpenMode::Read);
-    ensure!(h, identity_of(h, file) == first, "a rename preserves the identity");
+    ensure!(h, identity_of(h, file) == original_identity, "a rename preserves the identity");
     let (copy, _) = h.open(&dir.join("a"), OpenMode::Create);
     h.write(copy, 0, vec![data]);
-    ensure!(h, identity_of(h, copy) != first, "a copy has a different identity");
+    ensure!(h, identity_of(h, copy) != original_identity, "a copy has a different identity");
     h.run_ok(Op::Remove { path: dir.join("a") });
     h.expect_error(Op::Identify { file: copy }, IoErrorKind::NotFound);
     h.close(file);
@@ -308,12 +326,12 @@ fn file_identity(h: &mut Harness) {
 }
 
 fn many_writes_at_once(h: &mut Harness) {
-    const COUNT: usize = 600;
+    const PAGE_COUNT: usize = 600;
     let file = h.create("file");
-    let initial = h.pages(COUNT, 0);
-    h.write(file, 0, vec![initial]);
+    let initial_data = h.pages(PAGE_COUNT, 0);
+    h.write(file, 0, vec![initial_data]);
     let mut tags = Vec::new();
-    for page in 0..COUNT {
+    for page in 0..PAGE_COUNT {
         let data = vec![h.pages(1, page as u64 + 1)];
         let offset = (page * PAGE_BYTES) as u64;
         let op = if page % 3 == 0 {
@@ -327,8 +345,8 @@ fn many_writes_at_once(h: &mut Harness) {
         h.wait_ok(tag);
     }
     h.run_ok(Op::Sync { file });
-    let (actual, _) = h.read(file, 0, COUNT * PAGE_BYTES);
-    for page in 0..COUNT {
+    let (actual, _) = h.read(file, 0, PAGE_COUNT * PAGE_BYTES);
+    for page in 0..PAGE_COUNT {
         let expected = h.pages(1, page as u64 + 1);
         ensure!(h, actual[page * PAGE_BYTES..][..PAGE_BYTES] == expected[..], "every page is at its offset");
     }

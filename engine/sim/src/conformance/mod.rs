@@ -32,9 +32,9 @@ pub struct Setup<'a> {
 
 /// Fails the check unless the condition holds. The message states the expected behaviour.
 macro_rules! ensure {
-    ($bench:expr, $holds:expr, $what:literal) => {
-        if !$holds {
-            $bench.fail($what)
+    ($harness:expr, $condition:expr, $expectation:literal) => {
+        if !$condition {
+            $harness.fail($expectation)
         }
     };
 }
@@ -121,6 +121,7 @@ impl<'a> Harness<'a> {
         count
     }
 
+    /// Polls until the operation completes, and returns its result. Fails the check after [`OP_TIMEOUT`].
     fn wait(&mut self, tag: IoTag) -> Result<Output, IoError> {
         let deadline = self.setup.io.clock().now.after(OP_TIMEOUT);
         loop {
@@ -168,6 +169,7 @@ impl<'a> Harness<'a> {
         }
     }
 
+    /// Opens a file, and returns its ID and its size in bytes.
     #[track_caller]
     fn open(&mut self, path: &Path, mode: OpenMode) -> (FileId, u64) {
         match self.run_ok(Op::Open { path: path.to_path_buf(), mode }) {
@@ -182,11 +184,13 @@ impl<'a> Harness<'a> {
         self.open(&path, OpenMode::Create).0
     }
 
+    /// Writes durably, and waits for the completion.
     #[track_caller]
     fn write(&mut self, file: FileId, offset: u64, data: Vec<Bytes>) {
         self.run_ok(Op::WriteDurable { file, offset, data });
     }
 
+    /// Reads up to `bytes` bytes, and returns the buffer and the number of bytes that were read.
     #[track_caller]
     fn read(&mut self, file: FileId, offset: u64, bytes: usize) -> (AlignedBuf, usize) {
         let buffer = self.setup.io.buffers().take(bytes);
@@ -278,10 +282,11 @@ impl<'a> Harness<'a> {
 
     /// Verifies that every operation completes, and that none completes twice.
     fn finish(mut self) {
-        let remaining: Vec<IoTag> = self.in_flight.iter().copied().collect();
-        for tag in remaining {
+        let pending_tags: Vec<IoTag> = self.in_flight.iter().copied().collect();
+        for tag in pending_tags {
             let _outcome = self.wait(tag);
         }
+        // Polls a little longer, so that a duplicate completion has time to appear.
         let deadline = self.setup.io.clock().now.after(Duration::from_millis(2));
         while self.setup.io.clock().now < deadline {
             self.poll(Wait::Until(deadline));
@@ -289,7 +294,9 @@ impl<'a> Harness<'a> {
     }
 }
 
+/// Returns the byte at `offset` of the pseudo-random test data for `seed`. Each 8-byte word is a multiplicative hash of
+/// its position, so that misplaced data is detected.
 fn pattern_byte(seed: u64, offset: usize) -> u8 {
-    let x = (offset as u64 / 8).wrapping_add(seed << 32).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-    x.to_be_bytes()[offset % 8]
+    let word = (offset as u64 / 8).wrapping_add(seed << 32).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+    word.to_be_bytes()[offset % 8]
 }

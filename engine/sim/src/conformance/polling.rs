@@ -18,14 +18,15 @@ pub(super) const CHECKS: &[Check] = &[
 
 fn time_stands_still(h: &mut Harness) {
     h.poll(Wait::No);
-    let before = h.setup.io.clock();
+    let clock_before = h.setup.io.clock();
     let path = h.path("sub");
     let tag = h.submit(Op::CreateDir { path });
+    // Generating 256 pages takes real time, which the backend's clock must not show before the next poll.
     let data = h.pages(256, 1);
     ensure!(h, data.len() == 256 * PAGE_BYTES, "the work between the clock readings was done");
-    ensure!(h, h.setup.io.clock() == before, "time advances only in a poll");
+    ensure!(h, h.setup.io.clock() == clock_before, "time advances only in a poll");
     h.wait_ok(tag);
-    ensure!(h, h.setup.io.clock().now >= before.now, "time never goes backwards");
+    ensure!(h, h.setup.io.clock().now >= clock_before.now, "time never goes backwards");
 }
 
 fn deadlines(h: &mut Harness) {
@@ -39,7 +40,7 @@ fn deadlines(h: &mut Harness) {
             ensure!(h, polls < 100, "a wait lasts until its deadline, or nearly");
         }
     }
-    // A brief wait does not end early, however close its deadline is.
+    // A brief wait (in which a backend may busy-poll) does not end early, however close its deadline is.
     for micros in [0u64, 10, 50, 100, 2000] {
         let deadline = h.setup.io.clock().now.after(Duration::from_micros(micros));
         let mut polls = 0;
@@ -50,8 +51,8 @@ fn deadlines(h: &mut Harness) {
         }
     }
     // A poll whose deadline has passed does not wait.
-    let past = h.setup.io.clock().now;
-    ensure!(h, h.poll(Wait::Until(past)) == 0, "nothing was submitted");
+    let past_deadline = h.setup.io.clock().now;
+    ensure!(h, h.poll(Wait::Until(past_deadline)) == 0, "nothing was submitted");
     // A completion ends the wait before a distant deadline.
     let distant_deadline = h.setup.io.clock().now.after(Duration::from_secs(3600));
     let path = h.path("sub");
@@ -64,28 +65,29 @@ fn deadlines(h: &mut Harness) {
 }
 
 fn poll_without_waiting(h: &mut Harness) {
-    let before = h.setup.io.clock().now;
+    let time_before = h.setup.io.clock().now;
     for _ in 0..10 {
         ensure!(h, h.poll(Wait::No) == 0, "nothing was submitted");
     }
-    ensure!(h, h.setup.io.clock().now >= before, "time does not go back");
+    ensure!(h, h.setup.io.clock().now >= time_before, "time does not go back");
 }
 
+/// A completion returns the tag of its operation unchanged, for several I/O classes and for a value that uses 56 bits.
 fn tags(h: &mut Harness) {
-    let sent = [IoTag::wal(0), IoTag::net(1), IoTag::engine((1 << 56) - 1)];
-    for tag in sent {
+    let submitted_tags = [IoTag::wal(0), IoTag::net(1), IoTag::engine((1 << 56) - 1)];
+    for tag in submitted_tags {
         h.in_flight.insert(tag);
         let path = h.path("sub");
         h.setup.io.submit(tag, Op::CreateDir { path });
     }
-    for tag in sent {
+    for tag in submitted_tags {
         h.wait_ok(tag);
     }
 }
 
 fn random_differs(h: &mut Harness) {
-    let drawn: BTreeSet<u64> = (0..100).map(|_| h.setup.io.random()).collect();
-    ensure!(h, drawn.len() == 100, "a hundred random numbers are all distinct");
+    let numbers: BTreeSet<u64> = (0..100).map(|_| h.setup.io.random()).collect();
+    ensure!(h, numbers.len() == 100, "a hundred random numbers are all distinct");
 }
 
 fn wake_before_wait(h: &mut Harness) {
@@ -110,8 +112,8 @@ fn wake_during_wait(h: &mut Harness) {
     for micros in [40u64, 3_600_000_000] {
         let waker = h.setup.io.waker();
         let waking_thread = std::thread::spawn(move || waker.wake());
-        let until = h.setup.io.clock().now.after(Duration::from_micros(micros));
-        ensure!(h, h.poll(Wait::Briefly(until)) == 0, "a wake-up is not a completion");
+        let deadline = h.setup.io.clock().now.after(Duration::from_micros(micros));
+        ensure!(h, h.poll(Wait::Briefly(deadline)) == 0, "a wake-up is not a completion");
         if waking_thread.join().is_err() {
             h.fail("the waking thread panicked");
         }

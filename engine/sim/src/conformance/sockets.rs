@@ -34,7 +34,7 @@ fn echo(h: &mut Harness) {
     for round in 0..3u8 {
         let message = Bytes::from(vec![round; 11]);
         h.run_ok(Op::Send { conn: client, data: vec![message.clone()].into() });
-        ensure!(h, h.receive_exactly(server, 11) == message, "there");
+        ensure!(h, h.receive_exactly(server, 11) == message, "the request arrives");
         h.run_ok(Op::Send { conn: server, data: vec![message.slice(..5), message.slice(5..)].into() });
         ensure!(h, h.receive_exactly(client, 11) == message, "the reply arrives");
     }
@@ -62,6 +62,8 @@ fn large_vectored_send(h: &mut Harness) {
 fn receive_appends_to_buffer(h: &mut Harness) {
     let (listener, address) = h.listen();
     let (client, server) = h.connect(listener, address);
+    // A `RecvBuffer` fills its aligned buffer first, and then appends up to `room` bytes to `bytes`. Here the aligned
+    // buffer holds "a" and `bytes` holds "x". Each has room for two more bytes, so the fifth byte sent does not fit.
     let mut aligned = h.setup.io.buffers().take(PAGE_BYTES);
     aligned.truncate(3);
     aligned[0] = b'a';
@@ -74,10 +76,10 @@ fn receive_appends_to_buffer(h: &mut Harness) {
             other => h.fail(format!("receive returned {other:?}")),
         };
     }
-    let first = buffer.aligned.as_ref().map(|(aligned, filled)| &aligned[..*filled]);
+    let aligned_bytes = buffer.aligned.as_ref().map(|(aligned, filled)| &aligned[..*filled]);
     ensure!(
         h,
-        first == Some(b"abc") && buffer.bytes == "xyz",
+        aligned_bytes == Some(b"abc") && buffer.bytes == "xyz",
         "received bytes follow the existing bytes, in both buffers"
     );
     ensure!(h, h.receive(server, 16) == b"!", "bytes that did not fit are left for the next receive");
@@ -100,14 +102,14 @@ fn close_seen_without_receive(h: &mut Harness) {
     h.run_ok(Op::Send { conn: client, data: vec![Bytes::from_static(b"unread")].into() });
     ensure!(h, !h.setup.io.is_peer_closed(server), "the peer has not closed yet");
     h.run_ok(Op::Close { conn: client });
-    let seen = (0..10_000).any(|_| {
+    let is_close_seen = (0..10_000).any(|_| {
         h.setup.io.is_peer_closed(server) || {
-            let until = h.setup.io.clock().now.after(Duration::from_millis(1));
-            h.poll(Wait::Until(until));
+            let deadline = h.setup.io.clock().now.after(Duration::from_millis(1));
+            h.poll(Wait::Until(deadline));
             false
         }
     });
-    ensure!(h, seen, "the close is seen though bytes are unread");
+    ensure!(h, is_close_seen, "the close is seen though bytes are unread");
     ensure!(h, h.receive_exactly(server, 6) == b"unread", "the unread bytes can still be received");
     h.run_ok(Op::Close { conn: server });
     ensure!(
@@ -162,7 +164,7 @@ fn send_to_closed_peer(h: &mut Harness) {
     let (listener, address) = h.listen();
     let (client, server) = h.connect(listener, address);
     h.run_ok(Op::Close { conn: server });
-    ensure!(h, h.receive(client, 16).is_empty(), "closed");
+    ensure!(h, h.receive(client, 16).is_empty(), "the client sees the end of the stream");
     // The first sends may still succeed, but one soon fails.
     let mut error_kind = None;
     for _ in 0..1000 {
@@ -180,9 +182,9 @@ fn quiet_send(h: &mut Harness) {
     let (listener, address) = h.listen();
     let (client, server) = h.connect(listener, address);
     let send_op = || Op::SendQuietly { conn: client, data: vec![Bytes::from_static(b"word")].into() };
-    let (send, until) = (h.submit(send_op()), h.setup.io.clock().now.after(Duration::from_millis(20)));
-    ensure!(h, h.poll(Wait::Until(until)) == 1, "the poll that starts the send returns its completion");
-    ensure!(h, h.setup.io.clock().now >= until, "the wait lasts until its deadline");
+    let (send, deadline) = (h.submit(send_op()), h.setup.io.clock().now.after(Duration::from_millis(20)));
+    ensure!(h, h.poll(Wait::Until(deadline)) == 1, "the poll that starts the send returns its completion");
+    ensure!(h, h.setup.io.clock().now >= deadline, "the wait lasts until its deadline");
     h.wait_ok(send);
     let send = h.submit(send_op());
     ensure!(h, h.poll(Wait::No) == 1, "a poll that does not wait also returns the completion");
@@ -197,38 +199,41 @@ fn quiet_send(h: &mut Harness) {
 
 /// Waits for an operation whose completion must end the wait.
 fn wait_for_wake_up(h: &mut Harness, tag: tidelog_io::IoTag) -> Result<Output, tidelog_io::IoError> {
-    let until = h.setup.io.clock().now.after(super::OP_TIMEOUT);
+    let deadline = h.setup.io.clock().now.after(super::OP_TIMEOUT);
     let result = h.wait(tag);
-    ensure!(h, h.setup.io.clock().now < until, "the completion ends the wait");
+    ensure!(h, h.setup.io.clock().now < deadline, "the completion ends the wait");
     result
 }
 
+/// Sends quietly, with nobody receiving, until the connection's buffers are full and a send stalls. Draining the
+/// connection must then complete that send, and deliver every byte exactly once.
 fn stalled_quiet_send(h: &mut Harness) {
-    const BYTES: usize = 50_001;
+    const PAYLOAD_BYTES: usize = 50_001;
     let (listener, address) = h.listen();
-    let payload: Bytes = (0..BYTES).map(|offset| pattern_byte(5, offset)).collect();
+    let payload: Bytes = (0..PAYLOAD_BYTES).map(|offset| pattern_byte(5, offset)).collect();
     for buffers in [vec![payload.clone()], vec![payload.slice(..9), payload.slice(9..)]] {
         let (client, server) = h.connect(listener, address);
-        let mut sends = 0;
-        let stalled = loop {
+        let mut send_count = 0;
+        let stalled_send = loop {
             let send = h.submit(Op::SendQuietly { conn: client, data: buffers.clone().into() });
-            sends += 1;
+            send_count += 1;
             if h.poll(Wait::No) == 0 {
                 break send;
             }
             h.wait_ok(send);
-            ensure!(h, sends < 10_000, "a connection holds a bounded number of bytes");
+            ensure!(h, send_count < 10_000, "a connection holds a bounded number of bytes");
         };
         let mut received = Vec::new();
-        while !h.completed.contains_key(&stalled) && received.len() < sends * BYTES {
+        while !h.completed.contains_key(&stalled_send) && received.len() < send_count * PAYLOAD_BYTES {
             received.extend(h.receive(server, 1 << 20));
         }
-        ensure!(h, wait_for_wake_up(h, stalled).is_ok(), "the stalled send succeeds");
+        ensure!(h, wait_for_wake_up(h, stalled_send).is_ok(), "the stalled send succeeds");
         h.run_ok(Op::Close { conn: client });
-        received.extend(h.receive_exactly(server, (sends * BYTES).saturating_sub(received.len())));
+        received
+            .extend(h.receive_exactly(server, (send_count * PAYLOAD_BYTES).saturating_sub(received.len())));
         ensure!(
             h,
-            received == payload.repeat(sends) && h.receive(server, 1).is_empty(),
+            received == payload.repeat(send_count) && h.receive(server, 1).is_empty(),
             "every byte arrives once, in order"
         );
         h.run_ok(Op::Close { conn: server });
@@ -257,12 +262,14 @@ fn connection_refused(h: &mut Harness) {
 }
 
 fn host_name(h: &mut Harness) {
-    let named: Address = "localhost:0".parse().expect("a name and a port");
-    let Output::Listening { listener, address } = h.run_ok(Op::Listen { address: named.clone() }) else {
+    let named_address: Address = "localhost:0".parse().expect("a name and a port");
+    let Output::Listening { listener, address } = h.run_ok(Op::Listen { address: named_address.clone() })
+    else {
         h.fail("listen returned no listener")
     };
-    let address = named.with_port(address.port());
-    // The name may have several addresses, and the listener has one of them.
+    let address = named_address.with_port(address.port());
+    // The name may have several addresses, and the listener is bound to only one of them. Every connection attempt must
+    // still reach it.
     for _ in 0..2 {
         let (accept, connect) =
             (h.submit(Op::Accept { listener }), h.submit(Op::Connect { address: address.clone() }));
@@ -289,16 +296,17 @@ fn socket_misuse(h: &mut Harness) {
     let (client, server) = h.connect(listener, address);
     // The buffer has no room for received bytes.
     h.expect_error(Op::Recv { conn: server, buffer: RecvBuffer::new(0) }, IoErrorKind::Other);
+    // The aligned buffer claims to hold more bytes than its length.
     let aligned = Some((h.setup.io.buffers().take(PAGE_BYTES), PAGE_BYTES + 1));
     let buffer = RecvBuffer { aligned, room: 1, ..RecvBuffer::new(0) };
     h.expect_error(Op::Recv { conn: server, buffer }, IoErrorKind::Other);
     // A connection allows only one receive in flight.
     let buffer = RecvBuffer::new(PAGE_BYTES);
-    let first = h.submit(Op::Recv { conn: server, buffer });
+    let first_receive = h.submit(Op::Recv { conn: server, buffer });
     let buffer = RecvBuffer::new(PAGE_BYTES);
     h.expect_error(Op::Recv { conn: server, buffer }, IoErrorKind::Other);
     h.run_ok(Op::Send { conn: client, data: vec![Bytes::from_static(b"still fine")].into() });
-    match h.wait_ok(first) {
+    match h.wait_ok(first_receive) {
         Output::Received { bytes, .. } => ensure!(h, bytes > 0, "the first receive is not disturbed"),
         other => h.fail(format!("receive returned {other:?}")),
     }
@@ -307,17 +315,17 @@ fn socket_misuse(h: &mut Harness) {
 
 fn several_connections(h: &mut Harness) {
     let (listener, address) = h.listen();
-    let mut ends = Vec::new();
+    let mut connections = Vec::new();
     for _ in 0..8 {
-        ends.push(h.connect(listener, address));
+        connections.push(h.connect(listener, address));
     }
     let mut tags = Vec::new();
-    for (i, (client, server)) in ends.iter().enumerate() {
+    for (i, (client, server)) in connections.iter().enumerate() {
         let message = Bytes::from(vec![i as u8; 100]);
         tags.push(h.submit(Op::Send { conn: *client, data: vec![message.clone()].into() }));
         tags.push(h.submit(Op::Send { conn: *server, data: vec![message].into() }));
     }
-    for (i, (client, server)) in ends.iter().enumerate() {
+    for (i, (client, server)) in connections.iter().enumerate() {
         ensure!(
             h,
             h.receive_exactly(*server, 100) == vec![i as u8; 100],
@@ -332,7 +340,7 @@ fn several_connections(h: &mut Harness) {
     for tag in tags {
         h.wait_ok(tag);
     }
-    for (client, server) in ends {
+    for (client, server) in connections {
         h.run_ok(Op::Close { conn: server });
         h.run_ok(Op::Close { conn: client });
     }

@@ -1,4 +1,8 @@
 //! The arrival of packets at a node, and the faults of connections.
+//!
+//! The packets model TCP: `Syn`, `SynAck`, `Fin` and `Reset` have their usual meanings; `Credit` is a window update.
+//! An *endpoint* is one node's end of a connection. `from` and `to` are node IDs, and `at` is the simulation's global
+//! time in nanoseconds.
 
 use crate::completion::failed_completion;
 use crate::fault;
@@ -11,6 +15,8 @@ impl WorldState {
     pub(crate) fn deliver(&mut self, at: u64, to: u64, packet: Packet) {
         let from = packet.from;
         if from != to && self.blocked.contains(&(from, to)) {
+            // The link is partitioned. Packets of an established stream wait for it to heal, as TCP would retransmit
+            // them. All other packets are lost.
             if matches!(packet.body, PacketBody::Data(_) | PacketBody::Fin | PacketBody::Credit(_))
                 && let Some(node) = self.nodes.get_mut(&to)
             {
@@ -29,8 +35,9 @@ impl WorldState {
                 self.deliver_syn(at, to, from, from_conn, port, address)
             }
             PacketBody::SynAck => {
-                let endpoint = node.process.as_mut().and_then(|process| process.connecting.remove(&to_conn));
-                match endpoint {
+                let pending_connect =
+                    node.process.as_mut().and_then(|process| process.connecting.remove(&to_conn));
+                match pending_connect {
                     Some((tag, address)) => {
                         let endpoint = self.new_endpoint(to, from, from_conn, address, at);
                         if let Some(process) = self.process(to) {
@@ -81,6 +88,7 @@ impl WorldState {
         }
     }
 
+    /// Handles a connection attempt from `address`. It is refused unless a listener on `port` has room in its backlog.
     fn deliver_syn(
         &mut self,
         at: u64,
@@ -92,11 +100,11 @@ impl WorldState {
     ) {
         let backlog_max = self.config.backlog;
         let listener = self.process(to).and_then(|process| {
-            let mut matching = process
+            let mut available_listeners = process
                 .listeners
                 .iter()
                 .filter(|(_, listening)| listening.port == port && listening.backlog.len() < backlog_max);
-            matching.next().map(|(id, _)| *id)
+            available_listeners.next().map(|(listener, _)| *listener)
         });
         let Some(listener) = listener else {
             let body = PacketBody::Refused;
@@ -116,22 +124,28 @@ impl WorldState {
         self.try_accept(to, listener);
     }
 
-    pub(super) fn break_endpoint(&mut self, id: u64, conn: ConnId, message: &str) {
-        let Some(process) = self.process(id) else { return };
+    /// Marks this node's end of a connection as broken, and fails its pending operations. The peer is not told.
+    pub(super) fn break_endpoint(&mut self, node_id: u64, conn: ConnId, message: &str) {
+        let Some(process) = self.process(node_id) else { return };
         if let Some(endpoint) = process.conns.get_mut(&conn).filter(|endpoint| !endpoint.broken) {
-            let failed = endpoint.abort(IoErrorKind::Disconnected, message);
-            process.ready.extend(failed);
+            let failed_completions = endpoint.abort(IoErrorKind::Disconnected, message);
+            process.ready.extend(failed_completions);
         }
     }
 
-    /// Sends a reset to the peer. With `in_order` it follows the data in transit; otherwise it may overtake it.
-    pub(super) fn reset_peer(&mut self, at: u64, id: u64, conn: ConnId, in_order: bool) {
+    /// Sends a reset to the peer. With `in_order` the reset arrives after the data in transit; otherwise it may
+    /// overtake that data.
+    pub(super) fn reset_peer(&mut self, at: u64, node_id: u64, conn: ConnId, in_order: bool) {
         if in_order {
-            return self.send_in_order(at, id, conn, PacketBody::Reset);
+            return self.send_in_order(at, node_id, conn, PacketBody::Reset);
         }
-        if let Some(endpoint) = self.endpoint(id, conn).filter(|endpoint| !endpoint.broken) {
+        if let Some(endpoint) = self.endpoint(node_id, conn).filter(|endpoint| !endpoint.broken) {
             let (to, to_conn) = (endpoint.peer_node, endpoint.peer_conn);
-            self.send_packet(at, to, Packet { from: id, from_conn: conn, to_conn, body: PacketBody::Reset });
+            self.send_packet(
+                at,
+                to,
+                Packet { from: node_id, from_conn: conn, to_conn, body: PacketBody::Reset },
+            );
         }
     }
 
@@ -139,33 +153,33 @@ impl WorldState {
 
     /// Drops the connections of a process that ends. After a power loss, a peer may get no reset, which leaves its
     /// connection half-open.
-    pub(crate) fn drop_connections(&mut self, at: u64, id: u64, power_lost: bool) {
+    pub(crate) fn drop_connections(&mut self, at: u64, node_id: u64, power_lost: bool) {
         let conns: Vec<ConnId> =
-            self.process(id).map_or_else(Vec::new, |process| process.conns.keys().copied().collect());
+            self.process(node_id).map_or_else(Vec::new, |process| process.conns.keys().copied().collect());
         for conn in conns {
             let is_half_open = power_lost && self.random.coin();
             if is_half_open {
                 self.fault_counts.add(fault::HALF_OPEN, 1);
             } else {
                 let in_order = !power_lost;
-                self.reset_peer(at, id, conn, in_order);
+                self.reset_peer(at, node_id, conn, in_order);
             }
         }
     }
 
     /// Breaks every connection between two nodes.
     pub(crate) fn break_between(&mut self, a: u64, b: u64) {
-        for (id, peer) in [(a, b), (b, a)] {
-            let conns = self.process(id).map_or_else(Vec::new, |process| {
-                let to_peer = process
+        for (node_id, peer) in [(a, b), (b, a)] {
+            let conns = self.process(node_id).map_or_else(Vec::new, |process| {
+                let conns_to_peer = process
                     .conns
                     .iter()
                     .filter(|(_, endpoint)| endpoint.peer_node == peer && !endpoint.broken);
-                to_peer.map(|(conn, _)| *conn).collect()
+                conns_to_peer.map(|(conn, _)| *conn).collect()
             });
             for conn in conns {
                 self.fault_counts.add(fault::BREAK, 1);
-                self.break_endpoint(id, conn, "connection reset");
+                self.break_endpoint(node_id, conn, "connection reset");
             }
         }
     }
@@ -176,10 +190,13 @@ impl WorldState {
             return;
         }
         let now = self.now;
-        let stalled = self.nodes.get_mut(&to).and_then(|node| node.stalled.remove(&from)).unwrap_or_default();
-        let mut lost = std::collections::BTreeMap::new();
-        for packet in stalled {
-            let is_lost = *lost.entry(packet.to_conn).or_insert_with(|| self.random.below(4) == 0);
+        let stalled_packets =
+            self.nodes.get_mut(&to).and_then(|node| node.stalled.remove(&from)).unwrap_or_default();
+        // One connection in four has timed out during the partition. The outcome is drawn once for each connection,
+        // because a stream must not lose only some of its packets.
+        let mut is_lost_by_conn = std::collections::BTreeMap::new();
+        for packet in stalled_packets {
+            let is_lost = *is_lost_by_conn.entry(packet.to_conn).or_insert_with(|| self.random.below(4) == 0);
             if is_lost {
                 if self.endpoint(to, packet.to_conn).is_some_and(|endpoint| !endpoint.broken) {
                     self.fault_counts.add(fault::BROKEN_BY_PARTITION, 1);

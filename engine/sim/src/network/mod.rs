@@ -3,12 +3,16 @@
 //!
 //! Each endpoint belongs to its node, and learns about the other endpoint only through packets. A node that runs ahead
 //! of the world for a while (see [`crate::World`]) therefore cannot change the current state of its peers.
+//!
+//! In the functions below, `node_id` is the node that acts, and `at` is the global simulation time of the action in
+//! nanoseconds. A stream is *framed* if [`crate::World::set_framing`] has told the simulation where its messages
+//! (frames) end, so that whole messages can be dropped or duplicated.
 
 mod delivery;
 
 use crate::completion::{cancelled_completion, failed_completion};
 use crate::fault;
-use crate::node::{NodeEvent, Process};
+use crate::node::{FIRST_EPHEMERAL_PORT, NodeEvent, Process};
 use crate::socket::{Endpoint, Listener, Packet, PacketBody, PendingReceive, SendAction};
 use crate::state::WorldState;
 use bytes::Bytes;
@@ -23,6 +27,8 @@ use tidelog_types::Address;
 const FRAME_BYTES_MAX: usize = 16 << 20;
 /// The largest payload of a packet.
 const PACKET_BYTES_MAX: u64 = 64 << 10;
+/// The largest payload of the tiny packets that an uneven network sends now and then.
+const TINY_PACKET_BYTES_MAX: u64 = 64;
 
 /// Returns the IP address of a node.
 pub(crate) fn ip(node: u64) -> IpAddr {
@@ -43,16 +49,16 @@ fn node_of(address: SocketAddr, local_node: u64) -> Option<u64> {
 }
 
 impl WorldState {
-    fn process(&mut self, id: u64) -> Option<&mut Process> {
-        self.nodes.get_mut(&id)?.process.as_mut()
+    fn process(&mut self, node_id: u64) -> Option<&mut Process> {
+        self.nodes.get_mut(&node_id)?.process.as_mut()
     }
 
-    fn endpoint(&mut self, id: u64, conn: ConnId) -> Option<&mut Endpoint> {
-        self.process(id)?.conns.get_mut(&conn)
+    fn endpoint(&mut self, node_id: u64, conn: ConnId) -> Option<&mut Endpoint> {
+        self.process(node_id)?.conns.get_mut(&conn)
     }
 
-    pub(crate) fn is_peer_closed(&self, id: u64, conn: ConnId) -> bool {
-        let endpoint = self.nodes.get(&id).and_then(|node| node.process.as_ref()?.conns.get(&conn));
+    pub(crate) fn is_peer_closed(&self, node_id: u64, conn: ConnId) -> bool {
+        let endpoint = self.nodes.get(&node_id).and_then(|node| node.process.as_ref()?.conns.get(&conn));
         endpoint.is_some_and(|endpoint| endpoint.fin || endpoint.broken)
     }
 
@@ -61,6 +67,7 @@ impl WorldState {
             return self.random.between(self.config.loopback_ns);
         }
         let base_ns = self.random.between(self.config.network_ns);
+        // On an uneven network, one packet in 64 takes ten times as long.
         if self.config.uneven_network && self.random.below(64) == 0 { base_ns * 10 } else { base_ns }
     }
 
@@ -71,20 +78,25 @@ impl WorldState {
     }
 
     /// Sends a packet that arrives after all earlier packets of the connection.
-    fn send_in_order(&mut self, at: u64, id: u64, conn: ConnId, body: PacketBody) {
-        let Some(endpoint) = self.endpoint(id, conn) else { return };
-        let (to, to_conn, last) = (endpoint.peer_node, endpoint.peer_conn, endpoint.last_arrival);
+    fn send_in_order(&mut self, at: u64, node_id: u64, conn: ConnId, body: PacketBody) {
+        let Some(endpoint) = self.endpoint(node_id, conn) else { return };
+        let (to, to_conn, last_arrival) = (endpoint.peer_node, endpoint.peer_conn, endpoint.last_arrival);
         let bytes = if let PacketBody::Data(data) = &body { data.len() as u64 } else { 0 };
-        let arrival = last.max(at + self.latency(id, to)) + bytes / self.config.network_bytes_per_us;
-        if let Some(endpoint) = self.endpoint(id, conn) {
+        let arrival =
+            last_arrival.max(at + self.latency(node_id, to)) + bytes / self.config.network_bytes_per_us;
+        if let Some(endpoint) = self.endpoint(node_id, conn) {
             endpoint.last_arrival = arrival;
         }
-        self.schedule(to, arrival, NodeEvent::Packet(Packet { from: id, from_conn: conn, to_conn, body }));
+        self.schedule(
+            to,
+            arrival,
+            NodeEvent::Packet(Packet { from: node_id, from_conn: conn, to_conn, body }),
+        );
     }
 
     fn new_endpoint(
         &self,
-        id: u64,
+        node_id: u64,
         peer_node: u64,
         peer_conn: ConnId,
         peer_address: SocketAddr,
@@ -97,9 +109,9 @@ impl WorldState {
             sending: None,
             outbox: VecDeque::new(),
             partial_frame: Vec::new(),
-            framed: self.framed_nodes.contains(&id)
+            framed: self.framed_nodes.contains(&node_id)
                 && self.framed_nodes.contains(&peer_node)
-                && id != peer_node,
+                && node_id != peer_node,
             unacked: 0,
             last_arrival: arrival,
             inbox: VecDeque::new(),
@@ -112,29 +124,35 @@ impl WorldState {
     // Operations of a process.
 
     /// Resolves the address of an operation. If the host name is unknown, fails the operation and returns `None`.
-    pub(crate) fn resolve(&mut self, at: u64, id: u64, tag: IoTag, address: &Address) -> Option<SocketAddr> {
+    pub(crate) fn resolve(
+        &mut self,
+        at: u64,
+        node_id: u64,
+        tag: IoTag,
+        address: &Address,
+    ) -> Option<SocketAddr> {
         let node = address
             .name()
-            .and_then(|name| if name == "localhost" { Some(&id) } else { self.host_names.get(name) });
+            .and_then(|name| if name == "localhost" { Some(&node_id) } else { self.host_names.get(name) });
         let resolved = node.map(|node| SocketAddr::new(ip(*node), address.port())).or(address.socket());
         if resolved.is_none() {
             let completion =
                 failed_completion(tag, IoErrorKind::Other, "look up", &address.to_string(), "name not known");
-            self.complete_soon(at, id, completion);
+            self.complete_soon(at, node_id, completion);
         }
         resolved
     }
 
-    pub(crate) fn listen(&mut self, at: u64, id: u64, tag: IoTag, address: SocketAddr) {
+    pub(crate) fn listen(&mut self, at: u64, node_id: u64, tag: IoTag, address: SocketAddr) {
         let subject = address.to_string();
-        let is_local = node_of(address, id) == Some(id);
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let is_local = node_of(address, node_id) == Some(node_id);
+        let Some(node) = self.nodes.get_mut(&node_id) else { return };
         let Some(process) = &mut node.process else { return };
-        let is_in_use = |port: u16| process.listeners.values().any(|listening| listening.port == port);
+        let is_in_use = |port: u16| process.listeners.values().any(|socket| socket.port == port);
         let mut port = address.port();
         while port == 0 || (address.port() == 0 && is_in_use(port)) {
             port = node.next_port;
-            node.next_port = node.next_port.checked_add(1).unwrap_or(40_000);
+            node.next_port = node.next_port.checked_add(1).unwrap_or(FIRST_EPHEMERAL_PORT);
         }
         let completion = if !is_local {
             failed_completion(tag, IoErrorKind::Other, "listen", &subject, "not an address of this node")
@@ -148,77 +166,83 @@ impl WorldState {
             let address = SocketAddr::new(address.ip(), port);
             Completion { tag, result: Ok(Output::Listening { listener, address }) }
         };
-        self.complete_soon(at, id, completion);
+        self.complete_soon(at, node_id, completion);
     }
 
-    pub(crate) fn accept(&mut self, at: u64, id: u64, tag: IoTag, listener: ListenerId) {
-        let Some(process) = self.process(id) else { return };
+    pub(crate) fn accept(&mut self, at: u64, node_id: u64, tag: IoTag, listener: ListenerId) {
+        let Some(process) = self.process(node_id) else { return };
         match process.listeners.get_mut(&listener) {
-            Some(listening) => {
-                listening.accepting.push_back(tag);
-                self.try_accept(id, listener);
+            Some(socket) => {
+                socket.accepting.push_back(tag);
+                self.try_accept(node_id, listener);
             }
             None => {
                 let completion = failed_completion(tag, IoErrorKind::Other, "accept", "", "no such listener");
-                self.complete_soon(at, id, completion);
+                self.complete_soon(at, node_id, completion);
             }
         }
     }
 
-    fn try_accept(&mut self, id: u64, listener: ListenerId) {
-        let Some(process) = self.process(id) else { return };
+    /// Pairs the listener's established connections with its pending `Accept` operations.
+    fn try_accept(&mut self, node_id: u64, listener: ListenerId) {
+        let Some(process) = self.process(node_id) else { return };
         let Process { listeners, conns, ready, .. } = process;
-        let Some(listening) = listeners.get_mut(&listener) else { return };
+        let Some(socket) = listeners.get_mut(&listener) else { return };
         while let (Some(conn), Some(tag)) =
-            (listening.backlog.front().copied(), listening.accepting.front().copied())
+            (socket.backlog.front().copied(), socket.accepting.front().copied())
         {
-            listening.backlog.pop_front();
+            socket.backlog.pop_front();
             // A connection that broke before it was accepted is still accepted, and fails on its first use.
             if let Some(endpoint) = conns.get(&conn) {
-                listening.accepting.pop_front();
+                socket.accepting.pop_front();
                 let peer = endpoint.peer_address;
                 ready.push_back(Completion { tag, result: Ok(Output::Connected { conn, peer }) });
             }
         }
     }
 
-    pub(crate) fn close_listener(&mut self, at: u64, id: u64, tag: IoTag, listener: ListenerId) {
-        let Some(process) = self.process(id) else { return };
-        let Some(listening) = process.listeners.remove(&listener) else {
+    pub(crate) fn close_listener(&mut self, at: u64, node_id: u64, tag: IoTag, listener: ListenerId) {
+        let Some(process) = self.process(node_id) else { return };
+        let Some(socket) = process.listeners.remove(&listener) else {
             let completion = failed_completion(tag, IoErrorKind::Other, "close", "", "no such listener");
-            return self.complete_soon(at, id, completion);
+            return self.complete_soon(at, node_id, completion);
         };
         process.ready.extend(
-            listening.accepting.into_iter().map(|t| cancelled_completion(t, "the listener was closed")),
+            socket
+                .accepting
+                .into_iter()
+                .map(|accept_tag| cancelled_completion(accept_tag, "the listener was closed")),
         );
-        for conn in listening.backlog {
-            self.reset_peer(at, id, conn, true);
-            if let Some(process) = self.process(id) {
+        for conn in socket.backlog {
+            let in_order = true;
+            self.reset_peer(at, node_id, conn, in_order);
+            if let Some(process) = self.process(node_id) {
                 process.conns.remove(&conn);
             }
         }
-        self.complete_soon(at, id, Completion { tag, result: Ok(Output::Done) });
+        self.complete_soon(at, node_id, Completion { tag, result: Ok(Output::Done) });
     }
 
-    pub(crate) fn connect(&mut self, at: u64, id: u64, tag: IoTag, address: SocketAddr) {
+    pub(crate) fn connect(&mut self, at: u64, node_id: u64, tag: IoTag, address: SocketAddr) {
         self.next_handle += 1;
         let conn = ConnId(self.next_handle);
         let timeout = at + self.config.connect_timeout_ns;
-        let Some(node) = self.nodes.get_mut(&id) else { return };
+        let Some(node) = self.nodes.get_mut(&node_id) else { return };
         let port = node.next_port;
-        node.next_port = node.next_port.checked_add(1).unwrap_or(40_000);
+        node.next_port = node.next_port.checked_add(1).unwrap_or(FIRST_EPHEMERAL_PORT);
         let Some(process) = &mut node.process else { return };
         process.connecting.insert(conn, (tag, address));
-        self.schedule(id, timeout, NodeEvent::ConnectTimeout { conn });
-        if let Some(to) = node_of(address, id).filter(|to| self.nodes.contains_key(to)) {
-            let source_ip = if to == id { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { ip(id) };
+        self.schedule(node_id, timeout, NodeEvent::ConnectTimeout { conn });
+        if let Some(to) = node_of(address, node_id).filter(|to| self.nodes.contains_key(to)) {
+            let source_ip = if to == node_id { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { ip(node_id) };
             let body = PacketBody::Syn { port: address.port(), from: SocketAddr::new(source_ip, port) };
-            self.send_packet(at, to, Packet { from: id, from_conn: conn, to_conn: ConnId(0), body });
+            // The peer has no endpoint yet, so `to_conn` is only a placeholder.
+            self.send_packet(at, to, Packet { from: node_id, from_conn: conn, to_conn: ConnId(0), body });
         }
     }
 
-    pub(crate) fn connect_timeout(&mut self, id: u64, conn: ConnId) {
-        let Some(process) = self.process(id) else { return };
+    pub(crate) fn connect_timeout(&mut self, node_id: u64, conn: ConnId) {
+        let Some(process) = self.process(node_id) else { return };
         if let Some((tag, address)) = process.connecting.remove(&conn) {
             process.ready.push_back(failed_completion(
                 tag,
@@ -234,12 +258,12 @@ impl WorldState {
     pub(crate) fn send(
         &mut self,
         at: u64,
-        id: u64,
+        node_id: u64,
         (tag, quiet): (IoTag, QuietPoll),
         conn: ConnId,
         data: BufferList,
     ) {
-        let error = match self.endpoint(id, conn) {
+        let error = match self.endpoint(node_id, conn) {
             None => Some((IoErrorKind::Other, "no such connection")),
             Some(endpoint) if endpoint.broken => Some((IoErrorKind::Disconnected, "connection reset")),
             Some(endpoint) if endpoint.sending.is_some() => {
@@ -251,20 +275,22 @@ impl WorldState {
             }
         };
         if let Some((kind, message)) = error {
-            return self.complete_soon(at, id, failed_completion(tag, kind, "send", "", message));
+            return self.complete_soon(at, node_id, failed_completion(tag, kind, "send", "", message));
         }
-        self.fill_outbox(id, conn, data);
-        self.flush_outbox(at, id, conn);
+        self.fill_outbox(node_id, conn, data);
+        self.flush_outbox(at, node_id, conn);
     }
 
     /// Queues data for sending. A unit is a frame if the stream is framed, and otherwise one buffer; faults are drawn
     /// for each unit.
-    fn fill_outbox(&mut self, id: u64, conn: ConnId, data: BufferList) {
+    fn fill_outbox(&mut self, node_id: u64, conn: ConnId, data: BufferList) {
         let faults = self.plan.net;
         let (frame_length, is_frame_protected) = (self.frame_length, self.is_frame_protected);
         let WorldState { nodes, random, fault_counts, .. } = self;
-        let Some(endpoint) =
-            nodes.get_mut(&id).and_then(|n| n.process.as_mut()).and_then(|it| it.conns.get_mut(&conn))
+        let Some(endpoint) = nodes
+            .get_mut(&node_id)
+            .and_then(|n| n.process.as_mut())
+            .and_then(|process| process.conns.get_mut(&conn))
         else {
             return;
         };
@@ -275,26 +301,28 @@ impl WorldState {
                     endpoint.partial_frame.extend_from_slice(chunk);
                 }
                 let buffered = Bytes::from(std::mem::take(&mut endpoint.partial_frame));
-                let mut rest = buffered;
-                while let Some(length) = frame_length(&rest).filter(|n| (1..=rest.len()).contains(n)) {
-                    units.push(rest.split_to(length));
+                let mut unsplit_bytes = buffered;
+                while let Some(length) =
+                    frame_length(&unsplit_bytes).filter(|n| (1..=unsplit_bytes.len()).contains(n))
+                {
+                    units.push(unsplit_bytes.split_to(length));
                 }
-                if rest.len() > FRAME_BYTES_MAX {
+                if unsplit_bytes.len() > FRAME_BYTES_MAX {
                     endpoint.framed = false;
-                    units.push(rest);
+                    units.push(unsplit_bytes);
                 } else {
-                    endpoint.partial_frame = rest.to_vec();
+                    endpoint.partial_frame = unsplit_bytes.to_vec();
                 }
             }
             _ => units = data.into_iter().filter(|chunk| !chunk.is_empty()).collect(),
         }
-        let between_nodes = endpoint.peer_node != id;
+        let is_remote_peer = endpoint.peer_node != node_id;
         for unit in units {
-            if between_nodes && random.chance(faults.break_connection) {
+            if is_remote_peer && random.chance(faults.break_connection) {
                 fault_counts.add(fault::BREAK, 1);
                 endpoint.outbox.push_back(SendAction::Break);
             }
-            if between_nodes && random.chance(faults.delay) {
+            if is_remote_peer && random.chance(faults.delay) {
                 fault_counts.add(fault::DELAY, 1);
                 endpoint.outbox.push_back(SendAction::Delay(random.between(faults.delay_ns)));
             }
@@ -310,21 +338,21 @@ impl WorldState {
         }
     }
 
-    /// Sends as much as the window allows.
-    fn flush_outbox(&mut self, at: u64, id: u64, conn: ConnId) {
+    /// Sends as much as the flow-control window allows, and completes the pending send once the outbox is empty.
+    fn flush_outbox(&mut self, at: u64, node_id: u64, conn: ConnId) {
         let window = self.config.window_bytes;
         loop {
-            let Some(endpoint) = self.endpoint(id, conn) else { return };
+            let Some(endpoint) = self.endpoint(node_id, conn) else { return };
             match endpoint.outbox.front_mut() {
                 None => {
                     let Some((tag, quiet)) = endpoint.sending.take() else { return };
                     let completion = Completion { tag, result: Ok(Output::Done) };
-                    match self.process(id).filter(|process| process.quiet_sends.is_quiet(quiet)) {
+                    match self.process(node_id).filter(|process| process.quiet_sends.is_quiet(quiet)) {
                         Some(process) => {
                             process.quiet_sends.record_success(quiet);
                             process.ready.push_back(completion);
                         }
-                        None => self.complete_soon(at, id, completion),
+                        None => self.complete_soon(at, node_id, completion),
                     }
                     return;
                 }
@@ -334,38 +362,42 @@ impl WorldState {
                 }
                 Some(SendAction::Break) => {
                     let in_order = self.random.coin();
-                    self.reset_peer(at, id, conn, in_order);
-                    self.break_endpoint(id, conn, "connection reset");
+                    self.reset_peer(at, node_id, conn, in_order);
+                    self.break_endpoint(node_id, conn, "connection reset");
                     return;
                 }
                 Some(SendAction::Bytes(bytes)) => {
-                    let room = window - endpoint.unacked;
-                    if room == 0 {
+                    let window_room = window - endpoint.unacked;
+                    if window_room == 0 {
                         return;
                     }
                     let len = bytes.len();
                     // One in four packets is tiny, so that packet boundaries also fall inside headers.
-                    let tiny = self.config.uneven_network && self.random.below(4) == 0;
-                    let max_len = if tiny { 64 } else { PACKET_BYTES_MAX };
-                    let drawn = usize::try_from(self.random.between((1, max_len))).unwrap_or(1);
-                    let count = if max_len > 64 { len.min(PACKET_BYTES_MAX as usize) } else { drawn }
-                        .min(room)
-                        .min(len);
-                    let Some(endpoint) = self.endpoint(id, conn) else { return };
+                    let is_tiny = self.config.uneven_network && self.random.below(4) == 0;
+                    let max_len = if is_tiny { TINY_PACKET_BYTES_MAX } else { PACKET_BYTES_MAX };
+                    let random_len = usize::try_from(self.random.between((1, max_len))).unwrap_or(1);
+                    let packet_len = if max_len > TINY_PACKET_BYTES_MAX {
+                        len.min(PACKET_BYTES_MAX as usize)
+                    } else {
+                        random_len
+                    }
+                    .min(window_room)
+                    .min(len);
+                    let Some(endpoint) = self.endpoint(node_id, conn) else { return };
                     let Some(SendAction::Bytes(bytes)) = endpoint.outbox.front_mut() else { return };
-                    let chunk = bytes.split_to(count);
+                    let chunk = bytes.split_to(packet_len);
                     if bytes.is_empty() {
                         endpoint.outbox.pop_front();
                     }
-                    endpoint.unacked += count;
-                    self.send_in_order(at, id, conn, PacketBody::Data(chunk));
+                    endpoint.unacked += packet_len;
+                    self.send_in_order(at, node_id, conn, PacketBody::Data(chunk));
                 }
             }
         }
     }
 
-    pub(crate) fn recv(&mut self, at: u64, id: u64, tag: IoTag, conn: ConnId, buffer: RecvBuffer) {
-        let error = match self.endpoint(id, conn) {
+    pub(crate) fn recv(&mut self, at: u64, node_id: u64, tag: IoTag, conn: ConnId, buffer: RecvBuffer) {
+        let error = match self.endpoint(node_id, conn) {
             None => Some((IoErrorKind::Other, "no such connection")),
             Some(_) if buffer.free() == 0 => Some((IoErrorKind::Other, "no room in the buffer")),
             Some(endpoint) if endpoint.broken => Some((IoErrorKind::Disconnected, "connection reset")),
@@ -379,67 +411,69 @@ impl WorldState {
         };
         match error {
             Some((kind, message)) => {
-                self.complete_soon(at, id, failed_completion(tag, kind, "receive", "", message))
+                self.complete_soon(at, node_id, failed_completion(tag, kind, "receive", "", message))
             }
-            None => self.try_receive(at, id, conn),
+            None => self.try_receive(at, node_id, conn),
         }
     }
 
-    fn try_receive(&mut self, at: u64, id: u64, conn: ConnId) {
-        let is_short = self.config.uneven_network && self.random.below(8) == 0;
+    /// Completes the pending receive if data or a FIN has arrived, and reopens the sender's window by the bytes read.
+    fn try_receive(&mut self, at: u64, node_id: u64, conn: ConnId) {
+        // On an uneven network, one receive in eight may return only a part of the available bytes.
+        let is_short_read = self.config.uneven_network && self.random.below(8) == 0;
         let random_bits = self.random.bits();
-        let Some(endpoint) = self.endpoint(id, conn) else { return };
-        let available: usize = endpoint.inbox.iter().map(Bytes::len).sum();
-        if available == 0 && !endpoint.fin {
+        let Some(endpoint) = self.endpoint(node_id, conn) else { return };
+        let available_bytes: usize = endpoint.inbox.iter().map(Bytes::len).sum();
+        if available_bytes == 0 && !endpoint.fin {
             return;
         }
         let Some(PendingReceive { tag, mut buffer }) = endpoint.receiving.take() else { return };
-        let mut len = available.min(buffer.free());
-        if is_short && len > 1 {
+        let mut len = available_bytes.min(buffer.free());
+        if is_short_read && len > 1 {
             len = 1 + usize::try_from(random_bits % len as u64).unwrap_or(0);
         }
-        let (mut remaining, mut crc) = (len, 0);
-        while remaining > 0 {
+        let (mut remaining_bytes, mut crc) = (len, 0);
+        while remaining_bytes > 0 {
             let Some(front) = endpoint.inbox.front_mut() else { break };
-            let chunk = front.split_to(front.len().min(remaining));
+            let chunk = front.split_to(front.len().min(remaining_bytes));
             if front.is_empty() {
                 endpoint.inbox.pop_front();
             }
-            remaining -= buffer.put(&chunk);
+            remaining_bytes -= buffer.put(&chunk);
             crc = crc32c::crc32c_append(crc, &chunk);
         }
         let (peer, peer_conn) = (endpoint.peer_node, endpoint.peer_conn);
         let completion = Completion { tag, result: Ok(Output::Received { buffer, bytes: len }) };
-        if let Some(process) = self.process(id) {
+        if let Some(process) = self.process(node_id) {
             process.ready.push_back(completion);
         }
-        self.trace.note(at, id, "received", &[conn.0, len as u64, u64::from(crc)]);
+        self.trace.note(at, node_id, "received", &[conn.0, len as u64, u64::from(crc)]);
         if len > 0 {
             let packet =
-                Packet { from: id, from_conn: conn, to_conn: peer_conn, body: PacketBody::Credit(len) };
+                Packet { from: node_id, from_conn: conn, to_conn: peer_conn, body: PacketBody::Credit(len) };
             self.send_packet(at, peer, packet);
         }
     }
 
-    pub(crate) fn close(&mut self, at: u64, id: u64, tag: IoTag, conn: ConnId) {
-        let Some(endpoint) = self.endpoint(id, conn) else {
+    pub(crate) fn close(&mut self, at: u64, node_id: u64, tag: IoTag, conn: ConnId) {
+        let Some(endpoint) = self.endpoint(node_id, conn) else {
             let completion = failed_completion(tag, IoErrorKind::Other, "close", "", "no such connection");
-            return self.complete_soon(at, id, completion);
+            return self.complete_soon(at, node_id, completion);
         };
         if !endpoint.broken {
             // The data of an earlier send leaves before the FIN.
-            let rest = Bytes::from(std::mem::take(&mut endpoint.partial_frame));
-            if !rest.is_empty() && endpoint.outbox.is_empty() {
-                self.send_in_order(at, id, conn, PacketBody::Data(rest));
+            let partial_frame = Bytes::from(std::mem::take(&mut endpoint.partial_frame));
+            if !partial_frame.is_empty() && endpoint.outbox.is_empty() {
+                self.send_in_order(at, node_id, conn, PacketBody::Data(partial_frame));
             }
-            self.send_in_order(at, id, conn, PacketBody::Fin);
+            self.send_in_order(at, node_id, conn, PacketBody::Fin);
         }
-        if let Some(process) = self.process(id)
+        if let Some(process) = self.process(node_id)
             && let Some(mut endpoint) = process.conns.remove(&conn)
         {
             let cancelled = endpoint.abort(IoErrorKind::Cancelled, "the connection was closed");
             process.ready.extend(cancelled);
         }
-        self.complete_soon(at, id, Completion { tag, result: Ok(Output::Done) });
+        self.complete_soon(at, node_id, Completion { tag, result: Ok(Output::Done) });
     }
 }

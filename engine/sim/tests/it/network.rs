@@ -1,4 +1,8 @@
-//! Tests of connections between nodes, which are driven tick by tick.
+//! Tests of TCP connections between simulated nodes.
+//!
+//! A `World` is the simulator, and its seed determines all random choices. It gives a node a *tick* (one iteration of
+//! its event loop) whenever the node has I/O completions to handle. `kill` ends only a node's process, while `crash`
+//! simulates a power loss of its machine. In this file, a *partition* is a network partition.
 
 use bytes::Bytes;
 use core::time::Duration;
@@ -7,7 +11,9 @@ use tidelog_io::{Completion, ConnId, Io, IoErrorKind, IoTag, ListenerId, Op, Out
 use tidelog_sim::{NetFaults, Rate, SimEvent, SimIo, World, WorldConfig};
 use tidelog_types::limits::PAGE_BYTES;
 
+/// One second of simulated time, in nanoseconds.
 const SECOND: u64 = 1_000_000_000;
+// The tags that identify each kind of operation in its completion.
 const LISTEN: IoTag = IoTag::net(1);
 const ACCEPT: IoTag = IoTag::net(2);
 const CONNECT: IoTag = IoTag::net(3);
@@ -19,6 +25,7 @@ struct Peer {
     io: SimIo,
     conn: Option<ConnId>,
     received: Vec<u8>,
+    /// Whether the peer submits receives. If not, data backs up in the connection.
     is_reading: bool,
     completed_sends: usize,
     listener: Option<ListenerId>,
@@ -42,6 +49,7 @@ impl Peer {
         }
     }
 
+    /// Submits the next receive, if the peer is connected and reading.
     fn receive(&mut self) {
         if let (Some(conn), true) = (self.conn, self.is_reading) {
             let buffer = tidelog_io::RecvBuffer::new(PAGE_BYTES);
@@ -50,14 +58,14 @@ impl Peer {
     }
 
     fn send(&mut self, data: Vec<Bytes>) {
-        let conn = self.conn.expect("connected");
+        let conn = self.conn.expect("the peer is connected before it sends");
         self.io.submit(SEND, Op::Send { conn, data: data.into() });
     }
 
     fn tick(&mut self) {
-        let mut out: Vec<Completion> = Vec::new();
-        self.io.poll(Wait::No, &mut out);
-        for completion in out {
+        let mut completions: Vec<Completion> = Vec::new();
+        self.io.poll(Wait::No, &mut completions);
+        for completion in completions {
             match completion.result {
                 Ok(Output::Listening { listener, .. }) => {
                     self.listener = Some(listener);
@@ -89,6 +97,7 @@ impl Peer {
     }
 }
 
+/// A world with two peers, on nodes 1 and 2.
 struct Net {
     world: World,
     peers: BTreeMap<u64, Peer>,
@@ -105,6 +114,7 @@ impl Net {
         net
     }
 
+    /// Sets up two nodes, with node 2 listening on port 7000.
     fn listening(world: World) -> Net {
         let peers = [1, 2].into_iter().map(|id| (id, Peer::new(world.boot(id)))).collect();
         let mut net = Net { world, peers };
@@ -118,6 +128,7 @@ impl Net {
         self.peers.get_mut(&id).unwrap()
     }
 
+    /// Advances simulated time by `ns` nanoseconds, and runs the peers' ticks.
     fn run_for(&mut self, ns: u64) {
         let until = self.world.now() + ns;
         while let Some(event) = self.world.step_until(until) {
@@ -189,16 +200,17 @@ fn connect_is_refused_on_closed_port_and_times_out_on_missing_node() {
 
 #[test]
 fn crash_breaks_connections_immediately_or_after_reboot() {
-    let (mut immediate, mut after_reboot) = (0, 0);
+    let (mut broken_immediately, mut broken_after_reboot) = (0, 0);
     for seed in 0..20 {
         let mut net = Net::connected(World::new(seed));
         net.world.crash(2);
         net.run_for(SECOND);
         if net.peer(1).errors == [(RECV, IoErrorKind::Disconnected)] {
-            immediate += 1;
+            broken_immediately += 1;
             continue;
         }
-        after_reboot += 1;
+        // Node 1 has not noticed the crash. It finds out when it sends to the rebooted node.
+        broken_after_reboot += 1;
         assert!(net.peer(1).errors.is_empty());
         let io = net.world.boot(2);
         net.peers.insert(2, Peer::new(io));
@@ -206,7 +218,7 @@ fn crash_breaks_connections_immediately_or_after_reboot() {
         net.run_for(SECOND);
         assert_eq!(net.peer(1).errors, [(RECV, IoErrorKind::Disconnected)]);
     }
-    assert!(immediate > 0 && after_reboot > 0);
+    assert!(broken_immediately > 0 && broken_after_reboot > 0);
 }
 
 #[test]
@@ -304,14 +316,15 @@ fn frames_are_dropped_or_duplicated_but_never_torn() {
     let world = World::new(9);
     world.set_framing(&[1, 2], frame_length);
     let mut net = Net::connected(world);
-    let tenth = Rate::percent(10);
+    let ten_percent = Rate::percent(10);
     net.world.set_net_faults(NetFaults {
-        drop: tenth,
-        duplicate: tenth,
-        delay: tenth,
+        drop: ten_percent,
+        duplicate: ten_percent,
+        delay: ten_percent,
         delay_ns: (1_000_000, 20_000_000),
         ..NetFaults::NONE
     });
+    // Each frame is the length 3, followed by three copies of the frame's number.
     let frames: Vec<Vec<u8>> = (0..200u8).map(|n| vec![3, n, n, n]).collect();
     // Frames that are split over several sends are reassembled.
     let data = frames.concat();
@@ -327,7 +340,7 @@ fn frames_are_dropped_or_duplicated_but_never_torn() {
             frame[1]
         })
         .collect();
-    assert!(frame_numbers.is_sorted(), "in order");
+    assert!(frame_numbers.is_sorted(), "frames must not be reordered");
     let counts = net.world.fault_counts();
     let (dropped, duplicated) = (counts["frame dropped"], counts["frame duplicated"]);
     assert!(dropped > 5 && duplicated > 5 && counts["network delay"] > 5, "{counts:?}");
@@ -356,8 +369,12 @@ fn paused_process_receives_data_after_pause() {
     assert_eq!(net.peer(2).received, b"wake up");
 }
 
+/// The completion of a `SendQuietly` that succeeds at once does not wake the node: it is returned by the next poll. But
+/// if the send is still in flight after a poll, its completion does trigger a tick.
 #[test]
 fn quiet_send_triggers_tick_only_if_it_outlasts_a_poll() {
+    // The small send completes at once, and the large send only when the receiver reads. The expected numbers of
+    // completed sends are those before a manual tick, after it, and after the receiver has read the data.
     for (bytes, expected_sends) in [(100, [0, 1, 1]), (4 * WorldConfig::default().window_bytes, [0, 0, 1])] {
         let mut net = Net::connected(World::new(1));
         let conn = net.peer(1).conn.unwrap();

@@ -4,7 +4,10 @@
 //! *borrowed* instead, which means that they are written from the caller's memory (see `chunk`). A record never crosses
 //! a chunk boundary. If a record does not fit, a padding record fills the chunk up to the next page boundary, where the
 //! chunk then ends. The first chunk is as large as recent batches were, and later chunks double in size. `spans` builds
-//! the footer's list of the records.
+//! the footer's list of the records, whose items are called *spans*.
+//!
+//! *Control records* are the records that are not log entries, such as hard state and truncations. A part of each batch
+//! is reserved for them, so that they still fit when entries have filled the batch.
 
 use crate::batch::chunk::Chunk;
 use crate::batch::frozen::{BatchExtent, BatchIdentity, BatchLink, FrozenBatch, OffsetBuffers};
@@ -51,6 +54,8 @@ pub(crate) struct GrowingBatch {
     records_crc: HeadersChecksum,
     payload_bytes: u64,
     spans: BatchSpans,
+    /// The newest ticket (a replica's sequence number for a write) of each partition in this batch. The tickets are
+    /// reported when the batch is durable.
     tickets: Vec<(PartitionId, Ticket)>,
     /// Empty ticket lists of earlier batches, retained for reuse.
     spare_ticket_lists: Vec<Vec<(PartitionId, Ticket)>>,
@@ -109,37 +114,42 @@ impl GrowingBatch {
             RecordClass::Bulk | RecordClass::Reclaim => (ENTRY_SPANS_MAX, self.reserve),
             RecordClass::Control => (SPANS_MAX, 0),
         };
-        let footer = round_up_to_page(self.spans.footer_bytes(extra_spans));
+        let footer_len = round_up_to_page(self.spans.footer_bytes(extra_spans));
         self.spans.current().len() + extra_spans <= spans_max
-            && round_up_to_page(end) + footer + reserve <= self.limit
+            && round_up_to_page(end) + footer_len + reserve <= self.limit
     }
 
-    /// Plans the placement of records of these shapes, which add at most `spans` spans. Returns `None` unless all fit.
+    /// Plans the placement of records of these shapes, which add at most `extra_spans` spans. Returns `None` unless all
+    /// of the records fit.
     #[inline]
     pub(crate) fn plan(
         &self,
         shapes: impl Iterator<Item = RecordShape>,
-        spans: usize,
+        extra_spans: usize,
         class: RecordClass,
     ) -> Option<RecordPlacement> {
         let offset = self.offset.max(BATCH_HEADER_BYTES);
-        let (bytes, borrowed) = measure(shapes);
-        let (end, chunk) = match self.chunks.last() {
-            None => (offset + bytes, Some(offset + bytes - borrowed)),
-            Some(chunk) if offset + bytes - borrowed <= chunk.end() => (offset + bytes, None),
-            Some(_) => (round_up_to_page(offset) + bytes, Some(bytes - borrowed)),
+        let (bytes, borrowed_bytes) = measure(shapes);
+        let (end, new_chunk_bytes) = match self.chunks.last() {
+            None => (offset + bytes, Some(offset + bytes - borrowed_bytes)),
+            Some(chunk) if offset + bytes - borrowed_bytes <= chunk.end() => (offset + bytes, None),
+            Some(_) => (round_up_to_page(offset) + bytes, Some(bytes - borrowed_bytes)),
         };
-        self.fits(end, spans, class).then_some(RecordPlacement { new_chunk_bytes: chunk })
+        self.fits(end, extra_spans, class).then_some(RecordPlacement { new_chunk_bytes })
     }
 
     /// The payload size of one record that is guaranteed to fit.
     #[inline]
     pub(crate) fn room(&self) -> usize {
-        let used = round_up_to_page(self.offset)
+        let unavailable_bytes = round_up_to_page(self.offset)
             + round_up_to_page(self.spans.footer_bytes(1))
             + self.reserve
             + 3 * PAGE_BYTES;
-        if self.spans.current().len() < ENTRY_SPANS_MAX { self.limit.saturating_sub(used) } else { 0 }
+        if self.spans.current().len() < ENTRY_SPANS_MAX {
+            self.limit.saturating_sub(unavailable_bytes)
+        } else {
+            0
+        }
     }
 
     /// The record bytes that are guaranteed to fit into an empty batch of `limit` bytes, even if its footer must repeat
@@ -156,7 +166,8 @@ impl GrowingBatch {
         self.limit
     }
 
-    /// Whether the empty batch has room for its footer, so that it can be written as a sync marker.
+    /// Whether the empty batch has room for its footer, so that it can be written as a sync marker: a batch without
+    /// entries, which records that the earlier batches are durable.
     pub(crate) fn fits_marker(&self) -> bool {
         self.fits(PAGE_BYTES, 0, RecordClass::Control)
     }
@@ -169,6 +180,7 @@ impl GrowingBatch {
         }
     }
 
+    /// Adds a chunk of at least `min_bytes`, after padding and closing the current chunk if there is one.
     fn grow(&mut self, min_bytes: usize) {
         if self.offset == 0 {
             self.add_chunk(0, min_bytes.max(self.predicted_bytes));
@@ -212,6 +224,7 @@ impl GrowingBatch {
         self.payload_bytes += payload_len as u64;
     }
 
+    /// Puts a padding record whose total size, including its header, is `bytes`.
     fn pad(&mut self, bytes: usize) {
         if bytes == 0 {
             return;
@@ -227,12 +240,13 @@ impl GrowingBatch {
         self.exclude_from_payload(zeros.len());
     }
 
-    /// Pads the batch so that the offset `ahead` bytes further on has the same alignment within a page as `bytes` has
+    /// Pads the batch so that the current offset plus `bytes_ahead` has the same alignment within a page as `bytes` has
     /// in memory.
-    fn pad_to_align(&mut self, bytes: &Bytes, ahead: usize) {
-        self.pad(bytes.as_ptr().addr().wrapping_sub(self.offset + ahead) % PAGE_BYTES);
+    fn pad_to_align(&mut self, bytes: &Bytes, bytes_ahead: usize) {
+        self.pad(bytes.as_ptr().addr().wrapping_sub(self.offset + bytes_ahead) % PAGE_BYTES);
     }
 
+    /// Adds `bytes` to the last chunk without copying their whole pages, whose total size is `page_bytes`.
     fn borrow(&mut self, bytes: &Bytes, page_bytes: usize) {
         self.chunks.last_mut().expect("the plan allocated a chunk").borrow(self.offset, bytes);
         self.offset += bytes.len();
@@ -245,10 +259,10 @@ impl GrowingBatch {
     #[inline]
     fn put_header(&mut self, header: &RecordHeader) -> usize {
         let offset = self.offset;
-        let head = self.next_slot(header.header_bytes());
-        header.encode(head);
-        let first: [u8; HEADER_BYTES] = *head.first_chunk().expect("a record has a header");
-        self.count_record(&first, header.payload_len as usize);
+        let header_slot = self.next_slot(header.header_bytes());
+        header.encode(header_slot);
+        let fixed_header: [u8; HEADER_BYTES] = *header_slot.first_chunk().expect("a record has a header");
+        self.count_record(&fixed_header, header.payload_len as usize);
         offset
     }
 
@@ -278,6 +292,7 @@ impl GrowingBatch {
         let payload = &mut self.next_slot(shape.header + shape.payload)[shape.header..];
         tidelog_types::frame_records(payload, records);
         let payload_crc = checksum(payload);
+        // The header contains the payload's checksum, so go back and encode the header last.
         self.offset = offset;
         self.put_header(&RecordHeader { payload_crc, ..*header });
         self.offset += shape.payload;
@@ -308,7 +323,7 @@ impl GrowingBatch {
     }
 
     /// Copies or borrows consecutive encoded records, as `shape` specifies, and returns their offset. The caller must
-    /// [count](Self::count) each record. The address of borrowed records must be a multiple of 64.
+    /// [count](Self::count_record) each record. The address of borrowed records must be a multiple of 64.
     #[inline]
     pub(crate) fn put_records(&mut self, records: &Bytes, shape: RecordShape) -> usize {
         if shape.borrowed > 0 {
@@ -331,7 +346,7 @@ impl GrowingBatch {
         self.put_local(header, &[]);
     }
 
-    /// Puts a record that is local to this WAL, with its span, and returns its offset.
+    /// Puts a record that is local to this WAL (not a replicated entry), with its span, and returns its offset.
     pub(crate) fn put_local(&mut self, header: &RecordHeader, payload: &[u8]) -> usize {
         let offset = self.put(header, payload);
         self.exclude_from_payload(payload.len());
@@ -362,7 +377,7 @@ impl GrowingBatch {
 
     /// Returns the partitions that have tickets in this batch.
     pub(crate) fn partitions(&self) -> impl Iterator<Item = PartitionId> {
-        self.tickets.iter().map(|t| t.0)
+        self.tickets.iter().map(|(partition, _)| *partition)
     }
 
     /// Finishes the batch and begins the next one, which has no LSN until [`Self::start_at`] is called.
@@ -382,8 +397,8 @@ impl GrowingBatch {
             self.close_chunk();
             self.add_chunk(footer_offset, footer_len);
         }
-        let total = round_up_to_page(footer_offset + footer_len);
-        assert!(total <= self.limit, "a batch never runs past its segment");
+        let total_len = round_up_to_page(footer_offset + footer_len);
+        assert!(total_len <= self.limit, "a batch never runs past its segment");
 
         let header = BatchHeader {
             crc: 0,
@@ -397,8 +412,8 @@ impl GrowingBatch {
             durable: identity.durable,
             checkpoint: identity.checkpoints.0,
             older_checkpoint: identity.checkpoints.1,
-            total_len: total as u32,             // at most BATCH_BYTES_MAX
-            footer_offset: footer_offset as u32, // below `total`
+            total_len: total_len as u32,         // at most BATCH_BYTES_MAX
+            footer_offset: footer_offset as u32, // below `total_len`
             record_count: self.records,
             records_crc: self.records_crc.take(),
             prev_crc: prev.crc,
@@ -419,28 +434,35 @@ impl GrowingBatch {
             current: Vec::new(),
             echo: Vec::new(),
         };
-        let mut last = self.chunks.pop().expect("a chunk was allocated above");
-        last.slot(self.offset, total - self.offset).fill(0);
-        footer.encode_into(self.spans.current(), self.spans.echo(), last.slot(footer_offset, footer_len));
-        last.close(total);
-        let count = self.chunks.iter().map(Chunk::buffers_max).sum::<usize>() + last.buffers_max();
-        let (mut pages, mut buffers) = (Vec::with_capacity(count), OffsetBuffers::with_capacity(count));
+        let mut last_chunk = self.chunks.pop().expect("a chunk was allocated above");
+        last_chunk.slot(self.offset, total_len - self.offset).fill(0);
+        footer.encode_into(
+            self.spans.current(),
+            self.spans.echo(),
+            last_chunk.slot(footer_offset, footer_len),
+        );
+        last_chunk.close(total_len);
+        let buffer_count =
+            self.chunks.iter().map(Chunk::buffers_max).sum::<usize>() + last_chunk.buffers_max();
+        let (mut pages, mut buffers) =
+            (Vec::with_capacity(buffer_count), OffsetBuffers::with_capacity(buffer_count));
         if !self.chunks.is_empty() {
             self.chunks.drain(..).for_each(|chunk| chunk.freeze(&mut pages, &mut buffers));
         }
-        last.freeze(&mut pages, &mut buffers);
+        last_chunk.freeze(&mut pages, &mut buffers);
 
         let link = BatchLink { lsn: self.lsn, crc, seq: self.seq };
+        // The prediction follows a larger batch at once, but shrinks by at most an eighth for each batch.
         self.predicted_bytes =
-            (total - self.borrowed_bytes).max(self.predicted_bytes - self.predicted_bytes / 8);
+            (total_len - self.borrowed_bytes).max(self.predicted_bytes - self.predicted_bytes / 8);
         self.spans.next_batch(self.seq);
-        self.lsn = self.lsn.plus(total as u64);
+        self.lsn = self.lsn.plus(total_len as u64);
         self.seq += 1;
         (self.limit, self.offset, self.borrowed_bytes) = (0, 0, 0);
         FrozenBatch {
             extent: BatchExtent {
                 link,
-                bytes: total as u64,
+                bytes: total_len as u64,
                 memory_bytes: std::mem::take(&mut self.memory_bytes),
                 payload_bytes: std::mem::take(&mut self.payload_bytes),
                 records: std::mem::take(&mut self.records),
@@ -460,9 +482,9 @@ impl GrowingBatch {
 
 /// Returns the bytes of a batch of `limit` bytes that only control records may use.
 const fn control_reserve(limit: usize) -> usize {
-    let part = limit / 16;
-    let part = if part < CONTROL_BYTES_MAX { part } else { CONTROL_BYTES_MAX };
-    round_up_to_page(part)
+    let reserve_bytes = limit / 16;
+    let reserve_bytes = if reserve_bytes < CONTROL_BYTES_MAX { reserve_bytes } else { CONTROL_BYTES_MAX };
+    round_up_to_page(reserve_bytes)
 }
 
 const _: () = assert!(
@@ -499,17 +521,23 @@ mod tests {
         }
     }
 
-    fn entry(index: u64, generation: u64, prev: u64, payload: &[u8], extended: bool) -> RecordHeader {
+    fn entry(
+        index: u64,
+        generation: u64,
+        prev_generation: u64,
+        payload: &[u8],
+        has_extension: bool,
+    ) -> RecordHeader {
         RecordHeader {
             index: Index(index),
             generation: Generation(generation),
-            prev_generation: Generation(prev),
+            prev_generation: Generation(prev_generation),
             offset: Offset(5),
             timestamp: ReplicatedMs(1_790_000_000_000),
             cluster: 0xc1a5_7e12,
             payload_len: payload.len() as u32,
             payload_crc: crc32c::crc32c(payload),
-            extension: extended.then_some(Extension([4, 9, 0, 0, 0, 0, 0])),
+            extension: has_extension.then_some(Extension([4, 9, 0, 0, 0, 0, 0])),
             ..RecordHeader::new(RecordKind::Data, PartitionId(3))
         }
     }
@@ -555,6 +583,7 @@ mod tests {
         })
     }
 
+    /// Plans space for one entry, lets `put` write the entry, and adds its span. Returns false if it does not fit.
     fn put_as(
         growing: &mut GrowingBatch,
         log: &mut PartitionLog,
@@ -576,16 +605,17 @@ mod tests {
         true
     }
 
+    /// Returns the bytes of a finished batch, after checking that its two lists of buffers agree.
     fn batch_bytes(frozen: &FrozenBatch) -> Vec<u8> {
-        let mut all = Vec::new();
+        let mut batch = Vec::new();
         for (start, buffer) in &frozen.buffers {
-            assert_eq!(*start, all.len());
-            all.extend_from_slice(buffer);
+            assert_eq!(*start, batch.len());
+            batch.extend_from_slice(buffer);
         }
         assert!(frozen.pages.iter().all(|pages| !pages.is_empty() && whole_pages(pages) == (0..pages.len())));
-        assert!(frozen.pages.concat() == all, "the disk and the readers get the same bytes");
-        assert_eq!(all.len() as u64, frozen.extent.bytes);
-        all
+        assert!(frozen.pages.concat() == batch, "the disk and the readers get the same bytes");
+        assert_eq!(batch.len() as u64, frozen.extent.bytes);
+        batch
     }
 
     /// The encoder writes exactly the example in `docs/formats/batch.md`.
@@ -611,6 +641,7 @@ mod tests {
         crate::worked::assert_matches_example(document, 0, &encoded);
     }
 
+    /// Writes two batches of 256 records of 1 KiB. The second batch also repeats the spans of the first in its footer.
     #[test]
     fn overhead_of_small_records_is_under_a_tenth() {
         let mut growing = growing(8192, 1, 4 << 20);
@@ -632,19 +663,23 @@ mod tests {
     proptest! {
         /// Records are read back intact and in order, whether they were copied or borrowed, and the batch stays within
         /// its limit.
+        ///
+        /// Each record has a random `mode`. Below 64, the whole record is borrowed, and the mode also chooses its
+        /// offset within a page. From 64 to 127, only the payload is borrowed. All other records are copied, and their
+        /// payloads are large if the mode is below 150.
         #[test]
         fn records_round_trip_through_batch(
-            lens in proptest::collection::vec((prop_oneof![Just(0), 0usize..5000], 0usize..400, any::<bool>()), 1..60),
+            record_specs in proptest::collection::vec((prop_oneof![Just(0), 0usize..5000], 0usize..400, any::<bool>()), 1..60),
             limit in 16usize..256,
         ) {
             let limit = limit * PAGE_BYTES;
             let mut growing = growing(8192, 1, limit);
             let mut log = PartitionLog::default();
             let mut expected = Vec::new();
-            for (i, (len, mode, extended)) in lens.iter().enumerate() {
+            for (i, (len, mode, has_extension)) in record_specs.iter().enumerate() {
                 let len = if *mode < 150 { len + LARGE_PAYLOAD_BYTES } else { *len };
                 let payload: Vec<u8> = (i..i + len).map(|n| (n % 251) as u8).collect();
-                let header = entry(i as u64 + 1, 1, 1, &payload, *extended);
+                let header = entry(i as u64 + 1, 1, 1, &payload, *has_extension);
                 let room = growing.room();
                 let fits = match *mode {
                     0..64 => borrow(&mut growing, &mut log, &header, &payload, Some(mode * RECORD_ALIGN)),
@@ -660,17 +695,17 @@ mod tests {
                 }
             }
             let frozen = growing.freeze(&identity(8192), BatchLink::default(), FLAG_OPEN);
-            let all = batch_bytes(&frozen);
-            prop_assert!(all.len() <= limit);
-            let header = BatchHeader::decode(&all).unwrap();
-            prop_assert_eq!(crate::scan::scanner::check_records(&all, &header), Ok(()));
+            let batch = batch_bytes(&frozen);
+            prop_assert!(batch.len() <= limit);
+            let header = BatchHeader::decode(&batch).unwrap();
+            prop_assert_eq!(crate::scan::scanner::check_records(&batch, &header), Ok(()));
             let mut decoded = Vec::new();
-            for (_, record, payload, _) in crate::scan::scanner::records_of(&all, &header) {
+            for (_, record, payload, _) in crate::scan::scanner::records_of(&batch, &header) {
                 if record.kind == RecordKind::Pad { continue }
                 decoded.push((record, payload.to_vec()));
             }
             prop_assert_eq!(&decoded, &expected);
-            let footer = Footer::decode(&all[header.footer_offset as usize..]).unwrap();
+            let footer = Footer::decode(&batch[header.footer_offset as usize..]).unwrap();
             let listed_entries: u32 = footer.current.iter().map(|s| s.count).sum();
             prop_assert_eq!((footer.current.len(), listed_entries as usize), (usize::from(!expected.is_empty()), expected.len()));
         }

@@ -1,4 +1,4 @@
-//! A chunk: consecutive pages of the growing batch.
+//! A chunk: consecutive pages of the batch that is being filled.
 //!
 //! A chunk has one aligned buffer for the bytes that are copied. Large payloads are *borrowed* instead: their whole
 //! pages stay in their own memory and take no room in the buffer. One vectored write sends the pages of both kinds to
@@ -44,7 +44,7 @@ impl Chunk {
 
     /// The first `N` bytes.
     pub(super) fn front<const N: usize>(&mut self) -> &mut [u8; N] {
-        self.buffer.first_chunk_mut().expect("a chunk has a page")
+        self.buffer.first_chunk_mut().expect("a chunk is at least one page long")
     }
 
     /// Borrows the whole pages of `bytes`, and copies the rest.
@@ -77,8 +77,8 @@ impl Chunk {
     #[inline]
     pub(super) fn freeze(self, pages: &mut Vec<Bytes>, buffers: &mut OffsetBuffers) {
         let mut copied = self.buffer.freeze();
-        // How much of `copied` each list already has, and the offset that its first byte would have if nothing more
-        // were borrowed.
+        // `pages_end` and `buffers_end` say how much of `copied` is already in each list. `start` is the chunk's start
+        // plus the borrowed pages so far, so adding it to a position in `copied` gives the offset in the batch.
         let (mut pages_end, mut buffers_end, mut start) = (0, 0, self.start);
         for (offset, bytes) in self.borrowed_buffers {
             let (borrowed_pages, position) = (whole_pages(&bytes), offset - start);

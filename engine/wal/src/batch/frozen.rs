@@ -19,6 +19,7 @@ pub(crate) struct BatchLink {
 pub(crate) struct BatchIdentity {
     pub(crate) incarnation: Incarnation,
     pub(crate) segment_seq: u64,
+    /// The WAL epoch. A new one begins each time the WAL is opened.
     pub(crate) epoch: u64,
     /// The LSN up to which the WAL was durable when the batch was finished.
     pub(crate) durable: Lsn,
@@ -52,5 +53,7 @@ pub(crate) struct FrozenBatch {
     pub(crate) pages: Vec<Bytes>,
     /// The batch for readers. A buffer ends between records, or before or after a payload.
     pub(crate) buffers: OffsetBuffers,
+    /// The newest ticket (a replica's sequence number for a write) of each partition, to report once the batch is
+    /// durable.
     pub(crate) tickets: Vec<(PartitionId, Ticket)>,
 }

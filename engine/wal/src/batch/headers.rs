@@ -1,7 +1,7 @@
 //! The checksum over the headers of a batch's records.
 //!
-//! The fixed cost of a checksum call exceeds that of the 64 bytes of a header, so headers are buffered and checksummed
-//! together.
+//! The fixed cost of a checksum call exceeds the cost of checksumming the 64 bytes of a header, so headers are buffered
+//! and checksummed together.
 
 use tidelog_types::checksum;
 use tidelog_types::record::HEADER_BYTES;
@@ -43,11 +43,11 @@ mod tests {
 
     #[test]
     fn checksum_equals_crc_of_concatenated_headers() {
-        let mut sum = HeadersChecksum::default();
+        let mut running_checksum = HeadersChecksum::default();
         for count in 0..3 * BUFFERED_MAX {
             let headers: Vec<_> = (0..count).map(|n| [n as u8; HEADER_BYTES]).collect();
-            headers.iter().for_each(|header| sum.add(header));
-            assert_eq!(sum.take(), crc32c::crc32c(headers.as_flattened()));
+            headers.iter().for_each(|header| running_checksum.add(header));
+            assert_eq!(running_checksum.take(), crc32c::crc32c(headers.as_flattened()));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The space that records take in a batch, and the classes of records that may use its reserve.
+//! The space that records take in a batch, and the classes of records. The class decides whether a record may use the
+//! *reserve*, the part of each batch that is kept free for control records such as hard state.
 //!
 //! This module only does arithmetic, and never inspects a batch.
 
@@ -20,6 +21,7 @@ impl RecordShape {
     pub(crate) const fn of(header: &RecordHeader) -> RecordShape {
         RecordShape { header: header.header_bytes(), payload: header.payload_len as usize, borrowed: 0 }
     }
+    /// The size of the header and the payload, rounded up to the record alignment.
     pub(crate) const fn bytes(self) -> usize {
         (self.header + self.payload + (RECORD_ALIGN - 1)) & !(RECORD_ALIGN - 1)
     }
@@ -48,7 +50,7 @@ pub(crate) enum RecordClass {
     /// Records that free space on a full disk. Within a batch they count as entries, but they may also go to a segment
     /// that is reserved for control records.
     Reclaim,
-    /// Hard state, truncations and high-water hints, which may use the whole batch.
+    /// Hard state, truncations and high-water marks, which may use the whole batch.
     Control,
 }
 

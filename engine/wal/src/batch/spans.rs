@@ -79,7 +79,8 @@ impl BatchSpans {
             span.count += 1;
             return;
         }
-        // The slot is at most `SPANS_MAX`. The span of an entry that needs its own span is never extended.
+        // Remember the span that the partition's next entry may extend. `(0, 0)` matches no batch, so an entry that
+        // needs its own span keeps it to itself. The cast is safe because there are at most `SPANS_MAX` spans.
         log.footer_span = if needs_own_span { (0, 0) } else { (seq, self.current.len() as u32) };
         self.current.push(Span {
             partition: entry.partition,

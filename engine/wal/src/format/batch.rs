@@ -1,4 +1,7 @@
 //! The batch header, as specified in `docs/formats/batch.md`.
+//!
+//! A *WAL epoch* lasts from one open of the WAL to the next. Like the other structures of the WAL, the header begins
+//! with four bytes of magic and a four-byte checksum, which covers everything from byte 8 on.
 
 use super::{FieldReader, FormatError, check_magic_and_crc};
 use bytes::BufMut;
@@ -32,7 +35,7 @@ pub struct BatchHeader {
     pub crc: u32,
     /// `FLAG_*`.
     pub flags: u32,
-    /// The incarnation of the data directory.
+    /// The incarnation (unique ID) of the data directory.
     pub incarnation: Incarnation,
     /// The segment that holds the batch.
     pub segment_seq: u64,
@@ -68,12 +71,12 @@ impl BatchHeader {
     /// Encodes the header and returns its checksum. The field `crc` is ignored.
     #[inline]
     pub fn encode(&self, out: &mut [u8; BATCH_HEADER_BYTES]) -> u32 {
-        let mut b = &mut out[..];
-        b.put_slice(&BATCH_MAGIC);
-        b.put_slice(&[0; 4]);
-        b.put_slice(&BATCH_VERSION.to_le_bytes());
-        b.put_slice(&(BATCH_HEADER_BYTES as u16).to_le_bytes());
-        b.put_slice(&self.flags.to_le_bytes());
+        let mut unwritten = &mut out[..];
+        unwritten.put_slice(&BATCH_MAGIC);
+        unwritten.put_slice(&[0; 4]);
+        unwritten.put_slice(&BATCH_VERSION.to_le_bytes());
+        unwritten.put_slice(&(BATCH_HEADER_BYTES as u16).to_le_bytes());
+        unwritten.put_slice(&self.flags.to_le_bytes());
         for field in [
             self.incarnation.0,
             self.segment_seq,
@@ -84,16 +87,16 @@ impl BatchHeader {
             self.durable.0,
             self.checkpoint.0,
         ] {
-            b.put_slice(&field.to_le_bytes());
+            unwritten.put_slice(&field.to_le_bytes());
         }
         for field in
             [self.total_len, self.footer_offset, self.record_count, self.records_crc, self.prev_crc, 0]
         {
-            b.put_slice(&field.to_le_bytes());
+            unwritten.put_slice(&field.to_le_bytes());
         }
-        b.put_slice(&self.wall.0.to_le_bytes());
-        b.put_slice(&self.older_checkpoint.0.to_le_bytes());
-        b.put_slice(&[0; 8]);
+        unwritten.put_slice(&self.wall.0.to_le_bytes());
+        unwritten.put_slice(&self.older_checkpoint.0.to_le_bytes());
+        unwritten.put_slice(&[0; 8]);
         let crc = tidelog_types::checksum(&out[8..]);
         out[4..8].copy_from_slice(&crc.to_le_bytes());
         crc
@@ -104,10 +107,10 @@ impl BatchHeader {
     /// # Errors
     /// If the bytes are not a valid batch header.
     pub fn decode(bytes: &[u8]) -> Result<BatchHeader, FormatError> {
-        let mut prefix = FieldReader::new(bytes);
-        prefix.take::<8>()?;
-        let version = prefix.u16()?;
-        let header_len = usize::from(prefix.u16()?);
+        let mut fields = FieldReader::new(bytes);
+        fields.take::<8>()?; // the magic and the checksum, which are verified below
+        let version = fields.u16()?;
+        let header_len = usize::from(fields.u16()?);
         if !(BATCH_HEADER_BYTES..=PAGE_BYTES).contains(&header_len) {
             // Report a missing magic first, because most scanned bytes are not a header at all.
             return Err(if bytes.starts_with(&BATCH_MAGIC) {
@@ -124,38 +127,41 @@ impl BatchHeader {
         if header_len != BATCH_HEADER_BYTES {
             return Err(FormatError::Field("header_len"));
         }
-        let flags = prefix.u32()?;
+        let flags = fields.u32()?;
         if flags & !FLAGS_KNOWN != 0 {
             return Err(FormatError::Field("flags"));
         }
         let mut header = BatchHeader {
             crc,
             flags,
-            incarnation: Incarnation(prefix.u64()?),
-            segment_seq: prefix.u64()?,
-            epoch: prefix.u64()?,
-            lsn: Lsn(prefix.u64()?),
-            batch_seq: prefix.u64()?,
-            prev: Lsn(prefix.u64()?),
-            durable: Lsn(prefix.u64()?),
-            checkpoint: Lsn(prefix.u64()?),
+            incarnation: Incarnation(fields.u64()?),
+            segment_seq: fields.u64()?,
+            epoch: fields.u64()?,
+            lsn: Lsn(fields.u64()?),
+            batch_seq: fields.u64()?,
+            prev: Lsn(fields.u64()?),
+            durable: Lsn(fields.u64()?),
+            checkpoint: Lsn(fields.u64()?),
             older_checkpoint: Lsn(0),
-            total_len: prefix.u32()?,
-            footer_offset: prefix.u32()?,
-            record_count: prefix.u32()?,
-            records_crc: prefix.u32()?,
-            prev_crc: prefix.u32()?,
+            total_len: fields.u32()?,
+            footer_offset: fields.u32()?,
+            record_count: fields.u32()?,
+            records_crc: fields.u32()?,
+            prev_crc: fields.u32()?,
             wall: WallMs(0),
         };
-        prefix.expect_zeros::<4>()?;
-        header.wall = WallMs(prefix.u64()?);
-        header.older_checkpoint = Lsn(prefix.u64()?);
-        prefix.expect_zeros::<8>()?;
-        let (total, footer) = (header.total_len as usize, header.footer_offset as usize);
-        if !total.is_multiple_of(PAGE_BYTES) || total == 0 || total > BATCH_BYTES_MAX {
+        fields.expect_zeros::<4>()?;
+        header.wall = WallMs(fields.u64()?);
+        header.older_checkpoint = Lsn(fields.u64()?);
+        fields.expect_zeros::<8>()?;
+        let (total_len, footer_offset) = (header.total_len as usize, header.footer_offset as usize);
+        if !total_len.is_multiple_of(PAGE_BYTES) || total_len == 0 || total_len > BATCH_BYTES_MAX {
             return Err(FormatError::Field("total_len"));
         }
-        if !footer.is_multiple_of(RECORD_ALIGN) || footer < FOOTER_OFFSET_MIN || footer >= total {
+        if !footer_offset.is_multiple_of(RECORD_ALIGN)
+            || footer_offset < FOOTER_OFFSET_MIN
+            || footer_offset >= total_len
+        {
             return Err(FormatError::Field("footer_offset"));
         }
         if header.lsn.0.checked_add(u64::from(header.total_len)).is_none()
@@ -217,7 +223,7 @@ mod tests {
     fn newer_version_is_distinguished_from_corruption() {
         let mut bytes = [0; BATCH_HEADER_BYTES];
         sample().encode(&mut bytes);
-        bytes[8] = 2;
+        bytes[8] = 2; // the version
         let crc = crc32c::crc32c(&bytes[8..]);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
         assert_eq!(BatchHeader::decode(&bytes), Err(FormatError::Version(2)));
@@ -225,10 +231,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decode_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..300), valid: bool) {
-            if valid && bytes.len() >= BATCH_HEADER_BYTES {
+        fn decode_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..300), has_valid_checksum: bool) {
+            if has_valid_checksum && bytes.len() >= BATCH_HEADER_BYTES {
                 bytes[..4].copy_from_slice(&BATCH_MAGIC);
-                bytes[8..12].copy_from_slice(&[1, 0, 128, 0]);
+                bytes[8..12].copy_from_slice(&[1, 0, 128, 0]); // the version and the header's length
                 let crc = crc32c::crc32c(&bytes[8..128]);
                 bytes[4..8].copy_from_slice(&crc.to_le_bytes());
             }

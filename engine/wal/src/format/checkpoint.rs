@@ -1,4 +1,5 @@
-//! The record that ends a checkpoint, with the checkpoint's identity and the locations of its chunks. See
+//! The record that ends a checkpoint, with the checkpoint's identity and the locations of its chunks. A checkpoint is
+//! the saved state from which recovery starts, and its *chunks* are the WAL records that hold that state. See
 //! `docs/formats/checkpoint.md`.
 
 use super::{FieldReader, FormatError};
@@ -8,6 +9,10 @@ use tidelog_types::{Incarnation, Lsn};
 pub const CHECKPOINT_END_VERSION: u32 = 1;
 /// The maximum number of chunks in a checkpoint.
 const CHUNKS_MAX: usize = 1 << 16;
+/// The encoded length of the fields before the list of chunks.
+const FIXED_FIELDS_BYTES: usize = 56;
+/// The encoded length of a [`ChunkLocation`].
+const CHUNK_LOCATION_BYTES: usize = 12;
 
 /// The location of a chunk's record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -21,9 +26,9 @@ pub struct ChunkLocation {
 /// The payload of the record that ends a checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct CheckpointEnd {
-    /// The incarnation of the data directory.
+    /// The incarnation (unique ID) of the data directory.
     pub incarnation: Incarnation,
-    /// The WAL epoch that wrote the checkpoint.
+    /// The WAL epoch that wrote the checkpoint. A new epoch begins each time the WAL is opened.
     pub epoch: u64,
     /// The checkpoint covers everything before this LSN, and nothing after it.
     pub lsn: Lsn,
@@ -40,7 +45,7 @@ pub struct CheckpointEnd {
 impl CheckpointEnd {
     /// Encodes the record's payload.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(56 + self.chunks.len() * 12);
+        let mut out = Vec::with_capacity(FIXED_FIELDS_BYTES + self.chunks.len() * CHUNK_LOCATION_BYTES);
         out.extend_from_slice(&CHECKPOINT_END_VERSION.to_le_bytes());
         out.extend_from_slice(&(self.chunks.len() as u32).to_le_bytes()); // at most CHUNKS_MAX
         for field in [self.incarnation.0, self.epoch, self.lsn.0, self.end_batch.0, self.bytes] {
@@ -65,7 +70,7 @@ impl CheckpointEnd {
         if version != CHECKPOINT_END_VERSION {
             return Err(FormatError::Version(version));
         }
-        let count = fields.u32()? as usize;
+        let chunk_count = fields.u32()? as usize;
         let mut end = CheckpointEnd {
             incarnation: Incarnation(fields.u64()?),
             epoch: fields.u64()?,
@@ -76,11 +81,14 @@ impl CheckpointEnd {
             chunks: Vec::new(),
         };
         fields.expect_zeros::<4>()?;
-        if count == 0 || count > CHUNKS_MAX || fields.remaining() != count * 12 {
+        if chunk_count == 0
+            || chunk_count > CHUNKS_MAX
+            || fields.remaining() != chunk_count * CHUNK_LOCATION_BYTES
+        {
             return Err(FormatError::Field("chunks"));
         }
         let mut bytes = 0u64;
-        for _ in 0..count {
+        for _ in 0..chunk_count {
             let location = ChunkLocation { lsn: Lsn(fields.u64()?), len: fields.u32()? };
             if location.lsn < end.lsn {
                 return Err(FormatError::Field("chunk"));

@@ -19,7 +19,7 @@ pub const fn footer_bytes(spans: usize) -> usize {
 }
 
 /// An item of a footer. It either describes a range of one partition's entries with consecutive indexes and the same
-/// generation, or repeats one control record in full.
+/// generation, or repeats one control record (such as a hard state or a truncation) in full.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Span {
     /// The partition.
@@ -29,7 +29,7 @@ pub struct Span {
     /// The first index of the range. For a control record, this is its `index` field, which holds the vote of a hard
     /// state or the last index that a truncation retains.
     pub index: Index,
-    /// Number of entries; 1 for a control record.
+    /// Number of entries. For a control record this is 1, or the number of lost entries that the record reports.
     pub count: u32,
     /// Offset of the span's first record in the batch.
     pub offset: u32,
@@ -81,7 +81,7 @@ impl Span {
 /// A decoded footer.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Footer {
-    /// The incarnation of the data directory.
+    /// The incarnation (unique ID) of the data directory.
     pub incarnation: Incarnation,
     /// The segment that holds the batch.
     pub segment_seq: u64,
@@ -139,21 +139,22 @@ impl Footer {
             return Err(if bytes.len() < 4 { FormatError::Short } else { FormatError::Magic });
         }
         let mut fields = FieldReader::new(bytes);
-        fields.take::<8>()?;
+        fields.take::<8>()?; // the magic and the checksum
         let (incarnation, segment_seq, lsn, batch_seq) =
             (fields.u64()?, fields.u64()?, fields.u64()?, fields.u64()?);
-        let (current, echo) = (fields.u32()? as usize, fields.u32()? as usize);
-        if current > BATCH_BYTES_MAX / SPAN_BYTES || echo > BATCH_BYTES_MAX / SPAN_BYTES {
+        let (current_count, echo_count) = (fields.u32()? as usize, fields.u32()? as usize);
+        if current_count > BATCH_BYTES_MAX / SPAN_BYTES || echo_count > BATCH_BYTES_MAX / SPAN_BYTES {
             return Err(FormatError::Field("spans"));
         }
         check_magic_and_crc(
             bytes,
             FOOTER_MAGIC,
-            bytes.get(8..footer_bytes(current + echo)).ok_or(FormatError::Short)?,
+            bytes.get(8..footer_bytes(current_count + echo_count)).ok_or(FormatError::Short)?,
         )?;
         let (echo_batch_seq, header_crc) = (fields.u64()?, fields.u32()?);
         fields.expect_zeros::<4>()?;
-        let mut spans = |count| (0..count).map(|_| Span::decode(&mut fields)).collect::<Result<Vec<_>, _>>();
+        let mut decode_spans =
+            |count| (0..count).map(|_| Span::decode(&mut fields)).collect::<Result<Vec<_>, _>>();
         Ok(Footer {
             incarnation: Incarnation(incarnation),
             segment_seq,
@@ -161,8 +162,8 @@ impl Footer {
             batch_seq,
             echo_batch_seq,
             header_crc,
-            current: spans(current)?,
-            echo: spans(echo)?,
+            current: decode_spans(current_count)?,
+            echo: decode_spans(echo_count)?,
         })
     }
 }
@@ -214,8 +215,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decode_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..300), valid: bool) {
-            if valid && bytes.len() >= 104 {
+        fn decode_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..300), has_valid_checksum: bool) {
+            // Get past the checksum with a footer of 104 bytes, which has one span of its own and no echo.
+            if has_valid_checksum && bytes.len() >= 104 {
                 bytes[..4].copy_from_slice(&FOOTER_MAGIC);
                 bytes[40..48].copy_from_slice(&[1, 0, 0, 0, 0, 0, 0, 0]);
                 let crc = crc32c::crc32c(&bytes[8..104]);

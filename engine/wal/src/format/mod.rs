@@ -3,7 +3,8 @@
 //!
 //! `docs/formats` specifies each field, and a test compares these encoders with the worked examples there. Decoders
 //! accept arbitrary bytes and return a typed error. Nothing here performs I/O or knows where the bytes came from, so
-//! the caller must verify their identity (incarnation, segment, WAL epoch and LSN).
+//! the caller must verify their identity: the incarnation (the unique ID of the data directory), the segment, the WAL
+//! epoch (one for each open of the WAL) and the LSN (the byte position in the WAL).
 
 mod batch;
 mod boundary;
@@ -96,12 +97,17 @@ impl<'a> FieldReader<'a> {
     }
 }
 
-/// Verifies a structure that begins with a four-byte magic and a four-byte CRC over `covered`, and returns the CRC.
-pub(crate) fn check_magic_and_crc(bytes: &[u8], magic: [u8; 4], covered: &[u8]) -> Result<u32, FormatError> {
+/// Verifies a structure that begins with a four-byte magic and a four-byte CRC over `checksummed_bytes`,
+/// and returns the CRC.
+pub(crate) fn check_magic_and_crc(
+    bytes: &[u8],
+    magic: [u8; 4],
+    checksummed_bytes: &[u8],
+) -> Result<u32, FormatError> {
     let mut fields = FieldReader::new(bytes);
     if fields.take::<4>()? != magic {
         return Err(FormatError::Magic);
     }
-    let (found, computed) = (fields.u32()?, crc32c::crc32c(covered));
+    let (found, computed) = (fields.u32()?, crc32c::crc32c(checksummed_bytes));
     if found == computed { Ok(found) } else { Err(FormatError::Checksum { found, computed }) }
 }

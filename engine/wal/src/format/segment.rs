@@ -16,7 +16,7 @@ pub const BATCHES_START: u64 = 2 * PAGE_BYTES as u64;
 pub struct SegmentHeader {
     /// The shard that owns the WAL.
     pub shard: ShardId,
-    /// The incarnation of the data directory.
+    /// The incarnation (unique ID) of the data directory.
     pub incarnation: Incarnation,
     /// The node.
     pub node: NodeId,
@@ -29,7 +29,7 @@ pub struct SegmentHeader {
     /// The WAL epoch that wrote the segment. A new epoch begins each time the WAL is opened.
     pub epoch: u64,
     /// The end of all earlier epochs, or 0 if there are none. Their data before this LSN is known to be durable, and
-    /// their data after it is void.
+    /// their data after it is ignored.
     pub prev_epoch_end: Lsn,
     /// Whether the file was a segment before. If so, the last batch is followed by stale data instead of zeros.
     pub recycled: bool,
@@ -59,6 +59,7 @@ impl SegmentHeader {
         out.extend_from_slice(&u32::from(self.recycled).to_le_bytes());
         out.extend_from_slice(&[0; 4]);
         out.extend_from_slice(&self.durable.0.to_le_bytes());
+        // The first eight bytes hold the magic and the checksum over the rest of the page.
         page[8..8 + out.len()].copy_from_slice(&out);
         let crc = crc32c::crc32c(&page[8..]);
         page[..4].copy_from_slice(&SEGMENT_MAGIC);
@@ -71,9 +72,9 @@ impl SegmentHeader {
     /// If the bytes are not a valid segment header.
     pub fn decode(bytes: &[u8]) -> Result<SegmentHeader, FormatError> {
         let page: &[u8; PAGE_BYTES] = bytes.first_chunk().ok_or(FormatError::Short)?;
-        let (_, covered) = page.split_at(8);
-        check_magic_and_crc(page, SEGMENT_MAGIC, covered)?;
-        let mut fields = FieldReader::new(covered);
+        let (_, checksummed_bytes) = page.split_at(8);
+        check_magic_and_crc(page, SEGMENT_MAGIC, checksummed_bytes)?;
+        let mut fields = FieldReader::new(checksummed_bytes);
         let version = fields.u32()?;
         if version != SEGMENT_VERSION {
             return Err(FormatError::Version(version));
@@ -98,20 +99,20 @@ impl SegmentHeader {
         fields.expect_zeros::<4>()?;
         header.durable = Lsn(fields.u64()?);
         fields.expect_zeros::<60>()?;
-        let page = PAGE_BYTES as u64;
-        if !header.bytes.is_multiple_of(page) || header.bytes <= BATCHES_START {
+        let page_bytes = PAGE_BYTES as u64;
+        if !header.bytes.is_multiple_of(page_bytes) || header.bytes <= BATCHES_START {
             return Err(FormatError::Field("size"));
         }
-        if !header.base.0.is_multiple_of(page) || header.base.0.checked_add(header.bytes).is_none() {
+        if !header.base.0.is_multiple_of(page_bytes) || header.base.0.checked_add(header.bytes).is_none() {
             return Err(FormatError::Field("base_lsn"));
         }
         if header.epoch == 0 || header.segment_seq == 0 {
             return Err(FormatError::Field("epoch"));
         }
-        if header.prev_epoch_end > header.base || !header.prev_epoch_end.0.is_multiple_of(page) {
+        if header.prev_epoch_end > header.base || !header.prev_epoch_end.0.is_multiple_of(page_bytes) {
             return Err(FormatError::Field("prev_epoch_end_lsn"));
         }
-        if header.durable > header.base || !header.durable.0.is_multiple_of(page) {
+        if header.durable > header.base || !header.durable.0.is_multiple_of(page_bytes) {
             return Err(FormatError::Field("epoch_durable_lsn"));
         }
         Ok(header)
@@ -124,11 +125,13 @@ impl SegmentHeader {
     pub fn decode_either(bytes: &[u8]) -> Result<SegmentHeader, FormatError> {
         match SegmentHeader::decode(bytes) {
             Ok(header) => Ok(header),
-            Err(first) => match SegmentHeader::decode(bytes.get(PAGE_BYTES..).ok_or(FormatError::Short)?) {
-                Ok(header) => Ok(header),
-                Err(second) if second.is_newer() => Err(second),
-                Err(_) => Err(first),
-            },
+            Err(first_error) => {
+                match SegmentHeader::decode(bytes.get(PAGE_BYTES..).ok_or(FormatError::Short)?) {
+                    Ok(header) => Ok(header),
+                    Err(second_error) if second_error.is_newer() => Err(second_error),
+                    Err(_) => Err(first_error),
+                }
+            }
         }
     }
 
@@ -189,11 +192,11 @@ mod tests {
         sample().encode(&mut page);
         bytes[..PAGE_BYTES].copy_from_slice(&page);
         bytes[PAGE_BYTES..].copy_from_slice(&page);
-        for flipped in [9, 100, 4095] {
+        for flipped_offset in [9, 100, 4095] {
             let mut bad = bytes.clone();
-            bad[flipped] ^= 1;
+            bad[flipped_offset] ^= 1;
             assert_eq!(SegmentHeader::decode_either(&bad), Ok(sample()));
-            bad[PAGE_BYTES + flipped] ^= 1;
+            bad[PAGE_BYTES + flipped_offset] ^= 1;
             assert!(matches!(SegmentHeader::decode_either(&bad), Err(FormatError::Checksum { .. })));
         }
     }
@@ -202,7 +205,7 @@ mod tests {
     fn newer_version_is_distinguished_from_corruption() {
         let mut page = [0; PAGE_BYTES];
         sample().encode(&mut page);
-        page[8] = 4;
+        page[8] = 4; // the version
         let crc = crc32c::crc32c(&page[8..]);
         page[4..8].copy_from_slice(&crc.to_le_bytes());
         assert_eq!(SegmentHeader::decode(&page), Err(FormatError::Version(4)));
@@ -210,10 +213,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decode_never_panics(start in proptest::collection::vec(any::<u8>(), 0..128), valid: bool) {
+        fn decode_never_panics(start in proptest::collection::vec(any::<u8>(), 0..128), has_valid_checksum: bool) {
             let mut page = [0u8; PAGE_BYTES];
             page[..start.len()].copy_from_slice(&start);
-            if valid {
+            if has_valid_checksum {
                 page[..4].copy_from_slice(&SEGMENT_MAGIC);
                 let crc = crc32c::crc32c(&page[8..]);
                 page[4..8].copy_from_slice(&crc.to_le_bytes());

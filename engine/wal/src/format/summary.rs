@@ -1,6 +1,7 @@
 //! A *summary* is the on-disk index of a segment or a sorted segment: it lists where the entries are, partition by
 //! partition. It is stored in chunks that can be read separately, and each chunk has one *group* of spans per
-//! partition. See `docs/formats/summary.md`.
+//! partition. A *span* locates consecutive entries, and a *sorted segment* is a file of entries that garbage collection
+//! has ordered by partition. See `docs/formats/summary.md`.
 
 use super::{Boundary, FieldReader, FormatError, varint};
 use tidelog_types::limits::RECORD_ALIGN;
@@ -10,7 +11,7 @@ use tidelog_types::{Generation, Incarnation, Index, Lsn, PartitionId};
 pub const SUMMARY_VERSION: u32 = 2;
 /// The length of a chunk's header, which precedes its groups.
 pub const SUMMARY_HEADER_BYTES: usize = 40;
-/// Maximum encoded bytes of a span.
+/// Maximum encoded bytes of a span: eight varints of up to ten bytes each.
 const SPAN_BYTES_MAX: usize = 8 * 10;
 /// Offsets and lengths are encoded in multiples of this many bytes.
 const UNIT: u64 = RECORD_ALIGN as u64;
@@ -57,7 +58,7 @@ impl ChunkStart {
 /// The header of a summary chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SummaryHeader {
-    /// The incarnation of the data directory.
+    /// The incarnation (unique ID) of the data directory.
     pub incarnation: Incarnation,
     /// The sequence number of the summarised segment, or 0 for a sorted segment.
     pub segment_seq: u64,
@@ -118,16 +119,18 @@ pub fn encode_summary<'a>(
     let mut chunks: Vec<(ChunkStart, Vec<u8>)> = Vec::new();
     let (mut body, mut group) = (Vec::new(), Vec::new());
     let mut previous_partition = 0;
-    let room = chunk_bytes_max.saturating_sub(SUMMARY_HEADER_BYTES + 2 * SPAN_BYTES_MAX);
+    let body_bytes_max = chunk_bytes_max.saturating_sub(SUMMARY_HEADER_BYTES + 2 * SPAN_BYTES_MAX);
     let mut chunk_start = None;
     for (partition, spans) in groups {
-        let mut rest = spans;
-        while !rest.is_empty() {
+        let mut remaining_spans = spans;
+        while !remaining_spans.is_empty() {
             // Encode as many spans of this group as fit. If none fits, the chunk ends here, unless it is still empty.
+            // Each span is encoded as differences from the previous span, whose values these variables hold.
             let (mut index, mut generation, mut offset) = (0, 0, 0);
             let (mut encoded_spans, mut boundary) = (0, Boundary::default());
-            for span in rest {
-                if body.len() + group.len() + SPAN_BYTES_MAX > room && (encoded_spans > 0 || !body.is_empty())
+            for span in remaining_spans {
+                if body.len() + group.len() + SPAN_BYTES_MAX > body_bytes_max
+                    && (encoded_spans > 0 || !body.is_empty())
                 {
                     break;
                 }
@@ -135,6 +138,7 @@ pub fn encode_summary<'a>(
                 varint::put(&mut group, u64::from(span.count));
                 varint::put_delta(&mut group, span.generation.0, generation);
                 varint::put_delta(&mut group, span.offset / UNIT, offset);
+                // The lowest bit of the length holds the `is_contiguous` flag.
                 varint::put(&mut group, u64::from(span.bytes) / UNIT * 2 + u64::from(span.is_contiguous));
                 if !span.is_contiguous {
                     varint::put(&mut group, u64::from(span.record_bytes) / UNIT);
@@ -150,11 +154,12 @@ pub fn encode_summary<'a>(
                 varint::put(&mut body, encoded_spans as u64);
                 body.append(&mut group);
                 previous_partition = partition.0;
-                rest = rest.get(encoded_spans..).unwrap_or_default();
+                remaining_spans = remaining_spans.get(encoded_spans..).unwrap_or_default();
             }
-            if !rest.is_empty() {
-                let next = Vec::with_capacity(body.capacity());
-                chunks.push((chunk_start.take().unwrap_or_default(), std::mem::replace(&mut body, next)));
+            if !remaining_spans.is_empty() {
+                let next_body = Vec::with_capacity(body.capacity());
+                chunks
+                    .push((chunk_start.take().unwrap_or_default(), std::mem::replace(&mut body, next_body)));
                 previous_partition = 0;
             }
         }
@@ -218,32 +223,32 @@ fn for_each_group(
 
 /// Decodes the spans of one partition.
 fn decode_group(fields: &mut FieldReader<'_>, mut visit: impl FnMut(SummarySpan)) -> Result<(), FormatError> {
-    let spans = fields.count()?;
+    let span_count = fields.count()?;
     let (mut index, mut generation, mut offset) = (0u64, 0, 0);
     let mut boundary = Boundary::default();
-    for _ in 0..spans {
+    for _ in 0..span_count {
         let first = index.checked_add(fields.varint()?).ok_or(FormatError::Field("first"))?;
         let count = u32::try_from(fields.varint()?).map_err(|_| FormatError::Field("count"))?;
         generation = fields.delta(generation)?;
         offset = fields.delta(offset)?;
-        let units = fields.varint()?;
-        let is_contiguous = units & 1 == 1;
+        let length_and_flag = fields.varint()?;
+        let is_contiguous = length_and_flag & 1 == 1;
         let to_bytes = |units: u64| {
             units.checked_mul(UNIT).and_then(|b| u32::try_from(b).ok()).ok_or(FormatError::Field("bytes"))
         };
-        let bytes = to_bytes(units / 2)?;
+        let bytes = to_bytes(length_and_flag / 2)?;
         let record_bytes = if is_contiguous { bytes } else { to_bytes(fields.varint()?)? };
         index = first.checked_add(u64::from(count)).ok_or(FormatError::Field("count"))?;
         if count == 0 || first == 0 {
             return Err(FormatError::Field("count"));
         }
-        let start = offset.checked_mul(UNIT).ok_or(FormatError::Field("offset"))?;
-        start.checked_add(u64::from(bytes)).ok_or(FormatError::Field("offset"))?;
+        let byte_offset = offset.checked_mul(UNIT).ok_or(FormatError::Field("offset"))?;
+        byte_offset.checked_add(u64::from(bytes)).ok_or(FormatError::Field("offset"))?;
         let span = SummarySpan {
             first: Index(first),
             count,
             generation: Generation(generation),
-            offset: start,
+            offset: byte_offset,
             bytes,
             record_bytes,
             is_contiguous,
@@ -305,28 +310,28 @@ mod tests {
         #[test]
         fn spans_round_trip_through_chunks(
             groups in proptest::collection::btree_map(0u64..20_000, spans(), 0..30),
-            limit in 400usize..6000,
+            chunk_bytes_max in 400usize..6000,
         ) {
             let input = groups.iter().map(|(p, spans)| (PartitionId(*p), spans.as_slice()));
-            let chunks = encode_summary(&header(), input, limit);
+            let chunks = encode_summary(&header(), input, chunk_bytes_max);
             let mut decoded: Vec<(u64, SummarySpan)> = Vec::new();
-            for (i, (first, payload)) in chunks.iter().enumerate() {
-                prop_assert!(payload.len() <= limit);
+            for (i, (chunk_start, payload)) in chunks.iter().enumerate() {
+                prop_assert!(payload.len() <= chunk_bytes_max);
                 let mut first_seen = None;
                 let decoded_header = visit_summary(payload, &mut |partition, span| {
                     first_seen.get_or_insert(ChunkStart::of(partition, &span));
                     decoded.push((partition.0, span));
                 }).unwrap();
                 prop_assert_eq!(decoded_header, SummaryHeader { chunk: i as u32, chunk_count: chunks.len() as u32, ..header() });
-                prop_assert_eq!(first_seen.unwrap_or_default(), *first);
+                prop_assert_eq!(first_seen.unwrap_or_default(), *chunk_start);
             }
             let expected: Vec<_> = groups.iter().flat_map(|(p, spans)| spans.iter().map(|s| (*p, *s))).collect();
             prop_assert_eq!(decoded, expected);
         }
 
         #[test]
-        fn decode_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), valid: bool) {
-            if valid && bytes.len() >= SUMMARY_HEADER_BYTES {
+        fn decode_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), has_valid_header: bool) {
+            if has_valid_header && bytes.len() >= SUMMARY_HEADER_BYTES {
                 bytes[..SUMMARY_HEADER_BYTES].copy_from_slice(&header().encode());
             }
             let _ = visit_summary(&bytes, &mut |_, _| {});

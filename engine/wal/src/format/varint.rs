@@ -25,11 +25,13 @@ impl FieldReader<'_> {
         for i in 0..10 {
             let [byte] = self.take::<1>()?;
             let bits = u64::from(byte & 0x7f);
+            // The first nine bytes hold 63 bits, so the tenth may hold only one more.
             if i == 9 && bits > 1 {
                 return Err(FormatError::Field("varint"));
             }
             value |= bits << (7 * i);
             if byte & 0x80 == 0 {
+                // A final zero byte adds no bits, so the encoding would not be the shortest.
                 return if byte == 0 && i > 0 { Err(FormatError::Field("varint")) } else { Ok(value) };
             }
         }

@@ -5,10 +5,11 @@
 //! bounded range. Records of other partitions may lie between a span's entries. A contiguous span has no such records,
 //! and is read as a whole without a scan.
 //!
-//! For older segments and sorted segments, only *refs* stay in memory. A ref says that the entries from some index on
-//! are in a file, whose summary (on-disk index) has the spans. A ref extends up to the next ref or span, so every range
-//! of old entries begins with a ref of its own. Spans and refs together therefore cover the log without gaps, and each
-//! has the [`Boundary`] at its start, for searches by offset and time.
+//! For older segments and sorted segments (which garbage collection writes), only *refs* stay in memory. A ref says
+//! that the entries from some index on are in a file, whose summary (on-disk index) has the spans. A ref extends up to
+//! the next ref or span, so every range of old entries begins with a ref of its own. Spans and refs together therefore
+//! cover the log without gaps, and each has the [`Boundary`] (record offset and timestamp) at its start, for searches
+//! by offset and time.
 //!
 //! Every span and every ref holds a reference to its segment, which [`SegmentRefCounts`] counts. A segment without
 //! references has no live entries. The index reflects what was added to a batch, and says nothing about durability.
@@ -33,13 +34,13 @@ pub(crate) trait SegmentRefCounts {
     fn acquire(&mut self, lsn: Lsn);
     /// Decrements the reference count of the segment that contains `lsn`, for a removed span or ref.
     fn release(&mut self, lsn: Lsn);
-    /// Adds a ref and its bytes to the counts.
+    /// Adds a ref and its bytes to the counts. The flag says that the ref's size is only an estimate.
     fn add_ref(&mut self, new: &SegmentRef, _is_estimated: bool) {
         self.acquire(new.segment);
     }
     /// Removes a ref and its bytes from the counts.
-    fn remove_ref(&mut self, old: &SegmentRef) {
-        self.release(old.segment);
+    fn remove_ref(&mut self, old_ref: &SegmentRef) {
+        self.release(old_ref.segment);
     }
 }
 
@@ -60,13 +61,14 @@ pub(crate) struct PartitionLog {
     pub(crate) high_water_dirty: bool,
     /// Whether the last span must not grow, because a truncation may have left dead records after its range.
     pub(crate) is_span_closed: bool,
+    /// The generation (Raft's term) of the hard state, which `vote` belongs to.
     pub(crate) generation: Generation,
     pub(crate) vote: Option<NodeId>,
     /// The first retained index. Both 0 and 1 mean that everything is retained.
     pub(crate) low_water: Index,
     /// The last entry that a durable snapshot covers.
     pub(crate) snapshot: Position,
-    /// The partition's newest ticket.
+    /// The newest ticket, which is the sequence number that the replica gave its last write.
     pub(crate) ticket: Ticket,
     /// The footer span that the next entry may extend, as the batch's sequence number and a position in its list of
     /// spans.
@@ -88,7 +90,7 @@ impl PartitionLog {
         self.generation_starts.iter().map(|start| Position::new(start.first, start.generation)).collect()
     }
 
-    /// Adds an entry of `bytes` bytes at `lsn`, in the batch that starts at `batch`. Indexes must arrive in order.
+    /// Adds an entry of `bytes` bytes at `lsn`, in the batch that starts at `batch_lsn`. Indexes must arrive in order.
     /// `before` holds the entry's own offset and timestamp.
     #[inline]
     pub(crate) fn append(
@@ -97,7 +99,7 @@ impl PartitionLog {
         before: Boundary,
         lsn: Lsn,
         bytes: u32,
-        batch: Lsn,
+        batch_lsn: Lsn,
         ref_counts: &mut impl SegmentRefCounts,
     ) {
         if position.generation != self.last.generation || self.generation_starts.is_empty() {
@@ -110,12 +112,13 @@ impl PartitionLog {
         }
         self.last = position;
         let last_time = self.last_time.replace(before.time);
-        if !self.is_span_closed && self.try_extend_span(self.spans.len(), position, lsn, bytes, batch) {
+        if !self.is_span_closed && self.try_extend_span(self.spans.len(), position, lsn, bytes, batch_lsn) {
             return;
         }
         self.is_span_closed = false;
         let (first, generation) = (position.index, position.generation);
-        // With the timestamp of the previous entry, a search by time never reads the span before its target.
+        // Prefer the timestamp of the previous entry, because that is the tighter bound: a search by time then never
+        // reads the span before the one that holds its target.
         let before = Boundary { time: last_time.unwrap_or(before.time), ..before };
         let span = LookupSpan {
             first,
@@ -166,6 +169,7 @@ impl PartitionLog {
         lsn: Lsn,
         ref_counts: &mut impl SegmentRefCounts,
     ) {
+        // A size of 0 marks a span as corrupt. No span lies after the maximal batch LSN, so none is extended.
         self.repoint(position, [Boundary::UNKNOWN; 2], lsn, 0, Lsn(u64::MAX), ref_counts);
     }
 
@@ -176,17 +180,24 @@ impl PartitionLog {
 
     /// Extends the span before list position `slot` with the entry, if that is allowed. Returns whether it did.
     #[inline]
-    fn try_extend_span(&mut self, slot: usize, position: Position, lsn: Lsn, bytes: u32, batch: Lsn) -> bool {
+    fn try_extend_span(
+        &mut self,
+        slot: usize,
+        position: Position,
+        lsn: Lsn,
+        bytes: u32,
+        batch_lsn: Lsn,
+    ) -> bool {
         if let Some(span) = slot.checked_sub(1).and_then(|slot| self.spans.get_mut(slot))
             && span.generation == position.generation
-            && span.lsn > batch
+            && span.lsn > batch_lsn
             && !span.is_corrupt()
             && span.last().next() == position.index
         {
-            let range = lsn.0 + u64::from(bytes) - span.lsn.0;
-            if range <= SPAN_RANGE_MAX && lsn.0 <= span.end().0 + SPAN_GAP_MAX {
+            let extended_bytes = lsn.0 + u64::from(bytes) - span.lsn.0;
+            if extended_bytes <= SPAN_RANGE_MAX && lsn.0 <= span.end().0 + SPAN_GAP_MAX {
                 span.is_contiguous &= lsn == span.end();
-                span.bytes = range as u32; // at most SPAN_RANGE_MAX
+                span.bytes = extended_bytes as u32; // at most SPAN_RANGE_MAX
                 span.record_bytes += bytes;
                 span.count += 1;
                 return true;
@@ -200,12 +211,12 @@ impl PartitionLog {
         &mut self,
         entry: &RecordHeader,
         lsn: Lsn,
-        batch: Lsn,
+        batch_lsn: Lsn,
         ref_counts: &mut impl SegmentRefCounts,
     ) {
         let boundaries = [Boundary::before(entry), Boundary::after(entry)];
         let bytes = entry.record_bytes() as u32; // the size of one record fits
-        self.repoint(entry.position(), boundaries, lsn, bytes, batch, ref_counts);
+        self.repoint(entry.position(), boundaries, lsn, bytes, batch_lsn, ref_counts);
     }
 
     /// Points the index at a new location for one entry, given the boundaries before and after the entry.
@@ -215,12 +226,12 @@ impl PartitionLog {
         [mut before, after]: [Boundary; 2],
         lsn: Lsn,
         bytes: u32,
-        batch: Lsn,
+        batch_lsn: Lsn,
         ref_counts: &mut impl SegmentRefCounts,
     ) {
         let index = position.index;
-        if let Some(known) = self.boundary_at(index) {
-            before = before.tighter(*known);
+        if let Some(existing_boundary) = self.boundary_at(index) {
+            before = before.tighter(*existing_boundary);
         }
         match self.find(index) {
             Some(EntryLocation::Span(slot)) => self.split_span(slot, index, after, ref_counts),
@@ -234,7 +245,7 @@ impl PartitionLog {
             *next = after.tighter(*next);
         }
         let slot = self.spans.partition_point(|s| s.first < index);
-        if !self.try_extend_span(slot, position, lsn, bytes, batch) {
+        if !self.try_extend_span(slot, position, lsn, bytes, batch_lsn) {
             let (first, generation) = (index, position.generation);
             let span = LookupSpan {
                 first,
@@ -275,16 +286,17 @@ impl PartitionLog {
         ref_counts: &mut impl SegmentRefCounts,
     ) {
         let Some(span) = self.spans.remove(slot) else { return };
-        let mut parts = 0;
+        let mut remaining_parts = 0;
         if index < span.last() {
             self.spans.insert(slot, span.rest_from(index.next(), after));
-            parts += 1;
+            remaining_parts += 1;
         }
         if span.first < index && self.low_water < index {
             self.spans.insert(slot, span.up_to(index.prev()));
-            parts += 1;
+            remaining_parts += 1;
         }
-        match parts {
+        // The span held one reference to its segment, and each remaining part needs one.
+        match remaining_parts {
             0 => ref_counts.release(span.lsn),
             2 => ref_counts.acquire(span.lsn),
             _ => {}
@@ -302,18 +314,26 @@ impl PartitionLog {
         ref_counts: &mut impl SegmentRefCounts,
     ) {
         let Some(slot) = self.refs.partition_point(|r| r.first <= first).checked_sub(1) else { return };
-        let old = self.refs[slot];
-        let (left, right, total) = (first.0 - old.first.0, ref_last.0 - last.0, ref_last.0 + 1 - old.first.0);
-        let (remaining_bytes, remaining_entries) =
-            if bytes == 0 { (old.bytes, total) } else { (old.bytes.saturating_sub(bytes), left + right) };
-        let parts = [(left, old), (right, SegmentRef { first: last.next(), before: after, ..old })];
+        let old_ref = self.refs[slot];
+        let (entries_before, entries_after, total_entries) =
+            (first.0 - old_ref.first.0, ref_last.0 - last.0, ref_last.0 + 1 - old_ref.first.0);
+        let (remaining_bytes, remaining_entries) = if bytes == 0 {
+            (old_ref.bytes, total_entries)
+        } else {
+            (old_ref.bytes.saturating_sub(bytes), entries_before + entries_after)
+        };
+        let parts = [
+            (entries_before, old_ref),
+            (entries_after, SegmentRef { first: last.next(), before: after, ..old_ref }),
+        ];
         let parts = parts.into_iter().filter(|(count, _)| *count > 0);
         let parts = parts.map(|(count, part)| SegmentRef {
             bytes: prorate(remaining_bytes, count, remaining_entries),
             ..part
         });
-        parts.clone().for_each(|part| ref_counts.add_ref(&part, true));
-        ref_counts.remove_ref(&old);
+        let is_estimated = true;
+        parts.clone().for_each(|part| ref_counts.add_ref(&part, is_estimated));
+        ref_counts.remove_ref(&old_ref);
         self.refs.make_mut().remove(slot);
         (slot..).zip(parts).for_each(|(slot, part)| self.refs.insert(slot, part));
     }
@@ -327,19 +347,23 @@ impl PartitionLog {
         target: Lsn,
         ref_counts: &mut impl SegmentRefCounts,
     ) -> bool {
-        let (mut from, mut switched) = (range.first, false);
+        let (mut from, mut has_switched) = (range.first, false);
         while let Some((first, last, ref_last)) = self.next_range_in(range.source, from, range.last) {
-            let known = self.boundary_at(first).map_or(Boundary::UNKNOWN, |known| *known);
-            let before = if first == range.first { range.before.tighter(known) } else { known };
+            let existing_boundary = self.boundary_at(first).map_or(Boundary::UNKNOWN, |boundary| *boundary);
+            let before = if first == range.first {
+                range.before.tighter(existing_boundary)
+            } else {
+                existing_boundary
+            };
             let bytes = prorate(range.bytes, last.0 + 1 - first.0, range.last.0 + 1 - range.first.0);
             let extends_previous = matches!(self.find(first.prev()), Some(EntryLocation::Segment { segment, .. }) if segment == target);
             self.split_ref((first, last), ref_last, bytes, range.after, ref_counts);
             let new = SegmentRef { first, segment: target, before, bytes };
             self.insert_ref(new, extends_previous, bytes != range.bytes, ref_counts);
-            (from, switched) = (last.next(), true);
+            (from, has_switched) = (last.next(), true);
         }
         self.refs.shrink();
-        switched
+        has_switched
     }
 
     /// Returns the first range of entries within `from ..= to` that a ref locates in the file at `base`, as its first
@@ -388,42 +412,42 @@ impl PartitionLog {
         is_estimated: bool,
         ref_counts: &mut impl SegmentRefCounts,
     ) {
-        let old = self.refs[slot];
-        ref_counts.add_ref(&SegmentRef { bytes, ..old }, is_estimated);
-        ref_counts.remove_ref(&old);
+        let old_ref = self.refs[slot];
+        ref_counts.add_ref(&SegmentRef { bytes, ..old_ref }, is_estimated);
+        ref_counts.remove_ref(&old_ref);
         self.refs.make_mut()[slot].bytes = bytes;
     }
 
-    /// Removes every entry above `keep`.
-    pub(crate) fn truncate(&mut self, keep: Position, ref_counts: &mut impl SegmentRefCounts) {
-        if let Some(EntryLocation::Segment { last, .. }) = self.find(keep.index.next()) {
-            self.split_ref((keep.index.next(), last), last, 0, Boundary::UNKNOWN, ref_counts);
+    /// Removes every entry above `last_kept`.
+    pub(crate) fn truncate(&mut self, last_kept: Position, ref_counts: &mut impl SegmentRefCounts) {
+        if let Some(EntryLocation::Segment { last, .. }) = self.find(last_kept.index.next()) {
+            self.split_ref((last_kept.index.next(), last), last, 0, Boundary::UNKNOWN, ref_counts);
         }
-        while let Some(span) = self.spans.back().copied().filter(|s| s.first > keep.index) {
+        while let Some(span) = self.spans.back().copied().filter(|s| s.first > last_kept.index) {
             self.spans.pop_back();
             ref_counts.release(span.lsn);
         }
         if let Some(span) = self.spans.back_mut()
-            && span.last() > keep.index
+            && span.last() > last_kept.index
         {
-            *span = span.up_to(keep.index);
+            *span = span.up_to(last_kept.index);
         }
-        while let Some(last) = self.refs.last().copied().filter(|r| r.first > keep.index) {
+        while let Some(last) = self.refs.last().copied().filter(|r| r.first > last_kept.index) {
             self.refs.make_mut().pop();
             ref_counts.remove_ref(&last);
         }
-        while self.generation_starts.last().is_some_and(|r| r.first > keep.index) {
+        while self.generation_starts.last().is_some_and(|r| r.first > last_kept.index) {
             self.generation_starts.pop();
         }
         self.is_span_closed = true;
-        (self.last, self.last_time) = (keep, None);
-        self.last_submitted = self.last_submitted.min(keep.index);
+        (self.last, self.last_time) = (last_kept, None);
+        self.last_submitted = self.last_submitted.min(last_kept.index);
         self.footer_span = (0, 0);
         // The remainder of a span may lie below the first retained entry.
         self.trim(self.low_water, ref_counts);
     }
 
-    /// Removes all entries and marks, but retains the hard state.
+    /// Removes all entries, the low-water and high-water marks and the snapshot position, but retains the hard state.
     pub(crate) fn clear(&mut self, ref_counts: &mut impl SegmentRefCounts) {
         self.low_water = Index::ZERO;
         self.truncate(Position::ZERO, ref_counts);
@@ -432,8 +456,8 @@ impl PartitionLog {
         self.generation_starts.clear();
     }
 
-    /// Restarts the log after `snapshot_point`, an entry that the log does not contain. The hard state and the snapshot
-    /// mark are retained.
+    /// Restarts the log after `snapshot_point`, an entry that the log does not contain. The hard state and the field
+    /// `snapshot` are retained.
     pub(crate) fn restart_after(&mut self, snapshot_point: Position, ref_counts: &mut impl SegmentRefCounts) {
         let snapshot = self.snapshot;
         self.clear(ref_counts);
@@ -461,23 +485,25 @@ impl PartitionLog {
         if self.refs.first().is_some_and(|oldest| oldest.first < first) {
             self.trim_refs(first, ref_counts);
         }
-        let obsolete = self.generation_starts.partition_point(|r| r.first < first).saturating_sub(1);
-        self.generation_starts.drain(..obsolete);
+        let obsolete_count = self.generation_starts.partition_point(|r| r.first < first).saturating_sub(1);
+        self.generation_starts.drain(..obsolete_count);
     }
 
+    /// Drops the refs that lie entirely below `first`, and shortens the ref that contains `first`.
     fn trim_refs(&mut self, first: Index, ref_counts: &mut impl SegmentRefCounts) {
-        let mut dead = self.refs.partition_point(|r| r.first <= first);
+        let mut dead_count = self.refs.partition_point(|r| r.first <= first);
         if let Some(EntryLocation::Segment { last, .. }) = self.find(first) {
-            dead -= 1; // the last of these refs contains the entry
-            let old = self.refs[dead];
-            if old.first < first {
-                let bytes = prorate(old.bytes, last.0 + 1 - first.0, last.0 + 1 - old.first.0);
-                self.resize_ref(dead, bytes, true, ref_counts);
+            dead_count -= 1; // the last of these refs contains `first`, so it stays
+            let old_ref = self.refs[dead_count];
+            if old_ref.first < first {
+                let bytes = prorate(old_ref.bytes, last.0 + 1 - first.0, last.0 + 1 - old_ref.first.0);
+                let is_estimated = true;
+                self.resize_ref(dead_count, bytes, is_estimated, ref_counts);
                 // The ref's boundary remains valid, because no entry before it is left.
-                self.refs.make_mut()[dead].first = first;
+                self.refs.make_mut()[dead_count].first = first;
             }
         }
-        self.refs.make_mut().drain(..dead).for_each(|old| ref_counts.remove_ref(&old));
+        self.refs.make_mut().drain(..dead_count).for_each(|old_ref| ref_counts.remove_ref(&old_ref));
         self.refs.shrink();
     }
 
@@ -489,9 +515,9 @@ impl PartitionLog {
         end: Lsn,
         ref_counts: &mut impl SegmentRefCounts,
     ) {
-        let inside = |s: &LookupSpan| base <= s.lsn && s.lsn < end && !s.is_corrupt();
+        let is_replaced = |s: &LookupSpan| base <= s.lsn && s.lsn < end && !s.is_corrupt();
         let (mut refs, mut next_index) = (SmallVec::<[SegmentRef; 2]>::new(), None);
-        for span in self.spans.iter().filter(|s| inside(s)) {
+        for span in self.spans.iter().filter(|s| is_replaced(s)) {
             // A ref that began below the low-water mark would outlive the entries above the mark, and pin its segment
             // needlessly.
             let first = span.first.max(self.low_water);
@@ -505,19 +531,23 @@ impl PartitionLog {
         if next_index.is_none() {
             return;
         }
-        refs.into_iter().for_each(|new| self.insert_ref(new, false, false, ref_counts));
-        self.spans.iter().filter(|s| inside(s)).for_each(|_| ref_counts.release(base));
-        self.spans.retain(|s| !inside(s));
+        let (extends_previous, is_estimated) = (false, false);
+        refs.into_iter()
+            .for_each(|new_ref| self.insert_ref(new_ref, extends_previous, is_estimated, ref_counts));
+        self.spans.iter().filter(|s| is_replaced(s)).for_each(|_| ref_counts.release(base));
+        self.spans.retain(|s| !is_replaced(s));
         if self.spans.is_empty() {
-            self.spans = VecDeque::new();
+            self.spans = VecDeque::new(); // frees the list's memory
         }
     }
 
     /// Returns the first index of the span or ref in which a search begins. It is never below the first retained entry.
     pub(crate) fn search_start(&self, seek: Seek) -> Index {
-        let in_spans = seek.floor(self.spans.len(), |slot| self.spans.get(slot).map(|s| (s.first, s.before)));
-        let in_refs = seek.floor(self.refs.len(), |slot| self.refs.get(slot).map(|r| (r.first, r.before)));
-        in_spans.max(in_refs).max(self.low_water).max(Index(1))
+        let start_in_spans =
+            seek.floor(self.spans.len(), |slot| self.spans.get(slot).map(|s| (s.first, s.before)));
+        let start_in_refs =
+            seek.floor(self.refs.len(), |slot| self.refs.get(slot).map(|r| (r.first, r.before)));
+        start_in_spans.max(start_in_refs).max(self.low_water).max(Index(1))
     }
 
     /// Locates the entry at `index`. Returns `None` if it is not in the log.
@@ -569,8 +599,8 @@ impl PartitionLog {
         if index > self.last.index {
             return None;
         }
-        let after = self.generation_starts.partition_point(|r| r.first <= index);
-        Some(self.generation_starts.get(after.checked_sub(1)?)?.generation)
+        let next_slot = self.generation_starts.partition_point(|r| r.first <= index);
+        Some(self.generation_starts.get(next_slot.checked_sub(1)?)?.generation)
     }
 }
 
@@ -582,18 +612,18 @@ mod tests {
     use tidelog_types::{Offset, PartitionId, RecordKind};
 
     /// A fixed segment length, so that the segment of an LSN is easy to compute.
-    const SEGMENT: u64 = 1 << 20;
+    const SEGMENT_BYTES: u64 = 1 << 20;
 
     #[derive(Default, PartialEq, Eq, Debug)]
     struct Counts(BTreeMap<u64, u32>);
 
     impl SegmentRefCounts for Counts {
         fn acquire(&mut self, lsn: Lsn) {
-            *self.0.entry(lsn.0 / SEGMENT).or_default() += 1;
+            *self.0.entry(lsn.0 / SEGMENT_BYTES).or_default() += 1;
         }
         fn release(&mut self, lsn: Lsn) {
-            let segment = lsn.0 / SEGMENT;
-            let count = self.0.get_mut(&segment).expect("held");
+            let segment = lsn.0 / SEGMENT_BYTES;
+            let count = self.0.get_mut(&segment).expect("only an acquired segment is released");
             *count -= 1;
             if *count == 0 {
                 self.0.remove(&segment);
@@ -626,6 +656,9 @@ mod tests {
         log.append(position, Boundary::before(&entry(position)), lsn, bytes, batch, ref_counts);
     }
 
+    // In these tests, a segment's first batch is at offset 8192, and its first record follows the 128-byte batch header
+    // at offset 8320. The smallest record has 64 bytes.
+
     #[test]
     fn contiguous_records_share_a_span() {
         let (mut log, mut ref_counts) = (PartitionLog::default(), Counts::default());
@@ -634,6 +667,7 @@ mod tests {
         }
         assert_eq!(log.spans.len(), 1);
         assert!(log.spans[0].is_contiguous);
+        // After a small gap, the entry still joins the span, which is then no longer contiguous.
         append(&mut log, position(11, 1), Lsn(8320 + 20 * 64), 64, Lsn(8192), &mut ref_counts);
         assert_eq!((log.spans.len(), log.spans[0].is_contiguous, log.spans[0].count), (1, false, 11));
         assert_eq!((log.spans[0].bytes, log.spans[0].record_bytes), (21 * 64, 11 * 64));
@@ -716,58 +750,62 @@ mod tests {
     proptest! {
         /// The index agrees with a simple map from index to (generation, LSN) under truncation, trimming, moves, the
         /// replacement of spans with refs, and segment rewrites.
+        ///
+        /// The actions are: 0 truncates, 1 starts a generation, 2 starts a batch, 3 starts a segment, 4 trims,
+        /// 5 replaces a segment's spans with refs, 6 moves an entry, and 7 copies entries to a sorted segment. All
+        /// others append an entry. `amount` and `operand` are random arguments whose meaning depends on the action.
         #[test]
         fn index_agrees_with_reference_model(script in proptest::collection::vec((0u8..11, 1u64..2000, 0u64..40), 1..160)) {
             let (mut log, mut ref_counts) = (PartitionLog::default(), Counts::default());
             let mut model: Vec<(u64, u64)> = Vec::new();
             let mut low_water = 1;
-            let mut summarised = std::collections::BTreeSet::new();
+            let mut summarised_segments = std::collections::BTreeSet::new();
             let (mut lsn, mut batch, mut generation) = (8192 + 128, 8192, 1);
-            for (action, amount, keep) in script {
-                if lsn % SEGMENT > SEGMENT - 300_000 {
-                    batch = (lsn / SEGMENT + 1) * SEGMENT + 8192;
+            for (action, amount, operand) in script {
+                if lsn % SEGMENT_BYTES > SEGMENT_BYTES - 300_000 {
+                    batch = (lsn / SEGMENT_BYTES + 1) * SEGMENT_BYTES + 8192;
                     lsn = batch + 128;
                 }
                 match action {
                     0 => {
-                        let keep = keep.min(model.len() as u64).max(low_water - 1);
-                        model.truncate(keep as usize);
-                        log.truncate(position(keep, model.last().map_or(0, |m| m.0)), &mut ref_counts);
+                        let last_kept = operand.min(model.len() as u64).max(low_water - 1);
+                        model.truncate(last_kept as usize);
+                        log.truncate(position(last_kept, model.last().map_or(0, |m| m.0)), &mut ref_counts);
                     }
                     1 => generation += 1,
                     2 => { batch = lsn + amount * 64; lsn = batch + 128; }
-                    3 => { batch = (lsn / SEGMENT + 1) * SEGMENT + 8192; lsn = batch + 128; }
+                    3 => { batch = (lsn / SEGMENT_BYTES + 1) * SEGMENT_BYTES + 8192; lsn = batch + 128; }
                     4 => {
-                        low_water = (low_water + keep / 4).min(model.len() as u64 + 1);
+                        low_water = (low_water + operand / 4).min(model.len() as u64 + 1);
                         log.trim(Index(low_water), &mut ref_counts);
                     }
                     5 => {
                         // A segment that is no longer written.
-                        let segment = (lsn / SEGMENT).saturating_sub(keep % 3 + 1);
-                        log.replace_spans_with_refs(Lsn(segment * SEGMENT), Lsn((segment + 1) * SEGMENT), &mut ref_counts);
-                        summarised.insert(segment);
+                        let segment = (lsn / SEGMENT_BYTES).saturating_sub(operand % 3 + 1);
+                        log.replace_spans_with_refs(Lsn(segment * SEGMENT_BYTES), Lsn((segment + 1) * SEGMENT_BYTES), &mut ref_counts);
+                        summarised_segments.insert(segment);
                     }
-                    6 if (low_water..=model.len() as u64).contains(&keep) => {
-                        let moved = &mut model[keep as usize - 1];
+                    6 if (low_water..=model.len() as u64).contains(&operand) => {
+                        let moved = &mut model[operand as usize - 1];
                         moved.1 = lsn;
-                        log.relocate(&entry(position(keep, moved.0)), Lsn(lsn), Lsn(batch), &mut ref_counts);
+                        log.relocate(&entry(position(operand, moved.0)), Lsn(lsn), Lsn(batch), &mut ref_counts);
                         lsn += 64;
                     }
-                    7 if !summarised.is_empty() => {
+                    7 if !summarised_segments.is_empty() => {
                         // The copied range is stale: some of its entries may have moved or been removed by now.
-                        let source = *summarised.iter().nth(amount as usize % summarised.len()).unwrap();
-                        let first = log.refs.iter().find(|r| r.segment.0 == source * SEGMENT).map_or(1, |r| r.first.0);
-                        let (first, last, target) = (first + keep % 3, first + keep, 1000 + amount % 3 + 3 * source);
-                        let at = |index| Boundary::before(&entry(position(index, 0)));
-                        let (source, before, after) = (Lsn(source * SEGMENT), at(first), at(last + 1));
+                        let source = *summarised_segments.iter().nth(amount as usize % summarised_segments.len()).unwrap();
+                        let first = log.refs.iter().find(|r| r.segment.0 == source * SEGMENT_BYTES).map_or(1, |r| r.first.0);
+                        let (first, last, target) = (first + operand % 3, first + operand, 1000 + amount % 3 + 3 * source);
+                        let boundary_before = |index| Boundary::before(&entry(position(index, 0)));
+                        let (source, before, after) = (Lsn(source * SEGMENT_BYTES), boundary_before(first), boundary_before(last + 1));
                         let range = CopiedRange { first: Index(first), last: Index(last), source, bytes: 640, before, after };
                         for index in first..=last {
                             if log.next_range_in(source, Index(index), Index(index)).is_some() {
-                                model[index as usize - 1].1 = target * SEGMENT;
+                                model[index as usize - 1].1 = target * SEGMENT_BYTES;
                             }
                         }
-                        log.switch_to_copy(&range, Lsn(target * SEGMENT), &mut ref_counts);
-                        summarised.insert(target);
+                        log.switch_to_copy(&range, Lsn(target * SEGMENT_BYTES), &mut ref_counts);
+                        summarised_segments.insert(target);
                     }
                     _ => {
                         model.push((generation, lsn));
@@ -786,22 +824,22 @@ mod tests {
                         prop_assert_eq!(log.find(index), None);
                         continue;
                     }
-                    segments.insert(lsn / SEGMENT);
+                    segments.insert(lsn / SEGMENT_BYTES);
                     let start = log.search_start(Seek::Offset(Offset(index.0 * 2 + 1)));
                     prop_assert!(start <= index && log.find(start) == log.find(index), "{} for {}", start, index);
                     prop_assert!(log.search_start(Seek::Time(ReplicatedMs(index.0 * 10))) <= index);
                     match log.find(index) {
-                        Some(EntryLocation::Span(at)) => {
-                            let span = log.span(at).unwrap();
+                        Some(EntryLocation::Span(slot)) => {
+                            let span = log.span(slot).unwrap();
                             prop_assert!(span.lsn.0 <= *lsn && *lsn < span.end().0);
                             if span.is_contiguous && span.first == index { prop_assert_eq!(span.lsn.0, *lsn); }
                         }
                         Some(EntryLocation::Segment { segment, last }) => {
-                            prop_assert_eq!(segment.0 / SEGMENT, lsn / SEGMENT);
-                            prop_assert!(summarised.contains(&(lsn / SEGMENT)));
+                            prop_assert_eq!(segment.0 / SEGMENT_BYTES, lsn / SEGMENT_BYTES);
+                            prop_assert!(summarised_segments.contains(&(lsn / SEGMENT_BYTES)));
                             prop_assert!(last >= index);
-                            for inside in index.0..=last.0 {
-                                prop_assert_eq!(model[inside as usize - 1].1 / SEGMENT, lsn / SEGMENT);
+                            for covered_index in index.0..=last.0 {
+                                prop_assert_eq!(model[covered_index as usize - 1].1 / SEGMENT_BYTES, lsn / SEGMENT_BYTES);
                             }
                         }
                         None => prop_assert!(false, "index {} is missing", index),
@@ -809,10 +847,10 @@ mod tests {
                 }
                 let is_retained = |span: &LookupSpan| span.last().0 >= low_water;
                 prop_assert!(log.spans.iter().all(is_retained), "a span below the low-water mark {}: {:?}", low_water, log.spans);
-                let mut counted = Counts::default();
-                log.spans.iter().for_each(|s| counted.acquire(s.lsn));
-                log.refs.iter().for_each(|r| counted.acquire(r.segment));
-                prop_assert_eq!(&ref_counts, &counted, "every reference is counted");
+                let mut expected_counts = Counts::default();
+                log.spans.iter().for_each(|s| expected_counts.acquire(s.lsn));
+                log.refs.iter().for_each(|r| expected_counts.acquire(r.segment));
+                prop_assert_eq!(&ref_counts, &expected_counts, "every reference is counted");
                 for referenced in ref_counts.0.keys() {
                     prop_assert!(segments.contains(referenced), "segment {} holds nothing live", referenced);
                 }

@@ -1,8 +1,8 @@
 //! The indexes of all partitions of a shard, by id.
 //!
 //! Ids are sparse, and partitions come and go. A table looks each one up directly, because with thousands of partitions
-//! a search would cost more than the work that follows it. Checkpoints and summaries need the partitions in order,
-//! which a separate set provides.
+//! a search would cost more than the work that follows it. Checkpoints and summaries (the on-disk indexes of segments)
+//! need the partitions in order, which a separate set provides.
 
 use crate::index::partition::{PartitionLog, SegmentRefCounts};
 use std::collections::BTreeSet;
@@ -114,17 +114,18 @@ mod tests {
         assert!(logs.ids().is_sorted() && logs.ids().count() == ids.len());
         assert_eq!(logs.iter_mut().count(), ids.len());
         for first in [0, 1, 3, 4, 1 << 16, 1 << 48, u64::MAX].map(PartitionId) {
-            let from: Vec<_> = logs.iter_from(first).map(|(id, _)| id).collect();
+            let visited_ids: Vec<_> = logs.iter_from(first).map(|(id, _)| id).collect();
             let mut expected: Vec<_> = ids.into_iter().filter(|id| *id >= first).collect();
             expected.sort_unstable();
-            assert_eq!(from, expected);
-            let mut changed = 0;
-            assert_eq!(logs.update_from(first, 2, |_| changed += 1), expected.get(2).copied());
-            assert_eq!(changed, expected.len().min(2));
+            assert_eq!(visited_ids, expected);
+            let mut update_count = 0;
+            assert_eq!(logs.update_from(first, 2, |_| update_count += 1), expected.get(2).copied());
+            assert_eq!(update_count, expected.len().min(2));
         }
         assert!(logs.logs.capacity() < 16);
     }
 
+    /// Creates 100,000 partitions one after the other, of which only the newest 1,000 exist at any time.
     #[test]
     fn memory_is_proportional_to_live_partitions() {
         let (mut logs, mut files) = (PartitionIndexes::default(), SegmentTable::default());

@@ -69,15 +69,15 @@ mod tests {
 
     #[test]
     fn shared_list_capacity_stays_close_to_length() {
-        let (mut refs, mut shared) = (Refs::default(), Refs::default());
+        let (mut refs, mut shared_copy) = (Refs::default(), Refs::default());
         for i in 0..600 {
             if i % 50 == 0 {
-                shared = refs.clone();
+                shared_copy = refs.clone();
             }
             let first = Index(i as u64);
             refs.insert(i, SegmentRef { first, segment: Lsn(0), before: Boundary::UNKNOWN, bytes: 64 });
         }
-        assert_eq!((shared.len(), refs.len()), (550, 600));
+        assert_eq!((shared_copy.len(), refs.len()), (550, 600));
         assert!(refs.memory_bytes() <= size_of_val(&*refs) * 9 / 8);
     }
 }

@@ -1,8 +1,9 @@
 //! The search for an entry by offset or by time.
 //!
-//! Offsets and timestamps never decrease within a log. Each span, ref and summary chunk of the index has the
-//! [`Boundary`] before its first entry, so a binary search works as it does by index. Next to corrupt entries the
-//! boundary is unknown, so the search starts earlier.
+//! Offsets and timestamps never decrease within a log. Each element of the index (a span, a ref or a summary chunk; see
+//! `partition`) has the [`Boundary`], which is the offset and the timestamp before its first entry. A binary search by
+//! offset or time therefore works just like a search by index. Next to corrupt entries the boundary is unknown, so the
+//! search starts earlier.
 
 use crate::format::Boundary;
 use tidelog_types::{Index, Offset, RecordHeader, ReplicatedMs};
@@ -31,13 +32,14 @@ impl Seek {
     }
 
     /// Searches `count` ascending start points, and returns the highest index at or before the target, or zero if there
-    /// is none.
+    /// is none. `start` returns the first index and the boundary of a start point. Start points with an unknown
+    /// boundary are skipped.
     pub(crate) fn floor(self, count: usize, start: impl Fn(usize) -> Option<(Index, Boundary)>) -> Index {
         let (mut from, mut to, mut floor) = (0, count, Index::ZERO);
         while from < to {
             let middle = from.midpoint(to);
-            let known = |i| Some((i, start(i).filter(|start| start.1 != Boundary::UNKNOWN)?));
-            match (middle..to).find_map(known) {
+            let start_if_known = |i| Some((i, start(i).filter(|start| start.1 != Boundary::UNKNOWN)?));
+            match (middle..to).find_map(start_if_known) {
                 Some((i, (index, boundary))) if self.is_past(boundary) => (from, floor) = (i + 1, index),
                 _ => to = middle,
             }
@@ -52,15 +54,21 @@ mod tests {
 
     #[test]
     fn search_finds_known_boundaries_among_unknown_ones() {
-        for unknown in 0u32..1 << 7 {
+        // Try every combination of seven start points. Bit i of the mask makes the boundary of start point i unknown.
+        for unknown_mask in 0u32..1 << 7 {
             let start = |i: usize| {
-                let known = Boundary { offset: Offset(i as u64 * 10), time: ReplicatedMs(i as u64 * 10) };
-                Some((Index(i as u64 + 1), if unknown >> i & 1 == 1 { Boundary::UNKNOWN } else { known }))
+                let known_boundary =
+                    Boundary { offset: Offset(i as u64 * 10), time: ReplicatedMs(i as u64 * 10) };
+                Some((
+                    Index(i as u64 + 1),
+                    if unknown_mask >> i & 1 == 1 { Boundary::UNKNOWN } else { known_boundary },
+                ))
             };
-            let floor = |below: u64| (0..below).rfind(|i| unknown >> i & 1 == 0).map_or(0, |i| i + 1);
+            let expected_floor =
+                |below: u64| (0..below).rfind(|i| unknown_mask >> i & 1 == 0).map_or(0, |i| i + 1);
             for i in 0..7 {
-                assert_eq!(Seek::Offset(Offset(i * 10)).floor(7, start).0, floor(i + 1));
-                assert_eq!(Seek::Time(ReplicatedMs(i * 10)).floor(7, start).0, floor(i));
+                assert_eq!(Seek::Offset(Offset(i * 10)).floor(7, start).0, expected_floor(i + 1));
+                assert_eq!(Seek::Time(ReplicatedMs(i * 10)).floor(7, start).0, expected_floor(i));
             }
         }
     }

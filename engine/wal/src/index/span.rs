@@ -1,7 +1,8 @@
 //! The elements of a partition's index: a span of entries in memory, a ref to an old file, and the start of a
 //! generation.
 //!
-//! These are simple values. `partition` keeps them consistent and counts their references to segments.
+//! These are simple values. `partition` keeps them consistent and counts their references to segments. A *sorted
+//! segment* is a file of entries that a segment rewrite (garbage collection) has ordered by partition.
 
 use crate::format::{Boundary, SummarySpan};
 use tidelog_types::limits::RECORD_ALIGN;
@@ -26,7 +27,7 @@ pub(crate) struct LookupSpan {
 }
 
 impl LookupSpan {
-    /// Converts a span from the summary of the segment at `base`.
+    /// Converts a span from the summary (on-disk index) of the segment at `base`.
     pub(crate) fn from_summary(span: &SummarySpan, base: Lsn) -> LookupSpan {
         let SummarySpan { first, generation, offset, count, bytes, record_bytes, is_contiguous, before } =
             *span;
@@ -41,7 +42,7 @@ impl LookupSpan {
             before,
         }
     }
-    /// Whether the span's entries are corrupt.
+    /// Whether the span's entries are corrupt, which a size of 0 indicates.
     pub(crate) const fn is_corrupt(&self) -> bool {
         self.bytes == 0
     }
@@ -60,6 +61,8 @@ impl LookupSpan {
     pub(crate) fn rest_from(&self, first: Index, before: Boundary) -> LookupSpan {
         LookupSpan { before, ..self.clipped(first, self.last()) }
     }
+    /// Returns the span of the entries `from..=to`. It retains the whole byte range, because the positions of single
+    /// records are not known, and so it is no longer contiguous.
     fn clipped(&self, from: Index, to: Index) -> LookupSpan {
         if (from, to) == (self.first, self.last()) {
             return *self;
@@ -76,6 +79,7 @@ impl LookupSpan {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SegmentRef {
     pub(crate) first: Index,
+    /// The base LSN of the file.
     pub(crate) segment: Lsn,
     /// The boundary before `first`.
     pub(crate) before: Boundary,
@@ -94,6 +98,7 @@ pub(crate) fn prorate(bytes: u32, count: u64, total: u64) -> u32 {
 pub(crate) struct CopiedRange {
     pub(crate) first: Index,
     pub(crate) last: Index,
+    /// The base LSN of the file from which the entries were copied.
     pub(crate) source: Lsn,
     pub(crate) bytes: u32,
     /// The boundaries before `first` and after `last`.

@@ -62,6 +62,7 @@ impl Block {
         Block::SummaryChunk(Arc::new(GroupedSpans { groups: summary_groups(&bytes).into(), bytes }))
     }
 
+    /// The approximate memory that the block uses, with 64 bytes of overhead for each partition of a scanned segment.
     fn bytes(&self) -> usize {
         match self {
             Block::SummaryChunk(chunk) => chunk.bytes.len() + size_of_val(&*chunk.groups),
@@ -130,13 +131,13 @@ impl SummaryCache {
 
     fn remove_if(&mut self, should_remove: impl Fn(Lsn) -> bool) {
         self.decoded_key.take_if(|(lsn, _)| should_remove(*lsn));
-        let mut freed = 0;
+        let mut freed_bytes = 0;
         self.blocks.retain(|(lsn, block)| {
             let should_remove = should_remove(*lsn);
-            freed += if should_remove { block.bytes() } else { 0 };
+            freed_bytes += if should_remove { block.bytes() } else { 0 };
             !should_remove
         });
-        self.bytes -= freed;
+        self.bytes -= freed_bytes;
     }
 }
 
@@ -172,6 +173,7 @@ mod tests {
         let mut cache = SummaryCache::default();
         cache.insert(Lsn(0), block(10));
         cache.insert(Lsn(100), block(20));
+        // Each pair is a block's key and a partition.
         let found = [(0, 1), (0, 1), (0, 2), (100, 2), (100, 3), (100, 1)]
             .map(|(key, id)| first_index(&mut cache, key, id));
         assert_eq!(found, [Some(10), Some(10), Some(11), Some(21), None, Some(20)].map(Some));

@@ -1,9 +1,9 @@
 //! Classifies corruption before the checkpoint from which recovery starts.
 //!
 //! Recovery does not read this part of the WAL, so the replayed index has to say which entries are live in a segment. A
-//! segment with an invalid batch is scanned in full, as a reader would scan it without a summary, and the live entries
-//! that the scan does not find are corrupt. An entry therefore counts as present exactly if a reader would find it, and
-//! an invalid batch without live entries is harmless.
+//! segment with an invalid batch is scanned in full, as a reader would scan it without a summary (on-disk index), and
+//! the live entries that the scan does not find are corrupt. An entry therefore counts as present exactly if a reader
+//! would find it, and an invalid batch without live entries is harmless.
 
 use crate::error::{BatchDefect, Classification, Finding, OpenError};
 use crate::format::Span;
@@ -60,8 +60,9 @@ impl MissingRange {
 
 /// Gives each finding its final classification.
 ///
-/// `old_findings` lie before the checkpoint, and `recovery_findings` come from the dry-run recovery. One of
-/// `gap_findings` counts only if its segment is missing entries that no other finding explains.
+/// `old_findings` lie before the checkpoint, and `recovery_findings` come from the dry-run recovery. `gap_findings`
+/// are provisional: they mark where the batches end before reclaimed segments. A gap finding counts only if its segment
+/// is missing live entries and has no other finding.
 pub(crate) fn classify_findings(
     disk: &mut BlockingDisk<'_>,
     options: &Options,
@@ -96,22 +97,24 @@ pub(crate) fn classify_findings(
     }
     let mut corrupt_entries = 0;
     for (base, mut segment_findings) in by_segment {
-        let missing = missing_entries(disk, options, directory, state, base)?;
-        corrupt_entries += missing.iter().map(MissingRange::count).sum::<u64>();
-        let mut unexplained: Vec<_> = missing.clone();
+        let missing_ranges = missing_entries(disk, options, directory, state, base)?;
+        corrupt_entries += missing_ranges.iter().map(MissingRange::count).sum::<u64>();
+        let mut unexplained_ranges: Vec<_> = missing_ranges.clone();
         for finding in &mut segment_findings {
             let affects_live_entries =
-                finding.spans.iter().any(|span| missing.iter().any(|range| range.overlaps(span)));
-            unexplained.retain(|range| !finding.spans.iter().any(|span| range.overlaps(span)));
+                finding.spans.iter().any(|span| missing_ranges.iter().any(|range| range.overlaps(span)));
+            unexplained_ranges.retain(|range| !finding.spans.iter().any(|span| range.overlaps(span)));
             finding.classification =
                 if affects_live_entries { Classification::Corrupt } else { Classification::Superseded };
         }
         // Attribute the missing entries that no finding lists to a finding whose contents are unknown, or else to the
         // first one.
         let fallback_index = segment_findings.iter().position(|f| f.spans.is_empty()).unwrap_or(0);
-        if let Some(finding) = segment_findings.get_mut(fallback_index).filter(|_| !unexplained.is_empty()) {
+        if let Some(finding) =
+            segment_findings.get_mut(fallback_index).filter(|_| !unexplained_ranges.is_empty())
+        {
             finding.classification = Classification::Corrupt;
-            finding.spans.extend(unexplained.iter().map(MissingRange::as_span));
+            finding.spans.extend(unexplained_ranges.iter().map(MissingRange::as_span));
         }
         findings.extend(segment_findings);
     }
@@ -143,39 +146,46 @@ fn missing_entries(
         }
         disk.close(file)?;
     }
-    let found = match directory.sorted_segments.contains(&base) && !segment.is_foreign {
+    let found_spans = match directory.sorted_segments.contains(&base) && !segment.is_foreign {
         true => super::record_files::intact_entries(disk, options, base, segment)?,
         false => scan.take_spans(),
     };
-    let mut missing = Vec::new();
+    let mut missing_ranges = Vec::new();
     for (partition, log) in state.partitions.iter_from(PartitionId(0)) {
         for (first, last) in live_ranges(log, base, segment.end) {
             for index in (first.0..=last.0).map(Index) {
                 let Some(generation) = log.generation_at(index) else { continue };
-                if contains_entry(&found, partition, index, generation) {
+                if contains_entry(&found_spans, partition, index, generation) {
                     continue;
                 }
-                match missing.last_mut() {
-                    Some(MissingRange { partition: p, generation: g, last, .. })
-                        if (*p, *g, last.next()) == (partition, generation, index) =>
+                match missing_ranges.last_mut() {
+                    Some(MissingRange {
+                        partition: range_partition,
+                        generation: range_generation,
+                        last,
+                        ..
+                    }) if (*range_partition, *range_generation, last.next())
+                        == (partition, generation, index) =>
                     {
                         *last = index;
                     }
-                    _ => missing.push(MissingRange { partition, generation, first: index, last: index }),
+                    _ => {
+                        missing_ranges.push(MissingRange { partition, generation, first: index, last: index })
+                    }
                 }
             }
         }
     }
-    Ok(missing)
+    Ok(missing_ranges)
 }
 
 fn contains_entry(
-    found: &SegmentSpans,
+    found_spans: &SegmentSpans,
     partition: PartitionId,
     index: Index,
     generation: Generation,
 ) -> bool {
-    found.get(&partition).is_some_and(|spans| {
+    found_spans.get(&partition).is_some_and(|spans| {
         let position = spans.partition_point(|span| span.last() < index);
         spans
             .get(position)

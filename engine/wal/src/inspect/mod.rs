@@ -6,8 +6,8 @@
 //! affects live entries (see `before_checkpoint`). Summaries (the on-disk indexes of old segments) and sorted segments
 //! (the output of segment rewrites) are visited last (see `record_files`).
 //!
-//! On a running node, the end of the log moves during the walk. A batch that is being written looks torn or suspect,
-//! and a batch that looks corrupt is read a second time before it is reported.
+//! On a running node, the end of the log moves during the walk. A batch that is being written looks torn or suspect
+//! (see [`Classification`]), and a batch that looks corrupt is read a second time before it is reported.
 
 mod before_checkpoint;
 mod record_files;
@@ -116,7 +116,7 @@ pub struct PartitionEnd {
 /// The findings of a walk.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// The newest WAL epoch whose recovery completed, or 0 if there is none.
+    /// The newest WAL epoch whose recovery completed, or 0 if there is none. Each open of the WAL begins an epoch.
     pub epoch: u64,
     /// The number of segments in the log.
     pub segments: usize,
@@ -148,7 +148,7 @@ pub struct Report {
     /// Segments that are not part of the log, because they belong to an interrupted recovery or to a tail that was
     /// rewritten.
     pub left_over: Vec<PathBuf>,
-    /// The number of spare segments.
+    /// The number of spare segments, which are prepared but not yet in use.
     pub spares: usize,
 }
 
@@ -207,16 +207,16 @@ pub fn walk(
     visit: &mut dyn FnMut(Item<'_>),
 ) -> Result<Report, OpenError> {
     let mut disk = BlockingDisk::new(io);
-    let mut walk = Inspector {
+    let mut inspector = Inspector {
         visit,
         report: Report::default(),
         cluster_tag: inspect_options.cluster_tag,
         gap_findings: Vec::new(),
     };
-    let result = walk.run(&mut disk, dir, inspect_options);
+    let result = inspector.run(&mut disk, dir, inspect_options);
     // A tool has its own io_uring, so there are no completions of other submitters to pass on.
     drop(disk.finish());
-    result.map(|()| walk.report)
+    result.map(|()| inspector.report)
 }
 
 /// Collects the corrupt entries that a replica would learn of during recovery.
@@ -242,7 +242,7 @@ impl CorruptEntries {
 
     /// The number of entries whose suspect flag equals `suspect`.
     fn count(&self, suspect: bool) -> u64 {
-        let matching = self.ranges.values().flatten().filter(|range| range.2 == suspect);
+        let matching = self.ranges.values().flatten().filter(|(_, _, is_suspect)| *is_suspect == suspect);
         matching.map(|(first, last, _)| last.0 - first.0 + 1).sum()
     }
 
@@ -294,7 +294,8 @@ impl Inspector<'_> {
     ) -> Result<(), OpenError> {
         let directory = list_directory(disk, dir)?;
         let (mut sources, header_findings) = sources_for_inspection(disk, &directory.segments)?;
-        // Skip the segments of other WALs here, because the dry-run recovery below reports them.
+        // Skip the segments of other WALs here, because the dry-run recovery below reports them. Segment headers have
+        // no cluster tag, so any tag will do for this check.
         let owner = Owner::of(&infer_options(dir, &sources, 0, inspect_options));
         sources.retain(|source| owner.mismatch(&source.header).is_none());
         self.report.spares = directory.spares.len();
@@ -302,8 +303,8 @@ impl Inspector<'_> {
         all_findings.extend(self.visit_all(disk, &sources)?);
         let options = infer_options(dir, &sources, self.cluster_tag.unwrap_or_default(), inspect_options);
         let report = RecoveryReport::default();
-        let mut corrupt = CorruptEntries::default();
-        let mut opener = WalOpener { options: &options, replay: &mut corrupt, report, dry_run: true };
+        let mut corrupt_entries = CorruptEntries::default();
+        let mut opener = WalOpener { options: &options, replay: &mut corrupt_entries, report, dry_run: true };
         let mut scan_result = ScanResult::default();
         let scanned = opener.read(disk, &mut scan_result);
         let RecoveryReport { checkpoint, bad_checkpoints, findings, .. } = opener.report;
@@ -336,7 +337,7 @@ impl Inspector<'_> {
                     findings,
                     gap_findings,
                 )?;
-                self.finish_report(state, old_corruption, &corrupt);
+                self.finish_report(state, old_corruption, &corrupt_entries);
             }
             Err(error @ (OpenError::Io(_) | OpenError::SegmentHeader { .. } | OpenError::Foreign { .. })) => {
                 return Err(error);
@@ -367,9 +368,9 @@ impl Inspector<'_> {
         // Visit every retained segment, including those before the checkpoint.
         let ranges = retained_ranges(&headers, newest_epoch);
         let mut findings = Vec::new();
-        for (range_index, part) in ranges.iter().enumerate() {
+        for (range_index, segment_range) in ranges.iter().enumerate() {
             // The batch before this range may have been reclaimed, so there is no link to check.
-            let mut scanner = Scanner::new(sources, part, None);
+            let mut scanner = Scanner::new(sources, segment_range, None);
             let (mut current_segment, mut reread_lsn) = (None, None);
             loop {
                 let event = match scanner.next(disk) {
@@ -383,7 +384,7 @@ impl Inspector<'_> {
                             file,
                             offset,
                             lsn,
-                            epoch: part.epoch,
+                            epoch: segment_range.epoch,
                             bytes: 0,
                             reason: BatchDefect::Length,
                             spans: Vec::new(),
@@ -413,14 +414,18 @@ impl Inspector<'_> {
                         if looks_corrupt
                             && reread_lsn
                                 .replace(invalid.lsn)
-                                .is_none_or(|range_index| range_index != invalid.lsn)
+                                .is_none_or(|previous_lsn| previous_lsn != invalid.lsn)
                         {
+                            // A running node may have been writing this batch. Close the segment, so that the scanner
+                            // reads the batch from the disk once more.
                             scanner.finish(disk)?;
                             continue;
                         }
-                        let Some(finding) = build_finding(&scanner, &invalid, &evidence, part.epoch) else {
+                        let Some(finding) = build_finding(&scanner, &invalid, &evidence, segment_range.epoch)
+                        else {
                             break;
                         };
+                        // If nothing was written here, this is simply the end of the log.
                         if finding.classification == Classification::Torn
                             && evidence.written_ranges.is_empty()
                         {
@@ -438,7 +443,7 @@ impl Inspector<'_> {
                     }
                 }
             }
-            if part.end.is_none()
+            if segment_range.end.is_none()
                 && range_index + 1 < ranges.len()
                 && let Some(source) = scanner.current_source()
             {
@@ -447,7 +452,7 @@ impl Inspector<'_> {
                     file: source.path.clone(),
                     offset: source.offset(scanner.lsn),
                     lsn: scanner.lsn.min(Lsn(source.header.end().0 - 1)),
-                    epoch: part.epoch,
+                    epoch: segment_range.epoch,
                     bytes: source.header.end().0.saturating_sub(scanner.lsn.0),
                     reason: BatchDefect::Header(FormatError::Magic),
                     spans: Vec::new(),
@@ -491,8 +496,8 @@ impl Inspector<'_> {
         corrupt: &CorruptEntries,
     ) {
         let CorruptionReport { mut findings, corrupt_entries: corrupt_before_checkpoint } = old_corruption;
-        // Entries that `BatchesLost` records mark as suspect were suspect when those records were written. By now they
-        // count as lost.
+        // Replay also flags entries as suspect if an earlier recovery wrote a `Lost` record for them. Unless the WAL
+        // has a suspect batch now, those entries count as lost.
         let suspect_count: u64 =
             match findings.iter().any(|finding| finding.classification == Classification::Suspect) {
                 true => corrupt.count(true),
@@ -505,22 +510,24 @@ impl Inspector<'_> {
         self.report.lost =
             corrupt_before_checkpoint + corrupt.count(false) + corrupt.count(true) - suspect_count;
         // Corruption no longer matters once a later record has made the data obsolete: entries that were truncated,
-        // rewritten or trimmed, or a hard state that a newer one replaced. Truncations and marks never count as lost,
-        // because the spans in the batch footer repeat them.
+        // rewritten or trimmed, or a hard state that a newer one replaced. Truncations and marks (such as the
+        // low-water mark) never count as lost, because the spans in the batch footer repeat them.
         for finding in &mut findings {
             let is_current_hard_state = |span: &Span| {
                 span.kind == RecordKind::HardState && state.salvaged_partitions.contains(&span.partition)
             };
             let is_still_needed =
                 finding.spans.iter().any(|span| is_current_hard_state(span) || corrupt.overlaps(span));
-            let old_corruption = matches!(
+            // `before_checkpoint` has already given these findings their final classification.
+            let is_already_classified = matches!(
                 finding.reason,
                 BatchDefect::Short { .. }
                     | BatchDefect::Missing
                     | BatchDefect::Foreign
                     | BatchDefect::UnbatchedRecord(_)
             ) || self.report.checkpoint > Some(finding.lsn);
-            if finding.classification == Classification::Corrupt && !old_corruption && !is_still_needed {
+            if finding.classification == Classification::Corrupt && !is_already_classified && !is_still_needed
+            {
                 finding.classification = Classification::Superseded;
             }
         }
@@ -536,14 +543,18 @@ fn infer_options(
     inspect_options: InspectOptions,
 ) -> Options {
     let header = sources.last().map(|source| source.header);
-    let (node, shard, store) =
+    let (node, shard, incarnation) =
         header.map_or((NodeId(1), ShardId(0), Incarnation(0)), |h| (h.node, h.shard, h.incarnation));
-    Options { cluster_tag, epoch_min: inspect_options.epoch_min, ..Options::new(dir, node, shard, store) }
+    Options {
+        cluster_tag,
+        epoch_min: inspect_options.epoch_min,
+        ..Options::new(dir, node, shard, incarnation)
+    }
 }
 
 /// The final state of each partition's log.
 fn partition_ends(state: &ReplayedState) -> BTreeMap<PartitionId, PartitionEnd> {
-    let end = |log: &crate::index::partition::PartitionLog| {
+    let end_of = |log: &crate::index::partition::PartitionLog| {
         let first = log.low_water.max(Index(1));
         PartitionEnd {
             first: if first <= log.last.index { first } else { Index::ZERO },
@@ -555,5 +566,5 @@ fn partition_ends(state: &ReplayedState) -> BTreeMap<PartitionId, PartitionEnd> 
             snapshot: log.snapshot,
         }
     };
-    state.partitions.iter_from(PartitionId(0)).map(|(id, log)| (id, end(log))).collect()
+    state.partitions.iter_from(PartitionId(0)).map(|(id, log)| (id, end_of(log))).collect()
 }

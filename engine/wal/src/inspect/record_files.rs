@@ -67,14 +67,14 @@ impl RecordFile {
     ) -> Result<Option<Vec<(PartitionId, LookupSpan)>>, OpenError> {
         let (mut spans, base) = (Vec::new(), self.base);
         for chunk in segment.summary.iter().flatten() {
-            let (offset, skip) = (chunk.lsn.0 - base.0, chunk.lsn.0 as usize % PAGE_BYTES);
+            let (offset, page_offset) = (chunk.lsn.0 - base.0, chunk.lsn.0 as usize % PAGE_BYTES);
             let bytes = self.reader.view(
                 disk,
-                offset - skip as u64,
-                skip + (chunk.end().0 - chunk.lsn.0) as usize,
+                offset - page_offset as u64,
+                page_offset + (chunk.end().0 - chunk.lsn.0) as usize,
             )?;
             let Some(payload) =
-                chunk.verify(bytes.get(skip..).unwrap_or_default(), options.incarnation, base)
+                chunk.verify(bytes.get(page_offset..).unwrap_or_default(), options.incarnation, base)
             else {
                 return Ok(None);
             };
@@ -97,6 +97,7 @@ impl RecordFile {
     ) -> Result<Option<(Lsn, String)>, OpenError> {
         let owner = Owner::of(options);
         let Some(spans) = self.read_spans(disk, options, segment)? else {
+            // Without a summary, first check that the file belongs to this WAL, and only then visit its entries.
             let ownership_check =
                 self.walk(disk, RecordWalk::of_sorted_segment(owner, self.base, segment), &mut |_, _, _| {})?;
             if ownership_check.is_foreign {
@@ -142,6 +143,7 @@ pub(super) fn visit_all(
                 false => Item::Summary { file, segment: base },
             });
             let mut visit_record = |lsn: Lsn, header: &RecordHeader, payload: &[u8]| {
+                // An entry is live only if the index still locates it in this file.
                 let log = state.partitions.get(header.partition);
                 if !header.kind.is_entry()
                     || log.is_some_and(|log| log.next_range_in(base, header.index, header.index).is_some())
@@ -188,7 +190,7 @@ pub(super) fn intact_entries(
     base: Lsn,
     segment: &SegmentFile,
 ) -> Result<SegmentSpans, OpenError> {
-    let mut found = SegmentSpans::default();
+    let mut intact_spans = SegmentSpans::default();
     RecordFile::with_open(disk, options, base, |disk, record_file| {
         record_file.visit_entries(disk, options, segment, &mut |lsn, header, _| {
             let (first, generation, bytes) = (header.index, header.generation, header.record_bytes() as u32); // a record's length fits in `u32`
@@ -203,9 +205,9 @@ pub(super) fn intact_entries(
                 is_contiguous: true,
                 before,
             };
-            found.entry(header.partition).or_default().push(span);
+            intact_spans.entry(header.partition).or_default().push(span);
         })
     })?;
-    found.values_mut().for_each(|spans| spans.sort_by_key(|span| span.first));
-    Ok(found)
+    intact_spans.values_mut().for_each(|spans| spans.sort_by_key(|span| span.first));
+    Ok(intact_spans)
 }

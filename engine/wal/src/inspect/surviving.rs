@@ -51,8 +51,8 @@ pub struct FoundEntry {
 struct BatchReferences {
     /// The LSNs of the batches that end a checkpoint.
     checkpoints: BTreeSet<Lsn>,
-    /// The contents of invalid batches by LSN, taken from their own footers or from the echo in the next batch's
-    /// footer.
+    /// The contents of invalid batches by LSN, taken from their own footers or from the *echo*, which is the copy of
+    /// that list in the next batch's footer.
     invalid_batches: BTreeMap<Lsn, Vec<Span>>,
     last_valid_batch: Lsn,
 }
@@ -122,7 +122,9 @@ impl SurvivingEntries {
             self.search_segment(disk, segment, &mut references)?;
         }
         for (lsn, spans) in references.invalid_batches {
-            let Some(segment) = directory.segments.iter().rfind(|name| name.base <= lsn) else { continue };
+            let Some(segment) = directory.segments.iter().rfind(|segment| segment.base <= lsn) else {
+                continue;
+            };
             // An echo may describe the last batch of a segment that a segment of another WAL has replaced.
             let header = read_header_and_length(disk, segment);
             if header.is_ok_and(|(header, _)| Owner::of(&options).mismatch(&header).is_some()) {
@@ -149,10 +151,10 @@ impl SurvivingEntries {
             }
         }
         for &base in &directory.sorted_segments {
-            let end = self.collect_records(disk, base, base)?;
-            // The summary may locate further records after a corrupt record header.
+            let records_end = self.collect_records(disk, base, base)?;
+            // The file's summary (on-disk index) may locate further records after a corrupt record header.
             if let Some(sorted_segment) =
-                checkpoint_files.get(&base).filter(|sorted_segment| end < sorted_segment.written_end)
+                checkpoint_files.get(&base).filter(|sorted_segment| records_end < sorted_segment.written_end)
             {
                 let mut add_entry =
                     |lsn, record: &RecordHeader, _: &[u8]| self.add_if_entry(base, lsn, record);
@@ -164,6 +166,8 @@ impl SurvivingEntries {
         Ok(())
     }
 
+    /// Tries each page of a segment as the start of a batch. Adds the entries of valid batches, and notes in
+    /// `references` what headers and footers say about checkpoints and invalid batches.
     fn search_segment(
         &mut self,
         disk: &mut BlockingDisk<'_>,
@@ -171,17 +175,19 @@ impl SurvivingEntries {
         references: &mut BatchReferences,
     ) -> Result<(), OpenError> {
         let (file, len) = disk.open(&segment.path, OpenMode::Read)?;
-        let (mut reader, mut offset, store) = (ReadAhead::new(file, len), 0, self.options.incarnation);
+        let (mut reader, mut offset, incarnation) = (ReadAhead::new(file, len), 0, self.options.incarnation);
         while offset < len {
             let (lsn, page) = (segment.base.plus(offset), reader.view(disk, offset, PAGE_BYTES)?.to_vec());
-            if let Some(header) =
-                BatchHeader::decode(&page).ok().filter(|it| (it.incarnation, it.lsn) == (store, lsn))
+            if let Some(header) = BatchHeader::decode(&page)
+                .ok()
+                .filter(|header| (header.incarnation, header.lsn) == (incarnation, lsn))
             {
                 references.checkpoints.extend([header.checkpoint, header.older_checkpoint]);
                 let bytes = reader.view(disk, offset, header.total_len as usize)?;
                 if header.prev != references.last_valid_batch
-                    && let Some(footer) =
-                        bytes.get(header.footer_offset as usize..).and_then(|it| footer_of(it, &header))
+                    && let Some(footer) = bytes
+                        .get(header.footer_offset as usize..)
+                        .and_then(|footer_bytes| footer_of(footer_bytes, &header))
                 {
                     references.invalid_batches.entry(header.prev).or_insert(footer.echo);
                 }
@@ -193,12 +199,15 @@ impl SurvivingEntries {
                     continue;
                 }
             }
-            for (slot, _) in
-                page.chunks(RECORD_ALIGN).enumerate().filter(|(_, it)| it.starts_with(&FOOTER_MAGIC))
+            // No valid batch starts here, but the page may contain the footer of a batch whose header is corrupt.
+            for (slot, _) in page
+                .chunks(RECORD_ALIGN)
+                .enumerate()
+                .filter(|(_, slot_bytes)| slot_bytes.starts_with(&FOOTER_MAGIC))
             {
                 let bytes = reader.view(disk, offset, BATCH_BYTES_MAX)?;
                 if let Ok(footer) = Footer::decode(bytes.get(slot * RECORD_ALIGN..).unwrap_or_default())
-                    && footer.incarnation == store
+                    && footer.incarnation == incarnation
                     && (segment.base..=lsn).contains(&footer.lsn)
                 {
                     references.invalid_batches.insert(footer.lsn, footer.current);
@@ -219,21 +228,21 @@ impl SurvivingEntries {
         mut next_lsn: Lsn,
     ) -> Result<Lsn, OpenError> {
         let (file, len) = disk.open(&self.options.dir.join(name::file(base)), OpenMode::Read)?;
-        let (mut reader, mut found) = (ReadAhead::new(file, len), Vec::new());
+        let (mut reader, mut found_records) = (ReadAhead::new(file, len), Vec::new());
         while let Some(bytes) = record_bytes(reader.view(disk, next_lsn.0 - base.0, 2 * HEADER_BYTES)?) {
             match RecordHeader::decode_record(reader.view(disk, next_lsn.0 - base.0, bytes)?) {
                 Ok((record, payload)) if Owner::of(&self.options).owns_record(&record, payload) => {
-                    found.push((next_lsn, record))
+                    found_records.push((next_lsn, record))
                 }
                 Ok(_) => {
-                    found.clear();
+                    found_records.clear();
                     break;
                 }
                 Err(_) => {}
             }
             next_lsn = next_lsn.plus(bytes as u64);
         }
-        found.iter().for_each(|(lsn, record)| self.add_if_entry(base, *lsn, record));
+        found_records.iter().for_each(|(lsn, record)| self.add_if_entry(base, *lsn, record));
         disk.close(file)?;
         Ok(next_lsn)
     }
@@ -263,7 +272,12 @@ pub fn replay(io: &mut dyn Io, options: &Options, replay: &mut dyn Replay) -> Re
 /// Returns the newest segment header that is readable.
 pub fn newest_header(io: &mut dyn Io, dir: &Path) -> Option<SegmentHeader> {
     with_disk(io, |disk| {
-        list_directory(disk, dir).ok()?.segments.iter().rev().find_map(|name| read_header(disk, name).ok())
+        list_directory(disk, dir)
+            .ok()?
+            .segments
+            .iter()
+            .rev()
+            .find_map(|segment| read_header(disk, segment).ok())
     })
     .0
 }
@@ -279,9 +293,10 @@ fn record_bytes(head: &[u8]) -> Option<usize> {
     RecordHeader::decode(head)
         .ok()
         .or_else(|| (0..8 * head.len()).find_map(decode_flipped))
-        .map(|it| it.record_bytes())
+        .map(|header| header.record_bytes())
 }
 
+/// Runs `work` with blocking disk access. Also returns the completions of other submitters that arrived meanwhile.
 fn with_disk<T>(io: &mut dyn Io, work: impl FnOnce(&mut BlockingDisk<'_>) -> T) -> (T, Vec<Completion>) {
     let mut disk = BlockingDisk::new(io);
     (work(&mut disk), disk.finish())

@@ -1,4 +1,5 @@
-//! Finds the checkpoint from which recovery starts.
+//! Finds the checkpoint from which recovery starts. A checkpoint is stored in the WAL as *chunk* records, followed by
+//! an *end record* that lists them. It is referenced by the LSN of the batch that holds its end record.
 //!
 //! Every batch header references the two newest checkpoints that had been read back and verified when the batch was
 //! written. The search first reads the batch headers of the newest written segment, up to the first large gap. One
@@ -21,7 +22,7 @@ use crate::state::checkpoint::{self, CHECKPOINT_BYTES_MAX, CheckpointContent};
 use std::collections::BTreeSet;
 use std::path::Path;
 use tidelog_io::OpenMode;
-use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
+use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES, RECORD_ALIGN};
 use tidelog_types::record::HEADER_BYTES;
 use tidelog_types::{Incarnation, Lsn, RecordHeader, RecordKind};
 
@@ -52,10 +53,10 @@ pub(crate) struct CheckpointSearch {
 pub(crate) fn search(
     disk: &mut BlockingDisk<'_>,
     segments: &[SegmentPath],
-    store: Incarnation,
+    incarnation: Incarnation,
 ) -> Result<CheckpointSearch, OpenError> {
     let mut search = CheckpointSearch::default();
-    let mut tried = BTreeSet::new();
+    let mut tried_lsns = BTreeSet::new();
     let mut referenced = BTreeSet::new();
     // A segment counts as written even if its first batch is corrupt. Falling back to an earlier segment would be
     // wrong, because the checkpoints that it references may need files that have been reclaimed.
@@ -64,7 +65,7 @@ pub(crate) fn search(
             break;
         }
     }
-    search.try_load_newest(disk, segments, store, &referenced, &mut tried)?;
+    search.try_load_newest(disk, segments, incarnation, &referenced, &mut tried_lsns)?;
     if search.loaded.is_some() {
         return Ok(search);
     }
@@ -77,7 +78,7 @@ pub(crate) fn search(
             break;
         }
     }
-    search.try_load_newest(disk, segments, store, &referenced, &mut tried)?;
+    search.try_load_newest(disk, segments, incarnation, &referenced, &mut tried_lsns)?;
     Ok(search)
 }
 
@@ -87,26 +88,30 @@ impl CheckpointSearch {
         &mut self,
         disk: &mut BlockingDisk<'_>,
         segments: &[SegmentPath],
-        store: Incarnation,
+        incarnation: Incarnation,
         referenced: &BTreeSet<Lsn>,
-        tried: &mut BTreeSet<Lsn>,
+        tried_lsns: &mut BTreeSet<Lsn>,
     ) -> Result<(), OpenError> {
-        for &batch in referenced.iter().rev() {
-            if batch == Lsn(0) || is_reclaimed(segments, batch) || !tried.insert(batch) {
+        for &batch_lsn in referenced.iter().rev() {
+            if batch_lsn == Lsn(0) || is_reclaimed(segments, batch_lsn) || !tried_lsns.insert(batch_lsn) {
                 continue;
             }
-            match load(disk, segments, store, batch)? {
+            match load(disk, segments, incarnation, batch_lsn)? {
                 Ok(None) => {}
                 Ok(Some(loaded)) => self.loaded = Some(loaded),
                 Err(reason) => {
-                    let reason = match segment_containing(segments, batch) {
+                    let reason = match segment_containing(segments, batch_lsn) {
                         Some(segment) => {
-                            format!("{}: byte {}: {reason}", segment.path.display(), batch.0 - segment.base.0)
+                            format!(
+                                "{}: byte {}: {reason}",
+                                segment.path.display(),
+                                batch_lsn.0 - segment.base.0
+                            )
                         }
                         None => reason,
                     };
-                    tracing::warn!(lsn = batch.0, %reason, "a checkpoint is bad");
-                    self.corrupt.push((batch, reason));
+                    tracing::warn!(lsn = batch_lsn.0, %reason, "a checkpoint is bad");
+                    self.corrupt.push((batch_lsn, reason));
                 }
             }
             if self.loaded.is_some() {
@@ -158,7 +163,7 @@ fn collect_references(
 
 /// The segment that contains `lsn`.
 fn segment_containing(segments: &[SegmentPath], lsn: Lsn) -> Option<&SegmentPath> {
-    segments.get(segments.partition_point(|n| n.base <= lsn).checked_sub(1)?)
+    segments.get(segments.partition_point(|segment| segment.base <= lsn).checked_sub(1)?)
 }
 
 /// Reads `len` bytes at `lsn`, or fewer if the segment is missing or ends earlier.
@@ -172,9 +177,12 @@ pub(crate) fn read_at(
     let (file, file_bytes) = disk.open(&segment.path, OpenMode::Read)?;
     let mut reader = ReadAhead::new(file, file_bytes);
     let page_start = lsn.0 / PAGE * PAGE;
-    let skip = (lsn.0 - page_start) as usize; // less than a page
-    let data =
-        reader.view(disk, page_start - segment.base.0, skip + len)?.get(skip..).unwrap_or_default().to_vec();
+    let page_offset = (lsn.0 - page_start) as usize; // less than a page
+    let data = reader
+        .view(disk, page_start - segment.base.0, page_offset + len)?
+        .get(page_offset..)
+        .unwrap_or_default()
+        .to_vec();
     disk.close(file)?;
     Ok(data)
 }
@@ -185,26 +193,27 @@ fn is_reclaimed(segments: &[SegmentPath], lsn: Lsn) -> bool {
     segments.first().is_none_or(|oldest| lsn < oldest.base)
 }
 
-/// Reads the checkpoint whose end record is in the batch at `batch`. Returns `None` if it begins in a reclaimed
+/// Reads the checkpoint whose end record is in the batch at `batch_lsn`. Returns `None` if it begins in a reclaimed
 /// segment. The inner error describes why the checkpoint is corrupt.
 pub(crate) fn load(
     disk: &mut BlockingDisk<'_>,
     segments: &[SegmentPath],
-    store: Incarnation,
-    batch: Lsn,
+    incarnation: Incarnation,
+    batch_lsn: Lsn,
 ) -> Result<Result<Option<LoadedCheckpoint>, String>, OpenError> {
     let invalid = |reason: &str| Ok(Err(reason.to_owned()));
     let newer_format_error = |error| {
-        let file = segment_containing(segments, batch).map(|n| n.path.clone()).unwrap_or_default();
+        let file =
+            segment_containing(segments, batch_lsn).map(|segment| segment.path.clone()).unwrap_or_default();
         OpenError::NewerVersion { file, offset: 0, description: format!("checkpoint: {error}") }
     };
-    let first_page = read_at(disk, segments, batch, PAGE_BYTES)?;
+    let first_page = read_at(disk, segments, batch_lsn, PAGE_BYTES)?;
     let header = match BatchHeader::decode(&first_page) {
-        Ok(header) if header.lsn == batch && header.incarnation == store => header,
+        Ok(header) if header.lsn == batch_lsn && header.incarnation == incarnation => header,
         Ok(_) => return invalid("another batch lies where its last one should"),
         Err(error) => return Ok(Err(format!("its last batch: {error}"))),
     };
-    let bytes = read_at(disk, segments, batch, (header.total_len as usize).min(BATCH_BYTES_MAX))?;
+    let bytes = read_at(disk, segments, batch_lsn, (header.total_len as usize).min(BATCH_BYTES_MAX))?;
     if let Err(error) = check_records(&bytes, &header) {
         return Ok(Err(format!("its last batch: {error}")));
     }
@@ -213,7 +222,9 @@ pub(crate) fn load(
         .map(|(_, _, payload, _)| CheckpointEnd::decode(payload))
         .next();
     let end = match end {
-        Some(Ok(end)) if end.end_batch == batch && end.incarnation == store && end.epoch == header.epoch => {
+        Some(Ok(end))
+            if end.end_batch == batch_lsn && end.incarnation == incarnation && end.epoch == header.epoch =>
+        {
             end
         }
         Some(Err(error)) if error.is_newer() => return Err(newer_format_error(error)),
@@ -221,7 +232,7 @@ pub(crate) fn load(
         Some(Ok(_)) => return invalid("its end is another one's"),
         None => return invalid("its last batch has no end of a checkpoint"),
     };
-    // Its chunks may have been reclaimed, which is not corruption.
+    // The checkpoint's chunks may have been reclaimed, which is not corruption.
     if is_reclaimed(segments, end.lsn) {
         return Ok(Ok(None));
     }
@@ -230,8 +241,13 @@ pub(crate) fn load(
     }
     let mut content = Vec::with_capacity(end.bytes as usize);
     for (chunk_index, chunk) in end.chunks.iter().enumerate() {
-        let record =
-            read_at(disk, segments, chunk.lsn, (HEADER_BYTES + chunk.len as usize).next_multiple_of(64))?;
+        let record = read_at(
+            disk,
+            segments,
+            chunk.lsn,
+            (HEADER_BYTES + chunk.len as usize).next_multiple_of(RECORD_ALIGN),
+        )?;
+        // A chunk's record stores its number, from 1, in `index`, and the checkpoint's LSN in `generation`.
         match RecordHeader::decode_record(&record) {
             Ok((chunk_header, payload))
                 if chunk_header.kind == RecordKind::CheckpointChunk
@@ -254,12 +270,12 @@ pub(crate) fn load(
         Err(error) if error.is_newer() => return Err(newer_format_error(error)),
         Err(error) => return Ok(Err(format!("its content: {error}"))),
     };
-    let location = StoredCheckpoint { lsn: end.lsn, end_batch: batch, bytes: end.bytes };
+    let location = StoredCheckpoint { lsn: end.lsn, end_batch: batch_lsn, bytes: end.bytes };
     Ok(Ok(Some(LoadedCheckpoint { location, content })))
 }
 
 /// The index of the first segment that recovery reads when it starts from the checkpoint at `checkpoint_lsn`. Earlier
-/// segments are either described by the checkpoint or are leftovers.
+/// segments are either described by the checkpoint or are left over from an interrupted recovery or a rewritten tail.
 pub(crate) fn first_replayed_segment(segments: &[SegmentPath], checkpoint_lsn: Lsn) -> usize {
-    segments.partition_point(|n| n.base < checkpoint_lsn).saturating_sub(1)
+    segments.partition_point(|segment| segment.base < checkpoint_lsn).saturating_sub(1)
 }

@@ -1,8 +1,13 @@
-//! The last step of recovery: starting a new WAL epoch.
+//! The last step of recovery: starting a new WAL epoch. An epoch lasts from one open of the WAL to the next, and writes
+//! only to segments of its own.
 //!
 //! This creates the epoch's first segment and rewrites the previous epoch's *unconfirmed tail* into it. That tail
 //! consists of the batches that are readable but not known to be durable, so they may exist only in the device's
 //! volatile cache.
+//!
+//! *Salvaged* items are what recovery could still read or infer from an invalid batch. *Moved* entries are copies of
+//! older entries that a repair or scrubbing wrote to the end of the WAL; a `Moved` record announces how many follow.
+//! *Spares* are segment files that were prepared but not yet used.
 
 use crate::batch::builder::GrowingBatch;
 use crate::error::{Classification, Finding, OpenError};
@@ -99,7 +104,8 @@ impl WalOpener<'_, '_> {
             incarnation: self.options.incarnation,
             node: self.options.node,
             segment_seq: 1 + headers().map(|h| h.segment_seq).max().unwrap_or(0),
-            // Start after the leftover segments too, because they still exist.
+            // Start after all segments, including those that are no longer part of the log, because their files still
+            // exist.
             base: segment_ends.max().unwrap_or(Lsn(0)),
             bytes: full_bytes,
             epoch,
@@ -135,7 +141,8 @@ impl WalOpener<'_, '_> {
         if starts_small {
             allocator.start_small(small_bytes);
         }
-        if let Some(error) = self.prepare_segments(disk, &mut allocator, true)? {
+        let next_only = true;
+        if let Some(error) = self.prepare_segments(disk, &mut allocator, next_only)? {
             return Err(OpenError::NoSpace { dir, segment_bytes: full_bytes, error });
         }
         let Some(active) = allocator.roll() else {
@@ -210,8 +217,9 @@ impl WalOpener<'_, '_> {
             }
             batches.push((bytes, BatchToRewrite::Valid(header)));
         }
-        // If a replica was replaced within the tail, only its hard state is rewritten. A snapshot point restarts the
-        // log too, but the replica is still the one that joined, so its membership record is preserved.
+        // A reset discards a partition's entries, so the records before the partition's last reset need no rewrite,
+        // except for its hard state. A snapshot point is a reset too, but the replica is still the one that joined, so
+        // its membership record is preserved.
         let resets = last_records_of_kinds(&batches, &RESET_KINDS);
         let membership_changes = last_records_of_kinds(&batches, &[RecordKind::Joined, RecordKind::Left]);
         // Preserve the last `Joined` record, so that the WAL still says which replica has left.
@@ -222,6 +230,8 @@ impl WalOpener<'_, '_> {
                     .iter()
                     .all(|locations| locations.get(&partition) != Some(&(batch, record)))
         };
+        // A `Forget` record deletes a partition, so all of the partition's earlier records are obsolete, even its hard
+        // state. A `CatalogMark` record belongs to no partition, so it is never obsolete.
         let forgets = last_records_of_kinds(&batches, &[RecordKind::Forget]);
         let is_obsolete = |batch: usize, record: usize, partition: PartitionId, kind: Option<RecordKind>| {
             let order_to_forget = forgets.get(&partition).map(|forget| (batch, record).cmp(forget));
@@ -234,8 +244,8 @@ impl WalOpener<'_, '_> {
         };
         // Rewind each partition's index to just before the first entry that the tail affects, because the rewrite
         // indexes these entries again at their new locations.
-        let mut last_entries = Vec::new();
-        let mut rewound = BTreeSet::new();
+        let mut last_entries_before_rewind = Vec::new();
+        let mut rewound_partitions = BTreeSet::new();
         for (batch_index, (bytes, tail_batch)) in batches.iter().enumerate() {
             let mut rewind =
                 |record_index: usize,
@@ -244,19 +254,20 @@ impl WalOpener<'_, '_> {
                     if let Some((index, generation)) = last_retained
                         && !is_before_reset(batch_index, record_index, partition)
                         && wal.has_partition(partition)
-                        && rewound.insert(partition)
+                        && rewound_partitions.insert(partition)
                     {
-                        last_entries.push((partition, wal.last(partition)));
+                        last_entries_before_rewind.push((partition, wal.last(partition)));
                         wal.rewind_index(partition, index, generation);
                     }
                 };
             match tail_batch {
                 BatchToRewrite::Valid(header) => {
-                    let mut moved = 0;
+                    // Moved entries are only copies and do not change the log, so they cause no rewind.
+                    let mut moved_remaining = 0;
                     for (record_index, (_, record, _, _)) in records_of(bytes, header).enumerate() {
                         match record.kind {
-                            RecordKind::Moved => moved = record.index.0,
-                            kind if kind.is_entry() && moved > 0 => moved -= 1,
+                            RecordKind::Moved => moved_remaining = record.index.0,
+                            kind if kind.is_entry() && moved_remaining > 0 => moved_remaining -= 1,
                             _ => rewind(record_index, record.partition, last_unaffected(&record)),
                         }
                     }
@@ -278,6 +289,7 @@ impl WalOpener<'_, '_> {
                 }
             }
         }
+        // Copy the records that are not obsolete into the new epoch, in their original order.
         for (batch_index, (bytes, tail_batch)) in batches.iter().enumerate() {
             let header = match tail_batch {
                 BatchToRewrite::Invalid(items) => {
@@ -297,33 +309,34 @@ impl WalOpener<'_, '_> {
                 }
                 BatchToRewrite::Valid(header) => header,
             };
-            let mut moved = Vec::new();
+            let mut moved_entries = Vec::new();
             let mut moved_remaining = 0;
             for (record_index, (_, record, _, encoded)) in records_of(bytes, header).enumerate() {
-                let skip = is_obsolete(batch_index, record_index, record.partition, Some(record.kind));
+                let is_record_obsolete =
+                    is_obsolete(batch_index, record_index, record.partition, Some(record.kind));
                 match record.kind {
                     // Padding and checkpoint records are not copied, because new ones are written when they are needed.
                     kind if kind == RecordKind::Pad || is_checkpoint_record(kind) => {}
                     RecordKind::Moved => moved_remaining = record.index.0,
                     kind if kind.is_entry() && moved_remaining > 0 => {
                         moved_remaining -= 1;
-                        if !skip {
-                            moved.push((record, encoded));
+                        if !is_record_obsolete {
+                            moved_entries.push((record, encoded));
                         }
                     }
-                    _ if skip => {}
+                    _ if is_record_obsolete => {}
                     _ => {
                         self.rewrite_record(disk, wal, &record, encoded)?;
                         self.report.rewritten += 1;
                     }
                 }
-                if moved_remaining == 0 && !moved.is_empty() {
-                    self.report.rewritten += moved.len() as u64;
-                    self.rewrite_moved(disk, wal, &std::mem::take(&mut moved))?;
+                if moved_remaining == 0 && !moved_entries.is_empty() {
+                    self.report.rewritten += moved_entries.len() as u64;
+                    self.rewrite_moved(disk, wal, &std::mem::take(&mut moved_entries))?;
                 }
             }
         }
-        for (partition, last) in last_entries.into_iter().rev() {
+        for (partition, last) in last_entries_before_rewind.into_iter().rev() {
             assert_eq!(
                 wal.last(partition),
                 last,
@@ -337,6 +350,8 @@ impl WalOpener<'_, '_> {
             if recovery_epochs == 0 { BTreeSet::new() } else { wal.partitions_with_entries() };
         for partition in partitions_to_advance {
             let (generation, vote) = wal.hard_state(partition);
+            // A vote does not carry over to the new generation, except for `NOBODY`, which records that the replica is
+            // waiting for an operator to recover a lost quorum.
             let (generation, vote) = (
                 generation.plus_recovery_epochs(recovery_epochs),
                 vote.filter(|vote| *vote == NodeId::NOBODY),
@@ -366,7 +381,8 @@ impl WalOpener<'_, '_> {
         item: &SalvagedItem,
     ) -> Result<(), OpenError> {
         match &item.content {
-            // Moved copies get new markers, and a new checkpoint is written when the next one is due.
+            // Skip these records, because `rewrite_moved` writes new `Moved` records, and a new checkpoint is written
+            // when the next one is due.
             SalvagedContent::Control(record)
                 if record.kind == RecordKind::Moved || is_checkpoint_record(record.kind) =>
             {
@@ -463,7 +479,8 @@ impl WalOpener<'_, '_> {
             if try_put(wal) {
                 break;
             }
-            if let Some(error) = self.prepare_segments(disk, wal.allocator(), true)? {
+            let next_only = true;
+            if let Some(error) = self.prepare_segments(disk, wal.allocator(), next_only)? {
                 let (dir, segment_bytes) = (self.options.dir.clone(), self.options.segment_bytes);
                 return Err(OpenError::NoSpace { dir, segment_bytes, error });
             }

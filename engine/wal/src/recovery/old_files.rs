@@ -1,5 +1,8 @@
 //! Reconciles the files that recovery does not read: old segments, their summaries, and sorted segments.
 //!
+//! A *summary* is the on-disk index of a segment. A *sorted segment* is the output of a segment rewrite, which copies
+//! the live entries out of old files. Each file is identified by its *base*, the LSN (WAL position) of its first byte.
+//!
 //! The checkpoint lists these files, but the directory may differ from that list:
 //! - A listed file that is missing and has no live entries was reclaimed after the checkpoint.
 //! - A listed file that is missing and has live entries is lost. The WAL opens, and reports these entries as corrupt.
@@ -26,7 +29,8 @@ use tidelog_types::limits::PAGE_BYTES;
 impl WalOpener<'_, '_> {
     /// Compares the replayed segment table with the directory. Only the segments from `replayed_from` on were read.
     /// There may be thousands of older files, so a node does not open them to check their owner, and leaves it to later
-    /// reads to detect files of another WAL.
+    /// reads to detect files of another WAL by the cluster tag in each entry. The files are checked here only in a dry
+    /// run, or if the WAL belongs to no cluster and so has no tag.
     pub(super) fn check_old_files(
         &mut self,
         disk: &mut BlockingDisk<'_>,
@@ -36,11 +40,11 @@ impl WalOpener<'_, '_> {
     ) -> Result<(), OpenError> {
         let checks_owner = self.dry_run || !Owner::of(self.options).tags_entries();
         let old_files = files.iter_from(Lsn(0)).filter(|(base, _)| *base < replayed_from || is_sorted(*base));
-        for (base, ref_count, expected_bytes, epoch) in
-            Vec::from_iter(old_files.map(|(base, f)| (base, f.ref_count, f.end.0 - base.0, f.epoch)))
-        {
+        for (base, ref_count, expected_bytes, epoch) in Vec::from_iter(
+            old_files.map(|(base, file)| (base, file.ref_count, file.end.0 - base.0, file.epoch)),
+        ) {
             let file = self.options.dir.join(name::file(base));
-            let (bytes, reason) = match (directory.contains(base), ref_count) {
+            let (present_bytes, reason) = match (directory.contains(base), ref_count) {
                 (false, 0) => {
                     files.remove(base);
                     continue;
@@ -59,14 +63,15 @@ impl WalOpener<'_, '_> {
                 ),
                 (true, _) => continue,
             };
-            if bytes >= expected_bytes {
+            if present_bytes >= expected_bytes {
                 continue;
             }
             files.get_mut(base).into_iter().for_each(|file| file.is_unrecyclable = true);
-            let (verdict, lsn) = (Classification::Corrupt, base.plus(bytes));
-            let (offset, bytes) = (bytes, expected_bytes - bytes);
+            // The finding describes the missing end of the file, which may be the entire file.
+            let lsn = base.plus(present_bytes);
+            let (offset, bytes) = (present_bytes, expected_bytes - present_bytes);
             let finding = Finding {
-                classification: verdict,
+                classification: Classification::Corrupt,
                 file,
                 offset,
                 lsn,
@@ -89,17 +94,19 @@ impl WalOpener<'_, '_> {
         base: Lsn,
         files: &SegmentTable,
     ) -> Result<bool, OpenError> {
-        let Some(listed) = files.get(base) else { return Ok(false) };
+        let Some(listed_file) = files.get(base) else { return Ok(false) };
         let (owner, path) = (Owner::of(self.options), self.options.dir.join(name::file(base)));
         if is_sorted(base) {
             // Without cluster tags, only the summary at the end of the file identifies its owner, and a partial copy of
             // another WAL's file has no summary.
             return Ok(!owner.tags_entries()
-                && self.file_length(disk, base)?.is_some_and(|bytes| bytes < listed.written_end.0 - base.0));
+                && self
+                    .file_length(disk, base)?
+                    .is_some_and(|bytes| bytes < listed_file.written_end.0 - base.0));
         }
         match read_header_and_length(disk, &SegmentPath { base, path }) {
             Ok((header, _)) => Ok(owner.mismatch(&header).is_some()
-                || (header.segment_seq, header.epoch) != (listed.seq, listed.epoch)),
+                || (header.segment_seq, header.epoch) != (listed_file.seq, listed_file.epoch)),
             Err(OpenError::Foreign { .. }) => Ok(true),
             // A corrupt or unreadable header says nothing about the owner.
             Err(_) => Ok(false),
@@ -107,7 +114,8 @@ impl WalOpener<'_, '_> {
     }
 
     /// Adds the unlisted sorted segments to the table as unreferenced files, which are reclaimed once both retained
-    /// checkpoints are past `end`. Returns the paths of the unlisted summaries.
+    /// checkpoints are past `end`, the LSN at which the recovered WAL ends. Returns the paths of the unlisted
+    /// summaries.
     pub(super) fn adopt_unlisted(
         &mut self,
         disk: &mut BlockingDisk<'_>,

@@ -6,9 +6,13 @@
 //!
 //! Valid batches after that part (the *unconfirmed tail*) are accepted but not trusted in place, because their fsync
 //! may never have happened, and a delayed write of the previous process may still overwrite them. They are rewritten to
-//! the new epoch's first segment, in batches that have the OPEN flag; the last one also has DONE. The new epoch counts
-//! only when that batch is durable. An earlier crash leaves an epoch without DONE, which the next recovery discards
-//! before it examines the same tail again.
+//! the new epoch's first segment, in batches whose headers have `FLAG_OPEN`; the last batch also has `FLAG_DONE`. The
+//! new epoch counts only when that batch is durable. An earlier crash leaves an epoch without `FLAG_DONE`, which the
+//! next recovery discards before it examines the same tail again.
+//!
+//! Each batch header *links* to the previous batch by its LSN, checksum and sequence number, so the batches form a
+//! chain. Each batch footer lists the batch's contents as *spans*, and repeats the previous batch's spans (the *echo*).
+//! That is how recovery can know what a batch contained even if the batch cannot be read.
 //!
 //! The classification of an invalid batch decides how recovery continues:
 //! - *torn* (the write never completed): the WAL is truncated there.
@@ -20,9 +24,10 @@
 //!   own voters.
 //! - *unknown* (contents unknown): recovery fails, and the files are left unchanged.
 //!
-//! Whatever one recovery accepts, the next must accept too (invariant 51). So every invalid batch that the WAL
-//! continues after goes through the same queue as the valid ones, and stays in place only if the evidence about it
-//! stays too.
+//! Whatever one recovery accepts, the next must accept too (invariant 51 in `docs/INVARIANTS.md`). So every invalid
+//! batch that the WAL continues after goes through the same queue of unconfirmed batches as the valid batches. It stays
+//! in place only if the footer that describes it stays too, because the next recovery would otherwise not know its
+//! contents.
 
 use crate::batch::frozen::BatchLink;
 use crate::error::{Classification, Finding, OpenError};
@@ -81,14 +86,14 @@ pub struct RecoveryReport {
     /// The number of records that were rewritten from the previous epoch's tail, because they were not known to be
     /// durable.
     pub rewritten: u64,
-    /// The number of hard states and marks that were known only from the footer spans of invalid batches, and were
-    /// rewritten.
+    /// The number of hard states and marks (such as low-water marks) that were known only from the footer spans of
+    /// invalid batches, and were rewritten.
     pub salvaged_state_records: u64,
     /// The number of leftover files of earlier epochs that were removed.
     pub removed: usize,
     /// Files that could not be opened or deleted, and that recovery did not need.
     pub bad_files: Vec<BadFile>,
-    /// Whether the disk was too full to create all spare segments.
+    /// Whether the disk was too full to create all spare segments (preallocated files for future segments).
     pub no_space: bool,
     /// The LSN of the checkpoint from which recovery started. Nothing before it was replayed.
     pub checkpoint: Option<Lsn>,
@@ -158,6 +163,7 @@ pub(crate) struct WalOpener<'o, 'r> {
 /// A WAL directory as recovery has read it, before anything is modified.
 pub(crate) struct ScannedDirectory {
     pub(crate) directory: WalDirectory,
+    /// The path and header of each segment from the checkpoint on.
     pub(crate) sources: Vec<SegmentSource>,
     pub(crate) chain: EpochChain,
     /// The newest epoch whose recovery completed, or 0 if there is none.
@@ -185,7 +191,7 @@ impl WalOpener<'_, '_> {
             other => other,
         })?;
         let search = find_checkpoint::search(disk, &directory.segments, self.options.incarnation)?;
-        let (scan_start, first_replayed) = match &search.loaded {
+        let (scan_start, first_replayed_index) = match &search.loaded {
             Some(loaded) => {
                 let lsn = loaded.location.lsn;
                 self.report.checkpoint = Some(lsn);
@@ -197,7 +203,7 @@ impl WalOpener<'_, '_> {
             None => (ScanStart::Beginning, 0),
         };
         self.report.bad_checkpoints = search.corrupt.clone();
-        let (old_segments, replayed_segments) = directory.segments.split_at(first_replayed);
+        let (old_segments, replayed_segments) = directory.segments.split_at(first_replayed_index);
         let sources = read_sources(disk, replayed_segments)?;
         for source in &sources {
             self.check_owner(source)?;
@@ -219,8 +225,8 @@ impl WalOpener<'_, '_> {
             search.corrupt.iter().map(|checkpoint| checkpoint.0).collect();
         let orphans = self.init_state(scan_result, &directory, old_segments, &sources, &chain, search.loaded);
         let search = CheckpointSearch { loaded: None, corrupt: search.corrupt };
-        // Missing spares mean that the disk was full in the previous run. Unless it was, the first epoch stays in
-        // place.
+        // The WAL uses its reserved spare segments only when it runs out of space, so missing spares mean that the disk
+        // was full in the previous run.
         scan_result.disk_was_full = directory.spares.len() < RESERVED_SEGMENTS;
         let read_start = disk.clock().now;
         self.replay_epochs(disk, &sources, &chain, scan_result)
@@ -228,15 +234,18 @@ impl WalOpener<'_, '_> {
         self.report.read_duration = disk.clock().now.since(read_start);
         self.report.last_recovered_batch =
             (newest_epoch, scan_result.tail.last().map_or(scan_result.link.seq, |batch| batch.link.seq));
-        let read_from = sources.first().map_or(Lsn(0), |s| s.header.base);
-        self.check_old_files(disk, &directory, read_from, &mut scan_result.state.files)?;
-        self.report.segments = scan_result.state.files.counts().0;
+        let replayed_from = sources.first().map_or(Lsn(0), |s| s.header.base);
+        self.check_old_files(disk, &directory, replayed_from, &mut scan_result.state.files)?;
+        let (segment_count, _sorted_count) = scan_result.state.files.counts();
+        self.report.segments = segment_count;
         Ok(ScannedDirectory { directory, sources, chain, newest_epoch, corrupt_checkpoints, orphans })
     }
 
     /// Recovers the WAL: reads it, removes leftovers, and starts a new epoch.
     fn recover(&mut self, disk: &mut BlockingDisk<'_>) -> Result<Wal, OpenError> {
         let dir = self.options.dir.clone();
+        // Create the directory only if no WAL is known to have existed, because a missing directory is otherwise an
+        // error.
         if self.options.epoch_min == 0 {
             disk.run(Op::CreateDir { path: dir.clone() })?;
             if let Some(parent) = dir.parent().filter(|p| !p.as_os_str().is_empty()) {
@@ -282,7 +291,7 @@ impl WalOpener<'_, '_> {
         let rewritten_segments = wal.adopt(state, checkpoints, scan_result.end, scan_result.bytes);
         scan_result.salvaged_partitions = std::mem::take(&mut salvaged_partitions);
         self.rewrite_tail(disk, &mut wal, &mut scan_result)?;
-        let removed_before = self.report.removed;
+        let removed_count_before = self.report.removed;
         for source in truncated_tails {
             self.remove(disk, &source.path)?;
         }
@@ -293,11 +302,12 @@ impl WalOpener<'_, '_> {
                 self.remove(disk, &path)?;
             }
         }
-        if self.report.removed > removed_before {
+        if self.report.removed > removed_count_before {
             // The file system may free their space only on fsync, and that may be the only space available.
             disk.run(Op::SyncDir { path: dir.clone() })?;
         }
-        let no_space_error = self.prepare_segments(disk, wal.allocator(), false)?;
+        let next_only = false; // prepare the spares as well as the next segment
+        let no_space_error = self.prepare_segments(disk, wal.allocator(), next_only)?;
         wal.allocator().finish_recovery(self.options.segment_bytes);
         wal.add_bad_files(&self.report.bad_files);
         if let Some(error) = no_space_error {
@@ -376,26 +386,30 @@ impl WalOpener<'_, '_> {
         chain: &EpochChain,
         scan_result: &mut ScanResult,
     ) -> Result<(), OpenError> {
-        // The link to the previous batch is known unless that batch is invalid.
+        // The link to the previous batch is known unless that batch is invalid. Both links carry over from the scanner
+        // of one epoch to that of the next; see `Scanner::link_before_superseded`.
         let (mut link, mut link_before_superseded) = (Some(scan_result.link), None);
         // The batches before a checkpoint are known to have been durable.
-        let checkpoint = scan_result.end;
+        let checkpoint_lsn = scan_result.end;
+        // Each part is one epoch. Only the newest epoch has no recorded end (`part.end` is `None`).
         for part in &chain.parts {
             let link_before_epoch = link.unwrap_or(scan_result.link);
             let mut scanner = Scanner::new(sources, part, link);
             scanner.link_before_superseded = link_before_superseded;
-            let mut known_durable = part.start;
-            let mut unconfirmed: VecDeque<UnconfirmedBatch> = VecDeque::new();
+            let mut known_durable_lsn = part.start;
+            let mut unconfirmed_batches: VecDeque<UnconfirmedBatch> = VecDeque::new();
             let mut last_durable_link = None;
             let mut durable_nonempty_batches = 0;
             let mut epoch_batches = Vec::new();
             // A short newest epoch is rewritten in full, so that its segment can be freed and restarts do not use up
-            // the disk.
+            // the disk. The WAL's first epoch, which has no predecessor, is rewritten only if the disk was full.
             let is_worth_rewriting = part.prev_epoch_end > Lsn(0) || scan_result.disk_was_full;
-            let mut rewrite_whole_epoch = is_worth_rewriting && part.end.is_none() && part.start > checkpoint;
+            let mut rewrite_whole_epoch =
+                is_worth_rewriting && part.end.is_none() && part.start > checkpoint_lsn;
             let rewrite_bytes_max = SHORT_EPOCH_BYTES_MAX
                 + if scan_result.disk_was_full { self.options.batch_bytes_max as u64 } else { 0 };
             let mut epoch_bytes = 0;
+            // In a dry run, the LSN of the last invalid batch that was read a second time.
             let mut reread_lsn = None;
             loop {
                 match scanner.next(disk)? {
@@ -419,37 +433,40 @@ impl WalOpener<'_, '_> {
                                 contents,
                             });
                         }
-                        known_durable = known_durable.max(header.durable);
+                        known_durable_lsn = known_durable_lsn.max(header.durable);
                         let link = BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
                         let (required_durable_lsn, has_records) = (header.end(), header.record_count > 0);
-                        unconfirmed.push_back(UnconfirmedBatch {
+                        unconfirmed_batches.push_back(UnconfirmedBatch {
                             required_durable_lsn,
                             link,
                             has_records,
                             contents: TailBatch::Valid(source, header),
                         });
-                        while unconfirmed.front().is_some_and(|oldest_batch| {
-                            oldest_batch.required_durable_lsn <= known_durable || part.end.is_some()
-                        }) && let Some(confirmed) = unconfirmed.pop_front()
+                        while unconfirmed_batches.front().is_some_and(|oldest_batch| {
+                            oldest_batch.required_durable_lsn <= known_durable_lsn || part.end.is_some()
+                        }) && let Some(confirmed_batch) = unconfirmed_batches.pop_front()
                         {
-                            durable_nonempty_batches += u64::from(confirmed.has_records);
-                            last_durable_link = Some(confirmed.link);
+                            durable_nonempty_batches += u64::from(confirmed_batch.has_records);
+                            last_durable_link = Some(confirmed_batch.link);
                         }
                     }
-                    ScanEvent::Invalid(invalid) => {
-                        let evidence = scanner.gather_evidence(disk, &invalid)?;
+                    ScanEvent::Invalid(invalid_batch) => {
+                        let evidence = scanner.gather_evidence(disk, &invalid_batch)?;
                         let looks_corrupt =
                             matches!(classify(&evidence), Classification::Corrupt | Classification::Unknown);
                         if self.dry_run
                             && looks_corrupt
-                            && reread_lsn.replace(invalid.lsn).is_none_or(|position| position != invalid.lsn)
+                            && reread_lsn
+                                .replace(invalid_batch.lsn)
+                                .is_none_or(|previous_lsn| previous_lsn != invalid_batch.lsn)
                         {
                             // The batch was already durable, so read it again. If it is still invalid, it is corrupt
-                            // and not a write in progress.
+                            // and not a write in progress. `finish` drops the buffered bytes but keeps the position.
                             scanner.finish(disk)?;
                             continue;
                         }
-                        let Some(mut finding) = build_finding(&scanner, &invalid, &evidence, part.epoch)
+                        let Some(mut finding) =
+                            build_finding(&scanner, &invalid_batch, &evidence, part.epoch)
                         else {
                             break;
                         };
@@ -466,13 +483,18 @@ impl WalOpener<'_, '_> {
                             rewrite_whole_epoch = false;
                             let suspect = finding.classification == Classification::Suspect;
                             if suspect && !self.dry_run {
-                                finding.quarantined =
-                                    quarantine::save_copy(disk, self.options, &scanner, &invalid, &evidence)?;
+                                finding.quarantined = quarantine::save_copy(
+                                    disk,
+                                    self.options,
+                                    &scanner,
+                                    &invalid_batch,
+                                    &evidence,
+                                )?;
                             }
                             if !self.dry_run {
                                 tracing::error!(%finding, "invalid batch in the WAL; recovery continues after it");
                             }
-                            let bytes = scanner.invalid_bytes(disk, &invalid, end)?.to_vec();
+                            let bytes = scanner.invalid_bytes(disk, &invalid_batch, end)?.to_vec();
                             let items = salvage::salvage_batch(
                                 &bytes,
                                 &finding.spans,
@@ -480,13 +502,13 @@ impl WalOpener<'_, '_> {
                             );
                             let (file, offset) = (&finding.file, finding.offset);
                             let batch =
-                                InvalidBatch { file, offset, lsn: invalid.lsn, bytes: &bytes, suspect };
+                                InvalidBatch { file, offset, lsn: invalid_batch.lsn, bytes: &bytes, suspect };
                             scan_result.state.apply_invalid(&batch, &items, self.replay)?;
                             let (required_durable_lsn, contents) = (
                                 evidence.evidence_end,
-                                TailBatch::Invalid { lsn: invalid.lsn, bytes, items },
+                                TailBatch::Invalid { lsn: invalid_batch.lsn, bytes, items },
                             );
-                            unconfirmed.push_back(UnconfirmedBatch {
+                            unconfirmed_batches.push_back(UnconfirmedBatch {
                                 required_durable_lsn,
                                 link,
                                 has_records: true,
@@ -496,6 +518,7 @@ impl WalOpener<'_, '_> {
                             scanner.step_over(end, link, evidence.next_header);
                             continue;
                         }
+                        // Recovery fails at a corrupt or suspect batch that could not be salvaged above.
                         match finding.classification {
                             Classification::Corrupt | Classification::Suspect | Classification::Unknown => {
                                 return Err(OpenError::Corrupt(Box::new(finding)));
@@ -507,10 +530,10 @@ impl WalOpener<'_, '_> {
                                 };
                                 // The batch has nothing to rewrite, but it keeps its position in the chain. If it is
                                 // the last batch that stays in place, the new epoch must link to it.
-                                let (lsn, required_durable_lsn) = (invalid.lsn, evidence.evidence_end);
+                                let (lsn, required_durable_lsn) = (invalid_batch.lsn, evidence.evidence_end);
                                 let contents =
                                     TailBatch::Invalid { lsn, bytes: Vec::new(), items: Vec::new() };
-                                unconfirmed.push_back(UnconfirmedBatch {
+                                unconfirmed_batches.push_back(UnconfirmedBatch {
                                     required_durable_lsn,
                                     link,
                                     has_records: false,
@@ -523,10 +546,14 @@ impl WalOpener<'_, '_> {
                             Classification::Torn if evidence.written_ranges.is_empty() => {}
                             Classification::Torn => self.report.findings.push(finding),
                         }
+                        // The batch is torn, so the WAL ends here. The later segments that hold no data can be removed.
                         scan_result.unwritten_segments = scanner
                             .later_sources()
-                            .filter(|(position, _)| {
-                                evidence.written_ranges.iter().all(|range| range.0 != *position)
+                            .filter(|(segment_index, _)| {
+                                evidence
+                                    .written_ranges
+                                    .iter()
+                                    .all(|(written_index, ..)| written_index != segment_index)
                             })
                             .map(|(_, s)| s.path.clone())
                             .collect();
@@ -539,7 +566,7 @@ impl WalOpener<'_, '_> {
             self.report.bytes += scanner.bytes_read();
             (link, link_before_superseded) = (scanner.link, scanner.link_before_superseded);
             if part.end.is_some()
-                && let Some(last) = unconfirmed.drain(..).next_back()
+                && let Some(last) = unconfirmed_batches.drain(..).next_back()
             {
                 // The epoch ends with an invalid batch, which the next epoch links to.
                 last_durable_link = Some(last.link);
@@ -547,16 +574,16 @@ impl WalOpener<'_, '_> {
             if part.end.is_none() {
                 // An epoch without any record that is known to be durable is dropped entirely. The previous epoch then
                 // keeps the end that it already had.
-                if durable_nonempty_batches > 0 || checkpoint > part.prev_epoch_end {
-                    scan_result.end = unconfirmed
+                if durable_nonempty_batches > 0 || checkpoint_lsn > part.prev_epoch_end {
+                    scan_result.end = unconfirmed_batches
                         .front()
-                        .map_or(known_durable, |oldest| known_durable.min(oldest.contents.lsn()));
+                        .map_or(known_durable_lsn, |oldest| known_durable_lsn.min(oldest.contents.lsn()));
                     scan_result.link = last_durable_link.unwrap_or(link_before_epoch);
                 } else {
                     scan_result.end = part.prev_epoch_end;
                     scan_result.link = link_before_epoch;
                 }
-                scan_result.tail = unconfirmed.into();
+                scan_result.tail = unconfirmed_batches.into();
                 if rewrite_whole_epoch && durable_nonempty_batches > 0 {
                     (scan_result.end, scan_result.link) = (part.prev_epoch_end, link_before_epoch);
                     scan_result.tail = epoch_batches;

@@ -4,6 +4,15 @@
 //! The batch's own footer, later batches and the next epoch show whether the batch was once durable, what it contained,
 //! and where the scan can continue. `docs/formats/batch.md` has the classification table. The `recovery` module decides
 //! what then happens to the WAL.
+//!
+//! - *Torn*: the write never completed, or it is not known to be durable and held nothing that is needed.
+//! - *Suspect*: the contents are known, but not whether the batch was ever durable.
+//! - *Superseded*: the batch was durable, but held nothing that is needed.
+//! - *Corrupt*: the batch was durable, and its contents are known.
+//! - *Unknown*: the batch was or may have been durable, and its contents are not known.
+//!
+//! A batch footer lists the batch's contents as *spans*, and repeats the previous batch's spans (the *echo*). An
+//! *epoch* is the part of the WAL that was written between one open and the next.
 
 use crate::batch::frozen::BatchLink;
 use crate::error::{BatchDefect, Classification, OpenError};
@@ -24,7 +33,8 @@ pub(crate) struct Evidence {
     pub(crate) spans: Option<Vec<Span>>,
     /// The next valid batch header with the index of its segment, where the scan may continue.
     pub(crate) next_header: Option<(usize, BatchHeader)>,
-    /// The batch's end LSN and its link in the chain of batches. Both are known whenever its spans are.
+    /// The batch's end LSN and its link (the identity by which the next batch refers to it). Both are known whenever
+    /// its spans are.
     pub(crate) end: Option<(Lsn, BatchLink)>,
     /// The end of the batch whose footer supplied the spans: this batch, or the next one, which echoes them.
     pub(crate) evidence_end: Lsn,
@@ -43,13 +53,13 @@ const fn is_dispensable(kind: RecordKind) -> bool {
 
 /// Classifies an invalid batch from the evidence about it. `docs/formats/batch.md` has the table.
 pub(crate) fn classify(evidence: &Evidence) -> Classification {
-    let dispensable =
+    let is_all_dispensable =
         evidence.spans.as_ref().is_some_and(|spans| spans.iter().all(|s| is_dispensable(s.kind)));
     match (evidence.known_durable, &evidence.spans) {
-        (true, Some(_)) if dispensable => Classification::Superseded,
+        (true, Some(_)) if is_all_dispensable => Classification::Superseded,
         (true, Some(_)) => Classification::Corrupt,
         (true, None) => Classification::Unknown,
-        (false, Some(_)) if dispensable => Classification::Torn,
+        (false, Some(_)) if is_all_dispensable => Classification::Torn,
         (false, Some(_)) => Classification::Suspect,
         (false, None) if evidence.may_hide_batch => Classification::Unknown,
         (false, None) => Classification::Torn,
@@ -62,25 +72,30 @@ impl Scanner<'_> {
     pub(crate) fn gather_evidence(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        invalid: &RejectedBatch,
+        invalid_batch: &RejectedBatch,
     ) -> Result<Evidence, OpenError> {
-        let known_durable = self.part.end.is_some() || self.part.durable > invalid.lsn;
+        // An epoch that has a recorded end was durable up to that end, and the scan never goes past it.
+        let known_durable = self.part.end.is_some() || self.part.durable > invalid_batch.lsn;
         let mut evidence = Evidence { known_durable, ..Evidence::default() };
-        evidence.may_hide_batch = invalid.reason == BatchDefect::Unreadable
-            && self.may_hide_batch(disk, self.segment_index, invalid)?;
-        self.search_later_headers(disk, invalid, &mut evidence)?;
-        if let Some((footer, end, link)) = self.find_own_footer(disk, invalid, &mut evidence)? {
+        evidence.may_hide_batch = invalid_batch.reason == BatchDefect::Unreadable
+            && self.may_hide_batch(disk, self.segment_index, invalid_batch)?;
+        self.search_later_headers(disk, invalid_batch, &mut evidence)?;
+        if let Some((footer, end, link)) = self.find_own_footer(disk, invalid_batch, &mut evidence)? {
             evidence.spans = Some(footer.current);
             (evidence.end, evidence.evidence_end) = (Some((end, link)), end);
         }
+        // Without the batch's own footer, fall back to the echo in the footer of the batch that directly follows it.
         if evidence.spans.is_none()
             && let Some((segment_index, next)) = evidence.next_header
-            && next.prev == invalid.lsn
+            && next.prev == invalid_batch.lsn
         {
             let footer = self.read_footer(disk, segment_index, &next)?;
             evidence.spans = footer.filter(|f| f.echo_batch_seq + 1 == next.batch_seq).map(|f| f.echo);
-            let link =
-                BatchLink { lsn: invalid.lsn, crc: next.prev_crc, seq: next.batch_seq.saturating_sub(1) };
+            let link = BatchLink {
+                lsn: invalid_batch.lsn,
+                crc: next.prev_crc,
+                seq: next.batch_seq.saturating_sub(1),
+            };
             evidence.end = evidence.spans.as_ref().map(|_| (next.lsn, link));
             evidence.evidence_end = next.end();
         }
@@ -92,21 +107,24 @@ impl Scanner<'_> {
     fn search_later_headers(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        invalid: &RejectedBatch,
+        invalid_batch: &RejectedBatch,
         evidence: &mut Evidence,
     ) -> Result<(), OpenError> {
         for segment_index in self.segment_index..self.part.segments.len() {
             let Some(source) = self.source(segment_index) else { break };
             let mut lsn =
-                if segment_index == self.segment_index { invalid.lsn } else { source.header.start() };
+                if segment_index == self.segment_index { invalid_batch.lsn } else { source.header.start() };
+            // A recycled file was an older segment before, and still holds that segment's bytes.
             let recycled = source.header.recycled;
             let mut written_range: Option<(u64, u64)> = None;
             if recycled
                 && segment_index == self.segment_index
-                && let Some(header) = &invalid.header
+                && let Some(header) = &invalid_batch.header
             {
-                written_range =
-                    Some((source.offset(invalid.lsn), source.offset(header.end().min(source.header.end()))));
+                written_range = Some((
+                    source.offset(invalid_batch.lsn),
+                    source.offset(header.end().min(source.header.end())),
+                ));
             }
             while lsn.0 + PAGE <= source.header.end().0
                 && self.part.end.is_none_or(|end| lsn < end)
@@ -118,7 +136,7 @@ impl Scanner<'_> {
                     let from = written_range.map_or(offset, |range| range.0);
                     written_range = Some((from, offset + PAGE));
                 }
-                if lsn > invalid.lsn {
+                if lsn > invalid_batch.lsn {
                     match self.read_header(disk, segment_index, lsn)? {
                         Ok(header) => {
                             if recycled {
@@ -127,11 +145,12 @@ impl Scanner<'_> {
                                 written_range =
                                     Some((from, written_range.map_or(end, |range| range.1.max(end))));
                             }
-                            evidence.known_durable |= header.durable > invalid.lsn;
+                            evidence.known_durable |= header.durable > invalid_batch.lsn;
                             evidence.next_header.get_or_insert((segment_index, header));
                         }
-                        // Any other unreadable page either belongs to the file's earlier use, or lies in a batch whose
-                        // first page was readable and that still has its footer.
+                        // Only an unreadable page at the start of a segment's batches can hide a batch. Any other
+                        // unreadable page either belongs to the file's earlier use, or lies in a batch whose first page
+                        // was readable and that still has its footer.
                         Err(reason @ BatchDefect::Unreadable) if lsn == source.header.start() => {
                             let first_batch = RejectedBatch { lsn, reason, header: None };
                             evidence.may_hide_batch |=
@@ -154,18 +173,18 @@ impl Scanner<'_> {
         &mut self,
         disk: &mut BlockingDisk<'_>,
         segment_index: usize,
-        invalid: &RejectedBatch,
+        invalid_batch: &RejectedBatch,
     ) -> Result<bool, OpenError> {
         let Some(source) = self.source(segment_index) else { return Ok(true) };
-        let offset = source.offset(invalid.lsn);
-        if let Some(header) = &invalid.header {
-            let from = offset + u64::from(header.footer_offset);
+        let offset = source.offset(invalid_batch.lsn);
+        if let Some(header) = &invalid_batch.header {
+            let footer_file_offset = offset + u64::from(header.footer_offset);
             let len = header.total_len - header.footer_offset;
-            let window = self.reader(disk, segment_index)?;
-            window.view(disk, from, len as usize)?;
-            return Ok(window.has_unreadable_page(from, u64::from(len)));
+            let reader = self.reader(disk, segment_index)?;
+            reader.view(disk, footer_file_offset, len as usize)?;
+            return Ok(reader.has_unreadable_page(footer_file_offset, u64::from(len)));
         }
-        if self.find_footer(disk, segment_index, invalid.lsn, u64::MAX)?.is_some() {
+        if self.find_footer(disk, segment_index, invalid_batch.lsn, u64::MAX)?.is_some() {
             return Ok(true);
         }
         let after_first_page = offset + PAGE;
@@ -177,30 +196,35 @@ impl Scanner<'_> {
     fn find_own_footer(
         &mut self,
         disk: &mut BlockingDisk<'_>,
-        invalid: &RejectedBatch,
+        invalid_batch: &RejectedBatch,
         evidence: &mut Evidence,
     ) -> Result<Option<(Footer, Lsn, BatchLink)>, OpenError> {
-        if let Some(header) = &invalid.header {
+        if let Some(header) = &invalid_batch.header {
             let link = BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq };
             return Ok(self.read_footer(disk, self.segment_index, header)?.map(|f| (f, header.end(), link)));
         }
         let Some(source) = self.current_source() else { return Ok(None) };
-        let len = match evidence.next_header {
-            Some((segment_index, next)) if segment_index == self.segment_index => next.lsn.0 - invalid.lsn.0,
+        let search_bytes = match evidence.next_header {
+            Some((segment_index, next)) if segment_index == self.segment_index => {
+                next.lsn.0 - invalid_batch.lsn.0
+            }
             _ => u64::MAX,
         };
-        let Some((footer, end)) = self.find_footer(disk, self.segment_index, invalid.lsn, len)? else {
+        let Some((footer, end)) =
+            self.find_footer(disk, self.segment_index, invalid_batch.lsn, search_bytes)?
+        else {
             return Ok(None);
         };
         if source.header.recycled {
-            let (from, to) = (source.offset(invalid.lsn), source.offset(Lsn(end)).next_multiple_of(PAGE));
+            let (from, to) =
+                (source.offset(invalid_batch.lsn), source.offset(Lsn(end)).next_multiple_of(PAGE));
             match evidence.written_ranges.iter_mut().find(|range| range.0 == self.segment_index) {
                 Some(existing) => (existing.1, existing.2) = (existing.1.min(from), existing.2.max(to)),
                 None => evidence.written_ranges.insert(0, (self.segment_index, from, to)),
             }
         }
-        let link = BatchLink { lsn: invalid.lsn, crc: footer.header_crc, seq: footer.batch_seq };
-        let end = invalid.lsn.plus((end - invalid.lsn.0).next_multiple_of(PAGE));
+        let link = BatchLink { lsn: invalid_batch.lsn, crc: footer.header_crc, seq: footer.batch_seq };
+        let end = invalid_batch.lsn.plus((end - invalid_batch.lsn.0).next_multiple_of(PAGE));
         Ok(Some((footer, end, link)))
     }
 
@@ -235,16 +259,17 @@ mod tests {
             offset: 128,
             kind,
         };
-        let entry = Some(vec![span(RecordKind::HighWater), span(RecordKind::Data)]);
-        let hints = Some(vec![span(RecordKind::HighWater)]);
+        let with_entries = Some(vec![span(RecordKind::HighWater), span(RecordKind::Data)]);
+        let hints_only = Some(vec![span(RecordKind::HighWater)]);
+        // Each row is (known_durable, spans, may_hide_batch, expected classification).
         let table = [
-            (true, entry.clone(), false, Classification::Corrupt),
-            (true, hints.clone(), false, Classification::Superseded),
+            (true, with_entries.clone(), false, Classification::Corrupt),
+            (true, hints_only.clone(), false, Classification::Superseded),
             (true, Some(vec![]), true, Classification::Superseded),
             (true, None, false, Classification::Unknown),
-            (false, entry.clone(), false, Classification::Suspect),
-            (false, entry, true, Classification::Suspect),
-            (false, hints, false, Classification::Torn),
+            (false, with_entries.clone(), false, Classification::Suspect),
+            (false, with_entries, true, Classification::Suspect),
+            (false, hints_only, false, Classification::Torn),
             (false, None, false, Classification::Torn),
             (false, None, true, Classification::Unknown),
         ];

@@ -18,9 +18,13 @@ use tidelog_io::{IoError, IoErrorKind, OpenMode};
 use tidelog_types::Lsn;
 use tidelog_types::limits::PAGE_BYTES;
 
+/// The size of a segment's header on disk: one page, and a copy of that page.
+const SEGMENT_HEADER_BYTES: usize = 2 * PAGE_BYTES;
+
 /// A file that is named like a segment. Its header has not been checked.
 #[derive(Clone, Debug)]
 pub(crate) struct SegmentPath {
+    /// The LSN of the file's first byte, according to its name.
     pub(crate) base: Lsn,
     pub(crate) path: PathBuf,
 }
@@ -30,11 +34,11 @@ pub(crate) struct SegmentPath {
 pub(crate) struct WalDirectory {
     /// The segment files, sorted by base LSN.
     pub(crate) segments: Vec<SegmentPath>,
-    /// The base LSNs of the sorted segments.
+    /// The base LSNs of the sorted segments (the output of segment rewrites).
     pub(crate) sorted_segments: BTreeSet<Lsn>,
-    /// The base LSNs of the segments that have a summary file.
+    /// The base LSNs of the segments that have a summary file (an on-disk index).
     pub(crate) summaries: BTreeSet<Lsn>,
-    /// The numbers of the spare segments.
+    /// The numbers in the file names of the spares, which are preallocated files for future segments.
     pub(crate) spares: Vec<u64>,
     /// Temporary files whose preparation did not finish.
     pub(crate) unfinished: Vec<PathBuf>,
@@ -62,7 +66,7 @@ pub(crate) fn list_directory(disk: &mut BlockingDisk<'_>, dir: &Path) -> Result<
             WalFileName::Other => {}
         }
     }
-    directory.segments.sort_by_key(|n| n.base);
+    directory.segments.sort_by_key(|segment| segment.base);
     Ok(directory)
 }
 
@@ -96,7 +100,7 @@ pub(crate) fn sources_for_inspection(
                     offset: 0,
                     lsn: segment.base,
                     epoch: 0,
-                    bytes: 2 * PAGE_BYTES as u64,
+                    bytes: SEGMENT_HEADER_BYTES as u64,
                     reason: BatchDefect::Header(error),
                     spans: Vec::new(),
                     quarantined: None,
@@ -128,23 +132,23 @@ pub(crate) fn read_header_and_length(
     segment: &SegmentPath,
 ) -> Result<(SegmentHeader, u64), OpenError> {
     let path = segment.path.as_path();
-    let (file, bytes) = disk.open(path, OpenMode::Read)?;
-    let mut reader = ReadAhead::new(file, bytes.min(2 * PAGE_BYTES as u64));
-    let decoded = SegmentHeader::decode_either(reader.view(disk, 0, 2 * PAGE_BYTES)?);
-    let unreadable = reader.has_unreadable_page(0, 2 * PAGE_BYTES as u64);
+    let (file, file_bytes) = disk.open(path, OpenMode::Read)?;
+    let mut reader = ReadAhead::new(file, file_bytes.min(SEGMENT_HEADER_BYTES as u64));
+    let decoded = SegmentHeader::decode_either(reader.view(disk, 0, SEGMENT_HEADER_BYTES)?);
+    let is_unreadable = reader.has_unreadable_page(0, SEGMENT_HEADER_BYTES as u64);
     disk.close(file)?;
     let file = path.to_path_buf();
     match decoded {
         Ok(header) if header.base != segment.base => {
             Err(foreign_file_error(path, "base LSN", header.base.0, segment.base.0))
         }
-        Ok(header) => Ok((header, bytes)),
+        Ok(header) => Ok((header, file_bytes)),
         Err(error) if error.is_newer() => {
             Err(OpenError::NewerVersion { file, offset: 0, description: format!("segment header: {error}") })
         }
         // Unreadable bytes do not count as corrupt, because nothing is known about them and they may become readable
         // again.
-        Err(_) if unreadable => Err(OpenError::Io(IoError {
+        Err(_) if is_unreadable => Err(OpenError::Io(IoError {
             kind: IoErrorKind::Device,
             operation: "read the segment header of",
             subject: file.display().to_string(),
@@ -183,6 +187,8 @@ pub(crate) fn newest_epoch_in_use(
         };
         let Some(part) = parts.first() else { continue };
         let mut scanner = Scanner::new(&epoch_sources, part, None);
+        // Recovery writes its batches with `FLAG_OPEN`, and its last batch also with `FLAG_DONE`. So it completed if
+        // there is a batch with `FLAG_DONE`, or an ordinary batch without `FLAG_OPEN`.
         let in_use = loop {
             match scanner.next(disk)? {
                 ScanEvent::Valid(header)
@@ -191,8 +197,8 @@ pub(crate) fn newest_epoch_in_use(
                     break true;
                 }
                 ScanEvent::Valid(_) => {}
-                ScanEvent::Invalid(invalid) => {
-                    let next = scanner.gather_evidence(disk, &invalid)?.next_header;
+                ScanEvent::Invalid(invalid_batch) => {
+                    let next = scanner.gather_evidence(disk, &invalid_batch)?.next_header;
                     match next {
                         Some((_, header)) if header.flags & FLAG_OPEN == 0 => break true,
                         Some(_) => scanner.skip(next),
@@ -230,23 +236,24 @@ pub(crate) fn build_epoch_chain(
 /// Builds the finding that describes an invalid batch. Returns `None` if the scanner is past its last segment.
 pub(crate) fn build_finding(
     scanner: &Scanner<'_>,
-    invalid: &RejectedBatch,
+    invalid_batch: &RejectedBatch,
     evidence: &Evidence,
     epoch: u64,
 ) -> Option<Finding> {
     let source = scanner.current_source()?;
-    let offset = source.offset(invalid.lsn);
-    let bytes_to_next = evidence.next_header.map(|(_, next)| next.lsn.0 - invalid.lsn.0);
-    let declared_bytes = invalid.header.map(|h| u64::from(h.total_len));
-    let written_bytes = evidence.written_ranges.first().map(|range| range.2.saturating_sub(offset));
+    let offset = source.offset(invalid_batch.lsn);
+    let bytes_to_next = evidence.next_header.map(|(_, next)| next.lsn.0 - invalid_batch.lsn.0);
+    let declared_bytes = invalid_batch.header.map(|h| u64::from(h.total_len));
+    let written_bytes =
+        evidence.written_ranges.first().map(|(_, _, end_offset)| end_offset.saturating_sub(offset));
     Some(Finding {
         classification: classify(evidence),
         file: source.path.clone(),
         offset,
-        lsn: invalid.lsn,
+        lsn: invalid_batch.lsn,
         epoch,
         bytes: declared_bytes.or(bytes_to_next).or(written_bytes).unwrap_or(0),
-        reason: invalid.reason.clone(),
+        reason: invalid_batch.reason.clone(),
         spans: evidence.spans.clone().unwrap_or_default(),
         quarantined: None,
     })

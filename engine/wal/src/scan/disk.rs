@@ -85,7 +85,7 @@ impl<'a> BlockingDisk<'a> {
         self.foreground.io().clock()
     }
 
-    /// Closes the open files, and returns the completions of other submitters.
+    /// Closes the open files, and returns the completions that arrived meanwhile for other users of the same [`Io`].
     pub(crate) fn finish(mut self) -> Vec<Completion> {
         // An error may have left read-aheads in flight.
         self.foreground.wait_all();

@@ -59,25 +59,26 @@ pub(crate) fn build_chain(
     scan_start: ScanStart,
 ) -> Result<EpochChain, ChainError> {
     let mut parts = Vec::new();
-    let mut used = vec![false; headers.len()];
+    let mut is_in_chain = vec![false; headers.len()];
     let (mut epoch, mut end) = (newest_epoch, None);
+    // Walk backwards from the newest epoch. `end` is the end of `epoch`, as the epoch after it recorded it.
     while epoch > 0 {
         let part = epoch_part(headers, epoch, end)?;
-        for &position in &part.segments {
-            if let Some(used) = used.get_mut(position) {
-                *used = true;
+        for &segment_index in &part.segments {
+            if let Some(is_in_chain) = is_in_chain.get_mut(segment_index) {
+                *is_in_chain = true;
             }
         }
-        check_durable_positions(headers, &part, scan_start)?;
+        check_durable_lsns(headers, &part, scan_start)?;
         let prev_epoch_end = part.prev_epoch_end;
         let first_segment = part.segments.first().copied().unwrap_or_default();
-        epoch = 0;
-        if let (ScanStart::Checkpoint(position), 0) = (scan_start, first_segment) {
+        epoch = 0; // ends the walk, unless a previous epoch is found below
+        if let (ScanStart::Checkpoint(checkpoint_lsn), 0) = (scan_start, first_segment) {
             // The checkpoint lies in this epoch, so nothing before it is read.
-            if part.end.is_some_and(|end| end < position) {
-                return Err(ChainError::Missing(position));
+            if part.end.is_some_and(|end| end < checkpoint_lsn) {
+                return Err(ChainError::Missing(checkpoint_lsn));
             }
-            parts.push(EpochPart { start: position, ..part });
+            parts.push(EpochPart { start: checkpoint_lsn, ..part });
             break;
         }
         parts.push(part);
@@ -90,8 +91,12 @@ pub(crate) fn build_chain(
         }
     }
     parts.reverse();
-    let leftovers =
-        used.iter().enumerate().filter(|(_, used)| !**used).map(|(position, _)| position).collect();
+    let leftovers = is_in_chain
+        .iter()
+        .enumerate()
+        .filter(|(_, is_in_chain)| !**is_in_chain)
+        .map(|(index, _)| index)
+        .collect();
     Ok(EpochChain { parts, leftovers })
 }
 
@@ -135,16 +140,16 @@ pub(crate) fn retained_ranges(headers: &[SegmentHeader], newest_epoch: u64) -> V
 
 /// Checks that the durable LSN in each segment header lies in an existing segment of the same epoch. This detects lost
 /// segments, because a segment that was in use is never removed before later ones unless a checkpoint replaces it.
-fn check_durable_positions(
+fn check_durable_lsns(
     headers: &[SegmentHeader],
     part: &EpochPart,
     scan_start: ScanStart,
 ) -> Result<(), ChainError> {
     let start_lsn = match scan_start {
         ScanStart::Beginning => Lsn(0),
-        ScanStart::Checkpoint(position) => position,
+        ScanStart::Checkpoint(checkpoint_lsn) => checkpoint_lsn,
     };
-    let epoch_headers = || part.segments.iter().filter_map(|&position| headers.get(position));
+    let epoch_headers = || part.segments.iter().filter_map(|&index| headers.get(index));
     for header in epoch_headers().filter(|h| h.durable > Lsn(0)) {
         let last_byte = Lsn(header.durable.0 - 1);
         if last_byte >= start_lsn && !epoch_headers().any(|h| h.base <= last_byte && last_byte < h.end()) {
@@ -157,15 +162,15 @@ fn check_durable_positions(
 /// Collects the segments of `epoch` that begin before `end`, and checks that they are consistent and contiguous.
 fn epoch_part(headers: &[SegmentHeader], epoch: u64, end: Option<Lsn>) -> Result<EpochPart, ChainError> {
     let mut segments = Vec::new();
-    let mut found: Option<EpochPart> = None;
+    let mut part_from_first_header: Option<EpochPart> = None;
     let (mut prev_segment_end, mut durable) = (Lsn(0), Lsn(0));
     for (index, header) in headers.iter().enumerate() {
         if header.epoch != epoch || end.is_some_and(|end| header.base >= end) {
             continue;
         }
-        match &found {
+        match &part_from_first_header {
             None => {
-                found = Some(EpochPart {
+                part_from_first_header = Some(EpochPart {
                     epoch,
                     segments: Vec::new(),
                     start: header.start(),
@@ -185,7 +190,7 @@ fn epoch_part(headers: &[SegmentHeader], epoch: u64, end: Option<Lsn>) -> Result
         segments.push(index);
         durable = durable.max(header.durable);
     }
-    let part = found.ok_or(ChainError::Missing(end.unwrap_or_default()))?;
+    let part = part_from_first_header.ok_or(ChainError::Missing(end.unwrap_or_default()))?;
     if let Some(end) = end
         && (prev_segment_end < end || end < part.start)
     {
@@ -209,25 +214,26 @@ mod tests {
         SegmentHeader { epoch, prev_epoch_end: Lsn(prev_epoch_end), ..SegmentHeader::nth(base, MIB) }
     }
 
+    /// Each epoch of `chain`, with the indexes of its segments.
     fn parts(chain: &EpochChain) -> Vec<(u64, Vec<usize>)> {
         chain.parts.iter().map(|p| (p.epoch, p.segments.clone())).collect()
     }
 
     #[test]
     fn truncated_tails_and_failed_recoveries_are_leftovers() {
-        let end1 = MIB + 12288;
+        let epoch1_end = MIB + 12288;
         let headers = [
             header(0, 1, 0),
             header(1, 1, 0),
-            header(2, 1, 0),    // after the recorded end of epoch 1
-            header(3, 2, end1), // a recovery that did not finish
-            header(4, 3, end1),
-            header(5, 3, end1),
+            header(2, 1, 0),          // after the recorded end of epoch 1
+            header(3, 2, epoch1_end), // a recovery that did not finish
+            header(4, 3, epoch1_end),
+            header(5, 3, epoch1_end),
         ];
         let result = chain(&headers, 3).unwrap();
         assert_eq!(parts(&result), [(1, vec![0, 1]), (3, vec![4, 5])]);
         assert_eq!(result.leftovers, [2, 3]);
-        assert_eq!(result.parts[0].end, Some(Lsn(end1)));
+        assert_eq!(result.parts[0].end, Some(Lsn(epoch1_end)));
         assert_eq!(result.parts[1].end, None);
         let only_first_epoch = chain(&headers, 1).unwrap();
         assert_eq!(parts(&only_first_epoch), [(1, vec![0, 1, 2])]);
@@ -236,42 +242,50 @@ mod tests {
 
     #[test]
     fn missing_segment_is_detected() {
+        // A gap within an epoch.
         assert_eq!(chain(&[header(0, 1, 0), header(2, 1, 0)], 1), Err(ChainError::Missing(Lsn(MIB))));
+        // The previous epoch is missing entirely, or its segments end before its recorded end.
         assert_eq!(chain(&[header(4, 2, MIB)], 2), Err(ChainError::Missing(Lsn(MIB - 1))));
-        let short = [header(0, 1, 0), header(4, 2, MIB + 8192)];
-        assert_eq!(chain(&short, 2), Err(ChainError::Missing(Lsn(MIB + 8191))));
+        let ends_too_early = [header(0, 1, 0), header(4, 2, MIB + 8192)];
+        assert_eq!(chain(&ends_too_early, 2), Err(ChainError::Missing(Lsn(MIB + 8191))));
+        // Two segments of one epoch disagree about the end of the previous epoch.
         assert_eq!(chain(&[header(0, 1, 0), header(1, 1, 4096)], 1), Err(ChainError::Contradiction(1)));
     }
 
     #[test]
     fn log_may_start_after_reclaimed_segments() {
-        let end1 = 2 * MIB + 12288;
-        let headers = [header(2, 1, 0), header(4, 2, end1), header(5, 2, end1)];
+        let epoch1_end = 2 * MIB + 12288;
+        let headers = [header(2, 1, 0), header(4, 2, epoch1_end), header(5, 2, epoch1_end)];
         let ranges = |headers: &[SegmentHeader]| -> Vec<_> {
             retained_ranges(headers, 2)
                 .into_iter()
                 .map(|range| (range.epoch, range.segments, range.end))
                 .collect()
         };
-        assert_eq!(ranges(&headers), [(1, vec![0], Some(Lsn(end1))), (2, vec![1, 2], None)]);
+        assert_eq!(ranges(&headers), [(1, vec![0], Some(Lsn(epoch1_end))), (2, vec![1, 2], None)]);
         assert_eq!(ranges(&headers[1..]), [(2, vec![0, 1], None)]);
         assert_eq!(
             super::build_chain(&headers[1..], 2, ScanStart::Beginning),
-            Err(ChainError::Missing(Lsn(end1 - 1)))
+            Err(ChainError::Missing(Lsn(epoch1_end - 1)))
         );
         // The second segment lies after the end of its epoch, and the last one belongs to an unfinished recovery.
-        let holes =
-            [header(0, 1, 0), header(3, 1, 0), header(4, 2, end1), header(6, 2, end1), header(7, 3, end1)];
-        assert_eq!(ranges(&holes), [(1, vec![0], None), (2, vec![2], None), (2, vec![3], None)]);
+        let with_gaps = [
+            header(0, 1, 0),
+            header(3, 1, 0),
+            header(4, 2, epoch1_end),
+            header(6, 2, epoch1_end),
+            header(7, 3, epoch1_end),
+        ];
+        assert_eq!(ranges(&with_gaps), [(1, vec![0], None), (2, vec![2], None), (2, vec![3], None)]);
         assert_eq!(
-            super::build_chain(&holes, 2, ScanStart::Beginning),
+            super::build_chain(&with_gaps, 2, ScanStart::Beginning),
             Err(ChainError::Missing(Lsn(5 * MIB)))
         );
         let checkpoint = Lsn(2 * MIB + 8192);
         let from_checkpoint = super::build_chain(&headers, 2, ScanStart::Checkpoint(checkpoint)).unwrap();
         assert_eq!(
             (from_checkpoint.parts.len(), from_checkpoint.parts[0].start, from_checkpoint.parts[0].end),
-            (2, checkpoint, Some(Lsn(end1)))
+            (2, checkpoint, Some(Lsn(epoch1_end)))
         );
         let from_newest_epoch =
             super::build_chain(&headers[1..], 2, ScanStart::Checkpoint(Lsn(4 * MIB + 8192))).unwrap();
@@ -279,25 +293,25 @@ mod tests {
             (from_newest_epoch.parts.len(), from_newest_epoch.parts[0].start),
             (1, Lsn(4 * MIB + 8192))
         );
-        let past_epoch_end = super::build_chain(&headers, 2, ScanStart::Checkpoint(Lsn(end1 + 4096)));
-        assert_eq!(past_epoch_end, Err(ChainError::Missing(Lsn(end1 + 4096))));
+        let past_epoch_end = super::build_chain(&headers, 2, ScanStart::Checkpoint(Lsn(epoch1_end + 4096)));
+        assert_eq!(past_epoch_end, Err(ChainError::Missing(Lsn(epoch1_end + 4096))));
     }
 
     /// Regression test. The second segment of an epoch is prepared while the first is in use. If the first was missing,
     /// the second used to look like the leftover of an unfinished recovery.
     #[test]
     fn prepared_segment_reveals_loss_of_its_predecessor() {
-        let end1 = MIB + 12288;
-        let prepared = |durable| SegmentHeader { durable: Lsn(durable), ..header(5, 2, end1) };
-        let written = 4 * MIB + 16384;
-        let all = [header(0, 1, 0), header(1, 1, 0), header(4, 2, end1), prepared(written)];
-        assert_eq!(chain(&all, 2).unwrap().parts[1].durable, Lsn(written));
-        let with_gap = [header(0, 1, 0), header(1, 1, 0), prepared(written)];
-        assert_eq!(chain(&with_gap, 2), Err(ChainError::Missing(Lsn(written - 1))));
+        let epoch1_end = MIB + 12288;
+        let prepared = |durable| SegmentHeader { durable: Lsn(durable), ..header(5, 2, epoch1_end) };
+        let durable_lsn = 4 * MIB + 16384;
+        let all_headers = [header(0, 1, 0), header(1, 1, 0), header(4, 2, epoch1_end), prepared(durable_lsn)];
+        assert_eq!(chain(&all_headers, 2).unwrap().parts[1].durable, Lsn(durable_lsn));
+        let with_gap = [header(0, 1, 0), header(1, 1, 0), prepared(durable_lsn)];
+        assert_eq!(chain(&with_gap, 2), Err(ChainError::Missing(Lsn(durable_lsn - 1))));
         let checkpoint_before_gap = super::build_chain(&with_gap, 2, ScanStart::Checkpoint(Lsn(8192)));
         assert_eq!(
             checkpoint_before_gap,
-            Err(ChainError::Missing(Lsn(written - 1))),
+            Err(ChainError::Missing(Lsn(durable_lsn - 1))),
             "a checkpoint covers only the segments before it"
         );
         let checkpoint_after_gap =

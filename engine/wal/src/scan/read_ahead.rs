@@ -18,7 +18,7 @@ use tidelog_io::{AlignedBuf, FileId, IoError, IoErrorKind, Op, OpHandle, Output}
 use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 
 /// The maximum size of one read, in bytes.
-const READ_BYTES: u64 = 2 << 20;
+const READ_BYTES_MAX: u64 = 2 << 20;
 /// The maximum total size of the reads in flight, in bytes.
 const IN_FLIGHT_BYTES_MAX: u64 = 8 << 20;
 /// The maximum read-ahead, in bytes.
@@ -70,10 +70,10 @@ pub(crate) struct ReadAhead {
     next_offset: u64,
     /// The file offset at which the last view started.
     view_offset: u64,
-    /// The file offset at the last poll for completions, in units of `READ_BYTES`.
-    polled_at: u64,
+    /// The file offset at the last poll for completions, divided by `READ_BYTES_MAX`.
+    last_poll_block: u64,
     /// A copy of the last view that crossed a chunk boundary, and its file offset.
-    joined: Vec<u8>,
+    joined_bytes: Vec<u8>,
     joined_offset: u64,
     /// The current read-ahead in bytes. It doubles as reading continues.
     read_ahead_bytes: u64,
@@ -95,8 +95,8 @@ impl ReadAhead {
             start: 0,
             next_offset: 0,
             view_offset: 0,
-            polled_at: 0,
-            joined: Vec::new(),
+            last_poll_block: 0,
+            joined_bytes: Vec::new(),
             joined_offset: 0,
             read_ahead_bytes: READ_AHEAD_BYTES_MIN,
             is_background: false,
@@ -119,9 +119,9 @@ impl ReadAhead {
             self.restart(disk, offset);
         }
         self.poll_completions(disk, previous.view_offset);
-        let previous_unconsumed = previous.next_offset.saturating_sub(previous.view_offset);
+        let previous_unconsumed_bytes = previous.next_offset.saturating_sub(previous.view_offset);
         let read_ahead_bytes =
-            self.read_ahead_bytes.min(READ_AHEAD_BYTES_MAX.saturating_sub(previous_unconsumed));
+            self.read_ahead_bytes.min(READ_AHEAD_BYTES_MAX.saturating_sub(previous_unconsumed_bytes));
         self.issue_reads(disk, (offset, offset), read_ahead_bytes, previous.bytes_in_flight());
     }
 
@@ -129,7 +129,7 @@ impl ReadAhead {
     fn restart(&mut self, disk: &mut BlockingDisk<'_>, offset: u64) {
         self.drain(disk);
         self.chunks.clear();
-        self.joined.clear();
+        self.joined_bytes.clear();
         (self.start, self.next_offset) = (offset / PAGE * PAGE, offset / PAGE * PAGE);
         self.view_offset = self.start;
     }
@@ -139,18 +139,18 @@ impl ReadAhead {
         self.next_offset - self.buffered_end()
     }
 
-    /// Collects completed reads, at most once for each `READ_BYTES` by which `offset` advances. A failed read stays
-    /// queued until its bytes are needed.
+    /// Collects completed reads, at most once for each `READ_BYTES_MAX` by which `offset` advances. A failed read
+    /// stays queued until its bytes are needed.
     fn poll_completions(&mut self, disk: &mut BlockingDisk<'_>, offset: u64) {
-        if self.in_flight.is_empty() || self.polled_at == offset / READ_BYTES {
+        if self.in_flight.is_empty() || self.last_poll_block == offset / READ_BYTES_MAX {
             return;
         }
-        self.polled_at = offset / READ_BYTES;
+        self.last_poll_block = offset / READ_BYTES_MAX;
         disk.submit_and_poll();
-        self.absorb_completions(disk);
+        self.buffer_completed_reads(disk);
     }
 
-    fn absorb_completions(&mut self, disk: &mut BlockingDisk<'_>) {
+    fn buffer_completed_reads(&mut self, disk: &mut BlockingDisk<'_>) {
         while self.in_flight.front().is_some_and(|read| disk.has_succeeded(&read.handle)) {
             // This read has succeeded, so there is no error.
             let _ = self.await_oldest(disk);
@@ -170,7 +170,7 @@ impl ReadAhead {
     /// Waits for the reads in flight, so that the file can be closed.
     pub(crate) fn drain(&mut self, disk: &mut BlockingDisk<'_>) {
         for read in self.in_flight.drain(..) {
-            // The result is not needed.
+            // No view has asked for these bytes, so an error does not matter.
             let _ = disk.wait_for(read.handle);
         }
     }
@@ -209,7 +209,7 @@ impl ReadAhead {
         self.issue_reads(disk, (offset, end), self.read_ahead_bytes, 0);
         while self.buffered_end() < end && !self.in_flight.is_empty() {
             self.await_oldest(disk)?;
-            self.absorb_completions(disk);
+            self.buffer_completed_reads(disk);
             self.issue_reads(disk, (offset, end), self.read_ahead_bytes, 0);
         }
         self.buffered(offset, end)
@@ -220,16 +220,16 @@ impl ReadAhead {
         if let Some(chunk) = self.chunks.iter().find(|chunk| chunk.start <= offset && end <= chunk.end()) {
             return Ok(chunk.slice(offset, end));
         }
-        let joined_end = self.joined_offset + self.joined.len() as u64;
+        let joined_end = self.joined_offset + self.joined_bytes.len() as u64;
         if !(self.joined_offset <= offset && end <= joined_end) {
-            self.joined.clear();
+            self.joined_bytes.clear();
             self.joined_offset = offset;
             for chunk in &self.chunks {
-                self.joined.extend_from_slice(chunk.slice(offset, end));
+                self.joined_bytes.extend_from_slice(chunk.slice(offset, end));
             }
         }
         let from = (offset - self.joined_offset) as usize;
-        Ok(self.joined.get(from..from + (end - offset) as usize).unwrap_or_default())
+        Ok(self.joined_bytes.get(from..from + (end - offset) as usize).unwrap_or_default())
     }
 
     /// Whether a page of `offset .. offset + len` could not be read. This is valid only for ranges that were viewed.
@@ -246,14 +246,14 @@ impl ReadAhead {
         read_ahead_bytes: u64,
         other_bytes_in_flight: u64,
     ) {
-        let from = self.next_offset;
-        let to = end.max(start.saturating_add(read_ahead_bytes)).min(self.file_bytes);
+        let first_issued_offset = self.next_offset;
+        let read_ahead_end = end.max(start.saturating_add(read_ahead_bytes)).min(self.file_bytes);
         // Prefer few large reads, but limit each to a fraction of the read-ahead, so that some reads are always in
         // flight.
-        let read_bytes_max = READ_BYTES.min(self.read_ahead_bytes / 2).max(PAGE);
-        while self.next_offset < to {
+        let read_bytes_max = READ_BYTES_MAX.min(self.read_ahead_bytes / 2).max(PAGE);
+        while self.next_offset < read_ahead_end {
             let bytes = read_bytes_max.min(self.file_bytes - self.next_offset);
-            let exceeds_read_ahead = self.next_offset + bytes > to && self.next_offset > start;
+            let exceeds_read_ahead = self.next_offset + bytes > read_ahead_end && self.next_offset > start;
             let exceeds_in_flight = self.is_background
                 && self.bytes_in_flight() + other_bytes_in_flight + bytes > IN_FLIGHT_BYTES_MAX;
             if self.next_offset >= end && (exceeds_read_ahead || exceeds_in_flight) {
@@ -264,8 +264,8 @@ impl ReadAhead {
             self.in_flight.push_back(InFlightRead { start: self.next_offset, bytes, handle });
             self.next_offset += bytes;
         }
-        if self.next_offset > from {
-            self.bytes_read += self.next_offset - from;
+        if self.next_offset > first_issued_offset {
+            self.bytes_read += self.next_offset - first_issued_offset;
             self.read_ahead_bytes = (self.read_ahead_bytes * 2).min(READ_AHEAD_BYTES_MAX);
             disk.submit_and_poll();
         }
@@ -276,7 +276,7 @@ impl ReadAhead {
         let Some(InFlightRead { start, bytes, handle }) = self.in_flight.pop_front() else { return Ok(()) };
         let bytes = match disk.wait_for(handle) {
             Ok(Output::Read { mut buffer, bytes }) => {
-                // The file has shrunk since it was opened. The missing bytes read as zeros.
+                // A short read means that the file has shrunk since it was opened. The missing bytes read as zeros.
                 if let Some(missing) = buffer.get_mut(bytes..) {
                     missing.fill(0);
                 }
@@ -324,6 +324,7 @@ mod tests {
 
     const FILE_BYTES: u64 = 9 << 20;
 
+    /// The test file's byte at `offset`. The pattern differs between pages, so that misplaced bytes are noticed.
     fn byte_at(offset: u64) -> u8 {
         (offset / PAGE * 31 + offset / 7) as u8
     }
@@ -338,12 +339,13 @@ mod tests {
         let mut foreground = Foreground::new(&mut io);
         foreground.run(Op::CreateDir { path: "/data".into() }).unwrap();
         let opened = foreground.run(Op::Open { path: path.into(), mode: OpenMode::Create }).unwrap();
-        let Output::Opened { file, .. } = opened else { panic!("not opened") };
+        let Output::Opened { file, .. } = opened else { panic!("`Op::Open` must return an opened file") };
         foreground.run(Op::Write { file, offset: 0, data }).unwrap();
         foreground.run(Op::CloseFile { file }).unwrap();
         (world, io)
     }
 
+    /// Odd seeds use a background reader, and every third seed makes a fifth of the reads fail.
     #[test]
     #[ignore = "a search: `.ci/long` runs it"]
     fn views_match_file_contents_at_random_offsets() {

@@ -21,9 +21,11 @@ const PAGE: u64 = PAGE_BYTES as u64;
 #[derive(Clone, Debug)]
 pub(crate) struct RecordWalk {
     owner: Owner,
+    /// The LSN of the next record.
     lsn: Lsn,
-    /// The end of the entries, and of the summary that follows them.
+    /// The end of the entries, which is where the summary begins if the walk includes one.
     entries_end: Lsn,
+    /// The LSN at which the walk ends.
     end: Lsn,
     /// The number of bytes that the next step needs in order to make progress.
     bytes_needed: usize,
@@ -64,28 +66,31 @@ impl RecordWalk {
     pub(crate) fn next_read(&self, bytes_max: usize) -> Option<(Lsn, usize)> {
         let (from, to) =
             (self.lsn.0 / PAGE * PAGE, self.end.min(self.lsn.plus(bytes_max.max(self.bytes_needed) as u64)));
-        (self.lsn < self.end).then(|| (Lsn(from), (to.0 - from).next_multiple_of(PAGE) as usize)) // exceeds `bytes_max` by at most one record
+        (self.lsn < self.end).then(|| (Lsn(from), (to.0 - from).next_multiple_of(PAGE) as usize))
     }
 
     /// Consumes the bytes that [`Self::next_read`] requested, and visits the intact records in them. `bytes` may be
     /// shorter than requested if the file is truncated.
     pub(crate) fn consume(&mut self, bytes: &[u8], mut visit: impl FnMut(Lsn, &RecordHeader, &[u8])) {
         let start = self.lsn;
-        let mut rest = bytes.get((start.0 % PAGE) as usize..).unwrap_or_default();
+        let mut unread_bytes = bytes.get((start.0 % PAGE) as usize..).unwrap_or_default();
         while self.lsn < self.end {
-            let remaining = usize::try_from(self.end.0 - self.lsn.0).unwrap_or(usize::MAX);
-            if rest.len() < self.bytes_needed.min(remaining) {
+            let bytes_to_end = usize::try_from(self.end.0 - self.lsn.0).unwrap_or(usize::MAX);
+            if unread_bytes.len() < self.bytes_needed.min(bytes_to_end) {
+                // If not even the first record is complete, reading again would make no progress.
                 if self.lsn == start {
                     self.stop("the file is cut short".into());
                 }
                 return;
             }
-            let len = match RecordHeader::decode(rest) {
+            let record_bytes = match RecordHeader::decode(unread_bytes) {
                 Ok(header) if self.fits(&header) => header.record_bytes(),
                 Ok(_) => return self.stop_at_foreign_record(),
                 Err(error) => return self.stop(error.to_string()),
             };
-            let Some((record, after)) = rest.split_at_checked(len) else { return self.bytes_needed = len };
+            let Some((record, bytes_after_record)) = unread_bytes.split_at_checked(record_bytes) else {
+                return self.bytes_needed = record_bytes;
+            };
             match RecordHeader::decode_record(record) {
                 Ok((header, payload)) if self.owner.owns_record(&header, payload) => {
                     visit(self.lsn, &header, payload)
@@ -93,7 +98,8 @@ impl RecordWalk {
                 Ok(_) => return self.stop_at_foreign_record(),
                 Err(error) => _ = self.corruption.get_or_insert((self.lsn, error.to_string())),
             }
-            (self.lsn, self.bytes_needed, rest) = (self.lsn.plus(len as u64), 2 * HEADER_BYTES, after);
+            (self.lsn, self.bytes_needed, unread_bytes) =
+                (self.lsn.plus(record_bytes as u64), 2 * HEADER_BYTES, bytes_after_record);
         }
     }
 

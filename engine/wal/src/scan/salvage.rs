@@ -37,8 +37,8 @@ pub(crate) struct SalvagedItem {
     pub(crate) content: SalvagedContent,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
 /// The content of a [`SalvagedItem`].
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum SalvagedContent {
     /// A control record, rebuilt from its span.
     Control(RecordHeader),
@@ -70,10 +70,13 @@ impl SalvagedContent {
 }
 
 /// Salvages the items of an invalid batch whose contents are known to be `spans`. If `cluster` is `None`, entries of
-/// any cluster are accepted, which is for tools that do not know the cluster tag.
+/// any cluster are accepted, which is for tools that do not know the cluster tag (the short form of the cluster ID that
+/// every record carries).
 pub(crate) fn salvage_batch(bytes: &[u8], spans: &[Span], cluster: Option<u32>) -> Vec<SalvagedItem> {
     let found_headers = entry_headers(bytes, spans, cluster);
     let mut items: Vec<SalvagedItem> = Vec::new();
+    // A `Moved` record announces that the next entries are copies of entries already in the log, and its index field
+    // holds their number. This counts how many of those copies are still to come.
     let mut moved_remaining = 0;
     for (span_index, span) in spans.iter().enumerate() {
         let partition = span.partition;
@@ -81,7 +84,7 @@ pub(crate) fn salvage_batch(bytes: &[u8], spans: &[Span], cluster: Option<u32>) 
             if span.kind == RecordKind::Moved {
                 moved_remaining = span.index.0;
             }
-            let control = RecordHeader {
+            let rebuilt_header = RecordHeader {
                 index: span.index,
                 generation: span.generation,
                 timestamp: ReplicatedMs(if reports_lost_entries(span.kind) {
@@ -98,16 +101,15 @@ pub(crate) fn salvage_batch(bytes: &[u8], spans: &[Span], cluster: Option<u32>) 
             ) {
                 let offset = span.offset as usize;
                 let decoded = bytes.get(offset..).and_then(|rest| RecordHeader::decode_record(rest).ok());
-                let matches_span = |found_headers: &RecordHeader| {
-                    (found_headers.kind, found_headers.partition, found_headers.position())
-                        == (span.kind, partition, control.position())
-                        && cluster.is_none_or(|cluster| found_headers.cluster == cluster)
+                let matches_span = |header: &RecordHeader| {
+                    (header.kind, header.partition, header.position())
+                        == (span.kind, partition, rebuilt_header.position())
+                        && cluster.is_none_or(|cluster_tag| header.cluster == cluster_tag)
                 };
-                let record =
-                    decoded.map(|(found_headers, _)| found_headers).filter(matches_span).unwrap_or(control);
+                let record = decoded.map(|(header, _)| header).filter(matches_span).unwrap_or(rebuilt_header);
                 SalvagedContent::ControlWithPayload { offset, record }
             } else {
-                SalvagedContent::Control(control)
+                SalvagedContent::Control(rebuilt_header)
             };
             items.push(SalvagedItem { partition, content });
             continue;
@@ -128,6 +130,7 @@ pub(crate) fn salvage_batch(bytes: &[u8], spans: &[Span], cluster: Option<u32>) 
                 });
                 continue;
             }
+            // The entry is corrupt. Extend the previous corrupt range if the entry continues it, or else start a range.
             if let Some(SalvagedItem {
                 partition: prev_partition,
                 content:
@@ -169,16 +172,16 @@ fn entry_headers(
     spans: &[Span],
     cluster: Option<u32>,
 ) -> BTreeMap<(usize, Index), (usize, RecordHeader)> {
-    let mut starts: Vec<usize> = spans.iter().map(|span| span.offset as usize).collect();
-    starts.push(BATCH_HEADER_BYTES);
-    starts.sort_unstable();
-    starts.dedup();
-    let mut found = BTreeMap::new();
-    let mut walked_to = 0;
-    for start in starts {
+    let mut start_offsets: Vec<usize> = spans.iter().map(|span| span.offset as usize).collect();
+    start_offsets.push(BATCH_HEADER_BYTES);
+    start_offsets.sort_unstable();
+    start_offsets.dedup();
+    let mut headers = BTreeMap::new();
+    let mut walked_end_offset = 0;
+    for start in start_offsets {
         // Skip a start that an earlier walk has passed, because that walk found the same records.
         let mut offset = start.max(BATCH_HEADER_BYTES);
-        if offset < walked_to {
+        if offset < walked_end_offset {
             continue;
         }
         while let Some(rest) = bytes.get(offset..).filter(|rest| rest.len() >= HEADER_BYTES)
@@ -198,20 +201,20 @@ fn entry_headers(
                 .enumerate()
                 .filter(|(_, span)| is_candidate(span))
                 .max_by_key(|(_, span)| span.offset);
-            if let Some((owning_span, span)) = owning_span
+            if let Some((span_index, span)) = owning_span
                 && record.kind.is_entry()
                 && cluster.is_none_or(|cluster| record.cluster == cluster)
                 && span.generation == generation
                 && span.index <= index
                 && index <= span.last()
             {
-                found.entry((owning_span, index)).or_insert((offset, record));
+                headers.entry((span_index, index)).or_insert((offset, record));
             }
             offset += len;
-            walked_to = offset;
+            walked_end_offset = offset;
         }
     }
-    found
+    headers
 }
 
 /// Builds the record that reports a range of corrupt entries in the next epoch. Its `index` is the first entry, and its
@@ -241,14 +244,14 @@ pub(crate) fn lost_entries_range(record: &RecordHeader) -> Option<(Index, Index)
 mod tests {
     use super::*;
 
-    const TAG: u32 = 9;
+    const CLUSTER_TAG: u32 = 9;
 
     fn record(partition: u64, index: u64, payload: &[u8]) -> Vec<u8> {
         let header = RecordHeader {
             index: Index(index),
             generation: Generation(2),
             prev_generation: Generation(2),
-            cluster: TAG,
+            cluster: CLUSTER_TAG,
             ..RecordHeader::new(RecordKind::Data, PartitionId(partition))
         };
         header.with_payload(payload)
@@ -276,18 +279,19 @@ mod tests {
         (bytes, vec![span(1, 5, 3, 128), span(2, 1, 1, 256)])
     }
 
+    /// The corrupt ranges that salvage reports, as (partition, first index, last index).
     fn corrupt_ranges(bytes: &[u8], spans: &[Span]) -> Vec<(u64, u64, u64)> {
         let corrupt_range = |item: &SalvagedItem| match item.content {
             SalvagedContent::Corrupt { first, last, .. } => Some((item.partition.0, first.0, last.0)),
             _ => None,
         };
-        salvage_batch(bytes, spans, Some(TAG)).iter().filter_map(corrupt_range).collect()
+        salvage_batch(bytes, spans, Some(CLUSTER_TAG)).iter().filter_map(corrupt_range).collect()
     }
 
     #[test]
     fn intact_entries_are_salvaged_in_span_order() {
         let (bytes, spans) = batch();
-        let order: Vec<_> = salvage_batch(&bytes, &spans, Some(TAG))
+        let order: Vec<_> = salvage_batch(&bytes, &spans, Some(CLUSTER_TAG))
             .iter()
             .map(|item| match &item.content {
                 SalvagedContent::Entry { offset, record, moved: false } => {
@@ -303,15 +307,15 @@ mod tests {
     #[test]
     fn corrupt_payload_loses_one_entry_and_corrupt_header_loses_until_next_span() {
         let (mut bytes, spans) = batch();
-        bytes[384 + 70] ^= 1;
+        bytes[384 + 70] ^= 1; // the payload of entry 6 of partition 1
         assert_eq!(corrupt_ranges(&bytes, &spans), [(1, 6, 6)]);
-        bytes[128 + 9] ^= 1;
+        bytes[128 + 9] ^= 1; // the header of entry 5 of partition 1
         assert_eq!(
             corrupt_ranges(&bytes, &spans),
             [(1, 5, 6)],
             "the walk resumes at the span of partition 2"
         );
-        bytes[256 + 9] ^= 1;
+        bytes[256 + 9] ^= 1; // the header of the entry of partition 2
         assert_eq!(corrupt_ranges(&bytes, &spans), [(1, 5, 7), (2, 1, 1)]);
     }
 
@@ -330,18 +334,19 @@ mod tests {
     fn salvage_requires_matching_span_and_cluster() {
         let (bytes, mut spans) = batch();
         spans[0].count = 2;
-        assert!(salvage_batch(&bytes, &spans, Some(TAG)).len() == 3);
+        assert!(salvage_batch(&bytes, &spans, Some(CLUSTER_TAG)).len() == 3);
         spans[0].generation = Generation(3);
         assert_eq!(corrupt_ranges(&bytes, &spans), [(1, 5, 6)]);
-        assert_eq!(salvage_batch(&bytes, &spans, Some(TAG + 1)).len(), 2, "two corrupt ranges");
+        assert_eq!(salvage_batch(&bytes, &spans, Some(CLUSTER_TAG + 1)).len(), 2, "two corrupt ranges");
     }
 
     #[test]
     fn moved_marker_distinguishes_copies_from_new_entries() {
         let (bytes, mut spans) = batch();
+        // The marker's index field says that the next two entries are copies.
         let marker = Span { index: Index(2), kind: RecordKind::Moved, count: 1, ..spans[0] };
         spans.insert(0, marker);
-        let moved: Vec<_> = salvage_batch(&bytes, &spans, Some(TAG))
+        let moved: Vec<_> = salvage_batch(&bytes, &spans, Some(CLUSTER_TAG))
             .iter()
             .filter_map(|item| match item.content {
                 SalvagedContent::Entry { moved, .. } => Some(moved),

@@ -1,8 +1,12 @@
-//! Scans the batches of one WAL epoch in order.
+//! Scans the batches of one WAL epoch (the part of the WAL written between one open and the next) in order.
 //!
 //! A batch is valid if its header belongs at its LSN, and its records are intact and match the header's checksum.
 //! `docs/formats/batch.md` describes the algorithm, and the `classify` module decides what an invalid batch means. Both
 //! recovery and inspection use the scanner, which never writes.
+//!
+//! Each batch header *links* to the previous batch by its LSN, checksum and sequence number, which is how the scanner
+//! notices a missing batch. A *recycled* segment reuses the file of an older segment, so its unwritten pages hold stale
+//! data instead of zeros.
 
 use crate::batch::frozen::BatchLink;
 use crate::error::{BatchDefect, OpenError};
@@ -18,6 +22,7 @@ use tidelog_types::{Lsn, RecordError, RecordHeader};
 
 const PAGE: u64 = PAGE_BYTES as u64;
 static ZERO_PAGE: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
+/// The error for a segment index that the epoch does not have, which only a bug can cause.
 const NO_SEGMENT: OpenError = OpenError::Options { description: "segment" };
 
 /// A segment to be scanned: its path and its header.
@@ -57,14 +62,17 @@ pub(crate) struct RejectedBatch {
 /// A cursor over the batches of one epoch.
 pub(crate) struct Scanner<'a> {
     pub(crate) sources: &'a [SegmentSource],
+    /// The epoch to scan. Its segments are indexes into `sources`.
     pub(crate) part: &'a EpochPart,
     /// The index of the current segment in the epoch's list of segments.
     pub(crate) segment_index: usize,
+    /// The current position, at which the next batch is expected.
     pub(crate) lsn: Lsn,
     /// The link to the previous batch, or `None` if that is unknown after an invalid batch.
     pub(crate) link: Option<BatchLink>,
-    /// The batch before the superseded batches that the scan has just stepped over. Version 0.2.0 linked a new epoch to
-    /// this batch if the previous epoch ended with superseded ones, so the next batch may follow either link.
+    /// The batch before the superseded batches (invalid, but holding nothing that is needed) that the scan has just
+    /// stepped over. Version 0.2.0 linked a new epoch to this batch if the previous epoch ended with superseded
+    /// batches, so the next batch may follow either link.
     pub(crate) link_before_superseded: Option<BatchLink>,
     current: Option<OpenSegment>,
     /// A second open segment, usually the next one, which is being prefetched.
@@ -119,8 +127,8 @@ impl<'a> Scanner<'a> {
 
     /// Bytes read so far.
     pub(crate) fn bytes_read(&self) -> u64 {
-        let segment = self.current.iter().chain(&self.prefetched);
-        self.closed_bytes_read + segment.map(|segment| segment.reader.bytes_read).sum::<u64>()
+        let open_segments = self.current.iter().chain(&self.prefetched);
+        self.closed_bytes_read + open_segments.map(|segment| segment.reader.bytes_read).sum::<u64>()
     }
 
     /// Closes the open segments.
@@ -169,7 +177,7 @@ impl<'a> Scanner<'a> {
         disk: &mut BlockingDisk<'_>,
         segment_index: usize,
     ) -> Result<&mut ReadAhead, OpenError> {
-        let is_open = self.current.as_ref().is_some_and(|it| it.index == segment_index);
+        let is_open = self.current.as_ref().is_some_and(|segment| segment.index == segment_index);
         if !is_open && segment_index != self.segment_index {
             self.open_second(disk, segment_index)?;
             return self.prefetched.as_mut().map(|segment| &mut segment.reader).ok_or(NO_SEGMENT);
@@ -182,7 +190,7 @@ impl<'a> Scanner<'a> {
             }
         }
         // Read ahead in the next segment while the rest of this one is scanned.
-        if self.current.as_ref().is_some_and(|it| it.reader.is_fully_issued())
+        if self.current.as_ref().is_some_and(|segment| segment.reader.is_fully_issued())
             && let Some(next) = self.source(segment_index + 1)
         {
             self.open_second(disk, segment_index + 1)?;
@@ -199,8 +207,10 @@ impl<'a> Scanner<'a> {
         disk: &mut BlockingDisk<'_>,
         header: &BatchHeader,
     ) -> Result<&[u8], OpenError> {
-        let segment_index = self.part.segments.iter().position(|s| {
-            self.sources.get(*s).is_some_and(|s| s.header.base <= header.lsn && header.lsn < s.header.end())
+        let segment_index = self.part.segments.iter().position(|source_index| {
+            self.sources
+                .get(*source_index)
+                .is_some_and(|source| source.header.base <= header.lsn && header.lsn < source.header.end())
         });
         let segment_index = segment_index.unwrap_or(self.segment_index);
         let offset = self.source(segment_index).map_or(0, |s| s.offset(header.lsn));
@@ -253,12 +263,12 @@ impl<'a> Scanner<'a> {
             }
             let Some(source) = self.current_source() else { return Ok(ScanEvent::End) };
             let is_segment_full = self.lsn.0 + PAGE > source.header.end().0;
-            let found = if is_segment_full {
+            let header_result = if is_segment_full {
                 Err(BatchDefect::Length)
             } else {
                 self.read_header(disk, self.segment_index, self.lsn)?
             };
-            let reason = match found {
+            let reason = match header_result {
                 Ok(header) => {
                     if !self.follows(&header) {
                         let (file, offset) = (source.path.clone(), source.offset(self.lsn));
@@ -273,26 +283,28 @@ impl<'a> Scanner<'a> {
             let Some(next) = self.source(self.segment_index + 1) else {
                 return if is_segment_full { Ok(ScanEvent::End) } else { Ok(self.invalid(reason, None)) };
             };
-            let start = next.header.start();
-            let next_header = self.read_header(disk, self.segment_index + 1, start)?;
-            let rolled = next_header.as_ref().is_ok_and(|header| self.link.is_some() && self.follows(header));
+            let next_start = next.header.start();
+            let next_header = self.read_header(disk, self.segment_index + 1, next_start)?;
+            let next_header_follows =
+                next_header.as_ref().is_ok_and(|header| self.link.is_some() && self.follows(header));
             // A valid header in the next segment that does not link to the previous batch means that a batch is missing
             // here. If no batch was started here and one was started there, the WAL had rolled over, unless the
             // sequence number of that batch shows that it is not the next one.
-            let continues_in_next = rolled
+            let continues_in_next = next_header_follows
                 || is_segment_full
                 || (next_header.is_err()
                     && reason != BatchDefect::Unreadable
                     && self.is_unwritten(disk, self.segment_index, self.lsn)?
-                    && self.continued_at(disk, self.segment_index + 1, start)?);
+                    && self.continued_at(disk, self.segment_index + 1, next_start)?);
             if !continues_in_next {
                 return Ok(self.invalid(reason, None));
             }
             self.segment_index += 1;
-            self.lsn = start;
+            self.lsn = next_start;
         }
     }
 
+    /// The event for an invalid batch at the current position.
     fn invalid(&self, reason: BatchDefect, header: Option<BatchHeader>) -> ScanEvent {
         ScanEvent::Invalid(RejectedBatch { lsn: self.lsn, reason, header })
     }
@@ -323,12 +335,12 @@ impl<'a> Scanner<'a> {
             return Ok(false);
         }
         let end = source.header.end().0.min(lsn.0 + BATCH_BYTES_MAX as u64);
-        let mut probe = lsn.plus(PAGE);
-        while probe.0 + PAGE <= end {
-            if self.read_header(disk, segment_index, probe)?.is_ok() {
+        let mut probe_lsn = lsn.plus(PAGE);
+        while probe_lsn.0 + PAGE <= end {
+            if self.read_header(disk, segment_index, probe_lsn)?.is_ok() {
                 return Ok(false);
             }
-            probe = probe.plus(PAGE);
+            probe_lsn = probe_lsn.plus(PAGE);
         }
         Ok(true)
     }
@@ -342,12 +354,12 @@ impl<'a> Scanner<'a> {
     ) -> Result<Option<u64>, OpenError> {
         let Some(source) = self.source(segment_index) else { return Ok(None) };
         let end = source.header.end().0.min(lsn.0 + BATCH_BYTES_MAX as u64 + PAGE);
-        let mut probe = lsn.plus(PAGE);
-        while probe.0 + PAGE <= end {
-            if let Ok(header) = self.read_header(disk, segment_index, probe)? {
+        let mut probe_lsn = lsn.plus(PAGE);
+        while probe_lsn.0 + PAGE <= end {
+            if let Ok(header) = self.read_header(disk, segment_index, probe_lsn)? {
                 return Ok((header.prev == lsn).then(|| header.batch_seq.saturating_sub(1)));
             }
-            probe = probe.plus(PAGE);
+            probe_lsn = probe_lsn.plus(PAGE);
         }
         Ok(None)
     }
@@ -385,9 +397,9 @@ impl<'a> Scanner<'a> {
         let segment_header = source.header;
         let bytes = self.reader(disk, segment_index)?.view(disk, offset, len as usize)?;
         for from in (0..bytes.len()).step_by(RECORD_ALIGN) {
-            let rest = bytes.get(from..).unwrap_or_default();
-            if rest.starts_with(&FOOTER_MAGIC)
-                && let Ok(footer) = Footer::decode(rest)
+            let candidate_bytes = bytes.get(from..).unwrap_or_default();
+            if candidate_bytes.starts_with(&FOOTER_MAGIC)
+                && let Ok(footer) = Footer::decode(candidate_bytes)
                 && footer.incarnation == segment_header.incarnation
                 && footer.segment_seq == segment_header.segment_seq
                 && footer.lsn == lsn
@@ -467,9 +479,9 @@ impl<'a> Scanner<'a> {
         link: BatchLink,
         next: Option<(usize, BatchHeader)>,
     ) {
-        let previous = self.link_before_superseded.or(self.link);
+        let link_before = self.link_before_superseded.or(self.link);
         self.step_over(end, link, next);
-        self.link_before_superseded = previous;
+        self.link_before_superseded = link_before;
     }
 
     /// Continues after an invalid batch whose end is unknown: at the next valid header, or else at the end of the
@@ -501,13 +513,13 @@ pub(crate) fn check_placement(
     segment: &SegmentHeader,
     lsn: Lsn,
 ) -> Result<(), BatchDefect> {
-    let pairs = [
+    let fields = [
         ("store", header.incarnation.0, segment.incarnation.0),
         ("segment", header.segment_seq, segment.segment_seq),
         ("epoch", header.epoch, segment.epoch),
         ("lsn", header.lsn.0, lsn.0),
     ];
-    for (field, found, expected) in pairs {
+    for (field, found, expected) in fields {
         if found != expected {
             return Err(BatchDefect::Misplaced { field, found, expected });
         }
@@ -521,8 +533,8 @@ pub(crate) fn check_records(bytes: &[u8], header: &BatchHeader) -> Result<(), Ba
     let (mut offset, mut crc) = (BATCH_HEADER_BYTES, 0);
     for _ in 0..header.record_count {
         let rest = records.get(offset..).unwrap_or_default();
-        let invalid = |error| BatchDefect::Record { offset: offset as u32, error }; // less than a batch's length
-        let (record, _) = RecordHeader::decode_record(rest).map_err(invalid)?;
+        let record_defect = |error| BatchDefect::Record { offset: offset as u32, error }; // the offset fits in `u32`
+        let (record, _) = RecordHeader::decode_record(rest).map_err(record_defect)?;
         crc = crc32c::crc32c_append(crc, rest.get(..HEADER_BYTES).unwrap_or_default());
         offset += record.record_bytes();
     }
@@ -597,6 +609,7 @@ mod tests {
     fn stale_but_valid_record_fails_batch_checksum() {
         let (header, intact) = batch(&[entry(1, 7), entry(2, 8)]);
         assert_eq!(check_records(&intact, &header), Ok(()));
+        // The second record occupies bytes 256..384. Replace it with another record that is valid in itself.
         let mut stale = intact.clone();
         stale[256..384].copy_from_slice(&entry(2, 9));
         assert_eq!(check_records(&stale, &header), Err(BatchDefect::Records));
@@ -610,13 +623,13 @@ mod tests {
         let (header, _) = batch(&[]);
         let segment = SegmentHeader::nth(0, 1 << 20);
         assert_eq!(check_placement(&header, &segment, Lsn(8192)), Ok(()));
-        let others = [
+        let misplaced_headers = [
             (BatchHeader { incarnation: Incarnation(2), ..header }, "store"),
             (BatchHeader { segment_seq: 2, ..header }, "segment"),
             (BatchHeader { epoch: 2, ..header }, "epoch"),
             (BatchHeader { lsn: Lsn(12288), ..header }, "lsn"),
         ];
-        for (other, field) in others {
+        for (other, field) in misplaced_headers {
             match check_placement(&other, &segment, Lsn(8192)) {
                 Err(BatchDefect::Misplaced { field: reported, .. }) => assert_eq!(reported, field),
                 result => panic!("{field}: {result:?}"),

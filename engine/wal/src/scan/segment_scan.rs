@@ -4,6 +4,9 @@
 //! The segment is read batch by batch, or page by page after a read error. From an invalid batch, the entries that its
 //! footer lists are salvaged as in recovery. Pages that hold no batch of this segment are skipped, so their entries are
 //! not found, which is how the caller notices corruption. The scan does not know which entries are still live.
+//!
+//! The result is a list of *spans* for each partition, each of which locates a range of consecutive entries. A *sorted
+//! segment* is the output of a segment rewrite, and holds records back to back without batches.
 
 use crate::format::{BATCHES_START, BatchHeader, Boundary};
 use crate::index::partition::{PartitionLog, SegmentRefCounts};
@@ -19,8 +22,12 @@ use tidelog_types::limits::{BATCH_BYTES_MAX, PAGE_BYTES};
 use tidelog_types::{FixedMap, Incarnation, Lsn, PartitionId, Position, RecordHeader, RecordKind};
 
 const PAGE: u64 = PAGE_BYTES as u64;
+// The index adds an entry to the previous span only if that span begins after the start of the entry's batch. So these
+// two values, passed as the start of the batch, allow or prevent that.
+const MAY_EXTEND_SPAN: Lsn = Lsn(0);
+const START_NEW_SPAN: Lsn = Lsn(u64::MAX);
 
-/// A `SegmentRefCounts` that counts nothing.
+/// A `SegmentRefCounts` that counts nothing, because the scan's temporary index does not keep any file alive.
 struct NoRefCounts;
 
 impl SegmentRefCounts for NoRefCounts {
@@ -31,17 +38,19 @@ impl SegmentRefCounts for NoRefCounts {
 /// The state of a segment scan. It does no I/O: the caller reads the ranges that it requests.
 #[derive(Debug)]
 pub(crate) struct SegmentScan {
-    store: Incarnation,
+    incarnation: Incarnation,
     segment_seq: u64,
     epoch: u64,
     cluster_tag: u32,
+    /// The LSN of the next range to scan, and the LSN at which the file ends.
     lsn: Lsn,
     end: Lsn,
     /// The walk over a sorted segment, which has no batches. `None` for an ordinary segment.
     record_walk: Option<RecordWalk>,
     /// The pages read so far, while the range at `lsn` is read page by page after a read error.
     pages: Option<Vec<u8>>,
-    found: FixedMap<PartitionId, PartitionLog>,
+    /// For each partition, the index of the entries that were found so far.
+    logs: FixedMap<PartitionId, PartitionLog>,
 }
 
 impl SegmentScan {
@@ -50,7 +59,7 @@ impl SegmentScan {
         let record_walk =
             is_sorted(base).then(|| RecordWalk::of_sorted_segment(Owner::of(options), base, file));
         SegmentScan {
-            store: options.incarnation,
+            incarnation: options.incarnation,
             segment_seq: file.seq,
             epoch: file.epoch,
             cluster_tag: options.cluster_tag,
@@ -58,7 +67,7 @@ impl SegmentScan {
             end: file.end,
             record_walk,
             pages: None,
-            found: FixedMap::default(),
+            logs: FixedMap::default(),
         }
     }
 
@@ -106,11 +115,12 @@ impl SegmentScan {
             let is_adjacent = std::mem::replace(&mut prev_end, lsn.plus(record.record_bytes() as u64)) == lsn;
             let ends_at_record =
                 |log: &PartitionLog| log.spans.iter().rev().take(1).any(|span| span.end() == lsn);
-            let extends_span = is_adjacent && self.found.get(&record.partition).is_some_and(ends_at_record);
-            self.index_entry(record, lsn, if extends_span { Lsn(0) } else { Lsn(u64::MAX) }, true);
+            let extends_span = is_adjacent && self.logs.get(&record.partition).is_some_and(ends_at_record);
+            let moved = true; // a sorted segment holds only copies of entries
+            self.index_entry(record, lsn, if extends_span { MAY_EXTEND_SPAN } else { START_NEW_SPAN }, moved);
         });
         if walk.is_foreign {
-            self.found.clear();
+            self.logs.clear();
         }
         self.lsn = walk.next_read(0).map_or(self.end, |(next_lsn, _)| next_lsn);
         self.record_walk = Some(walk);
@@ -120,17 +130,17 @@ impl SegmentScan {
         let start = self.lsn;
         loop {
             let from = (self.lsn.0 - start.0) as usize; // within the range that was read
-            let rest = bytes.get(from..).unwrap_or_default();
-            let decoded = BatchHeader::decode(rest).ok().filter(|h| {
+            let batch_bytes = bytes.get(from..).unwrap_or_default();
+            let decoded = BatchHeader::decode(batch_bytes).ok().filter(|h| {
                 (h.incarnation, h.segment_seq, h.epoch, h.lsn)
-                    == (self.store, self.segment_seq, self.epoch, self.lsn)
+                    == (self.incarnation, self.segment_seq, self.epoch, self.lsn)
             });
             match decoded {
-                Some(header) if header.total_len as usize <= rest.len() => {
-                    if check_records(rest, &header).is_ok() {
-                        self.index_batch(&header, rest);
+                Some(header) if header.total_len as usize <= batch_bytes.len() => {
+                    if check_records(batch_bytes, &header).is_ok() {
+                        self.index_batch(&header, batch_bytes);
                     } else {
-                        self.index_invalid_batch(&header, rest);
+                        self.index_invalid_batch(&header, batch_bytes);
                     }
                     self.lsn = header.end();
                 }
@@ -145,6 +155,7 @@ impl SegmentScan {
     }
 
     fn index_batch(&mut self, batch: &BatchHeader, bytes: &[u8]) {
+        // The number of entries that the last `Moved` record announced as copies, and that are still to come.
         let mut moved_remaining = 0;
         for (offset, record, _, _) in records_of(bytes, batch) {
             let lsn = batch.lsn.plus(offset as u64);
@@ -174,8 +185,8 @@ impl SegmentScan {
                     let lsn = batch.lsn.plus(offset as u64);
                     // The bytes between two salvaged records may not be valid records, so each record gets its own
                     // span.
-                    self.index_entry(&record, lsn, Lsn(u64::MAX), moved);
-                    self.found.entry(record.partition).or_default().close_span();
+                    self.index_entry(&record, lsn, START_NEW_SPAN, moved);
+                    self.logs.entry(record.partition).or_default().close_span();
                 }
                 SalvagedContent::Control(record) if record.kind == RecordKind::Truncate => {
                     self.truncate(&record)
@@ -197,13 +208,15 @@ impl SegmentScan {
         }
     }
 
-    fn index_entry(&mut self, record: &RecordHeader, lsn: Lsn, batch: Lsn, moved: bool) {
-        let log = self.found.entry(record.partition).or_default();
+    /// Indexes the entry at `lsn`, in the batch that starts at `batch_lsn`. If `moved`, the record is a copy of an
+    /// entry that was appended earlier, so it need not follow the partition's last entry.
+    fn index_entry(&mut self, record: &RecordHeader, lsn: Lsn, batch_lsn: Lsn, moved: bool) {
+        let log = self.logs.entry(record.partition).or_default();
         if moved {
             if record.index > log.last.index {
                 (log.last, log.last_time) = (record.position(), None);
             }
-            log.relocate(record, lsn, batch, &mut NoRefCounts);
+            log.relocate(record, lsn, batch_lsn, &mut NoRefCounts);
             return;
         }
         if record.index <= log.last.index {
@@ -215,15 +228,15 @@ impl SegmentScan {
             log.last_time = None; // the previous entry was not found
         }
         let len = record.record_bytes() as u32; // a record's length fits in `u32`
-        log.append(record.position(), Boundary::before(record), lsn, len, batch, &mut NoRefCounts);
+        log.append(record.position(), Boundary::before(record), lsn, len, batch_lsn, &mut NoRefCounts);
     }
 
     fn truncate(&mut self, record: &RecordHeader) {
-        self.found.entry(record.partition).or_default().truncate(record.position(), &mut NoRefCounts);
+        self.logs.entry(record.partition).or_default().truncate(record.position(), &mut NoRefCounts);
     }
 
     fn clear(&mut self, partition: PartitionId) {
-        self.found.entry(partition).or_default().clear(&mut NoRefCounts);
+        self.logs.entry(partition).or_default().clear(&mut NoRefCounts);
     }
 
     /// Whether the file turned out to be a sorted segment of another WAL. The scan then has no spans.
@@ -233,6 +246,6 @@ impl SegmentScan {
 
     /// Takes the spans that the scan found.
     pub(crate) fn take_spans(&mut self) -> SegmentSpans {
-        self.found.drain().map(|(id, log)| (id, log.spans.into())).collect()
+        self.logs.drain().map(|(id, log)| (id, log.spans.into())).collect()
     }
 }

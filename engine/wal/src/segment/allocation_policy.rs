@@ -1,4 +1,4 @@
-//! Chooses how a new spare segment gets its disk space.
+//! Chooses how a new spare segment (a file that is prepared before the WAL needs it) gets its disk space.
 //!
 //! An fsync of blocks that were only allocated must also update the file system's metadata to mark them as written.
 //! That cost is paid once per batch, whereas zero-filling a file costs once per byte. So small batches need zero-filled
@@ -21,21 +21,22 @@ pub(super) enum AllocationMethod {
 #[derive(Debug)]
 pub(super) struct AllocationPolicy {
     /// The mean batch size, in bytes, at or above which files are not zero-filled.
-    allocate_from: u64,
+    fill_below_batch_bytes: u64,
     /// The mean batch size in the last full segment, in bytes, or 0 if that is not known.
     mean_batch_bytes: u64,
     /// The number of batches in the active segment.
-    batches: u64,
+    batch_count: u64,
+    /// Whether to try `Zeroed` and `Allocated`, respectively. Each is true until the file system rejects that method.
     can_zero: bool,
     can_allocate: bool,
 }
 
 impl AllocationPolicy {
-    pub(super) const fn new(allocate_from: u64) -> AllocationPolicy {
+    pub(super) const fn new(fill_below_batch_bytes: u64) -> AllocationPolicy {
         AllocationPolicy {
-            allocate_from,
+            fill_below_batch_bytes,
             mean_batch_bytes: 0,
-            batches: 0,
+            batch_count: 0,
             can_zero: true,
             can_allocate: true,
         }
@@ -43,12 +44,12 @@ impl AllocationPolicy {
 
     /// Counts a batch that was written to the active segment.
     pub(super) const fn record_batch(&mut self) {
-        self.batches += 1;
+        self.batch_count += 1;
     }
 
-    /// Records that the active segment, which is `bytes` long, is full.
-    pub(super) fn record_roll(&mut self, bytes: u64) {
-        self.mean_batch_bytes = bytes.checked_div(std::mem::take(&mut self.batches)).unwrap_or(0);
+    /// Records that the active segment, which is `segment_bytes` long, is full.
+    pub(super) fn record_roll(&mut self, segment_bytes: u64) {
+        self.mean_batch_bytes = segment_bytes.checked_div(std::mem::take(&mut self.batch_count)).unwrap_or(0);
     }
 
     /// Records that the file system or the device does not support `method`, so that it is not tried again.
@@ -63,7 +64,7 @@ impl AllocationPolicy {
     pub(super) const fn choose_method(&self, urgent: bool) -> AllocationMethod {
         if self.can_zero {
             AllocationMethod::Zeroed
-        } else if self.can_allocate && (urgent || self.mean_batch_bytes >= self.allocate_from) {
+        } else if self.can_allocate && (urgent || self.mean_batch_bytes >= self.fill_below_batch_bytes) {
             AllocationMethod::Allocated
         } else {
             AllocationMethod::Filled
@@ -75,8 +76,9 @@ impl AllocationPolicy {
 mod tests {
     use super::*;
 
-    fn method_after_segment(policy: &mut AllocationPolicy, batches: u64) -> AllocationMethod {
-        (0..batches).for_each(|_| policy.record_batch());
+    /// Fills a segment of 1000 bytes with `batch_count` batches, and returns the method for a spare that is not urgent.
+    fn method_after_segment(policy: &mut AllocationPolicy, batch_count: u64) -> AllocationMethod {
+        (0..batch_count).for_each(|_| policy.record_batch());
         policy.record_roll(1000);
         policy.choose_method(false)
     }
@@ -90,7 +92,8 @@ mod tests {
             (policy.choose_method(false), policy.choose_method(true)),
             (AllocationMethod::Filled, AllocationMethod::Allocated)
         );
-        let methods = [10, 11, 1].map(|batches| method_after_segment(&mut policy, batches));
+        // The mean batch sizes are 100, 90 and 1000 bytes, and the threshold is 100.
+        let methods = [10, 11, 1].map(|batch_count| method_after_segment(&mut policy, batch_count));
         assert_eq!(
             methods,
             [AllocationMethod::Allocated, AllocationMethod::Filled, AllocationMethod::Allocated]

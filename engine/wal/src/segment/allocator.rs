@@ -1,5 +1,9 @@
 //! Preallocates and recycles segment files, so that the next segment and some spares are always ready.
 //!
+//! A *spare* is a full-length file that has no LSN range yet. The next segment and the spares together are the
+//! *prepared*, or *ready*, segments, and those beyond the normal number are the *surplus*. The WAL *rolls* when it
+//! moves on to the next segment, and *reclaims* a segment when nothing in it is needed any more.
+//!
 //! One job runs at a time, with one I/O operation in flight alongside the batch writes, so that the next segment is
 //! ready when the WAL rolls over to it. A new spare is a file of zeros, which are either written in bounded chunks or
 //! only allocated ([`super::allocation_policy`]), and is fsynced under a temporary name. If zero-filling falls behind,
@@ -11,9 +15,10 @@
 //! is opened.
 //!
 //! A reclaimed segment is first renamed to a spare, and the directory is fsynced. Its old bytes stay in the file: its
-//! next header records that it was recycled, and their segment sequence number marks them as stale. While segments are
-//! being reclaimed, no new one is zero-filled as long as one is left to continue with, because the next reclaimed
-//! segment saves those writes. For the same reason, a burst of reclaimed segments is retained, up to a limit.
+//! next header records that it was recycled, and the old batches are recognized as stale by their segment sequence
+//! number. While segments are being reclaimed, no new spare is zero-filled as long as `READY_MIN` segments are
+//! prepared, because recycling the next reclaimed segment saves those writes. For the same reason, a burst of reclaimed
+//! segments is retained, up to a limit.
 //!
 //! Opening a new or nearly empty WAL may create short segments, so that an empty WAL takes little time and space. These
 //! are not recycled.
@@ -36,8 +41,9 @@ use tidelog_types::{Lsn, Monotonic};
 
 /// The size of one zero-fill write, in bytes.
 const FILL_BYTES: u64 = 1 << 20;
-/// The number of prepared segments that entries may not use on a full disk. One is for control records or the next WAL
-/// epoch. The other is for the epoch after that, which then reclaims its predecessor's segment.
+/// The number of prepared segments that entries may not use on a full disk. One is for control records (such as votes)
+/// or the next WAL epoch, because each open of the WAL starts an epoch in a new segment. The other is for the epoch
+/// after that, which then reclaims its predecessor's segment.
 pub const RESERVED_SEGMENTS: usize = 2;
 /// For this many rolls after a segment was last reclaimed, the allocator waits for another reclaimed segment instead of
 /// creating a new one.
@@ -53,6 +59,7 @@ const SURPLUS_MIN: usize = 4;
 const SURPLUS_MAX: usize = 32;
 /// The maximum pause between two zero-fill writes.
 const FILL_PAUSE_MAX: Duration = Duration::from_millis(200);
+/// The limits of the exponential backoff between attempts to create a spare on a full disk.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
@@ -101,39 +108,39 @@ pub(crate) struct SpareDemand {
     pub(crate) ready_min: usize,
 }
 
-/// The current step of a job. Each step is one I/O operation, and `number` is the number in a spare's file name.
+/// The current step of a job. Each step is one I/O operation, and `spare_number` is part of a spare's file name.
 #[derive(Debug)]
 enum AllocatorJob {
     Create {
-        number: u64,
+        spare_number: u64,
     },
     Allocate {
-        number: u64,
+        spare_number: u64,
         file: FileId,
         method: AllocationMethod,
     },
     Fill {
-        number: u64,
+        spare_number: u64,
         file: FileId,
-        written: u64,
+        written_bytes: u64,
     },
     /// After a short zero-fill write, its last page is written again to learn the cause.
     Probe {
-        number: u64,
+        spare_number: u64,
         file: FileId,
         offset: u64,
         short_write: IoError,
     },
     SyncSpare {
-        number: u64,
+        spare_number: u64,
         file: FileId,
     },
     RenameToSpare {
-        number: u64,
+        spare_number: u64,
         file: FileId,
     },
     SyncSpareName {
-        number: u64,
+        spare_number: u64,
         file: FileId,
     },
     ClaimSpare {
@@ -158,11 +165,11 @@ enum AllocatorJob {
         is_reusable: bool,
     },
     RenameReclaimed {
-        number: u64,
+        spare_number: u64,
         path: PathBuf,
     },
     SyncReclaimedName {
-        number: u64,
+        spare_number: u64,
     },
     RemoveReclaimed {
         path: PathBuf,
@@ -171,7 +178,7 @@ enum AllocatorJob {
         path: PathBuf,
     },
     OpenRecycled {
-        number: u64,
+        spare_number: u64,
     },
     CloseDiscarded {
         file: FileId,
@@ -204,15 +211,18 @@ pub(crate) struct SegmentAllocator {
     next_header: SegmentHeader,
     /// Everything in this epoch before this LSN is durable. 0 means that the epoch is not in use yet.
     durable: Lsn,
+    /// The normal number of spares, not counting the next segment.
     spares_target: usize,
     allocation_policy: AllocationPolicy,
     /// The midpoint of the active segment. Once the WAL has passed it, the next segment must be ready.
     active_midpoint: Lsn,
+    /// The segment that the WAL rolls to next, once it is prepared.
     pub(crate) next: Option<Segment>,
     pub(crate) spares: VecDeque<Spare>,
     next_spare_number: u64,
     /// The bytes allocated from the file system since the last call of `take_allocated_bytes`.
     allocated_bytes: u64,
+    /// Reclaimed segments that are waiting to be recycled or deleted.
     reclaimed: VecDeque<ReclaimedSegment>,
     /// The number of rolls since a reusable segment was last reclaimed.
     rolls_since_reclaim: usize,
@@ -230,10 +240,11 @@ pub(crate) struct SegmentAllocator {
     /// Whether a new or nearly empty WAL is being opened, in which case files are only allocated and not zero-filled.
     starts_small: bool,
     /// The earliest time of the next zero-fill write.
-    fill_at: Monotonic,
+    next_fill_at: Monotonic,
     /// The time at which to try again after the disk was full.
     retry_at: Option<Monotonic>,
     backoff: Duration,
+    /// The buffer for zero-fill writes, which is cached while spares are being created.
     zeros: Option<Bytes>,
 }
 
@@ -267,7 +278,7 @@ impl SegmentAllocator {
             started_at: Monotonic::default(),
             is_throttled: false,
             starts_small: false,
-            fill_at: Monotonic::default(),
+            next_fill_at: Monotonic::default(),
             retry_at: None,
             backoff: BACKOFF_MIN,
             zeros: None,
@@ -307,7 +318,7 @@ impl SegmentAllocator {
     pub(crate) fn next_deadline(&self) -> Option<Monotonic> {
         match self.job {
             None => self.retry_at,
-            Some(AllocatorJob::Fill { .. }) if !self.in_flight => Some(self.fill_at),
+            Some(AllocatorJob::Fill { .. }) if !self.in_flight => Some(self.next_fill_at),
             Some(_) => None,
         }
     }
@@ -326,7 +337,7 @@ impl SegmentAllocator {
     }
 
     /// The pause after a zero-fill write, as a multiple of that write's duration. Appends have the disk to themselves
-    /// meanwhile.
+    /// meanwhile. The fewer segments are ready, the shorter the pause.
     fn pause_factor(&self) -> u32 {
         match self.ready_count() {
             _ if !self.is_throttled => 0,
@@ -350,18 +361,24 @@ impl SegmentAllocator {
 
     /// The files that the allocator has open.
     pub(crate) fn files(&self) -> impl Iterator<Item = FileId> {
-        let job = self.job.as_ref().and_then(|job| self.job_file(job).1);
+        let job_file = self.job.as_ref().and_then(|job| self.job_file(job).1);
         let reclaimed = self
             .reclaimed
             .iter()
             .filter_map(|segment| segment.file)
-            .chain(self.discarded.iter().filter_map(|entry| entry.1));
-        self.spares.iter().map(|s| s.file).chain(self.next.iter().map(|s| s.file)).chain(reclaimed).chain(job)
+            .chain(self.discarded.iter().filter_map(|(_, file)| *file));
+        self.spares
+            .iter()
+            .map(|s| s.file)
+            .chain(self.next.iter().map(|s| s.file))
+            .chain(reclaimed)
+            .chain(job_file)
     }
 
     /// Accepts a reclaimed segment, which becomes a spare, or is deleted if there are enough spares.
     pub(crate) fn recycle(&mut self, reclaimed: ReclaimedSegment) {
         if reclaimed.is_reusable && self.rolls_since_reclaim > 0 {
+            // The estimate rises at once, but falls by at most an eighth each time.
             self.rolls_per_reclaim =
                 self.rolls_since_reclaim.max(self.rolls_per_reclaim - self.rolls_per_reclaim.div_ceil(8));
             self.rolls_since_reclaim = 0;
@@ -402,8 +419,8 @@ impl SegmentAllocator {
         self.demand = demand;
     }
 
-    /// Whether housekeeping may skip the allocator: no job is waiting to submit its next operation, and `demand` is
-    /// what [`Self::set_demand`] last received.
+    /// Whether housekeeping (the WAL's background work in each tick) may skip the allocator: no job is waiting to
+    /// submit its next operation, and `demand` is what [`Self::set_demand`] last received.
     pub(crate) fn may_idle(&self, demand: SpareDemand) -> bool {
         (self.in_flight || self.job.is_none()) && self.demand == demand
     }
@@ -458,12 +475,12 @@ impl SegmentAllocator {
         if self.job.is_none() {
             self.job = Some(self.next_job(now)?);
         }
-        if let Some(AllocatorJob::Fill { number, file, .. }) = self.job {
+        if let Some(AllocatorJob::Fill { spare_number, file, .. }) = self.job {
             match self.allocation_policy.choose_method(self.is_urgent()) {
                 method @ AllocationMethod::Allocated => {
-                    self.job = Some(AllocatorJob::Allocate { number, file, method })
+                    self.job = Some(AllocatorJob::Allocate { spare_number, file, method })
                 }
-                _ if now < self.fill_at => return None,
+                _ if now < self.next_fill_at => return None,
                 _ => {}
             }
         }
@@ -472,6 +489,8 @@ impl SegmentAllocator {
         Some(op)
     }
 
+    /// Chooses the next job. In order of priority, it turns a spare into the next segment, recycles or deletes a file,
+    /// or creates a spare.
     fn next_job(&mut self, now: Monotonic) -> Option<AllocatorJob> {
         if self.next.is_none()
             && let Some(spare) = self.spares.pop_front()
@@ -483,13 +502,14 @@ impl SegmentAllocator {
             return Some(AllocatorJob::ClaimSpare { spare, header });
         }
         // Deleting the files of a large log takes a long time, so it must not delay the next roll.
-        let is_starved = self.ready_count() < READY_MIN && self.retry_at.is_none();
-        if let Some(index) = self.reclaimed.iter().position(|reclaimed| reclaimed.is_reusable || !is_starved)
+        let is_short_of_segments = self.ready_count() < READY_MIN && self.retry_at.is_none();
+        if let Some(index) =
+            self.reclaimed.iter().position(|reclaimed| reclaimed.is_reusable || !is_short_of_segments)
             && let Some(reclaimed) = self.reclaimed.remove(index)
         {
             return Some(self.reclaim_job(reclaimed));
         }
-        if !is_starved && let Some((path, file)) = self.discarded.pop() {
+        if !is_short_of_segments && let Some((path, file)) = self.discarded.pop() {
             return Some(match file {
                 Some(file) => AllocatorJob::CloseDiscarded { file, path },
                 None => AllocatorJob::RemoveDiscarded { path },
@@ -498,11 +518,11 @@ impl SegmentAllocator {
         let needs_spare = self.ready_count() < self.ready_target();
         // Reclaimed segments may have replaced the missing spare, so always clear an expired retry. Otherwise it would
         // keep the shard awake.
-        self.retry_at.take_if(|index| now >= *index);
+        self.retry_at.take_if(|retry_at| now >= *retry_at);
         if needs_spare && self.retry_at.is_none() {
-            let number = self.next_spare_number;
+            let spare_number = self.next_spare_number;
             self.next_spare_number += 1;
-            return Some(AllocatorJob::Create { number });
+            return Some(AllocatorJob::Create { spare_number });
         }
         if !needs_spare {
             self.zeros = None;
@@ -517,22 +537,22 @@ impl SegmentAllocator {
         match file {
             Some(file) => AllocatorJob::CloseReclaimed { path, file, is_reusable },
             None if is_reusable && self.ready_count() < self.ready_max() => {
-                let number = self.next_spare_number;
+                let spare_number = self.next_spare_number;
                 self.next_spare_number += 1;
-                AllocatorJob::RenameReclaimed { number, path }
+                AllocatorJob::RenameReclaimed { spare_number, path }
             }
             None => AllocatorJob::RemoveReclaimed { path },
         }
     }
 
     /// The job step that extends the empty `file` to its full length.
-    fn allocation_job(&mut self, number: u64, file: FileId) -> AllocatorJob {
+    fn allocation_job(&mut self, spare_number: u64, file: FileId) -> AllocatorJob {
         let method = self.allocation_policy.choose_method(self.starts_small || self.is_urgent());
         if method != AllocationMethod::Filled {
-            return AllocatorJob::Allocate { number, file, method };
+            return AllocatorJob::Allocate { spare_number, file, method };
         }
         self.zeros = Some(self.zeros());
-        AllocatorJob::Fill { number, file, written: 0 }
+        AllocatorJob::Fill { spare_number, file, written_bytes: 0 }
     }
 
     fn zeros(&self) -> Bytes {
@@ -542,29 +562,30 @@ impl SegmentAllocator {
     }
 
     fn operation_for(&self, job: &AllocatorJob) -> Op {
-        let offset = |name: String| self.dir.join(name);
+        let in_dir = |name: String| self.dir.join(name);
         match job {
-            AllocatorJob::Create { number } => {
-                Op::Open { path: offset(name::filling(*number)), mode: OpenMode::Create }
+            AllocatorJob::Create { spare_number } => {
+                Op::Open { path: in_dir(name::filling(*spare_number)), mode: OpenMode::Create }
             }
             AllocatorJob::Allocate { file, method, .. } => Op::Allocate {
                 file: *file,
                 bytes: self.next_header.bytes,
                 zeroed: *method == AllocationMethod::Zeroed,
             },
-            AllocatorJob::Fill { file, written, .. } => {
-                let bytes = FILL_BYTES.min(self.next_header.bytes - written) as usize;
-                Op::Write { file: *file, offset: *written, data: vec![self.zeros().slice(..bytes)] }
+            AllocatorJob::Fill { file, written_bytes, .. } => {
+                let bytes = FILL_BYTES.min(self.next_header.bytes - written_bytes) as usize;
+                Op::Write { file: *file, offset: *written_bytes, data: vec![self.zeros().slice(..bytes)] }
             }
             AllocatorJob::Probe { file, offset, .. } => {
                 Op::Write { file: *file, offset: *offset, data: vec![self.zeros().slice(..PAGE_BYTES)] }
             }
             AllocatorJob::SyncSpare { file, .. } => Op::Sync { file: *file },
-            AllocatorJob::RenameToSpare { number, .. } => {
-                Op::Rename { from: offset(name::filling(*number)), to: offset(name::spare(*number)) }
-            }
+            AllocatorJob::RenameToSpare { spare_number, .. } => Op::Rename {
+                from: in_dir(name::filling(*spare_number)),
+                to: in_dir(name::spare(*spare_number)),
+            },
             AllocatorJob::ClaimSpare { spare, header } => {
-                Op::Rename { from: spare.path.clone(), to: offset(name::unfinished(header.base)) }
+                Op::Rename { from: spare.path.clone(), to: in_dir(name::unfinished(header.base)) }
             }
             AllocatorJob::WriteHeader { file, header } => {
                 let mut pages = self.pool.take(2 * PAGE_BYTES);
@@ -576,14 +597,14 @@ impl SegmentAllocator {
                 Op::WriteDurable { file: *file, offset: 0, data: vec![pages.freeze()] }
             }
             AllocatorJob::RenameToSegment { header, .. } => Op::Rename {
-                from: offset(name::unfinished(header.base)),
-                to: offset(name::file(header.base)),
+                from: in_dir(name::unfinished(header.base)),
+                to: in_dir(name::file(header.base)),
             },
-            AllocatorJob::RenameReclaimed { number, path } => {
-                Op::Rename { from: path.clone(), to: offset(name::spare(*number)) }
+            AllocatorJob::RenameReclaimed { spare_number, path } => {
+                Op::Rename { from: path.clone(), to: in_dir(name::spare(*spare_number)) }
             }
-            AllocatorJob::OpenRecycled { number } => {
-                Op::Open { path: offset(name::spare(*number)), mode: OpenMode::ReadWrite }
+            AllocatorJob::OpenRecycled { spare_number } => {
+                Op::Open { path: in_dir(name::spare(*spare_number)), mode: OpenMode::ReadWrite }
             }
             // Fsync the directory before the next segment is reclaimed, so that the remaining segments are contiguous
             // after any crash.
@@ -603,16 +624,16 @@ impl SegmentAllocator {
     /// The current path of the job's file, and its handle if it is open. A failure would leave these behind.
     fn job_file(&self, job: &AllocatorJob) -> (PathBuf, Option<FileId>) {
         match job {
-            AllocatorJob::Create { number } => (self.dir.join(name::filling(*number)), None),
-            AllocatorJob::Allocate { number, file, .. }
-            | AllocatorJob::Fill { number, file, .. }
-            | AllocatorJob::Probe { number, file, .. }
-            | AllocatorJob::SyncSpare { number, file }
-            | AllocatorJob::RenameToSpare { number, file } => {
-                (self.dir.join(name::filling(*number)), Some(*file))
+            AllocatorJob::Create { spare_number } => (self.dir.join(name::filling(*spare_number)), None),
+            AllocatorJob::Allocate { spare_number, file, .. }
+            | AllocatorJob::Fill { spare_number, file, .. }
+            | AllocatorJob::Probe { spare_number, file, .. }
+            | AllocatorJob::SyncSpare { spare_number, file }
+            | AllocatorJob::RenameToSpare { spare_number, file } => {
+                (self.dir.join(name::filling(*spare_number)), Some(*file))
             }
-            AllocatorJob::SyncSpareName { number, file } => {
-                (self.dir.join(name::spare(*number)), Some(*file))
+            AllocatorJob::SyncSpareName { spare_number, file } => {
+                (self.dir.join(name::spare(*spare_number)), Some(*file))
             }
             AllocatorJob::ClaimSpare { spare, .. } => (spare.path.clone(), Some(spare.file)),
             AllocatorJob::WriteHeader { file, header } | AllocatorJob::RenameToSegment { file, header } => {
@@ -622,8 +643,9 @@ impl SegmentAllocator {
                 (self.dir.join(name::file(header.base)), Some(*file))
             }
             AllocatorJob::RenameReclaimed { path, .. } => (path.clone(), None),
-            AllocatorJob::SyncReclaimedName { number } | AllocatorJob::OpenRecycled { number } => {
-                (self.dir.join(name::spare(*number)), None)
+            AllocatorJob::SyncReclaimedName { spare_number }
+            | AllocatorJob::OpenRecycled { spare_number } => {
+                (self.dir.join(name::spare(*spare_number)), None)
             }
             AllocatorJob::CloseReclaimed { file, path, .. } | AllocatorJob::CloseDiscarded { file, path } => {
                 (path.clone(), Some(*file))
@@ -642,10 +664,10 @@ impl SegmentAllocator {
             Ok(output) => output,
             Err(short_write) if short_write.kind == IoErrorKind::ShortWrite => match job {
                 // The cause may be the disk, a quota or the file size limit. A further write reports which.
-                AllocatorJob::Fill { number, file, written } => {
-                    let end = written + FILL_BYTES.min(self.next_header.bytes - written);
+                AllocatorJob::Fill { spare_number, file, written_bytes } => {
+                    let end = written_bytes + FILL_BYTES.min(self.next_header.bytes - written_bytes);
                     self.job = Some(AllocatorJob::Probe {
-                        number,
+                        spare_number,
                         file,
                         offset: end - PAGE_BYTES as u64,
                         short_write,
@@ -655,10 +677,12 @@ impl SegmentAllocator {
                 job => return self.on_error(&job, short_write, now),
             },
             Err(error) => match job {
-                AllocatorJob::Allocate { number, file, method } if error.kind == IoErrorKind::Unsupported => {
+                AllocatorJob::Allocate { spare_number, file, method }
+                    if error.kind == IoErrorKind::Unsupported =>
+                {
                     tracing::debug!(dir = %self.dir.display(), ?method, "this segment allocation method is not supported");
                     self.allocation_policy.mark_unsupported(method);
-                    self.job = Some(self.allocation_job(number, file));
+                    self.job = Some(self.allocation_job(spare_number, file));
                     return JobOutcome::Continue;
                 }
                 AllocatorJob::RemoveReclaimed { path } | AllocatorJob::RemoveDiscarded { path } => {
@@ -671,48 +695,58 @@ impl SegmentAllocator {
             },
         };
         self.job = match job {
-            AllocatorJob::Create { number } => match output {
-                Output::Opened { file, .. } => Some(self.allocation_job(number, file)),
+            AllocatorJob::Create { spare_number } => match output {
+                Output::Opened { file, .. } => Some(self.allocation_job(spare_number, file)),
                 _ => None,
             },
-            AllocatorJob::Allocate { number, file, .. } => Some(AllocatorJob::SyncSpare { number, file }),
-            AllocatorJob::Fill { number, file, written } => {
-                self.fill_at =
+            AllocatorJob::Allocate { spare_number, file, .. } => {
+                Some(AllocatorJob::SyncSpare { spare_number, file })
+            }
+            AllocatorJob::Fill { spare_number, file, written_bytes } => {
+                self.next_fill_at =
                     now.after((now.since(self.started_at) * self.pause_factor()).min(FILL_PAUSE_MAX));
-                let written = written + FILL_BYTES.min(self.next_header.bytes - written);
-                if written < self.next_header.bytes {
-                    Some(AllocatorJob::Fill { number, file, written })
+                let written_bytes = written_bytes + FILL_BYTES.min(self.next_header.bytes - written_bytes);
+                if written_bytes < self.next_header.bytes {
+                    Some(AllocatorJob::Fill { spare_number, file, written_bytes })
                 } else {
-                    Some(AllocatorJob::SyncSpare { number, file })
+                    Some(AllocatorJob::SyncSpare { spare_number, file })
                 }
             }
-            AllocatorJob::Probe { number, file, offset, short_write } => {
-                let job = AllocatorJob::Probe { number, file, offset, short_write: short_write.clone() };
+            // The probe succeeded and so explains nothing. Report the original short write.
+            AllocatorJob::Probe { spare_number, file, offset, short_write } => {
+                let job =
+                    AllocatorJob::Probe { spare_number, file, offset, short_write: short_write.clone() };
                 return self.on_error(&job, short_write, now);
             }
-            AllocatorJob::SyncSpare { number, file } => Some(AllocatorJob::RenameToSpare { number, file }),
-            AllocatorJob::RenameToSpare { number, file } => {
-                Some(AllocatorJob::SyncSpareName { number, file })
+            AllocatorJob::SyncSpare { spare_number, file } => {
+                Some(AllocatorJob::RenameToSpare { spare_number, file })
             }
-            AllocatorJob::SyncSpareName { number, file } => {
+            AllocatorJob::RenameToSpare { spare_number, file } => {
+                Some(AllocatorJob::SyncSpareName { spare_number, file })
+            }
+            AllocatorJob::SyncSpareName { spare_number, file } => {
                 self.backoff = BACKOFF_MIN;
                 self.allocated_bytes += self.next_header.bytes;
-                let path = self.dir.join(name::spare(number));
+                let path = self.dir.join(name::spare(spare_number));
                 self.spares.push_back(Spare { file, path, bytes: self.next_header.bytes, recycled: false });
                 None
             }
             AllocatorJob::CloseReclaimed { path, is_reusable, .. } => {
                 Some(self.reclaim_job(ReclaimedSegment { path, file: None, is_reusable }))
             }
-            AllocatorJob::RenameReclaimed { number, .. } => Some(AllocatorJob::SyncReclaimedName { number }),
+            AllocatorJob::RenameReclaimed { spare_number, .. } => {
+                Some(AllocatorJob::SyncReclaimedName { spare_number })
+            }
             AllocatorJob::RemoveReclaimed { path } => Some(AllocatorJob::SyncRemoval { path }),
             AllocatorJob::SyncRemoval { .. } => None,
-            AllocatorJob::SyncReclaimedName { number } => Some(AllocatorJob::OpenRecycled { number }),
-            AllocatorJob::OpenRecycled { number } => {
+            AllocatorJob::SyncReclaimedName { spare_number } => {
+                Some(AllocatorJob::OpenRecycled { spare_number })
+            }
+            AllocatorJob::OpenRecycled { spare_number } => {
                 if let Output::Opened { file, .. } = output {
                     self.backoff = BACKOFF_MIN;
                     self.retry_at = None;
-                    let path = self.dir.join(name::spare(number));
+                    let path = self.dir.join(name::spare(spare_number));
                     self.spares.push_back(Spare {
                         file,
                         path,
@@ -759,13 +793,13 @@ impl SegmentAllocator {
             return JobOutcome::Continue;
         }
         // A file that cannot be reused is deleted, and a new one replaces it.
-        let is_reused = matches!(
+        let is_reusing_file = matches!(
             job,
             AllocatorJob::RenameReclaimed { .. }
                 | AllocatorJob::OpenRecycled { .. }
                 | AllocatorJob::ClaimSpare { .. }
         );
-        if is_reused && matches!(error.kind, IoErrorKind::Denied | IoErrorKind::NotFound) {
+        if is_reusing_file && matches!(error.kind, IoErrorKind::Denied | IoErrorKind::NotFound) {
             tracing::warn!(%error, "cannot reuse a file as a segment; deleting it");
             self.release_lsn_range(job);
             self.reclaimed.push_back(ReclaimedSegment { path, file, is_reusable: false });
@@ -824,8 +858,8 @@ mod tests {
     impl Harness {
         /// Returns an allocator as it is after recovery, with the active segment.
         fn opened(allocate_from: u64, supported: &'static [AllocationMethod]) -> (Harness, Segment) {
-            let (node, shard, store) = (NodeId(1), ShardId(0), Incarnation(1));
-            let options = Options { allocate_from, ..Options::new("wal", node, shard, store) };
+            let (node, shard, incarnation) = (NodeId(1), ShardId(0), Incarnation(1));
+            let options = Options { allocate_from, ..Options::new("wal", node, shard, incarnation) };
             let header = SegmentHeader::nth(0, SEGMENT_BYTES);
             let pool = tidelog_sim::World::new(1).boot(1).buffers();
             let allocator = SegmentAllocator::new(&options, pool, header, VecDeque::new(), 1);
@@ -874,6 +908,7 @@ mod tests {
         }
     }
 
+    /// Opening creates four files (the active segment, the next one and two spares), each with four zero-fill writes.
     #[test]
     fn unsupported_allocation_method_is_tried_only_once() {
         let (harness, _) = Harness::opened(0, &[]);
@@ -894,6 +929,9 @@ mod tests {
         );
     }
 
+    /// With four batches per segment, the mean batch size reaches the threshold and the spare is only allocated. With
+    /// five, throttled zero-filling falls behind, until the WAL passes the midpoint of the active segment and the rest
+    /// of the spare is allocated.
     #[test]
     fn large_batches_skip_zero_fill_and_small_batches_never_wait() {
         let (mut harness, active) = Harness::opened(FILL_BYTES, &[AllocationMethod::Allocated]);
@@ -911,7 +949,7 @@ mod tests {
         assert_eq!(
             (&harness.methods[..], harness.allocator.ready_count()),
             (&[][..], 1),
-            "there is still time"
+            "the spare is not urgent before the midpoint of the active segment"
         );
         harness.allocator.on_batch_durable(active.base().plus(SEGMENT_BYTES / 2));
         harness.run();

@@ -16,9 +16,11 @@ use tidelog_io::{BufferPool, FileId, IoError, IoErrorKind, Op, OpenMode, Output}
 use tidelog_types::Lsn;
 use tidelog_types::limits::PAGE_BYTES;
 
+/// One I/O operation. The LSN is the base LSN of the file that it acts on.
 #[derive(Debug)]
 enum Step {
     Create(Lsn),
+    /// Writes the bytes at the given file offset.
     Write(Lsn, u64, Bytes),
     Sync(Lsn),
     Close(Lsn),
@@ -27,14 +29,17 @@ enum Step {
     SyncDir,
 }
 
+/// A file that has not been committed yet.
 #[derive(Debug)]
 struct NewFile {
+    /// Its current path, which changes with each rename.
     path: PathBuf,
+    /// Its handle, while it is open.
     file: Option<FileId>,
-    /// The number of bytes whose writes are queued, which is a multiple of the page size, and the partial page after
-    /// them.
+    /// The number of bytes whose writes have been queued so far, which is a multiple of the page size.
     queued_bytes: u64,
-    tail: Vec<u8>,
+    /// The bytes after `queued_bytes`, which wait until they fill a page.
+    partial_page: Vec<u8>,
 }
 
 /// A queue of operations on new files, which are identified by their base LSNs.
@@ -57,29 +62,30 @@ impl FileWriter {
     /// Starts a new file.
     pub(crate) fn create(&mut self, base: Lsn) {
         let path = self.dir.join(name::unfinished(base));
-        self.files.insert(base, NewFile { path, file: None, queued_bytes: 0, tail: Vec::new() });
+        self.files.insert(base, NewFile { path, file: None, queued_bytes: 0, partial_page: Vec::new() });
         self.steps.push_back(Step::Create(base));
     }
 
-    /// Starts a new file that reuses the space of a spare. The rename is made durable first, because a file named like
-    /// a spare must contain zeros or a segment header.
+    /// Starts a new file that reuses the space of a spare (a preallocated segment file). The spare is renamed durably
+    /// before it is written, because a file named like a spare must contain zeros or a segment header.
     pub(crate) fn overwrite(&mut self, base: Lsn, Spare { file, path, .. }: Spare) {
-        self.files.insert(base, NewFile { path, file: Some(file), queued_bytes: 0, tail: Vec::new() });
+        self.files
+            .insert(base, NewFile { path, file: Some(file), queued_bytes: 0, partial_page: Vec::new() });
         self.steps.extend([Step::Rename(base, self.dir.join(name::unfinished(base))), Step::SyncDir]);
     }
 
     /// Appends `chunks` to a file with a single write.
     pub(crate) fn append<'p>(&mut self, base: Lsn, chunks: impl Iterator<Item = &'p [u8]> + Clone) {
         let Some(new_file) = self.files.get_mut(&base) else { return };
-        let mut end = new_file.tail.len();
+        let mut end = new_file.partial_page.len();
         let mut buffer = self.pool.take(end + chunks.clone().map(<[u8]>::len).sum::<usize>());
-        buffer[..end].copy_from_slice(&new_file.tail);
+        buffer[..end].copy_from_slice(&new_file.partial_page);
         for chunk in chunks {
             buffer[end..end + chunk.len()].copy_from_slice(chunk);
             end += chunk.len();
         }
         let aligned_len = end / PAGE_BYTES * PAGE_BYTES;
-        new_file.tail = buffer[aligned_len..end].to_vec();
+        new_file.partial_page = buffer[aligned_len..end].to_vec();
         if aligned_len > 0 {
             buffer.truncate(aligned_len);
             self.steps.push_back(Step::Write(base, new_file.queued_bytes, buffer.freeze()));
@@ -90,7 +96,7 @@ impl FileWriter {
     /// Appends `trailer`, pads the file with zeros to a page boundary, fsyncs it, and renames it to its final name.
     pub(crate) fn finish(&mut self, base: Lsn, trailer: &[u8]) {
         let Some(new_file) = self.files.get(&base) else { return };
-        let end = new_file.tail.len() + trailer.len();
+        let end = new_file.partial_page.len() + trailer.len();
         let zeros = &[0; PAGE_BYTES][..end.next_multiple_of(PAGE_BYTES) - end];
         self.append(base, [trailer, zeros].into_iter());
         let path = self.dir.join(name::file(base));

@@ -1,11 +1,13 @@
 //! The names and LSN ranges of the files in a WAL directory.
 //!
 //! A single LSN identifies any byte of any file. Segments use the lowest range of LSNs, their summaries (on-disk
-//! indexes) the next one, and sorted segments (the output of segment rewrites) the highest.
+//! indexes) the next one, and sorted segments (the output of segment rewrites) the highest. These files are named after
+//! their *base*, the LSN of their first byte. A *spare* is a preallocated file for a future segment; it has no LSN yet,
+//! so it is named after a counter.
 
 use tidelog_types::Lsn;
 
-/// The directory for copies of suspect batches.
+/// The directory for copies of suspect batches, which may be either torn writes or corrupt.
 pub(crate) const QUARANTINE_DIR: &str = "quarantine";
 
 /// The distance from a segment's base LSN to that of its summary.
@@ -56,11 +58,12 @@ pub(crate) fn file(base: Lsn) -> String {
     format!("{:016x}.{extension}", segment_of(base).0)
 }
 
+/// The file name of a finished spare.
 pub(crate) fn spare(number: u64) -> String {
     format!("free-{number}.wal")
 }
 
-/// The temporary name of a spare while it is being filled.
+/// The temporary name of a spare while it is being allocated or filled with zeros.
 pub(crate) fn filling(number: u64) -> String {
     format!("free-{number}.tmp")
 }

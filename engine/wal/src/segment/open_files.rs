@@ -12,7 +12,9 @@ const FILES_OPEN_MAX: usize = 16;
 struct OpenFile {
     /// `None` while it is being opened.
     file: Option<FileId>,
+    /// The number of operations that are using the file.
     pins: u32,
+    /// The value of `OpenFiles::clock` at the file's last use.
     last_used: u64,
 }
 
@@ -33,7 +35,7 @@ impl OpenFiles {
     }
 
     pub(crate) fn unpin(&mut self, base: Lsn) {
-        let entry = self.by_base.get_mut(&base).expect("a file is unpinned as often as it was pinned");
+        let entry = self.by_base.get_mut(&base).expect("only a pinned file may be unpinned");
         entry.pins -= 1;
         if entry.pins == 0 && entry.file.is_none() {
             self.by_base.remove(&base);
@@ -66,14 +68,15 @@ impl OpenFiles {
         self.by_base.len() > FILES_OPEN_MAX
     }
 
-    /// If too many files are open, removes the least recently used one other than `active`, and returns its handle for
-    /// the caller to close.
-    pub(crate) fn evict(&mut self, active: Lsn) -> Option<FileId> {
+    /// If too many files are open, removes the least recently used file that is neither pinned nor the active segment
+    /// (at `active_base`), and returns its handle for the caller to close.
+    pub(crate) fn evict(&mut self, active_base: Lsn) -> Option<FileId> {
         if !self.has_surplus() {
             return None;
         }
-        let unused = self.by_base.iter().filter(|(base, entry)| **base != active && entry.pins == 0);
-        let (base, _) = unused.min_by_key(|(_, entry)| entry.last_used)?;
+        let unpinned_files =
+            self.by_base.iter().filter(|(base, entry)| **base != active_base && entry.pins == 0);
+        let (base, _) = unpinned_files.min_by_key(|(_, entry)| entry.last_used)?;
         self.remove(*base)
     }
 

@@ -10,9 +10,12 @@
 //! | a summary, including the one at the end of a sorted segment | the data directory |
 //! | an entry | the cluster tag |
 //!
-//! Within one cluster, the partition, index and generation determine the bytes of an entry (invariant 3), so checking
-//! the cluster tag of each record that is read is enough. A `LocalLog` belongs to no cluster and has the tag 0, so it
-//! relies on the segment headers and the summaries.
+//! A data directory is identified by its [`Incarnation`]. The *cluster tag* is a 32-bit short form of the cluster ID. A
+//! *summary* is the on-disk index of a file, and a *sorted segment* is the output of a segment rewrite.
+//!
+//! Within one cluster, the partition, index and generation determine the bytes of an entry (invariant 3 in
+//! `docs/INVARIANTS.md`), so checking the cluster tag of each record that is read is enough. A `LocalLog` belongs to no
+//! cluster and has the tag 0, so it relies on the segment headers and the summaries.
 
 use crate::format::{SegmentHeader, SummaryHeader};
 use crate::options::Options;
@@ -21,7 +24,7 @@ use tidelog_types::{Incarnation, NodeId, RecordHeader, RecordKind, ShardId};
 /// The identity of a WAL, as recorded in its files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Owner {
-    store: Incarnation,
+    incarnation: Incarnation,
     node: NodeId,
     shard: ShardId,
     cluster_tag: u32,
@@ -29,8 +32,8 @@ pub(crate) struct Owner {
 
 impl Owner {
     pub(crate) const fn of(options: &Options) -> Owner {
-        let Options { incarnation: store, node, shard, cluster_tag, .. } = *options;
-        Owner { store, node, shard, cluster_tag }
+        let Options { incarnation, node, shard, cluster_tag, .. } = *options;
+        Owner { incarnation, node, shard, cluster_tag }
     }
 
     /// Whether each entry carries a cluster tag that shows where it belongs. Otherwise a file must be checked before it
@@ -48,7 +51,7 @@ impl Owner {
     pub(crate) fn owns_record(&self, header: &RecordHeader, payload: &[u8]) -> bool {
         match header.kind {
             RecordKind::Summary => {
-                SummaryHeader::decode(payload).is_ok_and(|head| head.incarnation == self.store)
+                SummaryHeader::decode(payload).is_ok_and(|head| head.incarnation == self.incarnation)
             }
             _ => self.owns_entry(header),
         }
@@ -57,7 +60,7 @@ impl Owner {
     /// The first field in which a segment's header names another owner, as (field, found, expected).
     pub(crate) fn mismatch(&self, header: &SegmentHeader) -> Option<(&'static str, u64, u64)> {
         let fields = [
-            ("data directory", header.incarnation.0, self.store.0),
+            ("data directory", header.incarnation.0, self.incarnation.0),
             ("node", header.node.0, self.node.0),
             ("shard", u64::from(header.shard.0), u64::from(self.shard.0)),
         ];

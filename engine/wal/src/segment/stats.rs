@@ -3,6 +3,9 @@
 //!
 //! A segment rewrite is the background job that copies the live entries out of old files into *sorted segments*, where
 //! they are grouped by partition, so that the old files can be reclaimed.
+//!
+//! An old file has a *summary* (an on-disk index). The in-memory index then holds only *refs* to the file, each of
+//! which says that a range of one partition's entries is there, and roughly how many bytes they take.
 
 use tidelog_types::PartitionId;
 
@@ -31,7 +34,8 @@ pub(crate) struct SegmentStats {
     pub(crate) capacity_bytes: u64,
     /// The sum of the bytes of the index refs that point into the file. It is 0 only if there are no such refs.
     pub(crate) live_bytes: u64,
-    /// Whether a ref has lost some of its entries, so that `live_bytes` is an estimate.
+    /// Whether some of a ref's entries are no longer live. A ref does not know the size of each entry, so `live_bytes`
+    /// is then an estimate.
     pub(crate) is_estimated: bool,
     pub(crate) health: Health,
     /// Whether the file cannot be opened or read at present, although it may be intact. Segment rewrites skip it
@@ -80,6 +84,7 @@ impl SegmentStats {
         matches!(self.layout, Layout::Interleaved { .. })
     }
 
+    /// Whether the file has live entries that a segment rewrite can copy at present.
     pub(crate) fn is_rewritable(&self) -> bool {
         self.live_bytes > 0 && self.health != Health::AwaitsRepair && !self.is_inaccessible
     }

@@ -43,26 +43,39 @@ impl SummaryChunk {
     }
 
     /// Returns the payload of the record at the start of `bytes`, if that record is this chunk of the summary that the
-    /// data directory `store` wrote for the file at `base`.
-    pub(crate) fn verify<'b>(&self, bytes: &'b [u8], store: Incarnation, base: Lsn) -> Option<&'b [u8]> {
+    /// data directory with this `incarnation` wrote for the file at `base`.
+    pub(crate) fn verify<'b>(
+        &self,
+        bytes: &'b [u8],
+        incarnation: Incarnation,
+        base: Lsn,
+    ) -> Option<&'b [u8]> {
         let (header, payload) = RecordHeader::decode_record(bytes).ok()?;
         let mut first = None;
-        let head = visit_summary(payload, &mut |id, span| _ = first.get_or_insert(ChunkStart::of(id, &span)))
-            .ok()?;
-        let actual =
-            (header.kind, header.payload_len, head.incarnation, head.base, first.unwrap_or_default());
-        (actual == (RecordKind::Summary, self.len, store, base, self.first)).then_some(payload)
+        let summary_header =
+            visit_summary(payload, &mut |id, span| _ = first.get_or_insert(ChunkStart::of(id, &span)))
+                .ok()?;
+        let actual = (
+            header.kind,
+            header.payload_len,
+            summary_header.incarnation,
+            summary_header.base,
+            first.unwrap_or_default(),
+        );
+        (actual == (RecordKind::Summary, self.len, incarnation, base, self.first)).then_some(payload)
     }
 }
 
 /// The metadata of one segment or sorted segment.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SegmentFile {
+    /// The LSN at which the file ends.
     pub(crate) end: Lsn,
     /// The end of a segment's batches, or of a sorted segment's entries.
     pub(crate) written_end: Lsn,
     /// The sequence number of a segment, or 0 for a sorted segment.
     pub(crate) seq: u64,
+    /// The WAL epoch (one per open of the WAL) in which the file was written.
     pub(crate) epoch: u64,
     /// The number of index spans and refs that point into the file.
     pub(crate) ref_count: u64,
@@ -92,6 +105,7 @@ impl SegmentFile {
             seq: header.segment_seq,
             epoch: header.epoch,
             // Recovery starts in the segment that contains the checkpoint's LSN, even if that LSN is at its very end.
+            // So a checkpoint at exactly `header.end()` still needs this file.
             needed_until: header.end().plus(1),
             ..SegmentFile::default()
         }
@@ -115,6 +129,7 @@ pub(crate) struct SegmentTable {
     unreferenced: BTreeSet<Lsn>,
     /// The files that a segment rewrite may have to copy.
     candidates: BTreeSet<Lsn>,
+    /// The sums of the files' statistics.
     totals: Totals,
     /// The total size of all files, in bytes.
     bytes: u64,
@@ -134,18 +149,19 @@ pub(crate) struct TableVersion {
 }
 
 impl SegmentTable {
-    const fn map(&self, lsn: Lsn) -> &BTreeMap<Lsn, SegmentFile> {
+    /// The map that holds the file at `lsn`.
+    const fn map_for(&self, lsn: Lsn) -> &BTreeMap<Lsn, SegmentFile> {
         if is_sorted(lsn) { &self.sorted } else { &self.segments }
     }
 
-    const fn map_mut(&mut self, lsn: Lsn) -> &mut BTreeMap<Lsn, SegmentFile> {
+    const fn map_for_mut(&mut self, lsn: Lsn) -> &mut BTreeMap<Lsn, SegmentFile> {
         if is_sorted(lsn) { &mut self.sorted } else { &mut self.segments }
     }
 
     /// Adds a file that nothing references yet.
     pub(crate) fn insert(&mut self, base: Lsn, file: SegmentFile) {
         self.bytes += file.end.0 - base.0;
-        self.map_mut(base).insert(base, file);
+        self.map_for_mut(base).insert(base, file);
         self.unreferenced.insert(base);
     }
 
@@ -181,13 +197,13 @@ impl SegmentTable {
 
     /// Records that the spans of the segment at `base` no longer need to be in memory.
     pub(crate) fn remove_resident(&mut self, base: Lsn) {
-        self.resident.retain(|b| *b != base);
+        self.resident.retain(|resident_base| *resident_base != base);
     }
 
     /// Removes a file that nothing references.
     pub(crate) fn remove(&mut self, base: Lsn) -> Option<SegmentFile> {
-        let removed = self.map_mut(base).remove(&base)?;
-        assert_eq!(removed.ref_count, 0, "a file with live entries stays");
+        let removed = self.map_for_mut(base).remove(&base)?;
+        assert_eq!(removed.ref_count, 0, "a file with live entries must not be removed");
         self.unreferenced.remove(&base);
         self.bytes -= removed.end.0 - base.0;
         self.version.files += 1;
@@ -233,9 +249,10 @@ impl SegmentTable {
         self.segments.range(first..).chain(self.sorted.range(first..)).map(|(base, file)| (*base, file))
     }
 
-    /// The files without live entries, except the segments from `active` on.
-    pub(crate) fn unreferenced(&self, active: Lsn) -> impl Iterator<Item = (Lsn, &SegmentFile)> {
-        let unreferenced = self.unreferenced.range(..active).chain(self.unreferenced.range(SORTED_START..));
+    /// The files without live entries, except the active segment (at `active_base`) and any later segments.
+    pub(crate) fn unreferenced(&self, active_base: Lsn) -> impl Iterator<Item = (Lsn, &SegmentFile)> {
+        let unreferenced =
+            self.unreferenced.range(..active_base).chain(self.unreferenced.range(SORTED_START..));
         unreferenced.filter_map(|base| Some((*base, self.get(*base)?)))
     }
 
@@ -246,7 +263,9 @@ impl SegmentTable {
 
     /// All files that a segment rewrite can copy, in LSN order. This visits the whole table.
     pub(crate) fn rewritable(&self) -> impl Iterator<Item = (Lsn, SegmentStats)> {
-        self.iter_from(Lsn(0)).map(|(base, file)| (base, file.stats)).filter(|(_, file)| file.is_rewritable())
+        self.iter_from(Lsn(0))
+            .map(|(base, file)| (base, file.stats))
+            .filter(|(_, stats)| stats.is_rewritable())
     }
 
     /// Sets the summary of the segment at `base`. The caller then replaces the segment's spans with refs.
@@ -308,16 +327,16 @@ impl SegmentTable {
 
     /// The file that contains `lsn`, as (base LSN, end LSN).
     pub(crate) fn file_containing(&self, lsn: Lsn) -> Option<(Lsn, Lsn)> {
-        let (base, file) = self.map(lsn).range(..=lsn).next_back()?;
+        let (base, file) = self.map_for(lsn).range(..=lsn).next_back()?;
         (lsn < file.end).then_some((*base, file.end))
     }
 
     pub(crate) fn get(&self, base: Lsn) -> Option<&SegmentFile> {
-        self.map(base).get(&base)
+        self.map_for(base).get(&base)
     }
 
     pub(crate) fn get_mut(&mut self, base: Lsn) -> Option<&mut SegmentFile> {
-        self.map_mut(base).get_mut(&base)
+        self.map_for_mut(base).get_mut(&base)
     }
 }
 
@@ -353,7 +372,7 @@ impl SegmentRefCounts for SegmentTable {
     }
 
     fn release(&mut self, lsn: Lsn) {
-        if let Some((&base, file)) = self.map_mut(lsn).range_mut(..=lsn).next_back() {
+        if let Some((&base, file)) = self.map_for_mut(lsn).range_mut(..=lsn).next_back() {
             assert!(file.ref_count > 0, "a segment's reference count must not become negative");
             file.ref_count -= 1;
             if file.ref_count == 0 {
@@ -362,16 +381,16 @@ impl SegmentRefCounts for SegmentTable {
         }
     }
 
-    fn add_ref(&mut self, new: &SegmentRef, is_estimated: bool) {
-        self.acquire(new.segment);
-        self.update_stats(new.segment, |stats| {
-            stats.live_bytes += u64::from(new.bytes);
+    fn add_ref(&mut self, added_ref: &SegmentRef, is_estimated: bool) {
+        self.acquire(added_ref.segment);
+        self.update_stats(added_ref.segment, |stats| {
+            stats.live_bytes += u64::from(added_ref.bytes);
             stats.is_estimated |= is_estimated;
         });
     }
 
-    fn remove_ref(&mut self, old: &SegmentRef) {
-        self.update_stats(old.segment, |stats| stats.live_bytes -= u64::from(old.bytes));
-        self.release(old.segment);
+    fn remove_ref(&mut self, removed_ref: &SegmentRef) {
+        self.update_stats(removed_ref.segment, |stats| stats.live_bytes -= u64::from(removed_ref.bytes));
+        self.release(removed_ref.segment);
     }
 }

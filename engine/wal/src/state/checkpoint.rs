@@ -4,6 +4,11 @@
 //! A WAL that starts from a checkpoint and replays the later batches has the same state as one that replayed
 //! everything. This module does no I/O, and the state of the replicas is opaque to it. [`crate::format::CheckpointEnd`]
 //! records where the bytes are stored, and `recovery::find_checkpoint` finds them.
+//!
+//! The content is mostly the WAL's index. *Spans* give the exact location of ranges of recent entries. *Refs* only name
+//! the file that holds a range of older entries, whose *summary* (on-disk index) has the details. Both carry a
+//! [`Boundary`], the record offset and the time at which the range begins. A *sorted segment* is the output of a
+//! segment rewrite.
 
 use crate::batch::frozen::BatchLink;
 use crate::format::{Boundary, ChunkStart, FieldReader, FormatError, varint};
@@ -21,6 +26,7 @@ use tidelog_types::{Generation, Index, Lsn, NodeId, PartitionId, Position, Repli
 pub(crate) const CHECKPOINT_BYTES_MAX: u64 = 1 << 30;
 const CONTENT_VERSION: u64 = 3;
 const PAGE: u64 = PAGE_BYTES as u64;
+/// Records are aligned to this many bytes, so their positions and lengths are stored in these units.
 const UNIT: u64 = RECORD_ALIGN as u64;
 
 /// The location of a checkpoint that is durable and was verified by reading it back.
@@ -41,7 +47,7 @@ pub(crate) struct CheckpointContent {
     pub(crate) link: BatchLink,
     /// The newest retained checkpoint at the time when this one was started.
     pub(crate) older: Option<StoredCheckpoint>,
-    /// How far the shard has followed the catalog of logs and partitions.
+    /// How far the shard has followed the catalog, which is the cluster's list of logs and partitions.
     pub(crate) catalog_mark: Position,
     /// The base LSN of the next sorted segment.
     pub(crate) next_sorted: Lsn,
@@ -58,38 +64,50 @@ pub(crate) struct CheckpointContent {
 /// The caller must not add a sorted segment or a summary, or remove a file, before the last step.
 #[derive(Debug)]
 pub(crate) struct CheckpointEncoder {
+    /// The content that has been encoded so far.
     pub(crate) out: Vec<u8>,
+    /// The checkpoint covers everything before this LSN.
     lsn: Lsn,
     /// The files that remain to be encoded: their number, and the LSN from which they start.
     files_remaining: usize,
     next_file: Lsn,
     /// The base LSN of the previous file and the boundary of its last summary chunk, which delta encoding needs.
-    previous: (Lsn, Boundary),
+    previous_file: (Lsn, Boundary),
+    /// The refs that remain to be encoded, with one element per partition.
     refs: VecDeque<Refs>,
 }
 
 impl CheckpointEncoder {
     /// Starts the checkpoint at `lsn`, after the batch that `link` identifies. The caller must then call
-    /// [`Self::add_partition`] `partitions` times.
+    /// [`Self::add_partition`] `partition_count` times.
     pub(crate) fn new(
         mut out: Vec<u8>,
         (lsn, link): (Lsn, BatchLink),
         older: Option<StoredCheckpoint>,
         catalog_mark: Position,
         files: &SegmentTable,
-        partitions: usize,
+        partition_count: usize,
     ) -> CheckpointEncoder {
-        let (segments, sorted) = files.counts();
-        let files_remaining = segments + sorted;
-        let head = [CONTENT_VERSION, link.lsn.0, u64::from(link.crc), link.seq].into_iter();
-        let head = head.chain(
+        let (segment_count, sorted_count) = files.counts();
+        let files_remaining = segment_count + sorted_count;
+        let header_fields = [CONTENT_VERSION, link.lsn.0, u64::from(link.crc), link.seq].into_iter();
+        let header_fields = header_fields.chain(
             older.map_or([0; 3], |checkpoint| [checkpoint.lsn.0, checkpoint.end_batch.0, checkpoint.bytes]),
         );
-        let head = head.chain([catalog_mark.index.0, catalog_mark.generation.0, files.next_sorted().0]);
-        head.chain([files_remaining as u64, partitions as u64])
+        let header_fields =
+            header_fields.chain([catalog_mark.index.0, catalog_mark.generation.0, files.next_sorted().0]);
+        header_fields
+            .chain([files_remaining as u64, partition_count as u64])
             .for_each(|field| varint::put(&mut out, field));
-        let refs = VecDeque::with_capacity(partitions);
-        CheckpointEncoder { out, lsn, files_remaining, next_file: Lsn(0), previous: Default::default(), refs }
+        let refs = VecDeque::with_capacity(partition_count);
+        CheckpointEncoder {
+            out,
+            lsn,
+            files_remaining,
+            next_file: Lsn(0),
+            previous_file: Default::default(),
+            refs,
+        }
     }
 
     /// Encodes a partition. Partitions must be added in ascending order.
@@ -101,10 +119,12 @@ impl CheckpointEncoder {
     /// Encodes about `bytes` more bytes. Returns `true` once the content is complete.
     pub(crate) fn step(&mut self, files: &SegmentTable, bytes: usize) -> bool {
         let (lsn, target_len) = (self.lsn, self.out.len() + bytes);
-        let mut listed = files.iter_from(self.next_file).filter(|(base, _)| *base < lsn || is_sorted(*base));
+        let mut files_to_encode =
+            files.iter_from(self.next_file).filter(|(base, _)| *base < lsn || is_sorted(*base));
         while self.out.len() < target_len {
             if self.files_remaining > 0 {
-                let (base, file) = listed.next().expect("no file is removed while a checkpoint is encoded");
+                let (base, file) =
+                    files_to_encode.next().expect("no file is removed while a checkpoint is encoded");
                 self.encode_file(base, file);
                 (self.files_remaining, self.next_file) = (self.files_remaining - 1, base.plus(1));
             } else if let Some(partition_refs) = self.refs.pop_front() {
@@ -117,19 +137,20 @@ impl CheckpointEncoder {
     }
 
     fn encode_file(&mut self, base: Lsn, file: &SegmentFile) {
-        let (out, (prev_base, boundary)) = (&mut self.out, &mut self.previous);
+        let (out, (prev_base, boundary)) = (&mut self.out, &mut self.previous_file);
         let mut put = |fields: &[u64]| fields.iter().for_each(|field| varint::put(out, *field));
         // The active segment has grown since the checkpoint began.
-        let written = if is_sorted(base) { file.written_end } else { file.written_end.min(self.lsn) };
-        let distance = base.0 - std::mem::replace(prev_base, base).0;
+        let written_end = if is_sorted(base) { file.written_end } else { file.written_end.min(self.lsn) };
+        let base_delta = base.0 - std::mem::replace(prev_base, base).0;
         put(&[
-            distance,
+            base_delta,
             file.end.0 - base.0,
-            file.end.0 - written.0,
+            file.end.0 - written_end.0,
             file.seq,
             file.epoch,
             file.needed_until.0,
         ]);
+        // The next field is 0 for a file without a summary, and otherwise 1 plus the number of summary chunks.
         let Some(chunks) = &file.summary else { return put(&[0]) };
         put(&[1 + chunks.len() as u64, file.stats.stored_bytes, file.stats.capacity_bytes]);
         match file.stats.layout {
@@ -149,13 +170,13 @@ impl CheckpointEncoder {
 
 fn encode_refs(out: &mut Vec<u8>, refs: &[SegmentRef]) {
     varint::put(out, refs.len() as u64);
-    let (mut index, mut page, mut boundary) = (0, 0, Boundary::default());
-    for r in refs {
-        varint::put(out, r.first.0 - index);
-        varint::put_delta(out, r.segment.0 / PAGE, page);
-        varint::put(out, u64::from(r.bytes).div_ceil(UNIT));
-        r.before.put(out, &mut boundary);
-        (index, page) = (r.first.0, r.segment.0 / PAGE);
+    let (mut prev_index, mut prev_page, mut boundary) = (0, 0, Boundary::default());
+    for segment_ref in refs {
+        varint::put(out, segment_ref.first.0 - prev_index);
+        varint::put_delta(out, segment_ref.segment.0 / PAGE, prev_page);
+        varint::put(out, u64::from(segment_ref.bytes).div_ceil(UNIT));
+        segment_ref.before.put(out, &mut boundary);
+        (prev_index, prev_page) = (segment_ref.first.0, segment_ref.segment.0 / PAGE);
     }
 }
 
@@ -172,25 +193,26 @@ fn encode_partition(out: &mut Vec<u8>, id: PartitionId, log: &PartitionLog, stat
     varint::put(out, log.snapshot.generation.0);
     varint::put(out, log.generation_starts.len() as u64);
     let mut index = 0;
-    for run in &log.generation_starts {
-        varint::put(out, run.first.0 - index);
-        varint::put(out, run.generation.0);
-        index = run.first.0;
+    for generation_start in &log.generation_starts {
+        varint::put(out, generation_start.first.0 - index);
+        varint::put(out, generation_start.generation.0);
+        index = generation_start.first.0;
     }
     let mut boundary = Boundary::default();
     varint::put(out, log.spans.len() as u64);
-    let mut prev_units = 0;
+    let mut prev_lsn_units = 0;
     index = 0;
     for span in &log.spans {
         varint::put(out, span.first.0 - index);
         varint::put(out, u64::from(span.count));
         varint::put(out, span.generation.0);
-        varint::put_delta(out, span.lsn.0 / UNIT, prev_units);
+        varint::put_delta(out, span.lsn.0 / UNIT, prev_lsn_units);
+        // The lowest bit holds `is_contiguous`, and the other bits hold the length.
         varint::put(out, u64::from(span.bytes) / UNIT * 2 + u64::from(span.is_contiguous));
         varint::put(out, u64::from(span.record_bytes));
         span.before.put(out, &mut boundary);
         index = span.last().0 + 1;
-        prev_units = span.lsn.0 / UNIT;
+        prev_lsn_units = span.lsn.0 / UNIT;
     }
     varint::put(out, state.len() as u64);
     out.extend_from_slice(state);
@@ -214,9 +236,9 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<CheckpointContent, FormatError> {
     content.older = (end_batch != Lsn(0)).then_some(StoredCheckpoint { lsn, end_batch, bytes });
     content.catalog_mark = decode_position(&mut fields)?;
     content.next_sorted = Lsn(fields.varint()?);
-    let (files, partitions) = (fields.count()?, fields.count()?);
+    let (file_count, partition_count) = (fields.count()?, fields.count()?);
     let mut prev_id = None;
-    for _ in 0..partitions {
+    for _ in 0..partition_count {
         let id = PartitionId(fields.varint()?);
         if prev_id.replace(id).is_some_and(|prev_id| prev_id >= id) {
             return Err(FormatError::Field("partition"));
@@ -226,7 +248,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<CheckpointContent, FormatError> {
         content.partitions.push((id, log, fields.bytes(len)?.to_vec()));
     }
     let mut boundary = Boundary::default();
-    for _ in 0..files {
+    for _ in 0..file_count {
         let (prev_base, prev_end) =
             content.files.last().map_or((Lsn(0), Lsn(0)), |(base, file)| (*base, file.end));
         let base = prev_base.0.checked_add(fields.varint()?).map(Lsn).filter(|base| *base >= prev_end);
@@ -246,18 +268,19 @@ fn decode_file(
 ) -> Result<SegmentFile, FormatError> {
     let end = base.0.checked_add(fields.varint()?).filter(|end| *end > base.0 && end >> 63 == 0);
     let end = end.ok_or(FormatError::Field("size"))?;
-    let written = end.checked_sub(fields.varint()?).filter(|written| *written >= base.0);
+    let written_end = end.checked_sub(fields.varint()?).filter(|written_end| *written_end >= base.0);
     let mut file = SegmentFile {
         end: Lsn(end),
-        written_end: Lsn(written.ok_or(FormatError::Field("unused"))?),
+        written_end: Lsn(written_end.ok_or(FormatError::Field("unused"))?),
         seq: fields.varint()?,
         epoch: fields.varint()?,
         needed_until: Lsn(fields.varint()?),
         ..SegmentFile::default()
     };
-    let Some(count) = fields.count()?.checked_sub(1) else { return Ok(file) };
-    let (stored, capacity) = (fields.varint()?, fields.varint()?);
-    if stored.max(capacity) > end - base.0 {
+    // This field is 0 for a file without a summary.
+    let Some(chunk_count) = fields.count()?.checked_sub(1) else { return Ok(file) };
+    let (stored_bytes, capacity_bytes) = (fields.varint()?, fields.varint()?);
+    if stored_bytes.max(capacity_bytes) > end - base.0 {
         return Err(FormatError::Field("capacity"));
     }
     let layout = match fields.varint()? {
@@ -271,14 +294,13 @@ fn decode_file(
         },
         _ => return Err(FormatError::Field("layout")),
     };
-    let chunks = (0..count).map(|_| {
+    let chunks = (0..chunk_count).map(|_| {
         let (partition, index) = (PartitionId(fields.varint()?), Index(fields.varint()?));
         Ok((ChunkStart { partition, index, before: fields.boundary(boundary)? }, fields.varint_u32()?))
     });
     let chunks = chunks.collect::<Result<Vec<_>, FormatError>>()?;
     file.summary = Some(SummaryChunk::lay_out(file.summary_start(base), chunks.into_iter()));
-    file.stats =
-        SegmentStats { layout, stored_bytes: stored, capacity_bytes: capacity, ..SegmentStats::default() };
+    file.stats = SegmentStats { layout, stored_bytes, capacity_bytes, ..SegmentStats::default() };
     Ok(file)
 }
 
@@ -324,46 +346,48 @@ fn decode_log(fields: &mut FieldReader<'_>) -> Result<PartitionLog, FormatError>
         return Err(FormatError::Field("marks"));
     }
     let mut index = 0u64;
-    let runs = fields.count()?;
-    log.generation_starts.reserve_exact(runs);
-    for _ in 0..runs {
+    let generation_count = fields.count()?;
+    log.generation_starts.reserve_exact(generation_count);
+    for _ in 0..generation_count {
         index = index.checked_add(fields.varint()?).ok_or(FormatError::Field("run"))?;
-        let run = GenerationStart { first: Index(index), generation: Generation(fields.varint()?) };
-        let is_ascending =
-            log.generation_starts.last().is_none_or(|r| r.first < run.first && r.generation < run.generation);
-        if !is_ascending || run.first > log.last.index {
+        let generation_start =
+            GenerationStart { first: Index(index), generation: Generation(fields.varint()?) };
+        let is_ascending = log.generation_starts.last().is_none_or(|previous| {
+            previous.first < generation_start.first && previous.generation < generation_start.generation
+        });
+        if !is_ascending || generation_start.first > log.last.index {
             return Err(FormatError::Field("run"));
         }
-        log.generation_starts.push(run);
+        log.generation_starts.push(generation_start);
     }
     index = 0;
     let mut boundary = Boundary::default();
-    let (mut lsn_units, spans) = (0, fields.count()?);
-    log.spans.reserve_exact(spans);
-    for _ in 0..spans {
+    let (mut lsn_units, span_count) = (0, fields.count()?);
+    log.spans.reserve_exact(span_count);
+    for _ in 0..span_count {
         index = index.checked_add(fields.varint()?).ok_or(FormatError::Field("span"))?;
         let count = fields.varint_u32()?;
         let generation = Generation(fields.varint()?);
         lsn_units = fields.delta(lsn_units)?;
-        let units = fields.varint()?;
-        let bytes = (units / 2).checked_mul(UNIT).and_then(|b| u32::try_from(b).ok());
+        let length_and_flag = fields.varint()?;
+        let bytes = (length_and_flag / 2).checked_mul(UNIT).and_then(|b| u32::try_from(b).ok());
         let bytes = bytes.ok_or(FormatError::Field("bytes"))?;
         let lsn = lsn_units.checked_mul(UNIT).ok_or(FormatError::Field("lsn"))?;
         lsn.checked_add(u64::from(bytes)).ok_or(FormatError::Field("lsn"))?;
-        let (first, lsn, pure) = (Index(index), Lsn(lsn), units & 1 == 1);
+        let (first, lsn, is_contiguous) = (Index(index), Lsn(lsn), length_and_flag & 1 == 1);
         index = index.checked_add(u64::from(count)).ok_or(FormatError::Field("count"))?;
         if count == 0 || first == Index::ZERO || index > log.last.index.0 + 1 {
             return Err(FormatError::Field("count"));
         }
-        let (entry_bytes, before) = (fields.varint_u32()?, fields.boundary(&mut boundary)?);
+        let (record_bytes, before) = (fields.varint_u32()?, fields.boundary(&mut boundary)?);
         log.spans.push_back(LookupSpan {
             first,
             generation,
             lsn,
             count,
             bytes,
-            record_bytes: entry_bytes,
-            is_contiguous: pure,
+            record_bytes,
+            is_contiguous,
             before,
         });
     }
@@ -422,7 +446,7 @@ mod tests {
         files.set_written_end(Lsn(0x40_4000));
         let link = BatchLink { lsn: Lsn(0x40_3000), crc: 0xdead_beef, seq: 6 };
         let older = StoredCheckpoint { lsn: Lsn(0x2000), end_batch: Lsn(0x4000), bytes: 300 };
-        let mut busy = PartitionLog {
+        let mut log_with_entries = PartitionLog {
             last: Position::new(Index(9), Generation(2)),
             last_time: Some(ReplicatedMs(1030)),
             high_water: Index(7),
@@ -438,14 +462,14 @@ mod tests {
                 (Index(7), Lsn(0x40_2080), 2, 192, 192, true, boundary(12, 1010)),
                 (Index(9), Lsn(0x40_2200), 1, 128, 64, false, boundary(17, 1020)),
             ]
-            .map(|(first, lsn, count, bytes, entry_bytes, pure, before)| LookupSpan {
+            .map(|(first, lsn, count, bytes, record_bytes, is_contiguous, before)| LookupSpan {
                 first,
                 generation: Generation(2),
                 lsn,
                 count,
                 bytes,
-                record_bytes: entry_bytes,
-                is_contiguous: pure,
+                record_bytes,
+                is_contiguous,
                 before,
             })
             .into(),
@@ -460,12 +484,12 @@ mod tests {
         let mark = Position::new(Index(40), Generation(6));
         let mut encoder =
             CheckpointEncoder::new(Vec::new(), (Lsn(0x40_4000), link), Some(older), mark, &files, 2);
-        encoder.add_partition(PartitionId(3), &busy, b"busy");
+        encoder.add_partition(PartitionId(3), &log_with_entries, b"busy");
         encoder.add_partition(PartitionId(200), &hard_state_only, b"");
         // The WAL keeps changing between the steps.
         add_segment(&mut files, 2);
         files.set_written_end(Lsn(0x80_0000));
-        busy.refs.make_mut().clear();
+        log_with_entries.refs.make_mut().clear();
         while !encoder.step(&files, 1) {}
         encoder.out
     }
@@ -497,6 +521,7 @@ mod tests {
         assert_eq!(take(4), [3, 0x40_3000, 0xdead_beef, 6], "version, last batch");
         assert_eq!(take(3), [0x2000, 0x4000, 300], "older checkpoint");
         assert_eq!(take(2), [40, 6], "catalog mark");
+        // The zigzag encoding of a positive difference. That of `-delta` is `zigzag(delta) - 1`.
         let zigzag = |delta: u64| delta * 2;
         assert_eq!(take(3), [(1 << 62) + 0x80_0000, 3, 2], "next sorted segment, files, partitions");
         assert_eq!(take(10), [3, 4, 1, 9, 2, 1030, 7, 3, 5, 1], "hard state, last, marks, snapshot");

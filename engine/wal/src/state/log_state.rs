@@ -2,6 +2,11 @@
 //!
 //! Replay starts either empty or from a checkpoint, and both lead to the same state. A record that contradicts the
 //! records before it is an error and is never repaired. Batches are validated and classified before they are replayed.
+//!
+//! Besides entries, batches hold *control records*, which are local to this WAL: hard states, truncations, *marks*
+//! (low-water, high-water and snapshot marks) and so on. A *moved* entry is a newer copy of an entry that is already in
+//! the log. An invalid batch is replayed from the items that [`crate::scan::salvage`] recovers with the help of the
+//! *spans* (the list of contents) in its footer.
 
 use crate::error::OpenError;
 use crate::format::{BatchHeader, Boundary, CheckpointEnd, FormatError};
@@ -46,7 +51,7 @@ pub(crate) fn is_checkpoint_record(kind: RecordKind) -> bool {
 pub(crate) struct ReplayedState {
     pub(crate) partitions: PartitionIndexes,
     pub(crate) files: SegmentTable,
-    /// The last record of how far the shard has followed the catalog of logs and partitions.
+    /// The last record of how far the shard has followed the catalog, the cluster's list of logs and partitions.
     pub(crate) catalog_mark: Position,
     /// The two checkpoints that batch headers referenced last, as the LSNs of their end batches, newest first.
     pub(crate) referenced_checkpoints: (Lsn, Lsn),
@@ -73,8 +78,9 @@ impl ReplayedState {
         self.checkpoints.extend(content.older.map(|checkpoint| (checkpoint.end_batch, checkpoint)));
         self.files.reserve_sorted_until(content.next_sorted);
         for (id, mut log, state) in content.partitions {
-            log.spans.iter().for_each(|s| self.files.acquire(s.lsn));
-            log.refs.iter().for_each(|r| self.files.add_ref(r, false));
+            log.spans.iter().for_each(|span| self.files.acquire(span.lsn));
+            // No file is marked as estimated yet, because the loop below decides that from the totals.
+            log.refs.iter().for_each(|segment_ref| self.files.add_ref(segment_ref, false));
             log.trim(log.low_water, &mut self.files);
             replay.checkpoint(id, &state);
             self.partitions.insert(id, log);
@@ -89,10 +95,13 @@ impl ReplayedState {
         &self,
         is_corrupt: impl Fn(Lsn) -> bool,
     ) -> (Option<StoredCheckpoint>, Option<StoredCheckpoint>) {
-        let intact = |batch: Lsn| {
-            self.checkpoints.get(&batch).copied().filter(|checkpoint| !is_corrupt(checkpoint.end_batch))
+        let intact_checkpoint = |end_batch: Lsn| {
+            self.checkpoints.get(&end_batch).copied().filter(|checkpoint| !is_corrupt(checkpoint.end_batch))
         };
-        match (intact(self.referenced_checkpoints.0), intact(self.referenced_checkpoints.1)) {
+        match (
+            intact_checkpoint(self.referenced_checkpoints.0),
+            intact_checkpoint(self.referenced_checkpoints.1),
+        ) {
             (Some(newest), older) => (Some(newest), older),
             (None, older) => (older, None),
         }
@@ -110,11 +119,11 @@ impl ReplayedState {
             self.referenced_checkpoints = (batch.checkpoint, batch.older_checkpoint);
         }
         self.files.set_written_end(batch.end());
-        let mut records = 0;
+        let mut record_count = 0;
         // The number of entries that the last `Moved` marker still covers.
         let mut moved_remaining = 0;
         for (offset, record, payload, _) in records_of(bytes, batch) {
-            records += 1;
+            record_count += 1;
             let inconsistent = |reason| OpenError::Inconsistent {
                 file: source.path.clone(),
                 offset: source.offset(batch.lsn) + offset as u64,
@@ -159,17 +168,17 @@ impl ReplayedState {
                 },
             }
         }
-        Ok(records)
+        Ok(record_count)
     }
 
-    /// Replays an entry, or its copy if `moved`, at `lsn` in the batch at `batch`. The error describes an
+    /// Replays an entry, or its copy if `moved`, at `lsn` in the batch at `batch_lsn`. The error describes an
     /// inconsistency.
     #[inline]
     fn apply_entry(
         &mut self,
         record: &RecordHeader,
         payload: &[u8],
-        (lsn, batch): (Lsn, Lsn),
+        (lsn, batch_lsn): (Lsn, Lsn),
         moved: bool,
         replay: &mut dyn Replay,
     ) -> Result<(), &'static str> {
@@ -178,14 +187,14 @@ impl ReplayedState {
             if record.index < log.low_water || log.generation_at(record.index) != Some(record.generation) {
                 return Err("a moved entry is not one of the log: entries are lost");
             }
-            log.relocate(record, lsn, batch, &mut self.files);
+            log.relocate(record, lsn, batch_lsn, &mut self.files);
             replay.moved(record.partition, &record.meta(), payload);
         } else {
             if record.index != log.last.index.next() || record.prev_generation != log.last.generation {
                 return Err("an entry does not follow the one before it: entries are lost");
             }
-            let bytes = record.record_bytes() as u32; // within a batch
-            log.append(record.position(), Boundary::before(record), lsn, bytes, batch, &mut self.files);
+            let bytes = record.record_bytes() as u32; // a record's length fits in `u32`
+            log.append(record.position(), Boundary::before(record), lsn, bytes, batch_lsn, &mut self.files);
             replay.entry(record.partition, &record.meta(), payload);
         }
         Ok(())
@@ -194,7 +203,7 @@ impl ReplayedState {
     /// Replays a control record. The error describes an inconsistency, or is `None` for an unknown kind.
     fn apply_control(
         &mut self,
-        batch: Lsn,
+        batch_lsn: Lsn,
         record: &RecordHeader,
         payload: &[u8],
         replay: &mut dyn Replay,
@@ -208,7 +217,7 @@ impl ReplayedState {
                 self.salvaged_partitions.remove(&record.partition);
                 replay.forgotten(record.partition);
             }
-            _ => return self.apply_log_change(batch, record, payload, replay),
+            _ => return self.apply_log_change(batch_lsn, record, payload, replay),
         }
         Ok(())
     }
@@ -216,7 +225,7 @@ impl ReplayedState {
     /// Replays a control record that changes the log of its partition. The error is as for [`Self::apply_control`].
     fn apply_log_change(
         &mut self,
-        batch: Lsn,
+        batch_lsn: Lsn,
         record: &RecordHeader,
         payload: &[u8],
         replay: &mut dyn Replay,
@@ -236,6 +245,7 @@ impl ReplayedState {
             }
             RecordKind::HardState => {
                 log.generation = record.generation;
+                // The record's index field holds the ID of the node that was voted for, or 0.
                 log.vote = (record.index.0 != 0).then_some(NodeId(record.index.0));
                 replay.hard_state(record.partition, log.generation, log.vote);
             }
@@ -270,7 +280,7 @@ impl ReplayedState {
                 if generation < log.last.generation {
                     return Err(Some("lost entries of an older generation than the one before them"));
                 }
-                log.append_corrupt(first, Position::new(last, generation), batch, &mut self.files);
+                log.append_corrupt(first, Position::new(last, generation), batch_lsn, &mut self.files);
                 let kind = match record.kind {
                     RecordKind::LostConfiguration => RecordKind::Configuration,
                     _ => RecordKind::Data,
@@ -288,7 +298,7 @@ impl ReplayedState {
                         return Err(Some("a lost copy of an entry that is not in the log: entries are lost"));
                     }
                     if index >= log.low_water {
-                        log.mark_corrupt(Position::new(index, generation), batch, &mut self.files);
+                        log.mark_corrupt(Position::new(index, generation), batch_lsn, &mut self.files);
                     }
                 }
                 replay.corrupt(
@@ -325,14 +335,14 @@ impl ReplayedState {
         Ok(())
     }
 
-    /// Replays corrupt entries of the batch at `batch`, which follow the partition's last entry.
+    /// Replays corrupt entries of the batch at `batch_lsn`, which follow the partition's last entry.
     ///
     /// An entry whose header is among the intact `headers` is indexed like any other, as if it had become corrupt after
     /// this recovery. That is safe because every read verifies the payload.
     fn apply_corrupt_entries(
         &mut self,
         partition: PartitionId,
-        batch: Lsn,
+        batch_lsn: Lsn,
         lost: LostEntries,
         headers: &[(usize, RecordHeader)],
         replay: &mut dyn Replay,
@@ -341,14 +351,21 @@ impl ReplayedState {
         while log.last.index < lost.last {
             let first = log.last.index.next();
             if let Some((offset, record)) = headers.next_if(|(_, record)| record.index == first) {
-                let (lsn, bytes) = (batch.plus(*offset as u64), record.record_bytes() as u32); // within a batch
+                let (lsn, bytes) = (batch_lsn.plus(*offset as u64), record.record_bytes() as u32);
                 log.close_span();
-                log.append(record.position(), Boundary::before(record), lsn, bytes, batch, &mut self.files);
+                log.append(
+                    record.position(),
+                    Boundary::before(record),
+                    lsn,
+                    bytes,
+                    batch_lsn,
+                    &mut self.files,
+                );
                 log.close_span();
                 replay.header_of_corrupt_entry(partition, &record.meta());
             } else {
                 let last = headers.peek().map_or(lost.last, |(_, record)| record.index.prev());
-                log.append_corrupt(first, Position::new(last, lost.generation), batch, &mut self.files);
+                log.append_corrupt(first, Position::new(last, lost.generation), batch_lsn, &mut self.files);
             }
             replay.corrupt(partition, LostEntries { first, last: log.last.index, ..lost });
         }
@@ -362,7 +379,7 @@ impl ReplayedState {
         replay: &mut dyn Replay,
     ) -> Result<(), OpenError> {
         for item in items {
-            let (partition, position, suspect) = (item.partition, batch.lsn, batch.suspect);
+            let (partition, batch_lsn, suspect) = (item.partition, batch.lsn, batch.suspect);
             let inconsistent = |offset: usize, index: Index, reason| OpenError::Inconsistent {
                 file: batch.file.to_path_buf(),
                 offset: batch.offset + offset as u64,
@@ -375,9 +392,10 @@ impl ReplayedState {
                     let payload = batch.bytes.get(offset + record.header_bytes()..).unwrap_or_default();
                     let payload = payload.get(..record.payload_len as usize).unwrap_or_default();
                     // The bytes between the records of an invalid batch may not be valid records, so no index span may
-                    // grow across them.
+                    // grow across them. For a copy, passing `u64::MAX` as the start of its batch forces a new span; for
+                    // a new entry, the span is closed below.
                     let location =
-                        (position.plus(*offset as u64), if *moved { Lsn(u64::MAX) } else { position });
+                        (batch_lsn.plus(*offset as u64), if *moved { Lsn(u64::MAX) } else { batch_lsn });
                     self.apply_entry(record, payload, location, *moved, replay)
                         .map_err(|reason| inconsistent(*offset, record.index, reason))?;
                     if !moved {
@@ -398,15 +416,16 @@ impl ReplayedState {
                                 "a lost copy of an entry that is not in the log",
                             ));
                         }
-                        let older = match log.find(index) {
-                            Some(EntryLocation::Span(position)) => log.span(position).map(|span| span.lsn),
+                        let older_copy_lsn = match log.find(index) {
+                            Some(EntryLocation::Span(slot)) => log.span(slot).map(|span| span.lsn),
                             Some(EntryLocation::Segment { segment, .. }) => Some(segment),
                             None => None,
                         };
-                        let older =
-                            older.and_then(|lsn| self.files.file_containing(lsn)).map(|(base, _)| base);
-                        if older.is_none_or(|base| self.missing_files.contains(&base)) {
-                            log.mark_corrupt(Position::new(index, generation), position, &mut self.files);
+                        let older_copy_base = older_copy_lsn
+                            .and_then(|lsn| self.files.file_containing(lsn))
+                            .map(|(base, _)| base);
+                        if older_copy_base.is_none_or(|base| self.missing_files.contains(&base)) {
+                            log.mark_corrupt(Position::new(index, generation), batch_lsn, &mut self.files);
                             let lost = LostEntries { first: index, last: index, generation, suspect, kind };
                             replay.corrupt(partition, lost);
                         }
@@ -423,11 +442,11 @@ impl ReplayedState {
                         return Err(inconsistent(0, first, reason));
                     }
                     let lost = LostEntries { first, last, generation, suspect, kind: *kind };
-                    // The next recovery finds only `Lost` records for a suspect batch, so its headers would be of no
-                    // use.
+                    // Recovery rewrites the corrupt entries of a suspect batch as `Lost` records, so the next recovery
+                    // would not find their headers. A configuration entry's header is useless without its payload.
                     let can_use_headers = !suspect && *kind != RecordKind::Configuration;
                     let headers = if can_use_headers { headers.as_slice() } else { &[] };
-                    self.apply_corrupt_entries(partition, position, lost, headers, replay);
+                    self.apply_corrupt_entries(partition, batch_lsn, lost, headers, replay);
                 }
                 // A new checkpoint is written later. Losing one only makes recovery read more.
                 SalvagedContent::Control(record) if is_checkpoint_record(record.kind) => {}
@@ -439,14 +458,16 @@ impl ReplayedState {
                         self.salvaged_partitions.insert(partition);
                     }
                     let payload = item.content.payload(batch.bytes);
-                    self.apply_control(position, record, payload, replay).map_err(|reason| match reason {
-                        Some(reason) => inconsistent(0, record.index, reason),
-                        None => OpenError::NewerVersion {
-                            file: batch.file.to_path_buf(),
-                            offset: batch.offset,
-                            description: format!("a record of kind {:?}", record.kind),
+                    self.apply_control(batch_lsn, record, payload, replay).map_err(
+                        |reason| match reason {
+                            Some(reason) => inconsistent(0, record.index, reason),
+                            None => OpenError::NewerVersion {
+                                file: batch.file.to_path_buf(),
+                                offset: batch.offset,
+                                description: format!("a record of kind {:?}", record.kind),
+                            },
                         },
-                    })?;
+                    )?;
                 }
             }
         }
@@ -456,7 +477,7 @@ impl ReplayedState {
     /// Replays a record that is part of a checkpoint. Returns `false` for any other record.
     fn apply_checkpoint_record(
         &mut self,
-        batch: Lsn,
+        batch_lsn: Lsn,
         record: &RecordHeader,
         payload: &[u8],
     ) -> Result<bool, FormatError> {
@@ -464,8 +485,10 @@ impl ReplayedState {
             RecordKind::CheckpointChunk => Ok(true),
             RecordKind::CheckpointEnd => {
                 let end = CheckpointEnd::decode(payload)?;
-                self.checkpoints
-                    .insert(batch, StoredCheckpoint { lsn: end.lsn, end_batch: batch, bytes: end.bytes });
+                self.checkpoints.insert(
+                    batch_lsn,
+                    StoredCheckpoint { lsn: end.lsn, end_batch: batch_lsn, bytes: end.bytes },
+                );
                 Ok(true)
             }
             _ => Ok(false),

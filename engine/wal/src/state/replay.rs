@@ -7,16 +7,16 @@ use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position}
 pub trait Replay {
     /// An entry that follows the partition's last entry.
     fn entry(&mut self, partition: PartitionId, meta: &EntryMeta, payload: &[u8]);
-    /// A truncation, which removes every entry above `keep`.
-    fn truncate(&mut self, partition: PartitionId, keep: Position);
+    /// A truncation, which removes every entry above `last_retained`.
+    fn truncate(&mut self, partition: PartitionId, last_retained: Position);
     /// A hard state: the generation (Raft's term) and the vote.
     fn hard_state(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>);
     /// A range of corrupt entries. Either they follow the partition's last entry, or they are already in the log and
     /// only their newest copies are corrupt.
     fn corrupt(&mut self, partition: PartitionId, lost: LostEntries);
-    /// The intact header of a durable entry that follows the partition's last entry, and whose payload is corrupt. The
-    /// header holds all effects of the entry, so this is never called for a configuration entry. [`Self::corrupt`]
-    /// reports the entry next.
+    /// The intact header of a durable entry that follows the partition's last entry, and whose payload is corrupt.
+    /// This is never called for a configuration entry, whose effect depends on its payload; for all other entries the
+    /// header is enough to rebuild the replica's state. [`Self::corrupt`] reports the entry next.
     fn header_of_corrupt_entry(&mut self, partition: PartitionId, meta: &EntryMeta) {
         let _ = (partition, meta);
     }
@@ -31,22 +31,22 @@ pub trait Replay {
     fn low_water(&mut self, partition: PartitionId, first: Index) {
         let _ = (partition, first);
     }
-    /// The start of a new replica, which the configuration entry at `added` added to the partition. All earlier state
-    /// is discarded, except the hard state.
-    fn joined(&mut self, partition: PartitionId, added: Position) {
-        let _ = added;
+    /// The start of a new replica, which the configuration entry at `added_at` added to the partition. All earlier
+    /// state is discarded, except the hard state.
+    fn joined(&mut self, partition: PartitionId, added_at: Position) {
+        let _ = added_at;
         self.truncate(partition, Position::ZERO);
     }
-    /// The end of the replica that the configuration entry at `added` had added. All state is discarded, except the
+    /// The end of the replica that the configuration entry at `added_at` had added. All state is discarded, except the
     /// hard state.
-    fn left(&mut self, partition: PartitionId, added: Position) {
-        let _ = added;
+    fn left(&mut self, partition: PartitionId, added_at: Position) {
+        let _ = added_at;
         self.truncate(partition, Position::ZERO);
     }
-    /// The replica that the configuration entry at `added` had added is no longer a member. Its entries stay in the
-    /// WAL, and their marks, copies and corruption are still replayed.
-    fn removed(&mut self, partition: PartitionId, added: Position) {
-        let _ = (partition, added);
+    /// The replica that the configuration entry at `added_at` had added is no longer a member. Its entries stay in the
+    /// WAL, so [`Self::low_water`], [`Self::moved`] and [`Self::corrupt`] may still be called for them.
+    fn removed(&mut self, partition: PartitionId, added_at: Position) {
+        let _ = (partition, added_at);
     }
     /// The creation metadata that was passed to [`crate::Wal::append_created`], or `None` if it is corrupt. This
     /// discards nothing, and may be reported more than once.
@@ -58,7 +58,7 @@ pub trait Replay {
         self.truncate(partition, Position::ZERO);
     }
     /// A snapshot point: the log now begins after the entry `start`. If `retains_entries`, the log contains that entry
-    /// and retains the later ones; otherwise all earlier state is discarded, except the hard state. `snapshot_point` is
+    /// and retains the later ones; otherwise all earlier state is discarded, except the hard state. `payload` is
     /// what was passed to [`crate::Wal::append_snapshot_point`], or `None` if it is corrupt.
     fn snapshot_point(
         &mut self,
@@ -73,9 +73,9 @@ pub trait Replay {
         }
         self.low_water(partition, start.index.next());
     }
-    /// A durable snapshot covers everything up to `covered`.
-    fn snapshot_mark(&mut self, partition: PartitionId, covered: Position) {
-        let _ = (partition, covered);
+    /// A durable snapshot covers everything up to and including `last_covered`.
+    fn snapshot_mark(&mut self, partition: PartitionId, last_covered: Position) {
+        let _ = (partition, last_covered);
     }
     /// Whether recovery may continue. This is called once, after the last record and before the WAL is modified.
     /// Rewriting the tail can turn corrupt entries into suspect ones (possibly torn writes), so a caller without peers

@@ -1,5 +1,10 @@
 //! The WAL's append API, which adds records to the growing batch (the next batch to be written).
 //!
+//! Most appends take a *ticket*, a sequence number that must increase within each partition, and that the WAL reports
+//! back once the write is durable. Besides log entries, the WAL stores *control records*, such as hard states,
+//! truncations and low-water marks. Space is reserved for these in every batch and on a full disk. A batch's footer
+//! lists its contents as *spans*, so each append also plans room for its spans.
+//!
 //! The assertions here prevent a bug in the caller from putting wrong data on disk, so they stay enabled in release
 //! builds.
 
@@ -70,7 +75,8 @@ impl Wal {
         self.append_entry_with(ticket, header, shape, |growing| growing.put_borrowing(header, payload, shape))
     }
 
-    /// Like [`Self::append_entry`], but the payload is the framed batch of `records`. The WAL computes its checksum.
+    /// Like [`Self::append_entry`], but the WAL builds the payload from the application's `records`, by framing each
+    /// with its length, and computes the payload's checksum.
     ///
     /// # Errors
     /// [`Busy`] if the WAL cannot accept the entry now. The WAL is then unchanged.
@@ -98,7 +104,7 @@ impl Wal {
         encode: impl FnOnce(&mut GrowingBatch) -> usize,
     ) -> Result<(), Busy> {
         let core = &mut self.core;
-        assert!(header.kind.is_entry(), "only entries are appended");
+        assert!(header.kind.is_entry(), "the record must be a log entry, not a control record");
         let class = class_of(header.kind, shape.payload);
         core.admit_entries(class, header.partition)?;
         let plan = core.plan_records(std::iter::once(shape), 1, class)?;
@@ -106,14 +112,14 @@ impl Wal {
         assert_follows(log, header.position(), header.prev_generation);
         core.growing.apply_plan(plan);
         let offset = encode(&mut core.growing);
-        let lsn = core.growing.lsn;
-        let record_lsn = lsn.plus(offset as u64);
+        let batch_lsn = core.growing.lsn;
+        let record_lsn = batch_lsn.plus(offset as u64);
         log.append(
             header.position(),
             Boundary::before(header),
             record_lsn,
             shape.bytes() as u32,
-            lsn,
+            batch_lsn,
             &mut core.files,
         );
         let span = EntrySpan {
@@ -125,6 +131,7 @@ impl Wal {
         };
         core.growing.add_entry_span(log, &span);
         core.growing.record_ticket(header.partition, log, ticket);
+        // One entry may hold several of the application's records. Writing the entry has already counted the first.
         core.stats.records += u64::from(header.batch.count.saturating_sub(1));
         core.stats.copied_bytes += (shape.payload - shape.borrowed) as u64;
         Ok(())
@@ -180,52 +187,54 @@ impl Wal {
     ) -> Result<(), Busy> {
         let core = &mut self.core;
         assert!(!metas.is_empty(), "an append must have entries");
-        let mut rest = &records[..];
+        let mut remaining_records = &records[..];
         let are_control = metas.iter().all(|meta| {
             meta.kind.has_reserved_space()
-                && class_of(meta.kind, next_record(&mut rest).0.payload().len()) == RecordClass::Control
+                && class_of(meta.kind, next_record(&mut remaining_records).0.payload().len())
+                    == RecordClass::Control
         });
         // Entries without a payload may use the batch's reserved space, within the same limit as all control records.
         let class = if are_control { RecordClass::Control } else { class };
         core.admit_entries(class, partition)?;
+        // A span covers entries of only one generation.
         let mut span_count = 1;
         for pair in metas.windows(2) {
             span_count += usize::from(pair[0].position.generation != pair[1].position.generation);
         }
         let is_large = |meta: &EntryMeta| meta.record_bytes as usize > LARGE_PAYLOAD_BYTES;
-        let borrows = (records.len() >= BORROW_BYTES_MIN || metas.iter().any(is_large))
+        let is_borrowed = (records.len() >= BORROW_BYTES_MIN || metas.iter().any(is_large))
             && records.as_ptr().addr().is_multiple_of(RECORD_ALIGN);
-        let pages = if borrows { whole_pages(records) } else { 0..0 };
-        let shape = RecordShape { header: 0, payload: records.len(), borrowed: pages.len() };
+        let borrowed_pages = if is_borrowed { whole_pages(records) } else { 0..0 };
+        let shape = RecordShape { header: 0, payload: records.len(), borrowed: borrowed_pages.len() };
         let plan = core.plan_records(std::iter::once(shape), span_count, class)?;
         let log = core.partitions.get_or_create(partition);
         core.growing.apply_plan(plan);
-        let lsn = core.growing.lsn;
-        let start = core.growing.put_records(records, shape);
-        let mut rest = &records[..];
+        let batch_lsn = core.growing.lsn;
+        let first_record_offset = core.growing.put_records(records, shape);
+        let mut remaining_records = &records[..];
         for meta in metas {
-            let record_start = records.len() - rest.len();
-            let (header, record) = next_record(&mut rest);
+            let record_start = records.len() - remaining_records.len();
+            let (header, record) = next_record(&mut remaining_records);
             let payload = header.payload();
             assert!(header.is_entry_at(partition, meta.position), "the metas must match the records");
             assert_follows(log, meta.position, meta.prev_generation);
             core.stats.records += u64::from(meta.batch.count.saturating_sub(1));
             core.growing.count_record(record, payload.len());
-            let offset = start + record_start;
-            let record_lsn = lsn.plus(offset as u64);
+            let offset = first_record_offset + record_start;
+            let record_lsn = batch_lsn.plus(offset as u64);
             let before = Boundary { offset: meta.offset, time: meta.timestamp };
-            log.append(meta.position, before, record_lsn, record.len() as u32, lsn, &mut core.files);
+            log.append(meta.position, before, record_lsn, record.len() as u32, batch_lsn, &mut core.files);
             let (generation, index) = (meta.position.generation, meta.position.index);
             let span = EntrySpan { partition, generation, index, offset, kind: meta.kind };
             core.growing.add_entry_span(log, &span);
             core.stats.copied_bytes += payload.len() as u64;
-            if borrows {
-                let borrowed = (record_start + payload.start).max(pages.start)
-                    ..(record_start + payload.end).min(pages.end);
+            if is_borrowed {
+                let borrowed = (record_start + payload.start).max(borrowed_pages.start)
+                    ..(record_start + payload.end).min(borrowed_pages.end);
                 core.stats.copied_bytes -= borrowed.len() as u64;
             }
         }
-        assert!(rest.is_empty(), "there must be as many metas as records");
+        assert!(remaining_records.is_empty(), "there must be as many metas as records");
         core.growing.record_ticket(partition, log, ticket);
         Ok(())
     }
@@ -260,43 +269,46 @@ impl Wal {
         })
     }
 
-    /// Appends a truncation, which removes the entries above `keep`.
+    /// Appends a truncation, which removes the entries above `last_retained`.
     ///
     /// # Errors
     /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
     ///
     /// # Panics
-    /// If `keep` is not an entry of the log or is below the partition's high-water mark, or the ticket does not
-    /// increase.
+    /// If `last_retained` is not an entry of the log or is below the partition's high-water mark, or the ticket does
+    /// not increase.
     pub fn append_truncation(
         &mut self,
         ticket: Ticket,
         partition: PartitionId,
-        keep: Position,
+        last_retained: Position,
     ) -> Result<(), Busy> {
-        let header = self.control_header(RecordKind::Truncate, partition, keep);
+        let header = self.control_header(RecordKind::Truncate, partition, last_retained);
         self.append_control(ticket, &header, |log, files| {
-            assert!(keep.index <= log.last.index, "a truncation keeps an entry of the log");
+            assert!(
+                last_retained.index <= log.last.index,
+                "a truncation point must not be past the end of the log"
+            );
             assert_eq!(
-                log.generation_at(keep.index),
-                Some(keep.generation),
-                "a truncation keeps an entry of the log"
+                log.generation_at(last_retained.index),
+                Some(last_retained.generation),
+                "a truncation point must have the generation of the log's entry at that index"
             );
             assert!(
-                keep.index.next() >= log.low_water,
+                last_retained.index.next() >= log.low_water,
                 "a truncation must not reach below the low-water mark"
             );
             assert!(
-                keep.index >= log.high_water,
-                "nothing at or below the high-water mark is ever truncated"
+                last_retained.index >= log.high_water,
+                "entries at or below the high-water mark must not be truncated"
             );
-            log.truncate(keep, files);
+            log.truncate(last_retained, files);
         })
     }
 
     /// Appends a low-water mark, which releases the entries below `first`. Their space can be reclaimed once the mark
-    /// is durable. The partition's high-water hint is written before it, so that recovery knows that the entry which
-    /// released them was committed.
+    /// is durable. The partition's high-water mark ([`Self::record_high_water`]) is written first, so that recovery
+    /// knows that the trim entry which released these entries was committed.
     ///
     /// # Errors
     /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
@@ -317,14 +329,17 @@ impl Wal {
             ..RecordHeader::new(RecordKind::LowWater, partition)
         };
         self.append_control(ticket, &header, |log, files| {
-            assert!(first >= log.low_water, "a low-water mark never goes back (invariant 2)");
-            assert!(first <= log.last.index.next(), "a low-water mark is at most one past the last entry");
+            assert!(first >= log.low_water, "the low-water mark must not decrease (invariant 2)");
+            assert!(
+                first <= log.last.index.next(),
+                "the low-water mark must be at most one past the last entry"
+            );
             log.trim(first, files);
         })
     }
 
-    /// Appends a snapshot mark, which records that a snapshot covers the entries up to `covered`. The snapshot takes
-    /// effect once the mark is durable. The caller must already have made the snapshot durable and read it back.
+    /// Appends a snapshot mark, which records that a snapshot covers the entries up to `last_covered`. The snapshot
+    /// takes effect once the mark is durable. The caller must already have made the snapshot durable and read it back.
     ///
     /// # Errors
     /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
@@ -335,51 +350,54 @@ impl Wal {
         &mut self,
         ticket: Ticket,
         partition: PartitionId,
-        covered: Position,
+        last_covered: Position,
     ) -> Result<(), Busy> {
-        let header = self.control_header(RecordKind::SnapshotMark, partition, covered);
+        let header = self.control_header(RecordKind::SnapshotMark, partition, last_covered);
         self.append_control(ticket, &header, |log, _| {
-            assert!(covered >= log.snapshot, "a snapshot mark never goes back");
-            assert!(covered.index <= log.last.index, "a snapshot of this node covers entries of its log");
-            log.snapshot = covered;
+            assert!(last_covered >= log.snapshot, "the snapshot mark must not decrease");
+            assert!(
+                last_covered.index <= log.last.index,
+                "a snapshot mark must not be past the end of the log"
+            );
+            log.snapshot = last_covered;
         })
     }
 
-    /// Starts the log of a replica that the configuration entry at `added` added to the partition. An earlier replica's
-    /// data is discarded, except the hard state. Returns the ticket of this write; the new replica's tickets must be
-    /// higher.
+    /// Starts the log of a replica that the configuration entry at `added_at` added to the partition. An earlier
+    /// replica's data is discarded, except the hard state. Returns the ticket of this write; the new replica's tickets
+    /// must be higher.
     ///
     /// # Errors
     /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
-    pub fn append_joined(&mut self, partition: PartitionId, added: Position) -> Result<Ticket, Busy> {
-        self.append_membership(RecordKind::Joined, partition, added)
+    pub fn append_joined(&mut self, partition: PartitionId, added_at: Position) -> Result<Ticket, Busy> {
+        self.append_membership(RecordKind::Joined, partition, added_at)
     }
 
-    /// Ends the log of the replica that the configuration entry at `added` added. Only its hard state is retained.
+    /// Ends the log of the replica that the configuration entry at `added_at` added. Only its hard state is retained.
     ///
     /// # Errors
     /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
-    pub fn append_left(&mut self, partition: PartitionId, added: Position) -> Result<Ticket, Busy> {
-        self.append_membership(RecordKind::Left, partition, added)
+    pub fn append_left(&mut self, partition: PartitionId, added_at: Position) -> Result<Ticket, Busy> {
+        self.append_membership(RecordKind::Left, partition, added_at)
     }
 
-    /// Records that the replica which the configuration entry at `added` added is no longer a member. Its entries stay
-    /// until [`Self::append_left`] or [`Self::append_joined`].
+    /// Records that the replica which the configuration entry at `added_at` added is no longer a member. Its entries
+    /// stay until [`Self::append_left`] or [`Self::append_joined`].
     ///
     /// # Errors
     /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
-    pub fn append_removed(&mut self, partition: PartitionId, added: Position) -> Result<Ticket, Busy> {
-        self.append_membership(RecordKind::Removed, partition, added)
+    pub fn append_removed(&mut self, partition: PartitionId, added_at: Position) -> Result<Ticket, Busy> {
+        self.append_membership(RecordKind::Removed, partition, added_at)
     }
 
     fn append_membership(
         &mut self,
         kind: RecordKind,
         partition: PartitionId,
-        added: Position,
+        added_at: Position,
     ) -> Result<Ticket, Busy> {
         let ticket = Ticket(self.core.partitions.get_or_create(partition).ticket.0 + 1);
-        let header = self.control_header(kind, partition, added);
+        let header = self.control_header(kind, partition, added_at);
         self.append_control(ticket, &header, |log, files| {
             if kind != RecordKind::Removed {
                 log.clear(files);
@@ -440,8 +458,9 @@ impl Wal {
         Ok(())
     }
 
-    /// Records how far the shard has followed the catalog of logs and partitions. The WAL retains the last mark and
-    /// does not interpret it. The mark becomes durable with the growing batch ([`Self::growing_batch`]).
+    /// Records how far the shard has followed the catalog, which is the cluster's list of logs and partitions. The WAL
+    /// retains the last mark and does not interpret it. The mark becomes durable with the growing batch
+    /// ([`Self::growing_batch`]).
     ///
     /// # Errors
     /// [`Busy`] if the WAL cannot accept the record now. The WAL is then unchanged.
@@ -450,7 +469,7 @@ impl Wal {
     /// If the mark's index is `u64::MAX`, which a batch footer cannot represent.
     pub fn append_catalog_mark(&mut self, mark: Position) -> Result<(), Busy> {
         let Position { index, generation } = mark;
-        assert!(index.0 < u64::MAX, "a span's index and count do not overflow");
+        assert!(index.0 < u64::MAX, "a catalog mark's index must not overflow its span in the batch footer");
         let header = RecordHeader::new(RecordKind::CatalogMark, PartitionId(0));
         self.append_unticketed(RecordHeader { index, generation, ..header }, &[])?;
         self.core.catalog_mark = mark;
@@ -483,6 +502,7 @@ impl Wal {
         }
     }
 
+    /// Appends a control record without a ticket, so no event reports when it is durable.
     fn append_unticketed(&mut self, header: RecordHeader, payload: &[u8]) -> Result<(), Busy> {
         let core = &mut self.core;
         core.admit(RecordClass::Control)?;
@@ -525,14 +545,21 @@ impl Wal {
         let mark = has_snapshot.then_some(&mark);
         self.append_control_with_payload(ticket, &header, payload, mark, |log, files| {
             if retains_entries {
-                assert_eq!(log.generation_at(start.index), Some(start.generation), "the log has the entry");
+                assert_eq!(
+                    log.generation_at(start.index),
+                    Some(start.generation),
+                    "a snapshot point that retains entries must be an entry of the log"
+                );
                 log.trim_through(start.index, files);
             } else {
-                assert!(start.index > log.high_water, "nothing at or below the high-water mark is replaced");
+                assert!(
+                    start.index > log.high_water,
+                    "a snapshot point must not replace entries at or below the high-water mark"
+                );
                 log.restart_after(start, files);
             }
             if has_snapshot {
-                assert!(start >= log.snapshot, "a snapshot mark never goes back");
+                assert!(start >= log.snapshot, "the snapshot mark must not decrease");
                 log.snapshot = start;
             }
         })
@@ -547,29 +574,32 @@ impl Wal {
         &mut self,
         ticket: Ticket,
         header: &RecordHeader,
-        change: impl FnOnce(&mut PartitionLog, &mut SegmentTable),
+        update_index: impl FnOnce(&mut PartitionLog, &mut SegmentTable),
     ) -> Result<(), Busy> {
-        self.append_control_with_payload(ticket, header, &[], None, change)
+        self.append_control_with_payload(ticket, header, &[], None, update_index)
     }
 
+    /// Appends a control record, followed by `extra_record` in the same batch. `update_index` applies their effect to
+    /// the partition's index, and runs only once the records are certain to fit.
     fn append_control_with_payload(
         &mut self,
         ticket: Ticket,
         header: &RecordHeader,
         payload: &[u8],
-        extra: Option<&RecordHeader>,
-        change: impl FnOnce(&mut PartitionLog, &mut SegmentTable),
+        extra_record: Option<&RecordHeader>,
+        update_index: impl FnOnce(&mut PartitionLog, &mut SegmentTable),
     ) -> Result<(), Busy> {
         let core = &mut self.core;
         core.admit(RecordClass::Control)?;
-        let shapes = std::iter::once(header).chain(extra).map(RecordShape::of);
-        let plan = core.plan_records(shapes, 1 + usize::from(extra.is_some()), RecordClass::Control)?;
+        let shapes = std::iter::once(header).chain(extra_record).map(RecordShape::of);
+        let plan =
+            core.plan_records(shapes, 1 + usize::from(extra_record.is_some()), RecordClass::Control)?;
         let log = core.partitions.get_or_create(header.partition);
-        change(log, &mut core.files);
+        update_index(log, &mut core.files);
         core.growing.apply_plan(plan);
         core.growing.put_local(header, payload);
-        if let Some(extra) = extra {
-            core.growing.put_control(extra);
+        if let Some(extra_record) = extra_record {
+            core.growing.put_control(extra_record);
         }
         core.growing.record_ticket(header.partition, log, ticket);
         Ok(())
@@ -597,10 +627,10 @@ impl Wal {
         let core = &mut self.core;
         let class = core.reclaim_class();
         core.admit(class)?;
-        let mut live = Vec::new();
+        let mut live_entries = Vec::new();
         let mut remaining_metas = metas.iter();
         for (header, encoded) in records_in(records) {
-            let meta = remaining_metas.next().expect("there are as many metas as records");
+            let meta = remaining_metas.next().expect("every record must have a meta");
             assert!(
                 header.partition == partition && header.position() == meta.position,
                 "the metas must match the records"
@@ -609,23 +639,24 @@ impl Wal {
                 log.find(header.index).is_some() && log.generation_at(header.index) == Some(header.generation)
             });
             if is_in_log {
-                live.push((header, encoded));
+                live_entries.push((header, encoded));
             }
         }
-        assert!(remaining_metas.next().is_none(), "there are as many records as metas");
-        if live.is_empty() {
+        assert!(remaining_metas.next().is_none(), "every meta must have a record");
+        if live_entries.is_empty() {
             return Ok(0);
         }
-        let marker = core.moved_marker(live.len());
-        let shapes =
-            std::iter::once(RecordShape::of(&marker)).chain(live.iter().map(|(h, _)| RecordShape::of(h)));
-        let plan = core.plan_records(shapes, 1 + live.len(), class)?;
+        // The marker tells recovery that the next entries are copies, which do not extend the log.
+        let marker = core.moved_marker(live_entries.len());
+        let shapes = std::iter::once(RecordShape::of(&marker))
+            .chain(live_entries.iter().map(|(header, _)| RecordShape::of(header)));
+        let plan = core.plan_records(shapes, 1 + live_entries.len(), class)?;
         core.growing.apply_plan(plan);
         core.growing.put_control(&marker);
-        for (header, encoded) in &live {
+        for (header, encoded) in &live_entries {
             core.put_moved(header, encoded);
         }
-        Ok(live.len())
+        Ok(live_entries.len())
     }
 
     /// Atomically writes intact copies of corrupt entries at the end of the WAL. Once the ticket is durable, they are
@@ -643,9 +674,9 @@ impl Wal {
         records: &[u8],
         metas: &[EntryMeta],
     ) -> Result<(), Busy> {
-        let written = self.append_moved(partition, records, metas)?;
+        let written_count = self.append_moved(partition, records, metas)?;
         assert!(
-            written == metas.len() && written > 0,
+            written_count == metas.len() && written_count > 0,
             "a repair must only replace entries that are in the log"
         );
         let core = &mut self.core;
@@ -664,8 +695,8 @@ impl Wal {
         self.core.durable_seq
     }
 
-    /// The sequence number of the last batch of this epoch for which a ticket was reported durable, or 0 if there is
-    /// none yet. A recovery that finds fewer batches has lost data that other nodes may rely on.
+    /// The sequence number of the last batch for which a ticket was reported durable since the WAL was opened, or 0 if
+    /// there is none yet. A recovery that finds fewer batches has lost data that other nodes may rely on.
     pub fn reported_batch(&self) -> u64 {
         self.core.reported_seq
     }
@@ -722,7 +753,7 @@ fn check_payload(header: &RecordHeader, payload: &[u8]) -> Result<(), Busy> {
     Ok(())
 }
 
-/// Rejects a payload that would fit a batch, but whose record would be invalid.
+/// Rejects a payload above the limit of the record format. It might fit a batch, but its record could not be decoded.
 fn reject_oversized(bytes: usize) -> Result<(), Busy> {
     if bytes > PAYLOAD_BYTES_MAX { Err(Busy { reason: WalBusyReason::TooLarge, room: 0 }) } else { Ok(()) }
 }
@@ -751,5 +782,5 @@ fn assert_follows(log: &PartitionLog, position: Position, prev_generation: Gener
 fn next_record<'a>(records: &mut &'a [u8]) -> (TrustedHeader<'a>, &'a [u8]) {
     let record = TrustedHeader::at(records)
         .and_then(|header| Some((header, records.split_off(..header.record_bytes())?)));
-    record.expect("there are as many records as metas")
+    record.expect("every meta must have a record")
 }

@@ -70,8 +70,9 @@ impl BadFiles {
     /// Returns the operation of the next retry, if one is due. A round retries the files one after the other.
     pub(super) fn begin_retry(&mut self, now: Monotonic) -> Option<Op> {
         self.retry_at().filter(|at| now >= *at)?;
-        let after = self.last_retried.take().map_or(Bound::Unbounded, |last| Bound::Excluded(last.path));
-        let Some((_, file)) = self.by_path.range((after, Bound::Unbounded)).next() else {
+        let start_bound =
+            self.last_retried.take().map_or(Bound::Unbounded, |last| Bound::Excluded(last.path));
+        let Some((_, file)) = self.by_path.range((start_bound, Bound::Unbounded)).next() else {
             self.next_retry_at = now.after(RETRY_INTERVAL);
             return None;
         };

@@ -1,5 +1,8 @@
 //! The WAL's interface for the state of its disk: the caller reports the free space, and learns how much of it the WAL
 //! uses, whether the disk is full, and which files cannot be accessed. [`super::space`] has the rules for a full disk.
+//!
+//! A *prepared* segment is preallocated but not yet in use: either the next segment or a *spare*. A *sorted segment* is
+//! the output of a segment rewrite, which copies the live entries out of old segments.
 
 use super::Wal;
 use super::background::checkpoint::bytes_on_disk;
@@ -56,15 +59,15 @@ impl Wal {
     /// index.
     pub fn retained_bytes(&self, partition: PartitionId) -> u64 {
         let Some(log) = self.core.partitions.get(partition) else { return 0 };
-        let recent = log.spans.iter().map(|span| u64::from(span.record_bytes));
-        recent.chain(log.refs.iter().map(|old| u64::from(old.bytes))).sum()
+        let span_bytes = log.spans.iter().map(|span| u64::from(span.record_bytes));
+        span_bytes.chain(log.refs.iter().map(|segment_ref| u64::from(segment_ref.bytes))).sum()
     }
 
-    /// The bytes of memory that grow with the stored data: the index refs and the segment table. This call visits all
-    /// of them.
+    /// The bytes of memory that grow with the stored data: the segment table, and the index's pointers to old files.
+    /// This call visits every partition and file.
     pub fn index_bytes(&self) -> usize {
-        let refs = self.core.partitions.iter().map(|(_, log)| log.refs.memory_bytes());
-        refs.sum::<usize>() + self.core.files.memory_bytes()
+        let ref_bytes = self.core.partitions.iter().map(|(_, log)| log.refs.memory_bytes());
+        ref_bytes.sum::<usize>() + self.core.files.memory_bytes()
     }
 
     /// Whether entries are rejected because there is no space.

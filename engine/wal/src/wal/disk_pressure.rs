@@ -4,6 +4,9 @@
 //! snapshot, so both are worthwhile while the disk has room. This module bounds every such allowance by the free space,
 //! so that it shrinks as the disk fills and reaches zero before appends are rejected. It only computes the limits;
 //! [`super::space`] collects the inputs.
+//!
+//! *Garbage* is the space of dead entries in files that still have live entries. A segment rewrite frees it by copying
+//! the live entries elsewhere. *Prepared* segments are preallocated, but not yet in use.
 
 /// The number of bytes that a segment rewrite may copy to free one byte: on a disk with room, and on a full disk.
 const COPY_RATIO_MIN: u64 = 4;
@@ -67,22 +70,22 @@ impl DiskPressure {
         if self.level == PressureLevel::Exhausted { 0 } else { self.free_bytes }
     }
 
-    /// The bytes of garbage that are tolerated in a WAL with `live` bytes: a quarter of them plus `slack`, but no more
-    /// than the free space.
-    pub(crate) fn garbage_max(self, live: u64, slack: u64) -> u64 {
-        (live / COPY_RATIO_MIN + slack).min(self.usable_bytes())
+    /// The bytes of garbage that are tolerated in a WAL with `live_bytes`: a quarter of them plus `slack_bytes`, but no
+    /// more than the free space.
+    pub(crate) fn garbage_max(self, live_bytes: u64, slack_bytes: u64) -> u64 {
+        (live_bytes / COPY_RATIO_MIN + slack_bytes).min(self.usable_bytes())
     }
 
-    /// The number of bytes that a segment rewrite may copy to free one byte, in a WAL with `live` bytes. It rises as
+    /// The number of bytes that a segment rewrite may copy to free one byte, in a WAL with `live_bytes`. It rises as
     /// [`Self::garbage_max`] falls, so that garbage above that limit is reclaimed even if it is spread evenly over all
     /// files.
-    pub(crate) fn copy_ratio_max(self, live: u64) -> u64 {
-        live.div_ceil(self.usable_bytes().max(1)).clamp(COPY_RATIO_MIN, COPY_RATIO_MAX)
+    pub(crate) fn copy_ratio_max(self, live_bytes: u64) -> u64 {
+        live_bytes.div_ceil(self.usable_bytes().max(1)).clamp(COPY_RATIO_MIN, COPY_RATIO_MAX)
     }
 
     /// Whether files that are more than four fifths live may have to be rewritten.
-    pub(crate) fn rewrites_dense_files(self, live: u64, garbage: u64) -> bool {
-        garbage > self.usable_bytes() && self.copy_ratio_max(live) > COPY_RATIO_MIN
+    pub(crate) fn rewrites_dense_files(self, live_bytes: u64, garbage_bytes: u64) -> bool {
+        garbage_bytes > self.usable_bytes() && self.copy_ratio_max(live_bytes) > COPY_RATIO_MIN
     }
 
     /// The bytes of trimmed entries that each of `partitions` may retain for lagging replicas, or `None` if the disk
@@ -98,9 +101,15 @@ mod tests {
 
     #[test]
     fn allowances_shrink_with_free_space() {
-        let limits = |free, is_exhausted| {
-            let pressure = DiskPressure::new(free, is_exhausted, 30, 100);
-            (pressure.garbage_max(1000, 40), pressure.copy_ratio_max(1000), pressure.lag_bytes_max(5))
+        let (needed_bytes, growth_bytes, live_bytes, slack_bytes, partitions) = (30, 100, 1000, 40, 5);
+        // Returns (tolerated garbage, copy ratio, bytes retained per partition for lagging replicas).
+        let limits = |free_bytes, is_exhausted| {
+            let pressure = DiskPressure::new(free_bytes, is_exhausted, needed_bytes, growth_bytes);
+            (
+                pressure.garbage_max(live_bytes, slack_bytes),
+                pressure.copy_ratio_max(live_bytes),
+                pressure.lag_bytes_max(partitions),
+            )
         };
         assert_eq!(limits(u64::MAX, false), (290, 4, None));
         assert_eq!(limits(200, false), (200, 5, None));

@@ -1,9 +1,10 @@
 //! The write side of recovery: a new WAL epoch adopts the replayed state, and rewrites the tail of the previous epoch
-//! that is not known to be durable.
+//! that is not known to be durable. A WAL epoch begins each time the WAL is opened, and writes only to new segments.
 //!
 //! The `recovery` module decides which records are rewritten, and performs the I/O. The methods here put those records
-//! into the growing batch like any others, in the class of control records, and update the index with their new LSNs.
-//! None of this takes effect until the last batch of the recovery is durable.
+//! into the growing batch (the next batch to be written) like any others, and update the index with their new LSNs.
+//! They count as control records, so they may use the whole batch. None of this takes effect until the last batch of
+//! the recovery is durable.
 
 use super::Wal;
 use crate::batch::builder::RecordPlacement;
@@ -54,18 +55,18 @@ impl Wal {
         if self.core.roll() { Ok(()) } else { Err(self.core.active.header.end()) }
     }
 
-    /// Removes a partition's entries above `keep` from the index, because they are about to be rewritten. `generation`
-    /// is the generation of the entry at `keep`, if it is known.
+    /// Removes a partition's entries above `last_kept` from the index, because they are about to be rewritten.
+    /// `generation` is the generation of the entry at `last_kept`, if it is known.
     pub(crate) fn rewind_index(
         &mut self,
         partition: PartitionId,
-        keep: Index,
+        last_kept: Index,
         generation: Option<Generation>,
     ) {
         let core = &mut self.core;
         if let Some(log) = core.partitions.get_mut(partition) {
-            let generation = generation.or_else(|| log.generation_at(keep)).unwrap_or_default();
-            log.truncate(Position::new(keep, generation), &mut core.files);
+            let generation = generation.or_else(|| log.generation_at(last_kept)).unwrap_or_default();
+            log.truncate(Position::new(last_kept, generation), &mut core.files);
         }
     }
 
@@ -94,7 +95,7 @@ impl Wal {
         let Some(plan) = self.plan_rewrite(&[shape]) else { return false };
         let core = &mut self.core;
         core.growing.apply_plan(plan);
-        let lsn = core.growing.lsn;
+        let batch_lsn = core.growing.lsn;
         // Replay has applied these records already, and they must not create a partition.
         if matches!(record.kind, RecordKind::Forget | RecordKind::CatalogMark) {
             core.growing.put_control(record);
@@ -103,13 +104,13 @@ impl Wal {
         let log = core.partitions.get_or_create(record.partition);
         if record.kind.is_entry() {
             let offset = core.growing.put_encoded(encoded, shape);
-            let record_lsn = lsn.plus(offset as u64);
+            let record_lsn = batch_lsn.plus(offset as u64);
             log.append(
                 record.position(),
                 Boundary::before(record),
                 record_lsn,
                 encoded.len() as u32,
-                lsn,
+                batch_lsn,
                 &mut core.files,
             );
             let (partition, generation, index) = (record.partition, record.generation, record.index);
@@ -125,12 +126,16 @@ impl Wal {
             RecordKind::KnownSnapshotPoint => log.trim_through(record.index, &mut core.files),
             RecordKind::Lost | RecordKind::LostConfiguration => {
                 let (first, last) = lost_entries_range(record).unwrap_or((record.index, record.index));
-                log.append_corrupt(first, Position::new(last, record.generation), lsn, &mut core.files);
+                log.append_corrupt(first, Position::new(last, record.generation), batch_lsn, &mut core.files);
             }
             RecordKind::LostCopies => {
                 let (first, last) = lost_entries_range(record).unwrap_or((record.index, record.index));
                 for index in first.max(log.low_water).0..=last.min(log.last.index).0 {
-                    log.mark_corrupt(Position::new(Index(index), record.generation), lsn, &mut core.files);
+                    log.mark_corrupt(
+                        Position::new(Index(index), record.generation),
+                        batch_lsn,
+                        &mut core.files,
+                    );
                 }
             }
             _ => {}
@@ -140,7 +145,8 @@ impl Wal {
         true
     }
 
-    /// Rewrites the copy of a moved entry after its own `Moved` marker, unless the entry has been truncated since.
+    /// Rewrites the copy of a moved entry, unless the entry has been truncated since. The copy follows its own `Moved`
+    /// marker, which tells replay that it relocates an existing entry and does not append a new one.
     /// Returns `false` if the batch has no room for it.
     pub(crate) fn rewrite_moved(&mut self, record: &RecordHeader, encoded: &[u8]) -> bool {
         let is_live = self.core.partitions.get(record.partition).is_some_and(|log| {
@@ -178,7 +184,7 @@ impl Wal {
         (log.generation, log.vote) = (generation, vote);
     }
 
-    /// Control records that repeat a partition's hard state and marks.
+    /// Control records that repeat a partition's hard state, snapshot mark and low-water mark.
     pub(crate) fn state_records(&self, partition: PartitionId) -> Vec<RecordHeader> {
         self.core.state_records(partition)
     }
@@ -190,7 +196,7 @@ impl Wal {
     }
 
     /// Puts the epoch into use, which every segment header records from now on. `is_tail_confirmed` means that nothing
-    /// was rewritten, so no sync marker is needed.
+    /// was rewritten, so no sync marker (an empty batch that records that the batches before it are durable) is needed.
     pub(crate) fn finish_recovery(&mut self, is_tail_confirmed: bool) {
         self.core.allocator.on_batch_durable(self.core.durable);
         self.is_tail_confirmed = is_tail_confirmed;

@@ -1,4 +1,6 @@
 //! Periodically writes the high-water marks (commit indexes) of the partitions, as hints for the next recovery.
+//!
+//! Each hint is one record in the growing batch (the next batch to be written).
 
 use super::wal_core::WalCore;
 use crate::Busy;
@@ -67,7 +69,7 @@ pub(super) fn append_hint(
     class: RecordClass,
 ) -> Result<(), Busy> {
     let Some(log) = core.partitions.get(partition) else { return Ok(()) };
-    // A mark must not exceed the entries that precede the hint in the WAL.
+    // Cap the high-water mark, because it must not cover entries that come after the hint in the WAL.
     let mark = log.high_water.min(log.last.index);
     if mark <= log.high_water_written {
         return Ok(());
@@ -77,7 +79,8 @@ pub(super) fn append_hint(
         cluster: core.options.cluster_tag,
         ..RecordHeader::new(RecordKind::HighWater, partition)
     };
-    let plan = core.plan_records(std::iter::once(RecordShape::of(&header)), 1, class)?;
+    let span_count = 1;
+    let plan = core.plan_records(std::iter::once(RecordShape::of(&header)), span_count, class)?;
     core.growing.apply_plan(plan);
     core.growing.put_control(&header);
     if let Some(log) = core.partitions.get_mut(partition) {

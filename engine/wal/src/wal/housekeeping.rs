@@ -3,10 +3,13 @@
 //! A round of housekeeping runs after the tick's batch has been submitted. If the round leaves no work in progress, it
 //! starts an idle period ([`IdleLimits`]) during which later ticks skip housekeeping. Builds with debug assertions run
 //! the skipped rounds too, and assert that they do nothing.
+//!
+//! The idle period is independent of whether the WAL itself is *idle*, which means that no batch is being filled or
+//! written. Otherwise the WAL is *busy*.
 
 use super::background::reclaim;
 use super::idle_limits::IdleLimits;
-use super::{SaveCallback, Wal};
+use super::{NO_FLAGS, SaveCallback, Wal};
 use tidelog_io::Io;
 use tidelog_types::Monotonic;
 
@@ -29,7 +32,7 @@ impl Wal {
             // entries.
             self.append_background_work();
             if self.may_submit() && !self.core.growing.is_empty() {
-                self.submit(io, 0);
+                self.submit(io, NO_FLAGS);
             }
         }
         self.checkpoints.submit_verify_read(&mut self.core, io);
@@ -64,7 +67,7 @@ impl Wal {
         let until = Monotonic::earliest([idle_deadline, self.checkpoints.due_at(core)]);
         let mut until_lsn = self.checkpoints.due_lsn(core);
         if lsn == core.active.header.start() {
-            // A checkpoint may wait for the first batch of a segment.
+            // A checkpoint may be waiting for the first batch of this segment, so any batch ends the idle period.
             until_lsn = until_lsn.min(lsn.plus(1));
         }
         let mut limits = IdleLimits {
@@ -77,8 +80,8 @@ impl Wal {
         limits
     }
 
-    /// The earliest housekeeping timer, for a WAL that is `idle` or busy.
-    fn earliest_timer(&self, idle: bool) -> Option<Monotonic> {
+    /// The earliest housekeeping timer, for an idle WAL if `is_idle` is set and otherwise for a busy one.
+    fn earliest_timer(&self, is_idle: bool) -> Option<Monotonic> {
         let core = &self.core;
         Monotonic::earliest([
             self.files_deadline(),
@@ -87,14 +90,14 @@ impl Wal {
             self.checkpoints.due_at(core).filter(|at| *at > core.clock.now),
             core.allocator.next_deadline(),
             core.bad_files.retry_at(),
-            self.scrubber.next_deadline(core, idle, self.reader.is_busy()),
+            self.scrubber.next_deadline(core, is_idle, self.reader.is_busy()),
             core.space.rejection_deadline(core.clock.now),
         ])
     }
 
     /// Computes [`Self::deadline`] without using the deadlines cached in `idle_limits`.
     pub(super) fn compute_deadline(&self) -> Option<Monotonic> {
-        let (core, idle) = (&self.core, self.core.is_idle());
+        let (core, is_idle) = (&self.core, self.core.is_idle());
         if !core.events.is_empty() {
             return Some(core.clock.now);
         }
@@ -103,10 +106,10 @@ impl Wal {
         if core.failed || self.is_ready() && core.idle_limits.has_expired(core.clock.now) {
             return None;
         }
-        if idle && self.has_background_work() {
+        if is_idle && self.has_background_work() {
             return Some(core.clock.now);
         }
-        Monotonic::earliest([self.marker_deadline(), self.earliest_timer(idle)])
+        Monotonic::earliest([self.marker_deadline(), self.earliest_timer(is_idle)])
     }
 
     /// Runs a round of housekeeping during an idle period, and asserts that it does nothing.
@@ -121,9 +124,9 @@ impl Wal {
                 core.stats,
             )
         };
-        let before = effects(self);
+        let effects_before = effects(self);
         assert!(self.may_idle(), "new work must end the idle period of housekeeping");
         self.run_housekeeping(io, save);
-        assert_eq!(effects(self), before, "skipped housekeeping must have nothing to do");
+        assert_eq!(effects(self), effects_before, "skipped housekeeping must have nothing to do");
     }
 }

@@ -1,8 +1,9 @@
 //! The idle period of the WAL's housekeeping, during which event-loop ticks skip it.
 //!
-//! Entries, hints, batches and their completions change only the time and the end of the WAL, so an idle period has a
-//! limit for each of these two. Every other change ends it. Outside an idle period, housekeeping runs in every tick,
-//! which is always correct.
+//! Housekeeping is the work that no append waits for, such as checkpoints and reclaiming files. Ordinary traffic
+//! (entries, high-water marks, batches and their completions) affects it only by advancing the time and the end of the
+//! WAL, so an idle period has a time limit and an LSN limit. Every other change ends the period immediately. Outside
+//! an idle period, housekeeping runs in every tick, which is always correct.
 
 use tidelog_types::{Lsn, Monotonic};
 
@@ -13,7 +14,7 @@ pub(super) struct IdleLimits {
     pub(super) until: Monotonic,
     /// The idle period ends with the batch that reaches this LSN.
     pub(super) until_lsn: Lsn,
-    /// The deadline of housekeeping while the WAL is idle.
+    /// The deadline of housekeeping while no records are waiting for the disk.
     pub(super) idle_deadline: Option<Monotonic>,
     /// The deadline of housekeeping while records are waiting for the disk.
     pub(super) busy_deadline: Option<Monotonic>,

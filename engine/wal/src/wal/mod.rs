@@ -5,6 +5,9 @@
 //! the WAL was durable, so that recovery can tell corruption from a torn write. An idle WAL writes a *sync marker*, a
 //! batch without entries, to record this for its last batch.
 //!
+//! A caller tags each append with a *ticket* (a sequence number), which the WAL reports back once the batch is durable.
+//! *Hints* are records of the partitions' high-water marks, which are added to batches periodically.
+//!
 //! An error in a batch's write, or a device error while segments are prepared, fails the WAL: nothing more is reported
 //! until it is reopened.
 //!
@@ -58,11 +61,14 @@ use tidelog_types::{Clock, Generation, Index, Monotonic, PartitionId, Position};
 use wal_core::WalCore;
 
 /// The delay before a sync marker is retried after it found no room.
-const MARKER_RETRY: Duration = Duration::from_millis(100);
+const MARKER_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long closing waits for reads in flight before it abandons them.
 const READS_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The maximum number of wake-ups without a completion that [`Wal::close`] tolerates.
 const SPURIOUS_WAKEUPS_MAX: u32 = 10_000;
+
+/// The header flags of an ordinary batch, as opposed to a sync marker.
+const NO_FLAGS: u32 = 0;
 
 /// A callback that appends a partition's replica state to a checkpoint buffer.
 type SaveCallback<'s> = dyn FnMut(PartitionId, &mut Vec<u8>) + 's;
@@ -135,7 +141,7 @@ impl Wal {
             if now >= self.hints.next_at() {
                 self.hints.append_pending(&mut self.core);
             }
-            self.submit(io, 0);
+            self.submit(io, NO_FLAGS);
         }
         if self.core.idle_limits.has_expired(now) {
             self.run_housekeeping(io, save);
@@ -341,7 +347,7 @@ impl Wal {
 
     fn on_segment_checked(&mut self, file: FileId, result: Result<Output, IoError>) {
         self.core.segment_checked_at = Some(self.core.clock.now);
-        // The WAL itself may have removed a segment that is no longer active.
+        // The error matters only if the segment is still active, because the WAL itself may have removed it otherwise.
         if let Err(error) = result
             && error.kind == IoErrorKind::NotFound
             && file == self.core.active.file
@@ -443,7 +449,7 @@ impl Wal {
             if !self.core.failed {
                 if self.core.writes.is_empty() && !self.core.growing.is_empty() {
                     self.hints.append_pending(&mut self.core);
-                    self.submit(io, 0);
+                    self.submit(io, NO_FLAGS);
                 } else if self.core.is_idle()
                     && (!self.is_tail_confirmed || !self.hints.is_empty())
                     && !self.write_marker(io)
@@ -451,8 +457,8 @@ impl Wal {
                     break; // no room for a sync marker: nothing records that the last batch is durable, which is safe
                 }
             }
-            let busy = !self.core.failed && !self.core.is_idle();
-            if !busy || !self.wait(io, &mut outcome, until) {
+            let is_busy = !self.core.failed && !self.core.is_idle();
+            if !is_busy || !self.wait(io, &mut outcome, until) {
                 break;
             }
         }
@@ -481,9 +487,9 @@ impl Wal {
         for file in files {
             self.core.submit(io, PendingOp::CloseFile, Op::CloseFile { file });
         }
-        // A file with a read in flight is closed only when that read completes.
-        let until = io.clock().now.after(READS_WAIT_MAX);
-        while !self.core.operations.is_empty() && self.wait_until(io, &mut outcome, until) {}
+        // Bound this wait too, because a file with a read in flight is closed only when that read completes.
+        let close_deadline = io.clock().now.after(READS_WAIT_MAX);
+        while !self.core.operations.is_empty() && self.wait_until(io, &mut outcome, close_deadline) {}
         self.core.operations.clear();
         outcome
     }
@@ -500,6 +506,7 @@ impl Wal {
         true
     }
 
+    /// Like `wait_until`, but without a deadline it gives up only after too many wake-ups without a completion.
     fn wait(&mut self, io: &mut dyn Io, outcome: &mut CloseOutcome, until: Option<Monotonic>) -> bool {
         if let Some(until) = until {
             return self.wait_until(io, outcome, until);
@@ -536,22 +543,29 @@ impl Wal {
     /// Finishes the growing batch during recovery, and returns it with the operation that writes it.
     pub(crate) fn freeze(&mut self, flags: u32) -> (BatchExtent, Op) {
         let frozen = self.core.freeze(self.checkpoints.references(), flags);
-        (frozen.extent, self.register(&frozen.extent, frozen.pages, frozen.buffers))
+        (frozen.extent, self.register_batch(&frozen.extent, frozen.pages, frozen.buffers))
     }
 
     /// Makes the batch that was just finished the WAL's last batch, and returns the operation that writes it.
     #[inline]
-    fn register(&mut self, extent: &BatchExtent, pages: Vec<bytes::Bytes>, buffers: OffsetBuffers) -> Op {
+    fn register_batch(
+        &mut self,
+        extent: &BatchExtent,
+        pages: Vec<bytes::Bytes>,
+        buffers: OffsetBuffers,
+    ) -> Op {
         self.checkpoints.record_references(self.checkpoints.references(), extent.link, &self.core.active);
         self.reader.cache_batch(extent, buffers, self.core.durable, self.core.clock.now);
         self.core.advance(extent, pages)
     }
 
+    /// Finishes the growing batch with the given header flags, and submits its write.
     fn submit(&mut self, io: &mut dyn Io, flags: u32) {
         let FrozenBatch { extent, pages, buffers, tickets } =
             self.core.freeze(self.checkpoints.references(), flags);
-        let op = self.register(&extent, pages, buffers);
+        let op = self.register_batch(&extent, pages, buffers);
         let (seq, bytes, now) = (extent.link.seq, extent.bytes, self.core.clock.now);
+        // Only a batch with tickets counts as foreground traffic, because only then is a caller waiting for it.
         if self.core.writes.register(&extent, tickets, now) {
             self.rewriter.record_traffic(bytes, now);
         }
@@ -575,7 +589,7 @@ impl Wal {
         let class = if core.is_tight() && !frees_space { RecordClass::Bulk } else { RecordClass::Control };
         let may_roll = core.may_roll(class);
         if core.growing.is_empty() && !core.growing.fits_marker() && !(may_roll && core.roll()) {
-            self.marker_at = core.clock.now.after(MARKER_RETRY);
+            self.marker_at = core.clock.now.after(MARKER_RETRY_DELAY);
             return false;
         }
         self.submit(io, FLAG_MARKER);
@@ -637,7 +651,7 @@ impl Wal {
         }
         core.stats.syncs += 1;
         while let Some(batch) = core.writes.pop_durable() {
-            assert!(batch.end > core.durable, "batches become durable in order");
+            assert!(batch.end > core.durable, "batches must become durable in LSN order");
             core.durable = batch.end;
             core.durable_seq = batch.seq;
             core.slow.record_batch(batch.waiting_since, core.clock.now);

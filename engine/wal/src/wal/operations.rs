@@ -14,12 +14,13 @@ pub(super) enum PendingOp {
     Allocator,
     /// A read of entries. The job is boxed because it is large, and a value of this type is moved for every batch.
     Read(Box<ReadJob>),
+    /// Opening the file that a read needs.
     OpenForRead(Box<ReadJob>),
-    /// One of several extents of the read with this ID.
+    /// One of several extents (page-aligned byte ranges) of a read, given as the read's ID and the extent's start.
     ReadExtent(u64, Lsn),
-    /// A step of writing a segment's summary.
+    /// A step of writing a segment's summary (its on-disk index).
     WriteSummary,
-    /// A step of writing sorted segments.
+    /// A step of writing sorted segments (the output of a segment rewrite).
     WriteSorted,
     /// Reading back part of a checkpoint to verify it.
     VerifyCheckpoint,
@@ -35,8 +36,8 @@ pub(super) enum PendingOp {
 }
 
 impl PendingOp {
-    /// The cause to blame if a batch is slow while this operation runs. `is_filling` says whether a spare is being
-    /// zero-filled.
+    /// The cause to blame if a batch is slow while this operation runs. `is_filling` says whether the allocator is
+    /// writing zeros to a new segment file.
     pub(super) const fn slow_cause(&self, is_filling: bool) -> Option<SlowCause> {
         Some(match self {
             PendingOp::Batch(_)
@@ -70,7 +71,7 @@ impl PendingOp {
     }
 }
 
-/// The operations in flight, by token.
+/// The operations in flight, by token: the number in an operation's I/O tag, which its completion carries too.
 #[derive(Debug)]
 pub(super) struct Operations {
     /// Unordered. A linear search is fine, because the number of reads is bounded.
@@ -79,19 +80,19 @@ pub(super) struct Operations {
 }
 
 impl Operations {
-    /// Tokens include the WAL epoch, so that completions of an earlier epoch on the same ring are never mistaken for
-    /// this epoch's.
+    /// A token has the low 16 bits of the WAL epoch above a 40-bit counter. The epoch increases each time the WAL is
+    /// opened, so late completions from before a reopening on the same io_uring are not mistaken for this epoch's.
     pub(super) fn new(epoch: u64) -> Operations {
         Operations { pending: Vec::new(), next_token: (epoch & 0xffff) << 40 }
     }
 
-    /// Registers an operation that is about to be submitted, and returns its token.
+    /// Registers an operation that is about to be submitted, and returns the I/O tag with its token.
     #[inline]
     pub(super) fn register(&mut self, pending: PendingOp) -> IoTag {
-        let value = self.next_token;
+        let token = self.next_token;
         self.next_token += 1;
-        self.pending.push((value, pending));
-        IoTag::wal(value)
+        self.pending.push((token, pending));
+        IoTag::wal(token)
     }
 
     /// Removes and returns the operation with this token, or `None` if it does not belong to this WAL.
@@ -104,8 +105,8 @@ impl Operations {
         self.next_token
     }
 
-    pub(super) fn contains(&self, tag: u64) -> bool {
-        self.pending.iter().any(|(token, _)| *token == tag)
+    pub(super) fn contains(&self, completed_token: u64) -> bool {
+        self.pending.iter().any(|(token, _)| *token == completed_token)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -124,9 +125,9 @@ impl Operations {
 
     /// Stops tracking the reads. If there were any, returns the number of operations that were in flight before.
     pub(super) fn abandon_reads(&mut self) -> Option<usize> {
-        let before = self.pending.len();
+        let count_before = self.pending.len();
         self.pending.retain(|(_, pending)| !pending.is_read());
-        (self.pending.len() < before).then_some(before)
+        (self.pending.len() < count_before).then_some(count_before)
     }
 
     pub(super) fn clear(&mut self) {

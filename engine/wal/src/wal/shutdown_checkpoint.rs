@@ -3,7 +3,7 @@
 //! The next recovery then replays nothing, so corruption in the last batches can hide neither a vote nor which entries
 //! exist.
 
-use super::{SaveCallback, Wal};
+use super::{NO_FLAGS, SaveCallback, Wal};
 use crate::event::CloseOutcome;
 use crate::options::SHORT_EPOCH_BYTES_MAX;
 use core::time::Duration;
@@ -16,8 +16,9 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 impl Wal {
     /// Like [`Self::close_until`], but first writes a checkpoint. `save` is as for [`Self::flush_with_checkpoint`].
     ///
-    /// No checkpoint is written if disk space is short, or if the epoch is so short that the next recovery rewrites it
-    /// in full and frees its segment. A checkpoint would prevent that, so each restart would cost a segment.
+    /// No checkpoint is written if disk space is short, or if so little was written since the WAL was opened that the
+    /// next recovery rewrites all of it and frees its segment. A checkpoint would prevent that, so each restart would
+    /// cost a segment.
     pub fn close_with_checkpoint(
         &mut self,
         io: &mut dyn Io,
@@ -36,7 +37,7 @@ impl Wal {
                 &mut outcome,
             );
         }
-        // The sync marker that closing writes references the checkpoint.
+        // Closing writes a last batch without entries (a sync marker), whose header points recovery to the checkpoint.
         let close_outcome = self.close_until(io, until);
         outcome.events.extend(close_outcome.events);
         outcome.other_completions.extend(close_outcome.other_completions);
@@ -72,7 +73,7 @@ impl Wal {
                 self.checkpoints.append_next(&mut self.core);
             }
             if self.is_ready() {
-                self.submit(io, 0);
+                self.submit(io, NO_FLAGS);
             }
             self.checkpoints.submit_verify_read(&mut self.core, io);
             self.drive_allocator(io);

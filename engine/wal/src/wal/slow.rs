@@ -86,7 +86,7 @@ pub struct SlowBatchStats {
 #[derive(Debug, Default)]
 pub(super) struct SlowBatches {
     /// The moving average of the batch durations, or `None` before the first batch.
-    typical: Option<u64>,
+    typical_nanos: Option<u64>,
     /// The time at which the last batch completed.
     last_completed_at: Monotonic,
     /// Bit sets of the causes that have been present since the last batch completed, and that were present during that
@@ -94,7 +94,7 @@ pub(super) struct SlowBatches {
     current_causes: u16,
     previous_causes: u16,
     /// The longest event-loop tick since the last batch completed.
-    longest_tick: u64,
+    longest_tick_nanos: u64,
     /// Whether the last batch left no room for the next one.
     awaits_segment: bool,
     counts: [SlowBatchStats; SlowCause::ALL.len()],
@@ -109,7 +109,7 @@ impl SlowBatches {
     /// Records the time from the start of an event-loop tick to its flush.
     #[inline]
     pub(super) fn record_tick(&mut self, start: Monotonic, flush: Monotonic) {
-        self.longest_tick = self.longest_tick.max(flush.0.saturating_sub(start.0));
+        self.longest_tick_nanos = self.longest_tick_nanos.max(flush.0.saturating_sub(start.0));
     }
 
     /// Records that the batch which just completed left no room for the next one, so rejected records are waiting from
@@ -120,27 +120,27 @@ impl SlowBatches {
 
     /// Records the completion of a batch that got its first record at `started_at`.
     pub(super) fn record_batch(&mut self, started_at: Monotonic, now: Monotonic) {
-        let since =
+        let timed_from =
             if self.awaits_segment { self.last_completed_at } else { started_at.max(self.last_completed_at) };
-        let duration = now.0.saturating_sub(since.0);
-        let typical = self.typical.unwrap_or(duration);
-        let excess = duration.saturating_sub(typical);
-        if excess >= EXCESS_NANOS_MIN && duration > typical * SLOW_FACTOR {
-            let count = &mut self.counts[self.cause(excess) as usize];
+        let duration = now.0.saturating_sub(timed_from.0);
+        let typical_nanos = self.typical_nanos.unwrap_or(duration);
+        let excess_nanos = duration.saturating_sub(typical_nanos);
+        if excess_nanos >= EXCESS_NANOS_MIN && duration > typical_nanos * SLOW_FACTOR {
+            let count = &mut self.counts[self.cause(excess_nanos) as usize];
             count.batches += 1;
-            count.lost += Duration::from_nanos(excess);
+            count.lost += Duration::from_nanos(excess_nanos);
         }
         // Cap the sample, because a stall must not raise the average so far that it hides the slow batches after it.
-        let sample = duration.min((typical * SLOW_FACTOR).max(EXCESS_NANOS_MIN));
-        self.typical = Some((typical * (AVERAGE_WINDOW - 1) + sample) / AVERAGE_WINDOW);
+        let sample = duration.min((typical_nanos * SLOW_FACTOR).max(EXCESS_NANOS_MIN));
+        self.typical_nanos = Some((typical_nanos * (AVERAGE_WINDOW - 1) + sample) / AVERAGE_WINDOW);
         self.previous_causes = std::mem::take(&mut self.current_causes);
-        (self.last_completed_at, self.longest_tick, self.awaits_segment) = (now, 0, false);
+        (self.last_completed_at, self.longest_tick_nanos, self.awaits_segment) = (now, 0, false);
     }
 
-    fn cause(&self, excess: u64) -> SlowCause {
+    fn cause(&self, excess_nanos: u64) -> SlowCause {
         let is_present = |cause: &SlowCause| match cause {
             SlowCause::NoSegment => self.awaits_segment,
-            SlowCause::LongTick => self.longest_tick * 2 >= excess,
+            SlowCause::LongTick => self.longest_tick_nanos * 2 >= excess_nanos,
             _ => (self.current_causes | self.previous_causes) & cause.bit() != 0,
         };
         SlowCause::ALL.into_iter().find(is_present).unwrap_or(SlowCause::Device)
@@ -185,31 +185,31 @@ mod tests {
     #[test]
     fn cause_is_blamed_for_current_and_next_batch() {
         for (batches_between, cause) in [(0, "zero_fill"), (1, "zero_fill"), (2, "device")] {
-            let found = counts(|slow| {
+            let slow_counts = counts(|slow| {
                 slow.record_cause(SlowCause::Scrub);
                 slow.record_cause(SlowCause::ZeroFill);
                 (0..batches_between).for_each(|_| run_batch(slow, 0, 1));
                 run_batch(slow, 0, 11);
             });
-            assert_eq!(found, [(cause, 1, 10)]);
+            assert_eq!(slow_counts, [(cause, 1, 10)]);
         }
     }
 
     #[test]
     fn missing_segment_and_long_tick_take_precedence() {
-        let found = counts(|slow| {
+        let slow_counts = counts(|slow| {
             slow.record_cause(SlowCause::ZeroFill);
             slow.record_no_segment();
             run_batch(slow, 30, 1);
             slow.record_tick(slow.last_completed_at, slow.last_completed_at.after(MS * 5));
             run_batch(slow, 0, 11);
         });
-        assert_eq!(found, [("no_segment", 1, 30), ("long_turn", 1, 9)]);
+        assert_eq!(slow_counts, [("no_segment", 1, 30), ("long_turn", 1, 9)]);
     }
 
     #[test]
     fn lasting_slowdown_becomes_the_new_baseline() {
-        let found = counts(|slow| (0..1000).for_each(|_| run_batch(slow, 0, 10)));
-        assert!(matches!(found[..], [(_, 1..20, _)]), "{found:?}");
+        let slow_counts = counts(|slow| (0..1000).for_each(|_| run_batch(slow, 0, 10)));
+        assert!(matches!(slow_counts[..], [(_, 1..20, _)]), "{slow_counts:?}");
     }
 }

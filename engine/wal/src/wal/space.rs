@@ -1,5 +1,8 @@
 //! Disk space management: which segments the WAL reserves for control records, and when it rejects entries.
 //!
+//! *Control records* are records other than entries, such as votes and truncations. A *prepared* segment is
+//! preallocated but not yet in use: either the next segment or a *spare*.
+//!
 //! A disk counts as full when no further segment can be created and only the *reserve* of prepared segments is left:
 //! - one for control records or the next recovery, and one for the recovery after that;
 //! - up to two for segment rewrites, which fill them in order to free other segments;
@@ -17,14 +20,15 @@ use crate::wal::disk_pressure::DiskPressure;
 use tidelog_io::Space;
 use tidelog_types::Monotonic;
 
-/// On a full disk, one over this number of the last segment available to entries is left for work that frees space.
+/// On a full disk, entries leave at least the segment size divided by this number free in the active segment, for work
+/// that frees space.
 const RECLAIM_SHARE_DIVISOR: u64 = 4;
 /// The maximum number of segments reserved for segment rewrites. A smaller WAL reserves one for every
 /// `SEGMENTS_PER_REWRITE_SPARE` segments that it has.
 const REWRITE_SPARES_MAX: u64 = 2;
 const SEGMENTS_PER_REWRITE_SPARE: u64 = 4;
-/// The number of checkpoints that it takes to free a file. The WAL retains that many, and reserves room for as many
-/// more.
+/// The number of checkpoints that must be written before a file can be freed. The WAL retains that many checkpoints,
+/// and reserves room for the same number of new ones.
 const CHECKPOINTS_RESERVED: u64 = 2;
 
 impl Options {
@@ -45,7 +49,7 @@ impl Options {
 #[derive(Debug, Default)]
 pub(super) struct SpaceState {
     /// Whether entries are rejected.
-    full: bool,
+    is_full: bool,
     /// Whether a spare could not be created.
     is_exhausted: bool,
     /// The last free-space figures that the caller reported.
@@ -76,16 +80,18 @@ pub(super) struct SpaceUsage {
 impl SpaceState {
     /// Whether entries are rejected because there is no space.
     pub(super) const fn is_full(&self) -> bool {
-        self.full
+        self.is_full
     }
 
     /// The pressure on the disk of a WAL whose files take `file_bytes`.
     #[inline]
     pub(super) fn pressure(&self, options: &Options, file_bytes: u64) -> DiskPressure {
-        let free = self.free_bytes().unwrap_or(u64::MAX);
-        let garbage = options.interleaved_budget.min(file_bytes / 2);
-        let growth = garbage + self.checkpoint_reserve * options.segment_bytes;
-        DiskPressure::new(free, self.full || self.is_exhausted, options.needed_bytes(), growth)
+        let free_bytes = self.free_bytes().unwrap_or(u64::MAX);
+        // Without retaining more entries, the WAL may still grow by the garbage that builds up under load, and by its
+        // next checkpoints.
+        let garbage_bytes = options.interleaved_budget.min(file_bytes / 2);
+        let growth_bytes = garbage_bytes + self.checkpoint_reserve * options.segment_bytes;
+        DiskPressure::new(free_bytes, self.is_full || self.is_exhausted, options.needed_bytes(), growth_bytes)
     }
 
     /// Decides whether the disk is full, by comparing the prepared segments with the reserve. Returns whether that has
@@ -111,8 +117,8 @@ impl SpaceState {
             self.is_exhausted = false;
         }
         let is_rejecting = now < self.reject_until;
-        let full = is_rejecting || self.is_exhausted && !self.accepts_without_spare(options, usage);
-        std::mem::replace(&mut self.full, full) != full
+        let is_full = is_rejecting || self.is_exhausted && !self.accepts_without_spare(options, usage);
+        std::mem::replace(&mut self.is_full, is_full) != is_full
     }
 
     /// Whether entries are still accepted although no further segment can be created.
@@ -120,8 +126,9 @@ impl SpaceState {
         // The rest of the active segment must hold a batch of any size, and then the work that frees space: trims, and
         // two checkpoints as far as the reserve has no room for them.
         let batch_bytes_max = options.batch_bytes_max as u64;
-        let reserved = self.checkpoint_reserve * options.segment_bytes;
-        let checkpoints_bytes = (CHECKPOINTS_RESERVED * usage.checkpoint_bytes).saturating_sub(reserved);
+        let reserved_bytes = self.checkpoint_reserve * options.segment_bytes;
+        let checkpoints_bytes =
+            (CHECKPOINTS_RESERVED * usage.checkpoint_bytes).saturating_sub(reserved_bytes);
         let reclaim_bytes =
             checkpoints_bytes.max(options.segment_bytes / RECLAIM_SHARE_DIVISOR).max(2 * batch_bytes_max);
         usage.active_free_bytes >= batch_bytes_max + reclaim_bytes && usage.ready_segments >= self.reserve()
@@ -144,7 +151,7 @@ impl SpaceState {
 
     /// Whether housekeeping may be skipped, because neither time nor new batches can change whether the disk is full.
     pub(super) const fn may_idle(&self) -> bool {
-        !self.full && !self.is_exhausted
+        !self.is_full && !self.is_exhausted
     }
 
     /// Deducts the size of new files from the free space, until the next report.
@@ -162,6 +169,6 @@ impl SpaceState {
     /// The time until which entries are rejected because a batch write ran out of space, if that rejection is in
     /// effect.
     pub(super) fn rejection_deadline(&self, now: Monotonic) -> Option<Monotonic> {
-        (self.full && self.reject_until > now).then_some(self.reject_until)
+        (self.is_full && self.reject_until > now).then_some(self.reject_until)
     }
 }

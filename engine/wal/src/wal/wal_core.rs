@@ -4,6 +4,10 @@
 //! which everything is durable. It places records in batches, rolls to the next segment, and finishes batches. Reads,
 //! checkpoints, summaries, segment rewrites and scrubbing keep their own state and are passed the core, which does not
 //! depend on them.
+//!
+//! A *prepared* segment is preallocated but not yet in use: either the next segment or a *spare*. Disk space is *tight*
+//! when a full set of prepared segments would no longer fit. A record's [`RecordClass`] decides whether it may use the
+//! space that is reserved in each batch and among the prepared segments.
 
 use super::bad_files::{BadFile, BadFiles, is_access_error};
 use super::disk_pressure::DiskPressure;
@@ -36,6 +40,7 @@ use tidelog_types::{
 #[derive(Debug)]
 pub(crate) struct WalCore {
     pub(super) options: Options,
+    /// The WAL epoch, which increases each time the WAL is opened.
     pub(super) epoch: u64,
     pub(super) clock: Clock,
     /// The index of each partition.
@@ -53,13 +58,13 @@ pub(crate) struct WalCore {
     /// Prepares the next segment and the spares.
     pub(super) allocator: SegmentAllocator,
     pub(super) growing: GrowingBatch,
-    /// The last finished batch.
+    /// Identifies the last finished batch, to which the header of the next batch links.
     pub(super) link: BatchLink,
     /// Everything before this LSN is durable.
     pub(super) durable: Lsn,
     /// The sequence number of the last batch before `durable`.
     pub(super) durable_seq: u64,
-    /// The sequence number of the last durable batch whose tickets were reported.
+    /// The sequence number of the last durable batch whose tickets (the callers' IDs of writes) were reported.
     pub(super) reported_seq: u64,
     pub(super) writes: BatchWrites,
     pub(super) operations: Operations,
@@ -114,7 +119,7 @@ impl WalCore {
         link: BatchLink,
         clock: Clock,
     ) -> WalCore {
-        let first = active.clone();
+        let first_segment = active.clone();
         let mut core = WalCore {
             options,
             epoch,
@@ -144,7 +149,7 @@ impl WalCore {
             stats: Stats::default(),
             slow: SlowBatches::default(),
         };
-        core.activate(first);
+        core.activate(first_segment);
         core
     }
 
@@ -268,15 +273,16 @@ impl WalCore {
         GrowingBatch::room_when_empty(self.options.batch_bytes_max)
     }
 
-    /// Plans where records go in the growing batch. An empty batch rolls to the next segment if the active one is full.
+    /// Plans where records go in the growing batch. `span_count` is the number of spans that they may add to the
+    /// batch's footer, which lists its contents. An empty batch rolls to the next segment if the active one is full.
     #[inline]
     pub(super) fn plan_records(
         &mut self,
         shapes: impl Iterator<Item = RecordShape> + Clone,
-        spans: usize,
+        span_count: usize,
         class: RecordClass,
     ) -> Result<RecordPlacement, Busy> {
-        self.plan_with_roll_class(shapes, spans, class, class)
+        self.plan_with_roll_class(shapes, span_count, class, class)
     }
 
     /// Like [`Self::plan_records`], but `class` decides only about the reserved space in the batch, and `roll_class`
@@ -285,27 +291,27 @@ impl WalCore {
     pub(super) fn plan_with_roll_class(
         &mut self,
         shapes: impl Iterator<Item = RecordShape> + Clone,
-        spans: usize,
+        span_count: usize,
         class: RecordClass,
         roll_class: RecordClass,
     ) -> Result<RecordPlacement, Busy> {
-        if let Some(plan) = self.growing.plan(shapes.clone(), spans, class) {
+        if let Some(plan) = self.growing.plan(shapes.clone(), span_count, class) {
             return Ok(plan);
         }
-        self.plan_in_next_segment(shapes, spans, class, roll_class)
+        self.plan_in_next_segment(shapes, span_count, class, roll_class)
     }
 
     fn plan_in_next_segment(
         &mut self,
         shapes: impl Iterator<Item = RecordShape>,
-        spans: usize,
+        span_count: usize,
         class: RecordClass,
         roll_class: RecordClass,
     ) -> Result<RecordPlacement, Busy> {
         let mut reason = WalBusyReason::BatchFull;
         if self.growing.is_empty() && self.growing.limit() < self.options.batch_bytes_max {
             if self.may_roll(roll_class) && self.roll() {
-                if let Some(plan) = self.growing.plan(shapes, spans, class) {
+                if let Some(plan) = self.growing.plan(shapes, span_count, class) {
                     return Ok(plan);
                 }
             } else {
@@ -320,9 +326,10 @@ impl WalCore {
     pub(super) fn roll(&mut self) -> bool {
         self.idle_limits.expire();
         let Some(next) = self.allocator.roll() else { return false };
-        let stored = self.stats.payload_bytes
+        let stored_payload_bytes = self.stats.payload_bytes
             - std::mem::replace(&mut self.payload_bytes_at_roll, self.stats.payload_bytes);
-        self.files.update_stats(self.active.base(), |contents| contents.stored_bytes = stored);
+        self.files.update_stats(self.active.base(), |stats| stats.stored_bytes = stored_payload_bytes);
+        // The size limit of 0 is a placeholder, which `activate` replaces.
         self.growing.start_at(next.header.start(), 0);
         self.activate(next);
         true
@@ -339,11 +346,12 @@ impl WalCore {
     /// Sets the size limit of the empty growing batch.
     fn reset_batch_limit(&mut self) {
         let lsn = self.growing.lsn;
-        let remaining = self.active.header.end().0 - lsn.0;
-        self.growing.start_at(lsn, (remaining as usize).min(self.options.batch_bytes_max));
+        let remaining_bytes = self.active.header.end().0 - lsn.0;
+        self.growing.start_at(lsn, (remaining_bytes as usize).min(self.options.batch_bytes_max));
     }
 
-    /// Finishes the growing batch, whose header references `checkpoints`. The caller must call [`Self::advance`] next.
+    /// Finishes the growing batch, whose header references `checkpoints` (the newest and the older one). The caller
+    /// must call [`Self::advance`] next.
     #[inline]
     pub(super) fn freeze(&mut self, checkpoints: (Lsn, Lsn), flags: u32) -> FrozenBatch {
         let identity = BatchIdentity {
@@ -431,9 +439,9 @@ impl WalCore {
 
     /// The state that determines how many spares the allocator maintains.
     pub(super) fn spare_demand(&self) -> SpareDemand {
-        let budget = usize::try_from(self.options.interleaved_budget / self.options.segment_bytes);
+        let budget_segments = usize::try_from(self.options.interleaved_budget / self.options.segment_bytes);
         SpareDemand {
-            live_segments: self.files.counts().0.min(budget.unwrap_or(usize::MAX)),
+            live_segments: self.files.counts().0.min(budget_segments.unwrap_or(usize::MAX)),
             is_tight: self.is_tight(),
             ready_min: if self.disk_pressure().is_short() { 1 + self.space.reserve() } else { 0 },
         }
@@ -443,7 +451,9 @@ impl WalCore {
 
     pub(super) fn record_bad_file(&mut self, file: BadFile) {
         // A summary is not in the table, so nothing is marked for it. A segment rewrite scans the segment instead.
-        file.base.into_iter().for_each(|base| self.files.update_stats(base, |it| it.is_inaccessible = true));
+        file.base
+            .into_iter()
+            .for_each(|base| self.files.update_stats(base, |stats| stats.is_inaccessible = true));
         self.bad_files.insert(file, self.clock.now);
         self.idle_limits.expire();
     }
@@ -473,7 +483,7 @@ impl WalCore {
             tracing::info!(file = %file.path.display(), "the file is accessible again, or was deleted");
             file.base
                 .into_iter()
-                .for_each(|base| self.files.update_stats(base, |it| it.is_inaccessible = false));
+                .for_each(|base| self.files.update_stats(base, |stats| stats.is_inaccessible = false));
         }
     }
 
@@ -496,7 +506,7 @@ impl WalCore {
         true
     }
 
-    /// The `Moved` marker that precedes `count` copies.
+    /// The `Moved` marker, which tells replay that the next `count` records are copies of existing entries.
     pub(super) fn moved_marker(&self, count: usize) -> RecordHeader {
         RecordHeader {
             index: Index(count as u64),
@@ -513,6 +523,7 @@ impl WalCore {
         let log = self.partitions.get_or_create(header.partition);
         log.relocate(header, lsn.plus(offset as u64), lsn, &mut self.files);
         // Copies and new entries never share a footer span, because a corrupt batch is replayed from its spans.
+        // `(0, 0)` means that the partition has no span that its next record may extend.
         log.footer_span = (0, 0);
         let (partition, generation, index) = (header.partition, header.generation, header.index);
         let span = EntrySpan { partition, generation, index, offset, kind: header.kind };
@@ -522,7 +533,7 @@ impl WalCore {
         self.stats.moved_bytes += encoded.len() as u64;
     }
 
-    /// Control records that repeat a partition's hard state and marks.
+    /// Control records that repeat a partition's hard state, snapshot mark and low-water mark.
     pub(super) fn state_records(&self, partition: PartitionId) -> Vec<RecordHeader> {
         let Some(log) = self.partitions.get(partition) else { return Vec::new() };
         let mut records = Vec::new();

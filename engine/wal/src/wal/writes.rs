@@ -13,18 +13,19 @@ pub(super) struct BatchWrite {
     /// The batch's start and end LSNs.
     pub(super) lsn: Lsn,
     pub(super) end: Lsn,
+    /// The callers' sequence numbers for the writes in this batch, which are reported back once it is durable.
     pub(super) tickets: Vec<(PartitionId, Ticket)>,
     submitted_at: Monotonic,
     /// The time since which its first record has been waiting.
     pub(super) waiting_since: Monotonic,
-    done: bool,
+    has_succeeded: bool,
 }
 
 /// All submitted batches that are not durable yet.
 #[derive(Debug, Default)]
 pub(super) struct BatchWrites {
     in_flight: VecDeque<BatchWrite>,
-    /// The time of the event-loop tick in which the growing batch got its first record.
+    /// The time of the event-loop tick in which the growing batch (the next one to be written) got its first record.
     growing_since: Option<Monotonic>,
     /// The duration of the write that completed last, in nanoseconds.
     last_duration_nanos: u64,
@@ -74,7 +75,7 @@ impl BatchWrites {
             tickets,
             submitted_at: now,
             waiting_since: self.growing_since.take().unwrap_or(now),
-            done: false,
+            has_succeeded: false,
         });
         has_tickets
     }
@@ -94,7 +95,7 @@ impl BatchWrites {
     /// Marks the write of the batch `seq` as successful. Returns whether it was in flight.
     pub(super) fn mark_succeeded(&mut self, seq: u64, now: Monotonic) -> bool {
         let Some(write) = self.find(seq) else { return false };
-        write.done = true;
+        write.has_succeeded = true;
         self.last_duration_nanos = now.0.saturating_sub(write.submitted_at.0);
         true
     }
@@ -102,7 +103,7 @@ impl BatchWrites {
     /// Removes and returns the oldest batch if its write has succeeded. That batch and all earlier ones are then
     /// durable.
     pub(super) fn pop_durable(&mut self) -> Option<BatchWrite> {
-        if self.in_flight.front()?.done { self.in_flight.pop_front() } else { None }
+        if self.in_flight.front()?.has_succeeded { self.in_flight.pop_front() } else { None }
     }
 
     pub(super) fn clear(&mut self) {

@@ -1,26 +1,35 @@
 //! Files that cannot be opened or deleted: the WAL reports them, and keeps working with all other files.
+//!
+//! A WAL directory has four kinds of files:
+//! - segments (`.wal`);
+//! - *summaries* (`.summary`), the on-disk indexes of old segments;
+//! - *sorted segments* (`.sorted`), into which a *segment rewrite* copies live entries so that it can free their old
+//!   segments;
+//! - *spares* (`free-*`), which are kept ready to become new segments.
 
 use crate::common::{NODE, SyntheticHarness};
 use tidelog_sim::FileAccess;
 use tidelog_wal::Options;
 
-const SEGMENT: u64 = 256 << 10;
+const SEGMENT_BYTES: u64 = 256 << 10;
 
 /// A WAL with sorted segments and old segments, in which the entries of the small log 0 are interleaved with those of
 /// log 1.
 fn aged_wal() -> SyntheticHarness {
-    let options = Options { interleaved_budget: 4 * SEGMENT, ..SyntheticHarness::options(SEGMENT) };
+    let options =
+        Options { interleaved_budget: 4 * SEGMENT_BYTES, ..SyntheticHarness::options(SEGMENT_BYTES) };
     let mut harness =
         SyntheticHarness::new(1, options, |partition, _| if partition == 0 { 200 } else { 3000 });
     while harness.stats().rewrites < 2 {
         harness.write([0, 1, 2, 1, 2, 1, 2]);
     }
-    // The sources of the segment rewrites are reclaimed after two checkpoints.
+    // The segments that the rewrites have copied are reclaimed only after two more checkpoints.
     harness.idle_secs(4);
     harness
 }
 
-/// Writes and trims 30 segments, each of which needs a segment rewrite before it is freed.
+/// Writes and trims 30 segments, and checks that their space is reclaimed. Each segment needs a rewrite before it is
+/// freed, because it also has entries of log 0, which is not trimmed.
 fn churn(harness: &mut SyntheticHarness) {
     for _ in 0..160 {
         harness.write([0].into_iter().chain([1; 15]));
@@ -36,6 +45,7 @@ fn churn(harness: &mut SyntheticHarness) {
     assert_eq!(harness.corrupt, [].into(), "an inaccessible file is not corrupt");
 }
 
+/// The files that the WAL currently reports as inaccessible.
 fn reported_files(harness: &SyntheticHarness) -> Vec<String> {
     harness.wal.bad_files().map(|file| file.path.display().to_string()).collect()
 }
@@ -44,7 +54,8 @@ fn all_files(harness: &SyntheticHarness) -> Vec<String> {
     harness.world.files(NODE).into_iter().map(|(path, _)| path).collect()
 }
 
-/// Regression test: every segment rewrite began with this segment and was abandoned, so no space was reclaimed.
+/// Regression test: every segment rewrite began with the segment whose summary could not be opened, and was abandoned,
+/// so no space was reclaimed.
 #[test]
 fn unopenable_summary_is_replaced() {
     let mut harness = aged_wal();
@@ -62,7 +73,8 @@ fn unopenable_summary_is_replaced() {
 
 #[test]
 fn rewrites_skip_unopenable_file_until_it_is_fixed() {
-    // The file is first encountered by a segment rewrite, by recovery or by the scrubber.
+    // The file is first encountered by a segment rewrite, by recovery or by the scrubber (which reads all files in the
+    // background).
     for (extension, restarts, scrub_rate) in [(".wal", 0, 0), (".wal", 2, 0), (".sorted", 0, 64 << 20)] {
         let mut harness = aged_wal();
         // The shortest file has entries of log 0, which is never trimmed.
@@ -75,6 +87,7 @@ fn rewrites_skip_unopenable_file_until_it_is_fixed() {
         churn(&mut harness);
         assert_eq!(reported_files(&harness), std::slice::from_ref(file));
         assert!(harness.world.set_access(NODE, file, FileAccess::Full));
+        // The WAL retries an inaccessible file every ten seconds.
         harness.idle_secs(11);
         assert_eq!(reported_files(&harness), [""; 0]);
         harness.crash_and_check();
@@ -84,7 +97,7 @@ fn rewrites_skip_unopenable_file_until_it_is_fixed() {
 #[test]
 fn undeletable_file_costs_only_its_space() {
     for (pattern, restarts) in
-        [".wal", ".summary", ".sorted", "free-"].into_iter().flat_map(|it| [(it, 0), (it, 1)])
+        [".wal", ".summary", ".sorted", "free-"].into_iter().flat_map(|pattern| [(pattern, 0), (pattern, 1)])
     {
         let mut harness = aged_wal();
         let file = all_files(&harness).into_iter().filter(|path| path.contains(pattern)).min().unwrap();
@@ -98,6 +111,7 @@ fn undeletable_file_costs_only_its_space() {
             harness.idle_secs(5);
         }
         assert!(harness.world.set_access(NODE, &file, FileAccess::Full));
+        // The WAL retries an inaccessible file every ten seconds.
         harness.idle_secs(11);
         assert!(
             reported_files(&harness).is_empty() && !all_files(&harness).contains(&file),

@@ -1,4 +1,8 @@
 //! An idle log next to a busy log. Segments are reclaimed out of order, and the idle log is copied at most once.
+//!
+//! A *cold* segment is an old segment that the idle log keeps alive. The reclaimed segments after it leave a *gap* in
+//! the WAL. If the logs are interleaved, a *segment rewrite* copies the idle log's entries, so that their segments can
+//! be freed. The *scrubber* reads the WAL in the background to find corruption, and `verify` does so offline.
 
 use crate::common::{
     DIR, ModelHarness, NODE, SeedGuard, SyntheticHarness, batches, seeds, segments, tiny_options,
@@ -7,68 +11,77 @@ use std::time::Duration;
 use tidelog_sim::{CrashPoint, Random};
 use tidelog_wal::Options;
 
-const IDLE: u64 = 7;
-const BUSY: u64 = 0;
+// The partition ids of the two logs.
+const IDLE_LOG: u64 = 7;
+const BUSY_LOG: u64 = 0;
 
-const SEGMENT: u64 = 2 << 20;
+const SEGMENT_BYTES: u64 = 2 << 20;
+/// The size of an entry of `synthetic_wal`, including its header of 64 bytes.
+const ENTRY_BYTES: u64 = 8 << 10;
 
-/// A WAL for entries of 8 KiB, whose budget for interleaved segments is never reached.
+/// A WAL for entries of 8 KiB, in which no segment is rewritten merely because its partitions are interleaved.
 fn synthetic_wal() -> SyntheticHarness {
     SyntheticHarness::new(
         1,
-        Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(SEGMENT) },
-        |_, _| 8128,
+        Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(SEGMENT_BYTES) },
+        |_, _| ENTRY_BYTES as usize - 64,
     )
 }
 
 /// Appends to both logs, and trims the busy one.
-fn synthetic_step(harness: &mut SyntheticHarness, idle: usize, busy: usize) {
-    harness.write([[IDLE].repeat(idle), [BUSY].repeat(busy)].concat());
-    harness.trim(BUSY, harness.last_index(BUSY));
+fn synthetic_step(harness: &mut SyntheticHarness, idle_entries: usize, busy_entries: usize) {
+    harness.write([[IDLE_LOG].repeat(idle_entries), [BUSY_LOG].repeat(busy_entries)].concat());
+    harness.trim(BUSY_LOG, harness.last_index(BUSY_LOG));
 }
 
 /// The idle log fills sixteen segments, like 1 GiB with the default segment size. It is written either alone or
 /// interleaved with the busy log.
 #[test]
 fn idle_log_has_bounded_space_overhead_and_is_copied_at_most_once() {
-    for (busy, copies) in [(0, 0), (16, 1)] {
+    for (busy_entries, copies_max) in [(0, 0), (16, 1)] {
         let mut harness = synthetic_wal();
-        let live = 16 * SEGMENT;
-        (0..live / (16 << 13)).for_each(|_| synthetic_step(&mut harness, 16, busy));
+        let live_bytes = 16 * SEGMENT_BYTES;
+        (0..live_bytes / (16 * ENTRY_BYTES)).for_each(|_| synthetic_step(&mut harness, 16, busy_entries));
         harness.idle_secs(10);
         let mut peak_bytes = 0;
+        // Each round writes one segment of the busy log. The first half of the rounds is a warm-up.
         for round in 0..60 {
-            (0..SEGMENT / (3 << 13)).for_each(|_| synthetic_step(&mut harness, 0, 3));
+            (0..SEGMENT_BYTES / (3 * ENTRY_BYTES)).for_each(|_| synthetic_step(&mut harness, 0, 3));
             peak_bytes = if round < 30 { 0 } else { peak_bytes.max(harness.world.disk_used(NODE)) };
         }
         let stats = harness.wal.stats();
-        // The busy log takes two segments indexed in memory, two that wait for checkpoints, and the prepared segments.
+        // The idle log may take a quarter more than its size. The eight further segments are for the busy log: the two
+        // newest segments, two that cannot be freed before later checkpoints, and the segments that are prepared for
+        // future writes.
         assert!(
-            peak_bytes <= live + live / 4 + 8 * SEGMENT,
-            "{busy}: {} segments; {stats:?}",
-            peak_bytes / SEGMENT
+            peak_bytes <= live_bytes + live_bytes / 4 + 8 * SEGMENT_BYTES,
+            "{busy_entries} busy entries per step: {} segments; {stats:?}",
+            peak_bytes / SEGMENT_BYTES
         );
-        assert!(stats.rewrite_written_bytes <= copies * live + SEGMENT / 4, "{busy}: {stats:?}");
+        assert!(
+            stats.rewrite_written_bytes <= copies_max * live_bytes + SEGMENT_BYTES / 4,
+            "{busy_entries} busy entries per step: {stats:?}"
+        );
     }
 }
 
 /// Appends to both logs and trims the busy one. Returns `false` if the node is down.
-fn step(harness: &mut ModelHarness, idle: usize, busy: usize) -> bool {
-    for id in [IDLE].repeat(idle).into_iter().chain([BUSY].repeat(busy)) {
+fn step(harness: &mut ModelHarness, idle_entries: usize, busy_entries: usize) -> bool {
+    for id in [IDLE_LOG].repeat(idle_entries).into_iter().chain([BUSY_LOG].repeat(busy_entries)) {
         if harness.is_running() && harness.append_entry(id, &[id as u8; 4000]).is_err() {
             harness.idle_for(Duration::from_millis(3));
         }
     }
-    let last = harness.partition(BUSY).last().index.0;
+    let last = harness.partition(BUSY_LOG).last().index.0;
     if harness.is_running() {
-        harness.set_high_water(BUSY, last);
-        let _ = harness.append_low_water(BUSY, last);
+        harness.set_high_water(BUSY_LOG, last);
+        let _ = harness.append_low_water(BUSY_LOG, last);
     }
-    harness.drain();
+    harness.wait_until_durable();
     harness.is_running()
 }
 
-/// A WAL with one dense segment of the idle log, followed by a gap of many reclaimed segments.
+/// A WAL with one segment that the idle log fills, followed by a gap of many reclaimed segments.
 fn wal_with_gap(options: Options) -> ModelHarness {
     let mut harness = ModelHarness::opened(1, options);
     while harness.wal().stats().segments < 2 {
@@ -81,13 +94,14 @@ fn wal_with_gap(options: Options) -> ModelHarness {
     harness
 }
 
+/// A read needs only the segment's summary (its on-disk index) and the entry, and the summary is never replaced.
 #[test]
 fn summary_of_cold_segment_is_retained() {
     let mut harness = wal_with_gap(Options { cache_bytes_max: 0, ..tiny_options() });
     for _ in 0..2 {
-        let before = harness.wal().stats().disk_reads;
-        harness.read(IDLE, 1, 1, 1).unwrap();
-        assert!(harness.wal().stats().disk_reads - before <= 2);
+        let reads_before = harness.wal().stats().disk_reads;
+        harness.read(IDLE_LOG, 1, 1, 1).unwrap();
+        assert!(harness.wal().stats().disk_reads - reads_before <= 2);
         harness.idle_for(Duration::from_millis(50));
         assert_eq!(harness.wal().scrub_stats().rewritten, 0);
         harness.crash_and_reopen();
@@ -97,7 +111,7 @@ fn summary_of_cold_segment_is_retained() {
 /// For a segment before a gap, no later batch records where its batches end.
 #[test]
 fn scrub_and_verify_detect_exactly_the_batches_lost_before_gap() {
-    let scrub = |harness: &mut ModelHarness| {
+    let open_and_scrub = |harness: &mut ModelHarness| {
         harness.options.scrub_rate = 64 << 20;
         harness.open().unwrap();
         harness.idle_for(Duration::from_secs(1));
@@ -106,19 +120,25 @@ fn scrub_and_verify_detect_exactly_the_batches_lost_before_gap() {
     let mut harness = wal_with_gap(tiny_options());
     harness.close();
     assert_eq!(harness.verify().unwrap().findings, []);
-    scrub(&mut harness);
+    open_and_scrub(&mut harness);
     assert_eq!(harness.wal().scrub_stats().last_corruption, "");
     harness.close();
-    let cold = segments(&harness)[0].clone();
+    let cold_segment = segments(&harness)[0].clone();
+    // Zero the cold segment from its fourth batch on.
     let (_, offset, _) = batches(&mut harness)[3].clone();
-    harness.world.write_raw(NODE, &cold, offset, &vec![0; (harness.options.segment_bytes - offset) as usize]);
+    harness.world.write_raw(
+        NODE,
+        &cold_segment,
+        offset,
+        &vec![0; (harness.options.segment_bytes - offset) as usize],
+    );
     let report = harness.verify().unwrap();
     assert!(report.is_corrupt() && report.lost > 0, "{report:?}");
     harness.compares_with_verifier = false;
-    scrub(&mut harness);
+    open_and_scrub(&mut harness);
     assert_eq!(harness.lost.len() as u64, report.lost);
     harness.repair_lost();
-    assert!(harness.check_all());
+    assert!(harness.check_all_entries());
 }
 
 /// Power fails at random while the idle log is rewritten and segments are reclaimed out of order.
@@ -143,13 +163,16 @@ fn idle_log_next_to_busy_log_survives_random_crashes() {
             while step(&mut harness, 0, 10) {}
             rewrites += harness.wal().stats().rewrites;
             harness.open().unwrap();
-            assert!(harness.check_all());
-            let bases: Vec<_> = segments(&harness)
+            assert!(harness.check_all_entries());
+            // A segment is named after its position in the WAL, in 16 hex digits.
+            let segment_positions: Vec<_> = segments(&harness)
                 .iter()
-                .map(|f| u64::from_str_radix(&f[DIR.len() + 1..][..16], 16).unwrap())
+                .map(|path| u64::from_str_radix(&path[DIR.len() + 1..][..16], 16).unwrap())
                 .collect();
-            gaps +=
-                bases.windows(2).filter(|pair| pair[1] - pair[0] > 8 * harness.options.segment_bytes).count();
+            gaps += segment_positions
+                .windows(2)
+                .filter(|pair| pair[1] - pair[0] > 8 * harness.options.segment_bytes)
+                .count();
         }
     }
     assert!(rewrites > 0 && gaps > 3, "{rewrites} rewrites, {gaps} gaps");
@@ -160,13 +183,13 @@ fn idle_log_next_to_busy_log_survives_random_crashes() {
 fn small_disk_reclaims_segments_after_idle_log() {
     let mut harness = synthetic_wal();
     (0..40).for_each(|_| synthetic_step(&mut harness, 16, 0));
-    harness.world.set_capacity(NODE, Some(harness.world.disk_used(NODE) + 4 * SEGMENT));
+    harness.world.set_capacity(NODE, Some(harness.world.disk_used(NODE) + 4 * SEGMENT_BYTES));
     for _ in 0..300 {
         harness.wal.record_space(harness.world.disk_space(NODE).unwrap());
         synthetic_step(&mut harness, 0, 16);
     }
     let stats = harness.wal.stats();
-    assert!(stats.reclaimed > 10 && stats.rewrite_written_bytes < SEGMENT / 2, "{stats:?}");
+    assert!(stats.reclaimed > 10 && stats.rewrite_written_bytes < SEGMENT_BYTES / 2, "{stats:?}");
 }
 
 /// Regression test: without the next segment, the scrubber did not know where a segment's batches end.
@@ -174,12 +197,12 @@ fn small_disk_reclaims_segments_after_idle_log() {
 fn scrub_reports_corrupt_header_of_last_batch_before_gap() {
     let mut harness = wal_with_gap(tiny_options());
     harness.close();
-    let cold = segments(&harness)[0].clone();
-    let (_, offset, _) = batches(&mut harness).into_iter().rfind(|batch| batch.0 == cold).unwrap();
-    assert!(harness.world.flip_bit(NODE, &cold, offset + 1));
+    let cold_segment = segments(&harness)[0].clone();
+    let (_, offset, _) = batches(&mut harness).into_iter().rfind(|(file, ..)| *file == cold_segment).unwrap();
+    assert!(harness.world.flip_bit(NODE, &cold_segment, offset + 1));
     (harness.options.scrub_rate, harness.compares_with_verifier) = (64 << 20, false);
     harness.open().unwrap();
     harness.idle_for(Duration::from_secs(1));
-    let last = &harness.wal().scrub_stats().last_corruption;
-    assert!(last.starts_with(&format!("{cold}: byte {offset}: ")), "{last}");
+    let last_corruption = &harness.wal().scrub_stats().last_corruption;
+    assert!(last_corruption.starts_with(&format!("{cold_segment}: byte {offset}: ")), "{last_corruption}");
 }

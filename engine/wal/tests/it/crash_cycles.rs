@@ -1,4 +1,9 @@
-//! Cycles of crash and recovery. Everything acknowledged survives, and nothing appears that was not appended.
+//! Cycles of crash and recovery. Everything acknowledged survives, and nothing appears that was not appended. The
+//! harness checks this at each `open`, by comparing the WAL with a model.
+//!
+//! A *crash point* is a power loss before, during or after one disk operation. A batch is *known durable* if a later
+//! batch records that it was fsynced. Each recovery begins a new *WAL epoch* in a new segment, and rewrites there the
+//! batches at the tail that are not known durable.
 
 use crate::common;
 use crate::common::{
@@ -7,7 +12,11 @@ use crate::common::{
 use std::time::Duration;
 use tidelog_io::IoErrorKind;
 use tidelog_sim::{CrashPoint, DiskFault, DiskFaults, Random, Rate};
+use tidelog_wal::format::BATCHES_START;
 use tidelog_wal::{OpenError, Options};
+
+/// The index and generation (Raft term) of the configuration entry that added a replica. They identify the replica.
+const ADDED_AT: (u64, u64) = (5, 1);
 
 #[test]
 fn entries_are_read_back_after_clean_close() {
@@ -17,26 +26,27 @@ fn entries_are_read_back_after_clean_close() {
     for i in 0..40u32 {
         harness.append_entry(u64::from(i % 3), &vec![i as u8; 700]).unwrap();
         if i % 4 == 0 {
-            harness.drain();
+            harness.wait_until_durable();
         }
     }
-    harness.drain();
-    harness.check_all();
+    harness.wait_until_durable();
+    harness.check_all_entries();
     let report = harness.reopen();
     assert!(!report.fresh);
     assert_eq!(report.findings, []);
     assert_eq!(report.rewritten, 0, "a cleanly closed WAL is known durable to its end");
-    harness.check_all();
+    harness.check_all_entries();
 }
 
-/// Regression test: ten times a second, a WAL under load wrote a batch that held only high-water marks.
+/// Regression test: ten times a second, a WAL under load wrote a batch that held only high-water marks (commit
+/// indexes).
 #[test]
 fn high_water_marks_get_no_separate_batch_under_load() {
     let mut harness = ModelHarness::opened(
         1,
         Options { checkpoint_every: 1 << 30, segment_bytes: 64 << 20, ..tiny_options() },
     );
-    let (start, before) = (harness.time(), harness.wal().stats().batches);
+    let (start, batches_before) = (harness.time(), harness.wal().stats().batches);
     let mut entries = 0;
     while harness.time().since(start) < Duration::from_secs(1) {
         harness.write(0, &[7; 100]);
@@ -44,29 +54,31 @@ fn high_water_marks_get_no_separate_batch_under_load() {
         harness.set_high_water(0, entries);
         harness.tick();
     }
-    assert_eq!(harness.wal().stats().batches - before, entries);
-    let before = harness.wal().stats().batches;
+    assert_eq!(harness.wal().stats().batches - batches_before, entries);
+    let batches_before = harness.wal().stats().batches;
     harness.idle_for(Duration::from_secs(1));
     assert_eq!(
-        harness.wal().stats().batches - before,
+        harness.wal().stats().batches - batches_before,
         1,
         "an idle WAL writes the marks in one batch, which also records that its end is durable"
     );
 }
 
-/// Regression test (simulation seed 95012). Recovery rewrote the snapshot point but not the `Joined` record before it,
-/// so the next recovery mistook the replica for its predecessor, which had left.
+/// Regression test (simulation seed 95012). Recovery rewrote the snapshot point (the record that moves the start of the
+/// log) but not the `Joined` record before it, so the next recovery mistook the replica for its predecessor, which had
+/// left.
 #[test]
 fn joined_replica_with_snapshot_point_keeps_identity_across_restarts() {
     let mut harness = ModelHarness::opened(1, no_checkpoint_options());
     harness.append_hard_state(0, 1, 0).unwrap();
     harness.write(0, &[1; 100]);
-    harness.join(0, (5, 1)).unwrap();
-    harness.append_snapshot_point(0, 9, false, &[7; 50]).unwrap();
-    harness.drain();
+    harness.join(0, ADDED_AT).unwrap();
+    let keeps_entries = false;
+    harness.append_snapshot_point(0, 9, keeps_entries, &[7; 50]).unwrap();
+    harness.wait_until_durable();
     for restart in 1..4 {
         harness.crash_and_reopen();
-        assert_eq!(harness.partition(0).added_at, (5, 1), "restart {restart}");
+        assert_eq!(harness.partition(0).added_at, ADDED_AT, "restart {restart}");
     }
 }
 
@@ -75,12 +87,12 @@ fn joined_replica_with_snapshot_point_keeps_identity_across_restarts() {
 fn replica_that_joined_and_left_keeps_identity_across_restarts() {
     let mut harness = ModelHarness::opened(1, no_checkpoint_options());
     harness.append_hard_state(0, 1, 0).unwrap();
-    harness.join(0, (5, 1)).unwrap();
+    harness.join(0, ADDED_AT).unwrap();
     harness.leave(0).unwrap();
-    harness.drain();
+    harness.wait_until_durable();
     for restart in 1..4 {
         harness.crash_and_reopen();
-        assert_eq!(harness.partition(0).added_at, (5, 1), "restart {restart}");
+        assert_eq!(harness.partition(0).added_at, ADDED_AT, "restart {restart}");
     }
 }
 
@@ -88,18 +100,18 @@ fn replica_that_joined_and_left_keeps_identity_across_restarts() {
 /// idle time.
 fn script(harness: &mut ModelHarness) {
     let steps: [fn(&mut ModelHarness); 12] = [
-        |r| _ = r.append_entry(0, &[1; 300]),
-        |r| _ = r.append_entry(1, &[2; 900]),
-        |r| r.flush(),
-        |r| _ = r.append_entry(0, &[3; 2000]),
-        |r| _ = r.append_hard_state(1, 3, 2),
-        |r| r.drain(),
-        |r| _ = r.append_records(1, &[(2, vec![4; 50]), (3, vec![5; 5000])]),
-        |r| r.drain(),
-        |r| _ = r.truncate(1, 1).and_then(|()| r.append_records(1, &[(3, vec![6; 70])])),
-        |r| r.set_high_water(0, 1),
-        |r| r.drain(),
-        |r| r.idle_for(Duration::from_millis(120)),
+        |harness| _ = harness.append_entry(0, &[1; 300]),
+        |harness| _ = harness.append_entry(1, &[2; 900]),
+        |harness| harness.flush(),
+        |harness| _ = harness.append_entry(0, &[3; 2000]),
+        |harness| _ = harness.append_hard_state(1, 3, 2),
+        |harness| harness.wait_until_durable(),
+        |harness| _ = harness.append_records(1, &[(2, vec![4; 50]), (3, vec![5; 5000])]),
+        |harness| harness.wait_until_durable(),
+        |harness| _ = harness.truncate(1, 1).and_then(|()| harness.append_records(1, &[(3, vec![6; 70])])),
+        |harness| harness.set_high_water(0, 1),
+        |harness| harness.wait_until_durable(),
+        |harness| harness.idle_for(Duration::from_millis(120)),
     ];
     for step in steps {
         if !harness.is_running() {
@@ -117,14 +129,26 @@ fn rolling_script(harness: &mut ModelHarness) {
         }
         let _ = harness.append_entry(u64::from(i % 2), &vec![i; 20_000]);
         if i % 2 == 1 {
-            harness.drain();
+            harness.wait_until_durable();
         }
     }
 }
 
-/// Crashes a script before, during and after each of its disk operations, and recovers. With `crash_recovery`, recovery
-/// is crashed too.
-fn crash_at_every_point(options: &Options, script: fn(&mut ModelHarness), seeds: u64, crash_recovery: bool) {
+/// Whether the recovery after each crash is crashed too, at each of its own operations.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Recovery {
+    Undisturbed,
+    Crashed,
+}
+
+/// Crashes a script before, during and after each of its disk operations, and recovers. A crash during an operation
+/// tears it at random, so it is tried with `tear_seeds` seeds.
+fn crash_at_every_point(
+    options: &Options,
+    script: fn(&mut ModelHarness),
+    tear_seeds: u64,
+    recovery: Recovery,
+) {
     let mut harness = ModelHarness::opened(1, options.clone());
     let first_script_op = harness.world.disk_ops(NODE);
     script(&mut harness);
@@ -132,7 +156,7 @@ fn crash_at_every_point(options: &Options, script: fn(&mut ModelHarness), seeds:
     let mut crashes = 0;
     for op in 0..op_count {
         for crash_point in CRASH_POINTS {
-            let seeds = if crash_point == CrashPoint::Inside { seeds } else { 1 };
+            let seeds = if crash_point == CrashPoint::Inside { tear_seeds } else { 1 };
             for seed in 1..=seeds {
                 let mut harness = ModelHarness::new(seed, options.clone());
                 harness.world.crash_at(NODE, op, crash_point);
@@ -140,13 +164,14 @@ fn crash_at_every_point(options: &Options, script: fn(&mut ModelHarness), seeds:
                     script(&mut harness);
                 }
                 if harness.is_alive() {
-                    // Completions in another order can make the script shorter by an operation or two.
+                    // With another seed, I/O completes in another order, so the script may have ended before operation
+                    // `op`.
                     harness.world.crash(NODE);
                 }
                 crashes += 1;
                 harness.open().unwrap_or_else(|e| panic!("{op} {crash_point:?} seed {seed}: {e}"));
-                harness.check_all();
-                if crash_recovery && op + 1 >= first_script_op {
+                harness.check_all_entries();
+                if recovery == Recovery::Crashed && op + 1 >= first_script_op {
                     recover_with_crashes(&mut harness, seed);
                 }
                 harness.reopen();
@@ -179,31 +204,41 @@ fn recover_with_crashes(harness: &mut ModelHarness, seed: u64) {
 
 #[test]
 fn script_survives_every_crash_point() {
-    crash_at_every_point(&tiny_options(), script, 6, false);
+    crash_at_every_point(&tiny_options(), script, 6, Recovery::Undisturbed);
 }
 
 #[test]
 #[ignore = "a search: `cargo xtask sim` runs it"]
 fn script_and_its_recovery_survive_every_crash_point() {
-    crash_at_every_point(&tiny_options(), script, 1, true);
+    crash_at_every_point(&tiny_options(), script, 1, Recovery::Crashed);
 }
 
 #[test]
 fn segment_roll_survives_every_crash_point() {
-    crash_at_every_point(&tiny_options(), rolling_script, 2, false);
+    crash_at_every_point(&tiny_options(), rolling_script, 2, Recovery::Undisturbed);
 }
 
 #[test]
 #[ignore = "a search: `cargo xtask sim` runs it"]
 fn roll_into_allocated_segments_survives_every_crash_point() {
-    crash_at_every_point(&common::allocating_options(), rolling_script, 1, false);
+    crash_at_every_point(&common::allocating_options(), rolling_script, 1, Recovery::Undisturbed);
     // The first segments are zero-filled, and those after the first roll are only allocated.
-    crash_at_every_point(&Options { allocate_from: 16 << 10, ..tiny_options() }, rolling_script, 1, false);
+    crash_at_every_point(
+        &Options { allocate_from: 16 << 10, ..tiny_options() },
+        rolling_script,
+        1,
+        Recovery::Undisturbed,
+    );
 }
 
 #[test]
 fn outgrowing_small_initial_segments_survives_every_crash_point() {
-    crash_at_every_point(&Options { starts_small: true, ..tiny_options() }, rolling_script, 1, false);
+    crash_at_every_point(
+        &Options { starts_small: true, ..tiny_options() },
+        rolling_script,
+        1,
+        Recovery::Undisturbed,
+    );
 }
 
 #[test]
@@ -219,9 +254,9 @@ fn four_batches_in_flight_survive_every_crash_point() {
             }
             harness.flush();
         }
-        harness.drain();
+        harness.wait_until_durable();
     };
-    crash_at_every_point(&Options { in_flight_max: 4, ..tiny_options() }, script, 6, false);
+    crash_at_every_point(&Options { in_flight_max: 4, ..tiny_options() }, script, 6, Recovery::Undisturbed);
 }
 
 /// Four large batches are acknowledged, but no later batch records that they are durable. Recovery therefore rewrites
@@ -249,11 +284,11 @@ fn rewrite_of_long_tail_survives_every_crash_point() {
             }
             assert!(!harness.is_alive());
             harness.open().unwrap_or_else(|e| panic!("{op} {crash_point:?}: {e}"));
-            assert!(harness.check_all());
+            assert!(harness.check_all_entries());
             assert_eq!(harness.model[&0].entries.len(), 12);
             op += 1;
         }
-        assert!(op > 15, "{op}");
+        assert!(op > 15, "recovery took only {op} disk operations");
     }
 }
 
@@ -263,25 +298,25 @@ fn rewrite_of_long_tail_survives_every_crash_point() {
 #[ignore = "a search: `.ci/long` runs it"]
 fn recovery_after_failed_recovery_fsync_survives_every_crash_point() {
     // The last batch is the first of a segment, and no later batch records that it is durable.
-    let make = || {
+    let killed_wal = || {
         let mut harness = ModelHarness::opened(1, no_checkpoint_options());
-        let segments = harness.wal().stats().segments;
-        while harness.wal().stats().segments < segments + 1 {
+        let initial_segments = harness.wal().stats().segments;
+        while harness.wal().stats().segments < initial_segments + 1 {
             harness.write(0, &[3; 9_000]);
         }
         harness.world.kill(NODE);
         harness.io = Some(harness.world.boot(NODE));
         harness
     };
-    let operations = {
-        let mut harness = make();
+    let op_count = {
+        let mut harness = killed_wal();
         harness.open().unwrap();
         harness.world.disk_ops(NODE)
     };
     let mut crashes = 0;
-    for failing_op in 0..operations {
+    for failing_op in 0..op_count {
         for op in 0.. {
-            let mut harness = make();
+            let mut harness = killed_wal();
             harness.world.fail_at(NODE, failing_op, DiskFault::SyncError);
             if harness.open().is_ok() {
                 break; // the operation was not an fsync
@@ -294,14 +329,14 @@ fn recovery_after_failed_recovery_fsync_survives_every_crash_point() {
             crashes += 1;
             let context = format!("a failed fsync at {failing_op}, a crash {op} operations after it");
             harness.open().unwrap_or_else(|e| panic!("{context}: {e}"));
-            assert!(harness.check_all(), "{context}");
+            assert!(harness.check_all_entries(), "{context}");
         }
     }
-    assert!(crashes > 50, "{crashes}");
+    assert!(crashes > 50, "only {crashes} crashes were tried");
 }
 
-/// Performs process runs of random length with random operations, each ended by power loss, a killed process, a clean
-/// stop or a disk error.
+/// Runs the WAL in eight successive processes. Each performs a random number of random operations, and ends by a power
+/// loss, a kill, a clean stop or a disk error.
 fn random_runs(seed: u64, options: Options, partitions: u64, payload_max: u64, faults: Option<DiskFaults>) {
     let _seed_guard = SeedGuard(seed);
     let mut random = Random::new(seed);
@@ -311,13 +346,13 @@ fn random_runs(seed: u64, options: Options, partitions: u64, payload_max: u64, f
             harness.world.crash_at(NODE, random.below(60), *random.pick(&CRASH_POINTS).unwrap());
         }
         // Sometimes recovery encounters the disk errors too, and is retried in the same process.
-        let faulty = faults.filter(|_| random.chance(Rate::percent(40)));
-        harness.world.set_disk_faults(NODE, faulty.unwrap_or(DiskFaults::NONE));
-        harness.compares_with_verifier = faulty.is_none();
+        let recovery_faults = faults.filter(|_| random.chance(Rate::percent(40)));
+        harness.world.set_disk_faults(NODE, recovery_faults.unwrap_or(DiskFaults::NONE));
+        harness.compares_with_verifier = recovery_faults.is_none();
         let mut tries = 0;
         while let Err(e) = harness.open() {
             assert!(
-                !harness.is_alive() || faulty.is_some(),
+                !harness.is_alive() || recovery_faults.is_some(),
                 "seed {seed}: the WAL must open on a healthy disk: {e}"
             );
             // A short write to a new segment is treated as a full disk.
@@ -329,10 +364,10 @@ fn random_runs(seed: u64, options: Options, partitions: u64, payload_max: u64, f
             );
             harness.world.set_disk_faults(NODE, DiskFaults::NONE);
             tries += 1;
-            assert!(tries < 3);
+            assert!(tries < 3, "seed {seed}: recovery keeps failing");
         }
         harness.world.set_disk_faults(NODE, DiskFaults::NONE);
-        if !harness.check_all() {
+        if !harness.check_all_entries() {
             continue;
         }
         harness.world.set_disk_faults(NODE, faults.unwrap_or(DiskFaults::NONE));
@@ -349,7 +384,7 @@ fn random_runs(seed: u64, options: Options, partitions: u64, payload_max: u64, f
             if random.coin() && harness.is_alive() {
                 harness.world.clear_faults();
                 harness.open().unwrap();
-                assert!(harness.check_all());
+                assert!(harness.check_all_entries());
             }
         }
         match random.below(4) {
@@ -363,18 +398,20 @@ fn random_runs(seed: u64, options: Options, partitions: u64, payload_max: u64, f
 #[test]
 fn random_runs_recover() {
     for seed in seeds(150) {
-        random_runs(seed, tiny_options(), 4, 3000, None);
+        let (partitions, payload_max) = (4, 3000);
+        random_runs(seed, tiny_options(), partitions, payload_max, None);
     }
 }
 
 #[test]
 fn random_runs_recover_with_allocated_segments() {
     for seed in seeds(30) {
+        let (partitions, payload_max) = (4, 3000);
         random_runs(
             seed,
             Options { in_flight_max: 1 + (seed as usize % 4), ..common::allocating_options() },
-            4,
-            3000,
+            partitions,
+            payload_max,
             None,
         );
     }
@@ -384,7 +421,8 @@ fn random_runs_recover_with_allocated_segments() {
 fn random_runs_recover_with_large_records() {
     let options = Options { segment_bytes: 1 << 20, batch_bytes_max: 256 << 10, ..tiny_options() };
     for seed in seeds(25) {
-        random_runs(seed, options.clone(), 2, 100_000, None);
+        let (partitions, payload_max) = (2, 100_000);
+        random_runs(seed, options.clone(), partitions, payload_max, None);
     }
 }
 
@@ -394,11 +432,12 @@ fn random_runs_recover_with_large_records() {
 #[test]
 fn random_runs_recover_with_batches_in_flight() {
     for seed in seeds(80).chain([2071, 2146, 3266, 4221, 4979, 5301]) {
+        let (partitions, payload_max) = (3, 2000);
         random_runs(
             seed,
             Options { in_flight_max: 1 + (seed as usize % 4), ..tiny_options() },
-            3,
-            2000,
+            partitions,
+            payload_max,
             None,
         );
     }
@@ -416,14 +455,18 @@ fn random_runs_recover_from_disk_errors() {
             name_error: Rate::per_million(5_000),
             ..DiskFaults::NONE
         };
-        random_runs(seed, tiny_options(), 3, 2000, Some(faults));
+        let (partitions, payload_max) = (3, 2000);
+        random_runs(seed, tiny_options(), partitions, payload_max, Some(faults));
     }
 }
 
 /// The number of segments at the end of the WAL to which no batch was ever written.
 fn blank_segments(harness: &ModelHarness) -> usize {
-    let is_blank = |f: &str| {
-        harness.world.durable_contents(NODE, f).is_some_and(|bytes| bytes.iter().skip(8192).all(|b| *b == 0))
+    let is_blank = |file: &str| {
+        harness
+            .world
+            .durable_contents(NODE, file)
+            .is_some_and(|bytes| bytes.iter().skip(BATCHES_START as usize).all(|byte| *byte == 0))
     };
     common::segments(harness).iter().filter(|file| is_blank(file)).count()
 }
@@ -432,37 +475,39 @@ fn blank_segments(harness: &ModelHarness) -> usize {
 /// remove them in any order, so after a crash in between, every later recovery mistook the gap for a lost segment.
 #[test]
 fn removal_of_blank_segments_survives_every_crash_point() {
-    let crashed = |op: u64| {
+    let run_until_crash = |op: u64| {
         let mut harness = ModelHarness::new(op, no_checkpoint_options());
         harness.compares_with_verifier = op == 0; // inspection is slow, and few crashes leave two blank segments
         harness.world.crash_at(NODE, op, CrashPoint::Before);
         if harness.open().is_ok() {
             rolling_script(&mut harness);
         }
-        let down = !harness.is_alive();
-        (harness, down)
+        let has_crashed = !harness.is_alive();
+        (harness, has_crashed)
     };
     let mut cases = 0;
     for op in 0.. {
-        let (harness, down) = crashed(op);
-        if !down {
+        let (harness, has_crashed) = run_until_crash(op);
+        if !has_crashed {
             break;
         }
         if blank_segments(&harness) < 2 {
             continue;
         }
         cases += 1;
-        for step in 0.. {
-            let crash_point = CRASH_POINTS[step as usize % 3];
-            let (mut harness, _) = crashed(op);
+        for recovery_op in 0.. {
+            let crash_point = CRASH_POINTS[recovery_op as usize % 3];
+            let (mut harness, _) = run_until_crash(op);
             harness.io = Some(harness.boot());
-            harness.world.crash_at(NODE, step, crash_point);
+            harness.world.crash_at(NODE, recovery_op, crash_point);
             if harness.open().is_ok() && harness.is_alive() {
                 break;
             }
-            harness.open().unwrap_or_else(|e| panic!("crashed at {op}, then at {step} {crash_point:?}: {e}"));
-            assert!(harness.check_all());
-            assert!(step < 300, "recovery takes too many operations");
+            harness
+                .open()
+                .unwrap_or_else(|e| panic!("crashed at {op}, then at {recovery_op} {crash_point:?}: {e}"));
+            assert!(harness.check_all_entries());
+            assert!(recovery_op < 300, "recovery takes too many operations");
         }
     }
     assert!(cases > 0, "no crash left two segments blank");

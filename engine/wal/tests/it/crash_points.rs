@@ -1,11 +1,13 @@
-//! Every crash point of a WAL with all kinds of background work, and of the recoveries that follow.
+//! Every crash point of a WAL with all kinds of background work (checkpoints, and the indexing, rewriting and recycling
+//! of old segments), and of the recoveries that follow.
 //!
 //! A crash point is an operation that changes the disk, together with the part of it that survives: nothing, all of it,
 //! or some sectors of a write. If only a few sectors change, every subset is tried. After each crash, the test checks
 //! that everything acknowledged is present, nothing appears that was not appended, a second recovery gives the same
 //! state, every entry is where the index says, and a scan of the entire WAL from its oldest segment agrees.
 //!
-//! Each test runs one [`slice`] of its points. `.ci/long` runs the other slices.
+//! Trying all crash points takes many minutes, so each test runs only one [`slice`] of them. `.ci/long` runs the other
+//! slices.
 
 use crate::common::scripts::{busy_options, busy_workload, complete_busy_workload};
 use crate::common::{CRASH_POINTS, ModelHarness, NODE, SLICES, check_recovery, slice};
@@ -16,9 +18,12 @@ const SECTORS_MAX: u32 = 8;
 /// The number of random tears for larger writes and for other operations.
 const RANDOM_TEARS: u64 = 6;
 
+/// One power loss to simulate.
 #[derive(Clone, Copy, Debug)]
 struct CrashCase {
+    /// The seed of the simulation, which also decides how a `CrashPoint::Inside` tears the operation.
     seed: u64,
+    /// The number of the disk operation at which power fails, counted from the start of the process.
     op: u64,
     crash_point: CrashPoint,
 }
@@ -33,12 +38,14 @@ fn subsets(mask: u64) -> impl Iterator<Item = u64> {
     })
 }
 
-/// Adds the crash cases of one operation: not done, done, and torn in every way that `shape` allows.
+/// Adds the crash cases of one operation: not done, done, and torn. `shape` says which sectors the operation changes,
+/// if it is a write.
 fn add_crash_cases(op: u64, shape: Option<&WriteShape>, out: &mut Vec<CrashCase>) {
     let mut add = |seed, crash_point| out.push(CrashCase { seed, op, crash_point });
     add(1, CrashPoint::Before);
     add(1, CrashPoint::After);
     match shape {
+        // The mask of changed sectors has 64 bits.
         Some(shape) if shape.sectors <= 64 && shape.changed.count_ones() <= SECTORS_MAX => {
             subsets(shape.changed).for_each(|mask| add(1, CrashPoint::Sectors(mask)));
         }
@@ -46,21 +53,21 @@ fn add_crash_cases(op: u64, shape: Option<&WriteShape>, out: &mut Vec<CrashCase>
     }
 }
 
-/// All crash cases of the script.
+/// All crash cases of `busy_workload`.
 fn crash_cases() -> Vec<CrashCase> {
     let mut harness = ModelHarness::new(1, busy_options());
     harness.world.watch_writes(NODE);
     harness.open().unwrap();
     complete_busy_workload(&mut harness);
     let shapes = harness.world.take_writes(NODE);
-    let mut out = Vec::new();
+    let mut cases = Vec::new();
     for op in 0..harness.world.disk_ops(NODE) {
-        add_crash_cases(op, shapes.iter().find(|shape| shape.number == op), &mut out);
+        add_crash_cases(op, shapes.iter().find(|shape| shape.number == op), &mut cases);
     }
-    out
+    cases
 }
 
-/// Runs the script up to the power loss that `case` describes.
+/// Runs `busy_workload` up to the power loss that `case` describes.
 fn run_until_crash(case: CrashCase) -> ModelHarness {
     let mut harness = ModelHarness::new(case.seed, busy_options());
     harness.world.crash_at(NODE, case.op, case.crash_point);
@@ -68,9 +75,9 @@ fn run_until_crash(case: CrashCase) -> ModelHarness {
         busy_workload(&mut harness);
     }
     if harness.is_alive() {
-        // With another seed, completions come in another order, and the script may be
-        // shorter by an operation or two.
-        assert_ne!(case.seed, 1, "{case:?} must occur in this script");
+        // With a seed other than that of the reference run, I/O completes in another order, and the workload may have
+        // ended an operation or two earlier.
+        assert_ne!(case.seed, 1, "{case:?} was taken from the reference run, so it must occur");
         harness.world.crash(NODE);
     }
     harness
@@ -107,61 +114,73 @@ fn crash_recovery(harness: &mut ModelHarness, op: u64, crash_point: CrashPoint) 
     crashed
 }
 
-/// The WAL is crashed at each of its operations, and the following recovery at each of its own. The next recovery is
-/// crashed too: at every fifth operation after every second crash of the WAL, and otherwise at the same operation.
+/// Each case has three crashes. The first hits the workload, at each of its operations. The second hits the following
+/// recovery, at each of its operations. The third hits the next recovery: at every fifth operation if the first crash
+/// is an *exhaustive* case (every second one), and otherwise at the same operation as the second crash.
 #[test]
 #[ignore = "a search: `.ci/long` runs it"]
 fn slice_of_repeated_recovery_crashes_recovers() {
-    let (exhaustive_every, stride) = (2, 5);
+    let (exhaustive_every, third_crash_stride) = (2, 5);
     let op_count = crash_cases().last().unwrap().op + 1;
-    let (mut crashes, mut second_crashes, mut longest) = (0u64, 0u64, 0);
-    for (nth, op) in (0..op_count).enumerate().skip(slice()).step_by(SLICES) {
-        let first = CrashCase { seed: 1, op, crash_point: CRASH_POINTS[nth % 3] };
+    let (mut first_recoveries_crashed, mut second_recoveries_crashed, mut recovery_ops_max) = (0u64, 0u64, 0);
+    for (case_number, op) in (0..op_count).enumerate().skip(slice()).step_by(SLICES) {
+        let first_crash = CrashCase { seed: 1, op, crash_point: CRASH_POINTS[case_number % 3] };
         // Learn the recovery's operations from an undisturbed run.
-        let (operations, shapes) = {
-            let mut harness = run_until_crash(first);
+        let (recovery_ops, shapes) = {
+            let mut harness = run_until_crash(first_crash);
             harness.world.watch_writes(NODE);
             harness.world.take_writes(NODE);
-            harness.open().unwrap_or_else(|e| panic!("{first:?}: {e}"));
-            let operations = harness.world.disk_ops(NODE);
-            (operations, harness.world.take_writes(NODE))
+            harness.open().unwrap_or_else(|e| panic!("{first_crash:?}: {e}"));
+            let recovery_ops = harness.world.disk_ops(NODE);
+            (recovery_ops, harness.world.take_writes(NODE))
         };
-        longest = longest.max(operations);
+        recovery_ops_max = recovery_ops_max.max(recovery_ops);
         let mut second_cases = Vec::new();
-        for at in 0..operations {
-            // Try every subset of sectors only for every second crash, because all of them would take hours.
-            let shape = shapes.iter().find(|shape| shape.number == at);
+        for recovery_op in 0..recovery_ops {
+            // Try every subset of sectors only in the exhaustive cases, because doing so in all cases would take hours.
+            let shape = shapes.iter().find(|shape| shape.number == recovery_op);
             match shape {
-                Some(_) if nth % exhaustive_every == 0 => add_crash_cases(at, shape, &mut second_cases),
+                Some(_) if case_number % exhaustive_every == 0 => {
+                    add_crash_cases(recovery_op, shape, &mut second_cases)
+                }
                 _ => second_cases.extend(CRASH_POINTS.map(|crash_point| CrashCase {
                     seed: 1,
-                    op: at,
+                    op: recovery_op,
                     crash_point,
                 })),
             }
         }
-        for (case_index, second) in second_cases.iter().enumerate() {
-            let third_op_count =
-                if nth % exhaustive_every == 0 && !matches!(second.crash_point, CrashPoint::Sectors(_)) {
-                    operations
-                } else {
-                    1
-                };
-            for third_op in (case_index as u64 % stride as u64..third_op_count)
-                .step_by(if third_op_count == 1 { 1 } else { stride })
+        for (case_index, second_crash) in second_cases.iter().enumerate() {
+            // A count of 1 stands for at most one third crash, at the same operation as the second.
+            let third_op_count = if case_number % exhaustive_every == 0
+                && !matches!(second_crash.crash_point, CrashPoint::Sectors(_))
             {
-                let third = CRASH_POINTS[(case_index + third_op as usize) % 3];
-                let at = if third_op_count == 1 { second.op } else { third_op };
-                let context = format!("{first:?}, recovery {second:?}, again {at} {third:?}");
-                let mut harness = run_until_crash(first);
-                crashes += u64::from(crash_recovery(&mut harness, second.op, second.crash_point));
-                second_crashes += u64::from(crash_recovery(&mut harness, at, third));
+                recovery_ops
+            } else {
+                1
+            };
+            for third_op in (case_index as u64 % third_crash_stride as u64..third_op_count)
+                .step_by(if third_op_count == 1 { 1 } else { third_crash_stride })
+            {
+                let third_crash_point = CRASH_POINTS[(case_index + third_op as usize) % 3];
+                let crash_op = if third_op_count == 1 { second_crash.op } else { third_op };
+                let context = format!(
+                    "{first_crash:?}, recovery {second_crash:?}, next recovery {crash_op} {third_crash_point:?}"
+                );
+                let mut harness = run_until_crash(first_crash);
+                first_recoveries_crashed +=
+                    u64::from(crash_recovery(&mut harness, second_crash.op, second_crash.crash_point));
+                second_recoveries_crashed +=
+                    u64::from(crash_recovery(&mut harness, crash_op, third_crash_point));
                 check_recovery(harness, &context);
             }
         }
     }
     println!(
-        "{crashes} recoveries crashed, and {second_crashes} of the recoveries after them; the longest had {longest} operations"
+        "{first_recoveries_crashed} recoveries crashed, and {second_recoveries_crashed} of the recoveries after them; the longest had {recovery_ops_max} operations"
     );
-    assert!(crashes > 100 && second_crashes > 100, "{crashes} and {second_crashes} recoveries crashed");
+    assert!(
+        first_recoveries_crashed > 100 && second_recoveries_crashed > 100,
+        "{first_recoveries_crashed} and {second_recoveries_crashed} recoveries crashed"
+    );
 }

@@ -1,5 +1,9 @@
 //! Regression tests for intact WALs that were reported as corrupt, and for recoveries that failed after a power loss in
 //! which nothing acknowledged was lost.
+//!
+//! To *move* an entry is to append an unchanged copy of it at the end of the WAL, as a repair does. A batch's footer
+//! lists its contents as *spans* (ranges of one partition's entries). A batch is *known durable* if a later batch
+//! records that it was fsynced. `verify` checks a WAL offline, and the *scrubber* does so in the background.
 
 use crate::common;
 use crate::common::scripts::{append_and_trim, busy_options};
@@ -17,8 +21,9 @@ fn move_workload(harness: &mut ModelHarness, seed: u64) {
         for partition in 10..(12 + seed % 7) {
             let _ = harness.append_entry(partition, &vec![7; 200 + 150 * (seed % 3) as usize]);
         }
-        harness.drain();
-        append_and_trim(harness, 1, 90 + 10 * (seed % 4), 2);
+        harness.wait_until_durable();
+        let (partitions, count, keep) = (1, 90 + 10 * (seed % 4), 2);
+        append_and_trim(harness, partitions, count, keep);
         if !harness.is_running() {
             return;
         }
@@ -27,7 +32,7 @@ fn move_workload(harness: &mut ModelHarness, seed: u64) {
                 let (header, bytes) = harness.encode_entry(partition, index);
                 let _ = harness.wal().append_moved(PartitionId(partition), &bytes, &[header.meta()]);
                 if index == 1 && harness.is_running() {
-                    harness.drain();
+                    harness.wait_until_durable();
                 }
                 if !harness.is_running() {
                     return;
@@ -38,6 +43,7 @@ fn move_workload(harness: &mut ModelHarness, seed: u64) {
     }
 }
 
+/// Opens a new WAL whose options vary with the seed.
 fn new_harness(seed: u64) -> ModelHarness {
     let options = Options {
         interleaved_budget: (400 + 60 * (seed % 5)) << 10,
@@ -48,14 +54,14 @@ fn new_harness(seed: u64) -> ModelHarness {
     ModelHarness::opened(seed, options)
 }
 
-/// A moved copy was the first record of its partition that `verify` saw. It was taken as the end of the log, so the
-/// next ordinary entry appeared not to follow.
+/// A moved copy was the first record of its partition that `verify` saw. `verify` took the copy for the end of the log,
+/// and so reported a gap before the next ordinary entry.
 #[test]
 fn moved_copy_does_not_determine_log_end() {
     for seed in 1..=14u64 {
         let mut harness = new_harness(seed);
         move_workload(&mut harness, seed);
-        harness.drain();
+        harness.wait_until_durable();
         harness.close();
         let report = harness.verify().unwrap();
         assert!(
@@ -65,42 +71,63 @@ fn moved_copy_does_not_determine_log_end() {
             report.findings
         );
         harness.open().unwrap();
-        assert!(harness.check_all() && harness.lost.is_empty(), "the WAL itself is intact");
+        assert!(harness.check_all_entries() && harness.lost.is_empty(), "the WAL itself is intact");
     }
 }
 
-/// (file, offset, length, entries copied, WAL epoch, whether its footer is intact) of every batch.
-fn batches(harness: &mut ModelHarness) -> Vec<(String, u64, u64, u64, u64, bool)> {
-    let mut found = Vec::new();
+#[derive(Clone)]
+struct Batch {
+    file: String,
+    offset: u64,
+    len: u64,
+    /// The number of moved entries in the batch.
+    moved_entries: u64,
+    /// The WAL epoch that wrote the batch. Each recovery begins a new one.
+    epoch: u64,
+    has_intact_footer: bool,
+}
+
+/// The valid batches on the disk, in order.
+fn batches(harness: &mut ModelHarness) -> Vec<Batch> {
+    let mut batches: Vec<Batch> = Vec::new();
     let _ = inspect::walk(&mut harness.boot(), Path::new(DIR), Default::default(), &mut |item| match item {
         inspect::Item::Batch { file, offset, header, footer } => {
             let len = u64::from(header.total_len);
-            found.push((file.display().to_string(), offset, len, 0, header.epoch, footer.is_some()));
+            batches.push(Batch {
+                file: file.display().to_string(),
+                offset,
+                len,
+                moved_entries: 0,
+                epoch: header.epoch,
+                has_intact_footer: footer.is_some(),
+            });
         }
         inspect::Item::Record { header, .. } if header.kind == RecordKind::Moved => {
-            found.last_mut().unwrap().3 += header.index.0;
+            // A `Moved` record precedes the copies, and stores their number in its `index` field.
+            batches.last_mut().unwrap().moved_entries += header.index.0;
         }
         _ => {}
     });
-    found
+    batches
 }
 
-/// Power fails while moved copies are at the end of the WAL, and the last batch or the one before it is corrupt. Its
-/// contents are then known only from the copy of its spans (the *echo*) in a batch that is not known durable. The WAL
-/// opens, and opens again afterwards, whether or not the older copies still exist.
+/// Power fails while moved copies are at the end of the WAL, and the last batch or the one before it is corrupt. The
+/// corrupt batch's contents are then known only from the next batch, which repeats its spans but is not known durable
+/// itself. The WAL opens, and opens again afterwards, whether or not the older copies still exist.
 #[test]
 #[ignore = "a search: `.ci/long` runs it"]
 fn slice_of_unreadable_moved_copies_at_tail_recovers() {
+    // One run tries only every 23rd disk operation. The seed and the slice number select which.
     let stride = 23;
     let (mut recovered, mut with_losses) = (0, 0);
     for seed in 1..=14u64 {
-        let (from, to) = {
+        let (first_op, end_op) = {
             let mut harness = new_harness(seed);
-            let from = harness.world.disk_ops(NODE);
+            let first_op = harness.world.disk_ops(NODE);
             move_workload(&mut harness, seed);
-            (from, harness.world.disk_ops(NODE))
+            (first_op, harness.world.disk_ops(NODE))
         };
-        for op in (from + (seed + common::slice() as u64) % stride as u64..to).step_by(stride) {
+        for op in (first_op + (seed + common::slice() as u64) % stride as u64..end_op).step_by(stride) {
             for from_end in [2usize, 1] {
                 let mut harness = new_harness(seed);
                 harness.world.crash_at(NODE, op, CrashPoint::After);
@@ -113,8 +140,9 @@ fn slice_of_unreadable_moved_copies_at_tail_recovers() {
                 if all_batches.len() < 3 {
                     continue;
                 }
-                let (file, offset, len, copies, epoch, _) = all_batches[all_batches.len() - from_end].clone();
-                if copies == 0 || all_batches.last().unwrap().4 != epoch {
+                let Batch { file, offset, len, moved_entries, epoch, .. } =
+                    all_batches[all_batches.len() - from_end].clone();
+                if moved_entries == 0 || all_batches.last().unwrap().epoch != epoch {
                     continue;
                 }
                 let context = format!("seed {seed}, operation {op}, batches from the end: {}", from_end - 1);
@@ -122,7 +150,10 @@ fn slice_of_unreadable_moved_copies_at_tail_recovers() {
                 // If the last batch is unreadable and not known durable, nothing shows whether it was complete. The
                 // contents of the batch before it are unknown too if the power loss tore the last batch's footer.
                 let Ok(_) = harness.open() else {
-                    assert!(from_end == 1 || !all_batches.last().unwrap().5, "{context}: recovery failed");
+                    assert!(
+                        from_end == 1 || !all_batches.last().unwrap().has_intact_footer,
+                        "{context}: recovery failed"
+                    );
                     continue;
                 };
                 recovered += 1;
@@ -139,12 +170,12 @@ fn slice_of_unreadable_moved_copies_at_tail_recovers() {
                     lost,
                     "{context}: the same entries are lost"
                 );
-                assert!(harness.check_all(), "{context}");
+                assert!(harness.check_all_entries(), "{context}");
             }
         }
     }
     println!("{recovered} WALs recovered, and in {with_losses} the older copies were gone");
-    assert!(recovered > 5, "{recovered}");
+    assert!(recovered > 5, "only {recovered} WALs recovered");
 }
 
 /// A corrupt record header makes the rest of its span unreadable. A read used to report only one entry, so after that
@@ -156,19 +187,21 @@ fn failed_read_reports_all_entries_after_corrupt_header() {
     harness.append_hard_state(0, 1, 1).unwrap();
     let entries: Vec<_> = (0..40u8).map(|i| (1, vec![0xA0 + i % 16; 300])).collect();
     harness.append_records(0, &entries).unwrap();
-    harness.drain();
+    harness.wait_until_durable();
     harness.write(1, &[1; 10]);
     let range = harness.read(0, 1, 1, 1).unwrap();
     let (bytes, meta) =
         (range.buffers.concat(), record::records(&range.buffers[0]).next().unwrap().unwrap().1.meta());
     let file = format!("{DIR}/0000000000000000.wal");
     let raw = harness.world.read_raw(NODE, &file).unwrap();
-    let at = raw.windows(300).position(|w| w == [0xA0; 300]).unwrap() - 64 + 16;
-    assert!(harness.world.flip_bit(NODE, &file, at as u64));
+    // A byte in the first entry's record header, which has 64 bytes and precedes the payload.
+    let header_byte = raw.windows(300).position(|w| w == [0xA0; 300]).unwrap() - 64 + 16;
+    assert!(harness.world.flip_bit(NODE, &file, header_byte as u64));
     harness.close();
-    harness.world.flip_bit(NODE, &file, at as u64);
+    // Undo the flip during recovery, so that the read is the first to find the corruption.
+    harness.world.flip_bit(NODE, &file, header_byte as u64);
     harness.open().unwrap();
-    assert!(harness.world.flip_bit(NODE, &file, at as u64));
+    assert!(harness.world.flip_bit(NODE, &file, header_byte as u64));
     let reported_range = |result: Result<_, ReadError>| match result {
         Err(ReadError::Corrupt { index, through, .. }) => (index.0, through.0),
         other => panic!("{other:?}"),
@@ -179,6 +212,7 @@ fn failed_read_reports_all_entries_after_corrupt_header() {
         (7, 9),
         "only requested entries are reported"
     );
+    // Repair the first entry.
     assert_eq!(harness.wal().append_moved(PartitionId(0), &bytes, &[meta]).unwrap(), 1);
     harness.flush();
     harness.idle_for(Duration::from_millis(30));
@@ -195,7 +229,7 @@ fn failed_read_reports_all_entries_after_corrupt_header() {
 #[test]
 fn truncated_segment_is_reported_as_corrupt() {
     let (scrub_rate, scrub_every) = (1 << 30, Duration::from_secs(60));
-    // The live entries of the first segment are not moved.
+    // These options rule out segment rewrites, so the live entries stay in the first segment.
     let defaults = new_harness(3).options;
     let options =
         Options { scrub_rate, scrub_every, interleaved_budget: 1 << 40, reclaims_eagerly: false, ..defaults };
@@ -203,7 +237,8 @@ fn truncated_segment_is_reported_as_corrupt() {
     for partition in 10..16 {
         harness.write(partition, &[7; 3000]);
     }
-    append_and_trim(&mut harness, 1, 150, 2);
+    let (partitions, count, keep) = (1, 150, 2);
+    append_and_trim(&mut harness, partitions, count, keep);
     harness.idle_for(Duration::from_millis(100));
     let file = common::segments(&harness)[0].clone();
     let report = harness.reopen();
@@ -217,13 +252,13 @@ fn truncated_segment_is_reported_as_corrupt() {
         (report.findings[0].offset, report.findings[0].file.display().to_string()),
         (16384, file.clone())
     );
-    let before = harness.wal().scrub_stats().bytes;
+    let bytes_before = harness.wal().scrub_stats().bytes;
     harness.idle_for(Duration::from_secs(2));
-    let scrubbed = harness.wal().scrub_stats().clone();
-    assert_eq!(scrubbed.passes, 1, "{before}: {scrubbed:?}");
-    assert!(scrubbed.lost > 0 && !harness.lost.is_empty(), "{scrubbed:?}");
-    assert!(scrubbed.bytes < 4 << 20, "{scrubbed:?}");
-    assert!(harness.check_all());
+    let scrub_stats = harness.wal().scrub_stats().clone();
+    assert_eq!(scrub_stats.passes, 1, "{bytes_before} bytes were scrubbed before the wait: {scrub_stats:?}");
+    assert!(scrub_stats.lost > 0 && !harness.lost.is_empty(), "{scrub_stats:?}");
+    assert!(scrub_stats.bytes < 4 << 20, "{scrub_stats:?}");
+    assert!(harness.check_all_entries());
     harness.repair_lost();
-    assert!(harness.check_all());
+    assert!(harness.check_all_entries());
 }

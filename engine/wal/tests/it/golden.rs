@@ -19,6 +19,8 @@ const SEGMENT: &str = include_str!("../../../../docs/formats/segment.md");
 const CHECKPOINT: &str = include_str!("../../../../docs/formats/checkpoint.md");
 const SUMMARY: &str = include_str!("../../../../docs/formats/summary.md");
 
+/// The example entry. It belongs to a client session, which deduplicates retries, so the extension of its header holds
+/// the session id 4 and the sequence number 9.
 fn session_entry() -> (RecordHeader, Vec<u8>) {
     let payload = b"hello".to_vec();
     let header = RecordHeader {
@@ -43,32 +45,42 @@ fn hard_state() -> RecordHeader {
     }
 }
 
-/// Decodes the record at the start of `b` using only record.md. Returns its fields by name, its payload and its length.
-fn decode_record(b: &[u8]) -> (Vec<(&'static str, u64)>, Vec<u8>, usize) {
-    let extended = read_le(b, 14, 1) != 0;
+/// Decodes the record at the start of `bytes` using only record.md. Returns its fields by name, its payload and its
+/// length.
+fn decode_record(bytes: &[u8]) -> (Vec<(&'static str, u64)>, Vec<u8>, usize) {
+    // A header has 64 bytes, and an extension of 64 more if any flag is set. Records are padded to multiples of 64.
+    let extended = read_le(bytes, 14, 1) != 0;
     let header_len = if extended { 128 } else { 64 };
-    let len = read_le(b, 8, 4) as usize;
-    assert_eq!(read_le(b, 0, 4), u64::from(crc(&b[4..header_len])), "header_crc");
-    assert_eq!(read_le(b, 4, 4), u64::from(crc(&b[header_len..header_len + len])), "payload_crc");
+    let payload_len = read_le(bytes, 8, 4) as usize;
+    assert_eq!(read_le(bytes, 0, 4), u64::from(crc(&bytes[4..header_len])), "header_crc");
+    assert_eq!(
+        read_le(bytes, 4, 4),
+        u64::from(crc(&bytes[header_len..header_len + payload_len])),
+        "payload_crc"
+    );
     let mut fields = vec![
-        ("kind", read_le(b, 12, 1)),
-        ("version", read_le(b, 13, 1)),
-        ("flags", read_le(b, 14, 1)),
-        ("partition", read_le(b, 16, 8)),
-        ("index", read_le(b, 24, 8)),
-        ("generation", read_le(b, 32, 8)),
-        ("offset", read_le(b, 40, 8)),
-        ("timestamp", read_le(b, 48, 8)),
-        ("cluster", read_le(b, 56, 4)),
-        ("format", read_le(b, 15, 1)),
-        ("count", read_le(b, 60, 4)),
+        ("kind", read_le(bytes, 12, 1)),
+        ("version", read_le(bytes, 13, 1)),
+        ("flags", read_le(bytes, 14, 1)),
+        ("partition", read_le(bytes, 16, 8)),
+        ("index", read_le(bytes, 24, 8)),
+        ("generation", read_le(bytes, 32, 8)),
+        ("offset", read_le(bytes, 40, 8)),
+        ("timestamp", read_le(bytes, 48, 8)),
+        ("cluster", read_le(bytes, 56, 4)),
+        ("format", read_le(bytes, 15, 1)),
+        ("count", read_le(bytes, 60, 4)),
     ];
     if extended {
-        fields.push(("a", read_le(b, 64, 8)));
-        fields.push(("b", read_le(b, 72, 8)));
-        fields.push(("prev_generation", read_le(b, 120, 8)));
+        fields.push(("session_id", read_le(bytes, 64, 8)));
+        fields.push(("sequence", read_le(bytes, 72, 8)));
+        fields.push(("prev_generation", read_le(bytes, 120, 8)));
     }
-    (fields, b[header_len..header_len + len].to_vec(), (header_len + len).div_ceil(64) * 64)
+    (
+        fields,
+        bytes[header_len..header_len + payload_len].to_vec(),
+        (header_len + payload_len).div_ceil(64) * 64,
+    )
 }
 
 #[test]
@@ -93,8 +105,8 @@ fn record_matches_documented_example() {
             ("cluster", 0xc1a5_7e12),
             ("format", 0),
             ("count", 1),
-            ("a", 4),
-            ("b", 9),
+            ("session_id", 4),
+            ("sequence", 9),
             ("prev_generation", 1),
         ]
     );
@@ -108,6 +120,7 @@ fn lost_record_matches_documented_example() {
     let header = RecordHeader {
         index: Index(7),
         generation: Generation(2),
+        // This kind of record stores the number of lost entries in its timestamp field.
         timestamp: ReplicatedMs(3),
         cluster: 0xc1a5_7e12,
         ..RecordHeader::new(RecordKind::Lost, PartitionId(3))
@@ -133,8 +146,8 @@ fn lost_record_matches_documented_example() {
         ]
     );
     let bytes = example(RECORD, 1);
-    let (read, payload) = RecordHeader::decode_record(&bytes).unwrap();
-    assert_eq!((read, payload.len()), (header, 0));
+    let (decoded, payload) = RecordHeader::decode_record(&bytes).unwrap();
+    assert_eq!((decoded, payload.len()), (header, 0));
 }
 
 #[test]
@@ -155,15 +168,18 @@ fn segment_header_matches_documented_example() {
     header.encode(&mut page);
     assert_matches_example(SEGMENT, 0, &page);
 
-    let b = example(SEGMENT, 0);
-    assert_eq!(&b[0..4], b"TLsg");
-    assert_eq!(read_le(&b, 4, 4), u64::from(crc(&b[8..4096])));
-    let fields: Vec<_> = [16, 24, 32, 40, 48, 56, 64, 80].iter().map(|at| read_le(&b, *at, 8)).collect();
-    assert_eq!((read_le(&b, 8, 4), read_le(&b, 12, 4)), (3, 0), "version, shard");
+    let bytes = example(SEGMENT, 0);
+    assert_eq!(&bytes[0..4], b"TLsg");
+    assert_eq!(read_le(&bytes, 4, 4), u64::from(crc(&bytes[8..4096])));
+    // The offsets of the eight-byte fields, in the order of `header` above.
+    let fields: Vec<_> =
+        [16, 24, 32, 40, 48, 56, 64, 80].iter().map(|offset| read_le(&bytes, *offset, 8)).collect();
+    assert_eq!((read_le(&bytes, 8, 4), read_le(&bytes, 12, 4)), (3, 0), "version, shard");
     assert_eq!(fields, [0x1122_3344_5566_7788, 1, 3, 0x80_0000, 0x40_0000, 2, 0x3000, 0x40_4000]);
-    assert!(b[72..80].iter().chain(&b[88..]).all(|b| *b == 0));
+    assert!(bytes[72..80].iter().chain(&bytes[88..]).all(|byte| *byte == 0));
 }
 
+/// A checkpoint is a copy of the WAL's state, stored as chunks. Its end record lists the chunks.
 #[test]
 fn checkpoint_end_matches_documented_example() {
     let end = CheckpointEnd {
@@ -177,15 +193,22 @@ fn checkpoint_end_matches_documented_example() {
     };
     assert_matches_example(CHECKPOINT, 0, &end.encode());
     assert_eq!(CheckpointEnd::decode(&example(CHECKPOINT, 0)), Ok(end));
-    let b = example(CHECKPOINT, 0);
-    let u64_fields: Vec<_> = [8, 16, 24, 32, 40, 56].iter().map(|at| read_le(&b, *at, 8)).collect();
+    let bytes = example(CHECKPOINT, 0);
+    // The incarnation (the id of the data directory), epoch, LSN, end batch, length, and the first chunk's LSN.
+    let u64_fields: Vec<_> =
+        [8, 16, 24, 32, 40, 56].iter().map(|offset| read_le(&bytes, *offset, 8)).collect();
     assert_eq!(u64_fields, [0x1122_3344_5566_7788, 2, 0x2000, 0x4000, 300, 0x2080]);
-    assert_eq!((read_le(&b, 0, 4), read_le(&b, 4, 4), read_le(&b, 64, 4)), (1, 1, 300));
+    assert_eq!(
+        (read_le(&bytes, 0, 4), read_le(&bytes, 4, 4), read_le(&bytes, 64, 4)),
+        (1, 1, 300),
+        "version, number of chunks, length of the first chunk"
+    );
 }
 
+/// A summary is the on-disk index of a segment. It lists *spans*, which are ranges of one partition's entries.
 #[test]
 fn summary_matches_documented_example() {
-    let head = SummaryHeader {
+    let header = SummaryHeader {
         incarnation: Incarnation(0x1122_3344_5566_7788),
         segment_seq: 2,
         base: Lsn(0x40_0000),
@@ -204,66 +227,88 @@ fn summary_matches_documented_example() {
     };
     let spans = [span];
     let groups = [(PartitionId(3), spans.as_slice())];
-    let chunks = encode_summary(&head, groups.into_iter(), 1000);
+    let chunk_bytes_max = 1000;
+    let chunks = encode_summary(&header, groups.into_iter(), chunk_bytes_max);
     assert_eq!(chunks.len(), 1);
-    assert_matches_example(SUMMARY, 0, &chunks[0].1);
+    let (_, encoded) = &chunks[0];
+    assert_matches_example(SUMMARY, 0, encoded);
     let mut decoded_spans = Vec::new();
-    let decoded_head =
+    let decoded_header =
         visit_summary(&example(SUMMARY, 0), &mut |partition, span| decoded_spans.push((partition, span)));
-    assert_eq!((decoded_head, decoded_spans), (Ok(head), vec![(PartitionId(3), span)]));
+    assert_eq!((decoded_header, decoded_spans), (Ok(header), vec![(PartitionId(3), span)]));
 }
 
 #[test]
 fn batch_matches_documented_example() {
-    let b = example(BATCH, 0);
-    assert_eq!(b.len(), 8192);
-    assert_eq!(&b[0..4], b"TLba");
-    assert_eq!(read_le(&b, 4, 4), u64::from(crc(&b[8..128])));
-    assert_eq!((read_le(&b, 8, 2), read_le(&b, 10, 2), read_le(&b, 12, 4)), (1, 128, 0));
-    let u64_fields: Vec<_> = (16..80).step_by(8).map(|at| read_le(&b, at, 8)).collect();
+    let bytes = example(BATCH, 0);
+    assert_eq!(bytes.len(), 8192);
+    assert_eq!(&bytes[0..4], b"TLba");
+    assert_eq!(read_le(&bytes, 4, 4), u64::from(crc(&bytes[8..128])));
+    assert_eq!(
+        (read_le(&bytes, 8, 2), read_le(&bytes, 10, 2), read_le(&bytes, 12, 4)),
+        (1, 128, 0),
+        "version, header_len, flags"
+    );
+    // store_id, segment_seq, epoch, lsn, batch_seq, prev_lsn, durable_lsn and checkpoint_lsn.
+    let u64_fields: Vec<_> = (16..80).step_by(8).map(|offset| read_le(&bytes, offset, 8)).collect();
     assert_eq!(u64_fields, [0x1122_3344_5566_7788, 2, 2, 0x40_4000, 6, 0x40_2000, 0x40_3000, 0]);
-    let u32_fields: Vec<_> = (80..104).step_by(4).map(|at| read_le(&b, at, 4)).collect();
-    let (total, footer, count, records_crc) =
+    let u32_fields: Vec<_> = (80..104).step_by(4).map(|offset| read_le(&bytes, offset, 4)).collect();
+    let (total_len, footer_offset, record_count, records_crc) =
         (u32_fields[0], u32_fields[1] as usize, u32_fields[2], u32_fields[3]);
-    assert_eq!((total, footer, count, u32_fields[5]), (8192, 4096, 2, 0));
-    assert_eq!(read_le(&b, 104, 8), 1_790_000_000_123);
+    assert_eq!((total_len, footer_offset, record_count, u32_fields[5]), (8192, 4096, 2, 0)); // the last field is reserved
+    assert_eq!(read_le(&bytes, 104, 8), 1_790_000_000_123, "wall_ms");
 
-    let (mut at, mut headers, mut records) = (128, Vec::new(), Vec::new());
-    for _ in 0..count {
-        let (fields, payload, len) = decode_record(&b[at..]);
-        headers.extend_from_slice(&b[at..at + 64]);
-        records.push((at, fields[0].1, fields[4].1, payload));
-        at += len;
+    let (mut offset, mut headers, mut records) = (128, Vec::new(), Vec::new());
+    for _ in 0..record_count {
+        let (fields, payload, len) = decode_record(&bytes[offset..]);
+        headers.extend_from_slice(&bytes[offset..offset + 64]);
+        let ((_, kind), (_, index)) = (fields[0], fields[4]);
+        records.push((offset, kind, index, payload));
+        offset += len;
     }
     assert_eq!(records_crc, u64::from(crc(&headers)));
+    // A hard state (kind 64), whose index field holds the vote, and a data entry (kind 2).
     assert_eq!(records, [(128, 64, 1, vec![]), (192, 2, 7, b"hello".to_vec())]);
 
-    assert_eq!(&b[footer..footer + 4], b"TLfo");
+    // The footer lists the batch's own records as spans, and then *echoes* the spans of the batch before it.
+    assert_eq!(&bytes[footer_offset..footer_offset + 4], b"TLfo");
     let (own_spans, echo_spans) =
-        (read_le(&b, footer + 40, 4) as usize, read_le(&b, footer + 44, 4) as usize);
-    let end = footer + 64 + 40 * (own_spans + echo_spans);
-    assert_eq!(read_le(&b, footer + 4, 4), u64::from(crc(&b[footer + 8..end])));
-    assert_eq!(read_le(&b, footer + 8, 8), 0x1122_3344_5566_7788);
+        (read_le(&bytes, footer_offset + 40, 4) as usize, read_le(&bytes, footer_offset + 44, 4) as usize);
+    let end = footer_offset + 64 + 40 * (own_spans + echo_spans);
+    assert_eq!(read_le(&bytes, footer_offset + 4, 4), u64::from(crc(&bytes[footer_offset + 8..end])));
+    assert_eq!(read_le(&bytes, footer_offset + 8, 8), 0x1122_3344_5566_7788, "store_id");
     assert_eq!(
-        (read_le(&b, footer + 16, 8), read_le(&b, footer + 24, 8), read_le(&b, footer + 32, 8)),
-        (2, 0x40_4000, 6)
+        (
+            read_le(&bytes, footer_offset + 16, 8),
+            read_le(&bytes, footer_offset + 24, 8),
+            read_le(&bytes, footer_offset + 32, 8)
+        ),
+        (2, 0x40_4000, 6),
+        "segment_seq, lsn, batch_seq"
     );
-    assert_eq!(read_le(&b, footer + 48, 8), 5, "echo_batch_seq");
-    assert_eq!(read_le(&b, footer + 56, 4), read_le(&b, 4, 4), "header_crc");
+    assert_eq!(read_le(&bytes, footer_offset + 48, 8), 5, "echo_batch_seq");
+    assert_eq!(read_le(&bytes, footer_offset + 56, 4), read_le(&bytes, 4, 4), "header_crc");
+    // Returns a span as ([partition, generation, index], count, offset in the batch, kind).
     let span = |n: usize| {
-        let at = footer + 64 + 40 * n;
-        let u64_fields: Vec<_> = [0, 8, 16].iter().map(|o| read_le(&b, at + o, 8)).collect();
-        (u64_fields, read_le(&b, at + 24, 4), read_le(&b, at + 28, 4), read_le(&b, at + 32, 1))
+        let offset = footer_offset + 64 + 40 * n;
+        let u64_fields: Vec<_> =
+            [0, 8, 16].iter().map(|field_offset| read_le(&bytes, offset + field_offset, 8)).collect();
+        (
+            u64_fields,
+            read_le(&bytes, offset + 24, 4),
+            read_le(&bytes, offset + 28, 4),
+            read_le(&bytes, offset + 32, 1),
+        )
     };
     assert_eq!((own_spans, echo_spans), (2, 1));
     assert_eq!(span(0), (vec![3, 2, 1], 1, 128, 64), "own: the hard state");
     assert_eq!(span(1), (vec![3, 2, 7], 1, 192, 2), "own: the entry");
     assert_eq!(span(2), (vec![3, 1, 6], 1, 128, 2), "echo: the entry of the batch before");
-    assert!(b[end..].iter().all(|b| *b == 0));
+    assert!(bytes[end..].iter().all(|byte| *byte == 0));
 
     // The crate's own decoder reads the same values.
-    let header = BatchHeader::decode(&b).unwrap();
-    let footer = Footer::decode(&b[header.footer_offset as usize..]).unwrap();
+    let header = BatchHeader::decode(&bytes).unwrap();
+    let footer = Footer::decode(&bytes[header.footer_offset as usize..]).unwrap();
     assert_eq!((header.lsn, footer.lsn, footer.current.len()), (Lsn(0x40_4000), header.lsn, 2));
-    assert_eq!(hard_state().with_payload(&[]), b[128..192]);
+    assert_eq!(hard_state().with_payload(&[]), bytes[128..192]);
 }

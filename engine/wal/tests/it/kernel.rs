@@ -10,7 +10,8 @@ use tidelog_wal::{Options, ReadId, Wal, WalEvent, inspect};
 
 const PARTITION: PartitionId = PartitionId(3);
 
-fn wait(wal: &mut Wal, io: &mut dyn Io) -> Vec<WalEvent> {
+/// Waits for at least one I/O completion, and returns the WAL's events.
+fn wait_for_events(wal: &mut Wal, io: &mut dyn Io) -> Vec<WalEvent> {
     let (mut completions, mut events) = (Vec::new(), Vec::new());
     io.poll(Wait::Forever, &mut completions);
     for completion in completions {
@@ -19,8 +20,9 @@ fn wait(wal: &mut Wal, io: &mut dyn Io) -> Vec<WalEvent> {
     events
 }
 
-fn payload(i: u64) -> Vec<u8> {
-    vec![i as u8; (i as usize * 37) % 5000 + if i.is_multiple_of(20) { 70_000 } else { 0 }]
+/// The payload of the entry at `index`. The sizes vary, and every twentieth payload is large.
+fn payload(index: u64) -> Vec<u8> {
+    vec![index as u8; (index as usize * 37) % 5000 + if index.is_multiple_of(20) { 70_000 } else { 0 }]
 }
 
 fn options(dir: &Path) -> Options {
@@ -32,17 +34,20 @@ fn options(dir: &Path) -> Options {
     }
 }
 
-fn write_and_read_back(kind: BackEnd, allocate_from: u64) {
+/// With an `allocate_from` of `u64::MAX`, new segments are filled with zeros. With 0, they are only allocated.
+fn write_and_read_back(back_end: BackEnd, allocate_from: u64) {
     let dir = tempfile::tempdir().unwrap();
-    let mut io = open_back_end(kind, &IoOptions::small()).unwrap();
+    let mut io = open_back_end(back_end, &IoOptions::small()).unwrap();
     let io = io.as_mut();
-    let first = Options { allocate_from, ..options(dir.path()) };
-    let (mut wal, report, _) = Wal::open(io, first, &mut ReplayRecorder::default()).unwrap();
+    let initial_options = Options { allocate_from, ..options(dir.path()) };
+    let (mut wal, report, _) = Wal::open(io, initial_options, &mut ReplayRecorder::default()).unwrap();
     assert!(report.fresh);
+    // A ticket is the sequence number of a write. The hard state takes ticket 1, so entry `n` has ticket `n + 1`.
     wal.append_hard_state(Ticket(1), PARTITION, Generation(1), None).unwrap();
     let count = 600;
     let (mut appended, mut durable) = (0, 0);
     while durable < count {
+        // At most 24 entries wait for durability at a time.
         while appended < count && appended < durable + 24 {
             let payload = payload(appended + 1);
             let header = RecordHeader {
@@ -59,7 +64,7 @@ fn write_and_read_back(kind: BackEnd, allocate_from: u64) {
             appended += 1;
         }
         wal.flush(io);
-        for event in wait(&mut wal, io) {
+        for event in wait_for_events(&mut wal, io) {
             match event {
                 WalEvent::Durable { ticket, .. } => durable = ticket.0 - 1,
                 other => panic!("{other:?}"),
@@ -67,9 +72,9 @@ fn write_and_read_back(kind: BackEnd, allocate_from: u64) {
         }
     }
     assert!(wal.stats().segments >= 2);
-    wal.read(io, ReadId(1), PARTITION, Index(1), Index(600), 200 << 10);
+    wal.read(io, ReadId(1), PARTITION, Index(1), Index(count), 200 << 10);
     let range = loop {
-        if let Some(WalEvent::Read { result, .. }) = wait(&mut wal, io).pop() {
+        if let Some(WalEvent::Read { result, .. }) = wait_for_events(&mut wal, io).pop() {
             break result.unwrap();
         }
     };
@@ -84,7 +89,7 @@ fn write_and_read_back(kind: BackEnd, allocate_from: u64) {
     assert_eq!((report.findings.len(), report.rewritten), (0, 0));
     assert!(replayed.lost.is_empty() && replayed.state.len() == 1);
     let state = &replayed.state[&PARTITION.0];
-    assert_eq!(state.hard_state, (1, 0));
+    assert_eq!(state.hard_state, (1, 0), "generation 1, without a vote");
     assert_eq!(state.entries, (1..=count).map(|i| (1, payload(i))).collect::<Vec<_>>());
     wal.close(io);
 }

@@ -1,4 +1,9 @@
 //! Long-running WALs: checkpoints, summaries, recycled segments and segment rewrites, with crashes at every step.
+//!
+//! A *checkpoint* is a copy of the WAL's state inside the WAL, from which recovery starts. Each batch header references
+//! the two newest checkpoints. A *summary* is the on-disk index of an old segment. A *segment rewrite* copies the live
+//! entries of old segments into *sorted segments*, so that the old ones can be reclaimed. The *budget*
+//! (`interleaved_budget`) is the amount of old segments with interleaved partitions above which a rewrite must run.
 
 use crate::common::scripts::{append_and_trim, busy_options, busy_workload, complete_busy_workload};
 use crate::common::{
@@ -10,28 +15,33 @@ use tidelog_io::Wait;
 use tidelog_sim::{Random, Rate};
 use tidelog_wal::{OpenError, Options};
 
+/// A value of `keep` with which `append_and_trim(harness, partitions, count, keep)` trims nothing.
+const KEEP_ALL: u64 = 1 << 40;
+
 #[test]
 fn trimmed_wal_stays_small() {
     let mut harness = ModelHarness::opened(1, tiny_options());
-    append_and_trim(&mut harness, 2, 400, 8);
+    let (partitions, count, keep) = (2, 400, 8);
+    append_and_trim(&mut harness, partitions, count, keep);
     harness.idle_for(Duration::from_millis(200));
     let stats = harness.wal().stats();
     assert!(stats.checkpoints > 2, "{stats:?}");
     assert!(stats.reclaimed > 5, "{stats:?}");
-    // Two checkpoints are retained, and a new one is written only after sixteen times its size in other data.
+    // The WAL retains its segments back to the older of two checkpoints. A new checkpoint is written only after sixteen
+    // times its size in other data.
     assert!(
         segments(&harness).len() <= 14,
         "{} segments of a WAL that keeps 24 entries",
         segments(&harness).len()
     );
-    assert!(harness.check_all());
+    assert!(harness.check_all_entries());
     harness.close();
-    let used = harness.world.disk_used(NODE);
+    let used_bytes = harness.world.disk_used(NODE);
     let report = harness.open().unwrap();
     assert!(report.checkpoint.is_some());
     assert_eq!(report.bad_checkpoints, []);
-    assert!(report.bytes < used, "{} bytes read of {used}", report.bytes);
-    assert!(harness.check_all());
+    assert!(report.bytes < used_bytes, "{} bytes read of {used_bytes}", report.bytes);
+    assert!(harness.check_all_entries());
     harness.close();
     let report = harness.verify().unwrap();
     assert!(!report.is_corrupt(), "{report:?}");
@@ -45,18 +55,18 @@ fn old_segments_are_read_through_their_summaries() {
         2,
         Options { interleaved_budget: 1 << 40, reclaims_eagerly: false, ..tiny_options() },
     );
-    append_and_trim(&mut harness, 3, 150, 1 << 40);
+    append_and_trim(&mut harness, 3, 150, KEEP_ALL);
     harness.idle_for(Duration::from_millis(100));
     let stats = harness.wal().stats();
     assert!(stats.summaries > 3 && stats.reclaimed == 0, "{stats:?}");
-    assert!(harness.check_all());
+    assert!(harness.check_all_entries());
     let report = harness.reopen();
     assert!(report.checkpoint.is_some());
-    assert!(harness.check_all());
+    assert!(harness.check_all_entries());
     // A truncation reaches into old segments, and the entries appended after it are found.
     harness.append_hard_state(0, 2, 1).unwrap();
     harness.truncate(0, 5).unwrap();
-    append_and_trim(&mut harness, 1, 3, 1 << 40);
+    append_and_trim(&mut harness, 1, 3, KEEP_ALL);
     harness.check_across_crash();
 }
 
@@ -64,12 +74,12 @@ fn old_segments_are_read_through_their_summaries() {
 #[test]
 fn reads_succeed_despite_corrupt_summary() {
     let mut harness = ModelHarness::opened(3, tiny_options());
-    append_and_trim(&mut harness, 2, 120, 1 << 40);
+    append_and_trim(&mut harness, 2, 120, KEEP_ALL);
     harness.idle_for(Duration::from_millis(100));
     let files = summaries(&harness);
     assert!(files.len() > 2);
     files.iter().for_each(|file| assert!(harness.world.flip_bit(NODE, file, 80)));
-    assert!(harness.check_all());
+    assert!(harness.check_all_entries());
 }
 
 /// If the newest checkpoint is corrupt, the previous one is used. If all are corrupt, recovery fails with an error.
@@ -77,21 +87,23 @@ fn reads_succeed_despite_corrupt_summary() {
 fn recovery_falls_back_to_previous_checkpoint() {
     let with_corrupt_checkpoints = |count: usize| {
         let mut harness = ModelHarness::opened(4, tiny_options());
-        append_and_trim(&mut harness, 2, 300, 8);
+        let (partitions, entries, keep) = (2, 300, 8);
+        append_and_trim(&mut harness, partitions, entries, keep);
         harness.close();
-        let on_disk = checkpoints(&mut harness);
-        assert!(on_disk.last_references.0 > on_disk.last_references.1 && on_disk.last_references.1 > 0);
+        let checkpoints_on_disk = checkpoints(&mut harness);
+        let (newer_reference, older_reference) = checkpoints_on_disk.last_references;
+        assert!(newer_reference > older_reference && older_reference > 0);
         // The LSNs of the newest checkpoints, taken from their chunks.
-        let mut lsns: Vec<u64> = on_disk.chunks.iter().rev().map(|chunk| chunk.0).collect();
+        let mut lsns: Vec<u64> = checkpoints_on_disk.chunks.iter().rev().map(|(lsn, ..)| *lsn).collect();
         lsns.dedup();
         lsns.truncate(count);
-        on_disk.corrupt(&harness, &lsns);
+        checkpoints_on_disk.corrupt(&harness, &lsns);
         harness
     };
     let mut harness = with_corrupt_checkpoints(1);
     let report = harness.open().unwrap();
     assert!(report.checkpoint.is_some());
-    assert!(harness.check_all());
+    assert!(harness.check_all_entries());
     harness.reopen();
     let mut harness = with_corrupt_checkpoints(usize::MAX);
     let error = harness.open().unwrap_err();
@@ -106,14 +118,14 @@ fn segment_is_reclaimed_only_after_both_checkpoints_are_referenced() {
     for reclaimed in 1..40 {
         let mut harness = ModelHarness::opened(4, tiny_options());
         // Run step by step until that many segments were reclaimed.
-        let mut last = 0;
+        let mut last_index = 0;
         while harness.wal().stats().reclaimed < reclaimed {
             if harness.acked == harness.ops.len() {
-                last += 1;
-                harness.append_entry(0, &[last as u8; 3000]).unwrap();
-                if last % 4 == 3 && last > 8 {
-                    harness.set_high_water(0, last - 1);
-                    harness.append_low_water(0, last - 8).unwrap();
+                last_index += 1;
+                harness.append_entry(0, &[last_index as u8; 3000]).unwrap();
+                if last_index % 4 == 3 && last_index > 8 {
+                    harness.set_high_water(0, last_index - 1);
+                    harness.append_low_water(0, last_index - 8).unwrap();
                 }
             }
             harness.flush();
@@ -128,14 +140,15 @@ fn segment_is_reclaimed_only_after_both_checkpoints_are_referenced() {
             harness.poll(Wait::Until(end));
         }
         harness.world.crash(NODE);
-        let on_disk = checkpoints(&mut harness);
-        let Some(&newest) = on_disk.lsn_by_end_batch.get(&on_disk.last_references.0) else { continue };
+        let checkpoints_on_disk = checkpoints(&mut harness);
+        let (newer_reference, _) = checkpoints_on_disk.last_references;
+        let Some(&newest_lsn) = checkpoints_on_disk.lsn_by_end_batch.get(&newer_reference) else { continue };
         crashes += 1;
-        on_disk.corrupt(&harness, &[newest]);
+        checkpoints_on_disk.corrupt(&harness, &[newest_lsn]);
         harness.open().unwrap_or_else(|e| panic!("{reclaimed} reclaimed: {e}"));
-        assert!(harness.check_all());
+        assert!(harness.check_all_entries());
     }
-    assert!(crashes > 3, "{crashes}");
+    assert!(crashes > 3, "only {crashes} crashes left a checkpoint to corrupt");
 }
 
 /// A WAL far below its budget reclaims and recycles segments as low-water marks rise, even if idle partitions have
@@ -154,8 +167,9 @@ fn segments_are_recycled_long_before_budget_is_reached() {
         harness.append_entry(partition, &[partition as u8; 200]).unwrap();
         harness.set_high_water(partition, 1);
     }
-    harness.drain();
-    let write = |harness: &mut ModelHarness, entries: u64| {
+    harness.wait_until_durable();
+    // Returns the highest number of segments that existed meanwhile.
+    let write_and_trim = |harness: &mut ModelHarness, entries: u64| {
         let mut peak_segments = 0;
         for i in 0..entries / 8 {
             for n in 0..8 {
@@ -165,40 +179,48 @@ fn segments_are_recycled_long_before_budget_is_reached() {
             // timing.
             let last = harness.commit_all(0);
             harness.append_low_water(0, last).unwrap();
-            harness.drain();
+            harness.wait_until_durable();
             harness.idle_for(Duration::from_millis(1));
             peak_segments = peak_segments.max(segments(harness).len());
         }
         peak_segments
     };
-    write(&mut harness, 800);
-    let (before, stats) = (harness.world.disk_written(NODE), harness.wal().stats());
-    let peak_segments = write(&mut harness, 1200);
-    let (after, stats_after) = (harness.world.disk_written(NODE), harness.wal().stats());
+    write_and_trim(&mut harness, 800);
+    let (written_before, stats_before) = (harness.world.disk_written(NODE), harness.wal().stats());
+    let peak_segments = write_and_trim(&mut harness, 1200);
+    let (written_after, stats_after) = (harness.world.disk_written(NODE), harness.wal().stats());
     assert!(stats_after.reclaimed >= 6, "{stats_after:?}");
-    // The model's checkpoints contain its payloads, so they are rare and several segments apart. Segments are therefore
-    // reclaimed in bursts.
-    assert!(peak_segments <= 16, "{peak_segments} segments of a WAL that keeps an entry");
-    let payload = stats_after.payload_bytes - stats.payload_bytes;
-    assert!((after - before) * 100 <= payload * 160, "{} bytes written for {payload}", after - before);
+    // The harness stores the payloads in its checkpoints. That makes checkpoints large, and so several segments apart.
+    // Segments are therefore reclaimed in bursts.
+    assert!(
+        peak_segments <= 16,
+        "{peak_segments} segments of a WAL that retains only one entry of its busy partition"
+    );
+    let payload_bytes = stats_after.payload_bytes - stats_before.payload_bytes;
+    assert!(
+        (written_after - written_before) * 100 <= payload_bytes * 160,
+        "{} bytes written for {payload_bytes}",
+        written_after - written_before
+    );
     harness.check_across_crash();
 }
 
 /// Regression test (simulation seed 2115). A segment that was one third live blocked the reclamation of all later,
-/// nearly empty segments until the budget was used up. Segments that come after a fuller one must count as well.
+/// nearly empty segments until the budget was used up. The WAL must also consider the segments after such a segment.
 #[test]
 fn live_segment_does_not_block_reclaiming_later_segments() {
     let mut harness = ModelHarness::opened(24, tiny_options());
     // Partition 1 is never trimmed. It takes half of the first segments, and next to nothing of the later ones.
+    let (partitions, keep) = (1, 2);
     for _ in 0..60 {
         harness.append_entry(1, &[1; 3000]).unwrap();
-        append_and_trim(&mut harness, 1, 1, 2);
+        append_and_trim(&mut harness, partitions, 1, keep);
     }
     let initial_segments = segments(&harness).len();
     let mut peak_segments = 0;
     for _ in 0..60 {
         harness.append_entry(1, &[2; 100]).unwrap();
-        append_and_trim(&mut harness, 1, 40, 2);
+        append_and_trim(&mut harness, partitions, 40, keep);
         peak_segments = peak_segments.max(segments(&harness).len());
     }
     let stats = harness.wal().stats();
@@ -213,18 +235,27 @@ fn live_segment_does_not_block_reclaiming_later_segments() {
 /// Segments that nobody reads are closed, and reopened by a read.
 #[test]
 fn cold_segments_are_closed_and_reopened_on_read() {
-    // The limit covers files that are being read and prepared segments. The WAL grows to more segments than this.
-    const OPEN_MAX: usize = 16 + 10;
+    // Up to 16 files stay open for reads, and the other 10 allow for the newest and the prepared segments. The WAL
+    // grows to more segments than this.
+    const OPEN_FILES_MAX: usize = 16 + 10;
     let mut harness = ModelHarness::opened(23, no_checkpoint_options());
     for i in 0..900u64 {
         harness.write(0, &[i as u8; 8000]);
-        assert!(harness.world.open_files(NODE) <= OPEN_MAX, "{}", harness.world.open_files(NODE));
+        assert!(
+            harness.world.open_files(NODE) <= OPEN_FILES_MAX,
+            "{} open files",
+            harness.world.open_files(NODE)
+        );
     }
     assert!(segments(&harness).len() > 30);
-    assert!(harness.check_all(), "every entry is readable");
+    assert!(harness.check_all_entries(), "every entry is readable");
     harness.flush();
     harness.idle_for(Duration::from_millis(20));
-    assert!(harness.world.open_files(NODE) <= OPEN_MAX, "{}", harness.world.open_files(NODE));
+    assert!(
+        harness.world.open_files(NODE) <= OPEN_FILES_MAX,
+        "{} open files",
+        harness.world.open_files(NODE)
+    );
 }
 
 /// Crashes at every operation of a script with all kinds of background work, and sometimes also during the following
@@ -280,17 +311,19 @@ fn random_long_runs_recover() {
             while let Err(e) = harness.open() {
                 assert!(!harness.is_alive(), "seed {seed}: {e}");
             }
-            if !harness.check_all() {
+            if !harness.check_all_entries() {
                 continue;
             }
             for _ in 0..random.below(600) {
                 if !harness.is_running() {
                     break;
                 }
-                harness.random_step(&mut random, 5, 4000);
+                let (partitions, payload_max) = (5, 4000);
+                harness.random_step(&mut random, partitions, payload_max);
             }
             if harness.is_alive() && random.coin() {
-                append_and_trim(&mut harness, 2, 30, 3);
+                let (partitions, count, keep) = (2, 30, 3);
+                append_and_trim(&mut harness, partitions, count, keep);
             }
             match random.below(3) {
                 0 if harness.is_running() => harness.close(),
@@ -300,12 +333,12 @@ fn random_long_runs_recover() {
         }
         harness.world.clear_faults();
         harness.open().unwrap_or_else(|e| panic!("seed {seed}: {e}"));
-        assert!(harness.check_all());
+        assert!(harness.check_all_entries());
     }
 }
 
-/// Traffic that fills every batch does not starve background work. It used to, because a record that did not fit always
-/// took the next batch.
+/// Regression test: traffic that filled every batch starved the background work, because an entry that did not fit into
+/// one batch always got the room in the next.
 #[test]
 fn full_batches_do_not_starve_background_work() {
     let options = Options { interleaved_budget: 0, ..tiny_options() };
@@ -314,7 +347,7 @@ fn full_batches_do_not_starve_background_work() {
         harness.append_entry(partition, &[partition as u8; 100]).unwrap();
         harness.set_high_water(partition, 1);
     }
-    harness.drain();
+    harness.wait_until_durable();
     for _ in 0..800 {
         while harness.append_entry(0, &[3; 4000]).is_ok() {}
         let last = harness.commit_all(0);
@@ -328,12 +361,12 @@ fn full_batches_do_not_starve_background_work() {
     let stats = harness.wal().stats();
     assert!(stats.checkpoints > 1 && stats.summaries > 0 && stats.reclaimed > 3, "{stats:?}");
     assert!(stats.sorted_segments > 0, "{stats:?}");
-    harness.drain();
-    assert!(harness.check_all());
+    harness.wait_until_durable();
+    assert!(harness.check_all_entries());
 }
 
-/// Entries that one recovery found lost may be readable at the next, if the device fault was transient. Nothing written
-/// in between may record the loss as permanent, as a segment's summary used to.
+/// Entries that one recovery found lost (unreadable) may be readable at the next, if the device fault was transient.
+/// Nothing written in between may record the loss as permanent, as a segment's summary used to.
 #[test]
 fn entries_readable_again_are_no_longer_lost() {
     let mut harness = ModelHarness::opened(21, no_checkpoint_options());
@@ -350,10 +383,11 @@ fn entries_readable_again_are_no_longer_lost() {
         "{:?}",
         harness.wal().stats()
     );
-    harness.check_all();
+    harness.check_all_entries();
     harness.close();
+    // Flip the bit back.
     harness.world.flip_bit(NODE, &file, offset + 5000);
     harness.open().unwrap();
     assert!(harness.lost.is_empty());
-    harness.check_all();
+    harness.check_all_entries();
 }

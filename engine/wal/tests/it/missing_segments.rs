@@ -1,21 +1,26 @@
 //! Recovery detects missing segments, including the loss of the newest written segment.
+//!
+//! Each recovery begins a *WAL epoch*, which writes to new segments only. The WAL prepares the next segment in advance,
+//! so the last file is normally still empty.
 
 use crate::common::{DIR, ModelHarness, NODE, no_checkpoint_options, segments, tiny_options};
 use std::time::Duration;
 use tidelog_io::{Foreground, Op};
 use tidelog_wal::{BatchDefect, OpenError, Options};
 
-fn remove(harness: &mut ModelHarness, file: &str) {
+/// Ends the node's process, and durably deletes a file.
+fn remove_file(harness: &mut ModelHarness, file: &str) {
     harness.io = None;
     harness.wal = None;
     let mut io = harness.world.boot(NODE);
-    let mut fg = Foreground::new(&mut io);
-    fg.run(Op::Remove { path: file.into() }).unwrap();
-    fg.run(Op::SyncDir { path: DIR.into() }).unwrap();
-    fg.finish();
+    let mut disk = Foreground::new(&mut io);
+    disk.run(Op::Remove { path: file.into() }).unwrap();
+    disk.run(Op::SyncDir { path: DIR.into() }).unwrap();
+    disk.finish();
 }
 
-/// A WAL that went through `epochs` WAL epochs (process runs) with some entries in each, and the names of its segments.
+/// A WAL that went through `epochs` WAL epochs with `entries` entries in each, and the names of its segments. The
+/// epochs end in turn by a clean stop, a power loss and a kill.
 fn wal_with_epochs(options: &Options, epochs: u64, entries: u8) -> (ModelHarness, Vec<String>) {
     let mut harness = ModelHarness::new(epochs, options.clone());
     for epoch in 0..epochs {
@@ -37,23 +42,24 @@ fn wal_with_epochs(options: &Options, epochs: u64, entries: u8) -> (ModelHarness
     (harness, files)
 }
 
-/// Regression test. The WAL epoch after a restart has written one segment and prepared the next. Without the first
-/// segment, the second looked like the leftover of an unfinished recovery, so the WAL opened in its earlier state.
+/// Regression test. The WAL epoch after a restart has written one segment and prepared the next. When the written
+/// segment was lost, the prepared one looked like the leftover of an unfinished recovery, so the WAL opened in its
+/// earlier state.
 #[test]
 fn loss_of_only_written_segment_of_epoch_is_detected() {
     for options in [tiny_options(), no_checkpoint_options()] {
         for epochs in 1..=5 {
             let (mut harness, files) = wal_with_epochs(&options, epochs, 8);
-            let newest =
-                files.iter().rev().nth(1).expect("the newest written one, and a prepared one").clone();
-            remove(&mut harness, &newest);
+            let newest_written =
+                files.iter().rev().nth(1).expect("a written segment precedes the prepared one").clone();
+            remove_file(&mut harness, &newest_written);
             match harness.open() {
                 Err(
                     OpenError::SegmentMissing { .. }
                     | OpenError::Checkpoint { .. }
                     | OpenError::WalMissing { .. },
                 ) => {}
-                other => panic!("{epochs} epochs, {newest} is gone: {other:?}"),
+                other => panic!("{epochs} epochs, {newest_written} is gone: {other:?}"),
             }
         }
     }
@@ -66,34 +72,36 @@ fn loss_of_any_live_segment_is_detected() {
     for options in [tiny_options(), no_checkpoint_options()] {
         for (epochs, entries) in [(1, 60), (2, 70), (3, 40), (4, 90)] {
             let (_, files) = wal_with_epochs(&options, epochs, entries);
+            // Skip the prepared segment.
             for file in files.iter().rev().skip(1) {
                 let (mut harness, _) = wal_with_epochs(&options, epochs, entries);
-                remove(&mut harness, file);
+                remove_file(&mut harness, file);
                 match harness.open() {
                     Err(
                         OpenError::SegmentMissing { .. }
                         | OpenError::Checkpoint { .. }
                         | OpenError::BatchesLost { .. },
                     ) => detected += 1,
-                    // The checkpoint lists the segment's entries, which are reported as lost.
+                    // The segment is older than the checkpoint from which recovery starts. The checkpoint lists the
+                    // segment's entries, so they are reported as lost.
                     Ok(report)
                         if report.findings.iter().any(|finding| finding.reason == BatchDefect::Missing) =>
                     {
                         harness.idle_for(Duration::from_millis(200));
                         assert!(
-                            !harness.lost.is_empty() && harness.check_all(),
+                            !harness.lost.is_empty() && harness.check_all_entries(),
                             "{epochs} epochs, {file} is gone"
                         );
                         detected += 1;
                     }
                     // The segment had no live entries.
-                    Ok(_) => assert!(harness.check_all(), "{epochs} epochs, {file} is gone"),
+                    Ok(_) => assert!(harness.check_all_entries(), "{epochs} epochs, {file} is gone"),
                     other => panic!("{epochs} epochs, {file} is gone: {other:?}"),
                 }
             }
         }
     }
-    assert!(detected > 20, "{detected}");
+    assert!(detected > 20, "only {detected} losses were detected");
 }
 
 /// Regression: the error had the path of the segment in place of its directory.
@@ -112,17 +120,17 @@ fn truncated_segment_is_reported_with_its_directory() {
 #[test]
 fn segment_restored_to_older_state_is_detected() {
     let mut harness = ModelHarness::opened(3, no_checkpoint_options());
-    let mut older = None;
+    let mut older_copy = None;
     while harness.wal().stats().segments < 2 {
         harness.write(0, &[3; 3000]);
-        if older.is_none() {
+        if older_copy.is_none() {
             let file = segments(&harness).into_iter().rev().nth(1).unwrap();
-            older = harness.world.read_raw(NODE, &file).map(|bytes| (file, bytes));
+            older_copy = harness.world.read_raw(NODE, &file).map(|bytes| (file, bytes));
         }
     }
     harness.idle_for(Duration::from_millis(30));
     harness.close();
-    let (file, bytes) = older.unwrap();
+    let (file, bytes) = older_copy.unwrap();
     assert!(harness.world.write_raw(NODE, &file, 0, &bytes));
     match harness.open() {
         Err(OpenError::Corrupt(_) | OpenError::BatchesLost { .. }) => {}

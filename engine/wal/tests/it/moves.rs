@@ -1,4 +1,5 @@
-//! Moved records: existing entries that the caller appends again, unchanged, at the end of the WAL.
+//! Moved records: existing entries that the caller appends again, unchanged, at the end of the WAL, as it does to
+//! repair them. The *growing batch* is the batch that collects appends and has not been submitted yet.
 
 use crate::common::{ModelHarness, NODE, no_checkpoint_options, retained, tiny_options};
 use std::time::Duration;
@@ -14,20 +15,21 @@ struct Copies {
     metas: Vec<EntryMeta>,
 }
 
-fn read(harness: &mut ModelHarness, partition: u64, first: u64, last: u64) -> Copies {
-    let (mut bytes, mut next) = (Vec::new(), first);
-    while next <= last {
+fn read_copies(harness: &mut ModelHarness, partition: u64, first: u64, last: u64) -> Copies {
+    let (mut bytes, mut next_index) = (Vec::new(), first);
+    while next_index <= last {
         // Entries that are not adjacent may take several reads.
-        let range = harness.read(partition, next, last, 1 << 20).unwrap();
-        assert_eq!(range.first.0, next);
+        let range = harness.read(partition, next_index, last, 1 << 20).unwrap();
+        assert_eq!(range.first.0, next_index);
         bytes.extend(range.buffers.concat());
-        next = range.last.0 + 1;
+        next_index = range.last.0 + 1;
     }
-    assert_eq!(next, last + 1);
-    let metas = record::records(&bytes).map(|item| item.unwrap().1.meta()).collect();
+    assert_eq!(next_index, last + 1);
+    let metas = record::records(&bytes).map(Result::unwrap).map(|(_, header, _)| header.meta()).collect();
     Copies { bytes, metas }
 }
 
+/// Appends the entries as moved records, and returns the number of entries that the WAL has accepted.
 fn append_copies(harness: &mut ModelHarness, partition: u64, copies: &Copies) -> usize {
     harness.wal().append_moved(PartitionId(partition), &copies.bytes, &copies.metas).unwrap()
 }
@@ -46,63 +48,64 @@ fn flush_durably(harness: &mut ModelHarness) -> bool {
 fn locations(harness: &mut ModelHarness, partition: u64, index: u64) -> Vec<(String, u64)> {
     let copies = harness
         .find_records(RecordKind::Data)
-        .filter(|(.., it)| (it.partition.0, it.index.0) == (partition, index));
+        .filter(|(.., header)| (header.partition.0, header.index.0) == (partition, index));
     copies.map(|(file, offset, _)| (file, offset)).collect()
 }
 
+/// Writes five entries each to the partitions 0 and 1.
 fn write_ten_entries(harness: &mut ModelHarness) {
     for i in 0..10u8 {
         harness.write(u64::from(i % 2), &vec![i; 700]);
     }
 }
 
-/// Entries may be truncated, trimmed or replaced by another generation between the read and the write. Only entries
-/// that the log still has with the same generation are written.
+/// Entries may be truncated, trimmed or replaced by entries of another generation (Raft term) between the read and the
+/// write. Only entries that the log still has with the same generation are written.
 #[test]
 fn copies_of_removed_entries_are_dropped() {
     let mut harness = ModelHarness::opened(1, no_checkpoint_options());
     write_ten_entries(&mut harness);
-    let copies = read(&mut harness, 0, 1, 5);
+    let copies = read_copies(&mut harness, 0, 1, 5);
     assert_eq!(append_copies(&mut harness, 0, &copies), 5, "all entries are still in the log");
     assert!(flush_durably(&mut harness));
 
-    let copies = read(&mut harness, 0, 1, 5);
+    let copies = read_copies(&mut harness, 0, 1, 5);
     harness.append_hard_state(0, 2, 1).unwrap();
     harness.truncate(0, 3).unwrap();
     assert_eq!(
         append_copies(&mut harness, 0, &copies),
         3,
-        "4 and 5 are truncated, although only in the growing batch"
+        "entries 4 and 5 are dropped, although their truncation is still in the growing batch"
     );
-    harness.drain();
+    harness.wait_until_durable();
     // An entry of another generation replaces one that was read.
     harness.append_entry(0, &[40; 500]).unwrap();
     assert_eq!(append_copies(&mut harness, 0, &copies), 3, "entry 4 was replaced");
-    harness.drain();
-    assert!(harness.check_all());
+    harness.wait_until_durable();
+    assert!(harness.check_all_entries());
     harness.set_high_water(0, 2);
     harness.append_low_water(0, 2).unwrap();
     assert_eq!(append_copies(&mut harness, 0, &copies), 2, "entry 1 was trimmed");
-    harness.drain();
-    assert_eq!(harness.wal().last(PartitionId(0)).index.0, 4, "a copy never changes the end");
+    harness.wait_until_durable();
+    assert_eq!(harness.wal().last(PartitionId(0)).index.0, 4, "a copy never changes the end of the log");
 
-    let removed = Copies {
+    let truncated_copies = Copies {
         bytes: copies.bytes[copies.metas[..3].iter().map(|m| m.record_bytes as usize).sum()..].to_vec(),
         metas: copies.metas[3..].to_vec(),
     };
-    let before = harness.wal().stats();
-    assert_eq!(append_copies(&mut harness, 0, &removed), 0);
+    let stats_before = harness.wal().stats();
+    assert_eq!(append_copies(&mut harness, 0, &truncated_copies), 0);
     harness.flush();
     assert_eq!(
         harness.wal().stats().batches,
-        before.batches,
+        stats_before.batches,
         "no batch is written if all copies are dropped"
     );
-    assert_eq!(harness.wal().stats().moved_records, before.moved_records);
+    assert_eq!(harness.wal().stats().moved_records, stats_before.moved_records);
 
     harness.check_across_crash();
     harness.reopen();
-    assert!(harness.check_all());
+    assert!(harness.check_all_entries());
 }
 
 /// Of two identical copies, the later one is used, both immediately and after a restart. Corruption of the earlier copy
@@ -111,7 +114,7 @@ fn copies_of_removed_entries_are_dropped() {
 fn later_copy_takes_precedence() {
     let mut harness = ModelHarness::opened(2, no_checkpoint_options());
     write_ten_entries(&mut harness);
-    let copies = read(&mut harness, 1, 2, 3);
+    let copies = read_copies(&mut harness, 1, 2, 3);
     assert_eq!(append_copies(&mut harness, 1, &copies), 2);
     assert!(flush_durably(&mut harness));
     // A later batch records that the copies are durable.
@@ -120,27 +123,29 @@ fn later_copy_takes_precedence() {
     harness.close();
     let copy_locations = locations(&mut harness, 1, 2);
     assert_eq!(copy_locations.len(), 2, "two equal copies: {copy_locations:?}");
+    let ((earlier_file, earlier_offset), (later_file, later_offset)) =
+        (&copy_locations[0], &copy_locations[1]);
     harness.open().unwrap();
-    assert!(harness.world.flip_bit(NODE, &copy_locations[0].0, copy_locations[0].1 + 100));
-    assert!(harness.check_all(), "the entry is read from its later copy");
+    assert!(harness.world.flip_bit(NODE, earlier_file, earlier_offset + 100));
+    assert!(harness.check_all_entries(), "the entry is read from its later copy");
     harness.close();
     harness.io = None;
     harness.open().unwrap();
     assert!(harness.lost.is_empty(), "{:?}", harness.lost);
-    assert!(harness.check_all());
-    // Now the later copy is the corrupt one.
+    assert!(harness.check_all_entries());
+    // Flip the bit in the earlier copy back, and corrupt the later copy instead.
     harness.close();
     harness.io = None;
     assert!(
-        harness.world.flip_bit(NODE, &copy_locations[0].0, copy_locations[0].1 + 100),
+        harness.world.flip_bit(NODE, earlier_file, earlier_offset + 100),
         "the first copy is intact again"
     );
-    assert!(harness.world.flip_bit(NODE, &copy_locations[1].0, copy_locations[1].1 + 100));
+    assert!(harness.world.flip_bit(NODE, later_file, later_offset + 100));
     harness.open().unwrap();
     assert!(harness.lost.is_empty(), "the earlier copy still exists, and is used: {:?}", harness.lost);
-    assert!(harness.check_all());
+    assert!(harness.check_all_entries());
     harness.reopen();
-    assert!(harness.lost.is_empty() && harness.check_all());
+    assert!(harness.lost.is_empty() && harness.check_all_entries());
 }
 
 /// Crashes at every operation of writing copies, with every subset of a batch's sectors. Afterwards there are one or
@@ -148,10 +153,10 @@ fn later_copy_takes_precedence() {
 #[test]
 #[ignore = "a search: `cargo xtask sim` runs it"]
 fn appending_copies_survives_every_crash_point() {
-    let prepared = || {
+    let wal_and_copies = || {
         let mut harness = ModelHarness::opened(3, no_checkpoint_options());
         write_ten_entries(&mut harness);
-        let copies = read(&mut harness, 0, 2, 4);
+        let copies = read_copies(&mut harness, 0, 2, 4);
         (harness, copies)
     };
     let script = |harness: &mut ModelHarness, copies: &Copies| {
@@ -166,46 +171,47 @@ fn appending_copies_survives_every_crash_point() {
             harness.idle_for(Duration::from_millis(20));
         }
     };
-    let (from, to, shapes) = {
-        let (mut harness, copies) = prepared();
+    let (first_op, end_op, shapes) = {
+        let (mut harness, copies) = wal_and_copies();
         harness.world.watch_writes(NODE);
-        let from = harness.world.disk_ops(NODE);
+        let first_op = harness.world.disk_ops(NODE);
         script(&mut harness, &copies);
-        (from, harness.world.disk_ops(NODE), harness.world.take_writes(NODE))
+        (first_op, harness.world.disk_ops(NODE), harness.world.take_writes(NODE))
     };
-    let (mut crashes, mut single, mut double) = (0, 0, 0);
-    for op in from..to {
+    let (mut crashes, mut with_one_copy, mut with_more_copies) = (0, 0, 0);
+    for op in first_op..end_op {
         let mut crash_points = vec![CrashPoint::Before, CrashPoint::Inside, CrashPoint::After];
         let shape = shapes.iter().find(|shape: &&WriteShape| shape.number == op);
+        // If a write changes only a few sectors, tear it in every way. The mask of sectors has 64 bits.
         if let Some(shape) = shape.filter(|shape| shape.sectors <= 64 && shape.changed.count_ones() <= 8) {
-            let all = (0..=shape.changed).filter(|mask| mask & !shape.changed == 0);
-            crash_points.extend(all.map(CrashPoint::Sectors));
+            let sector_subsets = (0..=shape.changed).filter(|mask| mask & !shape.changed == 0);
+            crash_points.extend(sector_subsets.map(CrashPoint::Sectors));
         }
         for crash_point in crash_points {
-            let (mut harness, copies) = prepared();
+            let (mut harness, copies) = wal_and_copies();
             harness.world.crash_at(NODE, op, crash_point);
             script(&mut harness, &copies);
             assert!(!harness.is_alive(), "{op} {crash_point:?}");
             crashes += 1;
             harness.open().unwrap_or_else(|e| panic!("{op} {crash_point:?}: {e}"));
-            assert!(harness.check_all());
-            let before = retained(&harness.model);
+            assert!(harness.check_all_entries());
+            let recovered_state = retained(&harness.model);
             harness.close();
             match locations(&mut harness, 0, 2).len() {
-                1 => single += 1,
-                _ => double += 1,
+                1 => with_one_copy += 1,
+                _ => with_more_copies += 1,
             }
             harness.open().unwrap();
-            assert_eq!(retained(&harness.model), before, "{op} {crash_point:?}");
-            let copies = read(&mut harness, 0, 2, 3);
+            assert_eq!(retained(&harness.model), recovered_state, "{op} {crash_point:?}");
+            let copies = read_copies(&mut harness, 0, 2, 3);
             assert_eq!(append_copies(&mut harness, 0, &copies), 2);
-            harness.drain();
-            assert!(harness.check_all());
+            harness.wait_until_durable();
+            assert!(harness.check_all_entries());
         }
     }
     assert!(
-        crashes > 50 && single > 0 && double > 0,
-        "{crashes} crashes: {single} with one copy, {double} with more"
+        crashes > 50 && with_one_copy > 0 && with_more_copies > 0,
+        "{crashes} crashes: {with_one_copy} with one copy, {with_more_copies} with more"
     );
 }
 
@@ -213,17 +219,21 @@ fn appending_copies_survives_every_crash_point() {
 fn read_of_moving_entries_waits_for_batch_submission() {
     let mut harness = ModelHarness::opened(9, Options { cache_bytes_max: 0, ..tiny_options() });
     harness.write_many(0, 4, 300);
-    let copies = read(&mut harness, 0, 1, 2);
+    let copies = read_copies(&mut harness, 0, 1, 2);
     assert_eq!(append_copies(&mut harness, 0, &copies), 2);
     // The copies are now in the growing batch, so they are neither on disk nor in the cache.
-    let early = harness.start_read(0, 1, 4, 1 << 20);
+    let early_read = harness.start_read(0, 1, 4, 1 << 20);
     harness.tick();
-    assert!(!harness.reads.contains_key(&early), "the read waits");
+    assert!(!harness.reads.contains_key(&early_read), "the read waits");
     harness.flush();
     harness.tick();
-    let range = harness.reads.remove(&early).expect("from the cache").unwrap();
+    let range = harness
+        .reads
+        .remove(&early_read)
+        .expect("the read is served from the cache once the batch is submitted")
+        .unwrap();
     assert_eq!((range.first, range.last), (Index(1), Index(2)));
     harness.check_records(0, &range);
-    harness.drain();
-    assert!(harness.check_all());
+    harness.wait_until_durable();
+    assert!(harness.check_all_entries());
 }

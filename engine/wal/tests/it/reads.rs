@@ -6,7 +6,8 @@ use tidelog_io::Wait;
 use tidelog_types::{Index, PartitionId};
 use tidelog_wal::{Options, ReadError, ReadId, ReadLocality, Wal};
 
-fn cached(
+/// Reads entries from the cache of recent batches, without I/O. Returns `None` if the first entry is not there.
+fn read_cached(
     wal: &Wal,
     partition: u64,
     first: u64,
@@ -21,7 +22,7 @@ fn batches_in_flight_are_cached_regardless_of_budget() {
     let mut harness =
         ModelHarness::opened(1, Options { in_flight_max: 4, cache_bytes_max: 0, ..tiny_options() });
     harness.append_entry(0, &[9; 200]).unwrap();
-    assert!(cached(harness.wal(), 0, 1, 1, 1 << 20).is_none(), "not in a submitted batch yet");
+    assert!(read_cached(harness.wal(), 0, 1, 1, 1 << 20).is_none(), "not in a submitted batch yet");
     for i in 0..4u8 {
         harness.append_entry(0, &[i; 3000]).unwrap();
         harness.append_entry(1, &[i; 30]).unwrap();
@@ -29,14 +30,18 @@ fn batches_in_flight_are_cached_regardless_of_budget() {
     }
     assert_eq!(harness.wal().stats().in_flight, 4);
     for (partition, last) in [(0, 5), (1, 4)] {
-        let range = cached(harness.wal(), partition, 1, 99, 1 << 20).expect("in flight");
+        let range =
+            read_cached(harness.wal(), partition, 1, 99, 1 << 20).expect("batches in flight are cached");
         assert_eq!((range.first, range.last), (Index(1), Index(last)));
         harness.check_records(partition, &range);
     }
-    harness.drain();
+    harness.wait_until_durable();
     harness.write(2, b"x");
-    assert!(cached(harness.wal(), 0, 1, 99, 1 << 20).is_none(), "nothing is cached beyond the budget");
-    assert!(harness.check_all(), "evicted entries are read from disk");
+    assert!(
+        read_cached(harness.wal(), 0, 1, 99, 1 << 20).is_none(),
+        "nothing is cached beyond `cache_bytes_max` once it is durable"
+    );
+    assert!(harness.check_all_entries(), "evicted entries are read from disk");
 }
 
 #[test]
@@ -45,28 +50,30 @@ fn cached_reads_respect_bounds_and_return_at_least_one_entry() {
     for i in 0..60u64 {
         harness.append_entry(i % 3, &vec![i as u8; 10 + (i as usize * 97) % 2000]).unwrap();
         if i % 7 == 0 {
-            harness.drain();
+            harness.wait_until_durable();
         }
     }
-    harness.drain();
+    harness.wait_until_durable();
     for first in 1..=20 {
         for last in first..=20 {
             for bytes_max in [0, 64, 1000, 5000, 1 << 20] {
-                let range = cached(harness.wal(), 1, first, last, bytes_max).unwrap();
+                let range = read_cached(harness.wal(), 1, first, last, bytes_max).unwrap();
                 assert_eq!(range.first, Index(first));
                 assert!(range.last <= Index(last));
                 assert!(range.bytes <= bytes_max || range.first == range.last, "{range:?}");
                 harness.check_records(1, &range);
                 if range.last < Index(last) {
-                    let more = cached(harness.wal(), 1, first, range.last.0 + 1, 1 << 20).unwrap();
-                    assert!(more.bytes > bytes_max, "the read stopped too early");
+                    let one_more_entry =
+                        read_cached(harness.wal(), 1, first, range.last.0 + 1, 1 << 20).unwrap();
+                    assert!(one_more_entry.bytes > bytes_max, "the read stopped too early");
                 }
             }
         }
     }
-    assert!(cached(harness.wal(), 1, 0, 5, 100).is_none());
-    assert!(cached(harness.wal(), 1, 21, 25, 100).is_none());
-    assert!(cached(harness.wal(), 9, 1, 1, 100).is_none());
+    // An index before the log, an index past its end, and an unknown partition.
+    assert!(read_cached(harness.wal(), 1, 0, 5, 100).is_none());
+    assert!(read_cached(harness.wal(), 1, 21, 25, 100).is_none());
+    assert!(read_cached(harness.wal(), 9, 1, 1, 100).is_none());
 }
 
 #[test]
@@ -78,9 +85,10 @@ fn read_racing_truncation_returns_no_truncated_entries() {
     for i in 0..20u8 {
         harness.append_entry(0, &[i; 2000]).unwrap();
     }
-    harness.drain();
+    harness.wait_until_durable();
+    // A later batch evicts the entries from the cache, so that the reads go to the disk.
     harness.write(1, b"evicts it");
-    assert!(cached(harness.wal(), 0, 1, 1, 100).is_none());
+    assert!(read_cached(harness.wal(), 0, 1, 1, 100).is_none());
     let (full_read, truncated_read) =
         (harness.start_read(0, 1, 20, 1 << 20), harness.start_read(0, 8, 12, 1 << 20));
     assert_eq!(harness.wal().stats().reads, 2);
@@ -101,27 +109,28 @@ fn read_racing_truncation_returns_no_truncated_entries() {
         other => panic!("{other:?}"),
     }
     // Once they are in a submitted batch, the new entries are readable at their indexes.
-    harness.drain();
-    assert!(harness.check_all());
+    harness.wait_until_durable();
+    assert!(harness.check_all_entries());
 }
 
 /// A lagging peer needs the same part of the WAL for every partition. The interleaved entries are read about once, not
 /// once for each partition.
 #[test]
 fn entries_of_many_partitions_are_read_together() {
-    let ratio = amplification(48);
+    let ratio = read_amplification(48);
     assert!(ratio < 2, "{ratio} bytes were read for each requested byte");
 }
 
 /// Regression test: 48 MB were read to move a partition of 250 KB to another node.
 #[test]
 fn moving_one_partition_does_not_read_all_others() {
-    let ratio = amplification(1);
+    let ratio = read_amplification(1);
     assert!(ratio <= 6, "{ratio} bytes were read for each requested byte");
 }
 
-/// Bytes read from the disk per requested byte, when `readers` of 48 partitions are read.
-fn amplification(readers: u64) -> u64 {
+/// Interleaves the entries of 48 partitions, and reads the first `readers` of them. Returns the bytes read from the
+/// disk per requested byte.
+fn read_amplification(readers: u64) -> u64 {
     const PARTITIONS: u64 = 48;
     const ENTRIES: u64 = 100;
     let mut harness = ModelHarness::opened(
@@ -137,19 +146,21 @@ fn amplification(readers: u64) -> u64 {
         for partition in 0..PARTITIONS {
             let payload = vec![(round + partition) as u8; 1000];
             while harness.append_entry(partition, &payload).is_err() {
-                harness.drain();
+                harness.wait_until_durable();
             }
         }
-        harness.drain();
+        harness.wait_until_durable();
     }
-    let mut next = vec![1; readers as usize];
-    let mut from_disk = 0;
+    let mut next_index = vec![1; readers as usize];
+    let mut disk_bytes = 0;
+    // A hint that other partitions are about to be read from the same part of the WAL.
     let locality = ReadLocality { nearby_partitions: readers as usize - 1 };
-    while next.iter().any(|next| *next <= ENTRIES) {
-        let lagging = (0..readers).filter(|partition| next[*partition as usize] <= ENTRIES);
-        let reads: Vec<u64> = lagging
+    while next_index.iter().any(|index| *index <= ENTRIES) {
+        let lagging = (0..readers).filter(|partition| next_index[*partition as usize] <= ENTRIES);
+        // Start one read for each lagging partition.
+        let partitions_read: Vec<u64> = lagging
             .inspect(|&partition| {
-                let (first, last) = (Index(next[partition as usize]), Index(ENTRIES));
+                let (first, last) = (Index(next_index[partition as usize]), Index(ENTRIES));
                 let wal = harness.wal.as_mut().unwrap();
                 wal.read_with_locality(
                     harness.io.as_mut().unwrap(),
@@ -163,29 +174,30 @@ fn amplification(readers: u64) -> u64 {
             })
             .collect();
         harness.tick(); // cached results are ready at once
-        while harness.reads.len() < reads.len() {
+        while harness.reads.len() < partitions_read.len() {
             harness.poll(Wait::Forever);
             harness.tick();
         }
-        for partition in reads {
+        for partition in partitions_read {
             let range = harness.reads.remove(&partition).unwrap().unwrap();
             harness.check_records(partition, &range);
-            next[partition as usize] = range.last.0 + 1;
-            from_disk += range.read_bytes as u64;
+            next_index[partition as usize] = range.last.0 + 1;
+            disk_bytes += range.read_bytes as u64;
         }
     }
-    assert!(harness.check_all());
-    from_disk / (readers * ENTRIES * 1000)
+    assert!(harness.check_all_entries());
+    disk_bytes / (readers * ENTRIES * 1000)
 }
 
 #[test]
 fn disk_read_stops_before_entries_in_flight() {
     let mut harness = ModelHarness::opened(5, Options { cache_bytes_max: 0, ..tiny_options() });
     harness.write_many(0, 4, 500);
+    // Stall the write of the fifth entry for a second.
     harness.world.fail_next(common::NODE, tidelog_sim::DiskFault::Stall(1_000_000_000));
     harness.append_entry(0, &[9; 500]).unwrap();
     harness.flush();
-    assert!(cached(harness.wal(), 0, 1, 5, 1 << 20).is_none(), "the first ones are on the disk only");
+    assert!(read_cached(harness.wal(), 0, 1, 5, 1 << 20).is_none(), "the first four entries are not cached");
     let full_read = harness.start_read(0, 1, 5, 1 << 20);
     while harness.reads.is_empty() {
         harness.poll(Wait::Forever);
@@ -195,24 +207,26 @@ fn disk_read_stops_before_entries_in_flight() {
     let range = harness.reads.remove(&full_read).unwrap().expect("nothing is corrupt");
     assert_eq!((range.first, range.last), (Index(1), Index(4)));
     harness.check_records(0, &range);
-    harness.drain();
-    assert!(harness.check_all());
+    harness.wait_until_durable();
+    assert!(harness.check_all_entries());
 }
 
 #[test]
 fn reads_in_flight_are_bounded() {
+    const READS_MAX: usize = 64; // the WAL's limit
     let mut harness = ModelHarness::opened(4, Options { cache_bytes_max: 0, ..tiny_options() });
     harness.write_many(0, 4, 500);
     for _ in 0..200 {
         harness.start_read(0, 1, 2, 1 << 20);
     }
-    assert_eq!(harness.wal().stats().reads, 64);
+    assert_eq!(harness.wal().stats().reads, READS_MAX);
     while harness.reads.len() < 200 {
         harness.poll(Wait::Until(harness.time()));
         harness.tick();
     }
-    let busy = harness.reads.values().filter(|r| matches!(r, Err(ReadError::Busy))).count();
-    assert_eq!(busy, 200 - 64);
+    let rejected_reads =
+        harness.reads.values().filter(|result| matches!(result, Err(ReadError::Busy))).count();
+    assert_eq!(rejected_reads, 200 - READS_MAX);
     assert_eq!(harness.wal().stats().reads, 0);
     assert!(matches!(harness.read(0, 9, 9, 1), Err(ReadError::NotInLog { .. })));
     assert!(matches!(harness.read(0, 0, 9, 1), Err(ReadError::NotInLog { .. })));

@@ -1,10 +1,15 @@
 //! Whatever one recovery accepts, the following ones accept too (invariant 51).
+//!
+//! Each batch links to the batch before it. Each recovery begins a new *WAL epoch*, whose first batch links to the end
+//! of the previous epoch. A corrupt batch is *superseded* if it held nothing that recovery needs, for example only a
+//! checkpoint (a copy of the WAL's state that shortens recovery).
 
 use crate::common::{NODE, SyntheticHarness};
 use tidelog_wal::Classification;
 use tidelog_wal::format::{BATCH_HEADER_BYTES, BatchHeader};
 
-/// A WAL that was closed cleanly, so that it ends with a checkpoint and a sync marker.
+/// A WAL that was closed cleanly, so that it ends with a checkpoint and a sync marker (an empty batch which records
+/// that the previous batch is durable).
 fn closed_with_checkpoint() -> SyntheticHarness {
     let mut harness = SyntheticHarness::new(1, SyntheticHarness::options(256 << 10), |_, _| 3000);
     while harness.stats().checkpoints < 2 {
@@ -19,7 +24,7 @@ fn restart_repeatedly(harness: &mut SyntheticHarness) {
     for batches in [1, 0, 30, 0] {
         harness.open().unwrap();
         (0..batches).for_each(|_| harness.write(0..4));
-        harness.check();
+        harness.check_all_entries();
     }
 }
 
@@ -32,6 +37,8 @@ fn restarts_succeed_after_corruption_of_any_recent_batch() {
         for fault in 0..5 {
             println!("{file}: fault {fault} in the batch at {offset}");
             let mut harness = closed_with_checkpoint();
+            // Flip a bit in the header, in the first record or in the footer, make a page unreadable, or zero the
+            // batch.
             assert!(match fault {
                 0 => harness.world.flip_bit(NODE, file, offset + 30),
                 1 => harness.world.flip_bit(NODE, file, offset + BATCH_HEADER_BYTES as u64 + 30),
@@ -45,26 +52,34 @@ fn restarts_succeed_after_corruption_of_any_recent_batch() {
                 superseded += report
                     .findings
                     .iter()
-                    .filter(|it| it.classification == Classification::Superseded)
+                    .filter(|finding| finding.classification == Classification::Superseded)
                     .count();
                 restart_repeatedly(&mut harness);
             }
         }
     }
-    assert!(superseded >= 6, "{superseded}");
+    assert!(superseded >= 6, "only {superseded} batches were superseded");
 }
 
 /// Version 0.2.0 linked a new WAL epoch to the batch before a corrupt checkpoint, and then rejected its own WAL.
 #[test]
 fn epoch_linked_around_corrupt_checkpoint_opens() {
     let mut harness = closed_with_checkpoint();
-    let [.., (_, _, before), (file, offset, _), _] = &harness.batches()[..] else { unreachable!() };
+    // Corrupt the checkpoint, which is the last batch but one.
+    let [.., (_, _, before_checkpoint), (file, offset, _), _] = &harness.batches()[..] else {
+        unreachable!()
+    };
     assert!(harness.world.flip_bit(NODE, file, offset + 200));
     harness.open().unwrap();
     let (file, offset, header) = harness.batches().pop().unwrap();
-    assert!(header.epoch == 2 && header.prev > before.lsn, "{header:?}");
-    let linked_around =
-        BatchHeader { prev: before.lsn, prev_crc: before.crc, batch_seq: before.batch_seq + 1, ..header };
+    assert!(header.epoch == 2 && header.prev > before_checkpoint.lsn, "{header:?}");
+    // Rewrite the header of the new epoch's batch as version 0.2.0 would have written it.
+    let linked_around = BatchHeader {
+        prev: before_checkpoint.lsn,
+        prev_crc: before_checkpoint.crc,
+        batch_seq: before_checkpoint.batch_seq + 1,
+        ..header
+    };
     let mut bytes = [0; BATCH_HEADER_BYTES];
     linked_around.encode(&mut bytes);
     assert!(harness.world.write_raw(NODE, &file, offset, &bytes));

@@ -1,4 +1,14 @@
 //! Segment rewrites and sorted segments: their cost, their crash points, corruption, and full disks.
+//!
+//! All partitions append to the same segments. A *segment rewrite* is the WAL's garbage collection. It copies the live
+//! entries of old files (its *sources*) into *sorted segments*, which are ordered by partition, and then *switches* the
+//! index to the copies. It runs, for example, when the old segments with interleaved partitions exceed
+//! `interleaved_budget`.
+//!
+//! A *checkpoint* is a copy of the WAL's state from which recovery starts, and it *lists* the files in use. The WAL
+//! retains two checkpoints, and reclaims a source when neither needs it. A *summary* is the on-disk index of an old
+//! segment or a sorted segment. *Spares* are files that are kept ready for future use, and on a full disk the last of
+//! them are a *reserve* for work that frees space. The *scrubber* reads all files in the background to find corruption.
 
 use crate::common::{CRASH_POINTS, NODE, SeedGuard, SyntheticHarness, seeds};
 use std::time::Duration;
@@ -7,13 +17,15 @@ use tidelog_types::{PartitionId, RecordHeader};
 use tidelog_wal::format::BATCHES_START;
 use tidelog_wal::{BatchDefect, Options, WalBusyReason};
 
-const SMALL_SEGMENT: u64 = 256 << 10;
-const LARGE_SEGMENT: u64 = 2 << 20;
+const SMALL_SEGMENT_BYTES: u64 = 256 << 10;
+const LARGE_SEGMENT_BYTES: u64 = 2 << 20;
 
 /// A WAL of eight interleaved partitions, one round of appends before its first rewrite.
 fn before_first_rewrite(seed: u64) -> SyntheticHarness {
-    let options =
-        Options { interleaved_budget: 3 * SMALL_SEGMENT, ..SyntheticHarness::options(SMALL_SEGMENT) };
+    let options = Options {
+        interleaved_budget: 3 * SMALL_SEGMENT_BYTES,
+        ..SyntheticHarness::options(SMALL_SEGMENT_BYTES)
+    };
     let mut harness =
         SyntheticHarness::new(seed, options, |partition, _| if partition == 7 { 10 } else { 3000 });
     while harness.stats().summaries < 3 {
@@ -46,44 +58,49 @@ fn after_first_rewrite(seed: u64) -> SyntheticHarness {
 
 #[test]
 fn live_entries_are_copied_once_and_then_read_efficiently() {
-    let mut harness = SyntheticHarness::new(1, SyntheticHarness::options(LARGE_SEGMENT), |_, _| 1024);
-    let before = harness.world.disk_written(NODE);
+    let mut harness = SyntheticHarness::new(1, SyntheticHarness::options(LARGE_SEGMENT_BYTES), |_, _| 1024);
+    let written_before = harness.world.disk_written(NODE);
     while harness.stats().rewrites < 8 {
         harness.write((0..100).chain(0..100));
     }
-    let (stats, written) = (harness.stats(), harness.world.disk_written(NODE) - before);
-    let sorted = stats.live_bytes + stats.garbage_bytes - stats.unsorted_bytes;
+    let (stats, written) = (harness.stats(), harness.world.disk_written(NODE) - written_before);
+    let sorted_bytes = stats.live_bytes + stats.garbage_bytes - stats.unsorted_bytes;
     assert!(stats.unsorted_bytes <= 2 * harness.options.interleaved_budget, "{stats:?}");
     assert!(
-        stats.rewrite_written_bytes * 100 <= sorted * 103 && stats.rewrite_read_bytes * 100 <= sorted * 115,
+        stats.rewrite_written_bytes * 100 <= sorted_bytes * 103
+            && stats.rewrite_read_bytes * 100 <= sorted_bytes * 115,
         "{stats:?}"
     );
     // Only the first segments are zero-filled. Later segments reuse the files that rewrites have freed.
     assert!(
-        written <= stats.bytes + stats.rewrite_written_bytes + 22 * LARGE_SEGMENT,
+        written <= stats.bytes + stats.rewrite_written_bytes + 22 * LARGE_SEGMENT_BYTES,
         "{written} bytes written: {stats:?}"
     );
     let read_amplification = |harness: &mut SyntheticHarness, partition| {
-        let before = harness.stats().disk_read_bytes;
+        let read_before = harness.stats().disk_read_bytes;
         let (bytes, _) = harness.read_log(partition);
-        (harness.stats().disk_read_bytes - before) as f64 / bytes as f64
+        (harness.stats().disk_read_bytes - read_before) as f64 / bytes as f64
     };
-    let recent = harness.last_index(1) - 40;
-    harness.trim(1, recent);
-    let recent = read_amplification(&mut harness, 1);
-    assert!(recent <= 6.5, "{recent} bytes read for each byte of recent entries");
+    // Recent entries are still interleaved with those of the other partitions.
+    let first_recent_index = harness.last_index(1) - 40;
+    harness.trim(1, first_recent_index);
+    let recent_amplification = read_amplification(&mut harness, 1);
+    assert!(recent_amplification <= 6.5, "{recent_amplification} bytes read for each byte of recent entries");
+    // A budget of 0 sorts all old segments.
     harness.options.interleaved_budget = 0;
     harness.open().unwrap();
     harness.idle_secs(5);
-    let old = read_amplification(&mut harness, 50);
-    assert!(old <= 2.0, "{old} bytes read for each byte");
+    let old_amplification = read_amplification(&mut harness, 50);
+    assert!(old_amplification <= 2.0, "{old_amplification} bytes read for each byte of sorted entries");
     harness.crash_and_check();
     assert!(!harness.verify().is_corrupt());
 }
 
+/// Each partition's entries lie in long contiguous ranges, which are efficient to read without sorting.
 #[test]
 fn segments_with_long_spans_of_few_partitions_are_never_rewritten() {
-    let mut harness = SyntheticHarness::new(1, SyntheticHarness::options(LARGE_SEGMENT), |_, _| 16 << 10);
+    let mut harness =
+        SyntheticHarness::new(1, SyntheticHarness::options(LARGE_SEGMENT_BYTES), |_, _| 16 << 10);
     (0..100).for_each(|_| harness.write(0..24));
     harness.idle_secs(7);
     let stats = harness.stats();
@@ -92,27 +109,29 @@ fn segments_with_long_spans_of_few_partitions_are_never_rewritten() {
 
 #[test]
 fn partition_that_fills_its_segments_is_not_copied() {
-    let mut harness = SyntheticHarness::new(1, SyntheticHarness::options(LARGE_SEGMENT), |partition, _| {
-        if partition == 0 { 60_000 } else { 8 }
-    });
+    let mut harness =
+        SyntheticHarness::new(1, SyntheticHarness::options(LARGE_SEGMENT_BYTES), |partition, _| {
+            if partition == 0 { 60_000 } else { 8 }
+        });
     (0..120).for_each(|_| harness.write([0; 6].into_iter().chain(1..80)));
     harness.idle_secs(7);
     let stats = harness.stats();
     assert!(
-        stats.rewrites > 0 && stats.reclaimed == 0 && stats.rewrite_written_bytes < LARGE_SEGMENT,
+        stats.rewrites > 0 && stats.reclaimed == 0 && stats.rewrite_written_bytes < LARGE_SEGMENT_BYTES,
         "{stats:?}"
     );
     assert!(stats.unsorted_bytes <= harness.options.interleaved_budget, "{stats:?}");
     harness.crash_and_check();
 }
 
-/// Each rewrite leaves a sorted segment of small partitions, which every idle partition points to. Merges bound the
-/// number of these files.
+/// Each rewrite leaves one sorted segment that the small partitions share, and all of them have entries in each such
+/// file. The WAL merges these files to bound their number.
 #[test]
 fn files_of_idle_partitions_are_merged() {
-    let mut harness = SyntheticHarness::new(1, SyntheticHarness::options(SMALL_SEGMENT), |partition, _| {
-        if partition == 0 { 50_000 } else { 1 }
-    });
+    let mut harness =
+        SyntheticHarness::new(1, SyntheticHarness::options(SMALL_SEGMENT_BYTES), |partition, _| {
+            if partition == 0 { 50_000 } else { 1 }
+        });
     let mut peak_files = 0;
     while harness.stats().rewrites < 60 {
         harness.write([0, 0, 0, 0, 1, 2]);
@@ -130,16 +149,20 @@ fn files_of_idle_partitions_are_merged() {
 
 #[test]
 fn garbage_is_reclaimed_while_idle() {
-    let options = Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(SMALL_SEGMENT) };
+    let options = Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(SMALL_SEGMENT_BYTES) };
     let mut harness = SyntheticHarness::new(1, options, |_, _| 4000);
     (0..400).for_each(|_| harness.write([0, 1, 0, 0, 1, 0, 0, 1, 0, 0]));
     harness.forget(0);
-    harness.sync();
-    assert_eq!(harness.stats().rewrites, 0, "the other log may be trimmed soon too");
+    harness.wait_until_durable();
+    assert_eq!(
+        harness.stats().rewrites,
+        0,
+        "no rewrite starts while appends are recent, because the other log may be trimmed soon too"
+    );
     harness.idle_secs(12);
-    let live = harness.read_log(1).0;
+    let (live_bytes, _) = harness.read_log(1);
     assert!(
-        harness.used_segments() <= (live + live / 4) / SMALL_SEGMENT + 12,
+        harness.used_segments() <= (live_bytes + live_bytes / 4) / SMALL_SEGMENT_BYTES + 12,
         "{} segments: {:?}",
         harness.used_segments(),
         harness.stats()
@@ -156,21 +179,21 @@ fn garbage_is_reclaimed_while_idle() {
     assert!(harness.files(".summary").len() <= 2);
 }
 
-/// The first entry of each log holds nearly all of its bytes, so trimming it leaves far fewer live bytes than a
-/// proportional estimate suggests.
+/// The first entry of each log holds nearly all of its bytes, so trimming it leaves far fewer live bytes than an
+/// estimate from the number of entries suggests.
 #[test]
 fn uneven_records_do_not_hide_garbage() {
-    let mut harness = SyntheticHarness::new(1, SyntheticHarness::options(LARGE_SEGMENT), |_, index| {
+    let mut harness = SyntheticHarness::new(1, SyntheticHarness::options(LARGE_SEGMENT_BYTES), |_, index| {
         if index == 1 { 400_000 } else { 0 }
     });
     (0..120).for_each(|partition| harness.write([partition; 30]));
     harness.idle_secs(10);
-    let before = harness.used_segments();
+    let segments_before = harness.used_segments();
     (0..120).for_each(|partition| harness.trim(partition, 2));
     harness.idle_secs(15);
     assert!(
-        before > 24 && harness.used_segments() <= 13,
-        "{before} segments, then {}: {:?}",
+        segments_before > 24 && harness.used_segments() <= 13,
+        "{segments_before} segments, then {}: {:?}",
         harness.used_segments(),
         harness.stats()
     );
@@ -179,7 +202,7 @@ fn uneven_records_do_not_hide_garbage() {
 
 #[test]
 fn power_loss_at_every_rewrite_operation_loses_nothing() {
-    let run = |harness: &mut SyntheticHarness| {
+    let workload = |harness: &mut SyntheticHarness| {
         start_rewrite(harness);
         harness.trim(1, 5);
         harness.write(0..8);
@@ -187,12 +210,13 @@ fn power_loss_at_every_rewrite_operation_loses_nothing() {
         harness.idle_secs(1);
     };
     let mut harness = before_first_rewrite(1);
-    let first = harness.world.disk_ops(NODE);
-    run(&mut harness);
+    let first_op = harness.world.disk_ops(NODE);
+    workload(&mut harness);
+    // The first segment has been reclaimed.
     assert!(harness.stats().sorted_segments >= 2 && !harness.files(".wal")[0].contains("0000000000000000"));
     let mut random = Random::new(1);
     for (op, round) in
-        (0..harness.world.disk_ops(NODE) - first).flat_map(|at| seeds(4).map(move |round| (at, round)))
+        (0..harness.world.disk_ops(NODE) - first_op).flat_map(|op| seeds(4).map(move |round| (op, round)))
     {
         let seed = op * 1000 + round;
         let _seed_guard = SeedGuard(seed);
@@ -202,7 +226,7 @@ fn power_loss_at_every_rewrite_operation_loses_nothing() {
             harness.world.disk_ops(NODE) + op,
             CRASH_POINTS[(op + round) as usize % 3],
         );
-        run(&mut harness);
+        workload(&mut harness);
         harness.world.crash(NODE);
         // The second power loss hits recovery, or the rewrite that follows it.
         harness.world.crash_at(NODE, random.below(160), *random.pick(&CRASH_POINTS).unwrap());
@@ -220,8 +244,8 @@ fn power_loss_at_every_rewrite_operation_loses_nothing() {
     }
 }
 
-/// A later fsync of the directory would hide a missing fsync, so the files are checked in the tick that starts using
-/// them.
+/// A later fsync of the directory would hide a missing fsync, so the files are checked in the event-loop iteration that
+/// starts using them.
 #[test]
 fn index_points_only_to_durable_files() {
     let is_durable = |harness: &SyntheticHarness, file: &String| {
@@ -240,10 +264,10 @@ fn index_points_only_to_durable_files() {
 #[test]
 fn sorted_segment_is_retained_until_trim_is_durable() {
     let mut harness = after_first_rewrite(1);
-    let files = harness.stats().sorted_segments;
+    let sorted_segments = harness.stats().sorted_segments;
     (0..8).for_each(|partition| harness.trim(partition, harness.last_index(partition) + 1));
     harness.tick(Duration::ZERO);
-    assert_eq!((harness.stats().in_flight, harness.stats().sorted_segments), (1, files));
+    assert_eq!((harness.stats().in_flight, harness.stats().sorted_segments), (1, sorted_segments));
     harness.idle_secs(1);
     assert_eq!(harness.files(".sorted").len(), 0);
 }
@@ -252,26 +276,30 @@ fn sorted_segment_is_retained_until_trim_is_durable() {
 #[test]
 fn source_outlives_both_checkpoints_that_need_it() {
     let mut harness = after_first_rewrite(1);
-    // The source is a sorted segment, which recovery never replays.
-    let (source, rewrites) = (largest_sorted_segment(&harness), harness.stats().rewrites);
+    // A corrupt summary makes a sorted segment the source of a rewrite. Recovery never replays a sorted segment, so it
+    // depends on the checkpoint to find these entries.
+    let (source, rewrites_before) = (largest_sorted_segment(&harness), harness.stats().rewrites);
     corrupt_summary(&mut harness, &source);
-    harness.check();
+    harness.check_all_entries();
     harness.run_until(|harness| {
-        harness.stats().rewrites > rewrites && !harness.files(".sorted").contains(&source)
+        harness.stats().rewrites > rewrites_before && !harness.files(".sorted").contains(&source)
     });
-    let newest = harness.verify().checkpoint.unwrap();
-    let segment =
-        harness.files(".wal").into_iter().rfind(|path| *path <= format!("/data/wal/{:016x}.wal", newest.0));
-    assert!(harness.world.flip_bit(NODE, segment.unwrap(), newest.0 % SMALL_SEGMENT + 200));
+    let newest_checkpoint = harness.verify().checkpoint.unwrap();
+    // Corrupt the newest checkpoint. Segments are named after their position in the WAL.
+    let segment = harness
+        .files(".wal")
+        .into_iter()
+        .rfind(|path| *path <= format!("/data/wal/{:016x}.wal", newest_checkpoint.0));
+    assert!(harness.world.flip_bit(NODE, segment.unwrap(), newest_checkpoint.0 % SMALL_SEGMENT_BYTES + 200));
     assert_eq!(harness.open().unwrap().bad_checkpoints.len(), 1);
-    harness.check();
+    harness.check_all_entries();
 }
 
-/// Regression test (seed 7610707): recovery mistook the newest segment for blank, and started from a checkpoint whose
-/// files had been reclaimed.
+/// Regression test (seed 7610707): because its first batch was corrupt, recovery mistook the newest segment for one
+/// that was never written. It started from an older checkpoint, whose files had been reclaimed.
 #[test]
 fn corrupt_first_batch_does_not_hide_newest_checkpoints() {
-    let options = Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(SMALL_SEGMENT) };
+    let options = Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(SMALL_SEGMENT_BYTES) };
     let mut harness = SyntheticHarness::new(1, options, |_, _| 30_000);
     // The first segments stay, with their checkpoints. All others but the newest are reclaimed.
     (0..40).for_each(|_| harness.write([0]));
@@ -279,15 +307,17 @@ fn corrupt_first_batch_does_not_hide_newest_checkpoints() {
     harness.open().unwrap();
     harness.trim(1, 41);
     harness.idle_secs(10);
-    let newest = harness.verify().checkpoint.unwrap();
-    let segment = format!("/data/wal/{:016x}.wal", newest.0 - newest.0 % SMALL_SEGMENT);
+    let newest_checkpoint = harness.verify().checkpoint.unwrap();
+    let segment =
+        format!("/data/wal/{:016x}.wal", newest_checkpoint.0 - newest_checkpoint.0 % SMALL_SEGMENT_BYTES);
     assert!(harness.world.flip_bit(NODE, segment, BATCHES_START + 20));
-    assert_eq!(harness.open().unwrap().checkpoint, Some(newest));
-    harness.check();
+    assert_eq!(harness.open().unwrap().checkpoint, Some(newest_checkpoint));
+    harness.check_all_entries();
 }
 
-/// If the newest checkpoint is unreadable during one recovery, that recovery does not know the sorted segments that it
-/// lists, so such files must not be deleted at once.
+/// If the newest checkpoint is unreadable during one recovery, that recovery does not know the sorted segments that the
+/// checkpoint lists. So unlisted files must not be deleted at once. Here the node restarts before any checkpoint lists
+/// the new sorted segments.
 #[test]
 fn unlisted_file_is_deleted_only_after_two_checkpoints() {
     let mut harness = before_first_rewrite(1);
@@ -303,6 +333,7 @@ fn unlisted_file_is_deleted_only_after_two_checkpoints() {
     harness.crash_and_check();
 }
 
+/// Truncates, trims and deletes logs at each step of a rewrite, until the rewrite finishes first.
 #[test]
 fn rewrite_does_not_resurrect_truncated_or_trimmed_entries() {
     for ticks in 0.. {
@@ -315,40 +346,43 @@ fn rewrite_does_not_resurrect_truncated_or_trimmed_entries() {
         harness.trim(4, 6);
         harness.forget(5);
         (0..3).for_each(|_| _ = (harness.try_append(2), harness.try_append(3)));
-        harness.sync();
+        harness.wait_until_durable();
         finish_rewrite(&mut harness);
-        harness.check();
+        harness.check_all_entries();
         assert_eq!(harness.corrupt, [].into(), "after {ticks} ticks");
         harness.crash_and_check();
         if is_finished {
-            return assert!(ticks > 10);
+            return assert!(ticks > 10, "the rewrite took only {ticks} ticks");
         }
     }
 }
 
-/// By the time the rewrite switches the index, the new entries are so old that they are indexed by refs too.
+/// A log is truncated and written again during a long rewrite. By the time the rewrite switches the index, the new
+/// entries are in old segments too, so the index refers to them in the same way as to the entries that were copied.
 #[test]
 fn long_rewrite_does_not_switch_overwritten_entries() {
-    let options =
-        Options { interleaved_budget: 40 * SMALL_SEGMENT, ..SyntheticHarness::options(SMALL_SEGMENT) };
+    let options = Options {
+        interleaved_budget: 40 * SMALL_SEGMENT_BYTES,
+        ..SyntheticHarness::options(SMALL_SEGMENT_BYTES)
+    };
     let mut harness = SyntheticHarness::new(1, options, |_, _| 3000);
-    while harness.stats().rewrite_read_bytes < 2 * SMALL_SEGMENT {
+    while harness.stats().rewrite_read_bytes < 2 * SMALL_SEGMENT_BYTES {
         harness.write(0..8);
     }
     harness.truncate(2, 0);
-    let summaries = harness.stats().summaries;
-    while harness.stats().summaries < summaries + 4 {
+    let summaries_before = harness.stats().summaries;
+    while harness.stats().summaries < summaries_before + 4 {
         harness.write([2; 16]);
     }
     assert_eq!(harness.stats().sorted_segments, 0, "the index has not been switched yet");
     finish_rewrite(&mut harness);
-    harness.check();
+    harness.check_all_entries();
 }
 
 #[test]
 fn failed_operation_abandons_only_the_rewrite() {
     let mut survived = 0;
-    for (operation, fault) in (0..14).flat_map(|at| {
+    for (operation, fault) in (0..14).flat_map(|step| {
         [
             DiskFault::WriteError,
             DiskFault::ShortWrite,
@@ -357,7 +391,7 @@ fn failed_operation_abandons_only_the_rewrite() {
             DiskFault::NameError,
             DiskFault::ReadError,
         ]
-        .map(|fault| (at * 2, fault))
+        .map(|fault| (step * 2, fault))
     }) {
         let mut harness = before_first_rewrite(1);
         start_rewrite(&mut harness);
@@ -374,28 +408,29 @@ fn failed_operation_abandons_only_the_rewrite() {
         );
         harness.crash_and_check();
     }
-    assert!(survived > 60, "{survived}");
+    assert!(survived > 60, "the WAL kept running in only {survived} cases");
 }
 
 #[test]
 fn corrupt_record_pins_its_source_until_repaired() {
     let mut harness = before_first_rewrite(1);
-    let oldest = harness.files(".wal").remove(0);
-    let bytes = harness.world.read_raw(NODE, &oldest).unwrap();
-    let payload =
-        bytes.windows(3000).position(|found| found.iter().all(|byte| *byte == 3 * 31 + 2 * 7 + 1)).unwrap();
-    assert!(harness.world.flip_bit(NODE, &oldest, payload as u64 + 100));
+    let oldest_segment = harness.files(".wal").remove(0);
+    let bytes = harness.world.read_raw(NODE, &oldest_segment).unwrap();
+    // Find the payload of entry 2 of partition 3, in generation 1. The harness fills it with this byte.
+    let payload_offset =
+        bytes.windows(3000).position(|window| window.iter().all(|byte| *byte == 3 * 31 + 2 * 7 + 1)).unwrap();
+    assert!(harness.world.flip_bit(NODE, &oldest_segment, payload_offset as u64 + 100));
     start_rewrite(&mut harness);
     harness.idle_secs(10);
     assert_eq!((&harness.corrupt, harness.wal.scrub_stats().lost), (&[(3, 2)].into(), 1));
     assert_eq!(
         (harness.files(".wal").remove(0), harness.stats().rewrites),
-        (oldest.clone(), 1),
+        (oldest_segment.clone(), 1),
         "a file that awaits repair triggers no further rewrite"
     );
-    assert_eq!((harness.read_log(3).1, harness.read_log(4).1), (vec![2], vec![]));
+    assert_eq!((harness.corrupt_indexes(3), harness.corrupt_indexes(4)), (vec![2], vec![]));
     harness.repair();
-    harness.run_until(|harness| !harness.files(".wal").contains(&oldest));
+    harness.run_until(|harness| !harness.files(".wal").contains(&oldest_segment));
     harness.crash_and_check();
 }
 
@@ -407,6 +442,7 @@ fn largest_sorted_segment(harness: &SyntheticHarness) -> String {
         .unwrap()
 }
 
+/// Flips a bit in the last nonzero byte of `file`. In a sorted segment too, that byte belongs to the summary.
 fn corrupt_summary(harness: &mut SyntheticHarness, file: &str) {
     let bytes = harness.world.read_raw(NODE, file).unwrap();
     assert!(harness.world.flip_bit(NODE, file, bytes.iter().rposition(|byte| *byte != 0).unwrap() as u64));
@@ -417,6 +453,7 @@ fn corrupt_summary(harness: &mut SyntheticHarness, file: &str) {
 #[test]
 fn corrupt_sorted_segment_or_summary_is_detected_and_repaired() {
     type Fault = fn(&mut SyntheticHarness, &str);
+    // Each case is (extension of the file, fault, range of the expected number of lost entries).
     let cases: [(&str, Fault, std::ops::Range<usize>); 9] = [
         (".sorted", |harness, file| assert!(harness.world.flip_bit(NODE, file, 5000)), 1..2),
         (".sorted", |harness, file| assert!(harness.world.flip_bit(NODE, file, 20)), 1..22),
@@ -428,7 +465,7 @@ fn corrupt_sorted_segment_or_summary_is_detected_and_repaired() {
         (".summary", |harness, file| assert!(harness.world.remove(NODE, file)), 0..1),
         (".wal", |harness, file| assert!(harness.world.remove(NODE, file)), 22..100),
     ];
-    for (case, (extension, inject, expected)) in cases.into_iter().enumerate() {
+    for (case, (extension, inject_fault, expected_lost)) in cases.into_iter().enumerate() {
         let _seed_guard = SeedGuard(case as u64);
         let mut harness = after_first_rewrite(1);
         let file = if extension == ".sorted" {
@@ -436,19 +473,23 @@ fn corrupt_sorted_segment_or_summary_is_detected_and_repaired() {
         } else {
             harness.files(extension).remove(0)
         };
-        inject(&mut harness, &file);
+        inject_fault(&mut harness, &file);
         let report = harness.verify();
-        assert!(!report.findings.is_empty() && report.is_corrupt() == (expected.start > 0), "{report:?}");
+        assert!(
+            !report.findings.is_empty() && report.is_corrupt() == (expected_lost.start > 0),
+            "{report:?}"
+        );
         harness.options.scrub_rate = 64 << 20;
         harness.open().unwrap();
         harness.open().unwrap();
         harness.idle_secs(3);
-        assert!(expected.contains(&harness.corrupt.len()), "{:?}", harness.corrupt);
-        let unreadable =
-            (0..8).flat_map(|id| harness.read_log(id).1.into_iter().map(move |index| (id, index))).collect();
+        assert!(expected_lost.contains(&harness.corrupt.len()), "{:?}", harness.corrupt);
+        let unreadable = (0..8)
+            .flat_map(|id| harness.corrupt_indexes(id).into_iter().map(move |index| (id, index)))
+            .collect();
         assert_eq!(harness.corrupt, unreadable);
         assert!(
-            report.lost > 0 && report.lost <= harness.corrupt.len() as u64 || expected.start == 0,
+            report.lost > 0 && report.lost <= harness.corrupt.len() as u64 || expected_lost.start == 0,
             "{report:?}"
         );
         harness.repair();
@@ -459,11 +500,12 @@ fn corrupt_sorted_segment_or_summary_is_detected_and_repaired() {
     }
 }
 
-/// Regression test (seed 7610198): an idle WAL considered no checkpoint worth its cost, so every recovery went back to
-/// the corrupt file.
+/// Regression test (seed 7610198): an idle WAL wrote no checkpoint, because the space to be freed was not worth its
+/// cost. So the corrupt file stayed listed, and every recovery used it again.
 #[test]
 fn corrupt_file_is_reclaimed_even_if_smaller_than_checkpoint() {
     let mut harness = after_first_rewrite(1);
+    // Many partitions make a checkpoint large.
     harness.write(8..2000);
     (harness.options.scrub_rate, harness.options.scrub_every) = (64 << 20, Duration::from_secs(2));
     harness.open().unwrap();
@@ -478,11 +520,13 @@ fn corrupt_file_is_reclaimed_even_if_smaller_than_checkpoint() {
     harness.crash_and_check();
 }
 
+/// An unlisted file is not garbage while a listed file with live entries is missing. It is deleted once those entries
+/// are repaired.
 #[test]
 fn unlisted_file_is_retained_while_listed_file_is_missing() {
     let mut harness = after_first_rewrite(1);
-    let lost = harness.files(".sorted").remove(0);
-    assert!(harness.world.remove(NODE, &lost));
+    let missing_file = harness.files(".sorted").remove(0);
+    assert!(harness.world.remove(NODE, &missing_file));
     let unlisted = "/data/wal/4000100000000000.sorted";
     harness.create_file(unlisted);
     let report = harness.open().unwrap();
@@ -497,13 +541,14 @@ fn unlisted_file_is_retained_while_listed_file_is_missing() {
 
 #[test]
 fn lagging_rewrite_stalls_appends_but_not_votes() {
-    let options = Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(4 * LARGE_SEGMENT) };
+    let options =
+        Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(4 * LARGE_SEGMENT_BYTES) };
     let mut harness = SyntheticHarness::new(1, options, |_, _| 8000);
     while harness.stats().summaries < 8 {
         harness.write(0..200);
     }
     harness.idle_secs(1);
-    harness.options.interleaved_budget = 4 * LARGE_SEGMENT;
+    harness.options.interleaved_budget = 4 * LARGE_SEGMENT_BYTES;
     harness.open().unwrap();
     // The rewrite's reads are slow, because they compete with the batches for the disk.
     let mut rejected = 0;
@@ -514,6 +559,7 @@ fn lagging_rewrite_stalls_appends_but_not_votes() {
             .map(|busy| busy.reason);
         if reason == Some(WalBusyReason::RewriteLagging) {
             rejected += 1;
+            // The consistent core (the Raft group that stores the cluster's metadata) never waits for a rewrite.
             assert_ne!(
                 harness.try_append(PartitionId::CORE.0).map_err(|busy| busy.reason),
                 Err(WalBusyReason::RewriteLagging)
@@ -523,13 +569,13 @@ fn lagging_rewrite_stalls_appends_but_not_votes() {
     });
     let stats = harness.stats();
     assert!(
-        rejected > 0 && stats.unsorted_bytes <= 10 * 4 * LARGE_SEGMENT,
+        rejected > 0 && stats.unsorted_bytes <= 10 * 4 * LARGE_SEGMENT_BYTES,
         "{rejected} rejections: {stats:?}"
     );
 }
 
-/// Regression test: a shard that delayed its batch to wait for more writers requested its next tick immediately,
-/// because a rewrite or a summary had work that only a flush performs.
+/// Regression test: a shard that delayed its batch to wait for more writers busy-looped. The WAL requested an immediate
+/// event-loop iteration (tick), because a rewrite or a summary had work that only a flush performs.
 #[test]
 fn rewrite_requests_no_tick_while_caller_delays_batch() {
     let mut harness = before_first_rewrite(1);
@@ -547,23 +593,24 @@ fn rewrite_requests_no_tick_while_caller_delays_batch() {
 fn full_disk_is_freed_repeatedly() {
     for seed in seeds(8) {
         let (_seed_guard, mut random) = (SeedGuard(seed), Random::new(seed));
-        let budget = [8 * SMALL_SEGMENT, u64::MAX][seed as usize % 2];
+        let budget = [8 * SMALL_SEGMENT_BYTES, u64::MAX][seed as usize % 2];
         let mut harness = SyntheticHarness::new(
             seed,
-            Options { interleaved_budget: budget, ..SyntheticHarness::options(SMALL_SEGMENT) },
+            Options { interleaved_budget: budget, ..SyntheticHarness::options(SMALL_SEGMENT_BYTES) },
             |_, _| 3000,
         );
-        harness.world.set_capacity(NODE, Some(32 * SMALL_SEGMENT + random.below(SMALL_SEGMENT)));
+        harness.world.set_capacity(NODE, Some(32 * SMALL_SEGMENT_BYTES + random.below(SMALL_SEGMENT_BYTES)));
         let mut logs = [0, 1, 2];
         for round in 0..20 {
             let mut written = 0;
             while !harness.wal.is_full() {
                 harness.report_space();
                 harness.write(logs.repeat(5));
+                // 15 entries, each of 3072 bytes with its header and padding.
                 written += 15 * 3072;
             }
             assert!(
-                written >= 4 * SMALL_SEGMENT,
+                written >= 4 * SMALL_SEGMENT_BYTES,
                 "round {round} took {written} bytes: {:?}",
                 harness.stats()
             );
@@ -572,7 +619,7 @@ fn full_disk_is_freed_repeatedly() {
             harness.forget(logs[1]);
             harness.trim(logs[2], harness.last_index(logs[2]).saturating_sub(500));
             logs[1] = 10 + round;
-            harness.sync();
+            harness.wait_until_durable();
             for _ in 0..random.below(3) {
                 harness.world.crash_at(
                     NODE,
@@ -585,36 +632,43 @@ fn full_disk_is_freed_repeatedly() {
             }
             harness.idle_secs(6);
             assert!(!harness.wal.is_full(), "round {round}: {:?}", harness.stats());
-            harness.check();
+            harness.check_all_entries();
         }
     }
 }
 
-/// Regression test: no file was less than four fifths live, so no rewrite ran and the disk stayed full.
+/// Regression test: every file was still at least four fifths live, so no rewrite was worth its cost and the disk
+/// stayed full.
 #[test]
 fn deleting_one_of_many_interleaved_logs_frees_a_full_disk() {
     // Large entries in large segments leave little padding, which counts as garbage too.
-    const SEGMENT: u64 = 1 << 20;
+    const SEGMENT_BYTES: u64 = 1 << 20;
     for (logs, segments) in [(8, 32), (16, 56)] {
-        let options = Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(SEGMENT) };
+        let options = Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(SEGMENT_BYTES) };
         let mut harness = SyntheticHarness::new(1, options, |_, _| 16_320);
-        harness.world.set_capacity(NODE, Some(segments * SEGMENT));
-        let fill = |harness: &mut SyntheticHarness, first: u64| {
-            let before = harness.last_index(1);
+        harness.world.set_capacity(NODE, Some(segments * SEGMENT_BYTES));
+        // Fills the disk with the logs from `first_log` on, and returns the bytes written. The disk counts as full only
+        // if it still is after a pause for background work.
+        let fill_disk = |harness: &mut SyntheticHarness, first_log: u64| {
+            let last_index_before = harness.last_index(1);
             while !harness.wal.is_full() {
                 while !harness.wal.is_full() {
                     harness.report_space();
-                    harness.write((first..logs).cycle().take(48));
+                    harness.write((first_log..logs).cycle().take(48));
                 }
                 harness.idle_secs(2);
             }
-            (harness.last_index(1) - before) * (logs - first) * (16 << 10)
+            (harness.last_index(1) - last_index_before) * (logs - first_log) * (16 << 10)
         };
-        let deleted = fill(&mut harness, 0) / logs;
+        let deleted_bytes = fill_disk(&mut harness, 0) / logs;
         harness.forget(0);
         harness.idle_secs(6);
-        let refilled = fill(&mut harness, 1);
-        assert!(refilled >= deleted / 2, "{logs} logs: {refilled} of {deleted} bytes: {:?}", harness.stats());
+        let refilled_bytes = fill_disk(&mut harness, 1);
+        assert!(
+            refilled_bytes >= deleted_bytes / 2,
+            "{logs} logs: {refilled_bytes} of {deleted_bytes} bytes: {:?}",
+            harness.stats()
+        );
         harness.crash_and_check();
     }
 }
@@ -623,10 +677,10 @@ fn deleting_one_of_many_interleaved_logs_frees_a_full_disk() {
 /// freed any more.
 #[test]
 fn corrupt_entries_do_not_use_up_the_reserve_of_a_full_disk() {
-    const SEGMENT: u64 = 512 << 10;
-    let options = Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(SEGMENT) };
+    const SEGMENT_BYTES: u64 = 512 << 10;
+    let options = Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(SEGMENT_BYTES) };
     let mut harness = SyntheticHarness::new(1, options, |_, _| 8128);
-    harness.world.set_capacity(NODE, Some(24 * SEGMENT));
+    harness.world.set_capacity(NODE, Some(24 * SEGMENT_BYTES));
     while !harness.wal.is_full() {
         while !harness.wal.is_full() {
             harness.report_space();
@@ -635,15 +689,17 @@ fn corrupt_entries_do_not_use_up_the_reserve_of_a_full_disk() {
         harness.idle_secs(2);
     }
     // Corrupt an entry of partition 5 in three of every four files.
-    let mut corrupt = 0;
+    let mut corrupted_entries = 0;
     let files = [harness.files(".sorted"), harness.files(".wal")].concat();
-    for file in files.chunks(4).flat_map(|four| four.iter().take(3)) {
+    for file in files.chunks(4).flat_map(|group| group.iter().take(3)) {
         let bytes = harness.world.read_raw(NODE, file).unwrap();
-        let is_entry = |at: &usize| {
-            RecordHeader::decode(&bytes[*at..]).is_ok_and(|it| it.kind.is_entry() && it.partition.0 == 5)
+        let is_entry = |offset: &usize| {
+            RecordHeader::decode(&bytes[*offset..])
+                .is_ok_and(|header| header.kind.is_entry() && header.partition.0 == 5)
         };
-        if let Some(at) = (0..bytes.len()).step_by(64).find(is_entry) {
-            corrupt += usize::from(harness.world.flip_bit(NODE, file, at as u64 + 1000));
+        // Records begin at multiples of 64.
+        if let Some(offset) = (0..bytes.len()).step_by(64).find(is_entry) {
+            corrupted_entries += usize::from(harness.world.flip_bit(NODE, file, offset as u64 + 1000));
         }
     }
     for deleted in [0..2, 2..5] {
@@ -651,7 +707,11 @@ fn corrupt_entries_do_not_use_up_the_reserve_of_a_full_disk() {
         harness.idle_secs(10);
     }
     assert!(!harness.wal.is_full(), "{:?}", harness.stats());
-    assert!(corrupt >= 8 && !harness.corrupt.is_empty(), "{corrupt} {:?}", harness.corrupt);
+    assert!(
+        corrupted_entries >= 8 && !harness.corrupt.is_empty(),
+        "{corrupted_entries} entries were corrupted, and these were reported: {:?}",
+        harness.corrupt
+    );
     let (_, unreadable) = harness.read_log(5);
     harness.corrupt.extend(unreadable.into_iter().map(|index| (5, index)));
     harness.repair();
@@ -661,7 +721,7 @@ fn corrupt_entries_do_not_use_up_the_reserve_of_a_full_disk() {
 /// Another process takes all free space, so that not even a summary fits.
 #[test]
 fn completely_full_disk_is_freed_using_spares() {
-    let options = Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(SMALL_SEGMENT) };
+    let options = Options { interleaved_budget: u64::MAX, ..SyntheticHarness::options(SMALL_SEGMENT_BYTES) };
     let mut harness = SyntheticHarness::new(1, options, |_, _| 3000);
     (0..100).for_each(|_| harness.write([0, 0, 1].repeat(5)));
     harness.idle_secs(1);
@@ -689,11 +749,11 @@ fn random_runs_with_rewrites_recover() {
     for seed in seeds(24) {
         let (_seed_guard, mut random) = (SeedGuard(seed), Random::new(seed));
         let options = Options {
-            interleaved_budget: random.below(6) * SMALL_SEGMENT,
+            interleaved_budget: random.below(6) * SMALL_SEGMENT_BYTES,
             in_flight_max: 1 + seed as usize % 3,
             scrub_rate: (seed % 2) << 24,
             scrub_every: Duration::from_millis(300),
-            ..SyntheticHarness::options(SMALL_SEGMENT)
+            ..SyntheticHarness::options(SMALL_SEGMENT_BYTES)
         };
         let mut harness = SyntheticHarness::new(seed, options, |id, index| {
             (id * 977 + index * index) as usize % (40 << (id % 9))
@@ -707,25 +767,26 @@ fn random_runs_with_rewrites_recover() {
             );
             while harness.is_running() {
                 let i = random.below(logs.len() as u64) as usize;
-                let retained = (
+                let retained_range = (
                     harness.wal.low_water(PartitionId(logs[i])).0.saturating_sub(1),
                     harness.last_index(logs[i]),
                 );
                 match random.below(40) {
-                    0..8 => harness.trim(logs[i], random.between(retained) + 1),
-                    8..10 => harness.truncate(logs[i], random.between(retained)),
+                    0..8 => harness.trim(logs[i], random.between(retained_range) + 1),
+                    8..10 => harness.truncate(logs[i], random.between(retained_range)),
+                    // Delete the log, and replace it with a new one.
                     10 => harness.forget(std::mem::replace(&mut logs[i], random.bits() >> 20)),
                     11 => harness.idle_secs(random.below(8)),
-                    12 => assert_eq!(harness.read_log(logs[i]).1, []),
+                    12 => assert_eq!(harness.corrupt_indexes(logs[i]), []),
                     _ => harness
                         .write(Vec::from_iter((0..random.below(40)).map(|_| *random.pick(&logs).unwrap()))),
                 }
             }
             rewrites += harness.stats().rewrites;
-            // The power loss itself fails any scrubber read that is in flight.
-            let found = Some(harness.wal.scrub_stats().last_corruption.clone())
-                .filter(|it| !it.is_empty() && !it.ends_with("the process is gone"));
-            assert_eq!((&harness.corrupt, found), (&[].into(), None));
+            // The power loss itself fails any scrubber read that is in flight, so ignore that error.
+            let scrub_finding = Some(harness.wal.scrub_stats().last_corruption.clone())
+                .filter(|message| !message.is_empty() && !message.ends_with("the process is gone"));
+            assert_eq!((&harness.corrupt, scrub_finding), (&[].into(), None));
             harness.crash_and_check();
         }
     }

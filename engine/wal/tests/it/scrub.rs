@@ -1,5 +1,13 @@
-//! Scrubbing finds old corruption while the WAL runs. Live entries are reported or rewritten, and other corruption is
-//! counted.
+//! Scrubbing reads the entire WAL in the background, in repeated *passes*, to find old corruption. Its statistics count
+//! what it finds:
+//! - `lost`: live entries that are unreadable, and are reported for repair by a peer;
+//! - `moved`: readable entries of a corrupt batch, which are written again at the end of the WAL;
+//! - `superseded`: corrupt ranges that hold nothing that is still needed;
+//! - `rewritten`: corrupt copies of segment headers, and files, that were replaced.
+//!
+//! A segment begins with two copies of its header, one in each page of 4096 bytes. A batch has a header of 128 bytes,
+//! records with headers of 64 bytes, and a footer that lists the records. A *summary* is the on-disk index of an old
+//! segment, and a *checkpoint* is a copy of the WAL's state from which recovery starts.
 
 use crate::common::{ModelHarness, NODE, summaries, tiny_options};
 use std::time::Duration;
@@ -12,6 +20,7 @@ use tidelog_wal::{Options, ScrubStats};
 /// The first scrub pass sees an empty WAL, and the next pass begins after this time.
 const SCRUB_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Options with which segments stay in place, so that a test can corrupt them.
 fn scrub_options() -> Options {
     Options { scrub_rate: 64 << 20, scrub_every: SCRUB_INTERVAL, reclaims_eagerly: false, ..tiny_options() }
 }
@@ -29,7 +38,7 @@ fn long_wal_with_seed(seed: u64, options: &Options) -> ModelHarness {
         if i % 2 == 0 {
             harness.append_entry(2, &[7; 20]).unwrap();
         }
-        harness.drain();
+        harness.wait_until_durable();
         match i {
             30 => harness.append_hard_state(0, 3, 2).unwrap(),
             60 => harness.truncate(1, 15).unwrap(),
@@ -40,23 +49,25 @@ fn long_wal_with_seed(seed: u64, options: &Options) -> ModelHarness {
             }
             _ => {}
         }
-        harness.drain();
+        harness.wait_until_durable();
     }
     harness.idle_for(Duration::from_millis(50));
     harness
 }
 
+/// The location and contents of a batch on the disk.
 #[derive(Clone, Debug)]
 struct Batch {
     file: String,
     offset: u64,
     len: u64,
-    footer: u64,
+    footer_offset: u64,
+    /// The kinds of the records that the footer lists.
     kinds: Vec<RecordKind>,
 }
 
 /// The batches of the WAL that `long_wal` builds.
-fn layout(options: &Options) -> Vec<Batch> {
+fn long_wal_batches(options: &Options) -> Vec<Batch> {
     let mut harness = long_wal(options);
     harness.close();
     batches(&mut harness)
@@ -70,45 +81,49 @@ fn batches(harness: &mut ModelHarness) -> Vec<Batch> {
                 file: file.display().to_string(),
                 offset,
                 len: u64::from(header.total_len),
-                footer: u64::from(header.footer_offset),
-                kinds: footer.map_or(vec![], |f| f.current.iter().map(|s| s.kind).collect()),
+                footer_offset: u64::from(header.footer_offset),
+                kinds: footer.map_or(vec![], |footer| footer.current.iter().map(|span| span.kind).collect()),
             });
         }
     });
     batches
 }
 
-fn stats(harness: &mut ModelHarness) -> ScrubStats {
+fn scrub_stats(harness: &mut ModelHarness) -> ScrubStats {
     harness.wal().scrub_stats().clone()
 }
 
 /// Runs until the scrubber has completed another pass.
 fn run_scrub_pass(harness: &mut ModelHarness) {
-    let before = stats(harness).passes;
+    let passes_before = scrub_stats(harness).passes;
     for _ in 0..100 {
         harness.idle_for(SCRUB_INTERVAL / 10);
-        if stats(harness).passes > before {
+        if scrub_stats(harness).passes > passes_before {
             return;
         }
     }
-    panic!("no scrub pass completed: {:?}", stats(harness));
+    panic!("no scrub pass completed: {:?}", scrub_stats(harness));
 }
 
-/// Repairs the lost entries as a peer would, and checks that the WAL is intact: while it runs, under inspection, and
-/// after reopening.
+/// Repairs the lost entries as a peer would, and checks that the WAL is intact: while it runs, according to the offline
+/// verifier, and after reopening.
 fn repair_and_check(harness: &mut ModelHarness, context: &str) {
     harness.repair_lost();
-    harness.check_all();
-    let before = stats(harness);
+    harness.check_all_entries();
+    let stats_before = scrub_stats(harness);
     run_scrub_pass(harness);
-    let after = stats(harness);
-    assert_eq!((after.lost, after.moved), (before.lost, before.moved), "{context}: found twice");
+    let stats_after = scrub_stats(harness);
+    assert_eq!(
+        (stats_after.lost, stats_after.moved),
+        (stats_before.lost, stats_before.moved),
+        "{context}: the next pass found the corruption again"
+    );
     harness.close();
     let report = harness.verify().unwrap();
     assert!(!report.is_corrupt(), "{context}: {} {:?}", report.lost, report.findings);
     harness.open().unwrap_or_else(|e| panic!("{context}: {e}"));
     assert!(harness.lost.is_empty(), "{context}: {:?}", harness.lost);
-    harness.check_all();
+    harness.check_all_entries();
 }
 
 #[test]
@@ -120,11 +135,14 @@ fn intact_wal_has_no_findings() {
         harness.wal().stats()
     );
     run_scrub_pass(&mut harness);
-    let found = stats(&mut harness);
-    assert_eq!((found.lost, found.moved, found.superseded, found.last_corruption.as_str()), (0, 0, 0, ""));
-    let bytes: u64 = harness.wal().stats().segments as u64 * (192 << 10);
-    assert!(found.bytes > bytes / 2, "it read {} bytes of segments of {bytes}", found.bytes);
-    // The ends of earlier WAL epochs are not corruption.
+    let findings = scrub_stats(&mut harness);
+    assert_eq!(
+        (findings.lost, findings.moved, findings.superseded, findings.last_corruption.as_str()),
+        (0, 0, 0, "")
+    );
+    let wal_bytes: u64 = harness.wal().stats().segments as u64 * scrub_options().segment_bytes;
+    assert!(findings.bytes > wal_bytes / 2, "the scrubber read only {} of {wal_bytes} bytes", findings.bytes);
+    // After a restart, the WAL continues in a new segment. The unused rest of the previous segment is not corruption.
     for run in 0..4u8 {
         harness.write_many(0, 20, 5000);
         if run % 2 == 0 {
@@ -135,7 +153,7 @@ fn intact_wal_has_no_findings() {
         harness.open().unwrap();
         run_scrub_pass(&mut harness);
         run_scrub_pass(&mut harness);
-        assert_eq!(stats(&mut harness).last_corruption, "", "run {run}");
+        assert_eq!(scrub_stats(&mut harness).last_corruption, "", "run {run}");
     }
 }
 
@@ -143,36 +161,43 @@ fn intact_wal_has_no_findings() {
 #[ignore = "a search: `.ci/long` runs it"]
 fn any_flipped_byte_is_detected_and_repaired() {
     let options = scrub_options();
-    let all = layout(&options);
-    let known_durable: Vec<&Batch> = all.iter().take(all.len() - 3).collect();
+    let all_batches = long_wal_batches(&options);
+    // Leave out the last few batches, so that each corrupted batch has a later batch that records its fsync.
+    let known_durable: Vec<&Batch> = all_batches.iter().take(all_batches.len() - 3).collect();
     let (mut lost, mut moved, mut superseded) = (0, 0, 0);
-    for (at, batch) in known_durable.iter().enumerate().step_by(5) {
-        for byte in [9, 70, 128 + 9, 128 + 64 + 5, batch.footer + 10] {
-            let is_short =
-                batch.kinds.is_empty() || (byte == 197 && !batch.kinds.contains(&RecordKind::Data));
-            if is_short && byte > 128 && byte != batch.footer + 10 {
+    for (batch_number, batch) in known_durable.iter().enumerate().step_by(5) {
+        // Two bytes in the batch header, and one each in the first record's header, after that header, and in the
+        // footer.
+        for byte in [9, 70, 128 + 9, 128 + 64 + 5, batch.footer_offset + 10] {
+            let is_after_records =
+                batch.kinds.is_empty() || (byte == 128 + 64 + 5 && !batch.kinds.contains(&RecordKind::Data));
+            if is_after_records && byte > 128 && byte != batch.footer_offset + 10 {
                 continue; // padding, which is not checked
             }
             let mut harness = long_wal(&options);
-            let context = format!("{batch:?}, byte {byte}, batch {at}");
+            let context = format!("{batch:?}, byte {byte}, batch {batch_number}");
             assert!(
                 harness.world.flip_bit(NODE, &batch.file, batch.offset + byte.min(batch.len - 1)),
                 "{context}"
             );
             run_scrub_pass(&mut harness);
-            let found = stats(&mut harness);
-            assert_ne!(found.last_corruption, "", "{context}");
-            assert!(found.last_corruption.contains(&batch.file), "{context}: {}", found.last_corruption);
+            let findings = scrub_stats(&mut harness);
+            assert_ne!(findings.last_corruption, "", "{context}");
+            assert!(
+                findings.last_corruption.contains(&batch.file),
+                "{context}: {}",
+                findings.last_corruption
+            );
             if byte < 128 {
-                assert_eq!(found.lost, 0, "{context}: a corrupt batch header loses no entry");
+                assert_eq!(findings.lost, 0, "{context}: a corrupt batch header loses no entry");
             }
-            if byte == batch.footer + 10 {
-                assert_eq!((found.lost, found.moved, found.superseded), (0, 0, 1), "{context}");
+            if byte == batch.footer_offset + 10 {
+                assert_eq!((findings.lost, findings.moved, findings.superseded), (0, 0, 1), "{context}");
             }
-            assert!(found.lost + found.moved + found.superseded > 0, "{context}");
-            assert_eq!(harness.lost.len() as u64, found.lost, "{context}");
+            assert!(findings.lost + findings.moved + findings.superseded > 0, "{context}");
+            assert_eq!(harness.lost.len() as u64, findings.lost, "{context}");
             (lost, moved, superseded) =
-                (lost + found.lost, moved + found.moved, superseded + found.superseded);
+                (lost + findings.lost, moved + findings.moved, superseded + findings.superseded);
             repair_and_check(&mut harness, &context);
         }
     }
@@ -185,12 +210,12 @@ fn any_flipped_byte_is_detected_and_repaired() {
 #[test]
 fn unreadable_pages_and_lost_writes_are_detected_and_repaired() {
     let options = scrub_options();
-    let all = layout(&options);
-    for batch in all.iter().take(all.len() - 3).skip(2).step_by(9) {
-        for zeros in [false, true] {
+    let all_batches = long_wal_batches(&options);
+    for batch in all_batches.iter().take(all_batches.len() - 3).skip(2).step_by(9) {
+        for is_zeroed in [false, true] {
             let mut harness = long_wal(&options);
-            let context = format!("{batch:?}, zeros {zeros}");
-            if zeros {
+            let context = format!("{batch:?}, zeros {is_zeroed}");
+            if is_zeroed {
                 assert!(harness.world.write_raw(
                     NODE,
                     &batch.file,
@@ -201,7 +226,7 @@ fn unreadable_pages_and_lost_writes_are_detected_and_repaired() {
                 assert!(harness.world.make_unreadable(NODE, &batch.file, batch.offset, 4096));
             }
             run_scrub_pass(&mut harness);
-            assert_ne!(stats(&mut harness).last_corruption, "", "{context}");
+            assert_ne!(scrub_stats(&mut harness).last_corruption, "", "{context}");
             repair_and_check(&mut harness, &context);
         }
     }
@@ -210,31 +235,35 @@ fn unreadable_pages_and_lost_writes_are_detected_and_repaired() {
 #[test]
 fn corrupt_header_copy_is_repaired() {
     let options = scrub_options();
-    let files: std::collections::BTreeSet<String> = layout(&options).into_iter().map(|b| b.file).collect();
-    for (file, copy) in files.iter().flat_map(|file| [(file, 0), (file, 1)]) {
-        for unreadable in [false, true] {
+    let files: std::collections::BTreeSet<String> =
+        long_wal_batches(&options).into_iter().map(|batch| batch.file).collect();
+    for (file, header_copy) in files.iter().flat_map(|file| [(file, 0), (file, 1)]) {
+        for is_unreadable in [false, true] {
             let mut harness = long_wal(&options);
-            let before = harness.world.durable_range(NODE, file, 0, 8192).unwrap();
-            if unreadable {
-                harness.world.make_unreadable(NODE, file, copy * 4096, 4096);
+            let intact_headers = harness.world.durable_range(NODE, file, 0, 8192).unwrap();
+            if is_unreadable {
+                harness.world.make_unreadable(NODE, file, header_copy * 4096, 4096);
             } else {
-                harness.world.flip_bit(NODE, file, copy * 4096 + 33);
+                harness.world.flip_bit(NODE, file, header_copy * 4096 + 33);
             }
             run_scrub_pass(&mut harness);
-            let found = stats(&mut harness);
-            assert!(found.superseded == 1 && found.last_corruption.contains("segment's header"), "{found:?}");
-            harness.idle_for(Duration::from_millis(20));
-            assert_eq!(stats(&mut harness).rewritten, 1, "{:?}", stats(&mut harness));
+            let findings = scrub_stats(&mut harness);
             assert!(
-                harness.world.durable_range(NODE, file, 0, 8192).unwrap() == before,
+                findings.superseded == 1 && findings.last_corruption.contains("segment's header"),
+                "{findings:?}"
+            );
+            harness.idle_for(Duration::from_millis(20));
+            assert_eq!(scrub_stats(&mut harness).rewritten, 1, "{:?}", scrub_stats(&mut harness));
+            assert!(
+                harness.world.durable_range(NODE, file, 0, 8192).unwrap() == intact_headers,
                 "the header is restored exactly"
             );
             run_scrub_pass(&mut harness);
-            assert_eq!(stats(&mut harness).superseded, 1, "it is not found again");
+            assert_eq!(scrub_stats(&mut harness).superseded, 1, "the corruption is not found again");
             // Now the WAL survives corruption of the other copy.
-            harness.world.flip_bit(NODE, file, (1 - copy) * 4096 + 33);
+            harness.world.flip_bit(NODE, file, (1 - header_copy) * 4096 + 33);
             harness.reopen();
-            harness.check_all();
+            harness.check_all_entries();
         }
     }
 }
@@ -242,28 +271,28 @@ fn corrupt_header_copy_is_repaired() {
 #[test]
 fn header_with_both_copies_corrupt_is_not_rewritten() {
     let options = scrub_options();
-    let file = layout(&options)[0].file.clone();
+    let file = long_wal_batches(&options)[0].file.clone();
     let mut harness = long_wal(&options);
     harness.world.flip_bit(NODE, &file, 33);
     harness.world.flip_bit(NODE, &file, 4096 + 33);
     run_scrub_pass(&mut harness);
     harness.idle_for(Duration::from_millis(20));
-    assert_eq!((stats(&mut harness).superseded, stats(&mut harness).rewritten), (2, 0));
+    assert_eq!((scrub_stats(&mut harness).superseded, scrub_stats(&mut harness).rewritten), (2, 0));
 }
 
 /// A power loss or a failed write at any step of a header repair leaves the WAL no worse than before.
 #[test]
 fn interrupted_header_repair_is_harmless() {
     let options = scrub_options();
-    let file = layout(&options)[2].file.clone();
+    let file = long_wal_batches(&options)[2].file.clone();
     let mut crashed = 0;
-    for (step, crash_point) in
-        (0..6).flat_map(|step| [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After].map(|m| (step, m)))
-    {
+    for (op, crash_point) in (0..6).flat_map(|op| {
+        [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After].map(|crash_point| (op, crash_point))
+    }) {
         let mut harness = long_wal(&options);
         harness.world.flip_bit(NODE, &file, 4096 + 33);
-        harness.world.crash_at(NODE, harness.world.disk_ops(NODE) + step, crash_point);
-        while harness.is_alive() && stats(&mut harness).rewritten == 0 {
+        harness.world.crash_at(NODE, harness.world.disk_ops(NODE) + op, crash_point);
+        while harness.is_alive() && scrub_stats(&mut harness).rewritten == 0 {
             harness.idle_for(SCRUB_INTERVAL / 10);
         }
         for _ in 0..6 {
@@ -276,41 +305,42 @@ fn interrupted_header_repair_is_harmless() {
             harness.world.crash(NODE);
         }
         harness.open().unwrap();
-        harness.check_all();
+        harness.check_all_entries();
         run_scrub_pass(&mut harness);
         run_scrub_pass(&mut harness);
         harness.idle_for(Duration::from_millis(20));
-        let page = harness.world.durable_range(NODE, &file, 0, 8192).unwrap();
-        assert!(page[..4096] == page[4096..], "step {step}, {crash_point:?}");
+        let headers = harness.world.durable_range(NODE, &file, 0, 8192).unwrap();
+        assert!(headers[..4096] == headers[4096..], "step {op}, {crash_point:?}");
     }
-    assert!(crashed > 6, "{crashed}");
-    let mut failed = 0;
-    for (seed, n) in (0..8).flat_map(|seed| (0..3).map(move |n| (seed, n))) {
+    assert!(crashed > 6, "only {crashed} of the scheduled crashes occurred");
+    // Now fail a write instead.
+    let mut failed_repairs = 0;
+    for (seed, op) in (0..8).flat_map(|seed| (0..3).map(move |op| (seed, op))) {
         let mut harness = long_wal_with_seed(seed, &options);
         harness.world.flip_bit(NODE, &file, 33);
-        harness.world.fail_at(NODE, harness.world.disk_ops(NODE) + n, DiskFault::WriteError);
-        while harness.failed.is_none() && stats(&mut harness).superseded == 0 {
+        harness.world.fail_at(NODE, harness.world.disk_ops(NODE) + op, DiskFault::WriteError);
+        while harness.failed.is_none() && scrub_stats(&mut harness).superseded == 0 {
             harness.idle_for(SCRUB_INTERVAL / 10);
         }
-        if harness.failed.is_some() || stats(&mut harness).rewritten == 1 {
+        if harness.failed.is_some() || scrub_stats(&mut harness).rewritten == 1 {
             continue; // the fault hit another operation
         }
         // A failed write may have reached the disk anyway, in which case there is nothing left to repair.
-        let page = harness.world.read_raw(NODE, &file).unwrap();
-        let pending_repairs = u64::from(page[..4096] != page[4096..8192]);
-        failed += pending_repairs;
+        let contents = harness.world.read_raw(NODE, &file).unwrap();
+        let pending_repairs = u64::from(contents[..4096] != contents[4096..8192]);
+        failed_repairs += pending_repairs;
         // Nothing depends on the repair. The WAL continues, and the next scrub pass finds the corruption again.
         harness.write(0, b"on");
         run_scrub_pass(&mut harness);
         harness.idle_for(Duration::from_millis(20));
-        assert_eq!(stats(&mut harness).rewritten, pending_repairs);
-        let page = harness.world.read_raw(NODE, &file).unwrap();
-        assert!(page[..4096] == page[4096..8192], "seed {seed}, operation {n}");
+        assert_eq!(scrub_stats(&mut harness).rewritten, pending_repairs);
+        let contents = harness.world.read_raw(NODE, &file).unwrap();
+        assert!(contents[..4096] == contents[4096..8192], "seed {seed}, operation {op}");
     }
-    assert!(failed > 0);
+    assert!(failed_repairs > 0, "no fault hit a header repair");
 }
 
-/// The segment of a summary.
+/// The path of the segment that a summary describes.
 fn segment_of(summary: &str) -> String {
     summary.replace(".summary", ".wal")
 }
@@ -318,20 +348,25 @@ fn segment_of(summary: &str) -> String {
 #[test]
 fn segment_with_corrupt_summary_is_rewritten() {
     let options = scrub_options();
-    let all = summaries(&long_wal(&options));
-    assert!(all.len() > 2, "{all:?}");
-    for (file, found_by_read) in all.iter().flat_map(|file| [(file, false), (file, true)]) {
+    let summary_files = summaries(&long_wal(&options));
+    assert!(summary_files.len() > 2, "{summary_files:?}");
+    for (file, found_by_read) in summary_files.iter().flat_map(|file| [(file, false), (file, true)]) {
         let mut harness = long_wal(&options);
         assert!(harness.world.flip_bit(NODE, file, 80));
         if found_by_read {
-            harness.check_all();
+            harness.check_all_entries();
         } else {
             run_scrub_pass(&mut harness);
         }
         harness.idle_for(Duration::from_millis(300));
-        assert_eq!((stats(&mut harness).rewritten, harness.wal().stats().rewrites), (1, 1), "{file}");
+        // The summary is replaced by a segment rewrite, which copies the segment's live entries into a new file.
+        assert_eq!((scrub_stats(&mut harness).rewritten, harness.wal().stats().rewrites), (1, 1), "{file}");
         run_scrub_pass(&mut harness);
-        assert_eq!((stats(&mut harness).rewritten, harness.lost.len()), (1, 0), "{file}: once");
+        assert_eq!(
+            (scrub_stats(&mut harness).rewritten, harness.lost.len()),
+            (1, 0),
+            "{file}: the summary is replaced only once"
+        );
         harness.check_across_crash();
     }
 }
@@ -342,56 +377,60 @@ fn segment_with_corrupt_summary_and_page_is_salvaged() {
     let options = scrub_options();
     let mut harness = long_wal(&options);
     harness.close();
-    let (all, summary_files) = (batches(&mut harness), summaries(&harness));
+    let (all_batches, summary_files) = (batches(&mut harness), summaries(&harness));
     let (mut lost, mut tried) = (0, 0);
     for file in &summary_files {
-        let in_segment: Vec<&Batch> = all.iter().filter(|batch| batch.file == segment_of(file)).collect();
+        let in_segment: Vec<&Batch> =
+            all_batches.iter().filter(|batch| batch.file == segment_of(file)).collect();
         let last = in_segment.len() - 1;
         // The first or last page of the first, a middle and the last batch.
-        for (batch, is_last_page) in
-            [0, last / 2, last].into_iter().flat_map(|at| [(in_segment[at], false), (in_segment[at], true)])
+        for (batch, is_last_page) in [0, last / 2, last]
+            .into_iter()
+            .flat_map(|batch_number| [(in_segment[batch_number], false), (in_segment[batch_number], true)])
         {
             let mut harness = long_wal(&options);
-            let context = format!("{batch:?}, end {is_last_page}");
+            let context = format!("{batch:?}, last page {is_last_page}");
             let page = batch.offset + if is_last_page { batch.len - 4096 } else { 0 };
             assert!(harness.world.make_unreadable(NODE, &batch.file, page, 4096));
             assert!(harness.world.flip_bit(NODE, file, 80));
             run_scrub_pass(&mut harness);
             harness.idle_for(Duration::from_millis(300));
             tried += 1;
-            assert!(stats(&mut harness).rewritten > 0, "{context}: {:?}", stats(&mut harness));
+            assert!(scrub_stats(&mut harness).rewritten > 0, "{context}: {:?}", scrub_stats(&mut harness));
             lost += harness.lost.len();
-            harness.check_all();
+            harness.check_all_entries();
             harness.repair_lost();
-            harness.check_all();
+            harness.check_all_entries();
             harness.close();
             harness.open().unwrap_or_else(|e| panic!("{context}: {e}"));
-            harness.check_all();
+            harness.check_all_entries();
         }
     }
     assert!(tried > 10 && lost > 5, "{tried} tried, {lost} lost");
 }
 
-/// A segment with an unreadable truncation record is scanned. The later entries must replace the truncated ones.
+/// The summary is corrupt, so the segment is scanned instead, but its truncation record is unreadable. The later
+/// entries must still replace the truncated ones.
 #[test]
 fn segment_scan_handles_unreadable_truncation() {
     let options = scrub_options();
     let mut harness = long_wal(&options);
     harness.close();
-    let (all, summary_files) = (batches(&mut harness), summaries(&harness));
-    let truncation = all.iter().find(|batch| batch.kinds.contains(&RecordKind::Truncate)).unwrap();
+    let (all_batches, summary_files) = (batches(&mut harness), summaries(&harness));
+    let truncation = all_batches.iter().find(|batch| batch.kinds.contains(&RecordKind::Truncate)).unwrap();
     let file = summary_files
         .iter()
         .find(|file| segment_of(file) == truncation.file)
         .expect("the segment has a summary");
-    for byte in [9, 128 + 9, truncation.footer + 10] {
+    for byte in [9, 128 + 9, truncation.footer_offset + 10] {
         let mut harness = long_wal(&options);
+        // Corrupt the batch header, a second byte in the header, the record or the footer, and the summary.
         harness.world.flip_bit(NODE, &truncation.file, truncation.offset + 9);
         harness.world.flip_bit(NODE, &truncation.file, truncation.offset + byte + 1);
         harness.world.flip_bit(NODE, file, 80);
         run_scrub_pass(&mut harness);
         harness.idle_for(Duration::from_millis(300));
-        assert_eq!(stats(&mut harness).rewritten, 1, "{:?}", stats(&mut harness));
+        assert_eq!(scrub_stats(&mut harness).rewritten, 1, "{:?}", scrub_stats(&mut harness));
         repair_and_check(&mut harness, &format!("byte {byte}"));
     }
 }
@@ -399,35 +438,38 @@ fn segment_scan_handles_unreadable_truncation() {
 #[test]
 fn corrupt_checkpoint_is_replaced_proactively() {
     let options = scrub_options();
-    let all = layout(&options);
-    let newest = all.iter().rfind(|b| b.kinds.contains(&RecordKind::CheckpointEnd)).unwrap().clone();
+    let all_batches = long_wal_batches(&options);
+    let newest_checkpoint =
+        all_batches.iter().rfind(|batch| batch.kinds.contains(&RecordKind::CheckpointEnd)).unwrap().clone();
     let mut harness = long_wal(&options);
-    let before = harness.wal().stats().checkpoints;
-    harness.world.flip_bit(NODE, &newest.file, newest.offset + 128 + 80);
+    let checkpoints_before = harness.wal().stats().checkpoints;
+    harness.world.flip_bit(NODE, &newest_checkpoint.file, newest_checkpoint.offset + 128 + 80);
     run_scrub_pass(&mut harness);
     for _ in 0..30 {
-        // A checkpoint needs a flush that saves state, at a batch boundary.
+        // The WAL starts a checkpoint only in a flush, between two batches.
         harness.idle_for(Duration::from_millis(200));
         harness.flush();
     }
-    assert!(harness.wal().stats().checkpoints >= before + 2, "both retained checkpoints are new");
+    assert!(harness.wal().stats().checkpoints >= checkpoints_before + 2, "both retained checkpoints are new");
     repair_and_check(&mut harness, "a checkpoint");
 }
 
 #[test]
 fn hard_state_in_corrupt_batch_is_rewritten() {
     let options = scrub_options();
-    let all = layout(&options);
-    // The newest hard state of partition 1. It would be lost only if its record, its span in the footer and the next
-    // batch's echo of that span were all corrupt.
-    let batch = all.iter().rfind(|b| b.kinds.contains(&RecordKind::HardState)).unwrap().clone();
+    let all_batches = long_wal_batches(&options);
+    // The batch with the newest hard state of partition 1. The hard state would be lost only if all three of its copies
+    // were corrupt: the record, the batch's footer, and the next batch's footer.
+    let batch =
+        all_batches.iter().rfind(|batch| batch.kinds.contains(&RecordKind::HardState)).unwrap().clone();
     let mut harness = long_wal(&options);
     harness.world.flip_bit(NODE, &batch.file, batch.offset + 128 + 9);
     run_scrub_pass(&mut harness);
-    assert!(stats(&mut harness).last_corruption.contains(&batch.file));
+    assert!(scrub_stats(&mut harness).last_corruption.contains(&batch.file));
     harness.close();
     let newest = harness.find_records(RecordKind::HardState).rfind(|(.., header)| header.partition.0 == 1);
-    assert_eq!(newest.unwrap().2.generation.0, 5);
+    let (.., header) = newest.unwrap();
+    assert_eq!(header.generation.0, 5, "the generation (Raft term) that `long_wal` has set");
     harness.open().unwrap();
 }
 
@@ -437,6 +479,7 @@ fn scrub_respects_rate_limit() {
     let options = Options { scrub_rate: rate, scrub_every: Duration::from_secs(1), ..tiny_options() };
     let mut harness = long_wal(&options);
     let passes = harness.wal().scrub_stats().passes;
+    // Wait for the end of the current pass, and then time the next one.
     while harness.wal().scrub_stats().passes == passes {
         harness.idle_for(Duration::from_millis(1));
     }
@@ -458,11 +501,11 @@ fn scrub_makes_progress_under_continuous_load() {
         let last = harness.commit_all(partition);
         harness.append_low_water(partition, last + 1).unwrap();
     }
-    harness.drain();
-    let before = harness.wal().scrub_stats().passes;
+    harness.wait_until_durable();
+    let passes_before = harness.wal().scrub_stats().passes;
     let end = harness.time().after(Duration::from_secs(60));
     let mut appended = 0;
-    while harness.wal().scrub_stats().passes < before + 2 {
+    while harness.wal().scrub_stats().passes < passes_before + 2 {
         assert!(harness.time() < end, "{:?}", harness.wal().scrub_stats());
         // The next batch is submitted when the previous one completes.
         if harness.append_entry(0, &[1; 900]).is_ok() {

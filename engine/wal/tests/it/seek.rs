@@ -1,4 +1,8 @@
-//! Reads by offset and by time find their entry with a single summary read, whatever has happened to the log.
+//! Reads by offset and by time (*seeks*) find their entry with a single summary read, whatever has happened to the log.
+//!
+//! A *summary* is the on-disk index of an old segment. It is read in chunks, and lists *spans*: ranges of one
+//! partition's entries with the same generation (Raft term). The harness gives entry `i` of generation `g` three
+//! records from offset `1000 * g + 3 * i` on, and the timestamp `1000 * g + i / 2`.
 
 use crate::common::{
     ModelHarness, NODE, batches, no_checkpoint_options, offset_and_time, scripts, tiny_options,
@@ -7,17 +11,17 @@ use std::time::Duration;
 use tidelog_types::{Index, Offset, PartitionId};
 use tidelog_wal::{Options, ReadError, Seek};
 
-/// Seeks to every `step`th entry, from the last one down. Returns the maximum number of disk reads that one search
-/// took.
+/// Seeks to every `step`th entry, from the last one down. Returns the maximum number of disk reads that one seek took.
 fn max_reads_per_seek(harness: &mut ModelHarness, partition: u64, step: usize) -> u64 {
     let (low_water, last) =
         (harness.partition(partition).low_water.max(1), harness.partition(partition).last().index.0);
     let mut max_reads = 0;
     for index in (low_water..=last).rev().step_by(step) {
         for (seek, expected) in harness.seeks(partition, index) {
-            let before = harness.wal().stats().disk_reads;
+            let reads_before = harness.wal().stats().disk_reads;
             assert_eq!(harness.read_at(partition, seek, 1).unwrap().first.0, expected, "{seek:?}");
-            max_reads = max_reads.max(harness.wal().stats().disk_reads - before);
+            max_reads = max_reads.max(harness.wal().stats().disk_reads - reads_before);
+            // `floor` is a lower bound of the index, which the WAL finds without I/O.
             assert!(harness.wal().floor(PartitionId(partition), seek).0 <= expected);
         }
     }
@@ -45,7 +49,7 @@ fn seek_by_offset_or_time_takes_one_extra_read() {
             generation += 100;
         }
         let _ = harness.append_entry(1, b"between");
-        harness.drain();
+        harness.wait_until_durable();
     }
     for _ in 0..2 {
         harness.idle_for(Duration::from_millis(200));
@@ -53,18 +57,20 @@ fn seek_by_offset_or_time_takes_one_extra_read() {
         assert!(max_reads_per_seek(&mut harness, 1, 1) <= 2);
         assert!(harness.reopen().checkpoint.is_some());
     }
-    let (end, _) = offset_and_time(harness.partition(0).last());
-    let past_end = harness.read_at(0, Seek::Offset(Offset(end.0 + 3)), 1);
+    let (last_entry_offset, _) = offset_and_time(harness.partition(0).last());
+    let past_end = harness.read_at(0, Seek::Offset(Offset(last_entry_offset.0 + 3)), 1);
     assert!(matches!(past_end, Err(ReadError::NotInLog { .. })), "{past_end:?}");
 }
 
+/// A segment rewrite copies the live entries of partition 7 into a *sorted segment*, which has a summary of its own.
 #[test]
 fn seek_finds_entries_after_rewrite_and_trim() {
     let mut harness =
         ModelHarness::opened(2, Options { cache_bytes_max: 0, interleaved_budget: 0, ..tiny_options() });
     for _ in 0..12 {
         (0..5).for_each(|_| _ = harness.append_entry(7, &[7; 100]));
-        scripts::append_and_trim(&mut harness, 1, 8, 2);
+        let (partitions, count, keep) = (1, 8, 2);
+        scripts::append_and_trim(&mut harness, partitions, count, keep);
     }
     harness.set_high_water(7, 10);
     harness.append_low_water(7, 8).unwrap();
@@ -90,14 +96,14 @@ fn seek_ignores_truncated_entries_in_summary() {
     );
     while harness.wal().stats().summaries < 1 {
         let _ = harness.append_entry(0, &[1; 100]);
-        harness.drain();
+        harness.wait_until_durable();
     }
     harness.append_hard_state(0, 2, 0).unwrap();
     harness.truncate(0, 5).unwrap();
     (0..9).for_each(|_| harness.append_entry(0, &[2; 100]).unwrap());
-    harness.drain();
+    harness.wait_until_durable();
     assert!(max_reads_per_seek(&mut harness, 0, 1) <= 2);
-    // A time between the two generations, which only truncated entries had.
+    // A time and an offset between the two generations, which only truncated entries had.
     let time = tidelog_types::ReplicatedMs(1008);
     assert_eq!(harness.read_at(0, Seek::Time(time), 1).unwrap().first, Index(6));
     assert_eq!(harness.read_at(0, Seek::Offset(Offset(1040)), 1).unwrap().first, Index(6));
@@ -113,9 +119,13 @@ fn seek_never_skips_corrupt_entry_that_may_be_target() {
     let (file, offset, _) = batches(&mut harness)[5].clone();
     harness.world.flip_bit(NODE, &file, offset + 400);
     harness.open().unwrap();
-    assert_eq!(harness.lost, [((0, 5), false)].into());
-    let [(seek, _), _] = harness.seeks(0, 5);
-    assert!(matches!(harness.read_at(0, seek, 1), Err(ReadError::Corrupt { index: Index(5), .. })));
+    assert_eq!(
+        harness.lost,
+        [((0, 5), false)].into(),
+        "entry 5 of partition 0 is corrupt, and not merely a possible torn write"
+    );
+    let [(seek_by_offset, _), _] = harness.seeks(0, 5);
+    assert!(matches!(harness.read_at(0, seek_by_offset, 1), Err(ReadError::Corrupt { index: Index(5), .. })));
     assert!((1..=9).all(|index| harness.check_seeks(0, index)));
     harness.repair_lost();
     assert!(max_reads_per_seek(&mut harness, 0, 1) <= 2);

@@ -1,8 +1,13 @@
 //! Adding, removing, replacing and draining nodes.
 //!
-//! Each call submits a request to the consistent core, and then only polls its progress. The core carries out the
-//! request even if the caller goes away. Submitting the same request again changes nothing, so an interrupted call can
-//! simply be repeated.
+//! Each call submits a request to the consistent core, and then only polls its progress. The *consistent core*, or "the
+//! core", is the Raft group that stores the cluster's metadata, and every node of the cluster is a member of it. The
+//! core carries out the request even if the caller goes away. Submitting the same request again changes nothing, so an
+//! interrupted call can simply be repeated.
+//!
+//! The core's *partition map* assigns the replicas of each partition to nodes, and has a version that grows with each
+//! change. To *drain* a node is to move its leaderships, and usually its replicas, to other nodes while it stays a
+//! member.
 
 use super::{Admin, Nodes, format_nodes, node_set};
 use crate::consistent_core::rejection_error;
@@ -20,8 +25,10 @@ use tidelog_types::{Address, Monotonic};
 
 /// The interval between two polls of a change in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The minimum and maximum timeout of a single request.
-const REQUEST_TIMEOUT_BOUNDS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5));
+/// The minimum timeout of a single request.
+const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// The maximum timeout of a single request.
+const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
 /// The state of a membership change or drain that has not finished.
 #[derive(Clone, Debug)]
@@ -62,7 +69,8 @@ pub enum RemovalCheck {
     TooFewNodes {
         /// The highest replication factor among the node's partitions.
         replicas: usize,
-        /// The nodes that could host the replicas: one other undrained node per host.
+        /// The nodes that could host the replicas: one other undrained node per host, because a partition's replicas
+        /// must be on different hosts.
         others: Nodes,
     },
 }
@@ -85,16 +93,18 @@ impl RemovalCheck {
 }
 
 impl Admin {
-    /// Admits a new node that is waiting at `address` with `Config::joins` set. Resolves when the node is a member. It
-    /// then gets its share of the partitions automatically.
+    /// Admits a new node that was started with `Config::joins` set, and so waits at `address` to join a cluster.
+    /// Resolves when the node is a member. It then gets its share of the partitions automatically.
     pub fn add(&self, node: NodeId, address: Address) -> Pending<NodeProgress> {
-        Pending::from_future(self.start_call().admit(node, address, false))
+        let replaces = false;
+        Pending::from_future(self.start_call().admit(node, address, replaces))
     }
 
     /// Admits a node that is waiting at `address` with an empty data directory, in place of the directory that it has
     /// lost. Resolves when all of its replicas are voters again.
     pub fn replace(&self, node: NodeId, address: Address) -> Pending<NodeProgress> {
-        Pending::from_future(self.start_call().admit(node, address, true))
+        let replaces = true;
+        Pending::from_future(self.start_call().admit(node, address, replaces))
     }
 
     /// Checks whether a node could be removed, without changing anything.
@@ -114,12 +124,14 @@ impl Admin {
     /// `keeps_replicas`, the node only gives up its leaderships, until it is restarted. Draining the last undrained
     /// node is rejected.
     pub fn drain(&self, node: NodeId, keeps_replicas: bool) -> Pending<DrainProgress> {
-        Pending::from_future(self.start_call().drain(node, true, !keeps_replicas))
+        let (drained, moves_replicas) = (true, !keeps_replicas);
+        Pending::from_future(self.start_call().drain(node, drained, moves_replicas))
     }
 
     /// Lets a drained node lead and host partitions again.
     pub fn undrain(&self, node: NodeId) -> Pending<DrainProgress> {
-        Pending::from_future(self.start_call().drain(node, false, true))
+        let (drained, moves_replicas) = (false, true);
+        Pending::from_future(self.start_call().drain(node, drained, moves_replicas))
     }
 
     fn start_call(&self) -> AdminCall {
@@ -127,7 +139,7 @@ impl Admin {
     }
 }
 
-/// The reason why a step is not done.
+/// The reason why one attempt of a step, which `AdminCall::retry` repeats, has not completed the step.
 enum StepFailure {
     Retry(ChangeProgress),
     Fatal(Error),
@@ -164,9 +176,11 @@ fn pluralize(number: u64, noun: &str) -> String {
 
 /// The members of the consistent core, which are the nodes of the cluster.
 struct CoreMembers {
+    /// The voters, including the outgoing ones of a joint configuration.
     voters: Nodes,
+    /// The voters and the learners.
     all: Nodes,
-    /// The replication factor of the cluster's first log.
+    /// The replication factor with which the cluster's first log, `default`, was created.
     replication: usize,
 }
 
@@ -182,9 +196,7 @@ impl AdminCall {
     fn client(&self) -> Client {
         let client = &self.admin.client;
         client.with_timeout(
-            self.deadline
-                .since(client.shared.clock.now())
-                .clamp(REQUEST_TIMEOUT_BOUNDS.0, REQUEST_TIMEOUT_BOUNDS.1),
+            self.deadline.since(client.shared.clock.now()).clamp(REQUEST_TIMEOUT_MIN, REQUEST_TIMEOUT_MAX),
         )
     }
 
@@ -212,8 +224,8 @@ impl AdminCall {
         }
     }
 
-    /// Submits a command to the core. It is not retried after an unknown outcome, because a retry could undo a later
-    /// command.
+    /// Submits a command to the core, and returns the resulting version of the partition map. The command is not
+    /// retried after an unknown outcome, because a retry could undo a later command.
     async fn submit(&self, command: Command) -> Result<u64, Error> {
         self.retry(|| async {
             match self.client().consistent_core().command(command.clone()).await {
@@ -224,7 +236,7 @@ impl AdminCall {
         .await
     }
 
-    /// Submits a command for `node`, and for every other node in the admin's group.
+    /// Submits a command for `node`, and for every other node that `Admin::with_group` has named.
     async fn submit_for_group(
         &self,
         node: NodeId,
@@ -236,28 +248,31 @@ impl AdminCall {
         self.submit(command(node)).await
     }
 
+    /// Asks the core how many replicas a node has, and how many it still has to restore.
     async fn progress(&self, node: NodeId) -> Result<NodeProgress, StepFailure> {
         Ok(self.client().consistent_core().progress(node).await?)
     }
 
     /// Returns the replication factor of each partition that a node hosts or is about to get.
     async fn replication_factors(&self, node: NodeId) -> Result<Vec<usize>, StepFailure> {
-        let mut views = self.client().consistent_core().partitions().await?;
-        views.retain(|view| {
-            view.members.contains(node)
-                || view.move_request.as_ref().is_some_and(|request| request.to.contains(node))
+        let mut partitions = self.client().consistent_core().partitions().await?;
+        partitions.retain(|partition| {
+            partition.members.contains(node)
+                || partition.move_request.as_ref().is_some_and(|request| request.to.contains(node))
         });
-        Ok(views.iter().map(|view| view.replicas as usize).collect())
+        Ok(partitions.iter().map(|partition| partition.replicas as usize).collect())
     }
 
-    /// Returns the status of each node that responds, starting at its replica of the core. May stop early once a status
-    /// satisfies `is_enough`.
+    /// Returns the status of each node that responds. A status lists the node's replicas in pages, and only the page
+    /// that begins with its replica of the core is fetched. May stop early once a status satisfies `is_enough`.
     async fn statuses(&self, is_enough: fn(&NodeStatus) -> bool) -> Vec<NodeStatus> {
-        let client = self.admin.client.with_timeout(REQUEST_TIMEOUT_BOUNDS.0);
+        let client = self.admin.client.with_timeout(REQUEST_TIMEOUT_MIN);
         let request_status = |target| client.status_from(target, PartitionId::CORE);
-        let known = client.nodes();
-        let seeds = client.seeds.iter().filter(|seed| !known.values().any(|address| address == *seed));
-        let targets = seeds.cloned().map(Target::Address).chain(known.keys().copied().map(Target::Node));
+        let known_nodes = client.nodes();
+        let seeds = client.seeds.iter().filter(|seed| !known_nodes.values().any(|address| address == *seed));
+        // Ask every node that the client knows, and every seed address that belongs to none of them.
+        let targets =
+            seeds.cloned().map(Target::Address).chain(known_nodes.keys().copied().map(Target::Node));
         let (mut pending, mut statuses): (Vec<_>, Vec<NodeStatus>) =
             (targets.map(request_status).collect(), Vec::new());
         // A node that is down must not delay the others.
@@ -270,13 +285,17 @@ impl AdminCall {
                 };
                 drop(pending.swap_remove(index));
                 let Some(status) =
-                    response.ok().filter(|new| statuses.iter().all(|old| old.node != new.node))
+                    response.ok().filter(|status| statuses.iter().all(|earlier| earlier.node != status.node))
                 else {
                     continue;
                 };
+                // Also ask the core's leader, if the client does not know it yet.
                 let leader = status.partitions.first().and_then(|core| core.leader);
                 pending.extend(
-                    leader.filter(|leader| !known.contains_key(leader)).map(Target::Node).map(request_status),
+                    leader
+                        .filter(|leader| !known_nodes.contains_key(leader))
+                        .map(Target::Node)
+                        .map(request_status),
                 );
                 statuses.push(status);
             }
@@ -302,30 +321,35 @@ impl AdminCall {
         })
     }
 
-    /// Returns one other undrained node per host, or `None` if `node` is not a member and hosts no replicas.
-    async fn other_hosts(&self, node: NodeId) -> Result<Option<Nodes>, StepFailure> {
+    /// Returns the nodes that could take over the replicas of `node`: one other undrained node per host. Returns `None`
+    /// if `node` is not a member and hosts no replicas.
+    async fn eligible_successors(&self, node: NodeId) -> Result<Option<Nodes>, StepFailure> {
         let mut others = self.core_members().await?.all;
-        // After a recovery of the core, a lost node is no longer a member, but still has replicas assigned to it.
+        // After the core was recovered from a loss of quorum, a lost node is no longer a member, but still has replicas
+        // assigned to it.
         if !others.remove(&node.get()) && self.progress(node).await?.partitions == 0 {
             return Ok(None);
         }
         let nodes = self.client().consistent_core().nodes().await?;
         let mut hosts = std::collections::BTreeSet::new();
-        for view in &nodes {
-            let is_ineligible = view.drained
-                || view.leaving
-                || self.admin.group.contains(&view.node)
-                || !others.contains(&view.node.get());
-            if is_ineligible || !view.topology.host.is_empty() && !hosts.insert(&view.topology.host) {
-                others.remove(&view.node.get());
+        for candidate in &nodes {
+            let is_ineligible = candidate.drained
+                || candidate.leaving
+                || self.admin.group.contains(&candidate.node)
+                || !others.contains(&candidate.node.get());
+            if is_ineligible || !candidate.topology.host.is_empty() && !hosts.insert(&candidate.topology.host)
+            {
+                others.remove(&candidate.node.get());
             }
         }
         Ok(Some(others))
     }
 
+    /// Admits a node, and waits until it has restored the replicas of the data directory that it `replaces`, if any.
     async fn admit(self, node: NodeId, address: Address, replaces: bool) -> Result<NodeProgress, Error> {
         self.retry(|| async {
-            // The admission is repeated at each poll, because the new directory may be lost as well.
+            // The admission is repeated at each poll, because the node may lose its new data directory too, and must
+            // then be admitted again.
             self.request(ClientRequest::admit(node, address.clone(), replaces)).await?;
             match self.progress(node).await? {
                 progress @ NodeProgress { lost_partitions: 0, .. } => Ok(progress),
@@ -343,7 +367,7 @@ impl AdminCall {
 
     async fn check_removal(&self, node: NodeId) -> Result<RemovalCheck, Error> {
         self.retry(|| async {
-            let Some(others) = self.other_hosts(node).await? else {
+            let Some(others) = self.eligible_successors(node).await? else {
                 return Ok(RemovalCheck::NotMember(self.progress(node).await?.version));
             };
             Ok(match self.replication_factors(node).await?.into_iter().max() {
@@ -378,7 +402,8 @@ impl AdminCall {
         .await
     }
 
-    /// Drains or undrains a node. A node that restarts meanwhile is drained again.
+    /// Drains a node, or undrains it if `drained` is false. The core records the change only if `moves_replicas` is
+    /// set. Each poll also tells the node itself, so a node that restarts meanwhile is drained again.
     async fn drain(self, node: NodeId, drained: bool, moves_replicas: bool) -> Result<DrainProgress, Error> {
         let successors = self.retry(|| self.count_successors(node, moves_replicas)).await?;
         if drained && successors == 0 {
@@ -437,7 +462,7 @@ impl AdminCall {
     /// Counts the nodes that could take over the leaderships of `node`, or its replicas if `moves_replicas` is set.
     async fn count_successors(&self, node: NodeId, moves_replicas: bool) -> Result<usize, StepFailure> {
         if moves_replicas {
-            let others = self.other_hosts(node).await?;
+            let others = self.eligible_successors(node).await?;
             return Ok(others
                 .ok_or_else(|| rejection_error(format!("node {node} is no member of the cluster")))?
                 .len());
@@ -448,7 +473,8 @@ impl AdminCall {
         }
     }
 
-    /// Whether `node` is a voter of the core although its `successors` are enough to fill all voter seats.
+    /// Whether `node` is still a voter of the core, although its `successors` are enough to fill all voter seats. The
+    /// number of seats is taken to be `CoreMembers::replication`, but at least three and at most five.
     async fn has_transferable_vote(&self, node: NodeId, successors: usize) -> Result<bool, StepFailure> {
         let core = self.core_members().await?;
         Ok(successors >= core.replication.clamp(3, 5) && core.voters.contains(&node.get()))

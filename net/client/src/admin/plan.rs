@@ -2,7 +2,15 @@
 //! the replica that can continue each of them, and the data that would be lost.
 //!
 //! A replica may have been removed while its node was down, and may then list voters that left long ago. So the members
-//! are taken from the partition map whenever the map is newer than every log. This module does no I/O.
+//! are taken from the partition map whenever the map is newer than every log. The partition map, which assigns replicas
+//! to nodes, and the catalog of logs are stored in the consistent core (the Raft group for the cluster's metadata).
+//!
+//! A *generation* is Raft's term. A recovery skips ahead by whole *recovery epochs* (blocks of 65,536 generations), so
+//! a replica's generation shows whether it dates from before or after a recovery. An *excluded* node has lost entries
+//! that it had acknowledged, so its replicas do not count.
+//!
+//! Throughout this module, `(u64, &PartitionStatus)` is a node ID with the status of that node's replica. This module
+//! does no I/O.
 
 use super::replicas::ReplicaIndex;
 use super::{Nodes, Recovery, RecoveryError, Survey, format_nodes, node_set};
@@ -56,36 +64,38 @@ pub struct DiscardedEntries {
     pub first: u64,
     /// The index of the last entry.
     pub last: u64,
-    /// Whether a surviving node knows that some of them were committed. Otherwise they may still have been committed and
-    /// acknowledged, without any survivor knowing it.
+    /// Whether a surviving node knows that some of these entries were committed. Otherwise they may still have been
+    /// committed and acknowledged, without any survivor knowing it.
     pub known_committed: bool,
 }
 
 impl DiscardedEntries {
-    /// Returns the entries that are discarded if the log ends at `retained_end`. A tail that is older than
-    /// `retained_end` does not count, because it was never committed, and any leader would truncate it.
+    /// Returns the entries that are discarded if the recovered log ends at `retained_end`. The tail of a log whose last
+    /// entry has an older generation than `retained_end` does not count, because that tail was never committed, and any
+    /// leader would truncate it.
     fn compute(
         replicas: &[(u64, &PartitionStatus)],
         retained_end: Position,
         committed_to: u64,
     ) -> Option<DiscardedEntries> {
         let (mut first, mut last) = (retained_end.index.next().get(), committed_to);
-        for (_, newer) in replicas.iter().filter(|(_, p)| log_end(p) > retained_end) {
-            last = last.max(newer.last.get());
-            // A later generation may have reused indexes that the chosen log keeps.
-            let torn = newer
+        for (_, newer_replica) in replicas.iter().filter(|(_, replica)| log_end(replica) > retained_end) {
+            last = last.max(newer_replica.last.get());
+            // If the corrupt entry has a later generation than the chosen log, its index may be one that the chosen log
+            // uses for another entry. The discarded range then begins at that index.
+            let newer_corruption = newer_replica
                 .corruption
                 .as_ref()
                 .filter(|corruption| corruption.generation > retained_end.generation);
-            first = torn.map_or(first, |corruption| first.min(corruption.index.get()));
+            first = newer_corruption.map_or(first, |corruption| first.min(corruption.index.get()));
         }
         let known_committed = committed_to > retained_end.index.get();
         (first <= last).then_some(DiscardedEntries { first, last, known_committed })
     }
 }
 
-/// A partition that has replicas but is missing from the catalog, because the core has lost the creation of its log.
-/// Its replicas are retained and keep working, but no log name refers to them until
+/// A partition that has replicas but is missing from the catalog, because the consistent core has lost the entry that
+/// created the partition's log. Its replicas are retained and keep working, but no log name refers to them until
 /// [`Admin::name_orphans`](super::Admin::name_orphans) is called.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 #[non_exhaustive]
@@ -98,6 +108,7 @@ pub struct Orphan {
     pub number: u32,
     /// The nodes that have a replica.
     pub nodes: Nodes,
+    /// The nodes of its initial replicas, each with a tag that identifies the node's data directory.
     #[serde(skip)]
     pub(super) initial_replicas: Vec<(tidelog_types::NodeId, u32)>,
 }
@@ -105,17 +116,24 @@ pub struct Orphan {
 /// Returns the orphans among the replicas of the nodes that have responded.
 fn find_orphans(survey: &Survey) -> Vec<Orphan> {
     let mut orphans: BTreeMap<u64, Orphan> = BTreeMap::new();
-    for (node, p) in survey.statuses.iter().flat_map(|node| node.partitions.iter().map(|p| (node.node, p))) {
-        let partition = p.partition.get();
+    for (node, replica) in
+        survey.statuses.iter().flat_map(|node| node.partitions.iter().map(|replica| (node.node, replica)))
+    {
+        let partition = replica.partition.get();
         if matches!(
             survey.lifecycles.get(&partition),
             Some(PartitionLifecycle::Orphan | PartitionLifecycle::Unknown)
         ) {
-            let new = || Orphan { partition, log: p.log.clone(), number: p.number, ..Orphan::default() };
-            let orphan = orphans.entry(partition).or_insert_with(new);
+            let new_orphan = || Orphan {
+                partition,
+                log: replica.log.clone(),
+                number: replica.number,
+                ..Orphan::default()
+            };
+            let orphan = orphans.entry(partition).or_insert_with(new_orphan);
             orphan.nodes.insert(node.get());
             if orphan.initial_replicas.is_empty() {
-                orphan.initial_replicas.clone_from(&p.initial);
+                orphan.initial_replicas.clone_from(&replica.initial);
             }
         }
     }
@@ -130,7 +148,7 @@ pub struct PartitionPlan {
     pub partition: u64,
     /// The partition's outlook.
     pub outcome: RecoveryOutlook,
-    /// The partition's voters, including outgoing ones.
+    /// The partition's voters, including the outgoing voters of a membership change (joint consensus).
     pub voters: Nodes,
     /// Reachable learners of a recovered partition that still has only one voter. They show that its recovery is
     /// unfinished.
@@ -164,8 +182,10 @@ pub struct PartitionPlan {
     /// chosen log.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub loses_state: bool,
-    /// Whether the chosen replica continues as if its corrupt committed entries had no effect. Their records are lost, and
-    /// so is any fencing token, cursor, seal, trim or setting in them. Sessions that they may have used expire.
+    /// Whether the chosen replica continues as if its corrupt committed entries had no effect. Their records are lost,
+    /// and so is any other change in them: a fencing token, a cursor (a consumer's stored offset), a seal (which closes
+    /// the partition for appends), a trim or a setting. Idempotent-append sessions that these entries may have used
+    /// expire.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub skips_corrupt_entries: bool,
     /// The first corrupt entry in the newest log that has any, if the partition has no leader.
@@ -179,7 +199,8 @@ pub struct PartitionPlan {
     /// `left_behind`, or was chosen in another recovery.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub also_led_by: Option<u64>,
-    /// Nodes that are waiting for a recovery that no log records, although a majority of the voters responds.
+    /// Nodes that were prepared for a recovery by another replica and still wait for it, although no log records that
+    /// recovery and a majority of the voters responds.
     #[serde(skip_serializing_if = "Nodes::is_empty")]
     pub stranded: Nodes,
     /// Nodes whose committed entries differ from those of their leader.
@@ -198,16 +219,19 @@ pub(super) fn usable_end(replica: &PartitionStatus) -> Option<Position> {
     Some(Position::new(corruption.index.prev(), corruption.generation_before?))
 }
 
-/// Whether the state machine's state survives if `chosen` continues the partition. It does if `chosen` has the state,
-/// if its log starts at the first entry, or if its log continues from another replica that has the state.
+/// Whether the state of the application's state machine survives if `chosen` continues the partition. It does if
+/// `chosen` has the state, if its log starts at the first entry, or if its log contains all entries that follow the log
+/// of another replica that has the state.
 fn preserves_state(chosen: &PartitionStatus, replicas: &[(u64, &PartitionStatus)]) -> bool {
-    let can_supply_state = |p: &PartitionStatus| {
-        let retained_end = usable_end(p).unwrap_or(log_end(p));
-        !p.missing_state
+    let can_supply_state = |replica: &PartitionStatus| {
+        let retained_end = usable_end(replica).unwrap_or(log_end(replica));
+        !replica.missing_state
             && Some(retained_end) <= usable_end(chosen)
             && retained_end.index.next() >= chosen.low_water
     };
-    !chosen.missing_state || chosen.low_water.get() <= 1 || replicas.iter().any(|(_, p)| can_supply_state(p))
+    !chosen.missing_state
+        || chosen.low_water.get() <= 1
+        || replicas.iter().any(|(_, replica)| can_supply_state(replica))
 }
 
 /// Whether the configuration of a replica includes `node` as a voter or learner.
@@ -217,7 +241,8 @@ pub(super) fn has_member(replica: &PartitionStatus, node: u64) -> bool {
         .any(|members| members.contains(&NodeId(node)))
 }
 
-/// Whether the nodes that satisfy `includes` are a majority of the voters, and also of the outgoing voters.
+/// Whether the nodes that satisfy `includes` are a majority of the voters in `members`, and also of the outgoing
+/// voters.
 fn is_majority(members: &PartitionStatus, includes: impl Fn(u64) -> bool) -> bool {
     let is_majority_of = |voters: &[NodeId]| {
         voters.is_empty() || 2 * voters.iter().filter(|node| includes(node.get())).count() > voters.len()
@@ -225,39 +250,54 @@ fn is_majority(members: &PartitionStatus, includes: impl Fn(u64) -> bool) -> boo
     is_majority_of(&members.voters) && is_majority_of(&members.outgoing)
 }
 
-/// Whether corruption permanently prevents a reachable majority from electing a leader.
-fn is_blocked(members: &PartitionStatus, replicas: &[(u64, &PartitionStatus)]) -> bool {
-    let can_lead = |&(node, p): &(u64, &PartitionStatus)| {
-        let grants_vote =
-            |voter| replicas.iter().any(|(other, status)| *other == voter && log_end(status) <= log_end(p));
-        p.corruption.is_none() && p.voters.contains(&NodeId(node)) && is_majority(members, grants_vote)
+/// Whether corruption permanently prevents a reachable majority from electing a leader. That is the case if no intact
+/// replica can win an election, and no corrupt replica can be repaired from a peer. `members` supplies the voters.
+fn is_blocked_by_corruption(members: &PartitionStatus, replicas: &[(u64, &PartitionStatus)]) -> bool {
+    let can_lead = |&(node, replica): &(u64, &PartitionStatus)| {
+        let grants_vote = |voter| {
+            replicas
+                .iter()
+                .any(|(peer, peer_status)| *peer == voter && log_end(peer_status) <= log_end(replica))
+        };
+        replica.corruption.is_none()
+            && replica.voters.contains(&NodeId(node))
+            && is_majority(members, grants_vote)
     };
-    let is_being_repaired = |&(node, p): &(u64, &PartitionStatus)| {
-        let Some(corruption) = &p.corruption else { return false };
-        replicas.iter().any(|&(other, status)| {
+    let is_being_repaired = |&(node, replica): &(u64, &PartitionStatus)| {
+        let Some(corruption) = &replica.corruption else { return false };
+        replicas.iter().any(|&(peer, peer_status)| {
             let is_repair_source =
-                other != node && has_member(p, other) && !corruption.missing_on.contains(&NodeId(other));
-            let is_intact = status.corruption.as_ref().is_none_or(|theirs| theirs.index != corruption.index);
-            is_repair_source && is_intact && (status.low_water..=status.last).contains(&corruption.index)
+                peer != node && has_member(replica, peer) && !corruption.missing_on.contains(&NodeId(peer));
+            let is_intact = peer_status
+                .corruption
+                .as_ref()
+                .is_none_or(|peer_corruption| peer_corruption.index != corruption.index);
+            is_repair_source
+                && is_intact
+                && (peer_status.low_water..=peer_status.last).contains(&corruption.index)
         })
     };
     // A sole voter that has lost committed entries cannot be elected, so there is no need to wait for an election.
-    let is_only_voter = |p: &PartitionStatus| p.voters.len() == 1 && p.outgoing.is_empty();
-    replicas.iter().any(|(_, p)| p.corruption.is_some())
-        && replicas.iter().all(|(_, p)| p.leaderless || is_only_voter(p) && usable_end(p).is_none())
+    let is_only_voter = |replica: &PartitionStatus| replica.voters.len() == 1 && replica.outgoing.is_empty();
+    replicas.iter().any(|(_, replica)| replica.corruption.is_some())
+        && replicas
+            .iter()
+            .all(|(_, replica)| replica.leaderless || is_only_voter(replica) && usable_end(replica).is_none())
         && !replicas.iter().any(|replica| can_lead(replica) || is_being_repaired(replica))
 }
 
 /// Returns the nodes whose replicas date from before a recovery of the partition.
 fn left_behind(replicas: &[(u64, &PartitionStatus)]) -> Nodes {
-    let generations = |&(node, replica): &(u64, &PartitionStatus)| {
+    let with_generations = |&(node, replica): &(u64, &PartitionStatus)| {
+        // A leader's log counts as being in the leader's generation, even before it has an entry of that generation.
         let log_generation =
             if replica.role == ReplicaRole::Leader { replica.generation } else { replica.last_generation };
         (node, log_generation, replica.generation)
     };
-    let replicas: Vec<_> = replicas.iter().map(generations).collect();
-    let newest = replicas.iter().map(|(_, log_generation, _)| *log_generation).max().unwrap_or_default();
-    let stale = replicas.iter().filter(|(.., generation)| is_before_recovery(*generation, newest));
+    let replicas: Vec<_> = replicas.iter().map(with_generations).collect();
+    let newest_generation =
+        replicas.iter().map(|(_, log_generation, _)| *log_generation).max().unwrap_or_default();
+    let stale = replicas.iter().filter(|(.., generation)| is_before_recovery(*generation, newest_generation));
     stale.map(|(node, ..)| *node).collect()
 }
 
@@ -266,7 +306,8 @@ impl PartitionPlan {
     /// alone. This is meant for monitoring. A recovery needs a [`RecoveryPlan`], which also consults the partition map.
     pub fn with_blocking_entries<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> Vec<PartitionPlan> {
         let nodes = ReplicaIndex::new(nodes);
-        let is_affected = |partition: &u64| nodes.all(*partition).iter().any(|(_, p)| p.corruption.is_some());
+        let is_affected =
+            |partition: &u64| nodes.all(*partition).iter().any(|(_, replica)| replica.corruption.is_some());
         nodes.partitions().filter(is_affected).map(|id| PartitionPlan::new(id, &nodes, None)).collect()
     }
 
@@ -278,18 +319,26 @@ impl PartitionPlan {
     ) -> PartitionPlan {
         let replicas = nodes.active(partition);
         // A replica that continues as the sole voter counts as the leader only once its new configuration is durable.
-        let is_settled = |p: &PartitionStatus| p.voters.len() > 1 || p.high_water >= p.configuration;
-        let is_leader = |p: &PartitionStatus| p.role == ReplicaRole::Leader && is_settled(p);
+        let has_durable_configuration = |replica: &PartitionStatus| {
+            replica.voters.len() > 1 || replica.high_water >= replica.configuration
+        };
+        let is_leader = |replica: &PartitionStatus| {
+            replica.role == ReplicaRole::Leader && has_durable_configuration(replica)
+        };
         // A leader of replicas from before a recovery does not count, even if the recovered log has no leader.
         let left_behind = left_behind(nodes.all(partition));
-        let leaders = replicas.iter().filter(|(node, p)| is_leader(p) && !left_behind.contains(node));
-        let leader = leaders.max_by_key(|(_, p)| p.generation).copied();
-        let newest = leader.or_else(|| replicas.iter().max_by_key(|(_, p)| log_end(p)).copied());
-        let Some((_, members)) = newest else {
+        let leaders =
+            replicas.iter().filter(|(node, replica)| is_leader(replica) && !left_behind.contains(node));
+        let leader = leaders.max_by_key(|(_, replica)| replica.generation).copied();
+        let newest_replica =
+            leader.or_else(|| replicas.iter().max_by_key(|(_, replica)| log_end(replica)).copied());
+        // The configuration of this replica, corrected by the map if necessary, determines the members.
+        let Some((_, members)) = newest_replica else {
             return PartitionPlan { partition, ..PartitionPlan::default() };
         };
         let mut members = members.clone();
-        let mut committed_to = replicas.iter().map(|(_, p)| p.high_water.get()).max().unwrap_or(0);
+        let mut committed_to =
+            replicas.iter().map(|(_, replica)| replica.high_water.get()).max().unwrap_or(0);
         if let Some(view) = map_view.filter(|_| leader.is_none()) {
             if log_end(&members) < view.members.position {
                 (members.voters, members.learners) =
@@ -297,108 +346,122 @@ impl PartitionPlan {
                 members.outgoing.clear();
                 committed_to = committed_to.max(view.members.position.index.get());
             }
-            // A move may have gone further than the map says.
+            // A replica move may have gone further than the map says, so its target nodes may be members already.
             members
                 .learners
                 .extend(view.move_request.iter().flat_map(|request| request.targets_and_sources().0));
         }
-        let is_separate_from_leader = |node, p| {
-            leader.is_some_and(|(first, leader_status)| {
-                first != node && !(has_member(leader_status, node) && has_member(p, first))
+        // Two replicas belong to the same Raft group only if each has the other in its configuration.
+        let is_separate_from_leader = |node, replica| {
+            leader.is_some_and(|(leader_node, leader_status)| {
+                leader_node != node && !(has_member(leader_status, node) && has_member(replica, leader_node))
             })
         };
-        // A single voter that was deposed elects itself again.
-        let may_lead = |node, p: &PartitionStatus| {
-            is_leader(p) || p.voters == [NodeId(node)] && p.outgoing.is_empty() && p.corruption.is_none()
+        // A sole voter counts as a leader even if it was deposed, because it elects itself again.
+        let may_lead = |node, replica: &PartitionStatus| {
+            is_leader(replica)
+                || replica.voters == [NodeId(node)]
+                    && replica.outgoing.is_empty()
+                    && replica.corruption.is_none()
         };
-        let second_leader = replicas.iter().find(|&&(node, p)| {
-            may_lead(node, p) && (left_behind.contains(&node) || is_separate_from_leader(node, p))
+        let second_leader = replicas.iter().find(|&&(node, replica)| {
+            may_lead(node, replica) && (left_behind.contains(&node) || is_separate_from_leader(node, replica))
         });
-        let present = |node: u64| replicas.iter().any(|(present, _)| *present == node);
-        // The state machine's state stands for all trimmed records, so preserving it matters more than the length of
-        // the log. Among equal logs, prefer a voter without corruption, because the other survivors contact it first.
-        let candidates = replicas.iter().filter(|(_, p)| usable_end(p).is_some());
-        let best = candidates
-            .max_by_key(|(node, p)| {
+        let has_active_replica = |node: u64| replicas.iter().any(|(id, _)| *id == node);
+        // Choose the replica that continues. The state machine's state is all that remains of the trimmed records, so
+        // preserving it matters more than the length of the log. Among equal logs, prefer a voter without corruption,
+        // because the other survivors contact it first.
+        let candidates = replicas.iter().filter(|(_, replica)| usable_end(replica).is_some());
+        let best_replica = candidates
+            .max_by_key(|(node, replica)| {
                 (
-                    preserves_state(p, &replicas),
-                    usable_end(p),
-                    !p.missing_state,
-                    p.corruption.is_none() && p.corrupt_entries == 0,
+                    preserves_state(replica, &replicas),
+                    usable_end(replica),
+                    !replica.missing_state,
+                    replica.corruption.is_none() && replica.corrupt_entries == 0,
                     members.voters.contains(&NodeId(*node)),
                 )
             })
             .copied();
-        let has_majority = is_majority(&members, present);
-        let outcome = match best {
+        let has_majority = is_majority(&members, has_active_replica);
+        let outcome = match best_replica {
             _ if leader.is_some() => RecoveryOutlook::Works,
-            _ if has_majority && !is_blocked(&members, &replicas) => RecoveryOutlook::Waits,
+            _ if has_majority && !is_blocked_by_corruption(&members, &replicas) => RecoveryOutlook::Waits,
             Some(_) if has_majority => RecoveryOutlook::Undecidable,
             Some(_) => RecoveryOutlook::Recoverable,
             None => RecoveryOutlook::Corrupt,
         };
-        // A state machine cannot skip an entry, and its state would be wrong if a log-only replica did.
-        let has_state = replicas.iter().any(|(_, p)| p.applied.is_some() || p.missing_state);
+        // Corrupt entries can only be skipped in a partition without a state machine. A state machine cannot skip an
+        // entry, and its state would also be wrong if a replica that only stores the log did so.
+        let has_state_machine =
+            replicas.iter().any(|(_, replica)| replica.applied.is_some() || replica.missing_state);
         // No replica can catch up across a corrupt entry, so all must have the same entries already.
-        let are_equal = replicas.windows(2).all(|it| {
-            (log_end(it[0].1), it[0].1.corrupt_entries) == (log_end(it[1].1), it[1].1.corrupt_entries)
+        let are_logs_equal = replicas.windows(2).all(|pair| {
+            let ((_, left), (_, right)) = (pair[0], pair[1]);
+            (log_end(left), left.corrupt_entries) == (log_end(right), right.corrupt_entries)
         });
-        let skipping = replicas
+        let skipping_replica = replicas
             .first()
             .copied()
-            .filter(|_| outcome == RecoveryOutlook::Corrupt && are_equal && !has_state);
+            .filter(|_| outcome == RecoveryOutlook::Corrupt && are_logs_equal && !has_state_machine);
         let retained_end = leader
-            .or(skipping)
-            .map(|(_, p)| log_end(p))
-            .or_else(|| usable_end(best?.1))
+            .or(skipping_replica)
+            .map(|(_, replica)| log_end(replica))
+            .or_else(|| best_replica.and_then(|(_, replica)| usable_end(replica)))
             .unwrap_or(Position::ZERO);
-        let corrupt = replicas.iter().filter(|(_, p)| leader.is_none() && p.corruption.is_some());
-        let corrupt = corrupt.max_by_key(|(_, p)| log_end(p)).and_then(|&(node, p)| {
-            p.corruption.as_ref().map(|first| CorruptEntry {
-                node,
-                index: first.index.get(),
-                generation: first.generation.get(),
-            })
-        });
+        let corrupt_replicas =
+            replicas.iter().filter(|(_, replica)| leader.is_none() && replica.corruption.is_some());
+        let corrupt_entry =
+            corrupt_replicas.max_by_key(|(_, replica)| log_end(replica)).and_then(|&(node, replica)| {
+                replica.corruption.as_ref().map(|corruption| CorruptEntry {
+                    node,
+                    index: corruption.index.get(),
+                    generation: corruption.generation.get(),
+                })
+            });
         let voters = node_set(members.voters.iter().chain(&members.outgoing));
         let learners = node_set(&members.learners);
         let is_core = nodes.is_core(partition);
-        let is_alone = leader.is_some()
+        // The consistent core does not count, because it promotes its learners by itself.
+        let is_recovered_sole_voter = leader.is_some()
             && voters.len() == 1
             && members.generation.get() > Generation::PER_RECOVERY_EPOCH
             && !is_core;
         let nodes_where = |predicate: &dyn Fn(&PartitionStatus) -> bool| {
-            replicas.iter().filter(|(_, p)| predicate(p)).map(|(node, _)| *node).collect()
+            replicas.iter().filter(|(_, replica)| predicate(replica)).map(|(node, _)| *node).collect()
         };
-        let newest_entry = replicas.iter().map(|(_, p)| p.last_generation).max().unwrap_or_default();
-        let is_stranded =
-            |p: &PartitionStatus| p.awaits_recovery && is_before_recovery(newest_entry, p.generation);
+        let newest_entry_generation =
+            replicas.iter().map(|(_, replica)| replica.last_generation).max().unwrap_or_default();
+        let is_stranded = |replica: &PartitionStatus| {
+            replica.awaits_recovery && is_before_recovery(newest_entry_generation, replica.generation)
+        };
         PartitionPlan {
             partition,
             outcome,
             unpromoted: learners
                 .iter()
                 .copied()
-                .filter(|node| is_alone && nodes.has_responded(*node))
+                .filter(|node| is_recovered_sole_voter && nodes.has_responded(*node))
                 .collect(),
-            missing: voters.iter().copied().filter(|node| !present(*node)).collect(),
-            missing_learners: learners.iter().copied().filter(|node| !present(*node)).collect(),
+            missing: voters.iter().copied().filter(|node| !has_active_replica(*node)).collect(),
+            missing_learners: learners.iter().copied().filter(|node| !has_active_replica(*node)).collect(),
             unreachable: Nodes::new(),
             voters,
-            node: leader.or(best).or(skipping).map(|(node, _)| node),
+            node: leader.or(best_replica).or(skipping_replica).map(|(node, _)| node),
             kept_to: retained_end.index.get(),
             kept_to_generation: retained_end.generation.get(),
             committed_to,
             given_up: DiscardedEntries::compute(&replicas, retained_end, committed_to)
                 .filter(|_| matches!(outcome, RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable)),
-            loses_state: leader.is_none() && best.is_some_and(|(_, p)| !preserves_state(p, &replicas)),
-            skips_corrupt_entries: skipping.is_some(),
-            corrupt_entry: corrupt,
+            loses_state: leader.is_none()
+                && best_replica.is_some_and(|(_, replica)| !preserves_state(replica, &replicas)),
+            skips_corrupt_entries: skipping_replica.is_some(),
+            corrupt_entry,
             also_led_by: second_leader.map(|(node, _)| *node),
-            stranded: nodes_where(&|p| {
-                matches!(outcome, RecoveryOutlook::Works | RecoveryOutlook::Waits) && is_stranded(p)
+            stranded: nodes_where(&|replica| {
+                matches!(outcome, RecoveryOutlook::Works | RecoveryOutlook::Waits) && is_stranded(replica)
             }),
-            contradicted: nodes_where(&|p| p.contradicted),
+            contradicted: nodes_where(&|replica| replica.contradicted),
             left_behind,
         }
     }
@@ -476,38 +539,43 @@ impl RecoveryPlan {
         }
         let mut orphans = find_orphans(&survey);
         orphans.retain(|orphan| selected.contains(&orphan.partition));
-        let (nodes, serving) = (ReplicaIndex::new(&survey.statuses), survey.serving());
-        let plan = |partition| PartitionPlan::new(partition, &nodes, survey.map.get(&partition));
-        // Every node is a member of the core. An unreachable node may have a newer map than all others, or a replica
-        // that no map lists.
+        let (nodes, serving_nodes) = (ReplicaIndex::new(&survey.statuses), survey.serving());
+        let plan_partition = |partition| PartitionPlan::new(partition, &nodes, survey.map.get(&partition));
+        // Every node is a member of the consistent core, so its missing members are the cluster's unreachable nodes.
+        // Such a node may have a newer map than all others, or a replica that no map lists.
         let unreachable_nodes = survey
             .core_partition()
-            .map_or_else(|| survey.unreachable.clone(), |core| plan(core).missing_members());
-        let mut partitions: Vec<PartitionPlan> = selected.into_iter().map(plan).collect();
-        let mut fingerprint_bytes = Vec::new();
-        for p in partitions.iter_mut().filter(|p| p.needs_all_nodes()) {
-            p.unreachable = &(&p.missing_members() | &unreachable_nodes) - &serving;
-            fingerprint_bytes.extend([p.partition, p.unreachable.len() as u64].iter().chain(&p.unreachable));
-            if p.continues_alone() {
-                fingerprint_bytes.extend([
-                    p.node.unwrap_or(0),
-                    p.kept_to,
-                    p.kept_to_generation,
-                    p.committed_to,
+            .map_or_else(|| survey.unreachable.clone(), |core| plan_partition(core).missing_members());
+        let mut partitions: Vec<PartitionPlan> = selected.into_iter().map(plan_partition).collect();
+        let mut fingerprint_fields = Vec::new();
+        for plan in partitions.iter_mut().filter(|plan| plan.needs_all_nodes()) {
+            plan.unreachable = &(&plan.missing_members() | &unreachable_nodes) - &serving_nodes;
+            fingerprint_fields
+                .extend([plan.partition, plan.unreachable.len() as u64].iter().chain(&plan.unreachable));
+            if plan.continues_alone() {
+                fingerprint_fields.extend([
+                    plan.node.unwrap_or(0),
+                    plan.kept_to,
+                    plan.kept_to_generation,
+                    plan.committed_to,
                 ]);
-                fingerprint_bytes.extend(
-                    p.corrupt_entry.as_ref().filter(|_| p.skips_corrupt_entries).map(|entry| entry.index),
+                fingerprint_fields.extend(
+                    plan.corrupt_entry
+                        .as_ref()
+                        .filter(|_| plan.skips_corrupt_entries)
+                        .map(|entry| entry.index),
                 );
-                fingerprint_bytes.extend(p.given_up.map_or([0; 2], |entries| [entries.first, entries.last]));
+                fingerprint_fields
+                    .extend(plan.given_up.map_or([0; 2], |entries| [entries.first, entries.last]));
             }
         }
-        let fingerprint_bytes: Vec<u8> = fingerprint_bytes.into_iter().flat_map(u64::to_le_bytes).collect();
+        let fingerprint_bytes: Vec<u8> = fingerprint_fields.into_iter().flat_map(u64::to_le_bytes).collect();
         Ok(RecoveryPlan { id: format!("{:016x}", key_hash(&fingerprint_bytes)), partitions, orphans, survey })
     }
 
     /// Returns the nodes that must be declared lost, unless they come back.
     pub fn unreachable(&self) -> Nodes {
-        self.partitions.iter().flat_map(|p| &p.unreachable).copied().collect()
+        self.partitions.iter().flat_map(|plan| &plan.unreachable).copied().collect()
     }
 
     /// Checks that the plan accounts for all nodes that could affect it.
@@ -527,16 +595,16 @@ impl RecoveryPlan {
     /// # Errors
     /// If the consent does not cover all of the plan. Nothing is changed in that case.
     pub fn accept(&self, consent: &Consent) -> Result<Recovery, RecoveryError> {
-        let (Consent { lost, plan }, nodes) = (consent, &self.survey.statuses);
+        let (Consent { lost, plan: consented_id }, nodes) = (consent, &self.survey.statuses);
         let is_wrongly_declared_lost = |node: &&NodeStatus| {
-            lost.contains(&node.node.get()) && node.partitions.iter().any(|p| !p.excluded)
+            lost.contains(&node.node.get()) && node.partitions.iter().any(|replica| !replica.excluded)
         };
         if let Some(node) = nodes.iter().find(is_wrongly_declared_lost) {
             let reason = format!("node {} answers, and has its replicas: it is not lost", node.node);
             return Err(RecoveryError::new(reason, "name only nodes that never come back"));
         }
         self.check_complete()?;
-        if let Some(reviewed_id) = plan.as_ref().filter(|reviewed_id| **reviewed_id != self.id) {
+        if let Some(reviewed_id) = consented_id.as_ref().filter(|reviewed_id| **reviewed_id != self.id) {
             let mut reason = format!("the cluster has changed since the plan {reviewed_id} was made");
             if let Some(unreachable) =
                 Some(&self.unreachable() - lost).filter(|unreachable| !unreachable.is_empty())
@@ -545,14 +613,14 @@ impl RecoveryPlan {
             }
             return Err(RecoveryError::new(reason, "read the new plan with `tidelog recover plan`"));
         }
-        for p in &self.partitions {
-            let (partition, undeclared) = (PartitionId(p.partition), &p.unreachable - lost);
-            if p.also_led_by.is_some() {
+        for plan in &self.partitions {
+            let (partition, undeclared) = (PartitionId(plan.partition), &plan.unreachable - lost);
+            if plan.also_led_by.is_some() {
                 let reason = format!("partition {partition} has two logs that serve clients");
                 return Err(RecoveryError::new(reason, "`tidelog recover plan` names their leaders"));
             }
             if !undeclared.is_empty() {
-                let reason = if undeclared.is_subset(&p.missing_members()) {
+                let reason = if undeclared.is_subset(&plan.missing_members()) {
                     format!(
                         "partition {partition}: the members {} do not answer either",
                         format_nodes(&undeclared)
@@ -567,9 +635,11 @@ impl RecoveryPlan {
                 return Err(RecoveryError::new(reason, advice));
             }
         }
-        if let Some(p) = self.partitions.iter().find(|p| plan.is_none() && p.continues_alone()) {
-            let (partition, kept_to) = (PartitionId(p.partition), p.kept_to);
-            let reason = match p.skips_corrupt_entries {
+        if let Some(plan) =
+            self.partitions.iter().find(|plan| consented_id.is_none() && plan.continues_alone())
+        {
+            let (partition, kept_to) = (PartitionId(plan.partition), plan.kept_to);
+            let reason = match plan.skips_corrupt_entries {
                 true => format!("partition {partition} can continue only by skipping corrupt entries"),
                 false => format!("partition {partition} can go on only without its entries behind {kept_to}"),
             };

@@ -2,11 +2,16 @@
 //! a later plan resumes where an interrupted one stopped.
 //!
 //! 1. Every surviving replica confirms that it has had no leader for a long time, and that its log matches the plan.
-//! 2. All survivors persist a higher generation, the chosen replica first. The others then wait for that replica.
+//! 2. All survivors persist a higher generation (Raft's term), the chosen replica first. The others then wait for that
+//!    replica.
 //! 3. The chosen replica continues as the only voter. Members whose logs are not newer keep their logs and become its
 //!    learners.
 //! 4. The other nodes with a replica become learners too, and start from an empty log.
-//! 5. The learners are promoted to voters, except in the consistent core, which chooses its own voters.
+//! 5. The learners are promoted to voters, except in the consistent core (the Raft group that stores the cluster's
+//!    metadata), which chooses its own voters.
+//!
+//! The new generation lies in a later *recovery epoch* (a block of 65,536 generations), which the lost replicas cannot
+//! reach through elections if they come back.
 //!
 //! Each step is derived from the current status of the nodes, so a lost request or response only costs time. This
 //! module does no I/O.
@@ -36,8 +41,9 @@ impl RecoveryStep {
     }
 }
 
-/// Returns the generation that a replica at `generation` must persist next. A recovery that the replica does not know
-/// of is at most one recovery epoch above `generation`, and the result is one epoch above that.
+/// Returns the generation that a replica at `generation` must persist next. An earlier recovery that the replica does
+/// not know of is at most one recovery epoch above `generation`, so skipping two epochs puts the result above that
+/// recovery too.
 fn recovery_generation_above(generation: Generation) -> Generation {
     generation.plus_recovery_epochs(2)
 }
@@ -52,35 +58,39 @@ const ELECTION_MARGIN: u64 = 64;
 #[derive(Clone, Debug)]
 struct ChosenReplica {
     node: u64,
+    /// The last entry that is retained from its log.
     end: Position,
     /// The nodes with a replica, and the last entry that each could retain when the plan was made.
     planned_ends: BTreeMap<u64, Option<Position>>,
-    /// The generation that all survivors must persist.
+    /// The generation that all survivors must persist, or zero until it has been chosen.
     target_generation: Generation,
     /// Whether the node was sent the request to recover.
     recover_sent: bool,
 }
 
 impl ChosenReplica {
-    /// Returns the next step for the partition while it has no leader.
+    /// Returns the next step for partition `id` while it has no leader.
     fn next_step(&mut self, id: u64, nodes: &ReplicaIndex<'_>) -> Result<RecoveryStep, RecoveryError> {
         let mut replicas = nodes.active(id);
         replicas.retain(|(node, _)| self.planned_ends.contains_key(node));
-        let find = |node: u64| replicas.iter().find(|(candidate, _)| *candidate == node).map(|(_, p)| *p);
-        let wait =
+        let replica_on = |node: u64| {
+            replicas.iter().find(|(candidate, _)| *candidate == node).map(|(_, replica)| *replica)
+        };
+        let wait_for =
             |node: u64, event: &str| Ok(RecoveryStep::new(format!("node {node} has yet to {event}"), []));
-        let Some(chosen_status) = find(self.node) else { return wait(self.node, "answer") };
+        let Some(chosen_status) = replica_on(self.node) else { return wait_for(self.node, "answer") };
+        // Wait while the chosen replica is writing its new generation, or the entry that makes it the sole voter.
         if chosen_status.durable_generation < chosen_status.generation
             || self.recover_sent
                 && is_before_recovery(self.end.generation, log_end(chosen_status).generation)
                 && chosen_status.corruption.is_none()
         {
-            return wait(self.node, "make it durable");
+            return wait_for(self.node, "make it durable");
         }
         for (&node, planned_end) in &self.planned_ends {
-            let Some(replica) = find(node) else { return wait(node, "answer") };
+            let Some(replica) = replica_on(node) else { return wait_for(node, "answer") };
             if !replica.leaderless {
-                return wait(node, "be without a leader for ten election time-outs");
+                return wait_for(node, "be without a leader for ten election time-outs");
             }
             if usable_end(replica) != *planned_end {
                 let reason = format!(
@@ -90,35 +100,45 @@ impl ChosenReplica {
                 return Err(RecoveryError::new(reason, "read the new plan with `tidelog recover plan`"));
             }
         }
-        // A reachable majority keeps holding elections, which may overtake the chosen generation.
-        let highest = replicas.iter().map(|(_, p)| p.generation).max().unwrap_or_default();
-        if self.target_generation == Generation::ZERO || is_before_recovery(self.target_generation, highest) {
-            self.target_generation = recovery_generation_above(highest);
-        } else if highest > self.target_generation {
-            self.target_generation = Generation(highest.get().saturating_add(ELECTION_MARGIN));
+        // A reachable majority keeps holding elections, which may overtake the target generation.
+        let highest_generation =
+            replicas.iter().map(|(_, replica)| replica.generation).max().unwrap_or_default();
+        if self.target_generation == Generation::ZERO
+            || is_before_recovery(self.target_generation, highest_generation)
+        {
+            self.target_generation = recovery_generation_above(highest_generation);
+        } else if highest_generation > self.target_generation {
+            self.target_generation = Generation(highest_generation.get().saturating_add(ELECTION_MARGIN));
         }
         let (partition, chosen, generation) = (PartitionId(id), NodeId(self.node), self.target_generation);
         let prepare =
             |node: u64| ClientRequest::prepare_recovery(partition, NodeId(node), generation, chosen);
         // The chosen replica enters the new recovery epoch first. Within that epoch, all replicas are prepared at once,
-        // because with thousands of partitions the others would always hold another election between two steps.
+        // because with thousands of partitions a step is so slow that the other replicas would always hold another
+        // election between two steps.
         if is_before_recovery(chosen_status.durable_generation, generation) {
             return Ok(RecoveryStep::new(
                 format!("node {chosen} has yet to promise a generation"),
                 [prepare(self.node)],
             ));
         }
-        let is_ready = |node: u64, p: &PartitionStatus| {
-            (node == self.node || p.awaits_recovery) && p.durable_generation >= generation
+        let is_prepared = |node: u64, replica: &PartitionStatus| {
+            (node == self.node || replica.awaits_recovery) && replica.durable_generation >= generation
         };
-        let unprepared: Vec<_> =
-            replicas.iter().filter(|(node, p)| !is_ready(*node, p)).map(|(node, _)| prepare(*node)).collect();
+        let unprepared: Vec<_> = replicas
+            .iter()
+            .filter(|(node, replica)| !is_prepared(*node, replica))
+            .map(|(node, _)| prepare(*node))
+            .collect();
         if !unprepared.is_empty() {
             return Ok(RecoveryStep::new("the other nodes have yet to promise a generation", unprepared));
         }
-        // The new leader truncates a corrupt tail that is not known to be committed, like any other tail.
-        let is_not_newer = |p: &PartitionStatus| usable_end(p).unwrap_or(log_end(p)) <= self.end;
-        replicas.retain(|(node, p)| *node != self.node && is_not_newer(p));
+        // The other replicas are retained as learners unless their logs are newer. A corrupt tail that is not known to
+        // be committed does not count, because the new leader truncates it like any other tail.
+        let is_not_newer =
+            |replica: &PartitionStatus| usable_end(replica).unwrap_or(log_end(replica)) <= self.end;
+        replicas.retain(|(node, replica)| *node != self.node && is_not_newer(replica));
+        // Voters come first, in case there are more replicas than learner slots.
         replicas.sort_by_key(|(node, _)| !chosen_status.voters.contains(&NodeId(*node)));
         let retained = replicas.iter().take(LEARNERS_MAX).map(|(node, _)| NodeId(*node)).collect();
         self.recover_sent = true;
@@ -134,8 +154,8 @@ enum RecoveryTask {
     ContinueAlone(ChosenReplica),
     /// The partition has recovered, and these nodes must still rejoin it.
     Rejoin(Nodes),
-    /// These replicas wait for a recovery that has not taken place. Each must persist a generation above that recovery,
-    /// in case a lost node carried it out.
+    /// These nodes' replicas wait for a recovery that no surviving log records. Each stops waiting by persisting the
+    /// given generation, which is above that recovery in case a lost node carried it out.
     Release(BTreeMap<u64, Generation>),
 }
 
@@ -149,23 +169,23 @@ pub struct Recovery {
 impl Recovery {
     pub(super) fn new(partitions: &[PartitionPlan], nodes: &[NodeStatus], lost: &Nodes) -> Recovery {
         let index = ReplicaIndex::new(nodes);
-        let task = |p: &PartitionPlan| {
-            let replicas = index.active(p.partition).into_iter();
-            if !p.stranded.is_empty() {
-                let stranded = replicas.filter(|(node, _)| p.stranded.contains(node));
+        let task_for = |plan: &PartitionPlan| {
+            let replicas = index.active(plan.partition).into_iter();
+            if !plan.stranded.is_empty() {
+                let stranded = replicas.filter(|(node, _)| plan.stranded.contains(node));
                 return Some(RecoveryTask::Release(
                     stranded
                         .map(|(node, status)| (node, recovery_generation_above(status.generation)))
                         .collect(),
                 ));
             }
-            if !p.continues_alone() {
-                let rejoining = &(&p.left_behind | &p.unpromoted) - lost;
+            if !plan.continues_alone() {
+                let rejoining = &(&plan.left_behind | &plan.unpromoted) - lost;
                 return (!rejoining.is_empty()).then_some(RecoveryTask::Rejoin(rejoining));
             }
             Some(RecoveryTask::ContinueAlone(ChosenReplica {
-                node: p.node?,
-                end: Position::new(Index(p.kept_to), Generation(p.kept_to_generation)),
+                node: plan.node?,
+                end: Position::new(Index(plan.kept_to), Generation(plan.kept_to_generation)),
                 planned_ends: replicas.map(|(node, status)| (node, usable_end(status))).collect(),
                 target_generation: Generation::ZERO,
                 recover_sent: false,
@@ -173,8 +193,8 @@ impl Recovery {
         };
         let tasks = partitions
             .iter()
-            .filter(|p| !p.is_beyond_recovery())
-            .filter_map(|p| Some((p.partition, task(p)?)));
+            .filter(|plan| !plan.is_beyond_recovery())
+            .filter_map(|plan| Some((plan.partition, task_for(plan)?)));
         let nodes = nodes.iter().map(|node| node.node.get()).filter(|node| !lost.contains(node));
         Recovery { tasks: tasks.collect(), nodes: nodes.collect() }
     }
@@ -194,7 +214,7 @@ impl Recovery {
     /// # Errors
     /// If a replica's log has changed since the plan was made.
     pub fn next(&mut self, nodes: &[NodeStatus]) -> Result<Option<RecoveryStep>, RecoveryError> {
-        let (nodes, mut combined, mut finished) = (ReplicaIndex::new(nodes), None, Vec::new());
+        let (nodes, mut combined_step, mut finished) = (ReplicaIndex::new(nodes), None, Vec::new());
         for (&id, task) in &mut self.tasks {
             let Some(step) = task.next_step(id, &nodes)? else {
                 finished.push(id);
@@ -202,10 +222,10 @@ impl Recovery {
             };
             let new_step =
                 || RecoveryStep::new(format!("partition {}: {}", PartitionId(id), step.waits_for), []);
-            combined.get_or_insert_with(new_step).requests.extend(step.requests);
+            combined_step.get_or_insert_with(new_step).requests.extend(step.requests);
         }
         finished.iter().for_each(|id| _ = self.tasks.remove(id));
-        Ok(combined)
+        Ok(combined_step)
     }
 }
 
@@ -215,9 +235,9 @@ impl RecoveryTask {
         id: u64,
         nodes: &ReplicaIndex<'_>,
     ) -> Result<Option<RecoveryStep>, RecoveryError> {
-        let current = PartitionPlan::new(id, nodes, None);
+        let current_plan = PartitionPlan::new(id, nodes, None);
         match self {
-            RecoveryTask::ContinueAlone(chosen) if current.outcome != RecoveryOutlook::Works => {
+            RecoveryTask::ContinueAlone(chosen) if current_plan.outcome != RecoveryOutlook::Works => {
                 chosen.next_step(id, nodes).map(Some)
             }
             // The missing nodes have come back, or the corruption was repaired.
@@ -226,13 +246,14 @@ impl RecoveryTask {
                 *self = RecoveryTask::Rejoin(chosen.planned_ends.keys().copied().collect());
                 self.next_step(id, nodes)
             }
-            RecoveryTask::Rejoin(rejoining) => Ok(rejoin_step(&current, nodes, rejoining)),
+            RecoveryTask::Rejoin(rejoining) => Ok(rejoin_step(&current_plan, nodes, rejoining)),
             RecoveryTask::Release(generations) => {
                 for (node, replica) in nodes.active(id) {
                     if !replica.awaits_recovery && replica.durable_generation == replica.generation {
                         generations.remove(&node);
                     }
                 }
+                // A replica stops waiting when it is itself named as the chosen replica.
                 let release = |(node, generation): (&u64, &Generation)| {
                     ClientRequest::prepare_recovery(
                         PartitionId(id),
@@ -253,41 +274,55 @@ impl RecoveryTask {
 
 /// Returns the next step that adds the `rejoining` nodes to a recovered partition, as far as its configuration has
 /// room, or `None` if there is nothing left to do.
-fn rejoin_step(current: &PartitionPlan, nodes: &ReplicaIndex<'_>, rejoining: &Nodes) -> Option<RecoveryStep> {
-    let partition = PartitionId(current.partition);
-    let is_leader =
-        |(node, _): &(u64, _)| current.outcome == RecoveryOutlook::Works && current.node == Some(*node);
-    let Some((_, leader)) = nodes.active(current.partition).into_iter().find(is_leader) else {
+fn rejoin_step(
+    current_plan: &PartitionPlan,
+    nodes: &ReplicaIndex<'_>,
+    rejoining: &Nodes,
+) -> Option<RecoveryStep> {
+    let partition = PartitionId(current_plan.partition);
+    let is_leader = |(node, _): &(u64, _)| {
+        current_plan.outcome == RecoveryOutlook::Works && current_plan.node == Some(*node)
+    };
+    let Some((_, leader)) = nodes.active(current_plan.partition).into_iter().find(is_leader) else {
         return Some(RecoveryStep::new("no node that answers leads it", []));
     };
     if !leader.outgoing.is_empty() || leader.high_water < leader.configuration {
         return Some(RecoveryStep::new("a change of its members is under way", []));
     }
     let (voters, learners) = (node_set(&leader.voters), node_set(&leader.learners));
-    let change = |waits_for: &str, voters: Nodes, learners: Nodes| {
+    let change_members_step = |waits_for: &str, voters: Nodes, learners: Nodes| {
         let ids = |nodes: Nodes| nodes.into_iter().map(NodeId).collect::<Vec<_>>();
-        let expect = leader.configuration;
+        let expected_configuration = leader.configuration;
         Some(RecoveryStep::new(
             waits_for,
-            [ClientRequest::change_members(partition, expect, ids(voters), ids(learners))],
+            [ClientRequest::change_members(partition, expected_configuration, ids(voters), ids(learners))],
         ))
     };
     let non_members = rejoining.iter().copied().filter(|node| !has_member(leader, *node));
     let non_members: Nodes = non_members.take(LEARNERS_MAX.saturating_sub(learners.len())).collect();
     if !non_members.is_empty() {
-        return change("the other nodes have yet to become learners", voters, &learners | &non_members);
+        return change_members_step(
+            "the other nodes have yet to become learners",
+            voters,
+            &learners | &non_members,
+        );
     }
-    // A replica that was retained rejects this request, and soon follows its leader.
+    // Tell the replicas from before the recovery to drop their logs. A replica that was retained as a learner rejects
+    // this request, and soon follows its leader.
     let forget = |node: &u64| ClientRequest::forget_replica(partition, NodeId(*node));
-    let stale: Vec<_> = current.left_behind.intersection(rejoining).map(forget).collect();
-    if !stale.is_empty() {
-        return Some(RecoveryStep::new("the other nodes have yet to learn that it went on", stale));
+    let forget_requests: Vec<_> = current_plan.left_behind.intersection(rejoining).map(forget).collect();
+    if !forget_requests.is_empty() {
+        return Some(RecoveryStep::new("the other nodes have yet to learn that it went on", forget_requests));
     }
-    let is_core = nodes.is_core(current.partition);
-    let free_seats = if is_core { 0 } else { VOTERS_MAX.saturating_sub(voters.len()) };
-    let promoted: Nodes = learners.intersection(rejoining).copied().take(free_seats).collect();
+    let is_core = nodes.is_core(current_plan.partition);
+    let free_voter_slots = if is_core { 0 } else { VOTERS_MAX.saturating_sub(voters.len()) };
+    let promoted: Nodes = learners.intersection(rejoining).copied().take(free_voter_slots).collect();
     if promoted.is_empty() {
         return None;
     }
-    change("the other nodes have yet to become voters", &voters | &promoted, &learners - &promoted)
+    change_members_step(
+        "the other nodes have yet to become voters",
+        &voters | &promoted,
+        &learners - &promoted,
+    )
 }

@@ -1,7 +1,7 @@
 //! [`ReplicaIndex`] groups the replicas in the nodes' statuses by partition.
 //!
-//! A recovery compares the replicas of every partition about ten times a second. Without an index, searching the
-//! statuses for each partition would take quadratic time.
+//! Recovery from a lost quorum compares the replicas of every partition about ten times a second. Without an index,
+//! searching the statuses for each partition would take quadratic time.
 
 use crate::status::{NodeStatus, PartitionStatus};
 use std::collections::BTreeMap;
@@ -10,6 +10,7 @@ use tidelog_types::PartitionId;
 /// The replicas on the nodes that have responded, by partition.
 pub(super) struct ReplicaIndex<'a> {
     nodes: Vec<&'a NodeStatus>,
+    /// For each partition ID, the replicas with the IDs of their nodes.
     by_partition: BTreeMap<u64, Vec<(u64, &'a PartitionStatus)>>,
 }
 
@@ -29,7 +30,8 @@ impl<'a> ReplicaIndex<'a> {
         self.by_partition.keys().copied()
     }
 
-    /// Returns all replicas of a partition with their node IDs, including excluded replicas.
+    /// Returns all replicas of a partition with their node IDs. This includes *excluded* replicas, which no longer vote
+    /// because their node has lost entries that it had acknowledged.
     pub(super) fn all(&self, partition: u64) -> &[(u64, &'a PartitionStatus)] {
         self.by_partition.get(&partition).map_or(&[], Vec::as_slice)
     }
@@ -43,6 +45,7 @@ impl<'a> ReplicaIndex<'a> {
         self.nodes.iter().any(|status| status.node.get() == node)
     }
 
+    /// Whether the partition is the consistent core, the Raft group that stores the cluster's metadata.
     pub(super) fn is_core(&self, partition: u64) -> bool {
         self.nodes.iter().any(|status| status.core_partition == Some(PartitionId(partition)))
     }

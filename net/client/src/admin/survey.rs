@@ -1,4 +1,8 @@
-//! A [`Survey`] records the reachable and unreachable nodes before a recovery.
+//! A [`Survey`] records the reachable and unreachable nodes before a recovery from a lost quorum.
+//!
+//! It also collects the nodes' copies of the partition map (which nodes host each partition) and of the catalog (which
+//! logs and partitions exist). Both are state of the consistent core, the Raft group that stores the cluster's
+//! metadata.
 //!
 //! A node that was down does not know the nodes that joined meanwhile, and one of those may have the newest log. So any
 //! evidence of a node that the survey did not query blocks a recovery.
@@ -33,7 +37,11 @@ impl Survey {
             (view.members.position, view.move_request.as_ref().map(|request| request.number))
         };
         for view in views {
-            if self.map.get(&view.partition.get()).is_none_or(|known| recency(known) < recency(&view)) {
+            if self
+                .map
+                .get(&view.partition.get())
+                .is_none_or(|known_view| recency(known_view) < recency(&view))
+            {
                 self.map.insert(view.partition.get(), view);
             }
         }
@@ -46,16 +54,17 @@ impl Survey {
 
     /// Returns the partitions that appear on any node or in any copy of the map.
     fn known_partitions(&self) -> BTreeSet<u64> {
-        let hosted = self.statuses.iter().flat_map(|node| &node.partitions).map(|p| p.partition.get());
-        hosted.chain(self.map.keys().copied()).chain(self.core_partition()).collect()
+        let hosted_partitions =
+            self.statuses.iter().flat_map(|node| &node.partitions).map(|p| p.partition.get());
+        hosted_partitions.chain(self.map.keys().copied()).chain(self.core_partition()).collect()
     }
 
     /// Returns the node with the newest copy of the catalog, and the partitions whose lifecycle states should be
     /// requested from it.
     pub(super) fn lifecycle_query(&self) -> Option<(NodeId, Vec<PartitionId>)> {
         let has_core = |node: &&NodeStatus| node.partitions.iter().any(|p| p.partition == PartitionId::CORE);
-        let newest = self.statuses.iter().filter(has_core).max_by_key(|node| node.map_version)?;
-        Some((newest.node, self.known_partitions().into_iter().map(PartitionId).collect()))
+        let newest_node = self.statuses.iter().filter(has_core).max_by_key(|node| node.map_version)?;
+        Some((newest_node.node, self.known_partitions().into_iter().map(PartitionId).collect()))
     }
 
     /// Returns every partition of the cluster, including those with no reachable replica. A deleted partition is left
@@ -63,13 +72,16 @@ impl Survey {
     pub(super) fn partitions(&self) -> BTreeSet<u64> {
         let mut partitions = self.known_partitions();
         if self.lifecycles.is_empty() {
+            // Without a catalog, assume the partitions that were created when the cluster was bootstrapped.
             partitions.extend(0..self.statuses.iter().map(|node| node.cluster_partitions).max().unwrap_or(0));
         }
         partitions.retain(|partition| self.lifecycles.get(partition) != Some(&PartitionLifecycle::Deleted));
         partitions
     }
 
-    /// Returns the nodes that are fully in service, and so have reported all of their replicas.
+    /// Returns the nodes that are fully in service, and so have reported all of their replicas. Such a node reports no
+    /// reason to wait, has all of its shards (threads) running, and is not excluded for having lost acknowledged
+    /// entries.
     pub(super) fn serving(&self) -> Nodes {
         let serves = |node: &&NodeStatus| {
             node.waiting.is_empty() && node.has_all_shards() && !node.partitions.iter().any(|p| p.excluded)
@@ -83,14 +95,14 @@ impl Survey {
             self.unreachable.contains(&id.get()) || self.statuses.iter().any(|node| node.node == *id)
         };
         for node in &self.statuses {
-            if let Some(other) = node.connected.iter().find(|id| !is_known(id)) {
+            if let Some(unknown_peer) = node.connected.iter().find(|id| !is_known(id)) {
                 let reason = format!(
-                    "node {other} is connected to node {}, which does not know its address. It may have newer replicas",
+                    "node {unknown_peer} is connected to node {}, which does not know its address. It may have newer replicas",
                     node.node
                 );
                 return Err(RecoveryError::new(
                     reason,
-                    format!("add the address of node {other} to --cluster"),
+                    format!("add the address of node {unknown_peer} to --cluster"),
                 ));
             }
         }

@@ -1,3 +1,8 @@
+//! Tests of the planning and the steps of a recovery from a lost quorum, on hand-built node statuses.
+//!
+//! A *generation* is Raft's term, and a recovery skips ahead by whole *recovery epochs* of 65,536 generations. The
+//! *consistent core* is the Raft group that stores the cluster's metadata.
+
 use super::*;
 use tidelog_metadata::PartitionLifecycle;
 use tidelog_protocol::ReplicaRole::{self, Candidate, Follower, Leader};
@@ -8,13 +13,17 @@ fn ids(nodes: &[u64]) -> Vec<NodeId> {
     nodes.iter().copied().map(NodeId).collect()
 }
 
-/// Returns the status of a node with one replica of five voters. `last` is the generation and index of its last entry,
-/// and `corrupt` is its number of corrupt entries.
-fn node(node: u64, role: ReplicaRole, last: (u64, u64), high_water: u64, corrupt: u64) -> NodeStatus {
-    let (last_generation, last, high_water) = (Generation(last.0), Index(last.1), Index(high_water));
+/// Returns the status of a node with one replica of a partition whose voters are nodes 1 to 5. `last` is the generation
+/// and index of the replica's last entry, and `high_water` is its commit index. If `corrupt_entries` is not 0, the
+/// committed entry at `high_water` is corrupt.
+fn node(node: u64, role: ReplicaRole, last: (u64, u64), high_water: u64, corrupt_entries: u64) -> NodeStatus {
+    let (last_generation, last_index) = last;
+    let (last_generation, last, high_water) =
+        (Generation(last_generation), Index(last_index), Index(high_water));
     let (node, voters) = (NodeId(node), ids(&[1, 2, 3, 4, 5]));
     let generation = last_generation;
-    let corruption = (corrupt > 0).then(|| filled!(CorruptionStatus { index: high_water, generation }));
+    let corruption =
+        (corrupt_entries > 0).then(|| filled!(CorruptionStatus { index: high_water, generation }));
     let replica = filled!(PartitionStatus {
         role,
         generation,
@@ -22,7 +31,7 @@ fn node(node: u64, role: ReplicaRole, last: (u64, u64), high_water: u64, corrupt
         last_generation,
         last,
         high_water,
-        corrupt_entries: corrupt,
+        corrupt_entries,
         corruption,
         voters
     });
@@ -37,15 +46,16 @@ fn partition_plan_for(nodes: &[NodeStatus]) -> PartitionPlan {
     plan_for(nodes).partitions.remove(0)
 }
 
-/// Returns a node whose replica has these voters and has had no leader for a long time. Its entries are committed up to
-/// index 90.
+/// Returns a node whose replica has these voters and has had no leader for a long time. Its log ends at index `last` in
+/// generation 2, and its entries are committed up to index 90.
 fn survivor(id: u64, voters: &[u64], last: u64) -> NodeStatus {
     let mut survivor = node(id, Follower, (2, last), 90, 0);
     (survivor.partitions[0].voters, survivor.partitions[0].leaderless) = (ids(voters), true);
     survivor
 }
 
-/// Like `survivor`, but the log ends with a corrupt entry at index 91.
+/// Like `survivor`, but the log ends with a corrupt entry at index 91 that is not known to be committed, as after a
+/// torn write.
 fn torn(id: u64, voters: &[u64]) -> NodeStatus {
     let mut torn = survivor(id, voters, 91);
     torn.partitions[0].corruption = Some(filled!(CorruptionStatus {
@@ -62,23 +72,25 @@ impl RecoveryPlan {
     }
 }
 
-/// Makes the nodes persist the generations that a recovery requests, and returns its `Recover` request.
-fn prepare(recovery: &mut Recovery, nodes: &mut [NodeStatus]) -> Request {
+/// Advances a recovery by making the nodes persist the generations that it requests, and returns its `Recover` request.
+fn advance_to_recover_request(recovery: &mut Recovery, nodes: &mut [NodeStatus]) -> Request {
+    // One step prepares the chosen replica, one prepares the others, and the third sends `Recover`.
     for _ in 0..3 {
         for request in recovery.next(nodes).unwrap().unwrap().requests {
             let Request::Admin(Admin::PrepareRecovery { generation, chosen, .. }) = request.request else {
                 return request.request;
             };
             let node = nodes.iter_mut().find(|node| request.target == Target::Node(node.node)).unwrap();
-            let p = &mut node.partitions[0];
-            (p.generation, p.durable_generation, p.awaits_recovery) =
+            let replica = &mut node.partitions[0];
+            (replica.generation, replica.durable_generation, replica.awaits_recovery) =
                 (generation, generation, chosen != node.node);
         }
     }
     panic!("the recovery sent no Recover request");
 }
 
-/// Regression test: the plan said that a majority responded, and that nothing had to be done.
+/// An excluded replica may not vote, because its node has lost acknowledged entries. Regression test: the plan said
+/// that a majority responded, and that nothing had to be done.
 #[test]
 fn excluded_replica_does_not_count_as_surviving_voter() {
     let mut nodes = [1, 2, 3].map(|id| node(id, Follower, (2, 90 + id), 90, 0));
@@ -91,8 +103,8 @@ fn excluded_replica_does_not_count_as_surviving_voter() {
     );
 }
 
-/// Regression test: a learner that was paused during the recovery lagged forever, and so did the grants of the
-/// consistent core.
+/// A learner that misses a recovery does not follow the new leader by itself. Regression test: a learner that was
+/// paused during the recovery lagged forever, and so did the grants of the consistent core.
 #[test]
 fn unreachable_learners_must_be_declared_lost() {
     let mut surviving = node(5, Follower, (2, 90), 90, 0);
@@ -102,10 +114,12 @@ fn unreachable_learners_must_be_declared_lost() {
     assert_eq!(plan.unreachable, Nodes::from([1, 2, 3, 4, 6, 7]));
 }
 
-/// Regression test: the target of a move had no replica yet. It counted as unreachable, but could not be declared lost.
+/// Regression test: the target node of a replica move had no replica yet. It counted as unreachable, but could not be
+/// declared lost because it responded.
 #[test]
 fn responding_member_without_replica_is_not_unreachable() {
     let surviving = node(1, Follower, (2, 90), 90, 0);
+    // `scrub` has one element for each shard that is running, so node 3 has started only one of its two shards.
     let serving = filled!(NodeStatus { node: NodeId(2), shards: 1, scrub: vec![Default::default()] });
     let starting = filled!(NodeStatus { node: NodeId(3), shards: 2, scrub: vec![Default::default()] });
     assert_eq!(partition_plan_for(&[surviving, serving, starting]).unreachable, Nodes::from([3, 4, 5]));
@@ -123,58 +137,64 @@ fn plan_reports_two_independently_recovered_leaders() {
     };
     let plan = partition_plan_for(&[sole_voter(1), sole_voter(2)]);
     assert_eq!((plan.node, plan.also_led_by), (Some(2), Some(1)));
-    // The lost majority runs again, and has learned the generation through a node that had not received the recovery's
-    // entry.
-    let mut old = sole_voter(3);
-    old.partitions[0].voters = ids(&[1, 2, 3, 4, 5]);
-    assert_eq!(partition_plan_for(&[sole_voter(2), old.clone()]).also_led_by, Some(2));
+    // The lost majority runs again. It has learned the recovery's generation from a node that had persisted the
+    // generation but had not received the recovery's entry.
+    let mut old_majority_leader = sole_voter(3);
+    old_majority_leader.partitions[0].voters = ids(&[1, 2, 3, 4, 5]);
+    assert_eq!(partition_plan_for(&[sole_voter(2), old_majority_leader.clone()]).also_led_by, Some(2));
     // The two leaders keep deposing each other.
     let mut deposed = sole_voter(2);
     deposed.partitions[0].role = Follower;
-    assert_eq!(partition_plan_for(&[deposed, old]).also_led_by, Some(2));
+    assert_eq!(partition_plan_for(&[deposed, old_majority_leader]).also_led_by, Some(2));
 }
 
 /// The newest log has the highest generation, and need not be the longest. A corrupt log cannot be chosen.
 #[test]
 fn plan_chooses_newest_intact_log() {
+    // The outlook, the chosen node, the last retained index and the highest committed index.
     let summary = |nodes: &[NodeStatus]| {
         let plan = partition_plan_for(nodes);
         (plan.outcome, plan.node, plan.kept_to, plan.committed_to)
     };
+    let outlook = |nodes: &[NodeStatus]| partition_plan_for(nodes).outcome;
+    // The arguments are: node ID, role, (generation, index) of the last entry, commit index, corrupt entries.
     let (long, newer) = (node(1, Follower, (2, 90), 70, 0), node(2, Candidate, (3, 80), 75, 0));
     let corrupt = node(3, Follower, (3, 95), 95, 1);
     assert_eq!(summary(&[long.clone(), newer.clone()]), (RecoveryOutlook::Recoverable, Some(2), 80, 75));
     assert_eq!(summary(&[newer.clone(), corrupt.clone()]), (RecoveryOutlook::Recoverable, Some(2), 80, 95));
-    assert_eq!(summary(std::slice::from_ref(&corrupt)).0, RecoveryOutlook::Corrupt);
-    for (applied, skips) in [(None, true), (Some(Index(3)), false)] {
+    assert_eq!(outlook(std::slice::from_ref(&corrupt)), RecoveryOutlook::Corrupt);
+    // A corrupt committed entry may be skipped only if no state machine has applied entries.
+    for (applied, may_skip) in [(None, true), (Some(Index(3)), false)] {
         let mut corrupt = corrupt.clone();
         corrupt.partitions[0].applied = applied;
         let plan = partition_plan_for(&[corrupt]);
-        assert_eq!((plan.continues_alone(), plan.kept_to), (skips, if skips { 95 } else { 0 }));
+        assert_eq!((plan.continues_alone(), plan.kept_to), (may_skip, if may_skip { 95 } else { 0 }));
     }
+    // Skipping also requires that all surviving logs are equal.
     assert!(partition_plan_for(&[corrupt.clone(), node(2, Follower, (3, 95), 95, 1)]).skips_corrupt_entries);
     assert!(!partition_plan_for(&[corrupt.clone(), node(2, Follower, (3, 94), 94, 1)]).skips_corrupt_entries);
     let mut single_node = corrupt.clone();
     (single_node.partitions[0].voters, single_node.partitions[0].leaderless) = (ids(&[3]), false);
     assert_eq!(
-        summary(&[single_node]).0,
+        outlook(&[single_node]),
         RecoveryOutlook::Corrupt,
         "a single node does not wait for an election"
     );
-    assert_eq!(summary(&[long.clone(), newer.clone(), corrupt]).0, RecoveryOutlook::Waits);
-    assert_eq!(summary(&[long, node(2, Leader, (3, 80), 75, 0)]).0, RecoveryOutlook::Works);
+    assert_eq!(outlook(&[long.clone(), newer.clone(), corrupt]), RecoveryOutlook::Waits);
+    assert_eq!(outlook(&[long, node(2, Leader, (3, 80), 75, 0)]), RecoveryOutlook::Works);
     // A replica that continues as the sole voter leads once the recovery's entry is durable.
     let mut sole_voter = node(1, Leader, (70_000, 91), 90, 0);
     sole_voter.partitions[0].voters = ids(&[1]);
     sole_voter.partitions[0].configuration = Index(91);
-    assert_eq!(summary(std::slice::from_ref(&sole_voter)).0, RecoveryOutlook::Waits);
+    assert_eq!(outlook(std::slice::from_ref(&sole_voter)), RecoveryOutlook::Waits);
     sole_voter.partitions[0].high_water = Index(91);
-    assert_eq!(summary(&[sole_voter]).0, RecoveryOutlook::Works);
+    assert_eq!(outlook(&[sole_voter]), RecoveryOutlook::Works);
     assert_eq!(
-        summary(&[filled!(NodeStatus { node: NodeId(1), cluster_partitions: 1 })]).0,
+        outlook(&[filled!(NodeStatus { node: NodeId(1), cluster_partitions: 1 })]),
         RecoveryOutlook::Gone
     );
     // The nodes that were declared lost run again, and have their own leader.
+    // Generation 70,000 lies in the second recovery epoch, so node 1 has the recovered log.
     let split_brain = [node(1, Leader, (70_000, 91), 91, 0), node(2, Leader, (3, 91), 91, 0)];
     let mut split_brain = split_brain.to_vec();
     // They have held an election since.
@@ -185,7 +205,8 @@ fn plan_chooses_newest_intact_log() {
     assert_eq!(partition_plan_for(&[newer]).missing, Nodes::from([1, 3, 4, 5]));
 }
 
-/// The chosen node may be one that does not respond, and it may have carried out the recovery.
+/// A stranded replica waits for a recovery that no reachable log records. The node chosen for that recovery may be one
+/// that does not respond, and it may have carried out the recovery.
 #[test]
 fn stranded_replica_is_released_only_when_all_nodes_respond() {
     let mut nodes = [1, 2, 3, 5].map(|id| node(id, Follower, (2, 90), 90, 0));
@@ -194,9 +215,9 @@ fn stranded_replica_is_released_only_when_all_nodes_respond() {
     let plan = partition_plan_for(&nodes);
     assert_eq!((&plan.stranded, &plan.unreachable), (&Nodes::from([5]), &Nodes::from([4])));
     // Node 4 carried out the recovery, and has just restarted.
-    let mut all = nodes.to_vec();
-    all.push(node(4, Follower, (2 + 3 * Generation::PER_RECOVERY_EPOCH, 91), 90, 0));
-    assert_eq!(partition_plan_for(&all).stranded, Nodes::new());
+    let mut all_nodes = nodes.to_vec();
+    all_nodes.push(node(4, Follower, (2 + 3 * Generation::PER_RECOVERY_EPOCH, 91), 90, 0));
+    assert_eq!(partition_plan_for(&all_nodes).stranded, Nodes::new());
 }
 
 /// Regression: the plan reported no problem while only one of two diverged logs had a leader.
@@ -219,6 +240,7 @@ fn stale_majority_leader_does_not_hide_leaderless_recovered_log() {
     assert_eq!((plan.outcome, plan.node, plan.also_led_by), (RecoveryOutlook::Recoverable, Some(1), Some(5)));
 }
 
+/// Node 1 has a torn entry that node 2 does not have, so only the missing node 3 could show whether it was committed.
 /// Regression test: the plan said that a majority responded, and that the partition needed no recovery.
 #[test]
 fn plan_reports_undecidable_corrupt_entry() {
@@ -235,13 +257,14 @@ fn plan_reports_undecidable_corrupt_entry() {
     );
     let mut recovery = plan_for(&nodes).accept_with_lost([3]).unwrap();
     assert!(
-        matches!(prepare(&mut recovery, &mut nodes), Request::Admin(Admin::Recover { retained: kept, .. }) if kept == [NodeId(1)])
+        matches!(advance_to_recover_request(&mut recovery, &mut nodes), Request::Admin(Admin::Recover { retained, .. }) if retained == [NodeId(1)])
     );
 }
 
 #[test]
 fn plan_reports_discarded_entries_and_whether_known_committed() {
     let voters = [1, 2, 3];
+    // The first and last discarded index, and whether any of these entries is known to be committed.
     let discarded = |nodes: &[NodeStatus]| {
         partition_plan_for(nodes).given_up.map(|it| (it.first, it.last, it.known_committed))
     };
@@ -253,10 +276,12 @@ fn plan_reports_discarded_entries_and_whether_known_committed() {
     assert_eq!(discarded(&nodes), Some((91, 95, false)), "the entries after a torn one are discarded too");
     assert_ne!(plan_for(&nodes).id, id, "the operator has not accepted the loss of these entries");
 
+    // Node 2 now knows that its corrupt entry was committed.
     let committed = &mut nodes[1].partitions[0];
     (committed.high_water, committed.corruption.as_mut().unwrap().generation_before) = (Index(92), None);
     assert_eq!(discarded(&nodes), Some((91, 95, true)));
 
+    // This log is longer than that of node 1, but ends in an older generation.
     let stale = node(2, Follower, (1, 99), 80, 0);
     assert_eq!(
         discarded(&[survivor(1, &[1, 2, 3, 4, 5], 90), stale]),
@@ -273,13 +298,21 @@ fn recovery_finishes_although_elections_overtake_its_generation() {
     let mut nodes = [torn(1, &voters), torn(2, &voters), survivor(3, &voters, 90)];
     let mut recovery = plan_for(&nodes).accept_with_lost([]).unwrap();
     assert_eq!(recovery.next(&nodes).unwrap().unwrap().requests.len(), 1, "the chosen replica is first");
-    let overtaking = Generation(2).plus_recovery_epochs(2).next();
+    let overtaking_generation = Generation(2).plus_recovery_epochs(2).next();
     for replica in nodes.iter_mut().map(|node| &mut node.partitions[0]) {
-        (replica.generation, replica.durable_generation) = (overtaking, overtaking);
+        (replica.generation, replica.durable_generation) = (overtaking_generation, overtaking_generation);
     }
-    assert_eq!(recovery.next(&nodes).unwrap().unwrap().requests.len(), 3);
-    assert!(matches!(prepare(&mut recovery, &mut nodes), Request::Admin(Admin::Recover { .. })));
-    assert!(nodes.iter().all(|node| node.partitions[0].durable_generation.recovery_epoch() == overtaking.recovery_epoch()));
+    assert_eq!(
+        recovery.next(&nodes).unwrap().unwrap().requests.len(),
+        3,
+        "all replicas are prepared again at once"
+    );
+    assert!(matches!(
+        advance_to_recover_request(&mut recovery, &mut nodes),
+        Request::Admin(Admin::Recover { .. })
+    ));
+    assert!(nodes.iter().all(|node| node.partitions[0].durable_generation.recovery_epoch()
+        == overtaking_generation.recovery_epoch()));
 }
 
 #[test]
@@ -297,12 +330,12 @@ fn no_entry_is_discarded_while_partition_can_recover_itself() {
         "node 3 has the entry"
     );
     assert_eq!(outcome(&[torn(2, &voters), survivor(3, &voters, 90)]), RecoveryOutlook::Undecidable);
-    let mut other = torn(2, &voters);
-    other.partitions[0].leaderless = false;
-    assert_eq!(outcome(&[other.clone()]), RecoveryOutlook::Waits, "an election may still succeed");
-    other.partitions[0].leaderless = true;
-    other.partitions[0].corruption.as_mut().unwrap().index = Index(85);
-    assert_eq!(outcome(&[other]), RecoveryOutlook::Waits, "each replica can repair the other");
+    let mut second_torn = torn(2, &voters);
+    second_torn.partitions[0].leaderless = false;
+    assert_eq!(outcome(&[second_torn.clone()]), RecoveryOutlook::Waits, "an election may still succeed");
+    second_torn.partitions[0].leaderless = true;
+    second_torn.partitions[0].corruption.as_mut().unwrap().index = Index(85);
+    assert_eq!(outcome(&[second_torn]), RecoveryOutlook::Waits, "each replica can repair the other");
 }
 
 #[test]
@@ -312,10 +345,13 @@ fn discarding_entries_requires_consent_to_unchanged_plan() {
     assert!(plan.accept(&Consent::default()).unwrap_err().advice.contains("--plan"));
     let consent = Consent { lost: Nodes::new(), plan: Some(plan.id.clone()) };
     assert_eq!(plan.accept(&consent).unwrap().partitions(), [0]);
-    let mut later = nodes.clone();
-    later.iter_mut().for_each(|node| node.partitions[0].corruption.as_mut().unwrap().index = Index(90));
-    assert!(plan_for(&later).accept(&consent).unwrap_err().reason.contains("has changed"));
-    assert!(plan.accept(&consent).unwrap().next(&later).unwrap_err().reason.contains("has changed"));
+    // The corruption begins one entry earlier than in the plan that the operator has reviewed.
+    let mut changed_nodes = nodes.clone();
+    changed_nodes
+        .iter_mut()
+        .for_each(|node| node.partitions[0].corruption.as_mut().unwrap().index = Index(90));
+    assert!(plan_for(&changed_nodes).accept(&consent).unwrap_err().reason.contains("has changed"));
+    assert!(plan.accept(&consent).unwrap().next(&changed_nodes).unwrap_err().reason.contains("has changed"));
 }
 
 #[test]
@@ -327,20 +363,25 @@ fn recovery_waits_until_every_survivor_is_leaderless() {
     assert!(recovery.next(&nodes).unwrap().unwrap().requests.is_empty());
     assert!(recovery.next(&nodes[..1]).unwrap().unwrap().requests.is_empty());
     nodes[1].partitions[0].leaderless = true;
-    assert!(matches!(prepare(&mut recovery, &mut nodes), Request::Admin(Admin::Recover { .. })));
+    assert!(matches!(
+        advance_to_recover_request(&mut recovery, &mut nodes),
+        Request::Admin(Admin::Recover { .. })
+    ));
 }
 
-/// A core with five voters and the maximum number of learners loses three voters.
+/// A consistent core with five voters and the maximum number of learners loses three voters.
 #[test]
 fn retained_replicas_are_capped_at_learner_limit() {
     let (voters, learners_max) = ([201, 202, 203, 204, 205], tidelog_types::limits::LEARNERS_MAX);
     let mut nodes: Vec<_> =
         (1..=learners_max as u64).chain([201, 202]).map(|id| survivor(id, &voters, 90)).collect();
     let mut recovery = plan_for(&nodes).accept_with_lost([203, 204, 205]).unwrap();
-    let Request::Admin(Admin::Recover { retained: kept, .. }) = prepare(&mut recovery, &mut nodes) else {
-        panic!()
+    let Request::Admin(Admin::Recover { retained, .. }) =
+        advance_to_recover_request(&mut recovery, &mut nodes)
+    else {
+        panic!("expected a Recover request")
     };
-    assert!(kept.len() == learners_max && kept.contains(&NodeId(201)), "{kept:?}");
+    assert!(retained.len() == learners_max && retained.contains(&NodeId(201)), "{retained:?}");
 }
 
 #[test]
@@ -358,8 +399,8 @@ fn unsurveyed_node_blocks_recovery() {
     assert!(error.reason.contains("node 4 is connected to node 1"), "{error}");
 }
 
-/// A node that was offline has a replica of a deleted partition, and a replica of a partition whose creation the core
-/// has lost.
+/// A node that was offline has a replica of a deleted partition (7), and a replica of an orphan (8): a partition whose
+/// creation the consistent core has lost.
 #[test]
 fn plan_skips_deleted_partition_and_lists_orphan() {
     let mut surviving = survivor(1, &[1, 2, 3], 90);
@@ -382,15 +423,19 @@ fn plan_skips_deleted_partition_and_lists_orphan() {
 
 #[test]
 fn plan_prefers_log_that_preserves_state_machine_state() {
+    // Node 2 stores only the log, from index `low_water` to `last`, and not the state machine's state.
     let log_only = |last, low_water| {
         let mut log_only = survivor(2, &[1, 2, 3, 4, 5], last);
         (log_only.partitions[0].missing_state, log_only.partitions[0].low_water) = (true, Index(low_water));
         log_only
     };
+    // Node 1 has the state up to index 100. Node 2 is chosen only if its log is longer and continues without a gap from
+    // that state.
     for (last, low_water, chosen) in [(100, 50, 1), (200, 101, 2), (200, 102, 1)] {
         let plan = partition_plan_for(&[survivor(1, &[1, 2, 3, 4, 5], 100), log_only(last, low_water)]);
         assert_eq!((plan.node, plan.loses_state), (Some(chosen), false));
     }
+    // If only node 2 survives, the state can be rebuilt only from a log that starts at index 1.
     assert_eq!(
         [1, 2].map(|low_water| partition_plan_for(&[log_only(100, low_water)]).loses_state),
         [false, true]

@@ -1,5 +1,5 @@
-//! Append coalescing: non-idempotent appends that are waiting together for the same partition and lane are sent as one
-//! request (`docs/design/clients.md`).
+//! Append coalescing: non-idempotent appends that are waiting together for the same partition and lane (one of the
+//! connections to a node) are sent as one request (`docs/design/clients.md`).
 //!
 //! A coalesced request is routed, retried and failed like its first append. If the node responds to the appends one by
 //! one, each response splits its append off into a separate request.
@@ -19,14 +19,17 @@ use tidelog_types::{AppendOptions, BatchHead, Monotonic, Offset, Offsets, Partit
 #[derive(Debug)]
 pub(super) struct CoalescedAppends {
     partition: PartitionId,
-    /// An append that got its own response leaves a `None`.
+    /// The appends in submission order. An append that got its own response leaves a `None`.
     appends: Vec<Option<CoalescedAppend>>,
+    /// The number of `appends` that are not `None`.
     pending_count: usize,
     payload_bytes: usize,
 }
 
+/// One caller's append within a coalesced request.
 #[derive(Debug)]
 pub(super) struct CoalescedAppend {
+    /// The tag under which the caller gets the result.
     pub(super) tag: u64,
     pub(super) submit_order: u64,
     pub(super) record: Bytes,
@@ -46,9 +49,10 @@ impl CoalescedAppends {
     }
 }
 
-/// The ID of a request on the wire. It consists of the request's slab key, one byte for the number of appends, and one
-/// byte for the 1-based position of an append that gets its own response. So even a late response says how many
-/// in-flight slots it frees on its connection.
+/// The ID of a request on the wire. From the high bits to the low, it consists of the request's slab key, one byte for
+/// the number of appends, and one byte for the 1-based position of an append that gets its own response (0 otherwise).
+/// So even a response that arrives after its request has finished says how many in-flight slots it frees on its
+/// connection.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WireRequestId(pub(super) u64);
 
@@ -99,7 +103,7 @@ fn coalescible_record(request: &Request) -> Option<&Bytes> {
 
 impl ClientCore {
     /// Returns the coalesced appends that `request` can join. It can only join the newest request of its partition and
-    /// lane, which must be unsent and have the same route, timeout and deadline.
+    /// lane, which must be unsent and have the same `delivery`: route (destination), timeout and deadline.
     #[inline]
     pub(super) fn coalesce_target(
         &mut self,
@@ -107,31 +111,31 @@ impl ClientCore {
         (partition, lane): (PartitionId, u32),
         delivery: (RouteKey, Duration, Monotonic),
     ) -> Option<&mut CoalescedAppends> {
-        let newest = self.requests.get_mut(*self.newest_requests.get(&(partition, lane))?)?;
-        if (newest.route, newest.timeout, newest.deadline) != delivery
-            || newest.request_count() >= self.coalesced_appends_max
+        let newest_request = self.requests.get_mut(*self.newest_requests.get(&(partition, lane))?)?;
+        if (newest_request.route, newest_request.timeout, newest_request.deadline) != delivery
+            || newest_request.request_count() >= self.coalesced_appends_max
         {
             return None;
         }
-        let bytes = framed_bytes(coalescible_record(request)?.len());
-        if newest.coalesced.is_none() {
-            let record = coalescible_record(&newest.request)?.clone();
+        let added_bytes = framed_bytes(coalescible_record(request)?.len());
+        if newest_request.coalesced.is_none() {
+            let record = coalescible_record(&newest_request.request)?.clone();
             let coalesced = CoalescedAppends {
                 partition,
                 appends: Vec::with_capacity(16),
                 pending_count: 0,
                 payload_bytes: 0,
             };
-            newest.coalesced.insert(Box::new(coalesced)).push(CoalescedAppend {
-                tag: newest.tag,
-                submit_order: newest.submit_order,
+            newest_request.coalesced.insert(Box::new(coalesced)).push(CoalescedAppend {
+                tag: newest_request.tag,
+                submit_order: newest_request.submit_order,
                 record,
             });
         }
-        newest
+        newest_request
             .coalesced
             .as_deref_mut()
-            .filter(|coalesced| coalesced.payload_bytes + bytes <= COALESCED_BYTES_MAX)
+            .filter(|coalesced| coalesced.payload_bytes + added_bytes <= COALESCED_BYTES_MAX)
     }
 
     /// Returns the key of the request that a response from `link` belongs to. An append that gets its own response is
@@ -148,7 +152,7 @@ impl ClientCore {
         coalesced.pending_count -= 1;
         let is_last = coalesced.pending_count == 0;
         let request = Request::append(coalesced.partition, AppendOptions::new(), record.into());
-        let single = PendingRequest {
+        let single_append = PendingRequest {
             tag,
             submit_order,
             request,
@@ -157,16 +161,16 @@ impl ClientCore {
             ..*pending
         };
         if is_last {
-            // Reuse the key, because the route may refer to it as its newest append.
-            *pending = single;
+            // Reuse the key, because `Route::newest_append` may refer to it.
+            *pending = single_append;
             return Some(key);
         }
-        Some(self.requests.insert(single))
+        Some(self.requests.insert(single_append))
     }
 
     /// Gives each append of a coalesced request its share of the result.
     pub(super) fn finish_coalesced(&mut self, coalesced: CoalescedAppends, result: Result<Reply, Error>) {
-        let entry = result.and_then(|reply| match reply {
+        let appended_at = result.and_then(|reply| match reply {
             Reply::Appended { offsets, position, .. } if offsets.len() == coalesced.pending_count as u64 => {
                 Ok((offsets.start, position))
             }
@@ -174,11 +178,12 @@ impl ClientCore {
         });
         for (append, index) in coalesced.appends.into_iter().flatten().zip(0..) {
             self.request_bytes -= append.record.len();
-            let result = entry.as_ref().map_err(Error::clone).map(|&(first, position)| Reply::Appended {
-                offsets: Offsets::new(Offset(first.0 + index), 1),
-                position,
-                result: Err(tidelog_protocol::NoResult::NoStateMachine),
-            });
+            let result =
+                appended_at.as_ref().map_err(Error::clone).map(|&(first_offset, position)| Reply::Appended {
+                    offsets: Offsets::new(Offset(first_offset.0 + index), 1),
+                    position,
+                    result: Err(tidelog_protocol::NoResult::NoStateMachine),
+                });
             self.finished.push(FinishedRequest { tag: append.tag, result });
         }
     }

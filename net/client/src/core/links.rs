@@ -1,6 +1,10 @@
-//! The client's connections: I/O completions, received frames, the hello exchange, and timeouts.
+//! The client's connections (*links*): I/O completions, received frames, the hello exchange, and timeouts.
+//!
+//! A link's `Pipe` does its socket I/O. Each connection begins with a *hello* from both sides, in which the node
+//! reports its ID, its cluster and the addresses of the other nodes. A *seed* is an address that the client was
+//! configured with. A node is *suspected* when it has been silent for too long, and requests then try other nodes.
 
-use super::{ClientCore, DEADLINE_SWEEP_INTERVAL, LINK_CHECK_INTERVAL};
+use super::{ClientCore, DEADLINE_SCAN_INTERVAL, LINK_CHECK_INTERVAL};
 use crate::link::LinkState;
 use crate::route::{AddressId, RouteKey};
 use bytes::Bytes;
@@ -27,24 +31,27 @@ impl ClientCore {
             NetOp::Send => self.on_send_complete(io, key, completion),
             NetOp::Connect => self.on_connect_complete(io, key.0, completion.result),
             NetOp::Close => {
-                if let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut()) {
+                if let Some(pipe) = self.links.get_mut(key).and_then(|link| link.pipe.as_mut()) {
                     pipe.complete_close();
                 }
             }
             NetOp::Accept | NetOp::Detached => {}
         }
-        if self.links.get(key).and_then(|l| l.pipe.as_ref()).is_some_and(Pipe::is_finished) {
+        if self.links.get(key).and_then(|link| link.pipe.as_ref()).is_some_and(Pipe::is_finished) {
             self.links.remove(key);
         }
     }
 
+    /// Handles the result of the connect with number `attempt`, and sends the client's hello if it succeeded.
     fn on_connect_complete(&mut self, io: &mut dyn Io, attempt: u64, result: Result<Output, IoError>) {
         let key = self.pending_connects.remove(&attempt);
         self.on_abandoned_connect_done(attempt, result.is_ok());
-        let link = key.and_then(|k| self.links.get_mut(k)).filter(|l| l.state == LinkState::Connecting);
+        let link =
+            key.and_then(|key| self.links.get_mut(key)).filter(|link| link.state == LinkState::Connecting);
         match (result, link, key) {
             (Ok(Output::Connected { conn, .. }), Some(link), Some(key)) => {
-                let inbound = Inbound::new(io.buffers(), RECV_BUFFER_BOUNDS.0, RECV_BUFFER_BOUNDS.1);
+                let (size_min, size_max) = RECV_BUFFER_BOUNDS;
+                let inbound = Inbound::new(io.buffers(), size_min, size_max);
                 let mut pipe = Pipe::new(conn, key, inbound, io.clock().now);
                 self.options.tls.iter().for_each(|tls| pipe.set_layer(io, tls.client_layer()));
                 let mut hello = Vec::new();
@@ -55,6 +62,7 @@ impl ClientCore {
                 link.state = LinkState::AwaitingHello;
                 link.state_since = io.clock().now;
             }
+            // The link was given up while the connect was in flight.
             (Ok(Output::Connected { conn, .. }), _, _) => close_stray(io, conn),
             (Err(error), Some(_), Some(key)) => self.on_link_lost(io, key, &error.message),
             _ => {}
@@ -63,7 +71,7 @@ impl ClientCore {
     }
 
     fn on_send_complete(&mut self, io: &mut dyn Io, key: SlabKey, completion: Completion) {
-        let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut()) else { return };
+        let Some(pipe) = self.links.get_mut(key).and_then(|link| link.pipe.as_mut()) else { return };
         match pipe.complete_send(io, completion) {
             Ok(_) => self.mark_dirty(key),
             Err(error) => self.on_link_lost(io, key, &error.message),
@@ -71,11 +79,13 @@ impl ClientCore {
     }
 
     fn on_receive_complete(&mut self, io: &mut dyn Io, key: SlabKey, completion: Completion) {
-        let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut()) else { return };
+        let Some(pipe) = self.links.get_mut(key).and_then(|link| link.pipe.as_mut()) else { return };
         match pipe.complete_receive(io, completion) {
             Ok(0) => self.on_link_lost(io, key, "the node closed the connection"),
             Ok(_) => {
-                if let Some((address, LinkState::Up)) = self.links.get(key).map(|l| (l.address, l.state)) {
+                if let Some((address, LinkState::Up)) =
+                    self.links.get(key).map(|link| (link.address, link.state))
+                {
                     self.clear_suspicion(address);
                 }
                 if let Err(error) = self.process_received(io, key) {
@@ -92,7 +102,7 @@ impl ClientCore {
         let mut responses = std::mem::take(&mut self.response_buffer);
         let outcome = self.decode_frames(key, &mut responses);
         if outcome.is_ok()
-            && let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut())
+            && let Some(pipe) = self.links.get_mut(key).and_then(|link| link.pipe.as_mut())
         {
             pipe.receive(io);
         }
@@ -108,7 +118,7 @@ impl ClientCore {
         let to_message = |error: WireError| error.to_string();
         while let Some(link) = self.links.get_mut(key) {
             let state = link.state;
-            let Some(inbound) = link.pipe.as_mut().map(|p| &mut p.inbound) else { break };
+            let Some(inbound) = link.pipe.as_mut().map(|pipe| &mut pipe.inbound) else { break };
             let Some(header) = inbound.frame().map_err(to_message)? else { break };
             match (state, header.kind) {
                 (_, FrameKind::Keepalive) => {}
@@ -126,7 +136,7 @@ impl ClientCore {
                 }
                 (_, kind) => return Err(to_message(WireError::Unexpected(kind))),
             }
-            if let Some(pipe) = self.links.get_mut(key).and_then(|l| l.pipe.as_mut()) {
+            if let Some(pipe) = self.links.get_mut(key).and_then(|link| link.pipe.as_mut()) {
                 pipe.inbound.advance();
             }
         }
@@ -141,24 +151,28 @@ impl ClientCore {
         }
     }
 
+    /// Checks the identity and the cluster of the node that sent `hello`, and makes the connection ready for requests.
+    /// An error ends the connection.
     fn on_hello(&mut self, key: SlabKey, hello: &ServerHello) -> Result<(), String> {
         if let Some(link) = self.links.get(key)
             && let Some(identity) = link.pipe.as_ref().and_then(Pipe::peer_identity)
-            && let expected = self.address_states.get(&link.address).and_then(|state| state.expected_node)
+            && let expected_node =
+                self.address_states.get(&link.address).and_then(|state| state.expected_node)
             && let Some(node) =
-                expected.into_iter().chain([hello.node]).find(|node| identity.node() != Some(*node))
+                expected_node.into_iter().chain([hello.node]).find(|node| identity.node() != Some(*node))
         {
             return Err(format!("has the certificate of {}, and should be node {node}", identity.principal));
         }
-        // The first cluster may be found at an address named by a seed that is not bootstrapped yet.
+        // Only seeds take part in the check that all seeds belong to one cluster. The exception is the first hello that
+        // names a cluster, because a seed that is not bootstrapped yet may have pointed the client to that node.
         let address = self.links.get(key).map(|link| link.address);
         if let Some(address) = address.filter(|node_address| {
             self.seeds.is_cluster_unknown() || self.seed_addresses().contains(node_address)
         }) {
             self.seeds.on_seed_hello(&self.address_table[address], hello);
         }
-        if let (Some(ours), Some(theirs)) = (self.cluster_tag, hello.cluster)
-            && ours != theirs
+        if let (Some(our_cluster), Some(their_cluster)) = (self.cluster_tag, hello.cluster)
+            && our_cluster != their_cluster
         {
             return Err(format!("node {} belongs to another cluster than the nodes met before", hello.node));
         }
@@ -170,22 +184,23 @@ impl ClientCore {
         link.state = LinkState::Up;
         link.is_bootstrapped = hello.cluster.is_some();
         // A node stops reading from a connection that is at its in-flight limit, so a long-poll connection reserves one
-        // slot for its cancellations.
-        let reserved = u32::from(link.lane >= self.options.connections_per_node.max(1));
+        // slot for its cancellations. Long polls use the lanes (connection numbers) from `connections_per_node` on.
+        let reserved_slots = u32::from(link.lane >= self.options.connections_per_node.max(1));
         link.in_flight_max =
-            usize::try_from(hello.in_flight_max.saturating_sub(reserved)).unwrap_or(usize::MAX).max(1);
-        // A coalesced request is sent only when all of its appends fit, so it must be small enough not to need the
-        // slots that slow requests occupy.
+            usize::try_from(hello.in_flight_max.saturating_sub(reserved_slots)).unwrap_or(usize::MAX).max(1);
+        // A coalesced request, which carries several appends, is sent only when there is a free slot for each of them.
+        // It is limited to an eighth of the slots, so that it does not have to wait for those that slow requests
+        // occupy.
         self.coalesced_appends_max = link.in_flight_max.div_ceil(8).min(COALESCED_APPENDS_MAX);
         let address = link.address;
         self.address_states.entry(address).or_default().denies_client = false;
-        // The reconnect backoff keeps growing for a node without a cluster.
+        // The reconnect backoff is reset only if the node has joined a cluster, and otherwise keeps growing.
         if hello.cluster.is_some() {
             self.address_states.entry(address).or_default().record_success();
         }
         self.record_outcome(address, format!("answers as node {}", hello.node));
         self.clear_suspicion(address);
-        // The address of a node is that of its shard 0.
+        // Each shard (thread) of a node has its own address, and that of shard 0 serves as the node's address.
         if hello.shard == 0 {
             self.nodes.insert(hello.node, address);
         }
@@ -205,8 +220,9 @@ impl ClientCore {
         Ok(())
     }
 
-    /// Handles a request that was held back because the node had no cluster at its hello. The node may have joined
-    /// another cluster since, which only the hello of a new connection can show.
+    /// Retries a request that was not sent because the node had not joined a cluster when it sent its hello. The node
+    /// may have joined a different cluster than ours since then, and only the hello of a new connection can show that.
+    /// So the connection is closed once it has no requests in flight.
     pub(super) fn retry_after_unbootstrapped_hello(
         &mut self,
         io: &mut dyn Io,
@@ -242,9 +258,9 @@ impl ClientCore {
 
     /// Returns the time at which [`Self::tick`] must be called next, or `None` if no timer is pending.
     pub fn deadline(&self) -> Option<Monotonic> {
-        let dispatch = (!self.waiting_routes.is_empty()).then_some(self.dispatch_at);
-        let check = (!self.links.is_empty()).then(|| self.last_link_check.after(LINK_CHECK_INTERVAL));
-        [self.sweep_at, dispatch, check, self.suspicion_check_at, self.seeds.deadline()]
+        let dispatch_at = (!self.waiting_routes.is_empty()).then_some(self.dispatch_at);
+        let link_check_at = (!self.links.is_empty()).then(|| self.last_link_check.after(LINK_CHECK_INTERVAL));
+        [self.deadline_scan_at, dispatch_at, link_check_at, self.suspicion_check_at, self.seeds.deadline()]
             .into_iter()
             .flatten()
             .min()
@@ -253,15 +269,19 @@ impl ClientCore {
     /// Handles all timers that are due.
     pub fn tick(&mut self, io: &mut dyn Io) {
         let now = io.clock().now;
-        if self.sweep_at.is_some_and(|at| at <= now) {
-            let expired: Vec<SlabKey> =
-                self.requests.iter().filter(|(_, pending)| pending.deadline <= now).map(|(k, _)| k).collect();
+        if self.deadline_scan_at.is_some_and(|at| at <= now) {
+            let expired: Vec<SlabKey> = self
+                .requests
+                .iter()
+                .filter(|(_, pending)| pending.deadline <= now)
+                .map(|(key, _)| key)
+                .collect();
             for key in expired {
                 self.suspect_after_timeout(key, io);
                 self.time_out(key, now);
             }
             let earliest_deadline = self.requests.iter().map(|(_, pending)| pending.deadline).min();
-            self.sweep_at = earliest_deadline.map(|at| at.max(now.after(DEADLINE_SWEEP_INTERVAL)));
+            self.deadline_scan_at = earliest_deadline.map(|at| at.max(now.after(DEADLINE_SCAN_INTERVAL)));
         }
         if now >= self.last_link_check.after(LINK_CHECK_INTERVAL) {
             self.check_links(io, now);
@@ -273,16 +293,17 @@ impl ClientCore {
 
     /// Closes the connections that have timed out, and sends keepalives on idle ones.
     fn check_links(&mut self, io: &mut dyn Io, now: Monotonic) {
+        // A check that is this late means that the process was suspended, so the silence is not the nodes' fault.
         let was_suspended = now.since(self.last_link_check) > LINK_CHECK_INTERVAL * 4;
         self.last_link_check = now;
         for key in self.links.keys() {
             let Some(link) = self.links.get_mut(key) else { continue };
             if was_suspended {
                 link.state_since = now;
-                link.pipe.iter_mut().for_each(|p| p.reset_timeouts(now));
+                link.pipe.iter_mut().for_each(|pipe| pipe.reset_timeouts(now));
             }
             let (in_flight, elapsed) = (link.in_flight, now.since(link.state_since));
-            let silence_of = |p: &Pipe| now.since(p.last_received.max(link.in_flight_since));
+            let silence_of = |pipe: &Pipe| now.since(pipe.last_received.max(link.in_flight_since));
             let silence = link.pipe.as_ref().map_or(Duration::ZERO, silence_of);
             let timeout = self.options.link_timeout;
             match link.state {

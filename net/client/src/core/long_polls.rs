@@ -1,4 +1,5 @@
-//! Long polls: the requests of tails and watches, which wait at a node until there is new data.
+//! Long polls: requests that wait at a node until there is new data. They come from tails (readers that follow the end
+//! of a log) and from watches on metadata keys.
 //!
 //! Long polls have their own in-flight limit and their own connections, so appends and reads never wait behind them.
 //! The client notifies the node of each long poll that it cancels. The node then responds immediately, which frees the
@@ -25,11 +26,13 @@ impl ClientCore {
         self.long_polls < self.options.in_flight_max
     }
 
-    /// Cancels the reads with these tags, because no caller waits for their results.
+    /// Cancels the reads that were submitted under these tags, because no caller waits for their results.
     pub(crate) fn cancel_reads(&mut self, tags: &BTreeSet<u64>) {
-        let cancelled =
+        let cancelled_reads =
             self.requests.iter().filter(|(_, pending)| !pending.is_internal && tags.contains(&pending.tag));
-        for (key, location) in cancelled.map(|(key, pending)| (key, pending.location)).collect::<Vec<_>>() {
+        for (key, location) in
+            cancelled_reads.map(|(key, pending)| (key, pending.location)).collect::<Vec<_>>()
+        {
             if let RequestLocation::Sent(link) = location {
                 self.links.get_mut(link).into_iter().for_each(|link| link.cancelled.push(key));
                 self.mark_dirty(link);

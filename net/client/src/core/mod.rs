@@ -2,8 +2,15 @@
 //! documentation lists its guarantees.
 //!
 //! A request waits in its *route* (the queue for one destination, such as a partition's leader) until the client has an
-//! address to try. It is then queued on a *link*, which is the connection to that address for the request's *lane*, and
-//! is sent with the next flush.
+//! address to try. It is then queued on a *link*, which is a connection to that address, and is sent with the next
+//! flush. The client may have several links to an address, and the request's *lane* selects one of them.
+//!
+//! - A *seed* is an address that the client was configured with.
+//! - The *hello* is a node's first frame on a connection. It names the node's cluster and lists the other nodes.
+//! - A *shard* is one thread of a node. Each shard has its own address, and hosts some of the node's partitions.
+//! - A node is *suspected* when it has been silent for too long. Requests then try other nodes as well.
+//! - A *session* makes appends idempotent through sequence numbers, like Kafka's idempotent producer.
+//! - A *long poll* is a read that waits at the node until there is new data.
 
 mod coalescing;
 mod links;
@@ -38,8 +45,8 @@ use tidelog_types::{Address, FixedMap, Index, Monotonic, NodeId, PartitionId, Se
 
 /// The maximum number of connects in flight.
 const CONNECTS_MAX: usize = 64;
-/// The interval between checks of request deadlines.
-const DEADLINE_SWEEP_INTERVAL: Duration = Duration::from_millis(10);
+/// The shortest interval between two scans for requests that have passed their deadline.
+const DEADLINE_SCAN_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval between checks of the connections.
 const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -53,8 +60,10 @@ enum RequestLocation {
     Sent(SlabKey),
 }
 
+/// A request that has no result yet.
 #[derive(Debug)]
 struct PendingRequest {
+    /// The caller's ID for the request, under which its result is returned.
     tag: u64,
     request: Request,
     /// All appends in the request, if other appends were coalesced with `request`.
@@ -77,6 +86,7 @@ struct PendingRequest {
     is_ambiguous: bool,
     /// See [`ClientRequest::no_retry`].
     no_retry: bool,
+    /// The number of redirects that the request has followed.
     redirects: u32,
     /// The shard to which the target node has just redirected this request. It is stored per request, because other
     /// requests to that node may be for other shards.
@@ -103,7 +113,8 @@ impl PendingRequest {
     fn is_non_idempotent(&self) -> bool {
         match &self.request {
             Request::Write(Write::Append { .. }) if self.no_retry => true,
-            // At most one append can match an expected end.
+            // An append with an expected end offset is safe to retry, because at most one attempt can match that
+            // offset.
             Request::Write(Write::Append { session: None, conditions, .. }) => {
                 conditions.is_none_or(|conditions| conditions.expected.is_none())
             }
@@ -150,38 +161,41 @@ impl PendingRequest {
         format!("{prefix}{cause}. {advice}")
     }
 
-    /// Returns the send time of the request if only a leader can give this response.
+    /// Returns the time at which the request was sent if only a leader can give this response, which proves that the
+    /// responding node was the leader after that time.
     fn leadership_confirmed_at(&self, response: &Result<Reply, RequestError>) -> Option<Monotonic> {
         let is_for_leader = matches!(self.route, RouteKey::Leader(_)) && !is_waitable_read(&self.request);
-        let linearizable = is_for_leader
+        let is_linearizable = is_for_leader
             && matches!(self.request, Request::Read(Read::Records { consistency, .. }) if consistency.is_linearizable());
         let is_leader = match response {
-            Ok(reply) => self.is_write() || linearizable || matches!(reply, Reply::Described(_)),
-            Err(RequestError::BeyondEnd { .. } | RequestError::Truncated { .. }) => linearizable,
+            Ok(reply) => self.is_write() || is_linearizable || matches!(reply, Reply::Described(_)),
+            Err(RequestError::BeyondEnd { .. } | RequestError::Truncated { .. }) => is_linearizable,
             Err(_) => false,
         };
         is_leader.then_some(self.sent_at)
     }
 
-    /// Whether this rejection holds for all attempts of the request, including those without a response. A sequence gap
-    /// is checked separately.
+    /// Whether this rejection proves that no attempt of the request was appended, including earlier attempts that got
+    /// no response. The caller checks a sequence gap further, because an earlier append that is being retried may still
+    /// close the gap.
     fn is_definitive_rejection(&self, error: &RequestError) -> bool {
         let Request::Write(Write::Append { session, conditions, .. }) = &self.request else { return false };
-        let expected = conditions.and_then(|conditions| conditions.expected);
+        let expected_end = conditions.and_then(|conditions| conditions.expected);
         match error {
             RequestError::SequenceReused { .. } | RequestError::SequenceGap { .. } => true,
-            // The sequence number is not in the log, and a seal, an outdated expected end and an outdated fencing token
-            // are all permanent.
+            // In a session, the leader checks for a duplicate first, so these rejections show that the sequence number
+            // is not in the log. No earlier attempt can get there later either, because a seal (which closes the
+            // partition for appends), an outdated expected end and an outdated fencing token are all permanent.
             RequestError::TokenTooOld { .. } | RequestError::Sealed { .. } => session.is_some(),
             RequestError::Mismatch { end } => {
-                session.is_some() && expected.is_some_and(|expected| *end > expected.offset)
+                session.is_some() && expected_end.is_some_and(|expected_end| *end > expected_end.offset)
             }
             _ => false,
         }
     }
 
-    /// Whether a session read has waited for its position at a node that has committed only up to `high_water`, and has
-    /// enough time left to try another node.
+    /// Whether a read at the consistency level `Session` (read-your-writes) has waited for its position at a node that
+    /// has committed only up to `high_water`, and has enough time left to try another node.
     fn may_retry_session_read(&self, high_water: Index, now: Monotonic) -> bool {
         let Request::Read(
             Read::Records { consistency, wait_policy, .. } | Read::Query { consistency, wait_policy, .. },
@@ -191,16 +205,17 @@ impl PendingRequest {
         };
         let is_lagging =
             matches!(consistency, ConsistencyLevel::Session(token) if token.position.index > high_water);
-        let wait_min = wait_policy::PER_NODE_WAIT_BOUNDS.0 / 2;
+        let wait_min = wait_policy::PER_NODE_WAIT_MIN / 2;
         is_lagging
             && wait_policy.time.is_zero()
             && now.since(self.sent_at).min(self.deadline.since(now)) >= wait_min
     }
 
+    /// Returns the session of an idempotent append, as a key of `ClientCore::sessions`, and its sequence number.
     fn session(&self) -> Option<((PartitionId, SessionId), Sequence)> {
         match &self.request {
-            Request::Write(Write::Append { partition, session: Some(s), .. }) => {
-                Some(((*partition, s.session), s.sequence))
+            Request::Write(Write::Append { partition, session: Some(session_ref), .. }) => {
+                Some(((*partition, session_ref.session), session_ref.sequence))
             }
             _ => None,
         }
@@ -247,9 +262,12 @@ pub struct FinishedRequest {
 pub struct ClientCore {
     options: ClientOptions,
     seeds: seeds::SeedCheck,
+    /// The tag (a 32-bit digest of the cluster ID) of the first cluster that the client reached. Nodes of other
+    /// clusters are rejected.
     cluster_tag: Option<u32>,
-    /// The number of partitions that the bootstrap created.
+    /// The number of partitions that were created when the cluster was bootstrapped.
     bootstrap_partitions: Option<NonZeroU64>,
+    /// Maps between addresses and their IDs.
     address_table: Addresses,
     /// The addresses that the client tries when it knows no leader.
     addresses: Vec<AddressId>,
@@ -258,8 +276,10 @@ pub struct ClientCore {
     routes: FixedMap<RouteKey, Route>,
     /// The number of routes at which unused routes are dropped.
     routes_max: usize,
-    /// The newest version of the partition map that came with routes, and its arrival time.
+    /// The newest version of the partition map (the assignment of partitions to nodes) that a response with routes has
+    /// reported, and the arrival time of that response.
     map_version: (u64, Monotonic),
+    /// The total number of redirects received.
     redirects: u64,
     /// The time of the next periodic route refresh, or `None` before the first response.
     refresh_at: Option<Monotonic>,
@@ -269,12 +289,14 @@ pub struct ClientCore {
     dispatch_at: Monotonic,
     links: Slab<Link>,
     links_by_lane: BTreeMap<(AddressId, u32), SlabKey>,
+    /// The links that wait to connect, because `CONNECTS_MAX` connects are in flight.
     connect_queue: VecDeque<SlabKey>,
     /// The connects in flight, by attempt number.
     pending_connects: BTreeMap<u64, SlabKey>,
-    /// Abandoned connects that have not completed yet.
+    /// Connects that the client has given up on but that have not completed yet, by attempt number.
     abandoned_connects: BTreeMap<u64, AddressId>,
     connect_attempts: u64,
+    /// The links that may have something to send at the next flush.
     dirty_links: Vec<SlabKey>,
     requests: Slab<PendingRequest>,
     /// The number of submitted requests without a result.
@@ -285,19 +307,21 @@ pub struct ClientCore {
     /// The maximum number of appends in a coalesced request. It is derived from the in-flight limit in the latest
     /// hello.
     coalesced_appends_max: usize,
-    /// The internal requests in `requests`.
+    /// The client's own requests in `requests`, which find leaders. Each route has at most one.
     internal_requests: BTreeMap<RouteKey, SlabKey>,
     /// The number of [long polls](long_polls) in `requests`.
     long_polls: usize,
+    /// The payload bytes of all submitted requests without a result.
     request_bytes: usize,
     /// The sequence numbers in flight for each session.
     sessions: BTreeMap<(PartitionId, SessionId), BTreeSet<Sequence>>,
     last_submit_order: u64,
+    /// The results that the caller has yet to take with `drain`.
     finished: Vec<FinishedRequest>,
     /// A reusable buffer for the responses of one receive.
     response_buffer: Vec<DecodedResponse>,
     /// The time of the next scan for requests that have passed their deadline.
-    sweep_at: Option<Monotonic>,
+    deadline_scan_at: Option<Monotonic>,
     last_link_check: Monotonic,
     /// The time of the next check for silent connections.
     suspicion_check_at: Option<Monotonic>,
@@ -340,7 +364,7 @@ impl ClientCore {
             last_submit_order: 0,
             finished: Vec::new(),
             response_buffer: Vec::new(),
-            sweep_at: None,
+            deadline_scan_at: None,
             last_link_check: Monotonic(0),
             suspicion_check_at: None,
             options,
@@ -354,9 +378,9 @@ impl ClientCore {
 
     /// Whether a request with a payload of this size would be accepted now.
     pub fn has_room(&self, payload_bytes: usize) -> bool {
-        let bytes = self.request_bytes;
+        let in_flight_bytes = self.request_bytes;
         self.in_flight() - self.long_polls < self.options.in_flight_max
-            && (bytes == 0 || bytes + payload_bytes <= self.options.in_flight_bytes_max)
+            && (in_flight_bytes == 0 || in_flight_bytes + payload_bytes <= self.options.in_flight_bytes_max)
     }
 
     /// Returns the nodes of the cluster and their addresses, as far as the client has discovered them.
@@ -364,12 +388,12 @@ impl ClientCore {
         self.nodes.iter().map(|(node, address)| (*node, self.address_table[*address].clone())).collect()
     }
 
-    /// Returns the cluster's tag, or `None` until a node has reported it.
+    /// Returns the cluster's tag (a 32-bit digest of its ID), or `None` until a node has reported it.
     pub fn cluster(&self) -> Option<u32> {
         self.cluster_tag
     }
 
-    /// Pins this worker to the cluster that another thread of the same client has connected to.
+    /// Restricts this `ClientCore` to the cluster that another thread of the same client has connected to.
     pub(crate) fn pin_cluster(&mut self, cluster: u32) {
         self.cluster_tag.get_or_insert(cluster);
     }
@@ -385,9 +409,11 @@ impl ClientCore {
         submitted: ClientRequest,
         tag: u64,
     ) -> Result<(), ClientRequest> {
-        let bytes = submitted.payload_bytes();
+        let payload_bytes = submitted.payload_bytes();
         let is_long_poll = submitted.is_long_poll();
-        let has_room = if is_long_poll { self.has_room_for_long_poll() } else { self.has_room(bytes) };
+        let has_room =
+            if is_long_poll { self.has_room_for_long_poll() } else { self.has_room(payload_bytes) };
+        // Overdue lease renewals use the urgent lane, and are exempt from the limits.
         if !has_room && submitted.lane != Some(URGENT_LANE) {
             return Err(submitted);
         }
@@ -414,24 +440,29 @@ impl ClientCore {
         // Reject an oversized request here, because a node closes the connection when a frame is longer than its kind
         // allows.
         let (size, limit) = match &submitted.request {
-            Request::Write(Write::Append { .. }) => (bytes, PAYLOAD_BYTES_MAX),
-            other => (request_payload(other).len(), request_head(0, other).0.limits().1 as usize),
+            Request::Write(Write::Append { .. }) => (payload_bytes, PAYLOAD_BYTES_MAX),
+            other => {
+                let (frame_kind, _) = request_head(0, other);
+                let (_, payload_bytes_max) = frame_kind.limits();
+                (request_payload(other).len(), payload_bytes_max as usize)
+            }
         };
         if size > limit {
             let error = RequestError::TooLarge { bytes: size as u64, limit: limit as u64 };
             self.finished.push(FinishedRequest { tag, result: Err(Error::Rejected(error)) });
             return Ok(());
         }
-        let lanes = u64::from(self.options.connections_per_node.max(1));
-        let lane =
-            submitted.lane.map_or(partition.0, u64::from) % lanes + if is_long_poll { lanes } else { 0 };
+        // Regular requests use the lanes below `lane_count`, and long polls use the next `lane_count` lanes.
+        let lane_count = u64::from(self.options.connections_per_node.max(1));
+        let lane = submitted.lane.map_or(partition.0, u64::from) % lane_count
+            + if is_long_poll { lane_count } else { 0 };
         let lane =
             submitted.lane.filter(|lane| *lane == URGENT_LANE).unwrap_or(u32::try_from(lane).unwrap_or(0));
         let timeout = submitted.timeout.unwrap_or(self.options.timeout);
         let deadline = now.after(timeout);
         self.last_submit_order += 1;
         self.in_flight += 1;
-        self.request_bytes += bytes;
+        self.request_bytes += payload_bytes;
         let submit_order = self.last_submit_order;
         if let Some(coalesced) =
             self.coalesce_target(&submitted.request, (partition, lane), (route, timeout, deadline))
@@ -440,7 +471,7 @@ impl ClientCore {
             coalesced.push(CoalescedAppend { tag, submit_order, record: batch.into_payload() });
             return Ok(());
         }
-        let submitted = PendingRequest {
+        let pending = PendingRequest {
             tag,
             request: submitted.request,
             coalesced: None,
@@ -459,12 +490,12 @@ impl ClientCore {
             redirect_shard: None,
             busy_reason: None,
         };
-        if let Some((session, sequence)) = submitted.session() {
+        if let Some((session, sequence)) = pending.session() {
             self.sessions.entry(session).or_default().insert(sequence);
         }
         self.long_polls += usize::from(is_long_poll);
-        self.sweep_at = Some(self.sweep_at.map_or(deadline, |at| at.min(deadline)));
-        let key = self.requests.insert(submitted);
+        self.deadline_scan_at = Some(self.deadline_scan_at.map_or(deadline, |at| at.min(deadline)));
+        let key = self.requests.insert(pending);
         self.newest_requests.insert((partition, lane), key);
         if self.routes.len() >= self.routes_max {
             self.drop_unused_routes(now);
@@ -483,8 +514,8 @@ impl ClientCore {
         if self.nodes.is_empty() || self.nodes.contains_key(&node) {
             return None;
         }
-        let known: Vec<String> = self.nodes.keys().map(ToString::to_string).collect();
-        let reason = format!("this cluster has no node {node}; its nodes are {}", known.join(", "));
+        let known_nodes: Vec<String> = self.nodes.keys().map(ToString::to_string).collect();
+        let reason = format!("this cluster has no node {node}; its nodes are {}", known_nodes.join(", "));
         Some(Error::Rejected(RequestError::invalid(InvalidReason::UnknownNode, reason)))
     }
 
@@ -508,14 +539,16 @@ impl ClientCore {
 
     /// Queues a request on a connection. Returns `false` if the route has to wait.
     fn dispatch(&mut self, io: &mut dyn Io, key: SlabKey, now: Monotonic) -> bool {
-        let Some((route, lane, shard)) =
+        let Some((route, lane, redirect_shard)) =
             self.requests.get_mut(key).map(|it| (it.route, it.lane, it.redirect_shard.take()))
         else {
             return true;
         };
-        let shard =
-            shard.filter(|shard| !self.address_states.get(shard).is_some_and(AddressState::is_unreachable));
-        let Some(address) = shard.or_else(|| self.choose_address(io, route, now)) else { return false };
+        let redirect_shard = redirect_shard
+            .filter(|shard| !self.address_states.get(shard).is_some_and(AddressState::is_unreachable));
+        let Some(address) = redirect_shard.or_else(|| self.choose_address(io, route, now)) else {
+            return false;
+        };
         let link_key = self.get_or_open_link(io, address, lane, now);
         if let (Some(link), Some(pending)) = (self.links.get_mut(link_key), self.requests.get_mut(key)) {
             link.queue.push_back(key);
@@ -537,14 +570,17 @@ impl ClientCore {
         let back_off = self.options.back_off;
         let route = self.routes.entry(key).or_default();
         let (states, address_count) = (&self.address_states, self.addresses.len());
-        let connect_at = |a: &AddressId| {
-            states.get(a).map_or(Monotonic(0), |s| s.next_connect_at(now, back_off, address_count))
+        let next_connect_at = |address: &AddressId| {
+            states
+                .get(address)
+                .map_or(Monotonic(0), |state| state.next_connect_at(now, back_off, address_count))
         };
-        let is_trusted = |a: &AddressId| states.get(a).is_none_or(|s| !s.is_suspected);
+        let is_unsuspected =
+            |address: &AddressId| states.get(address).is_none_or(|state| !state.is_suspected);
         if let Some(leader) = route.leader
-            && states
-                .get(&leader)
-                .is_none_or(|s| !s.is_suspected && s.next_connect_at(now, back_off, address_count) <= now)
+            && states.get(&leader).is_none_or(|state| {
+                !state.is_suspected && state.next_connect_at(now, back_off, address_count) <= now
+            })
         {
             return Some(leader);
         }
@@ -561,24 +597,25 @@ impl ClientCore {
             // The target node's address is not known yet. The hello of any node lists all nodes, and the request is
             // then sent or rejected. The client connects to several nodes concurrently, because the first one may hang.
             route.start_backoff(now, back_off, Duration::ZERO, io.random());
-            let next = candidates
-                .into_iter()
-                .find(|a| connect_at(a) <= now && !self.links_by_lane.contains_key(&(*a, 0)));
-            if let Some(address) = next {
+            let next_address = candidates.into_iter().find(|address| {
+                next_connect_at(address) <= now && !self.links_by_lane.contains_key(&(*address, 0))
+            });
+            if let Some(address) = next_address {
                 route.rotate_past(address, &self.addresses);
                 self.get_or_open_link(io, address, 0, now);
             }
             return None;
         }
-        // A suspected node is tried only if all nodes are suspected. Any other node can be tried after at most one
-        // backoff.
-        if candidates.iter().any(is_trusted) {
-            candidates.retain(is_trusted);
+        // A suspected node is tried only if all nodes are suspected. The client rather waits for an unsuspected node,
+        // which takes at most one backoff.
+        if candidates.iter().any(is_unsuspected) {
+            candidates.retain(is_unsuspected);
         }
-        let chosen = candidates.iter().copied().find(|a| connect_at(a) <= now);
+        let chosen = candidates.iter().copied().find(|address| next_connect_at(address) <= now);
         if chosen.is_none() {
-            let soonest = candidates.iter().map(connect_at).min().unwrap_or(now);
-            route.backoff_until = route.backoff_until.max(soonest).max(now.after(Duration::from_millis(1)));
+            let earliest_connect_at = candidates.iter().map(next_connect_at).min().unwrap_or(now);
+            route.backoff_until =
+                route.backoff_until.max(earliest_connect_at).max(now.after(Duration::from_millis(1)));
         }
         chosen
     }
@@ -601,10 +638,13 @@ impl ClientCore {
         key
     }
 
+    /// Starts the queued connects, up to `CONNECTS_MAX` at a time.
     fn start_connects(&mut self, io: &mut dyn Io) {
         while self.pending_connects.len() < CONNECTS_MAX {
             let Some(key) = self.connect_queue.pop_front() else { return };
-            let Some(link) = self.links.get_mut(key).filter(|l| l.state == LinkState::Idle) else { continue };
+            let Some(link) = self.links.get_mut(key).filter(|link| link.state == LinkState::Idle) else {
+                continue;
+            };
             self.connect_attempts += 1;
             link.state = LinkState::Connecting;
             link.state_since = io.clock().now;
@@ -659,17 +699,19 @@ impl ClientCore {
         self.compare_seeds(io);
         self.dispatch_waiting(io);
         let now = io.clock().now;
+        // The links and requests that must be retried, because the link's node has not joined a cluster yet.
         let mut unbootstrapped = Vec::new();
         for index in 0..self.dirty_links.len() {
             let key = self.dirty_links[index];
             let Some(link) = self.links.get_mut(key) else { continue };
             link.dirty = false;
+            // Nothing is sent to a cluster until all seeds are known to belong to that cluster.
             if !link.is_ready() || link.is_bootstrapped && !self.seeds.has_passed() {
                 continue; // it is marked dirty again when it becomes ready
             }
             let send_buffer = &mut link.send_buffer;
-            let cancels = link.cancelled.len().min(long_polls::CANCELS_PER_SEND_MAX);
-            for cancelled_key in link.cancelled.drain(..cancels) {
+            let cancel_count = link.cancelled.len().min(long_polls::CANCELS_PER_SEND_MAX);
+            for cancelled_key in link.cancelled.drain(..cancel_count) {
                 send_buffer.frame(
                     FrameKind::Cancel,
                     [WireRequestId::new(cancelled_key, 1).0, 0, 0, 0, 0],
@@ -686,8 +728,10 @@ impl ClientCore {
                 && link.in_flight < link.in_flight_max
             {
                 let Some(request) = link.queue.pop_front() else { break };
-                let Some(pending) =
-                    self.requests.get_mut(request).filter(|a| a.location == RequestLocation::Queued(key))
+                let Some(pending) = self
+                    .requests
+                    .get_mut(request)
+                    .filter(|pending| pending.location == RequestLocation::Queued(key))
                 else {
                     continue; // the request has timed out
                 };
@@ -701,7 +745,7 @@ impl ClientCore {
                     break;
                 }
                 let wire_request = match &pending.coalesced {
-                    Some(run) => Some(run.to_request()),
+                    Some(coalesced) => Some(coalesced.to_request()),
                     None => wait_policy::fit_to_deadline(
                         &pending.request,
                         pending.route,

@@ -1,5 +1,9 @@
 //! Handling of responses, timeouts and broken connections. Each request either succeeds, is rejected, is retried, or
-//! ends with an unknown outcome.
+//! ends with an unknown outcome. A request is *ambiguous* once an earlier attempt may have taken effect.
+//!
+//! A *route* holds the known leader and the waiting requests of one destination, and a *link* is a connection. A
+//! route's *ordering barrier* holds requests back after a redirect, so that they do not overtake appends that are still
+//! pending at the old node. A node is *suspected* when it has been silent for too long.
 
 use super::coalescing::WireRequestId;
 use super::routing::may_exist;
@@ -24,6 +28,7 @@ const REDIRECTS_MAX: u32 = 3;
 const BARRIER_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl ClientCore {
+    /// Removes a request, and delivers `result` to its caller unless it is one of the client's internal requests.
     pub(super) fn finish(&mut self, key: SlabKey, result: Result<Reply, Error>) {
         let Some(pending) = self.requests.remove(key) else { return };
         self.long_polls -= usize::from(is_long_poll(&pending.request));
@@ -77,9 +82,10 @@ impl ClientCore {
         let Some(pending) = self.requests.get(key) else { return };
         let timeout_ms = pending.timeout.as_millis();
         let sent_to = match pending.location {
-            RequestLocation::Sent(link) => self.links.get(link).map(|l| l.address),
+            RequestLocation::Sent(link) => self.links.get(link).map(|link| link.address),
             RequestLocation::Waiting | RequestLocation::Queued(_) => None,
         };
+        // The address of a request that is meant for one specific node, rather than for whichever node leads.
         let fixed_address = match pending.route {
             RouteKey::Leader(_) => None,
             RouteKey::Node(node) => self.nodes.get(&node).copied(),
@@ -93,10 +99,10 @@ impl ClientCore {
                 )
             }
             (Some(address), None) => {
-                let (others, address) =
+                let (other_attempts, address) =
                     (self.describe_attempts(Some(address), now), &self.address_table[address]);
                 format!(
-                    "it had {timeout_ms} ms; {address} received the request and has not answered; {others}"
+                    "it had {timeout_ms} ms; {address} received the request and has not answered; {other_attempts}"
                 )
             }
             (None, Some(address)) => {
@@ -109,6 +115,7 @@ impl ClientCore {
         self.give_up(key, &cause);
     }
 
+    /// Handles a response that arrived on `link`, by finishing its request or scheduling a retry.
     pub(super) fn on_response(&mut self, io: &mut dyn Io, link: SlabKey, decoded: DecodedResponse) {
         let request_id = WireRequestId(decoded.request_id);
         let Some(source_link) = self.links.get_mut(link) else { return };
@@ -118,8 +125,8 @@ impl ClientCore {
         let Some(key) = self.resolve_request(request_id, link) else { return };
         let Some(pending) = self.requests.get_mut(key) else { return };
         if pending.location != RequestLocation::Sent(link) {
-            // This node was slow, so the request was also sent to another node. A successful reply is valid from either
-            // node.
+            // This node was slow, so the request has been rerouted to another node. A successful reply is valid from
+            // either node.
             if let Ok(reply) = decoded.response
                 && pending.earlier_links.contains(&link)
             {
@@ -140,11 +147,13 @@ impl ClientCore {
             self.expect_node(redirect_to, *node);
         }
         let Some(pending) = self.requests.get_mut(key) else { return };
-        // Only a rejection leads to a backoff, and drawing random bits occasionally costs a system call.
+        // Random bits are needed only for the backoff after a rejection, and drawing them occasionally costs a system
+        // call.
         let (now, random) = (io.clock().now, if decoded.response.is_err() { io.random() } else { 0 });
         let back_off = self.options.back_off;
         let is_for_leader = matches!(pending.route, RouteKey::Leader(_));
         let route = self.routes.entry(pending.route).or_default();
+        // The old node has responded to the newest append, so the ordering barrier can be lifted.
         if route.newest_append == Some(key) && route.barrier_until != Monotonic(0) {
             (route.barrier_until, self.dispatch_at) = (Monotonic(0), Monotonic(0));
         }
@@ -165,7 +174,7 @@ impl ClientCore {
                 }
                 self.finish(key, Ok(reply));
             }
-            // The node redirects to another of its shards.
+            // The target node redirects to another of its shards (threads), each of which has its own address.
             Err(RequestError::NotLeader { hint: Some(node), address: Some(redirect_to) })
                 if pending.route == RouteKey::Node(node)
                     && pending.redirects < REDIRECTS_MAX
@@ -178,10 +187,10 @@ impl ClientCore {
             }
             Err(RequestError::NotLeader { hint, address: redirect_to }) if is_for_leader => {
                 let leader = redirect_to
-                    .and_then(|a| a.parse().ok())
-                    .map(|a| self.address_table.resolve_wildcard(a, address))
-                    .or_else(|| hint.and_then(|n| self.nodes.get(&n).copied()))
-                    .filter(|a| *a != address);
+                    .and_then(|text| text.parse().ok())
+                    .map(|candidate| self.address_table.resolve_wildcard(candidate, address))
+                    .or_else(|| hint.and_then(|node| self.nodes.get(&node).copied()))
+                    .filter(|candidate| *candidate != address);
                 let description = match (leader, hint) {
                     (Some(leader), _) => {
                         format!("does not lead, and names {} as the leader", self.address_table[leader])
@@ -194,15 +203,19 @@ impl ClientCore {
                     }
                 };
                 let states = &self.address_states;
-                let is_suspected = |a: &AddressId| states.get(a).is_some_and(|state| state.is_suspected);
+                let is_suspected =
+                    |candidate: &AddressId| states.get(candidate).is_some_and(|state| state.is_suspected);
                 // Nodes without a replica may redirect to each other forever, so after the redirect limit the client
                 // tries all addresses round-robin.
-                match leader.filter(|a| !is_suspected(a) && pending.redirects < REDIRECTS_MAX) {
+                match leader.filter(|candidate| !is_suspected(candidate) && pending.redirects < REDIRECTS_MAX)
+                {
                     Some(leader) => {
-                        // Forget an earlier leader that is unreachable now.
-                        let is_backing_off =
-                            |known: &AddressId| states.get(known).is_some_and(|s| s.retry_at > now);
-                        route.leader = route.leader.filter(|known| !is_backing_off(known));
+                        // Forget an earlier leader that is unreachable now, because a redirect does not replace a
+                        // leader that was learned from another node.
+                        let is_backing_off = |known_leader: &AddressId| {
+                            states.get(known_leader).is_some_and(|state| state.retry_at > now)
+                        };
+                        route.leader = route.leader.filter(|known_leader| !is_backing_off(known_leader));
                         route.record_redirect(address, leader);
                         pending.redirects += 1;
                     }
@@ -225,11 +238,13 @@ impl ClientCore {
                         Duration::ZERO
                     }
                 };
-                route.start_backoff(now, back_off, delay_min.min(back_off.1), random);
+                let (_, delay_max) = back_off;
+                route.start_backoff(now, back_off, delay_min.min(delay_max), random);
                 self.record_outcome(address, error.to_string());
                 self.requeue(key);
             }
-            // This node timed out waiting for the entry that the session read requires. Another node may have it.
+            // This node timed out waiting for the entry that a read-your-writes (`Session`) read requires. Another node
+            // may have it.
             Err(error @ RequestError::Ahead { high_water, .. })
                 if is_for_leader && pending.may_retry_session_read(high_water, now) =>
             {
@@ -252,6 +267,7 @@ impl ClientCore {
                 self.record_outcome(address, error.to_string());
                 self.requeue(key);
             }
+            // The node appended the request, and lost its leadership before the entry was committed.
             Err(RequestError::Unknown) => {
                 if pending.is_non_idempotent() {
                     let reason =
@@ -276,7 +292,10 @@ impl ClientCore {
             }
             Err(error @ RequestError::SequenceGap { .. }) => {
                 let has_earlier_in_flight = pending.session().is_some_and(|(session, sequence)| {
-                    self.sessions.get(&session).and_then(BTreeSet::first).is_some_and(|s| *s < sequence)
+                    self.sessions
+                        .get(&session)
+                        .and_then(BTreeSet::first)
+                        .is_some_and(|lowest| *lowest < sequence)
                 });
                 if !has_earlier_in_flight && pending.is_ambiguous {
                     let reason = format!(
@@ -288,7 +307,7 @@ impl ClientCore {
                 if !has_earlier_in_flight {
                     return self.finish(key, Err(Error::Rejected(error)));
                 }
-                // An earlier sequence number was rejected temporarily and is being retried.
+                // The gap is temporary, because an append with an earlier sequence number is still being retried.
                 route.start_backoff(now, back_off, Duration::ZERO, random);
                 self.record_outcome(address, error.to_string());
                 self.requeue(key);
@@ -310,10 +329,12 @@ impl ClientCore {
         }
     }
 
-    /// Renews an expired barrier of [`Self::raise_barrier`] unless the node is suspected, because a node that throttles
-    /// this client is slow to redirect.
+    /// Renews an expired barrier of [`Self::raise_barrier`] unless the node is suspected. The node may be alive and
+    /// merely slow to redirect the remaining appends, because it throttles this client.
     pub(super) fn extend_barrier(&mut self, key: RouteKey, now: Monotonic) {
-        let Some(route) = self.routes.get_mut(&key).filter(|it| (1..=now.0).contains(&it.barrier_until.0))
+        // A `barrier_until` of 0 means that there is no barrier.
+        let Some(route) =
+            self.routes.get_mut(&key).filter(|route| (1..=now.0).contains(&route.barrier_until.0))
         else {
             return;
         };
@@ -329,7 +350,9 @@ impl ClientCore {
     /// Handles a connection that broke or could not be established. Its requests are rerouted, or end with an unknown
     /// outcome.
     pub(super) fn on_link_lost(&mut self, io: &mut dyn Io, key: SlabKey, reason: &str) {
-        let Some(link) = self.links.get_mut(key).filter(|l| l.state != LinkState::Closed) else { return };
+        let Some(link) = self.links.get_mut(key).filter(|link| link.state != LinkState::Closed) else {
+            return;
+        };
         let (address, lane) = (link.address, link.lane);
         let was_connecting = link.state == LinkState::Connecting;
         let is_denied = link.state == LinkState::AwaitingHello
@@ -351,19 +374,19 @@ impl ClientCore {
         state.record_failure(now, self.options.back_off, random);
         (state.is_suspected, state.denies_client) = (false, is_denied);
         reason.clone_into(&mut state.last_outcome);
-        let affected: Vec<SlabKey> = self
+        let affected_requests: Vec<SlabKey> = self
             .requests
             .iter()
             .filter(
-                |(_, pending)| matches!(pending.location, RequestLocation::Queued(l) | RequestLocation::Sent(l) if l == key),
+                |(_, pending)| matches!(pending.location, RequestLocation::Queued(link) | RequestLocation::Sent(link) if link == key),
             )
-            .map(|(k, _)| k)
+            .map(|(request, _)| request)
             .collect();
         let reason = format!(
             "the request was sent to {}, which did not answer: {reason}",
             self.address_table[address]
         );
-        for request in affected {
+        for request in affected_requests {
             let Some(pending) = self.requests.get_mut(request) else { continue };
             let was_sent = matches!(pending.location, RequestLocation::Sent(_));
             self.routes.entry(pending.route).or_default().record_miss(address, &self.addresses);
@@ -389,14 +412,14 @@ impl ClientCore {
     fn fail_denied_requests(&mut self, address: AddressId) {
         let reason =
             format!("{}: {}", self.address_table[address], self.address_states[&address].last_outcome);
-        let all_deny = self
-            .addresses
-            .iter()
-            .all(|known| self.address_states.get(known).is_some_and(|state| state.denies_client))
-            && self.links.iter().all(|(_, link)| link.state != LinkState::Up);
+        let all_deny = self.addresses.iter().all(|known_address| {
+            self.address_states.get(known_address).is_some_and(|state| state.denies_client)
+        }) && self.links.iter().all(|(_, link)| link.state != LinkState::Up);
         for key in self.requests.keys() {
-            match self.requests.get(key).filter(|it| {
-                all_deny || it.route == RouteKey::Address(address) && it.location == RequestLocation::Waiting
+            match self.requests.get(key).filter(|pending| {
+                all_deny
+                    || pending.route == RouteKey::Address(address)
+                        && pending.location == RequestLocation::Waiting
             }) {
                 Some(pending) if pending.is_ambiguous && pending.is_write() => self.give_up(key, &reason),
                 Some(_) => self.finish(key, Err(RequestError::Denied { reason: reason.clone() }.into())),

@@ -1,8 +1,9 @@
 //! Route discovery: a single response tells the client the nodes of the cluster and the leaders of many partitions
 //! (`docs/design/clients.md`).
 //!
-//! A redirect corrects the route of one partition. After a few redirects, the client requests all routes from the shard
-//! that sent them. No other request waits for that response.
+//! A *route* holds the address of a partition's leader, and a redirect corrects the route of one partition. After a few
+//! redirects, the client requests all routes from the shard that sent them. (A shard is one thread of a node, with its
+//! own address. The client's connection to it is a *link*.) No other request waits for that response.
 //!
 //! A client that is never redirected also refreshes its routes periodically, because all nodes that it knows may be
 //! replaced over time.
@@ -25,8 +26,9 @@ const ROUTES_REQUEST_INTERVAL_MIN: Duration = Duration::from_millis(100);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout of a request for routes.
 const ROUTES_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a version of the partition map takes precedence over lower versions. The time is bounded because a recovery
-/// of the core may lower the version.
+/// How long a version of the partition map (the assignment of partitions to nodes) takes precedence over lower
+/// versions. The time is bounded because the version may go down when the cluster's metadata is recovered from a lost
+/// quorum.
 const MAP_VERSION_TTL: Duration = Duration::from_secs(10);
 /// The maximum number of addresses that the client tries when it knows no leader.
 const ADDRESSES_MAX: usize = 64;
@@ -55,7 +57,8 @@ pub struct RoutingStats {
 impl ClientCore {
     /// Returns the routing statistics so far.
     pub fn routing(&self) -> RoutingStats {
-        RoutingStats { map_version: self.map_version.0, redirects: self.redirects }
+        let (map_version, _) = self.map_version;
+        RoutingStats { map_version, redirects: self.redirects }
     }
 
     /// Counts a redirect from the shard at the other end of `link`, and requests its routes after several redirects.
@@ -77,11 +80,12 @@ impl ClientCore {
         }
     }
 
-    /// Requests the nodes, and the routes around the partition of `route`, from the shard at the other end of `link`.
+    /// Requests the cluster's nodes, and the routes of a range of partitions that includes the partition of `route`,
+    /// from the shard at the other end of `link`.
     pub(super) fn request_routes(&mut self, link: SlabKey, route: RouteKey, now: Monotonic) {
         let Some(link) = self.links.get(link) else { return };
         let RouteKey::Leader(around) = route else { return };
-        let (to, lane, state) = (
+        let (shard_route, lane, state) = (
             RouteKey::Address(link.address),
             link.lane,
             self.address_states.entry(link.address).or_default(),
@@ -90,7 +94,7 @@ impl ClientCore {
             (state.redirects, state.next_routes_request_at) = (0, now.after(ROUTES_REQUEST_INTERVAL_MIN));
             self.refresh_at = Some(now.after(REFRESH_INTERVAL));
             self.submit_internal(
-                to,
+                shard_route,
                 lane,
                 Request::Read(Read::Routes { around }),
                 now.after(ROUTES_REQUEST_TIMEOUT),
@@ -98,39 +102,41 @@ impl ClientCore {
         }
     }
 
-    /// Applies the routes that the shard at `from` has sent.
-    pub(super) fn apply_routes(&mut self, routes: &Routes, from: AddressId, now: Monotonic) {
-        let is_newest =
-            routes.map_version >= self.map_version.0 || now.since(self.map_version.1) >= MAP_VERSION_TTL;
+    /// Applies the routes that the shard at `sender` has sent.
+    pub(super) fn apply_routes(&mut self, routes: &Routes, sender: AddressId, now: Monotonic) {
+        let (known_version, received_at) = self.map_version;
+        let is_newest = routes.map_version >= known_version || now.since(received_at) >= MAP_VERSION_TTL;
         if is_newest {
             self.map_version = (routes.map_version, now);
             for host in &routes.hosts {
-                let address = self.address_table.resolve_wildcard(host.address.clone(), from);
+                let address = self.address_table.resolve_wildcard(host.address.clone(), sender);
                 self.learn_node(host.node, address);
             }
         }
         // A route with requests in flight is not changed, because later requests would overtake them.
         let dispatched =
             self.requests.iter().filter(|(_, pending)| pending.location != RequestLocation::Waiting);
-        let in_use: FixedSet<RouteKey> = dispatched.map(|(_, pending)| pending.route).collect();
+        let routes_in_use: FixedSet<RouteKey> = dispatched.map(|(_, pending)| pending.route).collect();
         let bootstrap_count = self.bootstrap_partitions;
         for (partition, partition_route, address) in
             routes.known().filter(|(partition, ..)| may_exist(bootstrap_count, *partition))
         {
             let (key, address) =
-                (RouteKey::Leader(partition), self.address_table.resolve_wildcard(address, from));
+                (RouteKey::Leader(partition), self.address_table.resolve_wildcard(address, sender));
             if let PartitionRoute::Replica(host) | PartitionRoute::Leader(host) = partition_route {
                 self.expect_node(address, routes.hosts[usize::from(host)].node);
             }
             let is_unreachable = |address: &AddressId| {
                 self.address_states.get(address).is_some_and(AddressState::is_unreachable)
             };
-            if in_use.contains(&key) || is_unreachable(&address) {
+            if routes_in_use.contains(&key) || is_unreachable(&address) {
                 continue;
             }
             let route = self.routes.entry(key).or_default();
             route.used_at = now;
-            let needs_leader = route.leader.is_none_or(|known| known == from || is_unreachable(&known));
+            // A hint that only names a replica, or that comes from an older map, does not replace a reachable leader
+            // other than the sender.
+            let needs_leader = route.leader.is_none_or(|leader| leader == sender || is_unreachable(&leader));
             if needs_leader || is_newest && matches!(partition_route, PartitionRoute::Leader(_)) {
                 route.leader = Some(address);
             }
@@ -144,10 +150,12 @@ impl ClientCore {
     /// only costs one redirect. If more routes remain than partitions can exist, all routes without a request are
     /// dropped.
     pub(super) fn drop_unused_routes(&mut self, now: Monotonic) {
-        let in_use: FixedSet<RouteKey> = self.requests.iter().map(|(_, pending)| pending.route).collect();
-        self.routes.retain(|key, route| in_use.contains(key) || now.since(route.used_at) < UNUSED_ROUTE_TTL);
+        let routes_in_use: FixedSet<RouteKey> =
+            self.requests.iter().map(|(_, pending)| pending.route).collect();
+        self.routes
+            .retain(|key, route| routes_in_use.contains(key) || now.since(route.used_at) < UNUSED_ROUTE_TTL);
         if self.routes.len() as u64 > PARTITIONS_MAX + ROUTES_MIN as u64 {
-            self.routes.retain(|key, _| in_use.contains(key));
+            self.routes.retain(|key, _| routes_in_use.contains(key));
         }
         self.routes_max = self.routes.len() + ROUTES_MIN.max(self.routes.len() / 2);
         self.routes.shrink_to(self.routes_max);
@@ -158,18 +166,21 @@ impl ClientCore {
         self.expect_node(address, node);
         let is_unreachable =
             |address: &AddressId| self.address_states.get(address).is_some_and(AddressState::is_unreachable);
+        // Seeds, the addresses that the client was configured with, are never evicted from `addresses`.
         let is_seed = |address: &AddressId| self.options.addresses.contains(&self.address_table[*address]);
-        let known = self.nodes.entry(node).or_insert(address);
-        if is_unreachable(known) && !is_unreachable(&address) {
-            *known = address;
+        let node_address = self.nodes.entry(node).or_insert(address);
+        if is_unreachable(node_address) && !is_unreachable(&address) {
+            *node_address = address;
         }
-        if self.addresses.contains(known) {
+        if self.addresses.contains(node_address) {
             return;
         }
         if self.addresses.len() < ADDRESSES_MAX {
-            self.addresses.push(*known);
-        } else if let Some(old) = self.addresses.iter_mut().find(|old| is_unreachable(old) && !is_seed(old)) {
-            *old = *known;
+            self.addresses.push(*node_address);
+        } else if let Some(evicted) =
+            self.addresses.iter_mut().find(|evicted| is_unreachable(evicted) && !is_seed(evicted))
+        {
+            *evicted = *node_address;
         }
     }
 }
@@ -183,26 +194,29 @@ mod tests {
     #[test]
     fn route_table_stays_bounded_under_partition_churn() {
         let address: tidelog_types::Address = "127.0.0.1:7101".parse().unwrap();
-        for (pause, bound) in
+        // Each update reports 1,024 new partitions. With long pauses the old routes expire, and without pauses only the
+        // limit on the number of partitions bounds the table.
+        for (pause, routes_max) in
             [(UNUSED_ROUTE_TTL, 2 * ROUTES_MIN), (Duration::ZERO, 2 * PARTITIONS_MAX as usize)]
         {
             let mut client = ClientCore::new(ClientOptions::at(vec![address.clone()]));
             client.bootstrap_partitions = NonZeroU64::new(1);
-            let (from, mut now) = (client.addresses[0], Monotonic(0));
-            for round in 0..150 {
+            let (sender, mut now) = (client.addresses[0], Monotonic(0));
+            for update in 0..150 {
                 let hosts = vec![Host { node: NodeId(1), address: address.clone(), ports: Vec::new() }];
-                let first = PartitionId(1 << 48 | round << 10);
+                // The high bit keeps these IDs out of the range of the partitions created at bootstrap.
+                let first = PartitionId(1 << 48 | update << 10);
                 client.apply_routes(
                     &Routes {
-                        map_version: round,
+                        map_version: update,
                         hosts,
                         first,
                         partitions: vec![PartitionRoute::Leader(0); 1024],
                     },
-                    from,
+                    sender,
                     now,
                 );
-                assert!(client.routes.len() <= bound);
+                assert!(client.routes.len() <= routes_max);
                 now = now.after(pause);
             }
         }

@@ -1,9 +1,10 @@
 //! Checks that the seeds, the addresses that the client was configured with, all belong to one cluster.
 //!
-//! When the first node has reported its cluster, the client connects to the other seeds too. It sends no request to a
-//! cluster until they have responded or failed, but waits no longer than for any other hello. If two seeds belong to
-//! different clusters, the intended cluster is ambiguous, so the client permanently rejects every request. Otherwise it
-//! stays with the first cluster, and ignores nodes of other clusters that it reaches later.
+//! Each node names its cluster in its *hello*, its first frame on a connection. When the first node has done so, the
+//! client connects to the other seeds too. It sends no request to a cluster until they have responded or failed, but
+//! waits no longer than for any other hello. If two seeds belong to different clusters, the intended cluster is
+//! ambiguous, so the client permanently rejects every request. Otherwise it stays with the first cluster, and ignores
+//! nodes of other clusters that it reaches later.
 
 use super::ClientCore;
 use crate::Error;
@@ -20,8 +21,9 @@ pub(super) enum SeedCheck {
     /// No node has named its cluster.
     #[default]
     Unknown,
-    /// The client is waiting for the other seeds. `first_seed` describes the seed that reported `cluster`. `until` is
-    /// `None` before the client has started connecting to the others.
+    /// The client is waiting for the other seeds. `first_seed` describes the seed that reported `cluster`, which is a
+    /// 32-bit digest of the cluster ID. `until` is the end of the wait, or `None` before the client has started
+    /// connecting to the other seeds.
     Comparing { cluster: u32, first_seed: String, until: Option<Monotonic> },
     /// No seed has contradicted the first one in time.
     Agree,
@@ -32,14 +34,18 @@ pub(super) enum SeedCheck {
 impl SeedCheck {
     /// Handles the hello of the seed at `address`.
     pub(super) fn on_seed_hello(&mut self, address: &Address, hello: &ServerHello) {
-        let Some(theirs) = hello.cluster else { return };
-        let describe =
-            || format!("{address} is node {} of cluster {:?} ({theirs:08x})", hello.node, hello.cluster_name);
+        let Some(seed_cluster) = hello.cluster else { return };
+        let describe = || {
+            format!(
+                "{address} is node {} of cluster {:?} ({seed_cluster:08x})",
+                hello.node, hello.cluster_name
+            )
+        };
         match self {
             SeedCheck::Unknown => {
-                *self = SeedCheck::Comparing { cluster: theirs, first_seed: describe(), until: None }
+                *self = SeedCheck::Comparing { cluster: seed_cluster, first_seed: describe(), until: None }
             }
-            SeedCheck::Comparing { cluster, first_seed, .. } if *cluster != theirs => {
+            SeedCheck::Comparing { cluster, first_seed, .. } if *cluster != seed_cluster => {
                 let reason = format!(
                     "the addresses belong to different clusters: {first_seed}, and {}. Nothing was sent. Correct the addresses, or name the cluster, as in `tidelog status --cluster-name NAME`",
                     describe()
@@ -84,20 +90,24 @@ impl ClientCore {
         let until = until.unwrap_or_else(|| {
             for seed in self.seed_addresses().to_vec() {
                 if self.link_states(seed).next().is_none() {
-                    self.get_or_open_link(io, seed, 0, now);
+                    let lane = 0;
+                    self.get_or_open_link(io, seed, lane, now);
                 }
             }
-            now.after(self.hello_timeout(self.sweep_at.unwrap_or(now), now))
+            // The wait is derived from the earliest deadline of a request.
+            now.after(self.hello_timeout(self.deadline_scan_at.unwrap_or(now), now))
         });
+        // A seed is awaited while a connection to it is being set up, unless it is suspected of being down.
         let is_awaited = |seed: &AddressId| {
             let mut states = self.link_states(*seed).peekable();
             states.peek().is_some() && states.all(|state| state != LinkState::Up) && !self.is_suspected(*seed)
         };
         let keeps_waiting = now < until && self.seed_addresses().iter().any(is_awaited);
         match &mut self.seeds {
-            SeedCheck::Comparing { until: end, .. } if keeps_waiting => *end = Some(until),
+            SeedCheck::Comparing { until: deadline, .. } if keeps_waiting => *deadline = Some(until),
             seeds => {
                 *seeds = SeedCheck::Agree;
+                // Let the next flush send the requests that were held back.
                 self.links.keys().into_iter().for_each(|key| self.mark_dirty(key));
             }
         }
@@ -108,7 +118,7 @@ impl ClientCore {
         &self.addresses[..self.options.addresses.len()]
     }
 
-    /// Returns the states of the connections to an address.
+    /// Returns the states of the connections to an address. There is at most one connection for each lane number.
     fn link_states(&self, address: AddressId) -> impl Iterator<Item = LinkState> {
         let lanes = self.links_by_lane.range((address, 0)..=(address, u32::MAX));
         lanes.filter_map(|(_, key)| Some(self.links.get(*key)?.state))

@@ -5,6 +5,9 @@
 //! connection ends. A non-idempotent append that a suspected node may have accepted is never sent to another node. It
 //! waits until the node responds, the request times out, the connection is closed, or another node responds as the
 //! leader.
+//!
+//! A *link* is a connection, and a node's *hello* is its first frame on it. A *route* holds the known leader and the
+//! waiting requests of one destination.
 
 use super::{ClientCore, PendingRequest, RequestLocation};
 use crate::link::LinkState;
@@ -17,8 +20,9 @@ use tidelog_io::Io;
 use tidelog_protocol::{ConsistencyLevel, Read, Request, Start, WaitPolicy};
 use tidelog_types::Monotonic;
 
-/// Lower and upper bound of the time to wait for a node's hello.
-const HELLO_TIMEOUT_BOUNDS: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(250));
+/// The lower and upper bound of the time to wait for a node's hello.
+const HELLO_TIMEOUT_MIN: Duration = Duration::from_millis(10);
+const HELLO_TIMEOUT_MAX: Duration = Duration::from_millis(250);
 /// Lower bound of the silence that is tolerated after a node's hello.
 const SILENCE_MIN: Duration = Duration::from_millis(50);
 /// The maximum number of slow connections that a request remembers. Responses from further connections are ignored.
@@ -30,7 +34,7 @@ impl ClientCore {
     }
 
     /// Returns the silence that is tolerated for a request with this deadline. Each known address gets an equal share
-    /// of the remaining time, and one share is spare.
+    /// of the remaining time, so that all of them can be tried, and one more share is left as a margin.
     fn timeout_share(&self, deadline: Monotonic, now: Monotonic) -> Duration {
         let shares = u32::try_from(self.addresses.len()).unwrap_or(u32::MAX).saturating_add(1);
         deadline.since(now) / shares
@@ -38,7 +42,7 @@ impl ClientCore {
 
     /// Returns how long a request with this deadline waits for the hello of a node.
     pub(super) fn hello_timeout(&self, deadline: Monotonic, now: Monotonic) -> Duration {
-        self.timeout_share(deadline, now).clamp(HELLO_TIMEOUT_BOUNDS.0, HELLO_TIMEOUT_BOUNDS.1)
+        self.timeout_share(deadline, now).clamp(HELLO_TIMEOUT_MIN, HELLO_TIMEOUT_MAX)
     }
 
     /// Returns the longest silence that is tolerated from a node with requests in flight. Such a node sends a keepalive
@@ -56,17 +60,18 @@ impl ClientCore {
             LinkState::Up => share.max(SILENCE_MIN).min(silence_max),
             _ => hello_timeout,
         };
-        if link.suspicion_timer.is_none_or(|(_, current)| timeout < current) {
+        if link.suspicion_timer.is_none_or(|(_, current_timeout)| timeout < current_timeout) {
             let since = link.suspicion_timer.map_or(now, |(since, _)| since);
             link.suspicion_timer = Some((since, timeout));
-            let due = since.after(timeout);
-            self.suspicion_check_at = Some(self.suspicion_check_at.map_or(due, |at| at.min(due)));
+            let suspect_at = since.after(timeout);
+            self.suspicion_check_at =
+                Some(self.suspicion_check_at.map_or(suspect_at, |check_at| check_at.min(suspect_at)));
         }
     }
 
     /// Marks the nodes of connections that have been silent for too long as suspected.
     pub(super) fn detect_silent_nodes(&mut self, now: Monotonic) {
-        if self.suspicion_check_at.is_none_or(|at| at > now) {
+        if self.suspicion_check_at.is_none_or(|check_at| check_at > now) {
             return;
         }
         self.suspicion_check_at = None;
@@ -82,14 +87,15 @@ impl ClientCore {
                 link.suspicion_timer = None;
                 continue;
             };
-            let last_activity = link.pipe.as_ref().map_or(since, |p| p.last_received.max(since));
+            let last_activity = link.pipe.as_ref().map_or(since, |pipe| pipe.last_received.max(since));
             let since = if link.state == LinkState::Up { last_activity } else { since };
-            let due = since.after(timeout);
-            if due <= now {
+            let suspect_at = since.after(timeout);
+            if suspect_at <= now {
                 link.suspicion_timer = None;
                 suspects.push((link.address, link.state, now.since(since)));
             } else {
-                self.suspicion_check_at = Some(self.suspicion_check_at.map_or(due, |at| at.min(due)));
+                self.suspicion_check_at =
+                    Some(self.suspicion_check_at.map_or(suspect_at, |check_at| check_at.min(suspect_at)));
             }
         }
         for (address, state, silence) in suspects {
@@ -128,23 +134,25 @@ impl ClientCore {
 
     /// Reroutes those requests at suspected nodes that can safely be sent to another node.
     fn reroute_from_suspected(&mut self) {
-        if self.addresses.iter().all(|a| self.is_suspected(*a)) {
+        if self.addresses.iter().all(|address| self.is_suspected(*address)) {
             return; // no other node is better
         }
-        let mut moved = Vec::new();
+        let mut rerouted = Vec::new();
         for key in self.requests.keys() {
             let Some(pending) = self.requests.get(key) else { continue };
-            let (link, sent) = match pending.location {
+            let (link, was_sent) = match pending.location {
                 RequestLocation::Queued(link) => (link, false),
                 RequestLocation::Sent(link) => (link, true),
                 RequestLocation::Waiting => continue,
             };
-            let Some(link) = self.links.get(link).filter(|l| self.is_suspected(l.address)) else { continue };
-            if matches!(pending.route, RouteKey::Leader(_)) && !(sent && pending.is_non_idempotent()) {
-                moved.push((key, link.address, pending.location));
+            let Some(link) = self.links.get(link).filter(|link| self.is_suspected(link.address)) else {
+                continue;
+            };
+            if matches!(pending.route, RouteKey::Leader(_)) && !(was_sent && pending.is_non_idempotent()) {
+                rerouted.push((key, link.address, pending.location));
             }
         }
-        for (key, address, location) in moved {
+        for (key, address, location) in rerouted {
             let Some(pending) = self.requests.get_mut(key) else { continue };
             if let RequestLocation::Sent(link) = location {
                 pending.is_ambiguous |= pending.is_write();
@@ -172,21 +180,23 @@ impl ClientCore {
     /// there may be no other request that would discover a new leader. The probe is a linearizable read at the end of
     /// the log, so only a leader responds to it, and the response has no records.
     fn probe_leaders(&mut self) {
+        // For each route: the latest deadline of its stuck appends, and the suspected node's address.
         let mut probes: BTreeMap<RouteKey, (Monotonic, AddressId)> = BTreeMap::new();
-        for (_, pending, suspected) in self.stuck_appends() {
-            let (deadline, _) = probes.entry(pending.route).or_insert((pending.deadline, suspected));
+        for (_, pending, suspected_address) in self.stuck_appends() {
+            let (deadline, _) = probes.entry(pending.route).or_insert((pending.deadline, suspected_address));
             *deadline = pending.deadline.max(*deadline);
         }
-        for (route, (deadline, suspected)) in probes {
+        for (route, (deadline, suspected_address)) in probes {
             let RouteKey::Leader(partition) = route else { continue };
             // Otherwise the suspected node would remain the known leader, and the client would never try a node that
             // knows the new one.
-            self.routes.entry(route).or_default().record_miss(suspected, &self.addresses);
+            self.routes.entry(route).or_default().record_miss(suspected_address, &self.addresses);
             let (from, consistency, wait_policy) =
                 (Start::End, ConsistencyLevel::Linearizable, WaitPolicy::default());
+            let lane = 0;
             self.submit_internal(
                 route,
-                0,
+                lane,
                 Request::Read(Read::Records {
                     partition,
                     from,
@@ -200,7 +210,8 @@ impl ClientCore {
         }
     }
 
-    /// Submits an internal request, unless one is in flight on that route.
+    /// Submits a request of the client's own, whose result goes to no caller, unless one is already in flight on that
+    /// route. `lane` selects one of the connections to the node.
     pub(super) fn submit_internal(
         &mut self,
         route: RouteKey,
@@ -231,7 +242,7 @@ impl ClientCore {
             redirect_shard: None,
             busy_reason: None,
         });
-        self.sweep_at = Some(self.sweep_at.map_or(deadline, |at| at.min(deadline)));
+        self.deadline_scan_at = Some(self.deadline_scan_at.map_or(deadline, |at| at.min(deadline)));
         self.internal_requests.insert(route, key);
         self.requeue(key);
     }
@@ -243,14 +254,14 @@ impl ClientCore {
         if !self.address_states.values().any(|state| state.is_suspected) {
             return;
         }
-        let stranded: Vec<(SlabKey, AddressId)> = self
+        let abandoned_appends: Vec<(SlabKey, AddressId)> = self
             .stuck_appends()
             .filter(|(_, pending, address)| {
                 pending.route == route && *address != leader && pending.sent_at < sent_at
             })
             .map(|(key, _, address)| (key, address))
             .collect();
-        for (key, address) in stranded {
+        for (key, address) in abandoned_appends {
             let (address, leader) = (&self.address_table[address], &self.address_table[leader]);
             let reason = format!(
                 "{address} received the request and stopped answering, and {leader} leads the partition now"
@@ -284,17 +295,18 @@ impl ClientCore {
     /// Describes the last response or failure of each node other than `except`, for error messages.
     pub(super) fn describe_attempts(&self, except: Option<AddressId>, now: Monotonic) -> String {
         const LISTED_MAX: usize = 5;
-        let known: BTreeSet<AddressId> =
+        let known_addresses: BTreeSet<AddressId> =
             self.addresses.iter().chain(self.address_states.keys()).copied().collect();
-        let others: Vec<_> = known.into_iter().filter(|address| Some(*address) != except).collect();
-        let listed = others.iter().take(LISTED_MAX);
+        let other_addresses: Vec<_> =
+            known_addresses.into_iter().filter(|address| Some(*address) != except).collect();
+        let listed = other_addresses.iter().take(LISTED_MAX);
         let mut descriptions: Vec<String> = listed
             .map(|address| {
                 format!("{}: {}", self.address_table[*address], self.describe_last_outcome(*address, now))
             })
             .collect();
-        if others.len() > LISTED_MAX {
-            descriptions.push(format!("and {} more nodes", others.len() - LISTED_MAX));
+        if other_addresses.len() > LISTED_MAX {
+            descriptions.push(format!("and {} more nodes", other_addresses.len() - LISTED_MAX));
         }
         descriptions.join("; ")
     }
@@ -302,16 +314,16 @@ impl ClientCore {
     /// Describes the last response or failure of a node, for error messages.
     pub(super) fn describe_last_outcome(&self, address: AddressId, now: Monotonic) -> String {
         let mut links = self.links_by_lane.range((address, 0)..=(address, u32::MAX));
-        let connecting = links.find_map(|(_, key)| {
-            self.links.get(*key).filter(|l| !matches!(l.state, LinkState::Up | LinkState::Closed))
+        let connecting_link = links.find_map(|(_, key)| {
+            self.links.get(*key).filter(|link| !matches!(link.state, LinkState::Up | LinkState::Closed))
         });
         // An attempt that has only just begun is less informative than the outcome of the previous one.
         let has_outcome =
             self.address_states.get(&address).is_some_and(|state| !state.last_outcome.is_empty());
-        let connecting =
-            connecting.filter(|_| self.address_states.get(&address).is_none_or(|state| !state.denies_client));
+        let connecting_link = connecting_link
+            .filter(|_| self.address_states.get(&address).is_none_or(|state| !state.denies_client));
         if let Some(link) =
-            connecting.filter(|link| !has_outcome || now.since(link.state_since) >= HELLO_TIMEOUT_BOUNDS.1)
+            connecting_link.filter(|link| !has_outcome || now.since(link.state_since) >= HELLO_TIMEOUT_MAX)
         {
             let elapsed_ms = now.since(link.state_since).as_millis();
             return match link.state {
@@ -339,8 +351,8 @@ impl ClientCore {
         let silent_link = self
             .links
             .get(link)
-            .filter(|l| l.pipe.as_ref().is_some_and(|p| p.last_received <= pending.sent_at));
-        if let Some(address) = silent_link.map(|l| l.address) {
+            .filter(|link| link.pipe.as_ref().is_some_and(|pipe| pipe.last_received <= pending.sent_at));
+        if let Some(address) = silent_link.map(|link| link.address) {
             let silence_ms = io.clock().now.since(pending.sent_at).as_millis();
             self.suspect(address, &format!("received requests and has not answered for {silence_ms} ms"));
         }

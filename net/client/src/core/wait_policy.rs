@@ -1,4 +1,5 @@
-//! Decides how long a node may keep a read waiting, given the time until the request's deadline.
+//! Decides how long a node may keep a read waiting, given the time until the request's deadline. A read waits at a node
+//! until the replica is fresh enough for the read's consistency level, or until there is new data.
 
 use crate::route::RouteKey;
 use core::time::Duration;
@@ -8,23 +9,23 @@ use tidelog_protocol::{Read, Request, Until, WaitPolicy};
 /// The maximum time that is reserved for network transit, so that the response arrives before the request's deadline.
 const TRANSIT_MARGIN_MAX: Duration = Duration::from_millis(100);
 
-/// The shortest wait that a frame can encode. A wait of zero would mark the read as meant for the leader, and other
-/// nodes would reject it.
+/// The shortest wait that a frame can encode. The wait must not become zero, because a linearizable read without a wait
+/// is one that only the leader may serve, so other nodes would reject it.
 const WAIT_MIN: Duration = Duration::from_micros(1);
 
-/// The bounds on the wait at one node for a read that other nodes can serve too. The wait is limited because that node
-/// may be partitioned from its peers.
-pub(super) const PER_NODE_WAIT_BOUNDS: (Duration, Duration) =
-    (Duration::from_millis(250), Duration::from_secs(1));
+/// The lower and upper bound on the wait at one node for a read that other nodes can serve too. The wait is limited
+/// because that node may be partitioned from its peers.
+pub(super) const PER_NODE_WAIT_MIN: Duration = Duration::from_millis(250);
+const PER_NODE_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Returns the request with its wait adjusted to the remaining `time`, or `None` if it is sent unchanged.
+/// Returns the request with its wait adjusted to `time_left` until its deadline, or `None` if it is sent unchanged.
 ///
 /// A read that targets a specific node may wait there until it times out.
-pub(super) fn fit_to_deadline(request: &Request, route: RouteKey, time: Duration) -> Option<Request> {
-    let WaitPolicy { time: requested, until } = match *request {
+pub(super) fn fit_to_deadline(request: &Request, route: RouteKey, time_left: Duration) -> Option<Request> {
+    let WaitPolicy { time: requested_wait, until } = match *request {
         // This read is meant for the leader itself: any other node must redirect it.
-        Request::Read(Read::Records { consistency: level, .. })
-            if level.is_linearizable()
+        Request::Read(Read::Records { consistency, .. })
+            if consistency.is_linearizable()
                 && matches!(route, RouteKey::Leader(_))
                 && !is_waitable_read(request) =>
         {
@@ -33,14 +34,15 @@ pub(super) fn fit_to_deadline(request: &Request, route: RouteKey, time: Duration
         Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) => wait_policy,
         _ => return None,
     };
-    let available = time.saturating_sub((time / 8).min(TRANSIT_MARGIN_MAX)).max(WAIT_MIN);
+    let available_wait = time_left.saturating_sub((time_left / 8).min(TRANSIT_MARGIN_MAX)).max(WAIT_MIN);
     let can_try_other_node = matches!((route, until), (RouteKey::Leader(_), Until::Fresh | Until::Applied));
-    let time = match requested.is_zero() {
-        true if can_try_other_node && available > 2 * PER_NODE_WAIT_BOUNDS.0 => {
-            (available / 4).clamp(PER_NODE_WAIT_BOUNDS.0, PER_NODE_WAIT_BOUNDS.1)
+    // A requested wait of zero leaves the choice to the client.
+    let time = match requested_wait.is_zero() {
+        true if can_try_other_node && available_wait > 2 * PER_NODE_WAIT_MIN => {
+            (available_wait / 4).clamp(PER_NODE_WAIT_MIN, PER_NODE_WAIT_MAX)
         }
-        true => available,
-        false => available.min(requested),
+        true => available_wait,
+        false => available_wait.min(requested_wait),
     };
     let mut fitted = request.clone();
     if let Request::Read(Read::Records { wait_policy, .. } | Read::Query { wait_policy, .. }) = &mut fitted {

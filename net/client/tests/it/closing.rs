@@ -6,10 +6,11 @@ use tidelog_client::{Client, ClientOptions};
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const SHORT_WAIT: Duration = Duration::from_millis(20);
 
-/// Regression test: a command that gave up on the consistent core after one second exited only after the client's own
-/// timeout.
+/// Regression test: a CLI command that stopped waiting for a metadata query after one second exited only after the
+/// client's own timeout.
 #[test]
 fn close_does_not_wait_for_abandoned_read() {
+    // The listener never responds, and the client's timeout far exceeds that of the test.
     let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let options = ClientOptions::new(vec![unresponsive.local_addr().unwrap()]).timeout(TEST_TIMEOUT * 60);
     let client = Client::connect(options).unwrap();
@@ -19,10 +20,10 @@ fn close_does_not_wait_for_abandoned_read() {
         client.close();
         done_tx.send(())
     });
-    done_rx.recv_timeout(TEST_TIMEOUT).expect("closing the client returns");
+    done_rx.recv_timeout(TEST_TIMEOUT).expect("closing the client must not wait for the read");
 }
 
-/// Regression test: the drop blocked an executor's thread until the append timed out.
+/// Regression test: dropping the client blocked an async executor's thread until the append timed out.
 #[test]
 fn dropping_a_client_does_not_wait_for_an_append() {
     let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -34,5 +35,5 @@ fn dropping_a_client_does_not_wait_for_an_append() {
         drop(client);
         done_tx.send(())
     });
-    done_rx.recv_timeout(TEST_TIMEOUT).expect("the drop has returned");
+    done_rx.recv_timeout(TEST_TIMEOUT).expect("dropping the client must not wait for the append");
 }

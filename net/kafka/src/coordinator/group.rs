@@ -40,6 +40,7 @@ enum Phase {
 type Waiter<T> = Option<Sender<Result<T, Code>>>;
 pub(crate) type ResponseReceiver<T> = Receiver<Result<T, Code>>;
 
+/// Sends the response to the waiting request, if there is one.
 fn resolve<T>(waiter: &mut Waiter<T>, response: Result<T, Code>) {
     if let Some(waiter) = waiter.take() {
         drop(waiter.send(response));
@@ -75,7 +76,10 @@ pub(crate) struct JoinRequest {
 }
 
 pub(crate) struct Group {
+    /// The state that the log holds once all records are written. It lags behind `current` and `members` during a
+    /// rebalance.
     pub(crate) stored: StoredGroup,
+    /// The records that have been applied to `stored`, but not yet appended to the log.
     pub(super) unwritten: Vec<GroupRecord>,
     phase: Phase,
     /// The current generation. Its `members` field is unused, because the live members are in `Group::members`.
@@ -105,7 +109,8 @@ impl Group {
         self.members.is_empty()
     }
 
-    /// Whether the group has no state worth retaining, which is Kafka's `Dead` state.
+    /// Whether the group has no state worth retaining, which is Kafka's `Dead` state. A membership time of 0 means that
+    /// no membership has been written.
     pub(crate) fn is_dead(&self) -> bool {
         self.is_empty()
             && self.pending_members.is_empty()
@@ -128,28 +133,34 @@ impl Group {
     }
 
     fn member_bytes(&self) -> usize {
-        self.members.values().map(|it| it.info.bytes()).sum::<usize>()
+        self.members.values().map(|member| member.info.bytes()).sum::<usize>()
             + PENDING_MEMBER_BYTES * self.pending_members.len()
     }
 
+    /// Estimates the group's memory, including a fixed overhead of 1 KiB.
     pub(crate) fn bytes(&self) -> usize {
-        let stored = self.stored.membership.members.values().map(StoredMember::bytes).sum();
-        if self.is_dead() { 0 } else { 1024 + self.member_bytes().max(stored) + self.stored.offset_bytes }
+        let stored_bytes = self.stored.membership.members.values().map(StoredMember::bytes).sum();
+        if self.is_dead() {
+            0
+        } else {
+            1024 + self.member_bytes().max(stored_bytes) + self.stored.offset_bytes
+        }
     }
 
-    fn check_capacity(&self, cx: Context, additional: usize) -> Result<(), Code> {
-        (additional <= cx.available_bytes && self.member_bytes() + additional <= MEMBER_BYTES_MAX)
+    fn check_capacity(&self, cx: Context, additional_bytes: usize) -> Result<(), Code> {
+        (additional_bytes <= cx.available_bytes && self.member_bytes() + additional_bytes <= MEMBER_BYTES_MAX)
             .then_some(())
             .ok_or(Code::GROUP_MAX_SIZE_REACHED)
     }
 
+    /// Applies a record to the stored state, and queues it for the log.
     pub(crate) fn write(&mut self, record: GroupRecord) {
         self.unwritten.push(record.clone());
         self.stored.apply(record);
     }
 
     pub(crate) fn write_membership(&mut self, cx: Context) {
-        let members = self.members.iter().map(|(id, it)| (id.clone(), it.info.clone())).collect();
+        let members = self.members.iter().map(|(id, member)| (id.clone(), member.info.clone())).collect();
         self.write(GroupRecord::Membership(Membership {
             members,
             time_ms: cx.wall_ms,
@@ -166,7 +177,7 @@ impl Group {
     /// Returns the member ID that currently holds a static instance ID.
     fn static_member_id(&self, instance: Option<&str>) -> Option<&String> {
         instance?;
-        self.members.iter().find(|(_, it)| it.info.instance.as_deref() == instance).map(|(id, _)| id)
+        self.members.iter().find(|(_, member)| member.info.instance.as_deref() == instance).map(|(id, _)| id)
     }
 
     fn member(&mut self, id: &str, instance: Option<&str>) -> Result<&mut Member, Code> {
@@ -211,6 +222,8 @@ impl Group {
         instance: Option<&str>,
         generation: i32,
     ) -> Result<(), Code> {
+        // A consumer that assigns its partitions manually commits without a generation, which only an empty group
+        // accepts.
         if generation < 0 && self.is_empty() {
             return Ok(());
         }
@@ -230,6 +243,8 @@ impl Group {
         delay: Duration,
     ) -> Result<ResponseReceiver<join_group::Response>, Code> {
         let JoinRequest { id, is_new, requires_member_id, protocol_type, mut info } = request;
+        // The member that this request replaces: the same member if it is rejoining, or the previous holder of its
+        // static instance ID.
         let existing_id = if is_new || self.pending_members.contains_key(&id) {
             self.static_member_id(info.instance.as_deref()).cloned()
         } else {
@@ -240,7 +255,7 @@ impl Group {
         let has_common_protocol = info
             .protocols
             .iter()
-            .any(|(name, _)| other_members().all(|(_, it)| it.info.metadata(name).is_some()));
+            .any(|(name, _)| other_members().all(|(_, member)| member.info.metadata(name).is_some()));
         if !has_common_protocol
             || protocol_type.is_empty()
             || !self.is_empty() && protocol_type != self.current.protocol_type
@@ -254,11 +269,14 @@ impl Group {
         }
         self.pending_members.remove(&id);
         let previous = existing_id.as_ref().map(|id| &self.members[id].info);
-        info.assignment = previous.map(|it| it.assignment.clone()).unwrap_or_default();
+        info.assignment = previous.map(|previous| previous.assignment.clone()).unwrap_or_default();
         self.check_capacity(cx, info.bytes().saturating_sub(previous.map_or(0, StoredMember::bytes)))?;
 
         let (was_empty, replaces_static_member) =
             (self.is_empty(), existing_id.as_ref().is_some_and(|existing_id| *existing_id != id));
+        // A known member rejoins without a rebalance if its subscription is unchanged. The exceptions are the leader of
+        // a stable group, which rejoins to request a new assignment, and a static member whose old ID may be in the
+        // assignment that the leader is computing.
         let keeps_generation = previous.is_some_and(|previous| match self.phase {
             Phase::Stable if replaces_static_member => {
                 info.metadata(&self.current.protocol).is_some() && info.topics() == previous.topics()
@@ -321,14 +339,16 @@ impl Group {
     }
 
     fn rebalance_deadline(&self, cx: Context) -> Monotonic {
-        cx.now.after(millis(self.members.values().map(|it| it.info.rebalance_timeout_ms).max().unwrap_or(0)))
+        cx.now.after(millis(
+            self.members.values().map(|member| member.info.rebalance_timeout_ms).max().unwrap_or(0),
+        ))
     }
 
     fn start_rebalance(&mut self, cx: Context) {
         if !matches!(self.phase, Phase::PreparingRebalance { .. }) {
             self.phase =
                 Phase::PreparingRebalance { not_before: cx.now, deadline: self.rebalance_deadline(cx) };
-            for member in self.members.values_mut().filter(|it| it.sync_waiter.is_some()) {
+            for member in self.members.values_mut().filter(|member| member.sync_waiter.is_some()) {
                 resolve(&mut member.sync_waiter, Err(Code::REBALANCE_IN_PROGRESS));
                 member.last_heartbeat = cx.now;
             }
@@ -339,26 +359,27 @@ impl Group {
     /// joined remains until its session expires.
     fn try_complete_join(&mut self, cx: Context) {
         let Phase::PreparingRebalance { not_before, deadline } = self.phase else { return };
-        let all_joined =
-            self.pending_members.is_empty() && self.members.values().all(|it| it.join_waiter.is_some());
+        let all_joined = self.pending_members.is_empty()
+            && self.members.values().all(|member| member.join_waiter.is_some());
         if !(all_joined && cx.now >= not_before || cx.now >= deadline || self.is_empty()) {
             return;
         }
-        self.members.retain(|_, it| it.join_waiter.is_some() || it.info.instance.is_some());
-        let joined = Vec::from_iter(
-            self.members.iter().filter(|(_, it)| it.join_waiter.is_some()).map(|(id, _)| id.clone()),
+        self.members.retain(|_, member| member.join_waiter.is_some() || member.info.instance.is_some());
+        let joined_ids = Vec::from_iter(
+            self.members.iter().filter(|(_, member)| member.join_waiter.is_some()).map(|(id, _)| id.clone()),
         );
-        if joined.is_empty() && !self.is_empty() {
+        // Only static members remain, and none has joined, so there is no member that could be the leader yet.
+        if joined_ids.is_empty() && !self.is_empty() {
             return;
         }
-        if !joined.contains(&self.current.leader) {
-            self.current.leader = joined.first().cloned().unwrap_or_default();
+        if !joined_ids.contains(&self.current.leader) {
+            self.current.leader = joined_ids.first().cloned().unwrap_or_default();
         }
         (self.current.generation, self.current.protocol) =
             (self.current.generation.checked_add(1).unwrap_or(1), self.elect_protocol());
         self.phase = Phase::CompletingRebalance { deadline: self.rebalance_deadline(cx) };
-        self.members.values_mut().for_each(|it| it.info.assignment = Vec::new());
-        joined.iter().for_each(|id| self.respond_to_join(cx, id));
+        self.members.values_mut().for_each(|member| member.info.assignment = Vec::new());
+        joined_ids.iter().for_each(|id| self.respond_to_join(cx, id));
         if self.is_empty() {
             self.phase = Phase::Stable;
             self.write_membership(cx);
@@ -368,14 +389,15 @@ impl Group {
     /// Selects the group's protocol (assignor). Each member votes for its most preferred protocol among those that all
     /// members support.
     fn elect_protocol(&self) -> String {
-        let members = || self.members.values().map(|it| &it.info);
-        let offered = members().take(1).flat_map(|it| &it.protocols).map(|(name, _)| name);
-        let common = Vec::from_iter(offered.filter(|name| members().all(|it| it.metadata(name).is_some())));
-        let votes =
-            Vec::from_iter(members().filter_map(|it| {
-                it.protocols.iter().map(|(name, _)| name).find(|name| common.contains(name))
-            }));
-        common
+        let members = || self.members.values().map(|member| &member.info);
+        let offered_protocols = members().take(1).flat_map(|info| &info.protocols).map(|(name, _)| name);
+        let common_protocols = Vec::from_iter(
+            offered_protocols.filter(|name| members().all(|info| info.metadata(name).is_some())),
+        );
+        let votes = Vec::from_iter(members().filter_map(|info| {
+            info.protocols.iter().map(|(name, _)| name).find(|name| common_protocols.contains(name))
+        }));
+        common_protocols
             .into_iter()
             .max_by_key(|name| votes.iter().filter(|vote| *vote == name).count())
             .cloned()
@@ -384,6 +406,7 @@ impl Group {
 
     fn respond_to_join(&mut self, cx: Context, id: &str) {
         let Membership { generation, protocol_type, protocol, leader, .. } = self.current.clone();
+        // Only the leader receives the list of members.
         let members = self.members.iter().take_while(|_| id == leader).map(|(id, Member { info, .. })| {
             join_group::Member {
                 id: id.clone(),
@@ -406,6 +429,8 @@ impl Group {
         }
     }
 
+    /// Handles SyncGroup. The leader's request carries the assignment, and all members get their responses once it has
+    /// arrived.
     pub(crate) fn sync(
         &mut self,
         cx: Context,
@@ -420,12 +445,12 @@ impl Group {
             return Err(Code::INCONSISTENT_GROUP_PROTOCOL);
         }
         if self.phase != Phase::Stable && request.member == self.current.leader {
-            self.check_capacity(cx, request.assignments.iter().map(|it| it.assignment.len()).sum())?;
-            for assigned in &request.assignments {
+            self.check_capacity(cx, request.assignments.iter().map(|entry| entry.assignment.len()).sum())?;
+            for entry in &request.assignments {
                 self.members
-                    .get_mut(&assigned.member)
+                    .get_mut(&entry.member)
                     .into_iter()
-                    .for_each(|it| it.info.assignment = assigned.assignment.to_vec());
+                    .for_each(|member| member.info.assignment = entry.assignment.to_vec());
             }
             self.phase = Phase::Stable;
             self.write_membership(cx);
@@ -434,8 +459,10 @@ impl Group {
             register_waiter(&mut self.member(&request.member, None)?.sync_waiter),
             sync_group::Response { protocol_type, protocol, ..Default::default() },
         );
-        for member in
-            self.members.values_mut().filter(|it| self.phase == Phase::Stable && it.sync_waiter.is_some())
+        for member in self
+            .members
+            .values_mut()
+            .filter(|member| self.phase == Phase::Stable && member.sync_waiter.is_some())
         {
             resolve(
                 &mut member.sync_waiter,
@@ -464,17 +491,18 @@ impl Group {
     /// Expires sessions and rebalance phases whose deadlines have passed. A member that is waiting for a response does
     /// not expire, because it cannot send heartbeats.
     pub(crate) fn tick(&mut self, cx: Context) {
-        let (count_before, sync_timed_out) = (
+        let (member_count_before, sync_timed_out) = (
             self.members.len(),
             matches!(self.phase, Phase::CompletingRebalance { deadline } if cx.now >= deadline),
         );
         self.pending_members.retain(|_, expires_at| cx.now < *expires_at);
-        self.members.retain(|_, it| {
-            it.join_waiter.is_some()
-                || it.sync_waiter.is_some()
-                || !sync_timed_out && cx.now.since(it.last_heartbeat) < millis(it.info.session_timeout_ms)
+        self.members.retain(|_, member| {
+            member.join_waiter.is_some()
+                || member.sync_waiter.is_some()
+                || !sync_timed_out
+                    && cx.now.since(member.last_heartbeat) < millis(member.info.session_timeout_ms)
         });
-        if self.members.len() < count_before {
+        if self.members.len() < member_count_before {
             self.start_rebalance(cx);
         }
         self.try_complete_join(cx);
@@ -482,8 +510,10 @@ impl Group {
 
     /// Returns the topics that the members subscribe to, or `None` if the members are not consumers.
     pub(crate) fn subscriptions(&self) -> Option<Vec<String>> {
-        let per_member =
-            self.members.values().map(|it| it.info.topics().filter(|_| self.protocol_type() == "consumer"));
+        let per_member = self
+            .members
+            .values()
+            .map(|member| member.info.topics().filter(|_| self.protocol_type() == "consumer"));
         Some(per_member.collect::<Option<Vec<_>>>()?.concat())
     }
 

@@ -21,20 +21,26 @@ use tidelog::writes::WriterOptions;
 use tidelog::{Error, LocalReplica, Offset, Writer};
 use tidelog_types::{Generation, LogName, PrincipalId};
 
+/// The interval at which a coordinator expires sessions, and at which a node checks which partitions it leads.
 const TICK: Duration = Duration::from_millis(100);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum total size of a coordinator's groups. A client with a certificate may use no more than it leaves free.
+/// The maximum total size of a coordinator's groups. The groups of a client with a certificate may use no more than the
+/// memory that remains free, so that one client cannot use all of it.
 const BYTES_MAX: usize = 32 << 20;
-/// The live records are rewritten when the log has grown by this many records plus the number of live ones, or by
+/// The log is not compacted by key. Instead, the live records are appended again and the older records are trimmed.
+/// This rewrite happens when the obsolete records outnumber the live records by this many, or when the log has grown by
 /// `BYTES_MAX` bytes.
 const REWRITE_AFTER_RECORDS: u64 = 16 << 10;
-/// How long an empty group without offsets is retained. This is also the longest interval between sweeps for expired
-/// offsets.
+/// How long an empty group without offsets is retained. This is also the longest interval between two *sweeps*, the
+/// scans of all groups for expired offsets.
 const EMPTY_RETENTION_MS: u64 = 600_000;
 
+/// The loaded coordinator, if any, for each partition of `__consumer_offsets`.
 #[derive(Default)]
 pub(crate) struct Coordinators([Mutex<Weak<Coordinator>>; PARTITIONS as usize]);
 
+/// Returns the local replica of a partition of `__consumer_offsets` and its generation (Raft term), if the replica is
+/// the leader and the log is not being restored from a backup.
 fn leader_replica(node: &LocalNode, index: u32) -> Option<(LocalReplica, Generation)> {
     let id = node
         .catalog()
@@ -47,8 +53,9 @@ fn leader_replica(node: &LocalNode, index: u32) -> Option<(LocalReplica, Generat
 
 impl Coordinators {
     pub(crate) fn for_partition(&self, node: &LocalNode, index: u32) -> Result<Arc<Coordinator>, Code> {
-        let loaded = lock(&self.0[index as usize]).upgrade().filter(|it| it.is_active());
-        loaded.ok_or_else(|| {
+        let active_coordinator =
+            lock(&self.0[index as usize]).upgrade().filter(|coordinator| coordinator.is_active());
+        active_coordinator.ok_or_else(|| {
             leader_replica(node, index).map_or(Code::NOT_COORDINATOR, |_| Code::COORDINATOR_LOADING)
         })
     }
@@ -65,6 +72,7 @@ impl Coordinators {
         }
     }
 
+    /// Loads and runs a coordinator for each partition whenever this node leads it. Never returns.
     pub(crate) async fn run(&self, node: &LocalNode) {
         let run = async |(index, slot)| loop {
             node.time.sleep(TICK).await;
@@ -89,13 +97,15 @@ impl Coordinators {
 
 pub(crate) struct Coordinator {
     replica: LocalReplica,
+    /// The generation (Raft term) in which the coordinator was loaded, not a consumer group's generation.
     generation: Generation,
+    /// The groups, or `None` once the coordinator has failed or lost its leadership.
     table: Mutex<Option<GroupTable>>,
 }
 
 struct GroupTable {
     groups: BTreeMap<String, Group>,
-    /// The bytes that the groups use, by owner.
+    /// The bytes that the groups use, by the client that created them.
     usage: BTreeMap<PrincipalId, usize>,
     log: GroupLog,
 }
@@ -113,6 +123,7 @@ impl GroupLog {
     fn append(&mut self, group: &str, records: &mut dyn Iterator<Item = GroupRecord>) -> Result<(), Error> {
         for record in records.map(|record| record.encode(group)) {
             (self.end, self.appended_bytes) = (self.end.next(), self.appended_bytes + record.len());
+            // The result of the append is not awaited here, because `flush` reports any failure.
             drop(self.writer.try_send(record)?);
         }
         Ok(())
@@ -155,6 +166,7 @@ impl Coordinator {
             .or(Err(Code::NOT_COORDINATOR))
     }
 
+    /// Runs the periodic work until the coordinator is deactivated: expires sessions and offsets, and shrinks the log.
     async fn serve(&self, node: &LocalNode) -> Result<(), Code> {
         let mut last_sweep_ms = node.time.wall_ms();
         while self.is_active() {
@@ -178,9 +190,9 @@ impl Coordinator {
                 table.rewrite()
             })?;
             self.flush().await?;
-            if let Some(before) = trim_before {
+            if let Some(first_kept_offset) = trim_before {
                 // The result is ignored, because a backup may be holding the records. The next trim then removes them.
-                drop(self.with_table(|table| Ok(table.log.writer.trim(before)))?);
+                drop(self.with_table(|table| Ok(table.log.writer.trim(first_kept_offset)))?);
             }
             node.time.sleep(TICK).await;
         }
@@ -221,14 +233,14 @@ impl Coordinator {
     /// Confirms that the state read so far is durable, and that no other coordinator has acquired the writer.
     pub(crate) async fn confirm(&self, node: &LocalNode) -> Result<(), Code> {
         self.flush().await?;
-        let token = node
+        let current_token = node
             .with_timeout(WRITE_TIMEOUT, self.replica.describe())
             .await
             .and_then(Result::ok)
             .ok_or(Code::NOT_COORDINATOR)?
             .writer_token;
         self.with_table(|table| {
-            (table.log.writer.fence().map(|it| it.token) == token)
+            (table.log.writer.fence().map(|fence| fence.token) == current_token)
                 .then_some(())
                 .ok_or(tidelog::RequestError::FenceRequired.into())
         })
@@ -248,15 +260,18 @@ impl GroupTable {
             stored.membership.owner = principal;
             Group::new(stored, node.now())
         });
-        let (owner, old_bytes, free) = (
+        let (owner, old_bytes, free_bytes) = (
             group.stored.membership.owner,
             group.bytes(),
             BYTES_MAX.saturating_sub(self.usage.values().sum()),
         );
-        let used = self.usage.entry(owner).or_default();
-        let available_bytes = if owner == PrincipalId::NONE { free } else { free.saturating_sub(*used) / 2 };
+        let owner_bytes = self.usage.entry(owner).or_default();
+        // Growing by half of the difference makes the owner's usage equal to the memory that remains free. Plaintext
+        // clients have no identity, so they have no such limit.
+        let available_bytes =
+            if owner == PrincipalId::NONE { free_bytes } else { free_bytes.saturating_sub(*owner_bytes) / 2 };
         f(group, Context { now: node.now(), wall_ms: node.time.wall_ms(), available_bytes });
-        *used = (*used + group.bytes()).saturating_sub(old_bytes);
+        *owner_bytes = (*owner_bytes + group.bytes()).saturating_sub(old_bytes);
         self.log.append(name, &mut std::mem::take(&mut group.unwritten).into_iter())?;
         if group.is_dead() {
             self.groups.remove(name);
@@ -278,8 +293,8 @@ impl GroupTable {
     /// Appends all live records again if the log is mostly garbage. Returns the offset of the first rewritten record,
     /// before which the log can be trimmed.
     fn rewrite(&mut self) -> Result<Option<Offset>, Error> {
-        let live: u64 = self.groups.values().map(|group| 1 + group.stored.offsets.len() as u64).sum();
-        if self.log.end.0 - self.log.start.0 < 2 * live + REWRITE_AFTER_RECORDS
+        let live_records: u64 = self.groups.values().map(|group| 1 + group.stored.offsets.len() as u64).sum();
+        if self.log.end.0 - self.log.start.0 < 2 * live_records + REWRITE_AFTER_RECORDS
             && self.log.appended_bytes < BYTES_MAX
         {
             return Ok(None);
@@ -296,20 +311,22 @@ impl GroupTable {
 /// Deletes the group if it has had no members and no commits for `retention`, and otherwise drops its offsets of
 /// deleted topics.
 fn expire(group: &mut Group, cx: Context, catalog: &Catalog, retention: Duration) {
-    let (age, stored) = (|time_ms| cx.wall_ms.saturating_sub(time_ms), &group.stored);
-    let last_used_ms = stored.offsets.values().map(|it| it.time_ms).fold(stored.membership.time_ms, u64::max);
+    let (age_ms, stored) = (|time_ms| cx.wall_ms.saturating_sub(time_ms), &group.stored);
+    let last_used_ms =
+        stored.offsets.values().map(|commit| commit.time_ms).fold(stored.membership.time_ms, u64::max);
     if group.is_empty()
-        && age(last_used_ms)
+        && age_ms(last_used_ms)
             >= if stored.offsets.is_empty() { EMPTY_RETENTION_MS } else { retention.as_millis() as u64 }
     {
         return group.delete();
     }
-    let orphans = stored.offsets.iter().filter(|((topic, _), commit)| {
+    // An offset is dropped only if an up-to-date catalog shows that its topic was deleted or recreated.
+    let orphaned_offsets = stored.offsets.iter().filter(|((topic, _), commit)| {
         catalog.is_fresh
-            && age(commit.time_ms) >= EMPTY_RETENTION_MS
+            && age_ms(commit.time_ms) >= EMPTY_RETENTION_MS
             && catalog.topic(topic).is_none_or(|log| log.topic_id() != commit.topic)
     });
-    Vec::from_iter(orphans.map(|(key, _)| GroupRecord::Offset(key.clone(), None)))
+    Vec::from_iter(orphaned_offsets.map(|(key, _)| GroupRecord::Offset(key.clone(), None)))
         .into_iter()
         .for_each(|record| group.write(record));
 }

@@ -27,7 +27,9 @@ pub(crate) type TopicPartition = (String, i32);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum GroupRecord {
     Membership(Membership),
+    /// A committed offset, or its deletion if the commit is `None`.
     Offset(TopicPartition, Option<Commit>),
+    /// The deletion of the group, with all its offsets.
     Deleted,
 }
 
@@ -42,7 +44,7 @@ impl GroupRecord {
 pub struct Commit {
     /// The topic's ID, so that a recreated topic with the same name does not inherit the offset.
     pub topic: u128,
-    /// The log's ID. Unlike the topic's ID, it changes in a restore.
+    /// The ID of the log that stores the topic. Unlike the topic's ID, it changes in a restore from a backup.
     pub log: LogId,
     /// The offset of the next record to consume.
     pub offset: i64,
@@ -109,10 +111,12 @@ impl StoredMember {
         decode_first_field(&self.assignment).unwrap_or_default()
     }
 
+    /// Returns the member's subscription for an assignor, or `None` if the member does not support that assignor.
     pub(crate) fn metadata(&self, protocol: &str) -> Option<&[u8]> {
-        self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, it)| &it[..])
+        self.protocols.iter().find(|(name, _)| name == protocol).map(|(_, metadata)| &metadata[..])
     }
 
+    /// Returns the topics in the subscription of the member's preferred assignor.
     pub(crate) fn topics(&self) -> Option<Vec<String>> {
         decode_first_field(&self.protocols.first()?.1)
     }
@@ -121,6 +125,7 @@ impl StoredMember {
     pub(crate) fn bytes(&self) -> usize {
         let protocols: usize =
             self.protocols.iter().map(|(name, metadata)| 48 + name.len() + metadata.len()).sum();
+        // The instance ID and the client ID count twice, because the member ID starts with one of them.
         128 + 2 * (self.instance.as_ref().map_or(0, String::len) + self.client_id.len())
             + protocols
             + self.assignment.len()
@@ -139,9 +144,11 @@ pub struct StoredGroup {
     pub membership: Membership,
     /// The committed offsets, by topic and partition.
     pub offsets: BTreeMap<(String, i32), Commit>,
+    /// The sum of `commit_bytes` over `offsets`.
     pub(crate) offset_bytes: usize,
 }
 
+/// Estimates the memory for a committed offset, including a fixed overhead.
 pub(crate) fn commit_bytes(topic: &str, commit: &Commit) -> usize {
     128 + topic.len() + commit.metadata.len()
 }
@@ -151,14 +158,16 @@ impl StoredGroup {
         match record {
             GroupRecord::Membership(membership) => self.membership = membership,
             GroupRecord::Offset(key, commit) => {
-                self.offset_bytes -= self.offsets.remove(&key).map_or(0, |it| commit_bytes(&key.0, &it));
-                self.offset_bytes += commit.as_ref().map_or(0, |it| commit_bytes(&key.0, it));
+                self.offset_bytes -=
+                    self.offsets.remove(&key).map_or(0, |commit| commit_bytes(&key.0, &commit));
+                self.offset_bytes += commit.as_ref().map_or(0, |commit| commit_bytes(&key.0, commit));
                 self.offsets.extend(commit.map(|commit| (key, commit)));
             }
             GroupRecord::Deleted => *self = StoredGroup::default(),
         }
     }
 
+    /// Returns the live records, from which this state can be rebuilt.
     pub(super) fn records(&self) -> impl Iterator<Item = GroupRecord> {
         let offsets =
             self.offsets.iter().map(|(key, commit)| GroupRecord::Offset(key.clone(), Some(commit.clone())));

@@ -14,6 +14,8 @@ use tidelog_net::internal::Pool;
 /// Kafka's default of `offset.metadata.max.bytes`.
 const METADATA_BYTES_MAX: usize = 4096;
 
+/// Looks up the topic of a partition that the client may read. If the topic may only be missing because the local
+/// metadata is stale, the error is `COORDINATOR_LOADING`, which clients retry in a group request.
 fn readable_topic<'c>(
     client: &Client<'_>,
     catalog: &'c Catalog,
@@ -26,13 +28,14 @@ fn readable_topic<'c>(
     }
 }
 
+/// Handles OffsetCommit. It responds once the offsets are durable.
 pub(crate) async fn store(client: &Client<'_>, request: offset_commit::Request) -> offset_commit::Response {
     let store = async {
         let handle = GroupHandle::open(client, &request.group, WRITE_GROUP).await?;
         let catalog = client
             .gateway
             .node
-            .catalog_with(flatten(&request.topics).map(|(name, it)| (name, it.index)))
+            .catalog_with(flatten(&request.topics).map(|(name, partition)| (name, partition.index)))
             .await;
         let codes = handle.with_group(|group, cx| {
             group.validate_commit(cx, &request.member, request.instance.as_deref(), request.generation)?;
@@ -53,17 +56,21 @@ pub(crate) async fn store(client: &Client<'_>, request: offset_commit::Request) 
                     metadata,
                     time_ms: cx.wall_ms,
                 };
-                let freed = group.stored.offsets.get(&key).map_or(0, |it| commit_bytes(name, it));
+                let freed_bytes =
+                    group.stored.offsets.get(&key).map_or(0, |replaced| commit_bytes(name, replaced));
                 if !seen.insert((name, requested.index)) {
                     return Err(Code::INVALID_REQUEST);
                 } else if commit.metadata.len() > METADATA_BYTES_MAX {
                     return Err(Code::OFFSET_METADATA_TOO_LARGE);
-                } else if group.stored.offset_bytes + commit_bytes(name, &commit) > offset_bytes_max + freed {
+                } else if group.stored.offset_bytes + commit_bytes(name, &commit)
+                    > offset_bytes_max + freed_bytes
+                {
                     return Err(Code::INVALID_COMMIT_OFFSET_SIZE);
                 }
                 group.write(GroupRecord::Offset(key, Some(commit)));
                 Ok(())
             }));
+            // This commit has created the group. The membership record stores the group's owner.
             if is_new && !group.is_dead() {
                 group.write_membership(cx);
             }
@@ -72,13 +79,13 @@ pub(crate) async fn store(client: &Client<'_>, request: offset_commit::Request) 
         handle.coordinator.flush().await.map(|()| codes)
     };
     let codes = store.await.unwrap_or_else(|code| flatten(&request.topics).map(|_| Err(code)).collect());
-    let responses = flatten(&request.topics).zip(codes).map(|((_, it), code)| offset_commit::CommitResult {
-        index: it.index,
-        code: code.err().unwrap_or_default(),
+    let responses = flatten(&request.topics).zip(codes).map(|((_, partition), code)| {
+        offset_commit::CommitResult { index: partition.index, code: code.err().unwrap_or_default() }
     });
     offset_commit::Response { topics: regroup(&request.topics, responses), throttle_ms: 0 }
 }
 
+/// Handles OffsetFetch. A request without topics returns all offsets that the client may see.
 pub(crate) async fn fetch(client: &Client<'_>, request: offset_fetch::Request) -> offset_fetch::Response {
     let result = committed_offsets(client, &request).await;
     let (code, mut commits) =
@@ -88,7 +95,7 @@ pub(crate) async fn fetch(client: &Client<'_>, request: offset_fetch::Request) -
             commits.keys().filter(|(name, _)| client.has_permission(DESCRIBE_TOPIC, Some(name))),
         );
         keys.chunk_by(|previous, next| previous.0 == next.0)
-            .map(|keys| Topic { name: keys[0].0.clone(), partitions: keys.iter().map(|it| it.1).collect() })
+            .map(|keys| Topic { name: keys[0].0.clone(), partitions: keys.iter().map(|key| key.1).collect() })
             .collect()
     });
     let responses = topics.into_iter().map(|topic| {
@@ -100,7 +107,8 @@ pub(crate) async fn fetch(client: &Client<'_>, request: offset_fetch::Request) -
             let commit = commits
                 .get_mut(&key)
                 .filter(|_| code == Code::NONE)
-                .map(|it| (it.offset, it.leader_epoch, std::mem::take(&mut it.metadata)));
+                .map(|commit| (commit.offset, commit.leader_epoch, std::mem::take(&mut commit.metadata)));
+            // An offset of -1 means that none is committed.
             let (offset, leader_epoch, metadata) = commit.unwrap_or((-1, -1, String::new()));
             offset_fetch::CommittedOffset { index, offset, leader_epoch, metadata, code }
         })
@@ -117,23 +125,23 @@ async fn committed_offsets(
         (&client.gateway.node, GroupHandle::open(client, &request.group, DESCRIBE_GROUP).await?);
     let mut memory = client.new_reservation(Pool::Responses);
     memory.grow(handle.with_group(|group, _| Ok(group.stored.offset_bytes))?).await;
-    let requested = request
+    let requested_partitions = request
         .topics
         .as_deref()
         .map(|topics| BTreeSet::from_iter(flatten(topics).map(|(name, index)| (name, *index))));
     let mut commits = handle.with_group(|group, _| {
-        let matching =
-            group.stored.offsets.iter().filter(|((name, index), _)| {
-                requested.as_ref().is_none_or(|it| it.contains(&(name, *index)))
-            });
-        Ok(BTreeMap::from_iter(matching.map(|(key, commit)| (key.clone(), commit.clone()))))
+        let matching_offsets = group.stored.offsets.iter().filter(|((name, index), _)| {
+            requested_partitions.as_ref().is_none_or(|partitions| partitions.contains(&(name, *index)))
+        });
+        Ok(BTreeMap::from_iter(matching_offsets.map(|(key, commit)| (key.clone(), commit.clone()))))
     })?;
     handle.coordinator.confirm(node).await?;
-    let (catalog, count_before) = (node.fresh_catalog().await, commits.len());
+    let (catalog, commit_count_before) = (node.fresh_catalog().await, commits.len());
     commits.retain(|(name, index), commit| {
         catalog.partition(name, *index).is_some_and(|(log, _)| log.topic_id() == commit.topic)
     });
-    if commits.len() < count_before && !catalog.is_fresh {
+    // The topics may only be missing because the catalog is stale, so the client must retry.
+    if commits.len() < commit_count_before && !catalog.is_fresh {
         return Err(Code::COORDINATOR_LOADING);
     }
     for (key, commit) in &mut commits {
@@ -147,6 +155,7 @@ async fn committed_offsets(
     Ok(commits)
 }
 
+/// Handles OffsetDelete.
 pub(crate) async fn delete(client: &Client<'_>, request: offset_delete::Request) -> offset_delete::Response {
     let delete = async {
         let (handle, catalog) = (
@@ -158,11 +167,11 @@ pub(crate) async fn delete(client: &Client<'_>, request: offset_delete::Request)
             if group.is_dead() {
                 return Err(Code::GROUP_ID_NOT_FOUND);
             }
-            let subscribed = BTreeSet::from_iter(group.subscriptions().ok_or(Code::NON_EMPTY_GROUP)?);
+            let subscribed_topics = BTreeSet::from_iter(group.subscriptions().ok_or(Code::NON_EMPTY_GROUP)?);
             let responses = flatten(&request.topics).map(|(name, &index)| {
                 let code = readable_topic(client, &catalog, name, index)
                     .err()
-                    .or(subscribed.contains(name).then_some(Code::GROUP_SUBSCRIBED_TO_TOPIC));
+                    .or(subscribed_topics.contains(name).then_some(Code::GROUP_SUBSCRIBED_TO_TOPIC));
                 if code.is_none() && group.stored.offsets.contains_key(&(name.into(), index)) {
                     group.write(GroupRecord::Offset((name.into(), index), None));
                 }

@@ -32,6 +32,7 @@ const NAME_BYTES_MAX: usize = 512;
 const PROTOCOLS_MAX: usize = 16;
 /// The maximum number of members that one LeaveGroup request removes, because each costs a scan of the group.
 const LEAVING_MEMBERS_MAX: usize = 4096;
+/// The timeout for creating `__consumer_offsets`.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client's authorized access to one group at its coordinator.
@@ -77,14 +78,16 @@ pub(crate) async fn find_coordinator(
 ) -> m::find_coordinator::Response {
     let gateway = client.gateway;
     let find = async {
+        // Key type 0 is a consumer group, and 1 is a transactional ID.
         if request.key_type != 0 {
             return Err(Code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED
                 .with_message("Tidelog has no transactions: leave transactional.id out"));
         }
         client.require(DESCRIBE_GROUP, &request.key)?;
         if gateway.node.catalog().topic(LogName::GROUPS).is_none() {
-            // The offsets topic is created on first use, because a restore needs a cluster without logs. Its cleanup
-            // policy prevents anyone from setting a retention.
+            // The offsets topic is created on first use, because a restore from a backup needs a cluster without logs.
+            // Its cleanup policy prevents anyone from setting a retention. `require_fence` rejects appends that do not
+            // come from the coordinator that holds the partition's writer.
             let spec = LogSpec {
                 partitions: PARTITIONS,
                 replicas: None,
@@ -99,10 +102,11 @@ pub(crate) async fn find_coordinator(
                 placement_nodes: Default::default(),
                 properties,
             };
-            let created =
+            let create_result =
                 gateway.node.cluster.clone().within(CREATE_TIMEOUT).execute_log_command(command).await;
+            // A failure does not matter if the topic exists now, because another broker may have created it.
             if gateway.node.fresh_catalog().await.topic(LogName::GROUPS).is_none() {
-                created.map_err(|error| Code::COORDINATOR_NOT_AVAILABLE.with_message(error))?;
+                create_result.map_err(|error| Code::COORDINATOR_NOT_AVAILABLE.with_message(error))?;
             }
         }
         let catalog = gateway.node.catalog();
@@ -144,7 +148,7 @@ pub(crate) async fn join(
         member.clone()
     };
     let join = async {
-        let group = GroupHandle::open(client, &group, WRITE_GROUP).await?;
+        let handle = GroupHandle::open(client, &group, WRITE_GROUP).await?;
         if !SESSION_TIMEOUT_RANGE_MS.contains(&session_timeout_ms) {
             return Err(Code::INVALID_SESSION_TIMEOUT);
         } else if protocols.len() > PROTOCOLS_MAX || protocol_type.len() > NAME_BYTES_MAX {
@@ -155,24 +159,28 @@ pub(crate) async fn join(
             client_id: client_id.into(),
             host: client.remote.ip().to_string(),
             session_timeout_ms,
+            // Version 0 has no rebalance timeout.
             rebalance_timeout_ms: if rebalance_timeout_ms < 0 {
                 session_timeout_ms
             } else {
                 rebalance_timeout_ms
             },
-            protocols: protocols.into_iter().map(|it| (it.name, it.metadata.to_vec())).collect(),
+            protocols: protocols
+                .into_iter()
+                .map(|protocol| (protocol.name, protocol.metadata.to_vec()))
+                .collect(),
             assignment: Vec::new(),
         };
         let join_request =
             JoinRequest { id: id.clone(), is_new, requires_member_id: version >= 4, protocol_type, info };
-        group
-            .await_durable(group.with_group(|group, cx| {
+        handle
+            .await_durable(handle.with_group(|group, cx| {
                 group.join(cx, join_request, client.gateway.node.options.rebalance_delay)
             })?)
             .await
     };
-    let joined = join.await;
-    joined.unwrap_or_else(|code| join_group::Response {
+    let join_result = join.await;
+    join_result.unwrap_or_else(|code| join_group::Response {
         code,
         member: if code == Code::MEMBER_ID_REQUIRED { id } else { member },
         ..Default::default()
@@ -182,8 +190,8 @@ pub(crate) async fn join(
 pub(crate) async fn sync(client: &Client<'_>, request: sync_group::Request) -> sync_group::Response {
     let sync = async {
         let name = request.group.clone();
-        let group = GroupHandle::open(client, &name, WRITE_GROUP).await?;
-        group.await_durable(group.with_group(move |group, cx| group.sync(cx, &request))?).await
+        let handle = GroupHandle::open(client, &name, WRITE_GROUP).await?;
+        handle.await_durable(handle.with_group(move |group, cx| group.sync(cx, &request))?).await
     };
     // Clients do not expect `COORDINATOR_LOADING` in a SyncGroup response.
     let map_code = |code| if code == Code::COORDINATOR_LOADING { Code::REBALANCE_IN_PROGRESS } else { code };
@@ -191,9 +199,9 @@ pub(crate) async fn sync(client: &Client<'_>, request: sync_group::Request) -> s
 }
 
 pub(crate) async fn heartbeat(client: &Client<'_>, request: m::heartbeat::Request) -> m::heartbeat::Response {
-    let group = GroupHandle::open(client, &request.group, WRITE_GROUP).await;
-    let result = group.and_then(|it| {
-        it.with_group(|group, cx| {
+    let handle = GroupHandle::open(client, &request.group, WRITE_GROUP).await;
+    let result = handle.and_then(|handle| {
+        handle.with_group(|group, cx| {
             group.heartbeat(cx, &request.member, request.instance.as_deref(), request.generation)
         })
     });
@@ -210,6 +218,7 @@ pub(crate) async fn leave(
     version: i16,
 ) -> leave_group::Response {
     let leave = |group: &mut Group, cx| {
+        // Before version 3, a request names one member instead of a list.
         if version < 3 {
             group.leave(cx, &request.member, None)?;
         } else if request.members.len() > LEAVING_MEMBERS_MAX {
@@ -225,7 +234,7 @@ pub(crate) async fn leave(
     };
     match GroupHandle::open(client, &request.group, WRITE_GROUP)
         .await
-        .and_then(|group| group.with_group(leave))
+        .and_then(|handle| handle.with_group(leave))
     {
         Ok(members) => leave_group::Response { members, ..Default::default() },
         Err(code) => leave_group::Response { code, ..Default::default() },
@@ -240,7 +249,7 @@ pub(crate) async fn describe(
     for name in request.groups.iter().filter(|name| seen.insert(*name)) {
         let result = GroupHandle::open(client, name, DESCRIBE_GROUP)
             .await
-            .and_then(|it| it.with_group(|group, _| Ok(group.describe())));
+            .and_then(|handle| handle.with_group(|group, _| Ok(group.describe())));
         let described =
             result.unwrap_or_else(|code| describe_groups::DescribedGroup { code, ..Default::default() });
         groups.push(describe_groups::DescribedGroup {
@@ -260,7 +269,7 @@ pub(crate) async fn describe(
 pub(crate) async fn list(client: &Client<'_>, request: list_groups::Request) -> list_groups::Response {
     let (mut response, states) = (
         list_groups::Response::default(),
-        BTreeSet::from_iter(request.states.iter().map(|it| it.to_lowercase())),
+        BTreeSet::from_iter(request.states.iter().map(|state| state.to_lowercase())),
     );
     for index in 0..PARTITIONS {
         let add = |name: &str, group: &Group| {
@@ -274,15 +283,15 @@ pub(crate) async fn list(client: &Client<'_>, request: list_groups::Request) -> 
             .gateway
             .coordinators
             .for_partition(&client.gateway.node, index)
-            .and_then(|it| it.for_each_group(add))
+            .and_then(|coordinator| coordinator.for_each_group(add))
             == Err(Code::COORDINATOR_LOADING)
         {
             response.code = Code::COORDINATOR_LOADING;
         }
     }
-    response.groups.retain(|it| {
-        client.has_permission(DESCRIBE_GROUP, Some(&it.group))
-            && (states.is_empty() || states.contains(&it.state.to_lowercase()))
+    response.groups.retain(|listed_group| {
+        client.has_permission(DESCRIBE_GROUP, Some(&listed_group.group))
+            && (states.is_empty() || states.contains(&listed_group.state.to_lowercase()))
     });
     response
 }
@@ -291,8 +300,8 @@ pub(crate) async fn delete(client: &Client<'_>, request: delete_groups::Request)
     let mut groups = Vec::new();
     for name in request.groups {
         let delete = async {
-            let group = GroupHandle::open(client, &name, WRITE_GROUP).await?;
-            group.with_group(|group, cx| {
+            let handle = GroupHandle::open(client, &name, WRITE_GROUP).await?;
+            handle.with_group(|group, cx| {
                 // A session may have expired since the last tick.
                 group.tick(cx);
                 if group.is_dead() {
@@ -301,7 +310,7 @@ pub(crate) async fn delete(client: &Client<'_>, request: delete_groups::Request)
                     group.is_empty().then(|| group.delete()).ok_or(Code::NON_EMPTY_GROUP)
                 }
             })?;
-            group.coordinator.flush().await
+            handle.coordinator.flush().await
         };
         let code = delete.await.err().unwrap_or_default();
         groups.push(delete_groups::GroupResult { code, group: name });

@@ -64,6 +64,7 @@ impl Code {
 
     /// Whether a producer retries its batch after this error.
     pub(crate) fn is_retriable(self) -> bool {
+        // `CORRUPT_MESSAGE` to `REQUEST_TIMED_OUT`, `NOT_ENOUGH_REPLICAS` and `STORAGE_ERROR`.
         matches!(self.0, 2..=7 | 19 | 56)
     }
 }
@@ -100,16 +101,20 @@ impl From<Error> for Code {
     fn from(error: Error) -> Code {
         use RequestError as E;
         match error {
-            // The batch may have been stored, and every other code would tell the producer that it was not.
+            // Unless the outcome is `NotDone`, the batch may have been stored, and every other code would tell the
+            // producer that it was not.
             _ if error.outcome() != Outcome::NotDone => Code::REQUEST_TIMED_OUT,
             Error::Rejected(rejection) => match rejection {
                 E::Busy { reason: BusyReason::DiskFull, .. }
                 | E::Unavailable { reason: UnavailableReason::Unreadable, .. } => Code::STORAGE_ERROR,
+                // The partition cannot track another idempotent producer now. Producers retry after this code.
                 E::SessionsFull { .. } => Code::NOT_ENOUGH_REPLICAS,
                 E::Truncated { .. } | E::BeyondEnd { .. } => Code::OFFSET_OUT_OF_RANGE,
                 E::TooLarge { .. } => Code::MESSAGE_TOO_LARGE,
                 E::SequenceGap { .. } => Code::OUT_OF_ORDER_SEQUENCE,
+                // A later epoch of the producer has fenced this one.
                 E::TokenTooOld { .. } => Code::INVALID_PRODUCER_EPOCH,
+                // A cursor (a named read position) protects the records from being trimmed until it advances.
                 E::HeldByCursor { .. } => Code::REQUEST_TIMED_OUT,
                 E::Sealed { .. }
                 | E::FenceRequired
@@ -118,9 +123,9 @@ impl From<Error> for Code {
                 | E::Invalid { .. } => Code::POLICY_VIOLATION,
                 _ => Code::NOT_LEADER,
             },
-            // `LogDeleted` and `NotFound` refer to a log ID, which the gateway may have taken from an outdated catalog.
-            // The topic may have been recreated, so these errors get retriable codes, and the retry looks up the name
-            // again.
+            // Only a failed lookup by name means that the topic is unknown. `LogDeleted` and `NotFound` refer to a log
+            // ID, which the gateway may have taken from outdated metadata. The topic may have been recreated, so those
+            // two errors fall through to the retriable default codes, and the retry looks up the name again.
             Error::NoSuchLog { .. } => Code::UNKNOWN_TOPIC_OR_PARTITION,
             Error::InvalidName(_) | Error::Log(LogRejection::BadName(_)) => Code::INVALID_TOPIC,
             Error::Log(LogRejection::Exists { .. } | LogRejection::Deleting { .. }) => {

@@ -16,6 +16,7 @@ impl Wire for Absent {
     fn write(&self, _: &mut Encoder) {}
 }
 
+/// Expands to the given value, or to `Default::default()` if there is none.
 macro_rules! or_default {
     () => {
         Default::default()
@@ -25,9 +26,11 @@ macro_rules! or_default {
     };
 }
 
+/// Generates a module for each API, with its message structs and their encodings. An API is declared as `name = API
+/// key, versions <supported>, flexible from <first version with compact lengths and tagged fields>`.
 macro_rules! messages {
     ($($api:ident = $key:literal, versions $versions:expr, flexible from $flexible:literal {
-        $($name:ident { $($field:ident: $type:ty $([$within:pat])? $(= $default:expr)?,)* })*
+        $($name:ident { $($field:ident: $type:ty $([$field_versions:pat])? $(= $default:expr)?,)* })*
     })*) => {
         pub const APIS: &[Api] = &[$($api::Request::API),*];
 
@@ -57,7 +60,7 @@ macro_rules! messages {
                     #[inline]
                     fn read(input: &mut Decoder) -> Option<$name> {
                         let mut message = $name::default();
-                        $(if true $(&& matches!(input.version, $within))? {
+                        $(if true $(&& matches!(input.version, $field_versions))? {
                             message.$field = Wire::read(input)?;
                         })*
                         input.skip_tags().map(|()| message)
@@ -65,7 +68,7 @@ macro_rules! messages {
 
                     #[inline]
                     fn write(&self, out: &mut Encoder) {
-                        $(if true $(&& matches!(out.version, $within))? {
+                        $(if true $(&& matches!(out.version, $field_versions))? {
                             self.$field.write(out);
                         })*
                         out.write_empty_tags();

@@ -10,7 +10,8 @@ pub(crate) use code::Rejection;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::ops::RangeInclusive;
 
-/// The maximum total number of array elements in one message. The largest cluster has a quarter as many partitions.
+/// The maximum total number of array elements in one message. It is four times the number of partitions of the
+/// largest cluster, so that a request can name all of them.
 const ELEMENTS_MAX: usize = 1 << 18;
 /// Byte strings of at least this length are sent without being copied.
 const ZERO_COPY_BYTES_MIN: usize = 4096;
@@ -53,7 +54,8 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Creates a decoder that starts with the fixed-width fields of a header.
+    /// Creates a decoder for a message that starts with a header. Lengths have a fixed width until [`Self::body`] sets
+    /// the version.
     pub fn new(remaining: Bytes) -> Decoder {
         Decoder { remaining, version: 0, is_flexible: false, elements: 0 }
     }
@@ -90,11 +92,13 @@ impl Decoder {
         })
     }
 
+    /// Counts decoded elements. Returns `None` if the message has too many.
     fn count_elements(&mut self, elements: usize) -> Option<()> {
         self.elements += elements;
         (self.elements <= ELEMENTS_MAX).then_some(())
     }
 
+    /// Skips the tagged fields that end each struct in a flexible version. The gateway uses none of them.
     fn skip_tags(&mut self) -> Option<()> {
         for _ in 0..if self.is_flexible { self.varint()? } else { 0 } {
             let (_tag, length) = (self.varint()?, self.varint()?);
@@ -129,6 +133,8 @@ impl Encoder {
         self.chunks
     }
 
+    /// Writes a length, or null for `None`. A flexible version stores the length plus one as a varint, and any other
+    /// version stores the length in `width` bytes.
     fn length(&mut self, length: Option<usize>, width: usize) {
         let length = length.map_or(-1, |length| length as i64);
         if self.is_flexible {
@@ -218,6 +224,7 @@ impl LengthPrefixed for String {
         str::from_utf8(&input.take(length)?).ok().map(String::from)
     }
     fn write_with_length(&self, out: &mut Encoder) {
+        // A longer string is truncated, because its length must fit into an `i16`.
         let text = &self[..self.floor_char_boundary(i16::MAX as usize)];
         out.length(Some(text.len()), Self::WIDTH);
         out.current_chunk.put_slice(text.as_bytes());

@@ -9,6 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use tidelog::NodeId;
 
+/// Returns the factor by which `TIDELOG_TEST_ROUNDS` lengthens the randomized tests. The default is 1.
 pub(crate) fn rounds() -> u64 {
     std::env::var("TIDELOG_TEST_ROUNDS").map_or(1, |it| it.parse().unwrap())
 }
@@ -19,6 +20,7 @@ impl Random {
     pub(crate) fn new(seed: u64) -> Random {
         Random(Xoshiro256PlusPlus::seed_from_u64(seed))
     }
+    /// Returns a random number in `0..bound`.
     pub(crate) fn below(&mut self, bound: usize) -> usize {
         self.0.next_u32() as usize % bound
     }
@@ -27,15 +29,19 @@ impl Random {
 /// The state that the test's clients share: what they have produced, consumed and committed.
 #[derive(Default)]
 struct History {
+    /// The values that the producers got acknowledgements for, by offset.
     acknowledged: RefCell<BTreeMap<i64, String>>,
+    /// The values that the consumers have fetched, by offset.
     consumed: RefCell<BTreeMap<i64, String>>,
-    committed: Cell<i64>,
+    /// The highest offset that the consumer group has committed.
+    committed_offset: Cell<i64>,
     active_producers: Cell<usize>,
     should_stop: Cell<bool>,
 }
 
 /// Runs an idempotent producer that keeps five batches in flight, and resends all five after any failure.
 async fn produce(net: &Network, history: &History, producer: i64) {
+    // There is no broker 0, so the first attempt fails and the producer looks up the leader.
     let (mut connection, mut next_sequence, mut last_offset) = (net.connect(0), 0, -1);
     while !history.should_stop.get() {
         let (values, mut offsets) = (
@@ -47,7 +53,8 @@ async fn produce(net: &Network, history: &History, producer: i64) {
         while offsets.len() < 5 {
             offsets.clear();
             (next_sequence..).zip(&values).for_each(|(sequence, value)| {
-                connection.send(&produce_request(batch((producer, 0, sequence), &[value])))
+                let epoch = 0;
+                connection.send(&produce_request(batch((producer, epoch, sequence), &[value])))
             });
             for _ in 0..5 {
                 match connection.receive::<produce::Request>().await.map(produce_result) {
@@ -60,6 +67,7 @@ async fn produce(net: &Network, history: &History, producer: i64) {
                 connection = net.connect(net.leader().await);
             }
         }
+        // Offsets must increase strictly in the order in which the batches were produced.
         assert!(offsets.iter().all(|offset| std::mem::replace(&mut last_offset, *offset) < *offset));
         history.acknowledged.borrow_mut().extend(offsets.into_iter().zip(values));
         next_sequence += 5;
@@ -68,27 +76,35 @@ async fn produce(net: &Network, history: &History, producer: i64) {
     history.active_producers.update(|it| it - 1);
 }
 
-/// Runs a group member for one generation. Only the leader of the group consumes.
-async fn consume(net: &Network, history: &History, id: &mut String) -> Option<()> {
+/// Runs a group member for one generation of the group. Only the member that is the group's leader consumes. Returns
+/// `None` on any error, after which the caller rejoins the group.
+async fn consume(net: &Network, history: &History, member_id: &mut String) -> Option<()> {
     let coordinator = &mut net.connect(net.coordinator().await);
-    let joined = coordinator.call(&join_request(id, None)).await?;
-    *id = if joined.code == Code::UNKNOWN_MEMBER_ID { String::new() } else { joined.member.clone() };
-    let synced = coordinator.call(&sync_request(to_result(joined.code, &joined).ok()?)).await?;
-    assert_eq!(to_result(synced.code, synced.assignment).ok()?, *id);
-    let (known_committed, mut next_offset) =
-        (history.committed.get(), fetch_committed_offset(coordinator).await?.ok()?.max(0));
-    assert!(next_offset >= known_committed, "the committed offset went backwards");
-    let leader = &mut net.connect(net.leader().await);
+    let join_response = coordinator.call(&join_request(member_id, None)).await?;
+    *member_id = if join_response.code == Code::UNKNOWN_MEMBER_ID {
+        String::new()
+    } else {
+        join_response.member.clone()
+    };
+    let sync_response =
+        coordinator.call(&sync_request(to_result(join_response.code, &join_response).ok()?)).await?;
+    assert_eq!(to_result(sync_response.code, sync_response.assignment).ok()?, *member_id);
+    let (last_known_commit, mut next_offset) =
+        (history.committed_offset.get(), fetch_committed_offset(coordinator).await?.ok()?.max(0));
+    assert!(next_offset >= last_known_commit, "the committed offset went backwards");
+    let partition_leader = &mut net.connect(net.leader().await);
     loop {
         net.pause().await;
-        to_result(coordinator.call(&heartbeat_request(&joined)).await?.code, ()).ok()?;
-        if joined.leader != *id {
+        to_result(coordinator.call(&heartbeat_request(&join_response)).await?.code, ()).ok()?;
+        if join_response.leader != *member_id {
             continue;
         }
-        for (offset, value) in fetched_records(leader.call(&fetch_request(next_offset, 1 << 20)).await?)
-            .inspect_err(|code| assert_eq!(*code, Code::NOT_LEADER))
-            .ok()?
+        for (offset, value) in
+            fetched_records(partition_leader.call(&fetch_request(next_offset, 1 << 20)).await?)
+                .inspect_err(|code| assert_eq!(*code, Code::NOT_LEADER))
+                .ok()?
         {
+            // Offsets are consecutive, and a record that is consumed again has the same value as before.
             assert!(
                 offset == next_offset
                     && *history.consumed.borrow_mut().entry(offset).or_insert(value.clone()) == value
@@ -96,31 +112,34 @@ async fn consume(net: &Network, history: &History, id: &mut String) -> Option<()
             next_offset += 1;
         }
         let committed_offset = to_result(
-            coordinator.call(&commit_request(&joined, next_offset)).await?.topics[0].partitions[0].code,
+            coordinator.call(&commit_request(&join_response, next_offset)).await?.topics[0].partitions[0]
+                .code,
             next_offset,
         )
         .ok()?;
-        history.committed.update(|it| it.max(committed_offset));
+        history.committed_offset.update(|it| it.max(committed_offset));
     }
 }
 
 #[test]
 #[ignore = "a randomized search: `cargo xtask sim` runs it"]
 fn acknowledged_records_are_consumed_once_and_commits_never_regress() {
+    const BROKERS: i32 = 3;
     for seed in 0..3 * rounds() {
         let (mut harness, mut random, history) = (
-            Harness::new(seed, 3, &[]),
+            Harness::new(seed, BROKERS, &[]),
             Random::new(seed),
             &History { active_producers: 2.into(), ..Default::default() },
         );
         let (net, log) = (&harness.net.clone(), harness.log());
-        let member = async |mut id| loop {
-            consume(net, history, &mut id).await;
+        let run_member = async |mut member_id| loop {
+            consume(net, history, &mut member_id).await;
         };
+        // Two producers, and two group members that start without a member ID.
         let clients = &mut only_when_woken(async {
             _ = join(
-                join_all([1, 2].map(|it| produce(net, history, it))),
-                join_all([""; 2].map(|id| member(id.to_string()))),
+                join_all([1, 2].map(|producer_id| produce(net, history, producer_id))),
+                join_all([""; 2].map(|member_id| run_member(member_id.to_string()))),
             )
             .await
         });
@@ -130,36 +149,41 @@ fn acknowledged_records_are_consumed_once_and_commits_never_regress() {
         for _ in 0..10 {
             run_for(&mut harness, SECOND / 1000 * random.below(3000) as u32);
             // Wait for a write to become durable, so that the fault hits while batches are in flight.
-            let before = harness.cluster.replica(NodeId(1), log.id()).watermarks().durable;
+            let durable_before = harness.cluster.replica(NodeId(1), log.id()).watermarks().durable;
             for _ in 0..1000 {
-                if harness.cluster.replica(NodeId(1), log.id()).watermarks().durable == before {
+                if harness.cluster.replica(NodeId(1), log.id()).watermarks().durable == durable_before {
                     run_for(&mut harness, SECOND / 5000);
                 }
             }
-            let (node, mut down) = (1 + random.below(3) as i32, Vec::new());
+            let (node, mut powered_off) = (1 + random.below(3) as i32, Vec::new());
+            // Inject one fault: a power loss of one node or of all nodes, a network partition, or a leadership
+            // transfer.
             match random.below(4) {
-                0 => down.push(node),
-                1 => down.extend(1..=3),
+                0 => powered_off.push(node),
+                1 => powered_off.extend(1..=3),
                 2 => harness.cluster.isolate(NodeId(node as u64)),
                 _ => drop(log.transfer_leadership(None)),
             }
-            down.iter().for_each(|node| harness.lose_power(*node));
+            powered_off.iter().for_each(|node| harness.lose_power(*node));
             run_for(&mut harness, SECOND / 1000 * random.below(3000) as u32);
             harness.cluster.heal();
-            down.iter().for_each(|node| harness.start(*node));
+            powered_off.iter().for_each(|node| harness.start(*node));
         }
         history.should_stop.set(true);
         let is_finished = || {
             history.active_producers.get() == 0
-                && history.committed.get() >= history.acknowledged.borrow().len() as i64
+                && history.committed_offset.get() >= history.acknowledged.borrow().len() as i64
         };
         assert!(
             (0..60).any(|_| {
                 run_for(&mut harness, SECOND);
                 is_finished()
             }),
+            "seed {seed}: the group did not commit all acknowledged records within a minute"
+        );
+        assert!(
+            history.committed_offset.get() > 100 && history.consumed == history.acknowledged,
             "seed {seed}"
         );
-        assert!(history.committed.get() > 100 && history.consumed == history.acknowledged, "seed {seed}");
     }
 }

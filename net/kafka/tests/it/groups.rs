@@ -1,23 +1,32 @@
 //! Tests of consumer groups: rebalances and committed offsets.
+//!
+//! All requests are for the group `billing`, whose members have a session timeout of 6 seconds. The number passed to
+//! `Harness::call`, `commit` and `fetch_offset` after the harness is the ID of the broker that gets the request.
 
 use crate::harness::*;
 use tidelog::{NodeId, Partition};
 use tidelog_types::LogName;
 
+/// Starts a cluster with only broker 1, and waits until that broker is the group's coordinator.
 fn single_broker(settings: &[(&str, &str)]) -> Harness {
-    let mut harness = Harness::new(1, 1, settings);
+    let (seed, brokers) = (1, 1);
+    let mut harness = Harness::new(seed, brokers, settings);
     harness.coordinator();
     harness
 }
 
+/// Commits `offset` for the member and generation in `joined`. With a default `joined`, the commit comes from a
+/// consumer that is not a group member.
 fn commit(harness: &mut Harness, broker: i32, joined: &join_group::Response, offset: i64) -> Code {
     harness.call(broker, &commit_request(joined, offset)).topics[0].partitions[0].code
 }
 
+/// Returns the group's committed offset, or -1 if it has none.
 fn fetch_offset(harness: &mut Harness, broker: i32) -> Result<i64, Code> {
     harness.run(fetch_committed_offset(&mut harness.net.connect(broker))).unwrap()
 }
 
+/// Restarts broker 1 after a power loss, so that the coordinator must reload its groups from the log.
 fn restart(harness: &mut Harness) {
     harness.lose_power(1);
     harness.start(1);
@@ -35,16 +44,21 @@ fn group_partition(harness: &mut Harness) -> Partition {
 #[test]
 fn expired_member_is_replaced_and_old_generation_cannot_commit() {
     let harness = &mut single_broker(&[]);
-    let [first, second] = [(); 2].map(|()| {
-        let id = harness.call(1, &join_request("", None)).member;
-        let joined = harness.call(1, &join_request(&id, None));
+    // Two members join one after the other. The first sends no heartbeat, so it expires while the second joins.
+    let [expired_member, current_member] = [(); 2].map(|()| {
+        // A join without a member ID only returns the ID to join with.
+        let member_id = harness.call(1, &join_request("", None)).member;
+        let joined = harness.call(1, &join_request(&member_id, None));
+        // The member is alone in the group, and cannot commit until SyncGroup has completed the rebalance.
         assert_eq!((joined.members.len(), commit(harness, 1, &joined, 1)), (1, Code::REBALANCE_IN_PROGRESS));
-        assert_eq!(harness.call(1, &sync_request(&joined)).assignment, id);
+        assert_eq!(harness.call(1, &sync_request(&joined)).assignment, member_id);
         joined
     });
     restart(harness);
-    let outdated = join_group::Response { generation: first.generation, ..second.clone() };
-    let codes = [first, Default::default(), outdated, second].map(|joined| commit(harness, 1, &joined, 1));
+    let old_generation =
+        join_group::Response { generation: expired_member.generation, ..current_member.clone() };
+    let codes = [expired_member, Default::default(), old_generation, current_member]
+        .map(|joined| commit(harness, 1, &joined, 1));
     assert_eq!(
         codes,
         [Code::UNKNOWN_MEMBER_ID, Code::UNKNOWN_MEMBER_ID, Code::ILLEGAL_GENERATION, Code::NONE]
@@ -54,16 +68,19 @@ fn expired_member_is_replaced_and_old_generation_cannot_commit() {
 #[test]
 fn static_member_rejoins_without_rebalance_and_fences_predecessor() {
     let harness = &mut single_broker(&[]);
-    let old = harness.call(1, &join_request("", Some("pod")));
-    harness.call(1, &sync_request(&old));
-    let new = harness.call(1, &join_request("", Some("pod")));
+    // Both members have the instance ID `pod`, like a static member before and after its restart.
+    let predecessor = harness.call(1, &join_request("", Some("pod")));
+    harness.call(1, &sync_request(&predecessor));
+    let successor = harness.call(1, &join_request("", Some("pod")));
     restart(harness);
     assert_eq!(
-        (new.generation, harness.call(1, &sync_request(&new)).assignment),
-        (old.generation, old.member.clone().into())
+        (successor.generation, harness.call(1, &sync_request(&successor)).assignment),
+        (predecessor.generation, predecessor.member.clone().into())
     );
     assert_eq!(
-        harness.call(1, &heartbeat::Request { instance: Some("pod".into()), ..heartbeat_request(&old) }).code,
+        harness
+            .call(1, &heartbeat::Request { instance: Some("pod".into()), ..heartbeat_request(&predecessor) })
+            .code,
         Code::FENCED_INSTANCE_ID
     );
 }
@@ -79,9 +96,11 @@ fn offset_is_dropped_on_topic_deletion_or_expiry() {
             ..Default::default()
         },
     );
+    // Looking up the leader creates the topic again. The new topic must not inherit the committed offset.
     harness.leader();
     assert_eq!(fetch_offset(harness, 1), Ok(-1));
     commit(harness, 1, &Default::default(), 5);
+    // The offset is still there after 9 seconds, and has expired after 12 more.
     assert_eq!(
         [9, 12].map(|seconds| {
             harness.wait(seconds * SECOND);
@@ -95,6 +114,8 @@ fn offset_is_dropped_on_topic_deletion_or_expiry() {
 fn group_log_shrinks_but_retains_old_offset() {
     let harness = &mut single_broker(&[("cluster.partitions", "100")]);
     commit(harness, 1, &Default::default(), 5);
+    // Commit 17,000 offsets for another topic. That makes the coordinator write its live records again and trim the
+    // log, which must preserve the offset committed above.
     let partitions = (0..100).map(|index| offset_commit::Partition { index, ..Default::default() }).collect();
     let other_commits = offset_commit::Request {
         topics: vec![Topic { name: "default".into(), partitions }],
@@ -113,7 +134,8 @@ fn group_log_shrinks_but_retains_old_offset() {
 #[test]
 fn isolated_coordinator_rejects_offset_commit_and_fetch() {
     for is_commit in [false, true] {
-        let harness = &mut Harness::new(1, 3, &[]);
+        let (seed, brokers) = (1, 3);
+        let harness = &mut Harness::new(seed, brokers, &[]);
         let broker = harness.coordinator();
         assert_eq!(commit(harness, broker, &Default::default(), 5), Code::NONE);
         harness.cluster.isolate(NodeId(broker as u64));
@@ -135,25 +157,29 @@ fn only_empty_group_allows_offset_and_group_deletion() {
     harness.call(1, &sync_request(&joined));
     commit(harness, 1, &joined, 5);
     let groups = || vec!["billing".into()];
-    for (state, members, codes, remaining_offset) in [
+    for (state, member_count, [offset_delete_code, group_delete_code], remaining_offset) in [
         ("Stable", 1, [Code::GROUP_SUBSCRIBED_TO_TOPIC, Code::NON_EMPTY_GROUP], 5),
         ("Empty", 0, [Code::NONE; 2], -1),
     ] {
-        let described = &harness
+        let description = &harness
             .call(1, &describe_groups::Request { groups: groups(), include_authorized_operations: false })
             .groups[0];
-        assert_eq!((&*described.state, described.members.len()), (state, members));
+        assert_eq!((&*description.state, description.members.len()), (state, member_count));
         assert_eq!(
             harness.call(1, &list_groups::Request { states: vec![state.into()] }).groups[0].group,
             "billing"
         );
-        let deleted =
+        let delete_response =
             harness.call(1, &offset_delete::Request { group: "billing".into(), topics: single_partition(0) });
         assert_eq!(
-            (deleted.topics[0].partitions[0].code, fetch_offset(harness, 1)),
-            (codes[0], Ok(remaining_offset))
+            (delete_response.topics[0].partitions[0].code, fetch_offset(harness, 1)),
+            (offset_delete_code, Ok(remaining_offset))
         );
-        assert_eq!(harness.call(1, &delete_groups::Request { groups: groups() }).groups[0].code, codes[1]);
+        assert_eq!(
+            harness.call(1, &delete_groups::Request { groups: groups() }).groups[0].code,
+            group_delete_code
+        );
+        // Let the member's session expire, which empties the group.
         harness.wait(8 * SECOND);
     }
     restart(harness);
@@ -169,6 +195,7 @@ fn commit_stores_leader_epoch_and_session_expires_on_time() {
     harness.call(1, &offset_commit::Request { topics, ..commit_request(&joined, 0) });
     let response = harness.call(1, &offset_fetch::Request { group: "billing".into(), ..Default::default() });
     assert_eq!(response.topics[0].partitions[0].leader_epoch, 2);
+    // Only an empty group can be deleted, so the deletion shows that the session expired after exactly its timeout.
     harness.wait(6 * SECOND);
     assert_eq!(
         harness.call(1, &delete_groups::Request { groups: vec!["billing".into()] }).groups[0].code,

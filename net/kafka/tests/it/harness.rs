@@ -1,5 +1,7 @@
-//! The test harness: a simulated cluster with a gateway on each node, in-memory connections, and builders for Kafka
-//! requests.
+//! The test harness: a simulated cluster, in-memory connections, and builders for Kafka requests. Each node runs a
+//! gateway, which serves the Kafka protocol, and is the broker whose ID is the node's ID.
+//!
+//! Unless they take a name, the builders use partition 0 of the topic `TOPIC` and the consumer group `billing`.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
@@ -22,6 +24,7 @@ use tidelog_testing::TestCluster;
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const TOPIC: &str = "orders";
 
+/// The gateway's clock, which follows the simulated time of the cluster.
 struct SimulatedTime(Cluster);
 
 impl Time for SimulatedTime {
@@ -35,6 +38,7 @@ impl Time for SimulatedTime {
 
 /// The gateway's end of an in-memory connection.
 struct ServerEnd {
+    /// The unread rest of the current chunk, and the further chunks that the client has sent.
     received: RefCell<(Bytes, UnboundedReceiver<Bytes>)>,
     responses: UnboundedSender<Bytes>,
 }
@@ -45,15 +49,17 @@ impl Socket for ServerEnd {
         if unread.is_empty() {
             *unread = ready!(incoming.poll_next_unpin(cx)).unwrap_or_default();
         }
-        let bytes = unread.len().min(buffer.capacity() - buffer.len());
-        buffer.put(unread.split_to(bytes));
-        Poll::Ready(Ok(bytes))
+        let byte_count = unread.len().min(buffer.capacity() - buffer.len());
+        buffer.put(unread.split_to(byte_count));
+        Poll::Ready(Ok(byte_count))
     }
 
     fn poll_write(&self, _: &mut Context<'_>, buffers: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         let frame = Vec::from_iter(buffers.iter().map(|it| &**it)).concat();
-        let bytes = frame.len();
-        Poll::Ready(self.responses.unbounded_send(frame.into()).map(|()| bytes).map_err(io::Error::other))
+        let byte_count = frame.len();
+        Poll::Ready(
+            self.responses.unbounded_send(frame.into()).map(|()| byte_count).map_err(io::Error::other),
+        )
     }
 }
 
@@ -63,6 +69,7 @@ pub(crate) struct Connection {
     pub(crate) responses: UnboundedReceiver<Bytes>,
 }
 
+/// Encodes a request frame in the given API version.
 pub(crate) fn encode_request<C: ApiRequest>(request: &C, version: i16) -> Vec<u8> {
     let mut out = Encoder::default();
     // The last three values form the 32-bit correlation ID 7 and an empty client ID.
@@ -71,6 +78,7 @@ pub(crate) fn encode_request<C: ApiRequest>(request: &C, version: i16) -> Vec<u8
 }
 
 impl Connection {
+    /// Sends a request in the highest version that the gateway supports.
     pub(crate) fn send<C: ApiRequest>(&self, request: &C) {
         _ = self.requests.unbounded_send(encode_request(request, *C::API.versions.end()).into());
     }
@@ -78,6 +86,7 @@ impl Connection {
     /// Receives the next response. Returns `None` if the connection is closed.
     pub(crate) async fn receive<C: ApiRequest>(&mut self) -> Option<C::Response> {
         let mut frame = self.responses.next().await?;
+        // A response starts with its length and the correlation ID from `encode_request`.
         assert_eq!((frame.len() - 4, 7), (frame.get_u32() as usize, frame.get_u32()));
         Some(Decoder::new(frame).body(&C::API, *C::API.versions.end()).unwrap())
     }
@@ -91,15 +100,17 @@ impl Connection {
 /// The clients' view of the cluster.
 #[derive(Clone)]
 pub(crate) struct Network {
-    ports: Rc<RefCell<BTreeMap<i32, UnboundedSender<ServerEnd>>>>,
+    /// For each broker ID, the queue of new connections that its gateway accepts.
+    listeners: Rc<RefCell<BTreeMap<i32, UnboundedSender<ServerEnd>>>>,
     pub(crate) cluster: Cluster,
 }
 
 impl Network {
+    /// Connects to a broker. If the broker is not running, the connection is already closed.
     pub(crate) fn connect(&self, broker: i32) -> Connection {
         let ((requests, request_receiver), (response_sender, responses)) = (unbounded(), unbounded());
-        if let Some(port) = self.ports.borrow().get(&broker) {
-            _ = port.unbounded_send(ServerEnd {
+        if let Some(listener) = self.listeners.borrow().get(&broker) {
+            _ = listener.unbounded_send(ServerEnd {
                 received: RefCell::new((Bytes::new(), request_receiver)),
                 responses: response_sender,
             });
@@ -107,6 +118,7 @@ impl Network {
         Connection { requests, responses }
     }
 
+    /// Sleeps for 100 ms of simulated time.
     pub(crate) async fn pause(&self) {
         self.cluster.backend().clock().sleep(SECOND / 10).await;
     }
@@ -122,7 +134,7 @@ impl Network {
             let random_broker = 1
                 + (tidelog_types::checksum(&self.cluster.backend().clock().unique_id().to_le_bytes())
                     as usize
-                    % self.ports.borrow().len()) as i32;
+                    % self.listeners.borrow().len()) as i32;
             if let Some(broker @ 1..) =
                 self.connect(random_broker).call(&request).await.and_then(extract_broker)
             {
@@ -131,6 +143,7 @@ impl Network {
         }
     }
 
+    /// Returns the broker that leads the partition of `TOPIC`. The metadata request creates the topic if necessary.
     pub(crate) async fn leader(&self) -> i32 {
         self.find_broker(metadata_request(TOPIC), |response| {
             Some(response.topics[0].partitions.first()?.leader)
@@ -138,6 +151,7 @@ impl Network {
         .await
     }
 
+    /// Returns the broker that coordinates the consumer group.
     pub(crate) async fn coordinator(&self) -> i32 {
         self.find_broker(find_coordinator::Request { key: "billing".into(), key_type: 0 }, |response| {
             Some(response.node)
@@ -149,18 +163,21 @@ impl Network {
 pub(crate) struct Harness {
     pub(crate) cluster: TestCluster,
     pub(crate) net: Network,
+    /// The tasks of the running gateways, by broker ID.
     gateways: BTreeMap<i32, LocalBoxFuture<'static, ()>>,
 }
 
 impl Harness {
+    /// Starts the brokers 1 to `nodes` with these configuration settings, and waits until `TOPIC` has a leader. `seed`
+    /// determines all timing. A topic named `machine` gets a state machine.
     pub(crate) fn new(seed: u64, nodes: i32, settings: &[(&str, &str)]) -> Harness {
         let settings =
             [&[("kafka.listen", "0.0.0.0:9092"), ("kafka.rebalance_delay", "0s")], settings].concat();
         let cluster = TestCluster::with(seed, nodes as u64, &settings, |_| {
-            tidelog::machines(|it| (it.log.as_str() == "machine").then_some(NoopMachine))
+            tidelog::machines(|partition| (partition.log.as_str() == "machine").then_some(NoopMachine))
         });
         let mut harness = Harness {
-            net: Network { ports: Rc::default(), cluster: cluster.client().cluster() },
+            net: Network { listeners: Rc::default(), cluster: cluster.client().cluster() },
             cluster,
             gateways: BTreeMap::new(),
         };
@@ -169,26 +186,28 @@ impl Harness {
         harness
     }
 
+    /// Starts a broker's gateway, and its node unless that is already running.
     pub(crate) fn start(&mut self, broker: i32) {
         self.cluster.start(NodeId(broker as u64));
-        let ((config, handles), cluster, (port, accepted)) = (
+        let ((config, handles), cluster, (listener, new_connections)) = (
             self.cluster.config_and_handles(NodeId(broker as u64)),
             &self.net.cluster,
             unbounded::<ServerEnd>(),
         );
+        let no_tls = None;
         let gateway = Gateway::new(
             config,
             handles.clone(),
             cluster.clone(),
-            None,
+            no_tls,
             Box::new(SimulatedTime(cluster.clone())),
         );
-        self.net.ports.borrow_mut().insert(broker, port);
+        self.net.listeners.borrow_mut().insert(broker, listener);
         self.gateways.insert(
             broker,
             only_when_woken(async move {
                 let serve = async |socket| gateway.serve(&socket, ([127, 0, 0, 1], 1).into()).await;
-                join(only_when_woken(gateway.run()), accepted.for_each_concurrent(None, serve)).await;
+                join(only_when_woken(gateway.run()), new_connections.for_each_concurrent(None, serve)).await;
             }),
         );
     }
@@ -198,6 +217,7 @@ impl Harness {
         self.cluster.cut_power(NodeId(broker as u64));
     }
 
+    /// Runs the simulation until `future` completes.
     pub(crate) fn run<T>(&mut self, future: impl Future<Output = T>) -> T {
         let (mut future, mut output) = (Box::pin(future), None);
         self.run_until(&mut || {
@@ -207,8 +227,9 @@ impl Harness {
         output.unwrap()
     }
 
-    /// Polls the clients and the gateways alternately, several times per step, because simulated time then jumps to the
-    /// nodes' next event.
+    /// Runs the simulation until `is_done` returns true. Each step advances simulated time to the nodes' next event. So
+    /// the clients (through `is_done`) and the gateways are polled alternately three times per step, which lets them
+    /// exchange messages before time moves on.
     fn run_until(&mut self, is_done: &mut dyn FnMut() -> bool) {
         self.cluster.until(|_| {
             (0..3).find(|_| is_done() || self.gateways.values_mut().any(|it| it.now_or_never().is_some()))
@@ -231,10 +252,12 @@ impl Harness {
         self.run(self.net.clone().coordinator())
     }
 
+    /// Returns a handle of Tidelog's native API for the partition of `TOPIC`.
     pub(crate) fn log(&mut self) -> Partition {
         self.run(self.net.cluster.open_log(TOPIC)).unwrap().partition(0)
     }
 
+    /// Produces a batch, and returns its base offset.
     pub(crate) fn produce(&mut self, broker: i32, batch: Bytes) -> Result<i64, Code> {
         produce_result(self.call(broker, &produce_request(batch)))
     }
@@ -266,6 +289,7 @@ pub(crate) fn metadata_request(name: &str) -> metadata::Request {
     }
 }
 
+/// Returns a topic list that contains only `TOPIC`, with this one partition.
 pub(crate) fn single_partition<P>(partition: P) -> Vec<Topic<P>> {
     vec![Topic { name: TOPIC.into(), partitions: vec![partition] }]
 }
@@ -302,14 +326,15 @@ pub(crate) fn fetched_records(response: fetch::Response) -> Result<Vec<(i64, Str
     let (fetch::PartitionData { code, mut records, .. }, mut values) =
         (response.topics[0].partitions[0].clone(), Vec::new());
     while let (Ok(offset), Ok(length)) = (records.try_get_i64(), records.try_get_u32()) {
+        // Skip the partition leader epoch (4 bytes) and the magic (1 byte). The CRC comes next.
         let mut batch = records.split_to(length as usize).slice(5..);
         assert_eq!(batch.get_u32(), tidelog_types::checksum(&batch));
         KafkaBatch::parse(batch)
             .unwrap()
-            .visit(|offset_delta, it| {
+            .visit(|offset_delta, record| {
                 values.push((
                     offset + i64::from(offset_delta),
-                    String::from_utf8_lossy(it.value.unwrap()).into(),
+                    String::from_utf8_lossy(record.value.unwrap()).into(),
                 ))
             })
             .unwrap();
@@ -319,21 +344,26 @@ pub(crate) fn fetched_records(response: fetch::Response) -> Result<Vec<(i64, Str
 
 /// A batch's producer ID, producer epoch and base sequence.
 pub(crate) type ProducerFields = (i64, i16, i32);
+/// The fields of a non-idempotent producer.
 pub(crate) const NO_PRODUCER: ProducerFields = (-1, -1, -1);
 
+/// Returns an uncompressed record batch with these values.
 pub(crate) fn batch(producer_fields: ProducerFields, values: &[&str]) -> Bytes {
     encode_batch(producer_fields, 0, values.len(), &encode_records(values))
 }
 
 /// Encodes records. Each has the key `k`, the header `h` with a null value, and the timestamp 1000 plus its index.
 pub(crate) fn encode_records(values: &[&str]) -> Vec<u8> {
+    // Kafka's varints are zigzag-encoded, which doubles a non-negative number.
     let varint = |number: usize| {
         Vec::from_iter(
-            std::iter::successors(Some(2 * number), |it| (*it > 127).then_some(it >> 7))
-                .map(|it| it.min(it & 127 | 128) as u8),
+            std::iter::successors(Some(2 * number), |rest| (*rest > 127).then_some(rest >> 7))
+                // Every byte but the last has the continuation bit set.
+                .map(|rest| rest.min(rest & 127 | 128) as u8),
         )
     };
     let encoded = values.iter().enumerate().map(|(index, value)| {
+        // The attributes, the timestamp delta, the offset delta, the key, the value and the headers.
         [
             &[0][..],
             &varint(index),
@@ -355,19 +385,23 @@ pub(crate) fn encode_batch(
     count: usize,
     records: &[u8],
 ) -> Bytes {
-    let (count, time) = (count as i32, 1000i64.to_be_bytes());
+    let (count, timestamp) = (count as i32, 1000i64.to_be_bytes());
     let producer_fields =
         [&producer.to_be_bytes()[..], &epoch.to_be_bytes(), &sequence.to_be_bytes()].concat();
+    // The part that the CRC covers: the attributes, the last offset delta, the base and max timestamps, the producer's
+    // fields, and the records with their count.
     let payload = [
         &[0, attributes][..],
         &(count - 1).to_be_bytes(),
-        &time,
-        &time,
+        &timestamp,
+        &timestamp,
         &producer_fields,
         &count.to_be_bytes(),
         records,
     ]
     .concat();
+    // The base offset, the length of everything after the length field, the partition leader epoch (0) and the magic
+    // (2), and the CRC.
     [
         &[0; 8][..],
         &(payload.len() as u32 + 9).to_be_bytes(),
@@ -379,7 +413,9 @@ pub(crate) fn encode_batch(
     .into()
 }
 
+/// Returns a JoinGroup request. `member` is empty for a new member, and `instance` is the ID of a static member.
 pub(crate) fn join_request(member: &str, instance: Option<&str>) -> join_group::Request {
+    // The metadata is a consumer subscription (version 0) to the single topic `orders`.
     let protocols =
         vec![join_group::Protocol { name: "range".into(), metadata: "\0\0\0\0\0\x01\0\x06orders".into() }];
     join_group::Request {
@@ -428,6 +464,7 @@ pub(crate) fn commit_request(joined: &join_group::Response, offset: i64) -> offs
     }
 }
 
+/// Returns the group's committed offset, which is -1 if there is none. Returns `None` if the connection is closed.
 pub(crate) async fn fetch_committed_offset(connection: &mut Connection) -> Option<Result<i64, Code>> {
     let response = connection
         .call(&offset_fetch::Request {

@@ -1,4 +1,5 @@
-//! Integration tests of the Kafka gateway on a simulated cluster.
+//! Integration tests of the Kafka gateway, the part of a node that serves Kafka clients. They run on a simulated
+//! cluster.
 
 mod faults;
 mod groups;

@@ -1,12 +1,23 @@
-//! Tests of topic metadata, administration and configuration.
+//! Tests of topic metadata, administration and configuration. Each Kafka topic is a Tidelog log, which the tests also
+//! inspect through Tidelog's native API. The consistent core (the Raft group that stores the cluster's metadata) holds
+//! the list of logs and their settings.
+//!
+//! The harness is called as `Harness::new(seed, broker_count, settings)` and `call(broker, request)`.
 
 use crate::harness::*;
 use tidelog::logs::LogChange;
 
+/// Kafka's resource type for a topic.
+const TOPIC_RESOURCE: i8 = 2;
+/// The operation of IncrementalAlterConfigs that sets a value.
+const SET: i8 = 0;
+/// The operation of IncrementalAlterConfigs that adds an element to a list.
+const APPEND: i8 = 2;
+
 #[test]
 fn compacted_topic_has_no_retention_and_unknown_configs_are_rejected() {
     let mut harness = Harness::new(1, 1, &[]);
-    for (name, value, code, age) in [
+    for (name, value, code, expected_retention_ms) in [
         ("retention.ms", "5000", Code::NONE, Some(5000)),
         ("cleanup.policy", "compact", Code::NONE, None),
         ("max.compaction.lag.ms", "1", Code::INVALID_CONFIG, None),
@@ -15,10 +26,11 @@ fn compacted_topic_has_no_retention_and_unknown_configs_are_rejected() {
     ] {
         let changes = vec![incremental_alter_configs::Change {
             name: name.into(),
-            operation: 0,
+            operation: SET,
             value: Some(value.into()),
         }];
-        let resources = vec![incremental_alter_configs::Resource { kind: 2, name: TOPIC.into(), changes }];
+        let resources =
+            vec![incremental_alter_configs::Resource { kind: TOPIC_RESOURCE, name: TOPIC.into(), changes }];
         assert_eq!(
             harness
                 .call(1, &incremental_alter_configs::Request { resources, validate_only: false })
@@ -34,15 +46,17 @@ fn compacted_topic_has_no_retention_and_unknown_configs_are_rejected() {
                 .settings
                 .retention_age_ms
                 .map(u64::from),
-            age
+            expected_retention_ms
         );
+        // While the policy is only `compact`, the native API cannot set a retention limit either.
         assert_eq!(
             harness
                 .run(harness.net.cluster.alter_log(TOPIC, LogChange::new().retention_bytes(Some(1 << 30))))
                 .is_ok(),
-            age.is_some()
+            expected_retention_ms.is_some()
         );
     }
+    // The Kafka configuration must survive a restart from a snapshot of the consistent core.
     harness.run(harness.cluster.replica(tidelog::NodeId(1), tidelog::PartitionId::CORE).snapshot()).unwrap();
     harness.lose_power(1);
     harness.start(1);
@@ -58,21 +72,28 @@ fn metadata_reports_new_leader_and_unknown_topic_needs_core() {
     let (old_leader, log) = (harness.leader(), harness.log());
     harness.lose_power(old_leader);
     harness.wait(8 * SECOND);
-    let (new_leader, running) =
+    let (new_leader, running_brokers) =
         (harness.cluster.leader(log.id()).0 as i32, Vec::from_iter((1..=5).filter(|it| *it != old_leader)));
-    for broker in &running {
+    for broker in &running_brokers {
         let response = harness.call(*broker, &metadata_request(TOPIC));
         assert!(
-            response.brokers.iter().map(|it| &it.id).eq(&running)
+            response.brokers.iter().map(|it| &it.id).eq(&running_brokers)
                 && response.topics[0].partitions[0].leader == new_leader,
             "{response:?}"
         );
     }
-    let unknown = metadata::Request { allow_auto_topic_creation: false, ..metadata_request("unknown") };
-    assert_eq!(harness.call(running[0], &unknown).topics[0].code, Code::UNKNOWN_TOPIC_OR_PARTITION);
-    running[1..].iter().for_each(|broker| harness.lose_power(*broker));
+    let unknown_topic_request =
+        metadata::Request { allow_auto_topic_creation: false, ..metadata_request("unknown") };
     assert_eq!(
-        [unknown, metadata_request(TOPIC)].map(|it| harness.call(running[0], &it).topics[0].code),
+        harness.call(running_brokers[0], &unknown_topic_request).topics[0].code,
+        Code::UNKNOWN_TOPIC_OR_PARTITION
+    );
+    // Without a quorum of the consistent core, the broker cannot confirm that a topic does not exist. It still
+    // describes the topics that it knows.
+    running_brokers[1..].iter().for_each(|broker| harness.lose_power(*broker));
+    assert_eq!(
+        [unknown_topic_request, metadata_request(TOPIC)]
+            .map(|it| harness.call(running_brokers[0], &it).topics[0].code),
         [Code::LEADER_NOT_AVAILABLE, Code::NONE]
     );
 }
@@ -80,7 +101,7 @@ fn metadata_reports_new_leader_and_unknown_topic_needs_core() {
 #[test]
 fn partition_count_only_grows_and_configs_reflect_log_settings() {
     let mut harness = Harness::new(1, 1, &[]);
-    for (count, validate_only, code, partitions) in
+    for (count, validate_only, code, expected_count) in
         [(3, true, Code::NONE, 1), (3, false, Code::NONE, 3), (2, false, Code::INVALID_PARTITIONS, 3)]
     {
         let topics =
@@ -90,13 +111,13 @@ fn partition_count_only_grows_and_configs_reflect_log_settings() {
                 .code,
             code
         );
-        assert_eq!(harness.call(1, &metadata_request(TOPIC)).topics[0].partitions.len(), partitions);
+        assert_eq!(harness.call(1, &metadata_request(TOPIC)).topics[0].partitions.len(), expected_count);
     }
     harness
         .run(harness.net.cluster.alter_log(TOPIC, LogChange::new().retention_bytes(Some(1 << 30))))
         .unwrap();
     let resources = [TOPIC, "unknown"].map(|name| describe_configs::Resource {
-        kind: 2,
+        kind: TOPIC_RESOURCE,
         name: name.into(),
         keys: Some(vec!["retention.bytes".into()]),
     });
@@ -113,13 +134,15 @@ fn partition_count_only_grows_and_configs_reflect_log_settings() {
 fn deleted_records_are_out_of_range() {
     let mut harness = Harness::new(1, 1, &[]);
     harness.produce(1, batch(NO_PRODUCER, &["a", "b", "c"])).unwrap();
-    for (offset, start) in [(1, Ok(1)), (0, Ok(1)), (4, Err(Code::OFFSET_OUT_OF_RANGE)), (-1, Ok(3))] {
+    // The log's start never moves backwards or past the end. The offset -1 stands for the high-water mark.
+    for (offset, expected_start) in [(1, Ok(1)), (0, Ok(1)), (4, Err(Code::OFFSET_OUT_OF_RANGE)), (-1, Ok(3))]
+    {
         let request = delete_records::Request {
             topics: single_partition(delete_records::Partition { index: 0, offset }),
             timeout_ms: 0,
         };
         let result = &harness.call(1, &request).topics[0].partitions[0];
-        assert_eq!(to_result(result.code, result.start_offset), start);
+        assert_eq!(to_result(result.code, result.start_offset), expected_start);
         assert_eq!(fetched_records(harness.call(1, &fetch_request(0, 100))), Err(Code::OFFSET_OUT_OF_RANGE));
     }
 }
@@ -129,15 +152,20 @@ fn compacted_topic_reports_records_without_key() {
     let mut harness = Harness::new(1, 1, &[]);
     let changes = vec![incremental_alter_configs::Change {
         name: "cleanup.policy".into(),
-        operation: 2,
+        operation: APPEND,
         value: Some("compact".into()),
     }];
-    let resources = vec![incremental_alter_configs::Resource { kind: 2, name: TOPIC.into(), changes }];
+    let resources =
+        vec![incremental_alter_configs::Resource { kind: TOPIC_RESOURCE, name: TOPIC.into(), changes }];
     harness.call(1, &incremental_alter_configs::Request { resources, validate_only: false });
+    // The second record is encoded by hand, in zigzag varints: length 6, no attributes, timestamp delta 0, offset delta
+    // 1, a null key, an empty value and no headers.
     let keyed_and_keyless = [encode_records(&["a"]), vec![12, 0, 0, 2, 1, 0, 0]].concat();
-    let response =
-        &harness.call(1, &produce_request(encode_batch(NO_PRODUCER, 0, 2, &keyed_and_keyless))).topics[0]
-            .partitions[0];
+    let (attributes, record_count) = (0, 2);
+    let response = &harness
+        .call(1, &produce_request(encode_batch(NO_PRODUCER, attributes, record_count, &keyed_and_keyless)))
+        .topics[0]
+        .partitions[0];
     assert_eq!(
         (response.code, Vec::from_iter(response.record_errors.iter().map(|it| it.batch_index))),
         (Code::INVALID_RECORD, vec![1])
@@ -147,13 +175,14 @@ fn compacted_topic_reports_records_without_key() {
 #[test]
 fn duplicate_topics_in_one_request_are_created_once() {
     let mut harness = Harness::new(1, 3, &[]);
+    // Twenty names, each of them twice.
     let topics = (0..40)
         .map(|i| create_topics::CreatableTopic { name: format!("t{}", i / 2), ..Default::default() })
         .collect();
-    let created = harness.call(1, &create_topics::Request { topics, ..Default::default() }).topics;
+    let results = harness.call(1, &create_topics::Request { topics, ..Default::default() }).topics;
     assert_eq!(
         [Code::NONE, Code::TOPIC_ALREADY_EXISTS]
-            .map(|code| created.iter().filter(|it| it.code == code).count()),
+            .map(|code| results.iter().filter(|it| it.code == code).count()),
         [20; 2]
     );
 }

@@ -1,5 +1,8 @@
 //! Permissions, resource accounts and audit logging for the clients of another protocol, such as Kafka's. The gateway
 //! for that protocol uses the node's own handles, which have all permissions, so it must check its clients here.
+//!
+//! A [`PortGate`] does for the gateway's port what the client server does for the native port: it checks permissions,
+//! and charges each client's memory and CPU time to the *account* of that client's certificate.
 
 use super::{AccessGate, Caller, CallerPermissions, Rank, metadata_not_ready, truncated_name};
 use crate::accounts::{AccountId, Accounts, Pool, PoolUsage};
@@ -51,7 +54,7 @@ impl PortGate {
     }
 
     /// Admits a connection. A non-admin client may have at most as many connections as the port has left, which is
-    /// `free_connections`.
+    /// `free_connections`, so that a single client cannot take them all.
     ///
     /// # Errors
     /// The reason why the connection must be closed.
@@ -83,7 +86,7 @@ impl PortGate {
 
     /// Writes to the audit log why a connection or a request was rejected.
     pub fn audit_rejection(&mut self, client: Option<&PortClient>, remote: SocketAddr, reason: &str) {
-        self.audit.log_rejection(client.and_then(|it| it.caller.principal()), remote, reason);
+        self.audit.log_rejection(client.and_then(|client| client.caller.principal()), remote, reason);
     }
 
     /// Brings a client's permissions and quotas up to date.
@@ -107,7 +110,7 @@ impl PortGate {
         name: Option<&str>,
     ) -> bool {
         client.caller.rank() == Rank::Admin
-            || matches!(&client.caller.permissions, CallerPermissions::Client(it) if it.has_permission(permission, name.map(str::as_bytes)))
+            || matches!(&client.caller.permissions, CallerPermissions::Client(account) if account.has_permission(permission, name.map(str::as_bytes)))
     }
 
     /// Writes to the audit log that a client is missing a permission.
@@ -134,6 +137,7 @@ impl PortGate {
 
     /// Whether a client is within its rate limits, and has memory for another request.
     pub fn admits_request(&mut self, client: &PortClient) -> bool {
+        // Ask for a request without CPU time or wire bytes, because the gateway charges both separately.
         self.accounts.admit(client.account, &Cost::call(0), || 0).is_ok()
     }
 
@@ -155,8 +159,8 @@ impl PortGate {
 
     /// Records that one of a client's allocations in a pool has changed from `sizes[0]` to `sizes[1]` bytes.
     pub fn update_usage(&mut self, client: &PortClient, pool: Pool, sizes: [usize; 2]) {
-        let [mut before, mut after] = [PoolUsage::default(); 2];
-        [before[pool], after[pool]] = sizes;
-        self.accounts.update_usage(client.account, &before, &after);
+        let [mut old_usage, mut new_usage] = [PoolUsage::default(); 2];
+        [old_usage[pool], new_usage[pool]] = sizes;
+        self.accounts.update_usage(client.account, &old_usage, &new_usage);
     }
 }

@@ -1,8 +1,9 @@
 //! Access control for every client connection and request: permissions, revocations and audit logging.
 //!
 //! The shard that owns the connection decides, based on its node's copy of the consistent core (the cluster's
-//! replicated metadata). Where the principal matters later, the shard writes it into the request, so that it travels
-//! with the request to other shards and into the log.
+//! replicated metadata). A *principal* is the client or node that a TLS certificate names, and a *grant* gives a client
+//! one permission on a name or a name prefix. Where the principal matters later, the shard writes it into the request,
+//! so that it travels with the request to other shards and into the log.
 //!
 //! A caller without TLS has all permissions. The listener accepts such a caller only if the configuration allows
 //! plaintext.
@@ -30,6 +31,7 @@ use tidelog_types::{DirectoryKey, Principal, PrincipalId};
 /// The maximum size of a command from a non-admin client. The consistent core would reject a larger command, but only
 /// after every node had stored it.
 const COMMAND_BYTES_MAX: usize = 64 << 10;
+/// The error for a request that cannot be audited now, because its client has used up its audit lines for this period.
 const AUDIT_BUSY: RequestError =
     RequestError::Busy { retry_after: Duration::from_millis(200), reason: BusyReason::Audit };
 /// The maximum number of audited actions that a connection remembers for deduplication.
@@ -45,6 +47,7 @@ pub(crate) struct Caller {
     remote: SocketAddr,
     id: PrincipalId,
     permissions: CallerPermissions,
+    /// The audit lines with [`AuditPolicy::Once`] that were already logged for this connection.
     audited_actions: BTreeSet<String>,
 }
 
@@ -78,16 +81,21 @@ enum CallerPermissions {
     Trusted,
     /// The node knows that its copy of the permissions is out of date.
     Unknown,
+    /// A client with the grants that the consistent core stores for it.
     Client(Arc<Account>),
 }
 
 /// Authorizes the clients of a shard and their requests.
 #[derive(Debug, Default)]
 pub(crate) struct AccessGate {
+    /// The clients in `security.admins`.
     admins: Vec<String>,
-    /// This node's directory key. It identifies the node when it forwards the application's requests as a client.
+    /// The public key of this node's data directory, or `None` without TLS. It identifies the node when it forwards the
+    /// application's requests as a client.
     pub(crate) local_key: Option<DirectoryKey>,
+    /// The cluster's members with their directory keys, and the map version that last changed any permissions.
     allowlist: PeerAllowlist,
+    /// The partition map, which also contains the grants and quotas of all clients.
     map: Option<Arc<PartitionMap>>,
     /// Whether the callers' cached permissions may be out of date.
     needs_refresh: bool,
@@ -150,11 +158,12 @@ impl AccessGate {
     /// Brings a caller's cached permissions up to date.
     pub(crate) fn refresh(&self, caller: &mut Caller) -> Result<(), String> {
         match (&caller.permissions, self.permissions_of(caller.identity.as_ref())?) {
-            // The caller's requests wait in the meantime, and the next refresh compares the permissions.
+            // Keep the old permissions, so that the next refresh can compare them with the new permissions. In the
+            // meantime, `authorize` rejects the caller's requests as unavailable.
             (_, CallerPermissions::Unknown) => return Ok(()),
             // Disconnect, because otherwise a pending read would outlive the permission that allowed it.
-            (CallerPermissions::Client(old), CallerPermissions::Client(account))
-                if !old.grants.is_subset(&account.grants) =>
+            (CallerPermissions::Client(old_account), CallerPermissions::Client(account))
+                if !old_account.grants.is_subset(&account.grants) =>
             {
                 return Err(format!("client {} has lost a right: connect again", account.name));
             }
@@ -248,6 +257,7 @@ impl AccessGate {
             AuditPolicy::Never => {}
             AuditPolicy::ForAdmins if !is_admin || caller.id == PrincipalId::NONE => {}
             _ if is_admin => self.audit_admin(caller, &requirement, request),
+            // The guard writes the audit line. It fails if the client has too many distinct actions in this period.
             _ if audit.admit(
                 caller.principal(),
                 caller.remote,
@@ -256,6 +266,8 @@ impl AccessGate {
             ) => {}
             _ => return Err(AUDIT_BUSY),
         }
+        // Write the principal into the request. Session keys are derived from it too, so that a client cannot use the
+        // sessions of another client.
         match request {
             _ if caller.id == PrincipalId::NONE => {}
             Request::Write(Write::Append { principal, .. }) => *principal = caller.id,
@@ -283,6 +295,7 @@ impl AccessGate {
         })
     }
 
+    /// Logs an admin's request. Unlike the lines of other clients, these lines are not rate-limited.
     fn audit_admin(&self, caller: &mut Caller, requirement: &Requirement, request: &Request) {
         for detail in audit_details(request) {
             let line = format!("{}: {detail}", self.describe_action(requirement));
@@ -306,11 +319,11 @@ fn audit_details(request: &Request) -> Vec<String> {
                 let line_per_grant = |verb, grants: Vec<Grant>| {
                     grants
                         .iter()
-                        .map(|it| {
+                        .map(|grant| {
                             format!(
                                 "client {name} {verb} {:?}: {:.DETAILS_CHARS_MAX$}",
-                                it.permission,
-                                it.to_string()
+                                grant.permission,
+                                grant.to_string()
                             )
                         })
                         .collect()
@@ -326,7 +339,7 @@ fn audit_details(request: &Request) -> Vec<String> {
             }
             // The value must not appear in the audit log.
             Some(Command::RestoreKey { .. }) => "keys".into(),
-            other => other.iter().map(|it| format!("{it:?}")).collect(),
+            other => other.iter().map(|command| format!("{command:?}")).collect(),
         },
         Request::Read(Read::Export { partition, .. } | Read::Records { partition, .. })
         | Request::Write(Write::Import { partition, .. }) => format!("partition {partition}"),
@@ -335,7 +348,7 @@ fn audit_details(request: &Request) -> Vec<String> {
         }
         Request::Write(write) => format!("{write:?}"),
         Request::Read(Read::Query { query, .. }) => {
-            Query::decode(query).iter().map(|it| format!("{it:?}")).collect()
+            Query::decode(query).iter().map(|query| format!("{query:?}")).collect()
         }
         Request::Read(read) => format!("{read:?}"),
         Request::Admin(admin) => format!("{admin:?}"),
@@ -356,7 +369,7 @@ fn check_permissions(
         GrantSubject::Prefix(prefix) => account.has_prefix_permission(*permission, prefix),
         _ => account.has_permission(*permission, name),
     });
-    let permission = match requirement.subject {
+    let missing_permission = match requirement.subject {
         GrantSubject::Partition(id) if name.is_none() && is_allowed => match map.lifecycle(id) {
             PartitionLifecycle::Deleted => return Err(RequestError::LogDeleted),
             PartitionLifecycle::Live => PermissionKind::Admin, // the consistent core's own log
@@ -367,10 +380,10 @@ fn check_permissions(
     };
     // Reveal the name that belongs to an id only to clients that are allowed to see it.
     let may_see_name = matches!(requirement.subject, GrantSubject::Name(_) | GrantSubject::Prefix(_))
-        || requirements::SEE_LOG.iter().any(|it| account.has_permission(*it, name));
+        || requirements::SEE_LOG.iter().any(|permission| account.has_permission(*permission, name));
     let is_exact = !matches!(requirement.subject, GrantSubject::Prefix(_));
     let grant = Grant {
-        permission,
+        permission: missing_permission,
         name: name.filter(|_| may_see_name).map_or("NAME".into(), truncated_name),
         is_exact,
     };
@@ -387,6 +400,7 @@ fn check_permissions(
     Err(RequestError::Denied { reason })
 }
 
+/// Returns the name that a grant must cover, or `None` if any name will do or `map` does not contain the log.
 fn subject_name<'a>(subject: &'a GrantSubject, map: &'a PartitionMap) -> Option<&'a [u8]> {
     let log = match subject {
         GrantSubject::Any => return None,
@@ -414,6 +428,7 @@ mod tests {
 
     #[test]
     fn padding_cannot_hide_grant_from_audit_log() {
+        // Together, these 40 long grants exceed `DETAILS_CHARS_MAX`. The admin grant follows them, at index 40.
         let filler = (0..40).map(|n| Grant::prefix(PermissionKind::ReadLogs, format!("{n:0120}")));
         let grants = Vec::from_iter(filler.chain([Grant::prefix(PermissionKind::Admin, "")]));
         for (change, verb) in

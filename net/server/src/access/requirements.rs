@@ -1,5 +1,6 @@
 //! The permissions that a request needs, and its cost. Both come from its [`RequestProfile`], or from the command or
-//! query for the consistent core that it carries.
+//! query for the consistent core that it carries. A client has a permission if one of its *grants* covers the name of
+//! the log, metadata key or *resource* (a name that a lease can hold) that the request refers to.
 //!
 //! The matches have no wildcard arm, so a new command or query does not compile until it has a requirement here. Bytes
 //! that decode to no known command or query are denied.
@@ -43,7 +44,8 @@ impl Requirement {
         Requirement { work_us, ..self }
     }
 
-    /// Marks a request that renews or frees something, and so may use the account's reserve when it is throttled.
+    /// Marks a request that renews or frees something. Even a throttled client may send a few such requests, so that it
+    /// does not lose its leases.
     fn urgent(self) -> Requirement {
         Requirement { is_urgent: true, ..self }
     }
@@ -59,6 +61,7 @@ const LEASE_US: u64 = 200;
 /// The CPU time for a response that lists many items.
 const LIST_US: u64 = 100;
 
+/// The permissions of which any one lets a client see that a log exists.
 pub(super) const SEE_LOG: &[PermissionKind] = &[ReadLogs, AppendLogs, OwnLogs, Observe];
 const SEE_RESOURCE: &[PermissionKind] = &[ReadResources, WriteResources, Observe];
 const ANY_PERMISSION: &[PermissionKind] =
@@ -68,6 +71,7 @@ fn require(verb: &'static str, permissions: &'static [PermissionKind], subject: 
     Requirement { verb, permissions, subject, audit_policy: AuditPolicy::Never, work_us: 0, is_urgent: false }
 }
 
+/// Returns the requirement of a command that changes a log, and thereby affects `partitions` partitions.
 fn require_owner(verb: &'static str, subject: GrantSubject, partitions: u32) -> Requirement {
     let work_us = MAP_CHANGE_US + PARTITION_US * u64::from(partitions);
     Requirement { audit_policy: AuditPolicy::Always, work_us, ..require(verb, &[OwnLogs], subject) }
@@ -109,16 +113,18 @@ pub(super) fn for_request(
         Permission::OfCommand(command) => {
             let command = Command::decode_with_author(command)
                 .filter(|(_, author)| is_member || *author == PrincipalId::NONE);
-            return with_cost(command.map(|(it, _)| for_command(it, map)));
+            return with_cost(command.map(|(command, _)| for_command(command, map)));
         }
-        Permission::OfQuery(query) => return with_cost(Query::decode(query).map(|it| for_query(it, map))),
+        Permission::OfQuery(query) => {
+            return with_cost(Query::decode(query).map(|query| for_query(query, map)));
+        }
     };
     (Requirement { audit_policy: audited, ..require(verb, permissions, subject) }, cost)
 }
 
 /// Returns the requirement of a command. The consistent core additionally checks that a lease belongs to the client.
 fn for_command(command: Command, map: Option<&PartitionMap>) -> Requirement {
-    let partitions = |log| map.and_then(|map| map.log(log)).map_or(0, |log| log.partitions.len());
+    let partition_count = |log| map.and_then(|map| map.log(log)).map_or(0, |log| log.partitions.len());
     match command {
         Command::Put { key, .. } => require("set a key", &[WriteKeys], named(key)),
         Command::Delete { key, .. } => require("delete a key", &[WriteKeys], named(key)).urgent(),
@@ -135,6 +141,7 @@ fn for_command(command: Command, map: Option<&PartitionMap>) -> Requirement {
             audit_policy: AuditPolicy::ForAdmins,
             ..require("end a lease", &[WriteResources], GrantSubject::Any).urgent()
         },
+        // A log that starts out fully suspended is the target of a restore from a backup.
         Command::CreateLog { spec, .. } | Command::CreateTopic { spec, .. }
             if spec.settings.suspended == Suspended::Everything =>
         {
@@ -147,10 +154,10 @@ fn for_command(command: Command, map: Option<&PartitionMap>) -> Requirement {
             require_owner("alter a log", GrantSubject::Log(log), spec.partitions)
         }
         Command::DeleteLog { log, .. } => {
-            require_owner("delete a log", GrantSubject::Log(log), partitions(log)).urgent()
+            require_owner("delete a log", GrantSubject::Log(log), partition_count(log)).urgent()
         }
         Command::AlterTopic { log, .. } => {
-            require_owner("alter a log", GrantSubject::Log(log), partitions(log))
+            require_owner("alter a log", GrantSubject::Log(log), partition_count(log))
         }
         Command::SealLog { log } => require_owner("seal a log", GrantSubject::Log(log), 0),
         Command::RecordBackup { .. } => require_admin("note a backup"),
@@ -208,7 +215,7 @@ fn for_query(query: Query, map: Option<&PartitionMap>) -> Requirement {
         Query::Changes { prefix, .. } => {
             require("read keys", &[ReadKeys], GrantSubject::Prefix(prefix)).with_work_us(10)
         }
-        // A task, such as `jobs#3`, belongs to its group.
+        // A task such as `jobs#3` is covered by the grants for its task group, `jobs`.
         Query::Resource(name) | Query::WaitUntilFree(name) | Query::Group { name, .. } => require(
             "see a resource",
             SEE_RESOURCE,

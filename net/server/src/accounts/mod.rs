@@ -1,5 +1,6 @@
-//! Per-principal resource accounts of a shard. The memory, slots and CPU time of a request are charged to its
-//! principal's account before the shard sees the request.
+//! The resource accounts of a shard, one for each *principal* (the client or node that a TLS certificate names). The
+//! memory, request slots and CPU time of a request are charged to its principal's account before the shard sees the
+//! request.
 //!
 //! - **Guarantees.** The total usage of all accounts is bounded. No account can exhaust a [`Pool`], or take more than
 //!   half of the shard's time while other accounts are active. An account exists as long as it holds resources or has
@@ -29,11 +30,12 @@ const ACTIVE_FOR: Duration = Duration::from_secs(1);
 const THROTTLE_COUNTS_RETENTION: Duration = Duration::from_secs(600);
 /// The maximum number of per-principal throttle counters in a report.
 const TOP_THROTTLED_MAX: usize = 64;
-/// The largest request that may use an account's reserve for urgent requests. A command that renews the maximum number
-/// of leases is smaller.
+/// The largest request that may use an account's reserve, which lets a throttled client send a few *urgent* requests
+/// (those that renew or free something). A command that renews the maximum number of leases is smaller.
 const URGENT_BYTES_MAX: usize = 16 << 10;
-/// A more expensive request, such as creating a log, also causes work on other shards. Those may have other clients, so
-/// the request is always charged as if the shard were contended.
+/// The highest CPU time of a request that is assumed to affect only this shard. A more expensive request, such as
+/// creating a log, also causes work on other shards. Those shards may have other clients, so the request is always
+/// charged as if other accounts were active.
 const LOCAL_WORK_NS_MAX: u64 = 2_000_000;
 
 /// The key of an account.
@@ -100,6 +102,7 @@ struct Account {
     usage: PoolUsage,
     limiter: RateLimiter,
     throttle_counts: [u64; LIMIT_LABELS.len()],
+    /// The time until which the account is kept for its `throttle_counts`, even if it is otherwise unused.
     retained_until: Monotonic,
 }
 
@@ -169,18 +172,20 @@ impl Accounts {
         self.get(id).limits.connections.filter(|limit| self.get(id).connections > *limit)
     }
 
-    /// Decides whether a new connection of `id`, which is already counted, may evict a connection of `other`. If so,
-    /// returns a sort key: the candidate with the lowest key is evicted first.
+    /// Decides whether a new connection of `new_id`, which is already counted, may evict a connection of `existing_id`.
+    /// `is_idle` describes the existing connection. If eviction is allowed, returns a sort key whose lowest value is
+    /// evicted first: guests, then the accounts with the most connections, then idle connections.
     pub(crate) fn eviction_priority(
         &self,
-        id: AccountId,
-        other: AccountId,
+        new_id: AccountId,
+        existing_id: AccountId,
         is_idle: bool,
     ) -> Option<impl Ord + use<>> {
-        let (new, old) = (self.get(id), self.get(other));
+        let (new, old) = (self.get(new_id), self.get(existing_id));
         let may_evict = match (new.limits.rank, old.limits.rank) {
             (Rank::Guest, Rank::Client | Rank::Admin) => false,
             (Rank::Client | Rank::Admin, Rank::Guest) => true,
+            // An admin can always get a few connections, even to a node that is full of busy clients.
             (Rank::Admin, Rank::Client) if new.connections <= 4 => true,
             _ if is_idle => old.connections + 1 >= new.connections,
             _ => old.connections > new.connections,
@@ -191,12 +196,13 @@ impl Accounts {
     /// Removes the accounts that have no connections, usage, debt or recent throttle counts.
     pub(crate) fn remove_unused(&mut self) {
         let now = self.now;
-        let is_used = |it: &Account| {
-            it.connections > 0
-                || it.usage != PoolUsage::default()
-                || it.limiter.has_debt(now)
-                || now < it.retained_until
+        let is_used = |account: &Account| {
+            account.connections > 0
+                || account.usage != PoolUsage::default()
+                || account.limiter.has_debt(now)
+                || now < account.retained_until
         };
+        // The second operand removes an unused account and is then false, which drops the name as well.
         self.by_name.retain(|_, id| {
             self.accounts.get(id.0).is_some_and(is_used) || self.accounts.remove(id.0).is_none()
         });
@@ -216,12 +222,12 @@ impl Accounts {
         id == AccountId::ANONYMOUS || bytes(id) >= bytes(other)
     }
 
-    /// Records that one part of an account's usage has changed from `before` to `after`.
+    /// Records that one part of an account's usage has changed from `old_usage` to `new_usage`.
     #[inline]
-    pub(crate) fn update_usage(&mut self, id: AccountId, before: &PoolUsage, after: &PoolUsage) {
-        self.pools.used.update(before, after);
+    pub(crate) fn update_usage(&mut self, id: AccountId, old_usage: &PoolUsage, new_usage: &PoolUsage) {
+        self.pools.used.update(old_usage, new_usage);
         if id != AccountId::ANONYMOUS {
-            self.get_mut(id).usage.update(before, after);
+            self.get_mut(id).usage.update(old_usage, new_usage);
         }
     }
 
@@ -274,7 +280,9 @@ impl Accounts {
             limiter.check(now).and(self.check_pool(id, Pool::Requests, cost.bytes)).and(match cost.pool {
                 AdmissionPool::Write => limiter.check_writes(now, is_contended),
                 AdmissionPool::Call => self.check_pool(id, Pool::Calls, 1),
-                AdmissionPool::Wait => Ok(()), // the caller rejects it if the pool is full, because a slot may not free up for long
+                // If the pool of long polls is full, the caller rejects the request instead of making it wait, because
+                // a slot may not become free for a long time.
+                AdmissionPool::Wait => Ok(()),
             });
         if let Err(throttle) = result {
             let may_use_reserve =
@@ -283,9 +291,12 @@ impl Accounts {
                 return Err(throttle);
             }
         }
+        // Keepalives and cancellations hold no memory, and do not make an account active.
         if cost.bytes > 0 {
-            let (last, until) = std::mem::replace(&mut self.last_active, (id, now.after(ACTIVE_FOR)));
-            self.others_active_until = if last == id { self.others_active_until } else { until };
+            let (previous_id, previous_active_until) =
+                std::mem::replace(&mut self.last_active, (id, now.after(ACTIVE_FOR)));
+            self.others_active_until =
+                if previous_id == id { self.others_active_until } else { previous_active_until };
         }
         let limiter = &mut self.get_mut(id).limiter;
         let affects_other_shards = cost.pool == AdmissionPool::Call && cost.work_ns > LOCAL_WORK_NS_MAX;
@@ -376,8 +387,10 @@ mod tests {
         let mut accounts = Accounts::new(16 << 20);
         let ids = Vec::from_iter((0..200).map(|n| connect(&mut accounts, &n.to_string(), Rank::Client)));
         let calls = Vec::from_iter(ids.iter().map(|id| fill(&mut accounts, *id, Pool::Calls, 1)));
+        // Clients may use 1,920 of the 2,048 slots, and each takes three quarters of the slots that are left.
         assert_eq!(calls[..3], [1440, 360, 90]);
         ids.iter().for_each(|id| _ = fill(&mut accounts, *id, Pool::Responses, 1024));
+        // One sixteenth of the memory is reserved for admins.
         assert_eq!(accounts.total_usage().bytes(), 15 << 20);
         let admin = connect(&mut accounts, "admin", Rank::Admin);
         assert!(
@@ -390,6 +403,8 @@ mod tests {
     fn burst_shrinks_under_contention_and_urgent_reserve_is_bounded() {
         let mut accounts = Accounts::new(16 << 20);
         let [first, second] = ["a", "b"].map(|name| connect(&mut accounts, name, Rank::Client));
+        // Requests are admitted until the debt exceeds 1 ms. A request of 10 µs adds 1.25 µs for the first account,
+        // which is alone, and 20 µs for the second. The reserve then admits one urgent request plus a burst of 32.
         assert_eq!([first, second].map(|id| count_admitted(&mut accounts, id, Cost::call(10))), [801, 51]);
         assert_eq!(count_admitted(&mut accounts, second, Cost { is_urgent: true, ..Cost::call(10) }), 33);
     }
@@ -397,12 +412,13 @@ mod tests {
     #[test]
     fn account_outlives_connection_until_debt_is_paid() {
         let mut accounts = Accounts::new(16 << 20);
-        for (seconds, expected) in [(0, 801), (0, 0), (2, 801)] {
+        // The client uses up its burst, gains nothing by reconnecting at once, and gets a new burst two seconds later.
+        for (seconds, expected_admitted) in [(0, 801), (0, 0), (2, 801)] {
             accounts.now = Monotonic(0).after(Duration::from_secs(seconds));
             accounts.remove_unused();
-            assert_eq!(accounts.by_name.is_empty(), expected > 0);
+            assert_eq!(accounts.by_name.is_empty(), expected_admitted > 0);
             let id = connect(&mut accounts, "a", Rank::Client);
-            assert_eq!(count_admitted(&mut accounts, id, Cost::call(10)), expected);
+            assert_eq!(count_admitted(&mut accounts, id, Cost::call(10)), expected_admitted);
             accounts.disconnect(id);
         }
     }

@@ -3,13 +3,17 @@
 //! Memory is split into three pools, so that one kind of request cannot starve the others. An empty memory pool admits
 //! one request or response of any size. A limit that is too small therefore slows clients down, but never blocks them
 //! permanently.
+//!
+//! A *principal* (a client or node that a TLS certificate names) may take only its *fair share* of a pool, which is
+//! three times the amount that remains free. See [`FairShare`].
 
 use super::Rank;
 use core::ops::{Index, IndexMut};
 use tidelog_metadata::FairShare;
 use tidelog_protocol::Cost;
 
-/// The request slots available to principals. Together they fit the 16,384 reads that may wait at one partition.
+/// The number of requests of each kind that all principals together may have in flight. The three limits add up to the
+/// 16,384 reads that may wait at one partition.
 const LONG_POLLS_MAX: usize = 12 << 10;
 const CALLS_MAX: usize = 2 << 10;
 const FORWARDS_MAX: usize = 2 << 10;
@@ -23,7 +27,7 @@ pub enum Pool {
     Responses,
     /// Bytes of requests and small responses.
     Requests,
-    /// Bytes of long-polling requests: tails and watches.
+    /// Bytes of long-polling requests: reads that wait at the end of a log, and queries that wait for a change.
     LongPolls,
     /// Slots for short requests, that is, all except long polls and writes of records.
     Calls,
@@ -49,10 +53,11 @@ impl PoolUsage {
         self[Pool::Uploads].wrapping_add(self[Pool::Responses]).wrapping_add(self[Pool::Requests])
     }
 
-    /// Subtracts `before` and adds `after`.
+    /// Subtracts `old_usage` and adds `new_usage`.
     #[inline]
-    pub(crate) fn update(&mut self, before: &PoolUsage, after: &PoolUsage) {
-        self.0 = core::array::from_fn(|i| self.0[i].wrapping_sub(before.0[i]).wrapping_add(after.0[i]));
+    pub(crate) fn update(&mut self, old_usage: &PoolUsage, new_usage: &PoolUsage) {
+        self.0 =
+            core::array::from_fn(|i| self.0[i].wrapping_sub(old_usage.0[i]).wrapping_add(new_usage.0[i]));
     }
 }
 
@@ -100,8 +105,8 @@ impl Pools {
         (self.used.bytes() + bytes) as u64 <= usable_capacity(rank, self.bytes_max)
     }
 
-    /// The free memory. For a principal with the usage `client_usage`, the result is capped so that it cannot exceed
-    /// the capacity of the whole request pool.
+    /// The free memory in bytes. For a principal with the usage `client_usage`, the result is capped so that the
+    /// principal alone never holds more than the capacity of [`Pool::Requests`].
     #[inline]
     pub(super) fn headroom(&self, client_usage: Option<&PoolUsage>) -> usize {
         let free = self.bytes_max.saturating_sub(self.used.bytes());
@@ -139,8 +144,8 @@ impl Pools {
             total_usage: (used + amount) as u64,
             capacity: usable_capacity(rank, capacity),
         };
-        // A single request can be larger than a fair share of the memory. It must not have to wait until all other
-        // clients hold nothing.
+        // A single request can be larger than a fair share of the memory. A client that holds little is therefore
+        // exempt from its share, because otherwise its request would have to wait until all other clients hold nothing.
         let holds_little = client_usage <= capacity / 16;
         match pool.is_memory() {
             true => used == 0 || self.fits(rank, amount) && (holds_little || share.allows_temporary_use()),
@@ -149,6 +154,7 @@ impl Pools {
     }
 }
 
+/// The part of `capacity` that a principal of this rank may use. The remainder is reserved for admins and nodes.
 #[inline]
 fn usable_capacity(rank: Rank, capacity: usize) -> u64 {
     if rank == Rank::Admin { capacity as u64 } else { FairShare::unreserved(capacity as u64) }
@@ -160,6 +166,8 @@ mod tests {
 
     #[test]
     fn one_pool_cannot_starve_another() {
+        // Returns the largest allocation that a pool allows, up to 5,000 bytes. Of the 1,000 bytes of memory, uploads
+        // may take 250 and responses 500, but an empty pool allows any size.
         let max_allowed = |[uploads, responses, requests]: [usize; 3], pool| {
             let pools = Pools { bytes_max: 1000, used: PoolUsage([uploads, responses, requests, 0, 0, 0]) };
             (1..=5000).take_while(|bytes| pools.has_room(pool, *bytes)).count()

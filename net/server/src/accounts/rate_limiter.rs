@@ -2,6 +2,10 @@
 //!
 //! Usage creates a *debt*, which is stored as the time at which it will be paid off (the generic cell rate algorithm of
 //! ITU-T I.371). A request of any size is admitted as long as the existing debt is small.
+//!
+//! An account holds the resource usage of one authenticated client. *Work* is the estimated CPU time of its requests. A
+//! read is *parked* when it has to wait at its connection until the account can afford it. *Urgent* requests renew or
+//! free something, so even a throttled account has a small *reserve* for them.
 
 use super::{Limit, Throttle};
 use core::time::Duration;
@@ -25,7 +29,7 @@ const WRITE_WINDOW_CONTENDED: usize = 512 << 10;
 const WRITE_WINDOW_UNCONTENDED: usize = 16 << 20;
 /// A write counts against the window only in the period of its arrival and the next one, so that a stuck partition does
 /// not block writes to other partitions.
-const PERIOD_NS: u64 = 1 << 26;
+const PERIOD_NS: u64 = 1 << 26; // about 67 ms
 /// The longest time for which a retried read delays the next retry.
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(20);
 
@@ -38,6 +42,7 @@ pub(crate) struct RateLimiter {
     reserve_paid_off_at: Monotonic,
     /// The latest even and the latest odd period, each with the bytes of its writes that are still in flight.
     writes_in_flight: [(u64, usize); 2],
+    /// The time at which the next parked read may be retried, unless the current retry ends earlier.
     next_retry_at: Monotonic,
 }
 
@@ -82,6 +87,7 @@ impl RateLimiter {
         ))
     }
 
+    /// Adds CPU time and bytes on the wire to the debts. `is_contended` means that other accounts are active.
     pub(super) fn charge(&mut self, now: Monotonic, is_contended: bool, work_ns: u64, bytes: usize) {
         let work = Duration::from_nanos(if is_contended { 2 * work_ns } else { work_ns / 8 });
         self.work_paid_off_at = self.work_paid_off_at.max(now).after(work).min(now.after(WORK_DEBT_MAX));
@@ -102,6 +108,7 @@ impl RateLimiter {
         is_available
     }
 
+    /// Checks that the window of writes in flight has room for another write.
     pub(super) fn check_writes(&self, now: Monotonic, is_contended: bool) -> Result<(), Throttle> {
         let period = now.0 / PERIOD_NS;
         let bytes: usize = self
@@ -150,6 +157,7 @@ mod tests {
     fn write_window_waits_for_responses_but_not_for_stuck_partition() {
         let (mut limiter, started_at) = (RateLimiter::default(), Monotonic(5 * PERIOD_NS));
         limiter.begin_write(started_at, WRITE_WINDOW_CONTENDED);
+        // The write fills the contended window in period 5 and gets no response, so it blocks periods 5 and 6.
         let may_write =
             |limiter: &RateLimiter, period| limiter.check_writes(Monotonic(period * PERIOD_NS), true).is_ok();
         assert_eq!([5, 6, 7].map(|period| may_write(&limiter, period)), [false, false, true]);

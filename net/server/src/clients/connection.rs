@@ -19,7 +19,8 @@ use tidelog_protocol::{Cost, NoResult, Reply, RequestError, Response, Unavailabl
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Monotonic, PartitionId, SessionKey};
 
-/// The maximum number of opened sessions that a connection tracks, unless the per-partition limit is higher.
+/// The maximum number of opened sessions that a connection tracks, unless the per-partition limit is higher. A session
+/// is the state with which a partition deduplicates a writer's appends.
 const TRACKED_SESSIONS_MAX: usize = 4096;
 /// The size of the largest send whose buffer is retained for reuse.
 const RETAINED_BYTES_MAX: usize = 16 << 10;
@@ -37,8 +38,17 @@ struct ResponsesFrame {
 /// A response that is sent in a frame of its own.
 #[derive(Debug)]
 enum LargeResponse {
-    Records { fields: [u64; 5], meta: [[u8; 8]; 4], records: Vec<Bytes>, bytes: usize },
-    Status { request_id: u64, json: Vec<u8> },
+    /// The frame's encoded header fields and metadata, the records, and the total size of the records.
+    Records {
+        fields: [u64; 5],
+        meta: [[u8; 8]; 4],
+        records: Vec<Bytes>,
+        bytes: usize,
+    },
+    Status {
+        request_id: u64,
+        json: Vec<u8>,
+    },
 }
 
 impl LargeResponse {
@@ -106,9 +116,9 @@ impl ClientConnection {
         (self.in_flight() == 0).then_some(self.last_request_at)
     }
 
-    /// Counts a session that the client wants to open, if the per-partition limit `max` allows it. A session counts for
-    /// the duration `expiry`, after which an unused session expires. Sessions in other partitions never cause a
-    /// rejection.
+    /// Counts a session that the client wants to open, if the per-partition limit `sessions_max` allows it. A session
+    /// counts for the duration `expiry`, after which an unused session expires. Sessions in other partitions never
+    /// cause a rejection.
     ///
     /// # Errors
     /// If the limit is reached. The error is the time until the oldest session no longer counts.
@@ -117,7 +127,7 @@ impl ClientConnection {
         partition: PartitionId,
         key: SessionKey,
         now: Monotonic,
-        max: usize,
+        sessions_max: usize,
         expiry: Duration,
     ) -> Result<(), Duration> {
         if self.opened_sessions.contains_key(&(partition, key)) {
@@ -127,13 +137,20 @@ impl ClientConnection {
         self.opened_sessions
             .extract_if(partition_range.clone(), |_, opened_at| now.since(*opened_at) >= expiry)
             .for_each(drop);
-        let times = self.opened_sessions.range(partition_range).map(|(_, opened_at)| *opened_at);
-        if let Some(first) = times.clone().min().filter(|_| times.count() >= max) {
-            return Err(expiry.saturating_sub(now.since(first)));
+        let open_times = self.opened_sessions.range(partition_range).map(|(_, opened_at)| *opened_at);
+        if let Some(oldest_opened_at) =
+            open_times.clone().min().filter(|_| open_times.count() >= sessions_max)
+        {
+            return Err(expiry.saturating_sub(now.since(oldest_opened_at)));
         }
-        if self.opened_sessions.len() >= TRACKED_SESSIONS_MAX.max(max) {
-            // This partition has fewer than `max` entries, so at least one end of the map belongs to another partition.
-            if self.opened_sessions.first_key_value().is_some_and(|((first, _), _)| *first != partition) {
+        if self.opened_sessions.len() >= TRACKED_SESSIONS_MAX.max(sessions_max) {
+            // Forget a session of another partition. This partition has fewer than `sessions_max` entries, so at least
+            // one end of the map belongs to another partition.
+            if self
+                .opened_sessions
+                .first_key_value()
+                .is_some_and(|((first_partition, _), _)| *first_partition != partition)
+            {
                 self.opened_sessions.pop_first();
             } else {
                 self.opened_sessions.pop_last();
@@ -184,18 +201,18 @@ impl ClientConnection {
     fn queue(&mut self, request_id: u64, response: Response) -> usize {
         let failure = |reason: String| Err(RequestError::unavailable(UnavailableReason::Other, reason));
         let large = match response {
-            Ok(Reply::Records(r)) => {
-                let bytes = r.records.iter().map(Bytes::len).sum();
+            Ok(Reply::Records(page)) => {
+                let bytes = page.records.iter().map(Bytes::len).sum();
                 if bytes > APPEND_BYTES_MAX {
                     let reason =
                         format!("an answer of {bytes} bytes is over the limit of {APPEND_BYTES_MAX}");
                     return self.queue_small_response(request_id, &failure(reason));
                 }
-                let (fields, meta) = records_head(request_id, &r);
+                let (fields, meta) = records_head(request_id, &page);
                 let is_backed_up = self.sending_responses > 0
                     && self.large_responses.len() >= ZERO_COPY_RESPONSES_MAX
                     && bytes > 0;
-                let records = if is_backed_up { vec![r.records.concat().into()] } else { r.records };
+                let records = if is_backed_up { vec![page.records.concat().into()] } else { page.records };
                 LargeResponse::Records { fields, meta, records, bytes }
             }
             Ok(Reply::Status(status)) => match encode_status(&status) {
@@ -219,9 +236,9 @@ impl ClientConnection {
 
     #[inline]
     fn queue_small(&mut self, encode: impl FnOnce(&mut Vec<u8>)) -> usize {
-        let before = self.small_responses.len();
+        let len_before = self.small_responses.len();
         encode(&mut self.small_responses);
-        let bytes = self.small_responses.len() - before;
+        let bytes = self.small_responses.len() - len_before;
         if self.open_frame.bytes + bytes > META_BYTES_MAX as usize {
             self.full_frames.push_back(std::mem::take(&mut self.open_frame));
         }
@@ -262,8 +279,8 @@ impl ClientConnection {
                 LargeResponse::Records { fields, meta, records, .. } => {
                     send_buffer.frame_with(FrameKind::Records, fields, meta.as_flattened(), records);
                 }
-                LargeResponse::Status { request_id: number, json } => {
-                    send_buffer.frame(FrameKind::StatusResponse, [number, 0, 0, 0, 0], &json);
+                LargeResponse::Status { request_id, json } => {
+                    send_buffer.frame(FrameKind::StatusResponse, [request_id, 0, 0, 0, 0], &json);
                 }
             }
         }
@@ -319,10 +336,11 @@ mod tests {
     }
 
     fn receive(send: BufferList) -> (Vec<FrameKind>, Vec<DecodedResponse>) {
-        let all = send.concat();
-        let mut inbound = Inbound::new(BufferPool::new(0), all.len().max(64), all.len().max(64));
+        let sent_bytes = send.concat();
+        let mut inbound =
+            Inbound::new(BufferPool::new(0), sent_bytes.len().max(64), sent_bytes.len().max(64));
         let mut buffer = inbound.lend_buffer();
-        let bytes = buffer.put(&all);
+        let bytes = buffer.put(&sent_bytes);
         inbound.return_buffer(buffer, bytes);
         let (mut kinds, mut responses) = (Vec::new(), Vec::new());
         while let Some(header) = inbound.frame().unwrap() {
@@ -352,6 +370,7 @@ mod tests {
         }
         assert_eq!((connection.pending.len(), connection.in_flight()), (0, 5000));
         let (kinds, responses) = receive(connection.take_send());
+        // Each response takes 40 bytes, and a frame holds 64 KiB of them.
         assert_eq!(kinds.len(), 5000 * 40 / (64 << 10) + 1);
         assert_eq!(connection.in_flight(), 5000);
         connection.on_sent();
@@ -382,7 +401,7 @@ mod tests {
                 other => panic!("{other:?}"),
             }
         };
-        // The payload of the request has three bytes.
+        // The payload of the request has three bytes, so a result may have three bytes plus the headroom.
         assert_eq!(
             (sent_result_len(0, 0), sent_result_len(3, 0), sent_result_len(4, 0)),
             (Some(0), Some(3), None)
@@ -400,6 +419,7 @@ mod tests {
         let mut connection = ClientConnection::new(Monotonic(0));
         let hour = Duration::from_secs(3600);
         let at = |minutes: u64| Monotonic(0).after(Duration::from_secs(60 * minutes));
+        // The limit is three sessions per hour. The first three are opened at minutes 0, 1 and 2.
         let mut open = |key: u128, minutes| {
             connection.try_open_session(PartitionId(0), SessionKey(key), at(minutes), 3, hour)
         };

@@ -21,6 +21,7 @@ pub(crate) struct ClientCounters {
 }
 
 impl ClientCounters {
+    /// Counts the requests of one frame. A frame holds several requests if the client has coalesced appends.
     #[inline]
     pub(super) fn record_request(&mut self, kind: FrameKind, requests: usize) {
         let [append, read, query, session, operation, command, routes, status, others] = &mut self.requests;
@@ -60,7 +61,7 @@ impl ClientCounters {
     #[inline]
     pub(super) fn record_append(&mut self, arrived_at: Monotonic, requests: usize) {
         match self.completed_appends.last_mut() {
-            Some((last, count)) if *last == arrived_at => *count += requests as u64,
+            Some((last_arrived_at, count)) if *last_arrived_at == arrived_at => *count += requests as u64,
             _ => self.completed_appends.push((arrived_at, requests as u64)),
         }
     }

@@ -6,6 +6,10 @@
 //!   shard has responded. The server does not read from a client that its account throttles. A client that sends
 //!   invalid frames loses its connection, and nothing else is affected.
 //! - **Out of scope.** Peers, partitions, and the meaning of requests. The [`AccessGate`] checks permissions.
+//!
+//! An *upload* is a request that is too large for the ordinary receive buffer and is still being received. A *parked*
+//! read waits at its connection, without blocking later requests, until the account can afford its response. A
+//! *coalesced append* is one frame into which the client has merged several appends.
 
 mod connection;
 mod counters;
@@ -63,7 +67,8 @@ pub(crate) struct ClientServer {
     wait_queues: WaitQueues,
     /// The requests of closed connections that the shard has not responded to yet.
     orphans: BTreeMap<ClientRef, (AccountId, PendingRequest)>,
-    /// The clients whose large request is still being received, oldest first. The first may always proceed.
+    /// The clients whose large request is still being received, by upload id and thus oldest first. The oldest upload
+    /// may always proceed.
     uploads: BTreeMap<u64, (AccountId, SlabKey)>,
     last_upload_id: u64,
     pub(crate) counters: ClientCounters,
@@ -77,15 +82,16 @@ struct ClientState {
     caller: Caller,
     account: AccountId,
     pause_reason: PauseReason,
-    /// The total time that the client's requests have spent in wait queues, and the moment up to which that time is
-    /// counted.
-    throttled: (Duration, Monotonic),
+    /// The total time that the client's requests have spent in wait queues.
+    throttled_time: Duration,
+    /// The start of the wait that is not included in `throttled_time` yet.
+    throttled_since: Monotonic,
     /// The request that is waiting for the account to admit it.
     blocked_request: Option<Box<CheckedRequest>>,
     /// Whether the client is in a wait queue of kind [`WaitKind::Read`].
     is_in_read_queue: bool,
     /// The usage that has been charged to the account so far.
-    charged: PoolUsage,
+    charged_usage: PoolUsage,
     /// The client's key in `uploads`, from the first bytes of a large request until it is admitted.
     upload_id: Option<u64>,
 }
@@ -115,13 +121,14 @@ impl ClientState {
     /// Brings the account up to date with the connection's current usage.
     #[inline]
     fn sync_usage(&mut self, accounts: &mut Accounts) {
-        accounts.update_usage(self.account, &self.charged, &self.requests.pending.usage);
-        self.charged = self.requests.pending.usage;
+        accounts.update_usage(self.account, &self.charged_usage, &self.requests.pending.usage);
+        self.charged_usage = self.requests.pending.usage;
     }
 
     /// Takes the request that is waiting for the account, and adds its wait so far to the throttled time.
     fn take_blocked(&mut self, now: Monotonic) -> Option<Box<CheckedRequest>> {
-        self.throttled = (self.throttled.0 + now.since(self.throttled.1), now);
+        self.throttled_time += now.since(self.throttled_since);
+        self.throttled_since = now;
         self.blocked_request.take()
     }
 
@@ -138,8 +145,8 @@ impl ClientState {
     /// the next response will free some.
     fn can_resume(&self, limits: &Limits) -> bool {
         let response_bytes = self.requests.pending.usage[Pool::Responses];
-        let first = self.requests.pending.first_parked();
-        first.is_some_and(|read| {
+        let first_read = self.requests.pending.first_parked();
+        first_read.is_some_and(|read| {
             response_bytes == 0
                 || response_bytes + read.response_bytes <= limits.client_bytes_max / RESPONSE_SHARE_DIVISOR
         })
@@ -234,7 +241,7 @@ impl ClientServer {
         if account != AccountId::ANONYMOUS {
             connection.pipe.limit_unsent(cx.io, UNSENT_BYTES_MAX);
         }
-        // This is the first send of the connection.
+        // The hello can be sent directly, because no other send is in flight on a new connection.
         connection.pipe.send(cx.io, [Bytes::from(hello_frame)].into());
         let requests = ClientConnection::new(cx.io.clock().now);
         let client = ClientState {
@@ -242,10 +249,11 @@ impl ClientServer {
             caller,
             account,
             pause_reason: PauseReason::NotPaused,
-            throttled: (Duration::ZERO, Monotonic(0)),
+            throttled_time: Duration::ZERO,
+            throttled_since: Monotonic(0),
             blocked_request: None,
             is_in_read_queue: false,
-            charged: PoolUsage::default(),
+            charged_usage: PoolUsage::default(),
             upload_id: None,
         };
         self.clients.insert(key, client);
@@ -261,13 +269,13 @@ impl ClientServer {
         };
         ServerHello {
             node: local_hello.node,
-            cluster: local_hello.bootstrapped.as_ref().map(|f| f.cluster.tag()),
+            cluster: local_hello.bootstrapped.as_ref().map(|record| record.cluster.tag()),
             partitions: self.gate.map().map_or(0, |map| map.first_log_partition_count()),
             shard: local_hello.shard,
             shard_count: local_hello.shard_count,
             in_flight_max: u32::try_from(self.limits.requests_in_flight_max).unwrap_or(u32::MAX),
-            // Clients do not need the name before bootstrap, and it would let an unknown node pose as an initial
-            // member.
+            // Withhold the name until the cluster is bootstrapped, because until then it would let an unknown node pose
+            // as an initial member, and clients do not need it.
             cluster_name: local_hello
                 .bootstrapped
                 .as_ref()
@@ -326,7 +334,7 @@ impl ClientServer {
             orphan_usage.update(&PoolUsage::default(), &pending.usage());
             self.orphans.insert(ClientRef { connection: key.0, request }, (client.account, pending));
         }
-        self.accounts.update_usage(client.account, &client.charged, &orphan_usage);
+        self.accounts.update_usage(client.account, &client.charged_usage, &orphan_usage);
         self.accounts.disconnect(client.account);
         self.wait_queues.remove_connection(key);
         client.end_upload(&mut self.uploads);
@@ -339,8 +347,10 @@ impl ClientServer {
             let Some(client) = self.clients.get_mut(key) else { continue };
             let denial = self.gate.refresh(&mut client.caller).err();
             self.accounts.set_limits(client.account, self.gate.account_limits(&client.caller));
-            let excess = self.accounts.exceeded_connections(client.account);
-            if let Some(reason) = denial.or(excess.map(|limit| Quota::Connections.exceeded_message(limit))) {
+            let exceeded_limit = self.accounts.exceeded_connections(client.account);
+            if let Some(reason) =
+                denial.or(exceeded_limit.map(|limit| Quota::Connections.exceeded_message(limit)))
+            {
                 cx.connections.deny(cx.io, key, &reason);
                 self.remove(cx, key);
             }
@@ -377,8 +387,8 @@ impl ClientServer {
                 break;
             };
             // A coalesced append waits until all the appends in it fit.
-            let requests = wire::request_count(&header);
-            if in_flight > 0 && in_flight + requests > self.limits.requests_in_flight_max {
+            let request_count = wire::request_count(&header);
+            if in_flight > 0 && in_flight + request_count > self.limits.requests_in_flight_max {
                 client.pause_reason = PauseReason::InFlightLimit;
                 break;
             }
@@ -390,7 +400,7 @@ impl ClientServer {
                 }
             }
             let mut decoded = take_request(&header, pipe)?;
-            self.counters.record_request(header.kind, requests);
+            self.counters.record_request(header.kind, request_count);
             // Fast path for an append that needs no permission check and is not throttled.
             if client.account == AccountId::ANONYMOUS
                 && let Request::Write(Write::Append { .. }) = decoded.request
@@ -409,6 +419,7 @@ impl ClientServer {
             let authorization =
                 self.gate.authorize(&mut client.caller, &mut decoded.request, &mut cx.connections.audit);
             let frame_bytes = header.frame_bytes();
+            // A rejected request is charged too, at 1 ns per byte, so that a flood of such requests is throttled.
             let rejection_cost =
                 Cost { work_ns: REJECTION_COST.work_ns + frame_bytes as u64, ..REJECTION_COST };
             let cost = *authorization.as_ref().unwrap_or(&rejection_cost);
@@ -453,8 +464,8 @@ impl ClientServer {
                 None => {}
             }
         }
-        let admitted = self.accounts.admit(account, &CONTROL_COST, || HEADER_BYTES);
-        Ok(admitted.map_err(|throttle| self.pause(key, WaitKind::Call, throttle)).is_ok())
+        let admission = self.accounts.admit(account, &CONTROL_COST, || HEADER_BYTES);
+        Ok(admission.map_err(|throttle| self.pause(key, WaitKind::Call, throttle)).is_ok())
     }
 
     /// Charges a request to its account, and then passes it to the shard or rejects it. A throttled request is stored
@@ -482,6 +493,7 @@ impl ClientServer {
         }
         let CheckedRequest { decoded, cost, mut rejection, .. } = checked;
         match (&rejection, &decoded.request) {
+            // The access gate responds with `Busy` only if the client has used up its audit lines.
             (Some(RequestError::Busy { .. }), _) => self.accounts.record_throttle(account, Limit::Audit),
             (Some(_), _) => {}
             _ if cost.pool == AdmissionPool::Wait
@@ -518,6 +530,7 @@ impl ClientServer {
             None if cost.response_bytes == 0 => {
                 cx.events.push(TransportEvent::Request { client: client_ref, request: decoded.request })
             }
+            // A read that needs response memory starts out parked.
             None => self.resume_reads(cx, key),
         }
         Ok(())
@@ -541,9 +554,9 @@ impl ClientServer {
                 self.last_upload_id
             });
             let (extra_bytes, this_upload) =
-                (buffer_bytes.saturating_sub(client.charged[Pool::Uploads]), Some(&(account, key)));
-            // Uploads hold memory while they wait for more and could deadlock, so the oldest upload of each account may
-            // exceed the account's share.
+                (buffer_bytes.saturating_sub(client.charged_usage[Pool::Uploads]), Some(&(account, key)));
+            // Uploads hold memory while they wait for more, so they could deadlock. The oldest upload of all therefore
+            // always proceeds, and the oldest upload of each account may exceed the account's share.
             let may_proceed = extra_bytes == 0
                 || self.accounts.check_pool(account, Pool::Uploads, extra_bytes).is_ok()
                 || self.uploads.values().next() == this_upload
@@ -562,11 +575,13 @@ impl ClientServer {
         connection.pipe.receive(cx.io);
     }
 
+    /// Charges further work for a request, and returns whether the shard may do that work.
     /// See [`ClientTransport::charge`](tidelog::internal::transport::ClientTransport::charge).
     pub(crate) fn charge(&mut self, client_ref: ClientRef, work: Work) -> bool {
         let (key, now) = (SlabKey(client_ref.connection), self.accounts.now);
         let Some(client) = self.clients.get_mut(key) else {
-            // The client has disconnected, so nobody is waiting for the response.
+            // The client has disconnected, so nobody is waiting for the response. Release a read and let the shard drop
+            // it. Forwarding is allowed, because the shard would respond to the request even if it were denied.
             return matches!(work, Work::Forward(_)) || !self.release_orphan(client_ref);
         };
         let (account, pending) = (client.account, &mut client.requests.pending);
@@ -623,6 +638,8 @@ impl ClientServer {
                 pending.arrived_at,
                 if pending.admission_pool == AdmissionPool::Write { pending.bytes } else { 0 },
             );
+            // A response costs 1 ns of CPU time per byte. For the byte rate, a coalesced append counts as if each of
+            // its appends had a separate response.
             self.accounts.charge(account, bytes as u64, bytes + (pending.request_count - 1) * APPENDED_BYTES);
         }
         connections.mark_dirty(key);
@@ -641,20 +658,20 @@ impl ClientServer {
             return false;
         }
         let (pool, bytes, first_record) = match response {
-            Ok(Reply::Records(it)) => {
-                let first = OffsetAndEpoch::new(it.offsets.start, it.bounds.recovery_epoch);
-                (Pool::Responses, it.records.iter().map(Bytes::len).sum(), Some(first.into()))
+            Ok(Reply::Records(page)) => {
+                let first_offset = OffsetAndEpoch::new(page.offsets.start, page.bounds.recovery_epoch);
+                (Pool::Responses, page.records.iter().map(Bytes::len).sum(), Some(first_offset.into()))
             }
             Ok(Reply::Status(_)) => (Pool::Responses, STATUS_RESPONSE_BYTES, None),
             Ok(Reply::QueryResult { result }) => (Pool::Requests, result.len(), None),
             _ => return false,
         };
-        let debt = self.accounts.limiter(account).map_or(Ok(()), |limiter| limiter.check_admitted(now));
+        let rate_check = self.accounts.limiter(account).map_or(Ok(()), |limiter| limiter.check_admitted(now));
         let throttle = match bytes.saturating_sub(read.response_bytes) {
             _ if bytes <= Cost::CALL_BYTES => None,
             // The CPU time is already spent and the memory is reserved, so only the byte rate can delay the response.
-            0 => debt.err().filter(|throttle| throttle.limit == Limit::ByteRate),
-            extra_bytes => debt.and(self.accounts.check_pool(account, pool, extra_bytes)).err(),
+            0 => rate_check.err().filter(|throttle| throttle.limit == Limit::ByteRate),
+            extra_bytes => rate_check.and(self.accounts.check_pool(account, pool, extra_bytes)).err(),
         };
         let Some(throttle) = throttle else { return false };
         client.requests.pending.park_for_retry(to.request, first_record);
@@ -683,8 +700,8 @@ impl ClientServer {
             && self
                 .clients
                 .get(key)
-                .and_then(|it| it.requests.pending.get(to.request))
-                .is_some_and(|it| it.is_command)
+                .and_then(|client| client.requests.pending.get(to.request))
+                .is_some_and(|pending| pending.is_command)
             && let Some(Outcome::Denied(reason)) = Outcome::decode(result)
         {
             *response = Err(RequestError::Denied { reason });
@@ -726,13 +743,13 @@ impl ClientServer {
 
     /// See [`ClientTransport::throttled_for`](tidelog::internal::transport::ClientTransport::throttled_for).
     pub(crate) fn throttled_for(&self, key: SlabKey) -> Duration {
-        self.clients.get(key).map_or(Duration::ZERO, |client| client.throttled.0)
+        self.clients.get(key).map_or(Duration::ZERO, |client| client.throttled_time)
     }
 
     /// Stops reading from a client, and puts it in a wait queue.
     fn pause(&mut self, key: SlabKey, kind: WaitKind, throttle: Throttle) {
         let Some(client) = self.clients.get_mut(key) else { return };
-        (client.pause_reason, client.throttled.1) = (PauseReason::Throttled, self.accounts.now);
+        (client.pause_reason, client.throttled_since) = (PauseReason::Throttled, self.accounts.now);
         self.accounts.record_throttle(client.account, throttle.limit);
         self.wait_queues.push(client.account, kind, throttle, key);
     }
@@ -751,7 +768,7 @@ impl ClientServer {
     /// queued ahead of them.
     fn resume_reads(&mut self, cx: &mut NetContext<'_>, key: SlabKey) {
         while let Some(client) =
-            self.clients.get(key).filter(|it| !it.is_in_read_queue && it.can_resume(&self.limits))
+            self.clients.get(key).filter(|client| !client.is_in_read_queue && client.can_resume(&self.limits))
         {
             let queue_throttle = self.wait_queues.throttle_of(client.account, WaitKind::Read);
             if let Some(throttle) = queue_throttle.or_else(|| self.resume_read(cx, key).err()) {
@@ -774,7 +791,7 @@ impl ClientServer {
         // The response to a retried query is small and needs room in the request pool. That pool may be full of such
         // queries, so wait only if other responses are pending that will free memory.
         let has_responses = client.requests.in_flight() > client.requests.pending.len()
-            || client.charged[Pool::Responses] > 0;
+            || client.charged_usage[Pool::Responses] > 0;
         if read.is_retry
             && read.is_query()
             && has_responses
@@ -820,8 +837,9 @@ impl ClientServer {
             self.refresh_permissions(cx);
         }
         let mut queues = self.wait_queues.take();
-        let advanced = Vec::from_iter(queues.extract_if(.., |queue| self.serve_queue(cx, queue)));
-        queues.extend(advanced.into_iter().filter(|queue| !queue.connections.is_empty()));
+        // Queues that made progress move to the back, which serves the accounts round-robin.
+        let served_queues = Vec::from_iter(queues.extract_if(.., |queue| self.serve_queue(cx, queue)));
+        queues.extend(served_queues.into_iter().filter(|queue| !queue.connections.is_empty()));
         self.wait_queues.put_back(queues);
         let mut blocked_accounts = Vec::new();
         for (account, key) in Vec::from_iter(self.uploads.values().copied()) {
@@ -840,6 +858,7 @@ impl ClientServer {
                 (WaitKind::Read, _) | (_, None) => self.resume_read(cx, key),
                 (_, Some(client)) => match client.take_blocked(self.accounts.now) {
                     Some(checked) => self.admit(cx, key, *checked),
+                    // The connection was paused after a keepalive or a cancellation, so it has no blocked request.
                     None => self.accounts.admit(queue.account, &CONTROL_COST, || HEADER_BYTES),
                 }
                 .map(|()| self.read(cx, key))
@@ -982,17 +1001,20 @@ mod tests {
         let mut harness = Harness::new();
         let mut server =
             ClientServer::new(Limits { client_bytes_max: 1, ..Limits::default() }, Default::default());
+        // The memory limit of one byte admits only one request at a time, so the other two clients have to wait.
         let keys = [(); 3].map(|()| connect(&mut harness, &mut server).0);
         for key in [keys[0], keys[2], keys[1]] {
             send_requests(&mut harness, &mut server, key, 1);
         }
         for key in [keys[0], keys[2], keys[1]] {
-            let [from] = drain_requests(&mut harness)[..] else { panic!("one request fits") };
-            assert_eq!(from.connection, key.0);
+            let [client_ref] = drain_requests(&mut harness)[..] else {
+                panic!("expected exactly one admitted request")
+            };
+            assert_eq!(client_ref.connection, key.0);
             server.close(&mut harness.cx(), key);
             server.resume_waiting(&mut harness.cx());
             assert_eq!(drain_requests(&mut harness), [], "the shard still has the request");
-            server.respond(&mut harness.connections, from, Err(RequestError::Unknown));
+            server.respond(&mut harness.connections, client_ref, Err(RequestError::Unknown));
             server.resume_waiting(&mut harness.cx());
         }
         assert_eq!(server.bytes(), 0);

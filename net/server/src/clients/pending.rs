@@ -1,9 +1,12 @@
 //! [`PendingRequests`]: the requests of one connection that have no response yet, and the resources that they hold.
 //!
-//! A read is either at the shard or *parked*, which means that it waits here for its account. Later requests do not
-//! wait for a parked read. The size of a response is not known in advance, so a read that is already at the shard can
-//! be parked again. It is then *retried*, with memory reserved for its largest possible response. A read has no side
-//! effects, so a retry is indistinguishable from a read that arrived late.
+//! A read is either at the shard or *parked*, which means that it waits here until its client's resource account can
+//! afford it. Later requests do not wait for a parked read. The size of a response is not known in advance, so a read
+//! that is already at the shard can be parked again. It is then *retried*, with memory reserved for its largest
+//! possible response. A read has no side effects, so a retry is indistinguishable from a read that arrived late.
+//!
+//! A *coalesced append* is one request into which the client has merged several appends. The shard responds either once
+//! for all of them, or to each append separately.
 
 use crate::accounts::{Pool, PoolUsage};
 use crate::wire::DecodedRequest;
@@ -23,6 +26,7 @@ pub(super) struct PendingRequest {
     pub(super) request_id: u64,
     /// The number of pending appends in a coalesced append, or 1 for any other request.
     pub(super) request_count: usize,
+    /// The memory that the request holds, including room for a small response.
     pub(super) bytes: usize,
     pub(super) arrived_at: Monotonic,
     /// The memory that is reserved for the response.
@@ -30,6 +34,7 @@ pub(super) struct PendingRequest {
     /// The slots that the request occupies at the shard to which it was forwarded.
     forward_slots: u16,
     pub(super) admission_pool: AdmissionPool,
+    /// Whether the request is a command for the consistent core.
     pub(super) is_command: bool,
 }
 
@@ -49,15 +54,15 @@ impl PendingRequest {
     /// whether that completes the request.
     #[inline]
     pub(super) fn split(&mut self, nth: u64) -> (PendingRequest, bool) {
-        let full = PendingRequest { request_id: self.request_id.wrapping_add(nth), ..*self };
+        let whole_request = PendingRequest { request_id: self.request_id.wrapping_add(nth), ..*self };
         if nth == 0 || self.request_count == 1 {
-            return (full, true);
+            return (whole_request, true);
         }
         let part = PendingRequest {
             request_count: 1,
             bytes: self.bytes / self.request_count,
             forward_slots: 0,
-            ..full
+            ..whole_request
         };
         self.bytes -= part.bytes;
         self.request_count -= 1;
@@ -86,7 +91,7 @@ impl RetainedRead {
     }
 }
 
-/// Where a read was when its client cancelled it.
+/// Where a read was when its client cancelled it, with the id that this node gave the read.
 pub(super) enum Cancelled {
     AtShard(u64),
     Parked(u64),
@@ -140,6 +145,7 @@ impl PendingRequests {
         key.0
     }
 
+    /// The part of [`Self::insert`] that writes of records, the hot path, do not need.
     fn insert_slow(
         &mut self,
         key: SlabKey,
@@ -191,6 +197,7 @@ impl PendingRequests {
         removed
     }
 
+    /// The part of [`Self::remove`] that only forwarded writes and other kinds of requests need.
     fn remove_slow(&mut self, key: SlabKey, removed: PendingRequest) {
         self.usage.update(&removed.usage(), &PoolUsage::default());
         let Some(read) = self.reads.remove(&key) else { return };
@@ -202,9 +209,9 @@ impl PendingRequests {
 
     fn update(&mut self, key: SlabKey, change: impl FnOnce(&mut PendingRequest)) {
         if let Some(pending) = self.requests.get_mut(key) {
-            let before = pending.usage();
+            let old_usage = pending.usage();
             change(pending);
-            self.usage.update(&before, &pending.usage());
+            self.usage.update(&old_usage, &pending.usage());
         }
     }
 
@@ -253,6 +260,7 @@ impl PendingRequests {
         retained.is_retry = true;
         match &mut retained.read {
             Read::Records { from, bytes_max, wait_policy, .. } => {
+                // The end of the log may move before the retry, which would then skip the records that this read found.
                 *from = first_record.filter(|_| *from == Start::End).unwrap_or(*from);
                 wait_policy.until = Until::Fresh;
                 retained.response_bytes =

@@ -1,10 +1,10 @@
-//! The send queue of one peer. It has two priority *lanes*: urgent messages are sent ahead of bulk data (R7). Both
-//! lanes are bounded (R8).
+//! The send queue of one peer. It has two priority *lanes*: urgent messages are sent ahead of bulk data, and both
+//! lanes are bounded (requirements R7 and R8 in `docs/requirements.md`).
 //!
-//! Every message without records is urgent. Each takes 64 bytes, and all queued urgent messages are sent in one frame.
-//! Shard heartbeats keep their position among them, because a heartbeat describes the state after the messages that
-//! precede it. Bulk frames follow, as many as fit into one bounded send. Each message is encoded only once, directly
-//! into its lane's slot array.
+//! Every message without records is urgent. Each takes one 64-byte *slot*, and consecutive urgent messages share a
+//! frame. *Shard heartbeats*, which cover all partitions that two shards have in common, keep their position among the
+//! urgent messages, because a heartbeat describes the state after the messages that precede it. Bulk frames follow, as
+//! many as fit into one bounded send. Each message is encoded only once, directly into its lane's slot array.
 //!
 //! Consecutive small appends share a frame, even if they belong to different partitions. A shared frame stays below the
 //! size of a large payload, for which the receiver would allocate an aligned buffer.
@@ -21,7 +21,8 @@ use tidelog_io::BufferList;
 use tidelog_types::limits::{APPEND_BYTES_MAX, LARGE_PAYLOAD_BYTES};
 use tidelog_types::memory::RETAINED_QUEUE_CAPACITY;
 
-/// The maximum number of messages in one frame, allowing each an extra slot for its replica pair.
+/// The maximum number of messages in one frame, allowing each an extra slot for its *replica pair*, which identifies
+/// the sending and the receiving replica.
 const FRAME_MESSAGES_MAX: usize = META_BYTES_MAX as usize / (2 * SLOT_BYTES);
 
 /// A queued frame, described by how much of its lane's arrays it covers.
@@ -71,10 +72,11 @@ impl Lane {
         if !self.frames.back().is_some_and(|last| last.can_add(kind, record_bytes)) {
             self.frames.push_back(QueuedFrame::new(kind));
         }
-        let frame = self.frames.back_mut().expect("there is a frame");
+        let frame = self.frames.back_mut().expect("a frame was pushed above if the lane had none");
         if record_bytes > 0 {
-            if let Some(previous) = self.slots.last_mut().filter(|_| frame.messages > 0) {
-                set_share(previous, frame.last_record_bytes as u32);
+            // The previous message is no longer the last of its frame, so it must state the length of its records.
+            if let Some(previous_slot) = self.slots.last_mut().filter(|_| frame.messages > 0) {
+                set_share(previous_slot, frame.last_record_bytes as u32);
             }
             (frame.record_bytes, frame.last_record_bytes) = (frame.record_bytes + record_bytes, record_bytes);
         }
@@ -104,9 +106,10 @@ fn drop_front<T>(items: &mut Vec<T>, count: usize) {
     }
 }
 
-/// The send queue of one channel.
+/// The send queue of one *channel* (the connection to a peer).
 #[derive(Debug, Default)]
 pub(crate) struct Lanes {
+    /// Encoded frames of the channel itself, such as hellos.
     control: Vec<u8>,
     urgent: Lane,
     /// The shard heartbeats that have a frame in `urgent`.
@@ -201,22 +204,23 @@ impl Lanes {
         }
     }
 
-    /// Takes the buffers of the next send; call [`Self::on_sent`] when it completes. `durable` holds the epoch of this
-    /// node's WAL and its last durable batch. Until the channel is established, only control frames are sent.
-    pub(crate) fn take_send(&mut self, established: bool, durable: [u64; 2]) -> BufferList {
+    /// Takes the buffers of the next send; call [`Self::on_sent`] when it completes. `durable_position` holds the
+    /// epoch of this node's WAL and its last durable batch, with which the peer can detect a rollback of this node's
+    /// data directory. Until the channel is established, only control frames are sent.
+    pub(crate) fn take_send(&mut self, established: bool, durable_position: [u64; 2]) -> BufferList {
         if !self.control.is_empty() {
             self.send_buffer.push_encoded(&std::mem::take(&mut self.control));
         }
         if established && !self.urgent.frames.is_empty() {
-            self.take_urgent(durable);
+            self.take_urgent(durable_position);
         }
         if established && !self.bulk.frames.is_empty() {
-            self.take_bulk(durable);
+            self.take_bulk(durable_position);
         }
         self.send_buffer.finish()
     }
 
-    fn take_urgent(&mut self, durable @ [epoch, batch]: [u64; 2]) {
+    fn take_urgent(&mut self, durable_position @ [epoch, batch]: [u64; 2]) {
         let mut slots = 0;
         while let Some(frame) = self.urgent.frames.pop_front_if(|_| self.send_buffer.bytes() < SEND_BYTES_MAX)
         {
@@ -231,7 +235,11 @@ impl Lanes {
             } else if let Some(heartbeat) = self.shard_heartbeats.pop_front() {
                 self.meta.clear();
                 encode_shard_heartbeat(&heartbeat, &mut self.meta);
-                self.send_buffer.frame(frame.kind, shard_heartbeat_fields(durable, &heartbeat), &self.meta);
+                self.send_buffer.frame(
+                    frame.kind,
+                    shard_heartbeat_fields(durable_position, &heartbeat),
+                    &self.meta,
+                );
             }
         }
         drop_front(&mut self.urgent.slots, slots);
@@ -312,13 +320,13 @@ mod tests {
     }
 
     fn kinds(send: &[Bytes]) -> Vec<FrameKind> {
-        let all = send.concat();
-        let (mut offset, mut out) = (0, Vec::new());
-        while let Some(header) = FrameHeader::decode(&all[offset..]).unwrap() {
-            out.push(header.kind);
+        let sent_bytes = send.concat();
+        let (mut offset, mut frame_kinds) = (0, Vec::new());
+        while let Some(header) = FrameHeader::decode(&sent_bytes[offset..]).unwrap() {
+            frame_kinds.push(header.kind);
             offset += header.frame_bytes();
         }
-        out
+        frame_kinds
     }
 
     #[test]
@@ -327,13 +335,13 @@ mod tests {
         for _ in 0..10 {
             assert!(lanes.push(append(1, 300 << 10)));
         }
-        let first = lanes.take_send(true, [0; 2]);
-        assert!(first.iter().map(Bytes::len).sum::<usize>() <= SEND_BYTES_MAX);
+        let first_send = lanes.take_send(true, [0; 2]);
+        assert!(first_send.iter().map(Bytes::len).sum::<usize>() <= SEND_BYTES_MAX);
         assert!(lanes.push(heartbeat(1)) && lanes.push(heartbeat(2)));
         lanes.on_sent();
-        let second = lanes.take_send(true, [0; 2]);
+        let second_send = lanes.take_send(true, [0; 2]);
         assert_eq!(
-            kinds(&second),
+            kinds(&second_send),
             [FrameKind::Messages, FrameKind::Append],
             "the heartbeats share a frame, ahead of the bulk data"
         );
@@ -341,9 +349,9 @@ mod tests {
 
     /// Returns, for each *Append* frame, the partition and the record bytes of each of its messages.
     fn appends(send: &[Bytes]) -> Vec<Vec<(u64, usize)>> {
-        let (mut all, mut frames) = (Bytes::from(send.concat()), Vec::new());
-        while let Some(header) = FrameHeader::decode(&all).unwrap() {
-            let mut frame = all.split_to(header.frame_bytes()).split_off(HEADER_BYTES);
+        let (mut sent_bytes, mut frames) = (Bytes::from(send.concat()), Vec::new());
+        while let Some(header) = FrameHeader::decode(&sent_bytes).unwrap() {
+            let mut frame = sent_bytes.split_to(header.frame_bytes()).split_off(HEADER_BYTES);
             let meta = frame.split_to(header.meta_padded());
             let messages = decode_appends(&meta, frame).map(Result::unwrap);
             frames.push(messages.map(|((partition, ..), records)| (partition.0, records.len())).collect());
@@ -413,11 +421,11 @@ mod tests {
         assert!(lanes.remaining_capacity() < 100 << 10);
         assert!(lanes.push(heartbeat(1)));
         assert_eq!((0..1000).filter(|_| lanes.push(heartbeat(1))).count(), 99);
-        let before = lanes.remaining_capacity();
+        let capacity_before = lanes.remaining_capacity();
         lanes.take_send(true, [0; 2]);
-        assert_eq!(lanes.remaining_capacity(), before, "bytes that are being sent still count");
+        assert_eq!(lanes.remaining_capacity(), capacity_before, "bytes that are being sent still count");
         lanes.on_sent();
-        assert!(lanes.remaining_capacity() > before);
+        assert!(lanes.remaining_capacity() > capacity_before);
     }
 
     #[test]

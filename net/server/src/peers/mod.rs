@@ -1,7 +1,18 @@
 //! The peer network of a shard: dialling, hellos, messages and timeouts.
 //!
 //! A *peer* is a shard of another node, and a *channel* is the connection to it. A channel starts with an exchange of
-//! *hellos*, in which each node identifies itself, its process and the history of its WAL epochs.
+//! *hellos*, in which each node identifies itself, its process and the history of its WAL epochs. A *WAL epoch* lasts
+//! from one open of the WAL to the next.
+//!
+//! Further terms:
+//! - A hello is *live* if it echoes the random nonce of the receiving process, which proves that it is not a replay.
+//! - An *incarnation* is the random id of a data directory. The *peer allowlist* lists the members' directories.
+//! - A *registration* is the address and the topology that a node advertises.
+//! - A node is *excluded* if it must not take part in the cluster any more, for example because its data directory was
+//!   rolled back.
+//! - A *probe* is a short connection that only asks which node listens at an address. A *seed* is a configured address
+//!   that is probed to find the other nodes.
+//! - A *shard heartbeat* is one heartbeat for all partitions that two shards have in common.
 //!
 //! - **Guarantees.** Messages flow only over a channel on which both nodes have accepted each other's identity. There
 //!   is one channel for each shard of another node that may have a partition in common with this shard. Every queue is
@@ -117,10 +128,14 @@ impl PeerNetwork {
 
     /// The fill levels of the peer table and of the longest send queue.
     pub(crate) fn queues(&self) -> [QueueLevel; 2] {
-        let unsent = self.channels.iter().map(|(_, channel)| channel.lanes.bulk_bytes()).max();
+        let largest_queue_bytes = self.channels.iter().map(|(_, channel)| channel.lanes.bulk_bytes()).max();
         [
             QueueLevel::new("peer_shards", self.peers.len(), PEERS_MAX),
-            QueueLevel::new("unsent_peer_bytes", unsent.unwrap_or(0), self.options.limits.peer_bytes_max),
+            QueueLevel::new(
+                "unsent_peer_bytes",
+                largest_queue_bytes.unwrap_or(0),
+                self.options.limits.peer_bytes_max,
+            ),
         ]
     }
 
@@ -142,7 +157,12 @@ impl PeerNetwork {
 
     /// The shard of `node` that hosts a partition.
     fn endpoint_for(&self, node: NodeId, partition: PartitionId) -> PeerEndpoint {
-        (node, self.addresses.shards(node).map_or(ShardId(0), |host| owner(partition, host.shards)))
+        (
+            node,
+            self.addresses
+                .shards(node)
+                .map_or(ShardId(0), |node_shards| owner(partition, node_shards.shards)),
+        )
     }
 
     /// Queues a message. Returns `false` if the channel is down or its queue is full.
@@ -188,8 +208,8 @@ impl PeerNetwork {
     /// Takes the frames of a connection's next send.
     pub(crate) fn take_outgoing(&mut self, key: SlabKey) -> Outgoing {
         let Some(channel) = self.channels.get_mut(key) else { return Outgoing::default() };
-        // With less capacity, a replica may be waiting for the bytes that this send releases, so the send must not be
-        // quiet.
+        // If the queue has no room for the largest append, a replica may be waiting for the bytes that this send
+        // releases. The send must then not be quiet, so that its completion wakes the event loop.
         let has_room = channel.lanes.remaining_capacity() >= APPEND_BYTES_MAX;
         let frames = channel.lanes.take_send(channel.established, self.durable_position);
         Outgoing { frames, is_quiet: has_room && channel.established && channel.lanes.is_empty() }
@@ -276,7 +296,8 @@ impl PeerNetwork {
             self.channels.values_mut().for_each(|channel| channel.has_sent_stale_hello = true);
         }
         *local = hello;
-        self.recheck_hellos(io, connections, true);
+        let resend_hello = true;
+        self.recheck_hellos(io, connections, resend_hello);
     }
 
     /// Closes every connection and allows no new ones, because this node is excluded from the cluster.
@@ -357,7 +378,7 @@ impl PeerNetwork {
             let Some(local) = &self.hello else { return };
             let Some(channel) = self.channels.get_mut(key) else { continue };
             if channel.probe.is_some() {
-                continue; // the other end may be an unknown node
+                continue; // a probe must not get the full hello, because the other end may be an unknown node
             }
             if resend_hello || !channel.established {
                 channel.send_hello(local, &self.addresses, now);
@@ -373,8 +394,8 @@ impl PeerNetwork {
                 ) {
                     Ok(_) if !channel.is_live => {}
                     Ok(outcome) => self.apply_hello_outcome(cx, key, node, &outcome),
-                    // This rejection makes the peer exclude itself permanently, so it must be based only on a fresh
-                    // hello.
+                    // This rejection would make the peer exclude itself permanently, so it must be based only on a
+                    // fresh hello. Close the connection instead, which makes the peer reconnect and send a new hello.
                     Err(HelloRejected::RolledBack { .. } | HelloRejected::Outdated { .. }) => {
                         self.close(cx, key)
                     }
@@ -407,15 +428,21 @@ impl PeerNetwork {
     fn shards_of(&self, node: NodeId) -> Vec<(PeerEndpoint, Vec<Address>)> {
         let Some(local) = &self.hello else { return Vec::new() };
         let shard_zero = (local.shard == 0).then(|| ((node, ShardId(0)), self.addresses.candidates(node)));
-        let Some((host, node_address)) = self.addresses.shards(node).zip(self.addresses.get(&node)) else {
+        let Some((node_shards, node_address)) = self.addresses.shards(node).zip(self.addresses.get(&node))
+        else {
             return shard_zero.into_iter().collect();
         };
         let local_shard = (ShardId(local.shard), local.shard_count);
-        let shared = (u32::from(local.shard == 0)..host.shards).map(ShardId);
-        let shared = shared.filter(|shard| share_partition(local_shard, (*shard, host.shards)));
+        let shared_shards = (u32::from(local.shard == 0)..node_shards.shards).map(ShardId);
+        let shared_shards =
+            shared_shards.filter(|shard| share_partition(local_shard, (*shard, node_shards.shards)));
         shard_zero
             .into_iter()
-            .chain(shared.filter_map(|shard| Some(((node, shard), vec![host.address(node_address, shard)?]))))
+            .chain(
+                shared_shards.filter_map(|shard| {
+                    Some(((node, shard), vec![node_shards.address(node_address, shard)?]))
+                }),
+            )
             .collect()
     }
 
@@ -446,9 +473,9 @@ impl PeerNetwork {
             return;
         }
         let timeout = self.options.channel_timeout.max(CONNECT_TIMEOUT_MIN);
-        let missing: Vec<PeerEndpoint> =
+        let unconnected_peers: Vec<PeerEndpoint> =
             self.peers.keys().copied().filter(|endpoint| !self.is_connected(*endpoint)).collect();
-        for endpoint in missing {
+        for endpoint in unconnected_peers {
             if self.peers.get(&endpoint).is_some_and(|peer| peer.is_dial_due(now)) {
                 self.connect(io, endpoint, timeout);
             }
@@ -493,7 +520,7 @@ impl PeerNetwork {
         let is_connected = self.is_connected(endpoint);
         let Some(peer) = self.peers.get_mut(&endpoint) else { return };
         let address = peer.dials.remove(&attempt);
-        let process = peer.local_nonce;
+        let local_nonce = peer.local_nonce;
         match result {
             Ok(Output::Connected { conn, .. }) if is_connected || peer.awaiting_hello.is_some() => {
                 close_stray(cx.io, conn);
@@ -501,7 +528,7 @@ impl PeerNetwork {
             Ok(Output::Connected { conn, peer: remote }) => {
                 let mut channel = Channel::new(attempt, &self.options.limits);
                 (channel.dialled_node, channel.dialled_shard) = (Some(node), to_shard);
-                (channel.local_nonce, channel.address) = (process, address);
+                (channel.local_nonce, channel.address) = (local_nonce, address);
                 if let Some(local) = &self.hello {
                     channel.send_hello(local, &self.addresses, cx.io.clock().now);
                 }
@@ -560,12 +587,13 @@ impl PeerNetwork {
         if received.is_introduction {
             return self.respond_to_probe(cx, key);
         }
-        let other = channel.node().or(channel.dialled_node).filter(|other| *other != node);
-        if let Some(other) = other {
+        let expected_node =
+            channel.node().or(channel.dialled_node).filter(|expected_node| *expected_node != node);
+        if let Some(expected_node) = expected_node {
             let reason = format!(
-                "node {other} is looked for at {remote}, but node {node} answers there. If this lasts, correct [cluster] nodes"
+                "node {expected_node} is looked for at {remote}, but node {node} answers there. If this lasts, correct [cluster] nodes"
             );
-            // The two nodes may have swapped addresses.
+            // The two nodes may have swapped addresses, so report this address as a hint for the node that responded.
             if received.hello.shard == 0
                 && received.hello.cluster_name == local.cluster_name
                 && cx
@@ -576,7 +604,7 @@ impl PeerNetwork {
                 let hint = channel.address.clone().map(|address| (node, address));
                 self.report_address_hints(cx, hint.into_iter().collect());
             }
-            return self.reject(cx, key, other, RejectionCode::Identity, &reason);
+            return self.reject(cx, key, expected_node, RejectionCode::Identity, &reason);
         }
         if received.to_shard != local.shard {
             let reason =
@@ -611,7 +639,7 @@ impl PeerNetwork {
         let is_other_process = channel
             .hello
             .as_ref()
-            .is_some_and(|previous| previous.process_nonce != received.hello.process_nonce)
+            .is_some_and(|previous_hello| previous_hello.process_nonce != received.hello.process_nonce)
             || received.to_process != 0 && received.to_process != channel.local_nonce;
         if is_other_process {
             let reason = format!(
@@ -622,10 +650,10 @@ impl PeerNetwork {
         }
         channel.is_live |= received.to_process != 0;
         channel.known_registration_version = received.known_registration_version;
-        let previous = channel.hello.replace(received.hello.clone());
-        let is_first_hello = previous.is_none();
+        let previous_hello = channel.hello.replace(received.hello.clone());
+        let is_first_hello = previous_hello.is_none();
         let bootstrapped_now = received.hello.bootstrapped.is_some()
-            && previous.is_none_or(|hello| hello.bootstrapped.is_none());
+            && previous_hello.is_none_or(|hello| hello.bootstrapped.is_none());
         // A peer that repeats its hello over an established channel has missed this node's hello.
         let peer_missed_hello =
             channel.established && now.since(channel.hello_sent_at) >= self.options.channel_timeout;
@@ -679,19 +707,21 @@ impl PeerNetwork {
             self.reject(cx, key, node, RejectionCode::TooManyConnections, &reason);
             return false;
         }
-        let Some(old_key) = self.peers.get(&endpoint).map(|p| p.channel) else { return false };
+        let Some(old_key) = self.peers.get(&endpoint).map(|peer| peer.channel) else { return false };
         let Some(local) = self.hello.as_ref() else { return false };
         let now = cx.io.clock().now;
         let channel_and_silence = |key: SlabKey| {
             Some((self.channels.get(key)?, now.since(cx.connections.get(key)?.pipe.last_received)))
         };
-        if let (Some(old_key), Some((new, _))) = (old_key, channel_and_silence(key)) {
+        if let (Some(old_key), Some((new_channel, _))) = (old_key, channel_and_silence(key)) {
             let timeout = self.options.election_timeout;
-            let old = channel_and_silence(old_key)
-                .filter(|(old, silent_for)| !new.replaces(old, local, *silent_for, timeout));
-            let process = |channel: &Channel| channel.hello.as_ref().map(|hello| hello.process_nonce);
-            if let Some((old, _)) = old {
-                if process(old) == process(new) {
+            let surviving_channel = channel_and_silence(old_key).filter(|(old_channel, silent_for)| {
+                !new_channel.replaces(old_channel, local, *silent_for, timeout)
+            });
+            let process_nonce_of =
+                |channel: &Channel| channel.hello.as_ref().map(|hello| hello.process_nonce);
+            if let Some((old_channel, _)) = surviving_channel {
+                if process_nonce_of(old_channel) == process_nonce_of(new_channel) {
                     self.close_with_reason(
                         cx,
                         key,
@@ -720,9 +750,9 @@ impl PeerNetwork {
             if peer.awaiting_hello == Some(key) {
                 peer.awaiting_hello = None;
             }
-            let process = peer.local_nonce;
+            let local_nonce = peer.local_nonce;
             if let Some(channel) = self.channels.get_mut(key) {
-                channel.local_nonce = process;
+                channel.local_nonce = local_nonce;
             }
         }
         true
@@ -754,14 +784,15 @@ impl PeerNetwork {
             let (remote, tls) = (connection.remote(), connection.pipe.has_layer());
             tracing::info!(%node, %remote, tls, "channel up");
             let Some(shard) = channel.peer() else { return };
-            let process = channel.hello.as_ref().map_or(0, |hello| hello.process_nonce);
-            let previous = self
+            let process_nonce = channel.hello.as_ref().map_or(0, |hello| hello.process_nonce);
+            // If the previous channel led to another process of the peer, that process has exited.
+            let previous_process = self
                 .peers
                 .get_mut(&(node, shard.shard))
-                .and_then(|peer| peer.last_process.replace((shard, process)));
+                .and_then(|peer| peer.last_process.replace((shard, process_nonce)));
             cx.events.extend(
-                previous
-                    .filter(|(_, previous)| *previous != process)
+                previous_process
+                    .filter(|(_, previous_nonce)| *previous_nonce != process_nonce)
                     .map(|(peer, _)| TransportEvent::ProcessExited(peer)),
             );
             cx.events.push(TransportEvent::Up(shard));
@@ -778,12 +809,13 @@ impl PeerNetwork {
         let is_confirmed_address = |(node, address)| {
             channel.dialled_shard != ShardId(0) || self.addresses.is_trusted_address(node, address)
         };
-        let dialled = channel.dialled_node.zip(channel.address.as_ref()).is_some_and(is_confirmed_address);
+        let dialled_confirmed_address =
+            channel.dialled_node.zip(channel.address.as_ref()).is_some_and(is_confirmed_address);
         // Only a rejection from a cluster member may lead to the exclusion of this node.
         let is_member = |identity: &VerifiedIdentity| {
             identity.node() == node && self.trust.is_member(self.addresses.allowlist(), identity)
         };
-        let dialled = dialled && cx.connections.identity(key).is_none_or(is_member);
+        let may_exclude = dialled_confirmed_address && cx.connections.identity(key).is_none_or(is_member);
         // The peer may have learned of this node's newer WAL epoch over another connection, and compared the earlier
         // hello against it. The next connection carries the current hello.
         let is_stale = channel.has_sent_stale_hello && rejection.code == Some(RejectionCode::RolledBack);
@@ -826,10 +858,10 @@ impl PeerNetwork {
             cx.events.push(TransportEvent::Rejected {
                 node,
                 reason,
-                exclusion: exclusion.filter(|_| dialled),
+                exclusion: exclusion.filter(|_| may_exclude),
             });
         }
-        let subject = node.map_or(remote.to_string(), |n| format!("node {n}"));
+        let subject = node.map_or(remote.to_string(), |node| format!("node {node}"));
         if cx.connections.is_new_warning(subject.clone(), &rejection.reason) {
             tracing::warn!(%remote, reason = rejection.reason, "{subject} rejects this node");
         }
@@ -888,8 +920,8 @@ impl PeerNetwork {
     pub(crate) fn on_disconnect(&mut self, cx: &mut NetContext<'_>, key: SlabKey, error: Option<&IoError>) {
         let Some(channel) = self.channels.get(key) else { return };
         let (endpoint, established) = (channel.endpoint(), channel.established);
-        if let Some(error) =
-            error.filter(|_| cx.connections.get(key).is_some_and(|it| it.pipe.has_layer_failed()))
+        if let Some(error) = error
+            .filter(|_| cx.connections.get(key).is_some_and(|connection| connection.pipe.has_layer_failed()))
         {
             if channel.probe.is_some() {
                 return self.finish_probe(cx, key, Err(error.message.clone()));
@@ -960,7 +992,7 @@ impl PeerNetwork {
         if channel.probe.is_some() {
             return (connection.age(now) >= timeout).then_some("no hello was received in time");
         }
-        let peer_heartbeat_ms = channel.hello.as_ref().map_or(0, |h| h.heartbeat_ms);
+        let peer_heartbeat_ms = channel.hello.as_ref().map_or(0, |hello| hello.heartbeat_ms);
         let peer_timeout = CHANNEL_TIMEOUT_HEARTBEATS
             * Duration::from_millis(u64::from(peer_heartbeat_ms)).min(HEARTBEAT_MAX);
         if now.since(pipe.last_received) >= timeout.max(peer_timeout) {
@@ -993,14 +1025,16 @@ impl PeerNetwork {
         self.peers.retain(|_, peer| !peer.is_unused());
         let now = cx.io.clock().now;
         if self.trust.expire_invitation(self.addresses.allowlist(), now) {
-            self.recheck_hellos(cx.io, cx.connections, false);
+            let resend_hello = false;
+            self.recheck_hellos(cx.io, cx.connections, resend_hello);
         }
         self.dial(cx.io, now);
         self.probe_seeds(cx.io);
-        let mut from = Bound::Unbounded;
-        while let Some((&(node, _), _)) = self.peers.range((from, Bound::Unbounded)).next() {
+        // Visit each node once, by skipping the remaining shards of the node that was just checked.
+        let mut lower_bound = Bound::Unbounded;
+        while let Some((&(node, _), _)) = self.peers.range((lower_bound, Bound::Unbounded)).next() {
             self.check_registration(cx, node);
-            from = Bound::Excluded((node, ShardId(u32::MAX)));
+            lower_bound = Bound::Excluded((node, ShardId(u32::MAX)));
         }
     }
 
@@ -1022,9 +1056,9 @@ impl PeerNetwork {
         is_advertised: bool,
     ) {
         if !self.probes.has_room_for_admission() {
-            let found =
+            let result =
                 Err(NotFound { is_retryable: true, reason: "too many nodes are being looked for".into() });
-            return self.deferred_events.push(TransportEvent::Probed { node, result: found });
+            return self.deferred_events.push(TransportEvent::Probed { node, result });
         }
         self.start_probe(io, ProbePurpose::Admission { node, is_advertised }, address);
     }
@@ -1060,8 +1094,10 @@ impl PeerNetwork {
     /// channel is up.
     fn check_registration(&mut self, cx: &mut NetContext<'_>, node: NodeId) {
         let Some(channel) = self.shard_zero_channel(node) else { return };
-        let local = self.hello.as_ref().and_then(|local| local.registration.as_ref());
-        if local.is_some_and(|local| local.version < channel.known_registration_version) {
+        let local_registration = self.hello.as_ref().and_then(|local| local.registration.as_ref());
+        if local_registration
+            .is_some_and(|registration| registration.version < channel.known_registration_version)
+        {
             cx.events.push(TransportEvent::AddressUpdate(AddressUpdate::KnownVersion(
                 channel.known_registration_version,
             )));
@@ -1077,6 +1113,7 @@ impl PeerNetwork {
             return;
         };
         let address = &advertised.registration.address;
+        // Adopt the registration only if the node is known to be reachable at its address. Otherwise probe it first.
         if channel.address.as_ref() == Some(address) || self.addresses.get(&node) == Some(address) {
             cx.events.push(TransportEvent::AddressUpdate(AddressUpdate::Registration(advertised)));
         } else if self.probes.is_due(ProbePurpose::DialBack(node), cx.io.clock().now, PROBE_INTERVAL) {
@@ -1160,7 +1197,7 @@ impl PeerNetwork {
             Err(reason) => return on_probe_failed(cx, purpose, &address, &reason),
         };
         match purpose {
-            ProbePurpose::Admission { node, is_advertised: advertised } => {
+            ProbePurpose::Admission { node, is_advertised } => {
                 let is_former_member = !hello.joined
                     && hello.node == node
                     && !self.addresses.allowlist().members.contains_key(&node);
@@ -1168,7 +1205,7 @@ impl PeerNetwork {
                     .filter(|_| is_former_member)
                     .into_iter()
                     .for_each(|former| self.trust.invite(former, cx.io.clock().now));
-                self.on_admission_response(cx, (node, advertised), &address, &hello);
+                self.on_admission_response(cx, (node, is_advertised), &address, &hello);
             }
             _ if non_member.is_some() => {
                 on_probe_failed(cx, purpose, &address, "the node that answers there is no member");
@@ -1179,11 +1216,11 @@ impl PeerNetwork {
                 else {
                     return;
                 };
-                let is_same = (hello.node, hello.shard, &hello.cluster_name, &hello.registration)
+                let is_same_node = (hello.node, hello.shard, &hello.cluster_name, &hello.registration)
                     == (node, 0, &peer_hello.cluster_name, &peer_hello.registration);
                 match peer_hello
                     .directory_registration()
-                    .filter(|advertised| is_same && advertised.registration.address == address)
+                    .filter(|advertised| is_same_node && advertised.registration.address == address)
                 {
                     Some(advertised) => {
                         cx.events.push(TransportEvent::AddressUpdate(AddressUpdate::Registration(advertised)))
@@ -1214,8 +1251,10 @@ impl PeerNetwork {
         let result = match (validate_introduction(local, hello), hello.registration.clone()) {
             _ if node != hello.node => Err(format!("node {} answers there, not node {node}", hello.node)),
             (Err(rejection), _) => Err(rejection.to_string()),
-            (Ok(waits), Some(registration)) if registration.address == *address && hello.shard == 0 => {
-                Ok(DiscoveredNode { pending_directory: waits, registration })
+            (Ok(pending_directory), Some(registration))
+                if registration.address == *address && hello.shard == 0 =>
+            {
+                Ok(DiscoveredNode { pending_directory, registration })
             }
             (Ok(_), Some(registration)) if !is_advertised && registration.is_dialable() => {
                 return self.probe_for_admission(cx.io, node, registration.address, true);
@@ -1314,6 +1353,7 @@ mod tests {
         (harness, peers, key)
     }
 
+    /// Advances the clock by `after`, and returns whether the network starts its second connect.
     fn dials_again(harness: &mut Harness, peers: &mut PeerNetwork, after: Duration) -> bool {
         harness.io.clock.now = harness.io.clock.now.after(after);
         peers.tick(&mut harness.cx());

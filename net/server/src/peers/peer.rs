@@ -1,5 +1,8 @@
 //! The state of each peer: when to dial it, and which of two connections to keep. A peer is a shard of another node
 //! that may have a partition in common with this shard.
+//!
+//! The connection that is kept is the peer's *channel*. Both ends start a connection with a *hello*, a frame in which
+//! the node identifies itself and its process. A node is *bootstrapped* once it has adopted the cluster's identity.
 
 use super::lanes::Lanes;
 use super::probes::ProbePurpose;
@@ -52,6 +55,7 @@ pub(crate) struct Peer {
     /// The connects in flight, by attempt number.
     pub(crate) dials: BTreeMap<u64, Address>,
     next_dial_at: Monotonic,
+    /// The number of consecutive failures, which is the exponent of the backoff.
     failures: u32,
     /// An extra delay for the node with the higher id, so that usually only the other node dials.
     extra_delay: Duration,
@@ -101,9 +105,9 @@ impl Peer {
 
     /// Replaces the peer's addresses. A new address is tried soon.
     pub(crate) fn set_addresses(&mut self, addresses: Vec<Address>, now: Monotonic, random: u64) {
-        if let Some(new) = addresses.iter().position(|address| !self.addresses.contains(address)) {
-            self.next_address = new;
-            // The first address of a peer is dialled at once.
+        if let Some(new_index) = addresses.iter().position(|address| !self.addresses.contains(address)) {
+            self.next_address = new_index;
+            // A peer that had no address keeps its dial time, so that its first connect is not delayed.
             if !self.addresses.is_empty() {
                 self.dial_soon(now, random);
             }
@@ -176,8 +180,8 @@ pub(crate) struct Channel {
     pub(crate) has_echoed_nonce: bool,
     /// Whether the peer's hello echoed this process's nonce, which proves that the hello is not a replay.
     pub(crate) is_live: bool,
-    /// Whether this node has started a new WAL epoch since its first hello on this connection. If so, a rejection may
-    /// refer to that earlier hello.
+    /// Whether this node has started a new WAL epoch (reopened its WAL) since its first hello on this connection. If
+    /// so, a rejection may refer to that earlier hello.
     pub(crate) has_sent_stale_hello: bool,
     /// The time of this node's last hello.
     pub(crate) hello_sent_at: Monotonic,
@@ -198,7 +202,7 @@ impl Channel {
         self.hello_sent_at = now;
         let to_shard = self.dialled_shard.get();
         let (to_shard, to_process) =
-            self.hello.as_ref().map_or((to_shard, 0), |h| (h.shard, h.process_nonce));
+            self.hello.as_ref().map_or((to_shard, 0), |hello| (hello.shard, hello.process_nonce));
         self.has_echoed_nonce = to_process != 0;
         let hello = Hello { process_nonce: self.local_nonce, ..local.clone() };
         let admitted = self
@@ -206,6 +210,7 @@ impl Channel {
             .as_ref()
             .is_some_and(|peer_hello| addresses.admits(peer_hello.node, peer_hello.incarnation));
         let attempt = self.attempt;
+        // Only shard 0 of each node exchanges registrations, addresses and the allowlist.
         let peer_hello = self.hello.as_ref().filter(|peer_hello| local.shard == 0 && peer_hello.shard == 0);
         let registration =
             peer_hello.and_then(|peer_hello| addresses.registration(peer_hello.node, peer_hello.incarnation));
@@ -232,7 +237,7 @@ impl Channel {
 
     /// The node at the other end.
     pub(crate) fn node(&self) -> Option<NodeId> {
-        self.hello.as_ref().map(|h| h.node)
+        self.hello.as_ref().map(|hello| hello.node)
     }
 
     /// The endpoint at the other end, according to the peer's hello or else to what this node dialled.
@@ -241,8 +246,9 @@ impl Channel {
         self.hello.as_ref().map(|hello| (hello.node, ShardId(hello.shard))).or_else(dialled)
     }
 
-    /// Checks that the peer may send as this replica. A node that joined later cannot hold an initial replica of the
-    /// consistent core.
+    /// Checks that the peer may send as the replica `replicas.from`. A replica is identified by the log entry that
+    /// added it, or by `Position::ZERO` if it is an initial replica. A node that joined after bootstrap cannot hold an
+    /// initial replica of the consistent core.
     pub(crate) fn check_sender(
         &self,
         partition: PartitionId,
@@ -257,7 +263,11 @@ impl Channel {
 
     /// The shard at the other end.
     pub(crate) fn peer(&self) -> Option<PeerShard> {
-        let peer = |h: &Hello| PeerShard { node: h.node, shard: ShardId(h.shard), shards: h.shard_count };
+        let peer = |hello: &Hello| PeerShard {
+            node: hello.node,
+            shard: ShardId(hello.shard),
+            shards: hello.shard_count,
+        };
         self.hello.as_ref().map(peer)
     }
 
@@ -334,6 +344,8 @@ mod tests {
         }
     }
 
+    /// Returns an established channel to node `peer`, whose process nonce is `process`. `dialled` means that the local
+    /// node opened the connection.
     fn channel(dialled: bool, attempt: u64, process: u64, peer: u64) -> Channel {
         Channel {
             dialled_node: dialled.then_some(NodeId(peer)),
@@ -356,16 +368,17 @@ mod tests {
     #[test]
     fn both_ends_keep_same_connection_after_simultaneous_dial() {
         // Node 1 and node 2 have dialled each other. Each has `dialled_node` set on the connection that it dialled.
+        // `by_1_on_2` is the connection that node 1 dialled, as node 2 sees it.
         let (by_1_on_1, by_2_on_1) = (channel(true, 7, 20, 2), channel(false, 3, 20, 2));
         let (by_1_on_2, by_2_on_2) = (channel(false, 7, 10, 1), channel(true, 3, 10, 1));
-        let (one, two) = (&hello(1, 10, true), &hello(2, 20, true));
+        let (hello_1, hello_2) = (&hello(1, 10, true), &hello(2, 20, true));
         assert!(
-            by_1_on_1.replaces(&by_2_on_1, one, NO_SILENCE, ELECTION_TIMEOUT)
-                && !by_2_on_1.replaces(&by_1_on_1, one, NO_SILENCE, ELECTION_TIMEOUT)
+            by_1_on_1.replaces(&by_2_on_1, hello_1, NO_SILENCE, ELECTION_TIMEOUT)
+                && !by_2_on_1.replaces(&by_1_on_1, hello_1, NO_SILENCE, ELECTION_TIMEOUT)
         );
         assert!(
-            by_1_on_2.replaces(&by_2_on_2, two, NO_SILENCE, ELECTION_TIMEOUT)
-                && !by_2_on_2.replaces(&by_1_on_2, two, NO_SILENCE, ELECTION_TIMEOUT)
+            by_1_on_2.replaces(&by_2_on_2, hello_2, NO_SILENCE, ELECTION_TIMEOUT)
+                && !by_2_on_2.replaces(&by_1_on_2, hello_2, NO_SILENCE, ELECTION_TIMEOUT)
         );
     }
 
@@ -437,6 +450,7 @@ mod tests {
         peer.set_addresses(vec![address(1), address(2)], now, 0);
         let ports: Vec<u16> =
             (0..9).map_while(|attempt| Some(peer.dial(attempt, now, ELECTION_TIMEOUT)?.port())).collect();
+        // No connect completes, so the first address ends up with four connects in flight, and the second with one.
         assert_eq!(ports, [1, 2, 1, 1, 1]);
         peer.set_addresses(vec![address(1), address(2), address(3)], now, 0);
         assert!(peer.is_dial_due(now.after(Duration::from_millis(50))));

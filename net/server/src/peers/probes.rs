@@ -1,5 +1,6 @@
 //! Probes: short-lived connections that only ask which node listens at an address. Both ends send an *introduction*, a
-//! reduced hello that gives an unknown node nothing with which to impersonate a member.
+//! reduced form of the *hello* frame in which peers identify themselves. An introduction gives an unknown node nothing
+//! with which to impersonate a member.
 
 use crate::connections::NetContext;
 use core::time::Duration;
@@ -23,9 +24,10 @@ pub(crate) enum ProbePurpose {
     /// An operator wants to admit the node. `is_advertised` is set if the address is the one that the node advertises,
     /// rather than the one that the operator gave.
     Admission { node: NodeId, is_advertised: bool },
-    /// A connected node advertises a new address, which must be verified.
+    /// A connected node advertises a new address, which this node verifies by connecting to it.
     DialBack(NodeId),
-    /// The seed at this index in the options may know the addresses of other nodes.
+    /// The *seed* (a configured address of some node) at this index in the options may know the addresses of other
+    /// nodes.
     Seed(usize),
 }
 

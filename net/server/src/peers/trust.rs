@@ -1,5 +1,6 @@
 //! Decides whether the other end of a TLS connection is the cluster member that it claims to be, based on the peer
-//! allowlist.
+//! allowlist. The allowlist maps each member to its data directory: the directory's random id (its *incarnation*) and
+//! the public key whose possession the node proves after the TLS handshake. A stolen certificate is thus not enough.
 
 use core::time::Duration;
 use tidelog::internal::bootstrap::{Hello, HelloRejected};
@@ -14,15 +15,15 @@ const INVITATION_TTL: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct Trust {
     /// The node named in `security.vouch_for`, which is trusted on its certificate alone.
-    vouched: Option<NodeId>,
+    vouched_node: Option<NodeId>,
     /// A former member that is being added again, and the expiry of its invitation. The consistent core admits such a
-    /// node only once it is connected.
+    /// node only once it is connected, so the node must be allowed to connect before it is on the allowlist.
     invited: Option<(VerifiedIdentity, Monotonic)>,
 }
 
 impl Trust {
-    pub(super) fn new(vouched: Option<NodeId>) -> Trust {
-        Trust { vouched, invited: None }
+    pub(super) fn new(vouched_node: Option<NodeId>) -> Trust {
+        Trust { vouched_node, invited: None }
     }
 
     pub(super) fn invite(&mut self, identity: VerifiedIdentity, now: Monotonic) {
@@ -41,22 +42,25 @@ impl Trust {
     pub(super) fn is_member(&self, allowlist: &PeerAllowlist, identity: &VerifiedIdentity) -> bool {
         identity.node().filter(|_| identity.key.is_some()).is_some_and(|node| {
             allowlist.members.is_empty()
-                || self.vouched == Some(node)
+                || self.vouched_node == Some(node)
                 || allowlist.directory(node, identity.key).is_some()
                 || self.invited.as_ref().is_some_and(|(invited, _)| invited == identity)
         })
     }
 
-    /// Checks a hello against the allowlist. The caller has verified that the hello's node id matches the certificate.
+    /// Checks a *hello*, the frame in which a peer identifies itself, against the allowlist. The caller has verified
+    /// that the hello's node id matches the certificate.
     pub(super) fn check_hello(
         &self,
         allowlist: &PeerAllowlist,
         identity: &VerifiedIdentity,
         hello: &Hello,
     ) -> Result<(), HelloRejected> {
-        let directory_matches =
-            allowlist.directory(hello.node, identity.key).is_none_or(|it| it == hello.incarnation);
-        if self.is_member(allowlist, identity) && (directory_matches || self.vouched == Some(hello.node)) {
+        let directory_matches = allowlist
+            .directory(hello.node, identity.key)
+            .is_none_or(|incarnation| incarnation == hello.incarnation);
+        if self.is_member(allowlist, identity) && (directory_matches || self.vouched_node == Some(hello.node))
+        {
             Ok(())
         } else {
             Err(HelloRejected::NotMember { node: hello.node })

@@ -1,4 +1,6 @@
-//! The hello, which is the first frame between peers. It carries a node's identity, process nonce and settings.
+//! The hello, which is the first frame between peers. It carries a node's identity, its settings and its *process
+//! nonce*, a random value that changes with every start of the process. The identity includes the *incarnation*, the
+//! random id of the node's data directory.
 
 use tidelog::config::SHARDS_MAX;
 use tidelog::internal::bootstrap::{BootstrapRecord, Hello};
@@ -22,15 +24,15 @@ pub struct PeerHello {
     pub to_process: u64,
     /// Whether the consistent core has admitted the receiver's data directory.
     pub admitted: bool,
-    /// Whether this is only a probe or the response to a probe. `hello` is then an introduction
-    /// ([`Hello::introduction`]).
+    /// Whether this is only a probe, which asks which node listens at an address, or the response to a probe. `hello`
+    /// is then reduced to an introduction ([`Hello::introduction`]).
     pub is_introduction: bool,
     /// The version of the receiver's registration (its advertised address and topology) that the sender has, or 0 if it
     /// has none.
     pub known_registration_version: u64,
     /// The nodes that the sender knows, at most [`KNOWN_NODES_MAX`]. The receiver treats their addresses as unconfirmed.
     pub known_nodes: Vec<(NodeId, Address)>,
-    /// The sender's peer allowlist. It is empty without TLS.
+    /// The sender's list of the members and the keys of their data directories. It is empty without TLS.
     pub allowlist: PeerAllowlist,
 }
 
@@ -65,23 +67,34 @@ impl PeerHello {
     }
 
     fn validate(&self) -> Result<(), WireError> {
-        let h = &self.hello;
-        require(h.bootstrapped.as_ref().is_none_or(BootstrapRecord::is_valid), "cluster id or members")?;
-        require(h.epoch_history.len() <= EPOCH_HISTORY_MAX, "number of openings")?;
-        require(h.epoch_history.is_sorted_by_key(|wal_epoch| wal_epoch.epoch), "order of openings")?;
-        require(h.shard < h.shard_count.max(1) && h.shard_count <= SHARDS_MAX, "number of shards")?;
-        let has_all_ports = h.shard_count > 1 && u32::try_from(h.ports.len()) == Ok(h.shard_count);
-        require(h.ports.is_empty() || has_all_ports, "number of ports")?;
-        require(h.feature_level.max(h.feature_level_used) <= FEATURE_LEVEL_MAX, "feature level")?;
-        require(h.registration.as_ref().is_none_or(|it| it.topology.is_valid()), "site")?;
+        let hello = &self.hello;
+        require(hello.bootstrapped.as_ref().is_none_or(BootstrapRecord::is_valid), "cluster id or members")?;
+        require(hello.epoch_history.len() <= EPOCH_HISTORY_MAX, "number of openings")?;
+        require(hello.epoch_history.is_sorted_by_key(|wal_epoch| wal_epoch.epoch), "order of openings")?;
+        require(
+            hello.shard < hello.shard_count.max(1) && hello.shard_count <= SHARDS_MAX,
+            "number of shards",
+        )?;
+        let has_all_ports =
+            hello.shard_count > 1 && u32::try_from(hello.ports.len()) == Ok(hello.shard_count);
+        require(hello.ports.is_empty() || has_all_ports, "number of ports")?;
+        require(hello.feature_level.max(hello.feature_level_used) <= FEATURE_LEVEL_MAX, "feature level")?;
+        require(
+            hello.registration.as_ref().is_none_or(|registration| registration.topology.is_valid()),
+            "site",
+        )?;
         require(self.known_nodes.len() <= KNOWN_NODES_MAX, "number of known nodes")?;
         require(self.allowlist.is_valid(), "number of nodes on the roster")?;
         let is_identity_valid = match self.is_introduction {
-            true => h.process_nonce == 0 && h.bootstrapped.is_none() && h.joined == (h.incarnation.0 != 0),
-            false => h.process_nonce != 0 && h.incarnation.0 != 0,
+            true => {
+                hello.process_nonce == 0
+                    && hello.bootstrapped.is_none()
+                    && hello.joined == (hello.incarnation.0 != 0)
+            }
+            false => hello.process_nonce != 0 && hello.incarnation.0 != 0,
         };
         require(
-            h.node.0 != 0 && h.node <= NodeId::MAX && is_identity_valid,
+            hello.node.0 != 0 && hello.node <= NodeId::MAX && is_identity_valid,
             "node id, incarnation or process",
         )
     }

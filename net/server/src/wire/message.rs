@@ -4,8 +4,8 @@
 //! Appends, heartbeats, read-index requests and their responses have fixed layouts. Rare messages are encoded with
 //! postcard.
 //!
-//! An extra slot before a message identifies its sending and receiving replicas, unless both are initial replicas of
-//! the partition.
+//! An extra slot before a message identifies its sending and receiving replicas, unless both are *initial* replicas,
+//! which the partition has had since its creation.
 //!
 //! Appends of several partitions can share one frame. Each append except the last specifies its *share*, the number of
 //! payload bytes that are its records. The last append gets the rest of the payload.
@@ -26,6 +26,7 @@ const SHARE_RANGE: std::ops::Range<usize> = 4..8;
 /// or flags.
 const BODY_OFFSET: usize = 16;
 
+// The type codes in the first byte of a slot.
 const RARE: u8 = 1;
 const APPEND: u8 = 3;
 const HEARTBEAT: u8 = 4;
@@ -45,11 +46,17 @@ type MessageFields = (u8, bool, Generation, [u64; 5]);
 pub fn encode_message(partition: PartitionId, message: &PeerBody) -> [u8; SLOT_BYTES] {
     let fields = match message {
         PeerBody::Raft(raft) => match raft {
-            Message::Immediate(ImmediateMessage::Append(a)) => (
+            Message::Immediate(ImmediateMessage::Append(append)) => (
                 APPEND,
-                a.frees_space,
-                a.generation,
-                [a.prev.index.0, a.prev.generation.0, a.count, a.high_water.0, a.round],
+                append.frees_space,
+                append.generation,
+                [
+                    append.prev.index.0,
+                    append.prev.generation.0,
+                    append.count,
+                    append.high_water.0,
+                    append.round,
+                ],
             ),
             Message::Immediate(ImmediateMessage::Heartbeat { generation, high_water, round }) => {
                 (HEARTBEAT, false, *generation, [high_water.0, *round, 0, 0, 0])
@@ -85,22 +92,23 @@ pub fn encode_message(partition: PartitionId, message: &PeerBody) -> [u8; SLOT_B
             _ => rare_fields(message.clone()),
         },
         // This message is rare, but its six integers may not fit into a slot with postcard.
-        PeerBody::Snapshot(SnapshotMessage::Fetch { covered, offset, min_index: above, committed }) => {
-            let numbers = [covered.index.0, *offset, above.0, committed.index.0, committed.generation.0];
-            (FETCH_SNAPSHOT, false, covered.generation, numbers)
+        PeerBody::Snapshot(SnapshotMessage::Fetch { covered, offset, min_index, committed }) => {
+            let words = [covered.index.0, *offset, min_index.0, committed.index.0, committed.generation.0];
+            (FETCH_SNAPSHOT, false, covered.generation, words)
         }
         _ => rare_fields(message.clone()),
     };
     encode(partition, fields)
 }
 
-/// Encodes a rare message with postcard. The message is taken by value, because a reference would force the caller to
-/// keep every other message in memory too.
+/// Encodes a rare message with postcard. The message is taken by value, because a reference would force the compiler to
+/// store the frequent messages in memory too, instead of keeping them in registers.
 fn rare_fields(message: PeerBody) -> MessageFields {
     let mut body = [[0; 8]; (SLOT_BYTES - BODY_OFFSET) / 8];
     postcard::to_slice(&message, body.as_flattened_mut()).expect("a rare message has at most four integers");
-    let [first, words @ ..] = body.map(u64::from_le_bytes);
-    (RARE, false, Generation(first), words)
+    // The body starts where other messages have their generation, so its first word is passed in that field.
+    let [first_word, words @ ..] = body.map(u64::from_le_bytes);
+    (RARE, false, Generation(first_word), words)
 }
 
 /// Decodes a rare message. Only the bytes that the encoder would write are accepted, so each message has exactly one
@@ -130,6 +138,8 @@ pub fn encode_replica_pair(partition: PartitionId, replicas: ReplicaPair) -> Opt
         .then(|| encode(partition, (REPLICA_PAIR, false, from.generation, words)))
 }
 
+/// Lays out a slot as eight words. Word 0 holds the type code, the flag and, in its upper half, the share. Word 1 is
+/// the partition, word 2 the generation, and words 3 to 7 depend on the type.
 #[inline]
 fn encode(partition: PartitionId, (code, flag, generation, words): MessageFields) -> [u8; SLOT_BYTES] {
     let mut slot = [0u8; SLOT_BYTES];
@@ -227,7 +237,7 @@ fn decode_message(partition: PartitionId, slot: &[u8; SLOT_BYTES]) -> Result<Pee
     };
     let generation = Generation(word(slot, 2));
     let words @ [a, b, c, d, e] = std::array::from_fn(|i| word(slot, 3 + i));
-    let (message, unused) = match code {
+    let (message, unused_bits) = match code {
         RARE => (decode_rare(partition, slot)?, 0),
         FETCH_SNAPSHOT => {
             let covered = Position::new(Index(a), generation);
@@ -243,11 +253,11 @@ fn decode_message(partition: PartitionId, slot: &[u8; SLOT_BYTES]) -> Result<Pee
             )
         }
         _ => {
-            let (message, unused) = raft_message((code, flag, generation, words))?;
-            (PeerBody::Raft(message), unused)
+            let (message, unused_bits) = raft_message((code, flag, generation, words))?;
+            (PeerBody::Raft(message), unused_bits)
         }
     };
-    if unused != 0 {
+    if unused_bits != 0 {
         return Err(WireError::Field("unused words of a message"));
     }
     Ok(message)
@@ -319,7 +329,8 @@ pub fn decode_messages(meta: &[u8]) -> impl Iterator<Item = Result<AddressedMess
     until_invalid(meta, take_unshared)
 }
 
-/// Decodes the message of a *Fetched* frame.
+/// Decodes the message of a *Fetched* frame, which carries a payload other than appended records: entries for a repair,
+/// a chunk of a snapshot, or a command for the consistent core.
 ///
 /// # Errors
 /// If the metadata is not exactly one message of a type that this frame may carry.
@@ -347,7 +358,7 @@ pub fn decode_appends(
     meta: &[u8],
     mut payload: Bytes,
 ) -> impl Iterator<Item = Result<(AddressedMessage, Bytes), WireError>> + use<'_> {
-    // A frame without any message must fail as truncated.
+    // A frame without any message must fail as truncated, so substitute a single byte, which is too short for a slot.
     until_invalid(if meta.is_empty() { &[0] } else { meta }, move |slots| {
         let (addressed, share) = take_addressed(slots)?;
         if !matches!(

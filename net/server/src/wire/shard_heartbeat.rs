@@ -12,33 +12,36 @@ use tidelog_types::{Generation, Index, PartitionId, WallMs};
 
 /// The bytes of metadata before the list of ended leaderships.
 const FIXED_BYTES: usize = 40;
-/// The bytes of one ended leadership.
-const ENDED_BYTES: usize = 16;
+/// The bytes of one *ended leadership*: a partition and a generation in which the sender has stopped leading or
+/// following the receiver.
+const ENDED_LEADERSHIP_BYTES: usize = 16;
 /// The bytes of one partition's `LeaderWatermarks`. These follow the ended leaderships.
-const MARK_BYTES: usize = 32;
+const WATERMARKS_BYTES: usize = 32;
 
 const _: () = assert!(
-    FIXED_BYTES + ENDED_BYTES * ENDED_LEADERSHIPS_MAX + MARK_BYTES * LEADER_WATERMARKS_MAX
+    FIXED_BYTES + ENDED_LEADERSHIP_BYTES * ENDED_LEADERSHIPS_MAX + WATERMARKS_BYTES * LEADER_WATERMARKS_MAX
         <= META_BYTES_MAX as usize
 );
 
 /// Returns the header fields of the frame. The first two, the sender's WAL epoch and last durable batch, are common to
 /// all frames between replicas.
-pub fn shard_heartbeat_fields(durable: [u64; 2], heartbeat: &ShardHeartbeat) -> [u64; 5] {
-    [durable[0], durable[1], heartbeat.wal_epoch, heartbeat.number, heartbeat.acked_number]
+pub fn shard_heartbeat_fields(durable_position: [u64; 2], heartbeat: &ShardHeartbeat) -> [u64; 5] {
+    [durable_position[0], durable_position[1], heartbeat.wal_epoch, heartbeat.number, heartbeat.acked_number]
 }
 
 /// Writes the metadata of the frame to `meta`.
 ///
 /// # Panics
 /// If the heartbeat has more than [`ENDED_LEADERSHIPS_MAX`] ended leaderships or more than [`LEADER_WATERMARKS_MAX`]
-/// marks.
+/// watermarks.
 pub fn encode_shard_heartbeat(heartbeat: &ShardHeartbeat, meta: &mut Vec<u8>) {
     assert!(
         heartbeat.ended.len() <= ENDED_LEADERSHIPS_MAX && heartbeat.watermarks.len() <= LEADER_WATERMARKS_MAX,
         "the sender of a shard heartbeat must bound its size"
     );
-    let bytes = FIXED_BYTES + ENDED_BYTES * heartbeat.ended.len() + MARK_BYTES * heartbeat.watermarks.len();
+    let bytes = FIXED_BYTES
+        + ENDED_LEADERSHIP_BYTES * heartbeat.ended.len()
+        + WATERMARKS_BYTES * heartbeat.watermarks.len();
     meta.reserve(bytes);
     let mut put = |word: u64| meta.extend_from_slice(&word.to_le_bytes());
     put(heartbeat.wall.0);
@@ -63,7 +66,7 @@ pub fn encode_shard_heartbeat(heartbeat: &ShardHeartbeat, meta: &mut Vec<u8>) {
 /// # Errors
 /// If the frame is not a valid shard heartbeat.
 pub fn decode_shard_heartbeat(header: &FrameHeader, meta: &[u8]) -> Result<ShardHeartbeat, WireError> {
-    let [_, _, wal_epoch, number, response_to] = header.fields;
+    let [_, _, wal_epoch, number, acked_number] = header.fields;
     let mut reader = Reader::new(meta);
     let (wall, disk) = (
         WallMs(reader.u64()?),
@@ -74,30 +77,21 @@ pub fn decode_shard_heartbeat(header: &FrameHeader, meta: &[u8]) -> Result<Shard
     if ended_count > ENDED_LEADERSHIPS_MAX {
         return Err(WireError::Field("leaderships of a shard heartbeat"));
     }
-    let mut ended = Vec::with_capacity(ended_count.min(meta.len() / ENDED_BYTES));
+    let mut ended = Vec::with_capacity(ended_count.min(meta.len() / ENDED_LEADERSHIP_BYTES));
     for _ in 0..ended_count {
         ended.push((PartitionId(reader.u64()?), Generation(reader.u64()?)));
     }
-    let mut marks = Vec::new();
+    let mut watermarks = Vec::new();
     while !reader.is_empty() {
-        marks.push(LeaderWatermarks {
+        watermarks.push(LeaderWatermarks {
             partition: PartitionId(reader.u64()?),
             generation: Generation(reader.u64()?),
             high_water: Index(reader.u64()?),
             replicated: Index(reader.u64()?),
         });
     }
-    if marks.len() > LEADER_WATERMARKS_MAX {
+    if watermarks.len() > LEADER_WATERMARKS_MAX {
         return Err(WireError::Field("marks of a shard heartbeat"));
     }
-    Ok(ShardHeartbeat {
-        wal_epoch,
-        number,
-        acked_number: response_to,
-        wall,
-        disk,
-        ended,
-        watermarks: marks,
-        lease_promise,
-    })
+    Ok(ShardHeartbeat { wal_epoch, number, acked_number, wall, disk, ended, watermarks, lease_promise })
 }

@@ -1,4 +1,6 @@
-//! Tests of cluster bootstrap over loopback, and of which nodes may take part in it.
+//! Tests of cluster bootstrap over loopback, and of which nodes may take part in it. In the bootstrap, the initial
+//! members form a new cluster by exchanging hellos (handshake messages). A hello identifies the sender's data directory
+//! by a random ID (its incarnation), and the sender's process by a random nonce.
 
 use crate::common::raw_endpoint::encode_hello_to;
 use crate::nodes::{LONG_TIMEOUT, Nodes};
@@ -11,17 +13,17 @@ use tidelog_types::{Incarnation, NodeId};
 /// Reads the next hello from a connection, skipping keepalives.
 fn read_hello(conn: &mut TcpStream) -> PeerHello {
     loop {
-        let mut head = [0; 64];
-        conn.read_exact(&mut head).unwrap();
-        let header = FrameHeader::decode(&head).unwrap().unwrap();
-        let mut rest = vec![0; header.frame_bytes() - head.len()];
+        let mut header_bytes = [0; 64];
+        conn.read_exact(&mut header_bytes).unwrap();
+        let header = FrameHeader::decode(&header_bytes).unwrap().unwrap();
+        let mut rest = vec![0; header.frame_bytes() - header_bytes.len()];
         conn.read_exact(&mut rest).unwrap();
         match header.kind {
             FrameKind::Hello => {
                 return PeerHello::decode(&header, &rest[..header.meta_len as usize]).unwrap();
             }
             FrameKind::Keepalive => {}
-            kind => panic!("{kind:?}"),
+            kind => panic!("expected a hello or a keepalive, got {kind:?}"),
         }
     }
 }
@@ -30,6 +32,7 @@ fn read_hello(conn: &mut TcpStream) -> PeerHello {
 /// the impostor, and rejected the real member forever.
 #[test]
 fn bootstrap_ignores_impostor_of_initial_member() {
+    // Three nodes with one address each. Only node 1 is started for now.
     let mut nodes = Nodes::new(&[1; 3], |_| {});
     let addresses = [1, 2].map(|id| nodes.addresses(id)[0].socket().unwrap());
     nodes.open(1);
@@ -40,6 +43,7 @@ fn bootstrap_ignores_impostor_of_initial_member() {
         read_hello(&mut listener.accept().unwrap().0).hello
     };
     let mut impostors = Vec::new();
+    // Pose as both missing members.
     for node in [2, 3] {
         let mut conn = TcpStream::connect(addresses[0]).unwrap();
         conn.set_read_timeout(Some(LONG_TIMEOUT)).unwrap();
@@ -49,6 +53,8 @@ fn bootstrap_ignores_impostor_of_initial_member() {
             process_nonce: 666,
             ..captured_hello.clone()
         };
+        // The first hello is addressed to no particular process (0). The second completes the handshake by echoing the
+        // nonce from node 1's response.
         conn.write_all(&encode_hello_to(0, hello.clone())).unwrap();
         let response = read_hello(&mut conn);
         assert!(response.hello.bootstrapped.is_none());
@@ -56,6 +62,7 @@ fn bootstrap_ignores_impostor_of_initial_member() {
         impostors.push(conn);
     }
 
+    // The real members must still be able to form the cluster.
     (2..=3).for_each(|id| nodes.open(id));
     (1..=3).for_each(|id| nodes.wait_until_ready(id));
     drop(impostors);

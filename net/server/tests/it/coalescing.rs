@@ -1,7 +1,11 @@
-//! Tests of append coalescing between a client and complete nodes, mostly in simulated time. The client sends
-//! non-idempotent appends that are queued together as a single request.
+//! Tests of append coalescing between a client and complete nodes, mostly in simulated time. When several
+//! non-idempotent appends (those without a session for deduplication) are queued together, the client sends them as a
+//! single request, which normally becomes a single Raft entry. Each append must still behave as if it had been sent
+//! alone.
+//!
+//! Simulated clusters are started with `TestCluster::new(node_count, ..)` or `TestCluster::with(seed, node_count, ..)`.
 
-use crate::common::requests::P;
+use crate::common::requests::PARTITION;
 use crate::nodes::{LONG_TIMEOUT, Nodes, wait_for};
 use bytes::Bytes;
 use std::time::Duration;
@@ -12,13 +16,14 @@ use tidelog_protocol::frame::{FrameHeader, decode_request, encode_request};
 use tidelog_protocol::{COALESCED_APPENDS_MAX, Request, Write};
 use tidelog_testing::TestCluster;
 
+/// Starts a single node, and returns the only partition of a new log with these options.
 fn cluster_with_log(options: LogOptions) -> (TestCluster, Partition) {
     let mut cluster = TestCluster::new(1, |_| tidelog::embedded::no_machines());
     let log = cluster.run(cluster.client().cluster().create_log("runs", options)).unwrap();
     (cluster, log.partition(0))
 }
 
-/// Appends records of these lengths within one tick of the client, so that they can be coalesced.
+/// Appends records of these lengths within one iteration of the client's event loop, so that they can be coalesced.
 fn append_all(
     cluster: &mut TestCluster,
     partition: &Partition,
@@ -35,9 +40,11 @@ fn record_lengths(cluster: &mut TestCluster, partition: &Partition) -> Vec<usize
 #[test]
 fn queued_appends_share_entries_and_keep_their_offsets() {
     let (mut cluster, log) = cluster_with_log(LogOptions::until_trimmed());
+    // Only records of at most 4,096 bytes are coalesced, so the one of 20,000 bytes is sent alone.
     let lengths = Vec::from_iter((0..400).chain([4096, 20_000, 1, 2]));
     let appended = Vec::from_iter(append_all(&mut cluster, &log, &lengths).into_iter().map(Result::unwrap));
     assert!(appended.iter().zip(0..).all(|(appended, n)| appended.offsets == Offsets::new(Offset(n), 1)));
+    // Appends that were coalesced have the same position (index and term) in the Raft log.
     assert_eq!(appended[0].position, appended[COALESCED_APPENDS_MAX - 1].position);
     assert_eq!(record_lengths(&mut cluster, &log), lengths);
 }
@@ -45,19 +52,21 @@ fn queued_appends_share_entries_and_keep_their_offsets() {
 #[test]
 fn coalescing_preserves_order_despite_dropped_or_corrupt_appends() {
     let (mut cluster, log) = cluster_with_log(LogOptions::until_trimmed());
+    // The results are dropped without being awaited, but the records must still be appended. Each record's length is
+    // its expected place in the log.
     drop([
         log.append("1"),
         log.append("22"),
         log.append(Batch::from_iter(["333", "4444"])),
         log.append("55555"),
     ]);
-    let mut corrupt = ClientRequest::append(log.id(), "damaged");
-    if let Request::Write(Write::Append { payload_crc, .. }) = &mut corrupt.request {
+    let mut corrupt_request = ClientRequest::append(log.id(), "damaged");
+    if let Request::Write(Write::Append { payload_crc, .. }) = &mut corrupt_request.request {
         *payload_crc ^= 1;
     }
-    let corrupt = cluster.client().request(corrupt);
+    let corrupt_append = cluster.client().request(corrupt_request);
     assert!(append_all(&mut cluster, &log, &[6, 7]).iter().all(Result::is_ok));
-    assert_eq!(cluster.run(corrupt), Err(RequestError::Checksum.into()));
+    assert_eq!(cluster.run(corrupt_append), Err(RequestError::Checksum.into()));
     assert_eq!(record_lengths(&mut cluster, &log), [1, 2, 3, 4, 5, 6, 7]);
 }
 
@@ -73,6 +82,7 @@ fn oversized_record_fails_without_affecting_others() {
 #[test]
 fn quota_rejects_remainder_of_coalesced_appends() {
     let (mut cluster, log) = cluster_with_log(LogOptions::until_trimmed().quota(10_000));
+    // A record is accepted as long as the log is below its quota, so the third is the last.
     let results = append_all(&mut cluster, &log, &[4000; 6]);
     assert_eq!(Vec::from_iter(results.iter().map(Result::is_ok)), [true, true, true, false, false, false]);
 }
@@ -80,17 +90,23 @@ fn quota_rejects_remainder_of_coalesced_appends() {
 #[test]
 fn coalesced_appends_follow_leader_and_keep_own_timeouts() {
     let mut cluster = TestCluster::new(3, |_| tidelog::embedded::no_machines());
-    let log = cluster.client().partition_by_id(P).within(Duration::from_secs(60));
+    let log = cluster.client().partition_by_id(PARTITION).within(Duration::from_secs(60));
     cluster.run(log.append("1")).unwrap();
-    let next_leader = tidelog::NodeId(cluster.leader(P).0 % 3 + 1);
+    let next_leader = tidelog::NodeId(cluster.leader(PARTITION).0 % 3 + 1);
     cluster.run_for(Duration::from_secs(1));
-    cluster.run(cluster.client().request(ClientRequest::transfer_leadership(P, Some(next_leader)))).unwrap();
+    cluster
+        .run(cluster.client().request(ClientRequest::transfer_leadership(PARTITION, Some(next_leader))))
+        .unwrap();
+    // The client still sends these appends to the old leader, and is redirected.
     assert!(append_all(&mut cluster, &log, &[2, 3, 4]).iter().all(Result::is_ok));
     assert_eq!(record_lengths(&mut cluster, &log), [1, 2, 3, 4]);
 
-    let expiring = [(); 2].map(|()| log.within(Duration::from_nanos(1)).append("hasty"));
+    // Two appends that time out at once are queued together with two that have a long timeout.
+    let expiring_appends = [(); 2].map(|()| log.within(Duration::from_nanos(1)).append("hasty"));
     assert!(append_all(&mut cluster, &log, &[5, 6]).iter().all(Result::is_ok));
-    assert!(expiring.into_iter().all(|append| matches!(cluster.run(append), Err(Error::Unknown { .. }))));
+    assert!(
+        expiring_appends.into_iter().all(|append| matches!(cluster.run(append), Err(Error::Unknown { .. })))
+    );
 }
 
 /// A state machine that returns each entry's records as its result.
@@ -114,7 +130,7 @@ impl StateMachine for Echo {
 #[test]
 fn each_coalesced_append_gets_its_own_result() {
     let mut cluster = TestCluster::new(1, |_| Box::new(|_| Some(Box::new(Echo) as Box<dyn StateMachine>)));
-    let log = cluster.client().partition_by_id(P);
+    let log = cluster.client().partition_by_id(PARTITION);
     cluster.run(log.append("first")).unwrap();
     let appended = append_all(&mut cluster, &log, &Vec::from_iter(0..200));
     assert!(appended.into_iter().map(|appended| appended.unwrap().result.unwrap().len()).eq(0..200));
@@ -122,27 +138,48 @@ fn each_coalesced_append_gets_its_own_result() {
 
 #[test]
 fn only_intact_coalesced_request_within_limits_is_split() {
+    // Encodes `count` coalesced appends of 4 bytes each (with their length), applies `mutate` to the five fields of the
+    // 64-byte frame header, and decodes the request. Returns `None` if decoding fails, `Some(None)` if the request is
+    // not split, and otherwise the number of appends.
     let split = |count: usize, mutate: fn(&mut [u64; 5])| {
-        let frame =
-            Bytes::from(encode_request(7, &Request::coalesce(P, std::iter::repeat_n(&b"abc"[..], count))));
+        let frame = Bytes::from(encode_request(
+            7,
+            &Request::coalesce(PARTITION, std::iter::repeat_n(&b"abc"[..], count)),
+        ));
         let mut header = FrameHeader::decode(&frame).unwrap().unwrap();
         mutate(&mut header.fields);
         let call = decode_request(&header, &[], frame.slice(64..64 + 4 * count)).ok()?;
         Some(call.request.split_coalesced().map(Iterator::count))
     };
+    // A coalesced request has 1 to 128 appends.
     assert_eq!([0, 128, 129].map(|count| split(count, |_| {})), [None, Some(Some(128)), None]);
-    assert_eq!(split(2, |fields| fields[2..4].fill(1)), None, "a session");
-    assert_eq!(split(2, |fields| fields[4] ^= 1), Some(None), "a wrong checksum");
-    assert_eq!(split(2, |fields| fields[4] += 1 << 32), Some(None), "a wrong count");
+    // Fields 2 and 3 are the session and the sequence number. Field 4 has the checksum in its low half, and the count
+    // above it.
+    assert_eq!(
+        split(2, |fields| fields[2..4].fill(1)),
+        None,
+        "a coalesced request with a session is invalid"
+    );
+    assert_eq!(
+        split(2, |fields| fields[4] ^= 1),
+        Some(None),
+        "a request with a wrong checksum must not be split"
+    );
+    assert_eq!(
+        split(2, |fields| fields[4] += 1 << 32),
+        Some(None),
+        "a request with a wrong count must not be split"
+    );
 }
 
 #[test]
 fn each_coalesced_append_counts_against_uncommitted_limit() {
     let limit = [("replication.uncommitted_entries", "16")];
     let mut cluster = TestCluster::with(1, 3, &limit, |_| tidelog::embedded::no_machines());
-    let log = cluster.client().partition_by_id(P);
+    let log = cluster.client().partition_by_id(PARTITION);
     cluster.run(log.append("first")).unwrap();
-    let leader = cluster.leader(P);
+    let leader = cluster.leader(PARTITION);
+    // The isolated leader commits nothing, so the first ten appends leave room for six more.
     cluster.isolate(leader);
     let _first_batch = [(); 10].map(|()| log.append("x"));
     cluster.run_for(Duration::from_millis(2));
@@ -156,33 +193,39 @@ fn each_coalesced_append_counts_against_uncommitted_limit() {
 
 #[test]
 fn wrong_shard_forwards_coalesced_appends_in_order() {
+    // One node with two shards (threads), each of which has its own address. Shard 1 owns partition 1.
     let nodes = Nodes::start_with(&[2], |config| (config.node.shards, config.cluster.partitions) = (2, 2));
     let client = nodes.client();
     let log = client.partition_by_id(tidelog::PartitionId(1)).within(LONG_TIMEOUT);
     log.append("first").wait().unwrap();
     let wrong_shard = log.at(tidelog_client::reads::Target::Address(nodes.addresses(1)[0].clone()));
-    // Shard 0 redirects for a while, and then forwards.
-    let first = wait_for("forwarding", || wrong_shard.append("x").wait().ok()).offsets.end.0;
+    // Shard 0 redirects the client to shard 1 for a while, and then forwards the requests to that shard itself.
+    let first_offset = wait_for("forwarding", || wrong_shard.append("x").wait().ok()).offsets.end.0;
     let (mut queue, mut results) = (client.request_queue(16), Vec::new());
+    // `n` is both the tag that identifies the result and the length of the record.
     (0..16).for_each(|n| queue.append(&wrong_shard, n, vec![7; n as usize]).unwrap());
     while results.len() < 16 {
         queue.wait(None, &mut results);
     }
     assert!(
-        results.into_iter().all(|it| it.outcome.unwrap().offsets == Offsets::new(Offset(first + it.tag), 1))
+        results
+            .into_iter()
+            .all(|it| it.outcome.unwrap().offsets == Offsets::new(Offset(first_offset + it.tag), 1))
     );
-    assert!(log.read(Offset(first)..).wait().unwrap().iter().map(|it| it.payload.len()).eq(0..16));
+    assert!(log.read(Offset(first_offset)..).wait().unwrap().iter().map(|it| it.payload.len()).eq(0..16));
     nodes.close();
 }
 
 #[test]
 fn coalesced_appends_keep_order_at_in_flight_limit() {
-    // If the log has a quota, each append gets its own response.
+    // Without a quota, a coalesced request gets one response. With a quota, the leader splits it, so each append gets
+    // its own response.
     for options in [LogOptions::until_trimmed(), LogOptions::until_trimmed().quota(1 << 30)] {
         let mut cluster = TestCluster::with(1, 1, &[("limits.requests_in_flight", "20")], |_| {
             tidelog::embedded::no_machines()
         });
         let log = cluster.run(cluster.client().cluster().create_log("runs", options)).unwrap().partition(0);
+        // The first record is too large to be coalesced. The other hundred exceed the limit on requests in flight.
         let lengths = Vec::from_iter([5000].into_iter().chain(0..100));
         let results =
             Vec::from_iter(append_all(&mut cluster, &log, &lengths).into_iter().map(Result::unwrap));

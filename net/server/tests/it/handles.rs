@@ -1,11 +1,13 @@
-//! Tests of log handles on real threads, through a client and through an embedded node that forwards requests.
+//! Tests of the handles `Cluster`, `Log`, `Partition` and `Writer` on real threads. An application gets them either
+//! from a network client or from a node embedded in its process, which forwards requests to the leader.
 
-use crate::nodes::{LONG_TIMEOUT, Nodes, P};
+use crate::nodes::{LONG_TIMEOUT, Nodes, PARTITION};
 use tidelog::logs::LogChange;
 use tidelog::reads::{Start, TailEvent};
 use tidelog::writes::{AppendOptions, Sequence, SessionKey, SessionRef, WriterOptions};
 use tidelog::{Batch, Cluster, Error, LogOptions, Offset, Offsets, RequestError};
 
+/// Returns the ID of a node that is not the leader, in a cluster of three.
 fn follower(nodes: &Nodes) -> u64 {
     1 + nodes.leader() % 3
 }
@@ -14,26 +16,31 @@ fn follower(nodes: &Nodes) -> u64 {
 fn run_log_lifecycle(cluster: &Cluster) {
     let options = || LogOptions::until_trimmed().partitions(2).replicas(1);
     let log = cluster.create_log("wal", options()).wait().unwrap();
+    // Creating the log again succeeds if the options are the same, and fails otherwise.
     assert_eq!(cluster.create_log("wal", options()).wait().unwrap().id(), log.id());
     assert!(matches!(cluster.create_log("wal", options().quota(9)).wait(), Err(Error::Log(_))));
     assert!(matches!(cluster.open_log("a/b").wait(), Err(Error::InvalidName(_))));
 
-    let wal = log.partition(1);
-    let mut tail = wal.tail(Start::First).into_iter().map(Result::unwrap);
+    let partition = log.partition(1);
+    // A tail is a read that follows the log as it grows.
+    let mut tail = partition.tail(Start::First).into_iter().map(Result::unwrap);
     assert_eq!(tail.next(), Some(TailEvent::CaughtUp { end: Offset(0) }));
-    let mut writer = wal.acquire_writer().wait().unwrap();
+    let mut writer = partition.acquire_writer().wait().unwrap();
     let appended = writer.send(Batch::from_iter(["a", "b", "c"])).wait().unwrap().wait().unwrap();
     assert_eq!(appended.offsets, Offsets::new(Offset(0), 3));
-    let checkpoint = wal.token(writer.end_at());
+    // A token is a position in a form that an application can store.
+    let checkpoint = partition.token(writer.end_at());
+    // Sealing makes the partition reject further appends, and ends its tails.
     assert_eq!(writer.seal().wait().unwrap().end, Offset(3));
     assert_eq!(tail.skip(3).collect::<Vec<_>>(), [TailEvent::Sealed { end: Offset(3) }]);
     writer.trim(Offset(1)).wait().unwrap();
-    assert_eq!(wal.read(..Offset(2)).wait().unwrap()[0].payload, "b");
+    assert_eq!(partition.read(..Offset(2)).wait().unwrap()[0].payload, "b");
 
     cluster.alter_log("wal", LogChange::new().require_fence(true)).wait().unwrap();
-    let described = log.describe().wait().unwrap().all().unwrap();
-    assert!(described.iter().all(|partition| partition.settings.require_fence));
+    let descriptions = log.describe().wait().unwrap().all().unwrap();
+    assert!(descriptions.iter().all(|description| description.settings.require_fence));
     let grow = |partitions| cluster.alter_log("wal", LogChange::new().partitions(partitions)).wait();
+    // The log can gain partitions only until the whole log is sealed.
     assert_eq!(
         grow(3).unwrap().seal_with(tidelog::writes::Authority::Force).wait().unwrap().all().unwrap().len(),
         3
@@ -42,6 +49,7 @@ fn run_log_lifecycle(cluster: &Cluster) {
     cluster.delete_log("wal").wait().unwrap();
     assert!(matches!(cluster.delete_log("wal").wait(), Err(Error::NoSuchLog { .. })));
     let recreated = cluster.create_log("wal", options()).wait().unwrap();
+    // Handles and tokens of the deleted log do not refer to the new log of the same name.
     assert_eq!(log.partition(0).append("late").wait(), Err(RequestError::LogDeleted.into()));
     assert!(recreated.partition(1).resolve(checkpoint).is_err());
     cluster.delete_log("wal").wait().unwrap();
@@ -59,20 +67,25 @@ fn same_api_works_through_client_and_any_embedded_node() {
 fn follower_forwards_append_with_session_and_fence() {
     let nodes = Nodes::start(3);
     let engine = nodes.engine(follower(&nodes));
-    let log = engine.partition_by_id(P).within(LONG_TIMEOUT);
+    let log = engine.partition_by_id(PARTITION).within(LONG_TIMEOUT);
+    // The handle of the local replica does not forward, unlike `log`.
     assert!(matches!(
-        engine.replica(P).append("a").wait(),
+        engine.replica(PARTITION).append("a").wait(),
         Err(Error::Rejected(RequestError::NotLeader { .. }))
     ));
     let session = log.open_session(SessionKey(7)).wait().unwrap();
-    let idempotent = AppendOptions::new().session(SessionRef { session, sequence: Sequence(1) });
-    let first = log.append_with(idempotent, "a").wait().unwrap();
-    assert_eq!(log.append_with(idempotent, "a").wait().unwrap().offsets, first.offsets);
-    let [old, new] = [(); 2].map(|()| log.acquire_writer().wait().unwrap().fence().unwrap());
+    let session_options = AppendOptions::new().session(SessionRef { session, sequence: Sequence(1) });
+    let first_attempt = log.append_with(session_options, "a").wait().unwrap();
+    assert_eq!(log.append_with(session_options, "a").wait().unwrap().offsets, first_attempt.offsets);
+    // Acquiring the writer again gives a higher fencing token, which fences the previous writer.
+    let [old_fence, new_fence] = [(); 2].map(|()| log.acquire_writer().wait().unwrap().fence().unwrap());
     let append_with_fence =
         |fence| log.append_with(AppendOptions::new().fence(fence), "b").wait().map(|done| done.offsets.start);
-    assert_eq!(append_with_fence(old), Err(RequestError::TokenTooOld { newest: new.token }.into()));
-    assert_eq!(append_with_fence(new), Ok(Offset(1)));
+    assert_eq!(
+        append_with_fence(old_fence),
+        Err(RequestError::TokenTooOld { newest: new_fence.token }.into())
+    );
+    assert_eq!(append_with_fence(new_fence), Ok(Offset(1)));
     nodes.close();
     assert!(matches!(log.append("c").wait(), Err(Error::Rejected(RequestError::Unavailable { .. }))));
 }
@@ -82,7 +95,9 @@ fn writers_preserve_order_across_leader_failover() {
     const SENDS: usize = 3000;
     let mut nodes = Nodes::start(3);
     let (leader, client) = (nodes.leader(), nodes.client());
-    let handles = [nodes.engine(follower(&nodes)).partition_by_id(P), client.partition_by_id(P)];
+    let handles =
+        [nodes.engine(follower(&nodes)).partition_by_id(PARTITION), client.partition_by_id(PARTITION)];
+    // The writers are shared, so neither fences the other.
     let options = WriterOptions::shared().timeout(LONG_TIMEOUT).buffer_bytes(4096);
     let mut writers = handles.map(|log| log.writer_with(options).wait().unwrap());
     let mut send = |numbers: std::ops::Range<usize>| {
@@ -92,21 +107,26 @@ fn writers_preserve_order_across_leader_failover() {
     };
     std::thread::scope(|scope| {
         send(0..100);
+        // The leader stops while both writers are sending.
         scope.spawn(|| nodes.stop(leader));
         send(100..SENDS - 100);
     });
     send(SENDS - 100..SENDS);
-    // A writer that is dropped completes its sends.
+    // `map` drops each writer right after it starts its flush. The sends must still complete.
     let flushes = writers.map(|mut writer| writer.flush());
     flushes.into_iter().for_each(|flush| flush.wait().unwrap());
-    let records = client.partition_by_id(P).read(..).at_most(4096).wait().unwrap();
+    let records = client.partition_by_id(PARTITION).read(..).at_most(4096).wait().unwrap();
     for writer_id in [b'0', b'1'] {
         let payloads = records
             .iter()
             .filter(|record| record.payload[0] == writer_id)
+            // A payload is the writer's digit, a space, and the number of the send.
             .map(|record| record.payload.slice(2..));
         assert!(payloads.eq((0..SENDS).map(|number| number.to_string())));
     }
-    assert!(records.chunk_by(|a, b| a.index == b.index).count() < 2 * SENDS, "queued sends are batched");
+    assert!(
+        records.chunk_by(|a, b| a.index == b.index).count() < 2 * SENDS,
+        "queued sends must share log entries"
+    );
     nodes.close();
 }

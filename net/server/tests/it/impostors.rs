@@ -1,5 +1,13 @@
 //! Tests with impostors that pose as a node. Their messages must reach no replica, and they must learn no identifier
 //! with which a node proves its identity.
+//!
+//! A node identifies itself in a *hello* (handshake message), with the cluster's ID, the random ID of its data
+//! directory (its *incarnation*), and a random nonce for its process. A connection becomes a *channel*, which carries
+//! Raft messages, once each side has echoed the other's nonce and both are *bootstrapped* (belong to a cluster). The
+//! first hello is addressed to the nonce 0, because the receiver's nonce is not known yet.
+//!
+//! The impostor is a raw endpoint that sends arbitrary bytes to node 1. `cluster_with(count, ..)` gives it `count`
+//! connections, numbered from 1.
 
 use crate::common::raw_endpoint::*;
 use crate::common::*;
@@ -19,13 +27,13 @@ use tidelog_types::{ClusterId, Incarnation, NodeId, PartitionId};
 fn messages_before_channel_is_up_are_not_delivered() {
     let mut cluster = cluster_with(1, Limits::default());
     // An impostor sends a valid hello, posing as a node that is not bootstrapped.
-    let unbootstrapped = Hello { bootstrapped: None, process_nonce: 5, ..hello(3) };
+    let unbootstrapped_hello = Hello { bootstrapped: None, process_nonce: 5, ..hello(3) };
     cluster.kill(3);
     cluster.until(2 * SECOND, |c| c.nodes[&1].connected_peers == [2]);
-    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(1, &encode_hello_to(0, unbootstrapped));
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(1, &encode_hello_to(0, unbootstrapped_hello));
     cluster.run(100 * MS);
-    let slot = wire::encode_message(PartitionId(0), &heartbeat(1).message);
-    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(1, &message_frame(slot));
+    let encoded_heartbeat = wire::encode_message(PartitionId(0), &heartbeat(1).message);
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(1, &message_frame(encoded_heartbeat));
     cluster.until(SECOND, |c| c.is_closed(RAW_ENDPOINT, 1));
     assert!(cluster.nodes[&1].received.is_empty() && cluster.nodes[&1].connected_peers == [2]);
 }
@@ -36,17 +44,19 @@ fn replayed_handshake_does_not_establish_channel() {
     let mut cluster = cluster_with(2, Limits::default());
     cluster.kill(3);
     cluster.until(2 * SECOND, |c| c.nodes[&1].connected_peers == [2]);
-    let wire_bytes = |to_process: u64| encode_hello_to(to_process, Hello { process_nonce: 5, ..hello(3) });
-    let assert_rejected = |cluster: &mut Cluster, n: u64| {
-        cluster.until(SECOND, |c| c.is_closed(RAW_ENDPOINT, n));
-        let wire_bytes = &cluster.raw_endpoints[&RAW_ENDPOINT].conns[&n].1;
+    let replayed_hello =
+        |to_process: u64| encode_hello_to(to_process, Hello { process_nonce: 5, ..hello(3) });
+    let assert_rejected = |cluster: &mut Cluster, conn_number: u64| {
+        cluster.until(SECOND, |c| c.is_closed(RAW_ENDPOINT, conn_number));
+        let received = &cluster.raw_endpoints[&RAW_ENDPOINT].conns[&conn_number].received;
+        // The reason in the rejection says that the hello was addressed to an earlier process.
         assert!(
-            wire_bytes.windows(12).any(|bytes| bytes == b"earlier proc"),
-            "connection {n}: {wire_bytes:?}"
+            received.windows(12).any(|bytes| bytes == b"earlier proc"),
+            "connection {conn_number}: {received:?}"
         );
     };
-    // Replay a dialler's first hello, and then the one that named node 1's earlier process.
-    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(1, &wire_bytes(0));
+    // Replay node 3's first hello, and then its second, which echoes the nonce (77) of an earlier process of node 1.
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(1, &replayed_hello(0));
     cluster.run(100 * MS);
     assert!(!cluster.is_closed(RAW_ENDPOINT, 1));
     assert_eq!(
@@ -56,11 +66,12 @@ fn replayed_handshake_does_not_establish_channel() {
     );
     assert!(
         cluster.nodes[&1].hellos.iter().all(|hello| hello.process_nonce != 5),
-        "the hello is not reported to the shard"
+        "the transport must not pass the replayed hello on to the node"
     );
-    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(1, &wire_bytes(77));
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(1, &replayed_hello(77));
     assert_rejected(&mut cluster, 1);
-    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(2, &wire_bytes(77));
+    // The second hello is also rejected as the first frame of a connection.
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(2, &replayed_hello(77));
     assert_rejected(&mut cluster, 2);
     assert_eq!(cluster.nodes[&1].connected_peers, [2]);
     // The real peer is accepted.
@@ -68,7 +79,7 @@ fn replayed_handshake_does_not_establish_channel() {
     cluster.until(6 * SECOND, Cluster::all_up);
 }
 
-/// The shard has found that a member sent a message that no correct node would send.
+/// The node reports to its transport that a member has sent a message that no correct node would send.
 #[test]
 fn protocol_violation_closes_channel_with_reason() {
     let mut cluster = cluster_with(1, Limits::default());
@@ -88,14 +99,14 @@ fn protocol_violation_closes_channel_with_reason() {
     node.net.flush(&mut node.io);
     cluster.world.wake(1);
     cluster.until(SECOND, |c| c.is_closed(RAW_ENDPOINT, 1));
-    let rejected = rejection(&cluster, 1).expect("the peer receives the reason");
-    assert_eq!(rejected.code, Some(RejectionCode::ProtocolViolation));
+    let response = rejection(&cluster, 1).expect("the peer receives the reason");
+    assert_eq!(response.code, Some(RejectionCode::ProtocolViolation));
     assert!(
-        rejected.reason.contains("no correct node sends: an append that confirms itself"),
+        response.reason.contains("no correct node sends: an append that confirms itself"),
         "{}",
-        rejected.reason
+        response.reason
     );
-    assert_eq!(cluster.nodes[&1].connected_peers, [2], "the shard is notified that the channel is down");
+    assert_eq!(cluster.nodes[&1].connected_peers, [2], "the transport must report that the channel is down");
 }
 
 /// Asserts that the bytes contain no secret, in any usual encoding.
@@ -113,8 +124,8 @@ fn assert_hides(received: &[u8], secrets: impl IntoIterator<Item = u64>) {
     }
 }
 
-/// Neither a rejection nor the hello to a client reveals the cluster id or a data directory's incarnation. The cluster
-/// tag in that hello is not accepted in place of the id.
+/// Neither a rejection nor the hello to a client reveals the cluster ID or a data directory's incarnation. The hello to
+/// a client does contain the cluster tag, a 32-bit digest of the ID, but that tag is not accepted in place of the ID.
 #[test]
 fn impostor_learns_no_secret_identifiers() {
     let mut cluster = cluster_with(5, Limits::default());
@@ -123,21 +134,27 @@ fn impostor_learns_no_secret_identifiers() {
         hello.bootstrapped.as_mut().unwrap().cluster = ClusterId(cluster);
         encode_hello_to(0, hello)
     };
+    // The five connections send a wrong incarnation, a wrong cluster ID, a client's hello, the tag in place of the ID,
+    // and a wrong incarnation without a cluster ID. Only the client is accepted.
     cluster.raw_endpoint_mut(RAW_ENDPOINT).send(1, &forged_hello(Incarnation(999), CLUSTER.0));
     cluster.raw_endpoint_mut(RAW_ENDPOINT).send(2, &forged_hello(directory(3), CLUSTER.0 + 1));
     cluster.raw_endpoint_mut(RAW_ENDPOINT).send(3, &client_hello());
     cluster.raw_endpoint_mut(RAW_ENDPOINT).send(4, &forged_hello(directory(3), CLUSTER.tag().into()));
-    let unbootstrapped =
+    let unbootstrapped_hello =
         Hello { process_nonce: 5, incarnation: Incarnation(999), bootstrapped: None, ..hello(3) };
-    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(5, &encode_hello_to(0, unbootstrapped));
+    cluster.raw_endpoint_mut(RAW_ENDPOINT).send(5, &encode_hello_to(0, unbootstrapped_hello));
     cluster.run(SECOND);
-    for n in 1..=5 {
-        let (_, received, _) = &cluster.raw_endpoints[&RAW_ENDPOINT].conns[&n];
+    for conn_number in 1..=5 {
+        let received = &cluster.raw_endpoints[&RAW_ENDPOINT].conns[&conn_number].received;
         assert!(!received.is_empty());
         let text = String::from_utf8_lossy(received).to_lowercase();
         assert_hides(received, [CLUSTER.0, directory(1).0, directory(2).0, directory(3).0]);
-        let rejected = rejection(&cluster, n).and_then(|rejection| rejection.code);
-        assert_eq!(rejected, (n != 3).then_some(RejectionCode::Identity), "connection {n}: {text}");
+        let rejection_code = rejection(&cluster, conn_number).and_then(|rejection| rejection.code);
+        assert_eq!(
+            rejection_code,
+            (conn_number != 3).then_some(RejectionCode::Identity),
+            "connection {conn_number}: {text}"
+        );
     }
 }
 
@@ -157,6 +174,7 @@ fn status_reveals_neither_cluster_id_nor_incarnation() {
     let mut received = Vec::new();
     for kind in [FrameKind::ServerHello, FrameKind::StatusResponse] {
         let start = received.len();
+        // Read the 64-byte header, and then the rest of the frame.
         received.resize(start + 64, 0);
         stream.read_exact(&mut received[start..]).unwrap();
         let header = FrameHeader::decode(&received[start..]).unwrap().unwrap();
@@ -166,7 +184,8 @@ fn status_reveals_neither_cluster_id_nor_incarnation() {
     }
     let text = String::from_utf8_lossy(&received);
     assert!(text.contains(&format!("{:08x}", cluster.tag())), "{text}");
-    let epoch_ids = identity.epoch_history.iter().map(|wal_epoch| wal_epoch.nonce);
-    assert_hides(&received, epoch_ids.chain([cluster.0, identity.incarnation.0]));
+    // The nonces of the WAL epochs (one for each time the WAL was opened) are part of a node's hello, and secret too.
+    let epoch_nonces = identity.epoch_history.iter().map(|wal_epoch| wal_epoch.nonce);
+    assert_hides(&received, epoch_nonces.chain([cluster.0, identity.incarnation.0]));
     node.close().unwrap();
 }

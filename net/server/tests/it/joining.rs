@@ -1,5 +1,11 @@
-//! Tests of nodes that join an existing cluster: how a leader finds such a node, which ones the members accept, and
+//! Tests of nodes that join an existing cluster: how a leader finds such a node, which nodes the members accept, and
 //! what an unknown node can learn.
+//!
+//! A joining node waits until the consistent core (the Raft group that stores the cluster's metadata) *admits* its data
+//! directory, which is identified by a random ID, its *incarnation*. To find that ID, the leader *probes* the node's
+//! address: both sides exchange an *introduction*, which is a hello (handshake message) without the cluster's secrets.
+//! An ordinary hello also carries the sender's *registration*, a versioned record of its address. Nodes that accept
+//! each other's hellos get a *channel*, the connection that carries their Raft messages.
 
 use crate::common::raw_endpoint::{RAW_ENDPOINT, encode_hello, received_frames, received_hellos};
 use crate::common::*;
@@ -14,13 +20,15 @@ use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, Position}
 /// The data directory of node 4.
 const DIRECTORY: Incarnation = directory(4);
 
-/// Three initial members, and node 4, which waits to be admitted.
+/// Starts three initial members, and node 4, which waits to be admitted.
 fn cluster_with_waiting_node() -> Cluster {
     let mut cluster = Cluster::of_three(1);
+    // `joined` marks a data directory that was created to join an existing cluster.
     cluster.start(Hello { joined: true, ..unbootstrapped_hello(4) });
     cluster.until(2 * SECOND, |c| (1..=3).all(|n| c.nodes[&n].connected_peers.len() == 2));
     for node in 1..=4 {
-        let registration = registration_at(&cluster, node, 1);
+        let version = 1;
+        let registration = registration_at(&cluster, node, version);
         set_registration(&mut cluster, node, registration);
     }
     cluster
@@ -44,14 +52,21 @@ fn set_registration(cluster: &mut Cluster, id: u64, registration: Registration) 
     node.net.flush(&mut node.io);
 }
 
+/// Node 1 adopts a peer's new address only after it has dialled that address and reached the same peer there.
 #[test]
 fn new_address_needs_dial_back_and_never_displaces_live_channel() {
     let mut cluster = Cluster::connected(1);
+    // Runs for two seconds, and returns the last address that node 1 has adopted in that time, if any.
     let adopted_address = |cluster: &mut Cluster| {
         cluster.run(2 * SECOND);
         let updates = std::mem::take(&mut cluster.node(1).address_updates);
-        let address =
-            |it| if let AddressUpdate::Registration(it) = it { Some(it.registration.address) } else { None };
+        let address = |update| {
+            if let AddressUpdate::Registration(peer) = update {
+                Some(peer.registration.address)
+            } else {
+                None
+            }
+        };
         updates.into_iter().filter_map(address).next_back().map(|address| address.to_string())
     };
     // The first host name resolves to node 3, and the second does not resolve yet.
@@ -69,12 +84,15 @@ fn new_address_needs_dial_back_and_never_displaces_live_channel() {
 
     // A second process of node 2 listens at the address that it advertises, while the first process still has its
     // channel.
-    let impostor_hello = Hello { registration: Some(registration_at(&cluster, RAW_ENDPOINT, 9)), ..hello(2) };
+    let newer_version = 9;
+    let impostor_hello =
+        Hello { registration: Some(registration_at(&cluster, RAW_ENDPOINT, newer_version)), ..hello(2) };
     let mut impostor = Impostor::start(&cluster, RAW_ENDPOINT, &[1], impostor_hello);
     let (rejections, _) = impostor.run(&mut cluster, 2000);
     assert!(rejections.iter().any(|(node, _)| *node == 1), "{rejections:?}");
     assert_eq!(adopted_address(&mut cluster), None);
 
+    // Once the advertised name resolves to the real node 2, node 1 adopts it.
     cluster.world.set_host_name("two", Some(2));
     assert_eq!(adopted_address(&mut cluster), Some(format!("two:{PORT}")));
 }
@@ -105,7 +123,8 @@ fn admit(cluster: &mut Cluster, directories: &[Incarnation]) {
     }
 }
 
-/// Makes node 1 probe `address` for `node`, and returns the result.
+/// Makes node 1 probe `address` for `node`. Returns the node's data directory if it is waiting to be admitted, `None`
+/// if it is a member, or the reason why it was not found.
 fn probe(cluster: &mut Cluster, node: u64, address: SocketAddr) -> Result<Option<Incarnation>, String> {
     let node_1 = cluster.node(1);
     node_1.probe_results.clear();
@@ -137,18 +156,21 @@ fn waiting_node_is_found_admitted_and_replaced() {
     cluster.bootstrap(4, &bootstrap_record(&[1, 2, 3]));
     cluster.until(5 * SECOND, |c| c.nodes.values().all(|n| n.connected_peers.len() == 3));
 
-    // The joined node may send as a replica that a log entry has added, but not as an initial replica of the consistent
-    // core.
-    let added = Position::new(Index(1), Generation(1));
-    let replicas = ReplicaPair { from: added, ..ReplicaPair::default() };
+    // Each message names the sending replica by the log entry that added it to the partition, or by zero for an initial
+    // replica. A node that joined later cannot be an initial replica of the consistent core, so that claim closes its
+    // channel.
+    let added_at = Position::new(Index(1), Generation(1));
+    let replicas = ReplicaPair { from: added_at, ..ReplicaPair::default() };
     cluster.send(4, 1, PeerMessage { replicas, ..heartbeat(7) });
+    // `rounds` lists the numbers of the heartbeats that have arrived.
     cluster.until(SECOND, |c| c.nodes[&1].rounds() == [7]);
-    let downs = cluster.nodes[&1].down_count;
+    let down_count_before = cluster.nodes[&1].down_count;
     cluster.send(4, 1, PeerMessage { partition: tidelog_types::PartitionId::CORE, ..heartbeat(8) });
-    cluster.until(SECOND, |c| c.nodes[&1].down_count > downs);
+    cluster.until(SECOND, |c| c.nodes[&1].down_count > down_count_before);
     assert_eq!(cluster.nodes[&1].rounds(), [7]);
     cluster.until(10 * SECOND, |c| c.nodes.values().all(|n| n.connected_peers.len() == 3));
 
+    // Admitting another directory for node 4 disconnects the old directory for good.
     admit(&mut cluster, &[DIRECTORY, Incarnation(204)]);
     cluster.until(SECOND, |c| c.nodes[&4].connected_peers.is_empty());
     cluster.run(5 * SECOND);
@@ -158,7 +180,8 @@ fn waiting_node_is_found_admitted_and_replaced() {
     );
 }
 
-/// Such a node would wait forever for the bootstrap of a new cluster.
+/// A node that was started without `--join` must not be admitted, because it would wait forever for the bootstrap of a
+/// new cluster.
 #[test]
 fn probe_rejects_node_started_without_join() {
     let mut cluster = Cluster::of_three(1);
@@ -175,35 +198,34 @@ fn probe_rejects_node_started_without_join() {
 #[test]
 fn unknown_nodes_cannot_join_or_learn_identity() {
     let mut cluster = cluster_with_waiting_node();
+    // Directory 304 of node 4 was admitted and then replaced by 305. `hello(4)` names neither of them.
     admit(&mut cluster, &[Incarnation(304), Incarnation(305)]);
-    let joined = Hello { joined: true, process_nonce: 5, ..hello(4) };
-    let mut other_cluster = joined.clone();
+    let joined_hello = Hello { joined: true, process_nonce: 5, ..hello(4) };
+    let mut other_cluster = joined_hello.clone();
     other_cluster.bootstrapped.as_mut().unwrap().cluster = ClusterId(78);
-    let replaced = Hello { incarnation: Incarnation(304), ..joined.clone() };
+    let replaced = Hello { incarnation: Incarnation(304), ..joined_hello.clone() };
     let introduction = hello(4).introduction();
     let cases = [
         (other_cluster, Some(RejectionCode::Identity)),
-        (Hello { bootstrapped: None, ..joined }, Some(RejectionCode::NotAdmitted)),
+        (Hello { bootstrapped: None, ..joined_hello }, Some(RejectionCode::NotAdmitted)),
         (replaced, Some(RejectionCode::Replaced)),
         (introduction, None),
     ];
     cluster.add_raw_endpoint(RAW_ENDPOINT, cases.len() as u64);
-    for (n, (hello, code)) in (1..).zip(cases) {
-        let introduces = hello.process_nonce == 0;
-        let hello = PeerHello {
-            hello,
-            attempt: 1,
-            admitted: true,
-            is_introduction: introduces,
-            ..PeerHello::default()
-        };
-        cluster.raw_endpoint_mut(RAW_ENDPOINT).send(n, &encode_hello(&hello));
-        assert!(cluster.run_until(2 * SECOND, |c| c.is_closed(RAW_ENDPOINT, n)), "connection {n}");
-        let mut rejection = None;
-        for (header, meta) in received_frames(&cluster, n) {
+    for (conn_number, (hello, expected_code)) in (1..).zip(cases) {
+        let is_introduction = hello.process_nonce == 0;
+        let hello = PeerHello { hello, attempt: 1, admitted: true, is_introduction, ..PeerHello::default() };
+        cluster.raw_endpoint_mut(RAW_ENDPOINT).send(conn_number, &encode_hello(&hello));
+        assert!(
+            cluster.run_until(2 * SECOND, |c| c.is_closed(RAW_ENDPOINT, conn_number)),
+            "connection {conn_number}"
+        );
+        let mut rejection_code = None;
+        for (header, meta) in received_frames(&cluster, conn_number) {
             if header.kind == FrameKind::Rejected {
-                rejection = Rejection::decode(&header, meta).unwrap().code;
+                rejection_code = Rejection::decode(&header, meta).unwrap().code;
             } else {
+                // Any hello in response must be an introduction, which reveals no identifier.
                 let hello = PeerHello::decode(&header, meta).unwrap().hello;
                 assert_eq!(
                     (hello.incarnation, hello.process_nonce, hello.bootstrapped),
@@ -211,14 +233,15 @@ fn unknown_nodes_cannot_join_or_learn_identity() {
                 );
             }
         }
-        assert_eq!(rejection, code, "connection {n}");
+        assert_eq!(rejection_code, expected_code, "connection {conn_number}");
     }
     assert!(
         (1..=3).all(|n| cluster.nodes[&n].connected_peers.len() == 2 && cluster.nodes[&n].down_count == 0)
     );
 }
 
-/// A client can make a leader probe for nodes at any address, any number of times.
+/// A client can make a leader probe for nodes at any address, any number of times. At most 16 probes run at once, and
+/// the others fail immediately.
 #[test]
 fn concurrent_probes_are_bounded() {
     let mut cluster = cluster_with_waiting_node();
@@ -236,20 +259,21 @@ fn concurrent_probes_are_bounded() {
 }
 
 /// A node that was suspended reconnects before its old connection is known to be dead. Regression test: if no
-/// configuration listed the node yet, its peer state was dropped with the old connection. The responding hello then had
-/// no process nonce, and failed with "node id, incarnation or process out of bounds".
+/// configuration listed the node yet, node 1 dropped its state for that peer together with the old connection. Node 1's
+/// next hello then had no process nonce, and was rejected with "node id, incarnation or process out of bounds".
 #[test]
 fn node_known_only_by_connection_can_reconnect() {
     let mut cluster = Cluster::of_three(1);
     cluster.add_raw_endpoint(RAW_ENDPOINT, 2);
     let hello = Hello { joined: true, process_nonce: 5, ..hello(4) };
     let mut process_nonces = Vec::new();
-    for n in 1..=2 {
+    for conn_number in 1..=2 {
         let hello = hello.clone();
-        let hello = PeerHello { hello, attempt: n, admitted: true, ..PeerHello::default() };
-        cluster.raw_endpoint_mut(RAW_ENDPOINT).send(n, &encode_hello(&hello));
+        let hello = PeerHello { hello, attempt: conn_number, admitted: true, ..PeerHello::default() };
+        cluster.raw_endpoint_mut(RAW_ENDPOINT).send(conn_number, &encode_hello(&hello));
         cluster.run(SECOND / 5);
-        process_nonces.extend(received_hellos(&cluster, n).iter().map(|hello| hello.hello.process_nonce));
+        process_nonces
+            .extend(received_hellos(&cluster, conn_number).iter().map(|hello| hello.hello.process_nonce));
     }
     assert!(!cluster.is_closed(RAW_ENDPOINT, 2), "the new connection stays open");
     assert!(process_nonces.len() == 2 && process_nonces[0] == process_nonces[1], "{process_nonces:?}");
@@ -262,37 +286,43 @@ fn probe_reveals_no_identity_to_unknown_listener() {
     let mut cluster = cluster_with_waiting_node();
     cluster.add_raw_endpoint(RAW_ENDPOINT, 0);
     let address = cluster.world.address(RAW_ENDPOINT, PORT);
-    let n = cluster.raw_endpoint_mut(RAW_ENDPOINT).listen(address);
+    let conn_number = cluster.raw_endpoint_mut(RAW_ENDPOINT).listen(address);
     cluster.run(SECOND / 10);
     let node_1 = cluster.node(1);
     node_1.net.probe(&mut node_1.io, NodeId(5), address.into());
     cluster.run(SECOND / 10);
     admit(&mut cluster, &[DIRECTORY]);
     cluster.run(SECOND / 10);
-    let hellos = received_hellos(&cluster, n);
+    let hellos = received_hellos(&cluster, conn_number);
     assert!(
         hellos.len() == 1 && hellos[0].is_introduction && hellos[0].hello.bootstrapped.is_none(),
         "{hellos:?}"
     );
 }
 
-/// Regression test: a node that had just joined was rejected as rolled back, because the hello that it sent before
-/// opening its WAL arrived after a newer one.
+/// Regression test: a node that had just joined was rejected as rolled back (restored from an older copy), because the
+/// hello that it sent before opening its WAL arrived after a newer hello. Such a rejection must exclude the node from
+/// the cluster only if it refers to the node's current hello.
 #[test]
 fn rejection_of_outdated_hello_does_not_exclude_node() {
     let mut cluster = Cluster::new(1);
+    // Raw endpoints play nodes 1 and 3, and only node 2 is real.
     let endpoint = RawEndpoint::new(&cluster.world, 1);
     cluster.raw_endpoints.insert(1, endpoint);
-    let reject = |cluster: &mut Cluster, id, n| {
+    let reject = |cluster: &mut Cluster, machine, conn_number| {
         let mut bytes = Vec::new();
-        tidelog_net::internal::wire::put_rejection(&mut bytes, RejectionCode::RolledBack, 0, "older");
-        cluster.raw_endpoint_mut(id).send(n, &bytes);
-        cluster.until(SECOND, |c| c.is_closed(id, n));
+        let shard = 0;
+        tidelog_net::internal::wire::put_rejection(&mut bytes, RejectionCode::RolledBack, shard, "older");
+        cluster.raw_endpoint_mut(machine).send(conn_number, &bytes);
+        cluster.until(SECOND, |c| c.is_closed(machine, conn_number));
     };
     let (address_1, address_3) = (cluster.address(1), cluster.address(3));
     let first_conn = cluster.raw_endpoint_mut(1).listen(address_1);
     cluster.start(hello(2));
-    cluster.until(SECOND, |c| c.raw_endpoints[&1].conns.get(&first_conn).is_some_and(|c| !c.1.is_empty()));
+    cluster.until(SECOND, |c| {
+        c.raw_endpoints[&1].conns.get(&first_conn).is_some_and(|conn| !conn.received.is_empty())
+    });
+    // Node 2 has sent its first hello. It now opens its WAL, which adds a WAL epoch to its hello.
     cluster.node(2).local_hello.epoch_history =
         vec![tidelog::internal::wal_epochs::WalEpoch { epoch: 1, nonce: 7, recovered_batch: 0 }];
     cluster.bootstrap(2, &bootstrap_record(&[1, 2, 3]));
@@ -301,9 +331,9 @@ fn rejection_of_outdated_hello_does_not_exclude_node() {
 
     // The same rejection does count if it refers to the current hello.
     cluster.raw_endpoints.insert(3, RawEndpoint::new(&cluster.world, 3));
-    let n = cluster.raw_endpoint_mut(3).listen(address_3);
-    cluster.until(10 * SECOND, |c| c.raw_endpoints[&3].conns.contains_key(&n));
-    reject(&mut cluster, 3, n);
+    let second_conn = cluster.raw_endpoint_mut(3).listen(address_3);
+    cluster.until(10 * SECOND, |c| c.raw_endpoints[&3].conns.contains_key(&second_conn));
+    reject(&mut cluster, 3, second_conn);
     assert_eq!(
         cluster.nodes[&2].exclusion_reasons,
         [tidelog::internal::transport::ReportedExclusion::RolledBack]

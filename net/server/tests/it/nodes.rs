@@ -1,7 +1,8 @@
 //! Real nodes in this process, with threads, files and loopback sockets.
 //!
-//! Prefer `TestCluster`. These nodes are for what it cannot simulate: the kernel I/O backends, blocking calls, multiple
-//! shards, a clean shutdown, and request forwarding by an embedded node.
+//! Prefer `TestCluster`, which runs nodes in the simulator. These nodes are for what it cannot simulate: the kernel I/O
+//! backends, blocking calls, multiple shards (event-loop threads) per node, a clean shutdown, and a node that forwards
+//! the requests of the application that embeds it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,16 +14,17 @@ use tidelog::{Engine, LocalReplica};
 use tidelog_client::{Client, ClientOptions};
 use tidelog_types::{Address, NodeId, PartitionId};
 
-pub(crate) const P: PartitionId = PartitionId(0);
+/// The only partition of a cluster with the default configuration.
+pub(crate) const PARTITION: PartitionId = PartitionId(0);
 
 /// The timeout for waits in tests. It is long because the host may be busy.
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Polls `value` until it returns `Some`, and panics after `LONG_TIMEOUT`.
-pub(crate) fn wait_for<T>(description: &str, mut value: impl FnMut() -> Option<T>) -> T {
+/// Polls `poll` until it returns `Some`, and panics after `LONG_TIMEOUT`.
+pub(crate) fn wait_for<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let step = Duration::from_millis(50);
     for _ in 0..LONG_TIMEOUT.as_millis() / step.as_millis() {
-        if let Some(value) = value() {
+        if let Some(value) = poll() {
             return value;
         }
         std::thread::park_timeout(step);
@@ -30,31 +32,36 @@ pub(crate) fn wait_for<T>(description: &str, mut value: impl FnMut() -> Option<T
     panic!("after {LONG_TIMEOUT:?} still waiting for {description}");
 }
 
-/// Returns an address that no other node and no outgoing connection uses: each test process has its own loopback
-/// address. A port chosen by the kernel would not do, because it may be chosen again after its release.
+/// Returns an address that no other node and no outgoing connection uses. Each test process derives its own loopback IP
+/// address from its process ID, and counts up the ports. Binding port 0 to find a free port would not be safe, because
+/// the kernel may hand that port out again before the node binds it.
 fn free_address() -> SocketAddr {
-    static NEXT: AtomicU16 = AtomicU16::new(7301);
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(7301);
     let [_, high, middle, low] = std::process::id().to_be_bytes();
-    SocketAddr::from(([127, 128 + high % 64, middle, low], NEXT.fetch_add(1, Ordering::Relaxed)))
+    SocketAddr::from(([127, 128 + high % 64, middle, low], NEXT_PORT.fetch_add(1, Ordering::Relaxed)))
 }
 
 pub(crate) struct Nodes {
     dir: tempfile::TempDir,
     initial_members: Vec<InitialMember>,
+    /// The running nodes, by ID.
     nodes: BTreeMap<u64, Engine>,
     /// Adjusts the configuration of each node before it starts. By default, the cluster has one partition.
-    adjust: Box<dyn Fn(&mut Config) + Send>,
+    adjust_config: Box<dyn Fn(&mut Config) + Send>,
 }
 
 impl Nodes {
-    /// Configures one node for each element of `address_counts`, with that many listen addresses, and starts none of
-    /// them.
-    pub(crate) fn new(address_counts: &[usize], adjust: impl Fn(&mut Config) + Send + 'static) -> Nodes {
+    /// Configures one node for each element of `address_counts`, with that many listen addresses (one for each shard),
+    /// and starts none of them. The nodes are numbered from 1.
+    pub(crate) fn new(
+        address_counts: &[usize],
+        adjust_config: impl Fn(&mut Config) + Send + 'static,
+    ) -> Nodes {
         let free_addresses = |count| Vec::from_iter((0..count).map(|_| free_address()));
         let member = |(id, count): (u64, &usize)| InitialMember::new(NodeId(id), free_addresses(*count));
         let (dir, initial_members) =
             (tempfile::tempdir().unwrap(), (1..).zip(address_counts).map(member).collect());
-        Nodes { dir, initial_members, nodes: BTreeMap::new(), adjust: Box::new(adjust) }
+        Nodes { dir, initial_members, nodes: BTreeMap::new(), adjust_config: Box::new(adjust_config) }
     }
 
     /// Starts `count` nodes, and waits until all of them know a leader.
@@ -65,9 +72,9 @@ impl Nodes {
     /// Starts one node for each element of `address_counts`, with that many listen addresses.
     pub(crate) fn start_with(
         address_counts: &[usize],
-        adjust: impl Fn(&mut Config) + Send + 'static,
+        adjust_config: impl Fn(&mut Config) + Send + 'static,
     ) -> Nodes {
-        let mut nodes = Nodes::new(address_counts, adjust);
+        let mut nodes = Nodes::new(address_counts, adjust_config);
         (1..=address_counts.len() as u64).for_each(|id| nodes.open(id));
         nodes.nodes.keys().for_each(|id| nodes.wait_until_ready(*id));
         nodes
@@ -77,6 +84,7 @@ impl Nodes {
         &self.initial_members[id as usize - 1].addresses
     }
 
+    /// Starts a node without state machines. A node that was stopped reuses its data directory.
     pub(crate) fn open(&mut self, id: u64) {
         self.open_with(id, no_machines());
     }
@@ -90,7 +98,7 @@ impl Nodes {
         config.cluster.name = "test".into();
         config.cluster.nodes = self.initial_members.clone();
         (config.cluster.partitions, config.cluster.replication) = (1, self.initial_members.len());
-        (self.adjust)(&mut config);
+        (self.adjust_config)(&mut config);
         self.nodes.insert(id, tidelog_net::open_with(config, state_machines).unwrap());
     }
 
@@ -104,8 +112,9 @@ impl Nodes {
         self.nodes.remove(&id).unwrap().close().unwrap();
     }
 
+    /// Returns a node's own replica of `PARTITION`.
     pub(crate) fn partition(&self, id: u64) -> LocalReplica {
-        self.nodes[&id].replica(P)
+        self.nodes[&id].replica(PARTITION)
     }
 
     pub(crate) fn engine(&self, id: u64) -> &Engine {

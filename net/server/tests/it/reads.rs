@@ -1,6 +1,10 @@
-//! Tests of reads at every consistency level on every replica, and of tail reads.
+//! Tests of reads at every consistency level on every replica, and of tails (reads that follow the log as it grows).
+//!
+//! A `Linearizable` read reflects every acknowledged append. A `Stale` read may lag by at most a given time, and a
+//! `Local` read by any time. A `Session` read carries a *read token* (the position of an earlier append), and reflects
+//! at least that append. A node *parks* a read that has to wait for a record.
 
-use crate::nodes::{Nodes, P};
+use crate::nodes::{Nodes, PARTITION};
 use std::collections::BTreeSet;
 use std::task::{Context, Waker};
 use std::time::Duration;
@@ -17,10 +21,10 @@ use tidelog_types::{Generation, Index, NodeId, PartitionId, Position};
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Starts simulated nodes, and waits until all of them know a leader.
-fn start(nodes: u64) -> (TestCluster, Client) {
-    let mut cluster = TestCluster::new(nodes, |_| no_machines());
-    for id in 1..=nodes {
-        cluster.run(cluster.replica(NodeId(id), P).wait_for_leader()).unwrap();
+fn start(node_count: u64) -> (TestCluster, Client) {
+    let mut cluster = TestCluster::new(node_count, |_| no_machines());
+    for id in 1..=node_count {
+        cluster.run(cluster.replica(NodeId(id), PARTITION).wait_for_leader()).unwrap();
     }
     let client = cluster.client();
     (cluster, client)
@@ -28,7 +32,7 @@ fn start(nodes: u64) -> (TestCluster, Client) {
 
 /// Returns a partition handle that sends its requests to node `id`.
 fn replica_at(client: &Client, id: u64) -> Partition {
-    client.partition_by_id(P).at(Target::Node(NodeId(id)))
+    client.partition_by_id(PARTITION).at(Target::Node(NodeId(id)))
 }
 
 /// Returns the number of reads that are waiting for a record at node 1.
@@ -37,12 +41,12 @@ fn parked_reads(cluster: &mut TestCluster) -> u64 {
     status.bounds.into_iter().find(|bound| bound.name == "parked_reads").unwrap().used
 }
 
-/// Each consistency level gets its own record, because a read at one level would bring the replica up to date for the
-/// next.
+/// Each consistency level is tested with a newly appended record. Otherwise the read at one level would bring the
+/// replica up to date, and the read at the next level would prove nothing.
 #[test]
 fn reads_respect_staleness_bound() {
     let (mut cluster, client) = start(3);
-    let log = client.partition_by_id(P);
+    let log = client.partition_by_id(PARTITION);
     // With a staleness bound of zero, the node has to contact the leader, as for a linearizable read.
     for (round, consistency) in [ConsistencyLevel::Linearizable, ConsistencyLevel::Stale(Duration::ZERO)]
         .repeat(40)
@@ -59,10 +63,10 @@ fn reads_respect_staleness_bound() {
                 "node {id}"
             );
             if consistency == ConsistencyLevel::Linearizable {
-                let applied = cluster
-                    .run(cluster.replica(NodeId(id), P).read_barrier(ConsistencyLevel::Linearizable))
+                let applied_end = cluster
+                    .run(cluster.replica(NodeId(id), PARTITION).read_barrier(ConsistencyLevel::Linearizable))
                     .unwrap();
-                assert!(applied >= appended.offsets.end, "node {id}: {applied}");
+                assert!(applied_end >= appended.offsets.end, "node {id}: {applied_end}");
             } else {
                 let staleness_max = Duration::from_secs(5);
                 let read =
@@ -85,32 +89,36 @@ fn reads_respect_staleness_bound() {
 #[test]
 fn follower_read_survives_failover_and_needs_quorum() {
     let (mut cluster, client) = start(3);
-    let appended = cluster.run(client.partition_by_id(P).append("before")).unwrap();
-    let leader = cluster.leader(P).get();
+    let appended = cluster.run(client.partition_by_id(PARTITION).append("before")).unwrap();
+    let leader = cluster.leader(PARTITION).get();
     let follower = leader % 3 + 1;
     cluster.kill(NodeId(leader));
     // This read arrives while there is no leader, or while it changes.
     let read = cluster
         .run(
             cluster
-                .replica(NodeId(follower), P)
+                .replica(NodeId(follower), PARTITION)
                 .read_page(appended.offsets.start.., ConsistencyLevel::Linearizable),
         )
         .unwrap();
     assert_eq!(read.records[0].payload, "before");
     // With two of three nodes down, the log's freshness cannot be confirmed, so the read times out.
+    // The three node IDs add up to 6, so this kills the other follower.
     cluster.kill(NodeId(6 - leader - follower));
-    let read = ClientRequest::read(P, appended.offsets.start.., ConsistencyLevel::Linearizable)
+    let read = ClientRequest::read(PARTITION, appended.offsets.start.., ConsistencyLevel::Linearizable)
         .at(Target::Node(NodeId(follower)));
     let error = cluster.run(client.request(read.within(Duration::from_millis(500)))).unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
-    let local = cluster
+    // Reads that need no quorum still succeed. The stale read reports that the follower has been out of touch for a
+    // while.
+    let local_read = cluster
         .run(replica_at(&client, follower).read_page(appended.offsets.start.., ConsistencyLevel::Local))
         .unwrap();
-    assert_eq!(local.records[0].payload, "before");
-    let stale = ConsistencyLevel::Stale(Duration::from_secs(3600));
-    let stale_read =
-        cluster.run(replica_at(&client, follower).read_page(appended.offsets.start.., stale)).unwrap();
+    assert_eq!(local_read.records[0].payload, "before");
+    let within_an_hour = ConsistencyLevel::Stale(Duration::from_secs(3600));
+    let stale_read = cluster
+        .run(replica_at(&client, follower).read_page(appended.offsets.start.., within_an_hour))
+        .unwrap();
     assert!(
         stale_read.staleness.is_some_and(|staleness| staleness >= Duration::from_millis(400)),
         "{stale_read:?}"
@@ -121,70 +129,74 @@ fn follower_read_survives_failover_and_needs_quorum() {
 fn read_token_works_on_all_replicas_and_rejects_mismatches() {
     let (mut cluster, client) = start(3);
     let read = |consistency, id| {
-        client.request(ClientRequest::read(P, .., consistency).at(Target::Node(NodeId(id))))
+        client.request(ClientRequest::read(PARTITION, .., consistency).at(Target::Node(NodeId(id))))
     };
     for round in 0..40 {
-        let appended = cluster.run(client.partition_by_id(P).append(format!("{round}"))).unwrap();
-        let token = client.partition_by_id(P).read_token(appended.position).unwrap();
-        assert_eq!(cluster.replica(NodeId(1), P).read_token(appended.position), Some(token));
+        let appended = cluster.run(client.partition_by_id(PARTITION).append(format!("{round}"))).unwrap();
+        let token = client.partition_by_id(PARTITION).read_token(appended.position).unwrap();
+        assert_eq!(cluster.replica(NodeId(1), PARTITION).read_token(appended.position), Some(token));
         for id in 1..=3 {
             let read = cluster.run(
                 replica_at(&client, id).read_page(appended.offsets.start.., ConsistencyLevel::Session(token)),
             );
             assert_eq!(read.unwrap().records[0].index, appended.index);
         }
+        // Tokens of another cluster, of another partition, and of an entry with another generation (Raft's term).
         let invalid_tokens = [
             ReadToken { cluster: !token.cluster, ..token },
             ReadToken { partition: PartitionId(7), ..token },
             ReadToken { position: Position::new(appended.index, Generation(77)), ..token },
         ];
         for token in invalid_tokens {
-            let rejected = cluster.run(read(ConsistencyLevel::Session(token), 1 + round % 3)).unwrap_err();
+            let error = cluster.run(read(ConsistencyLevel::Session(token), 1 + round % 3)).unwrap_err();
             let is_token_error = |reason| matches!(reason, InvalidReason::Token);
             assert!(
-                matches!(&rejected, Error::Rejected(RequestError::Invalid { reason, .. }) if is_token_error(*reason)),
-                "{rejected:?}"
+                matches!(&error, Error::Rejected(RequestError::Invalid { reason, .. }) if is_token_error(*reason)),
+                "{error:?}"
             );
         }
     }
     // For a token past the end of the log, the error reports the high-water mark.
-    let appended = cluster.run(client.partition_by_id(P).append("last")).unwrap();
-    let ahead = Position::new(Index(appended.index.0 + 1000), appended.generation);
-    let token = client.partition_by_id(P).read_token(ahead).unwrap();
-    cluster.run(read(client.partition_by_id(P).token(&appended).consistency(), 2)).unwrap();
+    let appended = cluster.run(client.partition_by_id(PARTITION).append("last")).unwrap();
+    let future_position = Position::new(Index(appended.index.0 + 1000), appended.generation);
+    let token = client.partition_by_id(PARTITION).read_token(future_position).unwrap();
+    // First make sure that node 2 knows that the last record is committed.
+    cluster.run(read(client.partition_by_id(PARTITION).token(&appended).consistency(), 2)).unwrap();
     let mut request =
-        ClientRequest::read(P, .., ConsistencyLevel::Session(token)).at(Target::Node(NodeId(2)));
-    let Request::Read(Read::Records { wait_policy, .. }) = &mut request.request else { panic!("a read") };
+        ClientRequest::read(PARTITION, .., ConsistencyLevel::Session(token)).at(Target::Node(NodeId(2)));
+    let Request::Read(Read::Records { wait_policy, .. }) = &mut request.request else {
+        panic!("expected a read request")
+    };
     wait_policy.time = Duration::from_millis(300);
     let error = cluster.run(client.request(request)).unwrap_err();
     assert!(
-        matches!(error, Error::Rejected(RequestError::Ahead { requested, high_water }) if requested == ahead.index && high_water >= appended.index),
+        matches!(error, Error::Rejected(RequestError::Ahead { requested, high_water }) if requested == future_position.index && high_water >= appended.index),
         "{error:?}"
     );
 }
 
-/// Collects the records of a tail, up to the one with the payload `last`.
+/// Collects the index and payload of each record of a tail, up to and including the record with `last_payload`.
 fn collect_tail(
     tail: impl Iterator<Item = Result<TailEvent, impl std::fmt::Debug>>,
-    last: &str,
+    last_payload: &str,
 ) -> Vec<(u64, String)> {
-    let (mut records, mut caught_up) = (Vec::new(), 0);
+    let (mut records, mut caught_up_count) = (Vec::new(), 0);
     for event in tail {
         match event {
             Ok(TailEvent::Record(record)) => {
                 let payload = String::from_utf8(record.payload.to_vec()).unwrap();
-                let is_last = payload == last;
+                let is_last = payload == last_payload;
                 records.push((record.index.get(), payload));
                 if is_last {
                     break;
                 }
             }
-            Ok(_) => caught_up += 1,
+            Ok(_) => caught_up_count += 1,
             // The partition is briefly without a leader.
             Err(error) => println!("{error:?}"),
         }
     }
-    assert!(caught_up <= 1, "CaughtUp is reported at most once");
+    assert!(caught_up_count <= 1, "CaughtUp is reported at most once");
     records
 }
 
@@ -194,11 +206,11 @@ fn tails_continue_across_leader_change() {
     let mut nodes = Nodes::start(3);
     let client = nodes.client();
     let leader = nodes.leader();
-    let first = client.partition_by_id(P).append("first").wait().unwrap();
+    let first = client.partition_by_id(PARTITION).append("first").wait().unwrap();
     let followers: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
     let mut tails = Vec::new();
     for target in [Target::Leader, Target::Node(NodeId(followers[0])), Target::Node(NodeId(followers[1]))] {
-        let tail = nodes.client().partition_by_id(P).at(target).tail(Start::First);
+        let tail = nodes.client().partition_by_id(PARTITION).at(target).tail(Start::First);
         tails.push(std::thread::spawn(move || collect_tail(tail.into_iter(), "last")));
     }
     let embedded_tail = nodes.partition(followers[0]).tail(first.offsets.start);
@@ -212,56 +224,64 @@ fn tails_continue_across_leader_change() {
             nodes.stop(leader);
         }
         let payload = format!("{round}");
-        if let Ok(appended) = client.partition_by_id(P).append(payload.clone()).wait() {
+        if let Ok(appended) = client.partition_by_id(PARTITION).append(payload.clone()).wait() {
             acknowledged.push((appended.index.get(), payload));
         }
     }
-    let last = client.partition_by_id(P).append("last").wait().unwrap();
+    let last = client.partition_by_id(PARTITION).append("last").wait().unwrap();
     acknowledged.push((last.index.get(), "last".into()));
-    let log = tails.pop().unwrap().join().unwrap();
+    let tailed_records = tails.pop().unwrap().join().unwrap();
     assert!(
-        log.is_sorted_by(|previous, next| previous.0 < next.0),
+        tailed_records.is_sorted_by(|(previous_index, _), (next_index, _)| previous_index < next_index),
         "records are in order, without duplicates"
     );
-    let tailed: BTreeSet<_> = log.iter().collect();
-    assert!(acknowledged.iter().all(|record| tailed.contains(record)), "{acknowledged:?}\n{log:?}");
+    let tailed_set: BTreeSet<_> = tailed_records.iter().collect();
+    assert!(
+        acknowledged.iter().all(|record| tailed_set.contains(record)),
+        "{acknowledged:?}\n{tailed_records:?}"
+    );
     for tail in tails {
-        assert_eq!(tail.join().unwrap(), log, "every tail sees the same log");
+        assert_eq!(tail.join().unwrap(), tailed_records, "every tail sees the same log");
     }
     let suffix = tail_from_end.join().unwrap();
-    assert!(log.ends_with(&suffix) && !suffix.is_empty(), "{suffix:?}");
+    assert!(tailed_records.ends_with(&suffix) && !suffix.is_empty(), "{suffix:?}");
     nodes.close();
 }
 
-/// The read that waits for the next record gets a response even though the replica has been removed in the meantime, so
-/// the tail continues at another node.
+/// The leader is removed from the partition while a read waits there for the next record. That read must still get a
+/// response, so that a tail continues at another node.
 #[test]
 fn tail_moves_on_when_replica_is_removed() {
     let (mut cluster, client) = start(3);
-    let leader = cluster.leader(P).get();
-    let first = cluster.run(client.partition_by_id(P).append("first")).unwrap();
-    let mut tail = client.partition_by_id(P).tail(first.offsets.start);
+    let leader = cluster.leader(PARTITION).get();
+    let first = cluster.run(client.partition_by_id(PARTITION).append("first")).unwrap();
+    let mut tail = client.partition_by_id(PARTITION).tail(first.offsets.start);
     assert!(matches!(cluster.run(tail.next()), Some(Ok(TailEvent::Record(_)))));
     assert!(matches!(cluster.run(tail.next()), Some(Ok(TailEvent::CaughtUp { .. }))));
     assert!(tail.poll_next(&mut Context::from_waker(Waker::noop())).is_pending());
-    let next = Request::Read(Read::Records {
-        partition: P,
+    let waiting_read = Request::Read(Read::Records {
+        partition: PARTITION,
         from: first.offsets.end.into(),
         to: None,
         bytes_max: 1,
         consistency: ConsistencyLevel::Local,
         wait_policy: WaitPolicy { time: Duration::from_secs(20), until: Until::FirstRecord },
     });
-    let next = ClientRequest::new(next).at(Target::Node(NodeId(leader))).within(Duration::from_secs(20));
-    let pending_read = client.request(next);
-    let others: Vec<NodeId> = (1..=3).filter(|id| *id != leader).map(NodeId).collect();
+    let waiting_read =
+        ClientRequest::new(waiting_read).at(Target::Node(NodeId(leader))).within(Duration::from_secs(20));
+    let pending_read = client.request(waiting_read);
+    let followers: Vec<NodeId> = (1..=3).filter(|id| *id != leader).map(NodeId).collect();
     // The followers need a moment to catch up.
     cluster.run_for(SECOND);
-    cluster.run(client.request(ClientRequest::change_members(P, Index(0), others, []).forced())).unwrap();
+    // Remove the leader. `Index(0)` is the ID of the initial configuration, and there are no learners. The change must
+    // be forced because it leaves fewer voters than the replication factor.
+    cluster
+        .run(client.request(ClientRequest::change_members(PARTITION, Index(0), followers, []).forced()))
+        .unwrap();
     // An append that races with the end of the leadership has an unknown outcome, so retry.
-    while cluster.run(client.partition_by_id(P).append("last")).is_err() {}
-    let read = collect_tail(std::iter::from_fn(|| cluster.run(tail.next())), "last");
-    assert!(matches!(&read[..], [(index, _)] if *index > first.index.get()), "{read:?}");
+    while cluster.run(client.partition_by_id(PARTITION).append("last")).is_err() {}
+    let records = collect_tail(std::iter::from_fn(|| cluster.run(tail.next())), "last");
+    assert!(matches!(&records[..], [(index, _)] if *index > first.index.get()), "{records:?}");
     let response = cluster.run(pending_read);
     assert!(matches!(response, Ok(_) | Err(Error::Rejected(_))), "the node did not respond: {response:?}");
 }
@@ -269,7 +289,7 @@ fn tail_moves_on_when_replica_is_removed() {
 #[test]
 fn thousand_tails_share_one_record_buffer() {
     let (mut cluster, _) = start(1);
-    let partition = cluster.replica(NodeId(1), P);
+    let partition = cluster.replica(NodeId(1), PARTITION);
     let appended = cluster.run(partition.append("before")).unwrap();
     let mut tails: Vec<_> = (0..1000).map(|_| partition.tail(appended.offsets.end)).collect();
     for tail in &mut tails {
@@ -279,13 +299,13 @@ fn thousand_tails_share_one_record_buffer() {
     }
     cluster.run_for(SECOND);
     assert_eq!(parked_reads(&mut cluster), 1000);
-    let next = cluster.run(partition.append("after")).unwrap();
+    let next_append = cluster.run(partition.append("after")).unwrap();
     let mut payload_addresses = BTreeSet::new();
     for tail in &mut tails {
         let Some(Ok(TailEvent::Record(record))) = cluster.run(tail.next()) else {
             panic!("expected a record")
         };
-        assert_eq!((record.index, &record.payload[..]), (next.index, &b"after"[..]));
+        assert_eq!((record.index, &record.payload[..]), (next_append.index, &b"after"[..]));
         payload_addresses.insert(record.payload.as_ptr());
     }
     assert_eq!(payload_addresses.len(), 1, "all tails share one payload buffer");
@@ -294,38 +314,43 @@ fn thousand_tails_share_one_record_buffer() {
 #[test]
 fn tail_starts_at_timestamp() {
     let (mut cluster, _) = start(1);
-    let partition = cluster.replica(NodeId(1), P);
-    let times: Vec<_> = (0..200)
+    let partition = cluster.replica(NodeId(1), PARTITION);
+    let timestamps_and_indexes: Vec<_> = (0..200)
         .map(|round| {
-            let at = cluster.run(partition.append(format!("{round}"))).unwrap();
+            let appended = cluster.run(partition.append(format!("{round}"))).unwrap();
             let read = cluster
-                .run(partition.read_page(at.offsets.start..at.offsets.end, ConsistencyLevel::Local))
+                .run(
+                    partition
+                        .read_page(appended.offsets.start..appended.offsets.end, ConsistencyLevel::Local),
+                )
                 .unwrap();
-            (read.records[0].timestamp, at.index)
+            (read.records[0].timestamp, appended.index)
         })
         .collect();
-    for (time, _) in times.iter().step_by(7) {
-        let expected = times.iter().find(|(at, _)| at >= time).unwrap().1;
-        let first = cluster.run(partition.tail(Start::Time(*time)).next()).unwrap().unwrap();
-        assert!(matches!(first, TailEvent::Record(record) if record.index == expected), "{time}");
+    // Several records may have the same timestamp, and the tail must start at the first of them.
+    for (time, _) in timestamps_and_indexes.iter().step_by(7) {
+        let (_, expected_index) =
+            *timestamps_and_indexes.iter().find(|(timestamp, _)| timestamp >= time).unwrap();
+        let first_event = cluster.run(partition.tail(Start::Time(*time)).next()).unwrap().unwrap();
+        assert!(matches!(first_event, TailEvent::Record(record) if record.index == expected_index), "{time}");
     }
 }
 
-/// Regression test: the read spent its entire timeout at the first node, and then reported that an acknowledged record
-/// was not committed.
+/// Node 1 is cut off from the others, and is missing the record that the read token names. Regression test: the read
+/// spent its entire timeout at that node, and then reported that an acknowledged record was not committed.
 #[test]
 fn token_read_fails_over_from_isolated_node() {
     let (mut cluster, client) = start(3);
     cluster.kill(NodeId(1));
     cluster.isolate(NodeId(1));
     // Append without the client, which would otherwise learn the leader and no longer try node 1 first.
-    let leader = cluster.leader(P);
-    let writer = cluster.replica(leader, P);
-    let appended = cluster.run(writer.append("without node 1")).unwrap();
+    let leader = cluster.leader(PARTITION);
+    let leader_replica = cluster.replica(leader, PARTITION);
+    let appended = cluster.run(leader_replica.append("without node 1")).unwrap();
     cluster.start(NodeId(1));
     cluster.run_for(SECOND);
-    let consistency = ConsistencyLevel::Session(writer.read_token(appended.position).unwrap());
-    let read = client.partition_by_id(P).read_page(appended.offsets.start.., consistency);
+    let consistency = ConsistencyLevel::Session(leader_replica.read_token(appended.position).unwrap());
+    let read = client.partition_by_id(PARTITION).read_page(appended.offsets.start.., consistency);
     cluster.run_for(SECOND / 10);
     assert_eq!(parked_reads(&mut cluster), 1, "node 1 waits for the record");
     assert_eq!(cluster.run(read).unwrap().records[0].payload, "without node 1");
@@ -334,7 +359,12 @@ fn token_read_fails_over_from_isolated_node() {
 #[test]
 fn dropped_tail_releases_its_parked_read() {
     let (mut cluster, client) = start(1);
-    for log in [cluster.config_and_handles(NodeId(1)).1.partition_by_id(P), replica_at(&client, 1)] {
+    // Once through the node's own handles, and once through a network client.
+    let embedded_log = {
+        let (_, handles) = cluster.config_and_handles(NodeId(1));
+        handles.partition_by_id(PARTITION)
+    };
+    for log in [embedded_log, replica_at(&client, 1)] {
         let mut tail = log.tail(Start::End);
         assert!(matches!(cluster.run(tail.next()), Some(Ok(TailEvent::CaughtUp { .. }))));
         assert!(tail.poll_next(&mut Context::from_waker(Waker::noop())).is_pending());

@@ -1,6 +1,7 @@
-//! Tests, through a client, that a retry in a session returns the position and result of its first attempt.
+//! Tests of idempotent appends through a client, on a single simulated node. An append carries a session and a sequence
+//! number, and a retry with the same pair must return the position and the state machine's result of the first attempt.
 
-use crate::nodes::P;
+use crate::nodes::PARTITION;
 use std::io::Cursor;
 use tidelog::embedded::no_machines;
 use tidelog::state_machine::{self, Applied, Entry, Results, Snapshot, StateMachine};
@@ -8,7 +9,7 @@ use tidelog_client::{ConsistencyLevel, Error, Outcome, RequestError};
 use tidelog_testing::TestCluster;
 use tidelog_types::{PartitionId, Sequence, SessionKey, SessionRef};
 
-/// A state machine that returns the previous payload.
+/// A state machine whose result for each entry is the payload of the previous entry.
 struct PreviousPayload(Vec<u8>);
 
 impl StateMachine for PreviousPayload {
@@ -29,12 +30,19 @@ impl StateMachine for PreviousPayload {
 
 #[test]
 fn client_receives_state_machine_results() {
-    let state_machines = |_| tidelog::machines(|name| (name.id == P).then(|| PreviousPayload(Vec::new())));
-    let mut cluster = TestCluster::with(1, 1, &[("cluster.partitions", "2")], state_machines);
-    let log = cluster.client().partition_by_id(P);
-    let mut result = |payload: &'static [u8]| cluster.run(log.append(payload)).unwrap().result;
-    assert_eq!(result(b"first").as_deref(), Ok(&b""[..]), "an empty result differs from no result");
-    assert_eq!(result(b"second").as_deref(), Ok(&b"first"[..]));
+    let state_machines =
+        |_| tidelog::machines(|partition| (partition.id == PARTITION).then(|| PreviousPayload(Vec::new())));
+    // Only the first of the two partitions has a state machine.
+    let (seed, node_count) = (1, 1);
+    let mut cluster = TestCluster::with(seed, node_count, &[("cluster.partitions", "2")], state_machines);
+    let log = cluster.client().partition_by_id(PARTITION);
+    let mut append_and_get_result = |payload: &'static [u8]| cluster.run(log.append(payload)).unwrap().result;
+    assert_eq!(
+        append_and_get_result(b"first").as_deref(),
+        Ok(&b""[..]),
+        "an empty result differs from no result"
+    );
+    assert_eq!(append_and_get_result(b"second").as_deref(), Ok(&b"first"[..]));
     let session = cluster.run(log.open_session(SessionKey(7))).unwrap();
     let session_ref = SessionRef { session, sequence: Sequence(1) };
     let third = cluster.run(log.append_once(session_ref, "third")).unwrap();
@@ -43,16 +51,17 @@ fn client_receives_state_machine_results() {
     assert_eq!(
         (retry.position, retry.result),
         (third.position, third.result),
-        "the retry came after the entry was applied"
+        "a retry of an entry that is already applied must return the original result"
     );
-    let log_only = cluster.run(cluster.client().partition_by_id(PartitionId(1)).append("a")).unwrap();
-    assert_eq!(log_only.result, Err(tidelog::NoResult::NoStateMachine));
+    let without_state_machine =
+        cluster.run(cluster.client().partition_by_id(PartitionId(1)).append("a")).unwrap();
+    assert_eq!(without_state_machine.result, Err(tidelog::NoResult::NoStateMachine));
 }
 
 #[test]
 fn client_appends_idempotently_and_reads_back() {
     let mut cluster = TestCluster::new(1, |_| no_machines());
-    let log = cluster.client().partition_by_id(P);
+    let log = cluster.client().partition_by_id(PARTITION);
     let first = cluster.run(log.append("first")).unwrap();
     let session = cluster.run(log.open_session(SessionKey(7))).unwrap();
     let session_ref = SessionRef { session, sequence: Sequence(1) };
@@ -62,10 +71,11 @@ fn client_appends_idempotently_and_reads_back() {
 
     for consistency in [ConsistencyLevel::Linearizable, ConsistencyLevel::Local] {
         let read = cluster.run(log.read_page(.., consistency)).unwrap();
-        let found: Vec<_> = read.records.iter().map(|r| (r.index, &r.payload[..])).collect();
-        assert_eq!(found, [(first.index, &b"first"[..]), (second.index, b"second")]);
+        let records: Vec<_> = read.records.iter().map(|r| (r.index, &r.payload[..])).collect();
+        assert_eq!(records, [(first.index, &b"first"[..]), (second.index, b"second")]);
     }
 
+    // The same sequence number with another payload is rejected.
     let error = cluster.run(log.append_once(session_ref, "another")).unwrap_err();
     assert_eq!(error, Error::Rejected(RequestError::SequenceReused { offset: second.offsets.start }));
     assert_eq!(error.outcome(), Outcome::NotDone);

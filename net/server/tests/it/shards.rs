@@ -1,4 +1,5 @@
-//! Nodes with different numbers of shards, in one cluster and over real connections.
+//! Tests of nodes with several shards, over real connections. A shard is an event-loop thread with its own address, and
+//! owns a subset of its node's partitions. The nodes of one cluster may have different numbers of shards.
 
 use crate::nodes::{LONG_TIMEOUT, Nodes, wait_for};
 use std::collections::BTreeMap;
@@ -19,20 +20,21 @@ fn complete_status(get_status: impl Fn() -> NodeStatus) -> NodeStatus {
     wait_for("the status of all shards", || Some(get_status()).filter(NodeStatus::has_all_shards))
 }
 
-/// Starts nodes with these numbers of shards.
-fn start(shards: &'static [usize], adjust: fn(&mut Config)) -> Nodes {
-    Nodes::start_with(shards, move |config| {
-        config.node.shards = shards[config.node.id.0 as usize - 1] as u32;
+/// Starts one node for each element of `shard_counts`, with that many shards.
+fn start(shard_counts: &'static [usize], adjust_config: fn(&mut Config)) -> Nodes {
+    Nodes::start_with(shard_counts, move |config| {
+        config.node.shards = shard_counts[config.node.id.0 as usize - 1] as u32;
         config.cluster.partitions = PARTITIONS;
-        adjust(config);
+        adjust_config(config);
     })
 }
 
-fn append(client: &Client, round: u64, acknowledged: &mut BTreeMap<u64, Vec<String>>) {
+/// Appends one record to every partition, and adds the acknowledged payloads to the list for their partition.
+fn append_to_all(client: &Client, round: u64, acknowledged: &mut BTreeMap<u64, Vec<String>>) {
     for partition in 0..PARTITIONS {
         let payload = format!("{round}/{partition}");
         let appended = client.partition_by_id(PartitionId(partition)).append(payload.clone()).wait();
-        // A leader that was killed leaves some outcomes unknown.
+        // An append may fail with an unknown outcome when its leader stops, so only successful appends are recorded.
         if appended.is_ok() {
             acknowledged.entry(partition).or_default().push(payload);
         }
@@ -51,11 +53,12 @@ fn multithreaded_client_preserves_order_per_partition() {
     }
     assert_eq!(Vec::from_iter(client.nodes().into_keys()), [NodeId(1)]);
     // `close` waits for the requests of every thread.
-    let last = Vec::from_iter((0..PARTITIONS).map(send).map(drop));
+    let final_appends = Vec::from_iter((0..PARTITIONS).map(send).map(drop));
     client.close();
-    for partition in (0..last.len() as u64).map(PartitionId) {
+    for partition in (0..final_appends.len() as u64).map(PartitionId) {
         assert_eq!(
             nodes.client().partition_by_id(partition).describe().wait().unwrap().bounds.end,
+            // Fifty records from above, and the final one.
             Offset(51)
         );
     }
@@ -72,54 +75,63 @@ fn nodes_with_different_shard_counts_form_one_cluster() {
     }
     let client = nodes.client();
     let mut acknowledged = BTreeMap::new();
-    (0..5).for_each(|round| append(&client, round, &mut acknowledged));
+    (0..5).for_each(|round| append_to_all(&client, round, &mut acknowledged));
     assert_eq!(
         acknowledged.values().map(Vec::len).sum::<usize>() as u64,
         5 * PARTITIONS,
         "all appends succeed while no node is down"
     );
 
+    // A rolling restart. The round numbers only make the payloads unique.
     for id in 1..=3 {
         nodes.stop(id);
-        append(&client, 10 + id, &mut acknowledged);
+        append_to_all(&client, 10 + id, &mut acknowledged);
         nodes.open(id);
         nodes.engine(id).wait_serving(|_| {}).wait_timeout(LONG_TIMEOUT).unwrap();
-        append(&client, 20 + id, &mut acknowledged);
+        append_to_all(&client, 20 + id, &mut acknowledged);
     }
 
     // A client may read any partition from any node, and every node has all acknowledged records.
     for (partition, id) in (0..PARTITIONS).flat_map(|partition| (1..=3).map(move |id| (partition, id))) {
-        let (mut found, mut next, mut end) = (Vec::new(), Offset(0), Offset(1));
-        while next < end {
+        let (mut payloads, mut next_offset, mut end_offset) = (Vec::new(), Offset(0), Offset(1));
+        while next_offset < end_offset {
             let read = client
                 .partition_by_id(PartitionId(partition))
                 .at(Target::Node(NodeId(id)))
-                .read_page(next.., ConsistencyLevel::Linearizable);
+                .read_page(next_offset.., ConsistencyLevel::Linearizable);
             let read = read.wait().unwrap();
-            (next, end) = (read.next.offset, read.bounds.end);
-            found.extend(read.records.into_iter().map(|record| record.payload));
+            (next_offset, end_offset) = (read.next.offset, read.bounds.end);
+            payloads.extend(read.records.into_iter().map(|record| record.payload));
         }
-        let missing = acknowledged[&partition].iter().filter(|p| !found.iter().any(|f| f == p.as_bytes()));
+        let missing = acknowledged[&partition].iter().filter(|p| !payloads.iter().any(|f| f == p.as_bytes()));
         assert_eq!(missing.count(), 0, "partition {partition} on node {id}");
     }
     for id in 1..=3 {
         let status = complete_status(|| nodes.engine(id).status().wait().unwrap());
         assert_eq!(status.core_partition, Some(PartitionId::CORE));
+        // The additional partition is the consistent core, the Raft group that stores the cluster's metadata.
         assert_eq!(status.partitions.len() as u64, PARTITIONS + 1, "node {id}");
-        assert!(status.partitions.iter().take(12).all(|partition| partition.high_water >= Index(5)));
+        assert!(
+            status
+                .partitions
+                .iter()
+                .take(PARTITIONS as usize)
+                .all(|partition| partition.high_water >= Index(5))
+        );
     }
 
-    // A node-wide request goes to all of the node's shards. This one is rejected until the other nodes have reconnected
-    // to the restarted node.
-    let raise = || client.request(ClientRequest::raise_feature_level(NodeId(3))).wait();
-    let raised = wait_for("the feature level", || raise().ok());
-    assert!(matches!(raised, Reply::Admin(AdminReply::FeatureLevelRaised { .. })), "{raised:?}");
-    let partitions_led =
-        |drained| match client.request(ClientRequest::drain(NodeId(3), drained)).wait().unwrap() {
+    // A node-wide request goes to all of the node's shards. The first example raises the feature level (the version of
+    // the formats that the cluster uses), which is rejected until the other nodes have reconnected to the restarted
+    // node. The second drains the node, which makes it give up its leaderships.
+    let raise_level = || client.request(ClientRequest::raise_feature_level(NodeId(3))).wait();
+    let reply = wait_for("the feature level", || raise_level().ok());
+    assert!(matches!(reply, Reply::Admin(AdminReply::FeatureLevelRaised { .. })), "{reply:?}");
+    let drain_and_count_leaderships =
+        || match client.request(ClientRequest::drain(NodeId(3), true)).wait().unwrap() {
             Reply::Admin(AdminReply::Drained { partitions_led }) => partitions_led,
-            other => panic!("{other:?}"),
+            other => panic!("expected the reply to a drain, got {other:?}"),
         };
-    wait_for("a drained node to lead nothing", || (partitions_led(true) == 0).then_some(()));
+    wait_for("a drained node to lead nothing", || (drain_and_count_leaderships() == 0).then_some(()));
     drop(client);
     nodes.close();
 }
@@ -138,27 +150,30 @@ fn any_shard_serves_requests_for_entire_node() {
             assert_eq!(read.wait().unwrap().records[0].payload, "here");
         }
         let status = complete_status(|| client.status(Target::Address(address.clone())).wait().unwrap());
+        // The status lists the partitions of all shards, and the one that stores the cluster's metadata.
         assert_eq!((status.shards, status.partitions.len() as u64), (3, PARTITIONS + 1), "{address}");
         assert!(status.partitions.iter().all(|partition| partition.high_water > Index(0)));
     }
     nodes.close();
 }
 
-/// Regression test: tail reads that waited at the wrong shard used up all slots for forwarding between shards, so
-/// appends and status requests were rejected as busy.
+/// Regression test: reads that waited for the next record had arrived at a shard that does not own their partition.
+/// They used up all slots for forwarding between shards, so appends and status requests were rejected as busy.
 #[test]
 fn reads_waiting_at_wrong_shard_do_not_block_others() {
+    // More than the 4,096 requests that a shard may forward at a time.
     const READS: usize = 4400;
     let nodes = start(&[2], |config| config.limits = Config::single(&config.node.data_dir).limits);
+    // The address is that of shard 0, but shard 1 owns the partition.
     let (partition, address) = (PartitionId(1), nodes.addresses(1)[0].socket().unwrap());
     let connect = || {
         Client::connect(ClientOptions::new(vec![address]).timeout(LONG_TIMEOUT).in_flight_max(READS)).unwrap()
     };
-    let from = connect().partition_by_id(partition).append("before").wait().unwrap().offsets.end;
+    let end_offset = connect().partition_by_id(partition).append("before").wait().unwrap().offsets.end;
     let wait_policy = WaitPolicy { time: LONG_TIMEOUT, until: Until::FirstRecord };
     let read = Request::Read(Read::Records {
         partition,
-        from: from.into(),
+        from: end_offset.into(),
         to: None,
         bytes_max: 1,
         consistency: ConsistencyLevel::Local,
@@ -168,20 +183,21 @@ fn reads_waiting_at_wrong_shard_do_not_block_others() {
     let send_read = |(client, target): &(Client, Target)| {
         client.request(ClientRequest::new(read.clone()).at(target.clone()))
     };
-    let waiting: Vec<_> = readers.iter().cycle().take(READS).map(send_read).collect();
+    let waiting_reads: Vec<_> = readers.iter().cycle().take(READS).map(send_read).collect();
     let other_client = connect();
     let all_parked = (0..1_000_000).any(|_| {
         let status = other_client.status(Target::Address(address.into())).wait().unwrap();
         status.bounds.iter().any(|queue| queue.name == "parked_reads" && queue.used == READS as u64)
     });
-    assert!(all_parked);
+    assert!(all_parked, "not all reads are waiting for the next record");
     other_client.partition_by_id(partition).append("after").wait().unwrap();
-    for read in waiting {
-        assert!(matches!(read.wait(), Ok(Reply::Records(read)) if read.offsets.end == from.next()));
+    for read in waiting_reads {
+        assert!(matches!(read.wait(), Ok(Reply::Records(read)) if read.offsets.end == end_offset.next()));
     }
     nodes.close();
 }
 
+/// After four redirects, the client asks a node for its routes, which name the leaders of many partitions at once.
 /// Without routes, each partition would cost a redirect.
 #[test]
 fn client_learns_all_leaders_after_few_redirects() {
@@ -202,7 +218,7 @@ fn client_learns_all_leaders_after_few_redirects() {
             partition.read_barrier(ConsistencyLevel::Linearizable).wait().ok();
             partition.wait_for_leader().wait_timeout(LONG_TIMEOUT).unwrap() != NodeId(1)
         });
-        assert!(is_led_elsewhere);
+        assert!(is_led_elsewhere, "the drained node is still the leader");
     }
     wait_for("a partition map", || {
         nodes.engine(1).status().wait().ok()?.map_version.filter(|version| *version > 0)

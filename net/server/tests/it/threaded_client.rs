@@ -1,6 +1,10 @@
-//! Tests of the threaded client against a real node, over both I/O backends.
+//! Tests of the threaded client against a real node, over both I/O backends (io_uring and blocking system calls).
+//!
+//! A background thread normally runs the client's event loop. With the blocking backend, a caller that finds the client
+//! idle *drives* the loop itself while it waits for its response, which saves two thread wake-ups. A request's *lane*
+//! selects which of the client's connections to a node it uses.
 
-use crate::nodes::{LONG_TIMEOUT, Nodes, P};
+use crate::nodes::{LONG_TIMEOUT, Nodes, PARTITION};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,7 +30,7 @@ fn start(back_end: BackEnd) -> Nodes {
 }
 
 /// Closes the node, and returns the number of its records.
-fn stop(server: Nodes) -> u64 {
+fn stop_and_count_records(server: Nodes) -> u64 {
     let end = server.partition(1).describe().wait().unwrap().bounds.end;
     server.close();
     end.0
@@ -44,7 +48,7 @@ fn sequential_appends_get_consecutive_offsets() {
         let client = Client::connect_over(back_end, server.client_options()).unwrap();
         for n in 1..=200 {
             let appended =
-                client.partition_by_id(P).append(Bytes::from(vec![n as u8; n * 97])).wait().unwrap();
+                client.partition_by_id(PARTITION).append(Bytes::from(vec![n as u8; n * 97])).wait().unwrap();
             assert_eq!(appended.offsets.end, Offset(n as u64));
         }
         assert_eq!(
@@ -52,10 +56,10 @@ fn sequential_appends_get_consecutive_offsets() {
             NodeId(1)
         );
         assert_eq!(client.status(Target::Node(NodeId(1))).wait().unwrap().node, NodeId(1));
-        let large = client.partition_by_id(P).append(Bytes::from(vec![1; 2 << 20])).wait().unwrap();
+        let large = client.partition_by_id(PARTITION).append(Bytes::from(vec![1; 2 << 20])).wait().unwrap();
         assert_eq!(large.offsets.end, Offset(201));
         drop(client);
-        assert_eq!(stop(server), 201);
+        assert_eq!(stop_and_count_records(server), 201);
     });
 }
 
@@ -65,27 +69,29 @@ fn bulk_appends_succeed_over_several_connections() {
         let options = server.client_options().connections_per_node(4).in_flight_max(2000);
         let client = Client::connect_over(back_end, options).unwrap();
         let mut queue = client.raw_queue();
-        let (mut next, mut completed, mut seen_offsets, mut results) = (0, 0, BTreeSet::new(), Vec::new());
-        while completed < 50_000u64 {
-            while next < 50_000 {
-                let request = ClientRequest::append(P, Bytes::from(vec![7; 100])).on_lane(next as u32);
-                if queue.request(next, request).is_err() {
+        let (mut next_tag, mut completed_count, mut seen_offsets, mut results) =
+            (0, 0, BTreeSet::new(), Vec::new());
+        while completed_count < 50_000u64 {
+            while next_tag < 50_000 {
+                let request =
+                    ClientRequest::append(PARTITION, Bytes::from(vec![7; 100])).on_lane(next_tag as u32);
+                if queue.request(next_tag, request).is_err() {
                     break;
                 }
-                next += 1;
+                next_tag += 1;
             }
             queue.wait(None, &mut results);
             for result in results.drain(..) {
                 let Ok(Reply::Appended { offsets, .. }) = result.outcome else { panic!("{result:?}") };
-                assert!(result.at.0 > 0);
-                assert!(seen_offsets.insert(offsets.start));
-                completed += 1;
+                assert!(result.at.0 > 0, "a result must carry the time at which it was received");
+                assert!(seen_offsets.insert(offsets.start), "two appends got the same offset");
+                completed_count += 1;
             }
         }
         assert_eq!(queue.in_flight(), 0);
         drop(queue);
         drop(client);
-        assert_eq!(stop(server), 50_000);
+        assert_eq!(stop_and_count_records(server), 50_000);
     });
 }
 
@@ -96,28 +102,29 @@ fn appends_succeed_with_one_in_flight_per_connection() {
         let client = Client::connect_over(back_end, options).unwrap();
         let mut queue = client.raw_queue();
         let append_on_lane =
-            |lane: u64| ClientRequest::append(P, Bytes::from(vec![3; 1024])).on_lane(lane as u32);
+            |lane: u64| ClientRequest::append(PARTITION, Bytes::from(vec![3; 1024])).on_lane(lane as u32);
         for lane in 0..100 {
             queue.request(lane, append_on_lane(lane)).unwrap();
         }
-        let (mut completed, mut results) = (0, Vec::new());
-        while completed < 10_000 {
+        let (mut completed_count, mut results) = (0, Vec::new());
+        while completed_count < 10_000 {
             queue.wait(None, &mut results);
             for result in results.drain(..) {
                 assert!(result.outcome.is_ok(), "{result:?}");
-                completed += 1;
-                if completed + (queue.in_flight() as u64) < 10_000 {
+                completed_count += 1;
+                if completed_count + (queue.in_flight() as u64) < 10_000 {
                     queue.request(result.tag, append_on_lane(result.tag)).unwrap();
                 }
             }
         }
         drop(queue);
         drop(client);
-        assert!(stop(server) >= 10_000);
+        assert!(stop_and_count_records(server) >= 10_000);
     });
 }
 
-/// A payload that reports which thread drops it. That is the thread that received the response.
+/// A payload that reports which thread drops it. The client drops a payload when the response arrives, so that is the
+/// thread that ran the event loop.
 struct DropReporter(std::sync::mpsc::Sender<std::thread::ThreadId>);
 
 impl AsRef<[u8]> for DropReporter {
@@ -132,20 +139,21 @@ impl Drop for DropReporter {
     }
 }
 
-/// Returns a client whose event loop is driven by the calling thread, which has received the last response itself.
+/// Returns a client whose last request was driven by the calling thread. It appends until that happens.
 fn caller_driven_client(server: &Nodes) -> Client {
+    // With this timeout, a request that no thread serves hangs the test instead of being rescued by a timer.
     let day = Duration::from_secs(24 * 3600);
     let client = Client::connect(server.client_options().timeout(day)).unwrap();
     let (drop_sender, drop_receiver) = std::sync::mpsc::channel();
     let has_driven = (0..10_000).any(|_| {
         client
-            .partition_by_id(P)
+            .partition_by_id(PARTITION)
             .append(Bytes::from_owner(DropReporter(drop_sender.clone())))
             .wait()
             .unwrap();
         drop_receiver.recv() == Ok(std::thread::current().id())
     });
-    assert!(has_driven);
+    assert!(has_driven, "the calling thread never ran the event loop");
     client
 }
 
@@ -155,12 +163,13 @@ fn background_thread_serves_request_that_driving_caller_leaves() {
     for _ in 0..20 {
         let (client, (drop_sender, drop_receiver)) =
             (caller_driven_client(&server), std::sync::mpsc::channel());
-        let append = client.partition_by_id(P).append(Bytes::from_owner(DropReporter(drop_sender)));
+        let append = client.partition_by_id(PARTITION).append(Bytes::from_owner(DropReporter(drop_sender)));
+        // The caller is not waiting for the append, so only the background thread can receive the response.
         drop_receiver.recv_timeout(LONG_TIMEOUT).unwrap();
         append.wait().unwrap();
-        let last = client.partition_by_id(P).append("last");
+        let last_append = client.partition_by_id(PARTITION).append("last");
         client.close();
-        last.wait_timeout(Duration::ZERO).unwrap();
+        last_append.wait_timeout(Duration::ZERO).unwrap();
     }
     server.close();
 }
@@ -168,18 +177,19 @@ fn background_thread_serves_request_that_driving_caller_leaves() {
 #[test]
 fn driving_caller_honours_timeouts_and_is_woken_by_others() {
     let server = start(BackEnd::Blocking);
-    let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let read = ClientRequest::read(P, .., ConsistencyLevel::Local)
-        .at(Target::Address(unresponsive.local_addr().unwrap().into()));
+    let unresponsive_listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let read = ClientRequest::read(PARTITION, .., ConsistencyLevel::Local)
+        .at(Target::Address(unresponsive_listener.local_addr().unwrap().into()));
     let short_timeout = Duration::from_millis(5);
     for _ in 0..10 {
-        let [one, two, three] = [(); 3].map(|()| caller_driven_client(&server));
-        let result = one.request(read.clone().within(short_timeout)).wait();
+        let [first_client, second_client, third_client] = [(); 3].map(|()| caller_driven_client(&server));
+        // First the request's own timeout ends the wait, and then the timeout of the wait itself.
+        let result = first_client.request(read.clone().within(short_timeout)).wait();
         assert!(matches!(result, Err(Error::Unavailable { .. })), "{result:?}");
-        assert!(two.request(read.clone()).wait_timeout(short_timeout).is_err());
+        assert!(second_client.request(read.clone()).wait_timeout(short_timeout).is_err());
         // This thread drives the event loop of one client while it waits for a result from another.
-        let other_client_read = two.request(read.clone().within(short_timeout));
-        let _unanswered = three.request(read.clone());
+        let other_client_read = second_client.request(read.clone().within(short_timeout));
+        let _unanswered = third_client.request(read.clone());
         assert!(matches!(other_client_read.wait(), Err(Error::Unavailable { .. })));
     }
     server.close();
@@ -189,26 +199,30 @@ fn driving_caller_honours_timeouts_and_is_woken_by_others() {
 fn callers_competing_for_event_loop_lose_no_request() {
     let server = start(BackEnd::Blocking);
     let client = server.client();
-    let append = || drop(client.partition_by_id(P).append("x").wait().unwrap());
+    let append = || drop(client.partition_by_id(PARTITION).append("x").wait().unwrap());
     for _ in 0..200 {
         std::thread::scope(|scope| {
+            // The second thread appends, and then uses the client in another way, while this thread appends nine times.
             scope.spawn(|| (append(), assert_eq!(client.nodes().len(), 1)));
             (0..9).for_each(|_| append());
         });
     }
-    assert_eq!(stop(server), 2000);
+    assert_eq!(stop_and_count_records(server), 2000);
 }
 
-/// Regression test: an application that had dropped its tail blocked until the tail's last request timed out.
+/// Regression test: an application that had dropped its tail (a read that follows the log) blocked on dropping the
+/// client, until the tail's last request timed out.
 #[test]
 fn dropped_client_finishes_appends_but_abandons_waiting_reads() {
     let nodes = Nodes::start(1);
     let client = nodes.client();
-    let mut read =
-        ClientRequest::read(P, Offset(1000).., ConsistencyLevel::Local).within(Duration::from_secs(60));
-    let Request::Read(Read::Records { wait_policy, .. }) = &mut read.request else { panic!("a read") };
+    let mut read = ClientRequest::read(PARTITION, Offset(1000).., ConsistencyLevel::Local)
+        .within(Duration::from_secs(60));
+    let Request::Read(Read::Records { wait_policy, .. }) = &mut read.request else {
+        panic!("expected a read request")
+    };
     *wait_policy = WaitPolicy { time: Duration::from_secs(30), until: Until::FirstRecord };
-    let (tail_read, append) = (client.request(read), client.partition_by_id(P).append("last"));
+    let (tail_read, append) = (client.request(read), client.partition_by_id(PARTITION).append("last"));
     drop(client);
     append.wait().unwrap();
     let tail_read = tail_read.wait();
@@ -219,6 +233,7 @@ fn dropped_client_finishes_appends_but_abandons_waiting_reads() {
     nodes.close();
 }
 
+/// A waker that unparks a thread, for a minimal executor.
 struct Unpark(std::thread::Thread);
 
 impl Wake for Unpark {
@@ -231,7 +246,7 @@ impl Wake for Unpark {
 fn response_futures_work_on_any_executor() {
     let server = start(BackEnd::Blocking);
     let client = server.client();
-    let mut future = std::pin::pin!(client.partition_by_id(P).append(Bytes::from_static(b"x")));
+    let mut future = std::pin::pin!(client.partition_by_id(PARTITION).append(Bytes::from_static(b"x")));
     let waker = Arc::new(Unpark(std::thread::current())).into();
     let appended = loop {
         match future.as_mut().poll(&mut Context::from_waker(&waker)) {
@@ -248,11 +263,12 @@ fn stopped_server_yields_unknown_or_unavailable() {
     let server = start(BackEnd::Blocking);
     let options = server.client_options().timeout(Duration::from_millis(500));
     let client = Client::connect(options).unwrap();
-    client.request(ClientRequest::append(P, "x").within(Duration::from_secs(60))).wait().unwrap();
+    client.request(ClientRequest::append(PARTITION, "x").within(Duration::from_secs(60))).wait().unwrap();
     server.close();
-    let error = client.partition_by_id(P).append(Bytes::from_static(b"x")).wait().unwrap_err();
+    // The first append may be sent before the client notices that the connection is closed. The second is never sent.
+    let error = client.partition_by_id(PARTITION).append(Bytes::from_static(b"x")).wait().unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. } | Error::Unknown { .. }), "{error}");
-    let error = client.partition_by_id(P).append(Bytes::from_static(b"x")).wait().unwrap_err();
+    let error = client.partition_by_id(PARTITION).append(Bytes::from_static(b"x")).wait().unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
 }
 

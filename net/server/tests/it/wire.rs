@@ -1,5 +1,10 @@
-//! Tests of the peer wire format: the examples in the format documentation (checked with an independent decoder written
-//! from that document alone), round trips, and decoding of arbitrary bytes. `tidelog-protocol` tests the client frames.
+//! Tests of the wire format between nodes: the examples in `docs/formats/wire.md` (checked with an independent decoder
+//! written from that document alone), round trips, and decoding of arbitrary bytes. `tidelog-protocol` tests the client
+//! frames.
+//!
+//! A frame has a 64-byte header, metadata and a payload. In the metadata, each Raft message fills a 64-byte *slot*. A
+//! *hello* is the handshake message of a node, which identifies its data directory by an *incarnation* (a random ID).
+//! *Generation* is Raft's term, and the *high-water mark* is its commit index.
 
 use crate::reader::{crc, documented_bytes, parse_frame, u32_at, u64_at};
 use bytes::Bytes;
@@ -19,15 +24,22 @@ use tidelog_types::{ClusterId, Generation, Incarnation, Index, NodeId, Partition
 fn vote_request_matches_documented_example() {
     let bytes = documented_bytes("The vote request");
     assert_eq!(bytes.len(), 128);
+    // The header has its own CRC, the version (2), the kind (4, messages), the length and CRC of the metadata, and the
+    // length of the payload.
     assert_eq!(u32_at(&bytes, 0), crc(&bytes[4..64]));
     assert_eq!((bytes[8], bytes[9]), (2, 4));
     assert_eq!((u32_at(&bytes, 12), u32_at(&bytes, 16), u32_at(&bytes, 20)), (64, crc(&bytes[64..]), 0));
-    assert_eq!((u64_at(&bytes, 64), u64_at(&bytes, 72)), (1, 2), "type, partition");
+    assert_eq!(
+        (u64_at(&bytes, 64), u64_at(&bytes, 72)),
+        (1, 2),
+        "the message type (1, a rare message) and the partition"
+    );
     assert_eq!(bytes[80..87], [0, 1, 0, 9, 40, 8, 0], "tags, generation, last entry, no transfer");
 
     let header = FrameHeader::decode(&bytes).unwrap().unwrap();
     header.check_meta(&bytes[64..]).unwrap();
     let last = Position::new(Index(40), Generation(8));
+    // An asserting message is one that may be sent only after the state that it reports is durable.
     let vote = AssertingMessage::Vote { generation: Generation(9), last, by_transfer: false };
     let decoded: Vec<_> = wire::decode_messages(&bytes[64..]).collect::<Result<_, _>>().unwrap();
     assert_eq!(
@@ -51,6 +63,8 @@ fn fetch_request_matches_documented_example() {
     header.check_meta(&bytes[64..]).unwrap();
 }
 
+/// Infrequent messages share the message type 1. Their body starts at byte 16 of the slot, and consists of enum tags
+/// followed by the fields as varints.
 #[test]
 fn rare_messages_match_documented_encoding() {
     let decode = |body: &[u8]| {
@@ -59,6 +73,7 @@ fn rare_messages_match_documented_encoding() {
         wire::decode_messages(&slot).next().unwrap().map(|(_, _, message)| message)
     };
     let (immediate, repair) = (|it| PeerBody::Raft(Message::Immediate(it)), PeerBody::Repair);
+    // Each field gets a different number from 20 on, so that it can be recognized in the expected bytes.
     let (generation, first, other_generation) = (Generation(20), Index(21), Generation(22));
     let (last, requested_at) = (Position::new(first, other_generation), tidelog_types::Monotonic(20));
     let vote_reply = AssertingMessage::VoteReply { generation, granted: true, wall: WallMs(23) };
@@ -104,6 +119,7 @@ fn rare_messages_match_documented_encoding() {
 
 /// Encodes a hello and decodes it as its receiver would.
 fn round_trip(hello: &PeerHello) -> Result<PeerHello, WireError> {
+    // The last header field and the envelope both carry the format version, 2.
     let header = FrameHeader::new(FrameKind::Hello, [0, 0, 0, 0, 2 << 32]);
     PeerHello::decode(&header, &tidelog_types::envelope::encode(2, hello))
 }
@@ -113,12 +129,19 @@ fn hello_matches_documented_example_and_validates_fields() {
     let bytes = documented_bytes("A hello of node 2");
     let (header, meta) = parse_frame(&bytes);
     let peer_hello = PeerHello::decode(&header, meta).unwrap();
-    let PeerHello { hello: h, allowlist, .. } = &peer_hello;
-    assert_eq!((&*h.cluster_name, h.node.0, h.incarnation.0, h.process_nonce), ("demo", 2, 3, 4));
-    assert_eq!((h.shard, h.shard_count, h.ports[1], h.key_hash, h.payload_bytes_max), (1, 2, 6, 7, 8));
-    assert_eq!((h.feature_level, h.feature_level_used, h.heartbeat_ms), (10, 9, 11));
+    let PeerHello { hello, allowlist, .. } = &peer_hello;
+    // The example gives most fields consecutive numbers, in the order of their encoding.
     assert_eq!(
-        [h.excluded, h.joined, peer_hello.admitted, peer_hello.is_introduction],
+        (&*hello.cluster_name, hello.node.0, hello.incarnation.0, hello.process_nonce),
+        ("demo", 2, 3, 4)
+    );
+    assert_eq!(
+        (hello.shard, hello.shard_count, hello.ports[1], hello.key_hash, hello.payload_bytes_max),
+        (1, 2, 6, 7, 8)
+    );
+    assert_eq!((hello.feature_level, hello.feature_level_used, hello.heartbeat_ms), (10, 9, 11));
+    assert_eq!(
+        [hello.excluded, hello.joined, peer_hello.admitted, peer_hello.is_introduction],
         [false, true, true, false]
     );
     assert_eq!(
@@ -134,6 +157,7 @@ fn hello_matches_documented_example_and_validates_fields() {
     let mut reencoded = Vec::new();
     peer_hello.put(&mut reencoded);
     assert_eq!(reencoded, bytes);
+    // Each mutation puts one field out of its bounds, or makes it disagree with the number of shards.
     let mutations: [fn(&mut PeerHello); 8] = [
         |it| it.hello.node = NodeId::NOBODY,
         |it| it.hello.shard = 2,
@@ -162,9 +186,10 @@ fn message() -> impl Strategy<Value = PeerBody> {
         .prop_map(|(last, (numbers, flag, choice))| choice.get(&all_messages(last, numbers, flag)).clone())
 }
 
-/// Returns one message of each kind.
+/// Returns one message of each kind. `a`, `b`, `c` and `flag` are arbitrary values for the fields that have no
+/// parameter of their own.
 fn all_messages(last: Position, [generation, round, a, b, c]: [u64; 5], flag: bool) -> Vec<PeerBody> {
-    use {AssertingMessage as A, ImmediateMessage as F, RepairMessage as R, SnapshotMessage as S};
+    use {AssertingMessage as A, ImmediateMessage as I, RepairMessage as R, SnapshotMessage as S};
     let (generation, index, wall) = (Generation(generation), Index(c), WallMs(b));
     let immediate = |it| PeerBody::Raft(Message::Immediate(it));
     let asserting = |it| PeerBody::Raft(Message::Asserting(it));
@@ -173,9 +198,9 @@ fn all_messages(last: Position, [generation, round, a, b, c]: [u64; 5], flag: bo
         (DiskState { oldest_write_age_ms: a, health }, Position::new(Index(b), generation));
     let copies = [StateCopy::LogOnly, StateCopy::Stopped, StateCopy::Incomplete, StateCopy::Usable(index)];
     vec![
-        immediate(F::PreVote { generation, last }),
-        immediate(F::PreVoteReply { generation, granted: flag }),
-        immediate(F::Append(Append {
+        immediate(I::PreVote { generation, last }),
+        immediate(I::PreVoteReply { generation, granted: flag }),
+        immediate(I::Append(Append {
             generation,
             prev: last,
             count: a,
@@ -183,14 +208,14 @@ fn all_messages(last: Position, [generation, round, a, b, c]: [u64; 5], flag: bo
             round,
             frees_space: flag,
         })),
-        immediate(F::Heartbeat { generation, high_water: index, round }),
-        immediate(F::Removed { entry: last }),
-        immediate(F::TransferLeadership { generation, transfer: a }),
-        immediate(F::TransferRejected { generation, transfer: a }),
-        immediate(F::ReadIndex { run_id: a, number: b }),
-        immediate(F::ReadIndexReply { generation, run_id: a, number: b, index }),
-        immediate(F::SnapshotPoint { generation, round }),
-        immediate(F::EntriesLost { generation, confirmed: last }),
+        immediate(I::Heartbeat { generation, high_water: index, round }),
+        immediate(I::Removed { entry: last }),
+        immediate(I::TransferLeadership { generation, transfer: a }),
+        immediate(I::TransferRejected { generation, transfer: a }),
+        immediate(I::ReadIndex { run_id: a, number: b }),
+        immediate(I::ReadIndexReply { generation, run_id: a, number: b, index }),
+        immediate(I::SnapshotPoint { generation, round }),
+        immediate(I::EntriesLost { generation, confirmed: last }),
         asserting(A::Vote { generation, last, by_transfer: flag }),
         asserting(A::VoteReply { generation, granted: flag, wall }),
         asserting(A::AppendReply { generation, matched: index, round }),
@@ -217,18 +242,28 @@ fn all_messages(last: Position, [generation, round, a, b, c]: [u64; 5], flag: bo
     ]
 }
 
-/// Generates the sending and receiving replica of a message. Both are often initial replicas, the default.
+/// Generates the sending and receiving replica of a message. A replica is identified by the log entry that added it to
+/// its partition. The default pair stands for two initial replicas, which no entry added.
 fn replica_pair() -> impl Strategy<Value = ReplicaPair> {
     prop_oneof![
         Just(ReplicaPair::default()),
-        any::<[u64; 5]>().prop_map(|[a, b, c, d, e]| ReplicaPair {
-            from: Position::new(Index(a), Generation(b)),
-            to: Position::new(Index(c), Generation(d)),
-            directory: Incarnation(if e % 2 == 0 || (c, d) == (0, 0) { 0 } else { e }),
+        any::<[u64; 5]>().prop_map(|[from_index, from_generation, to_index, to_generation, incarnation]| {
+            ReplicaPair {
+                from: Position::new(Index(from_index), Generation(from_generation)),
+                to: Position::new(Index(to_index), Generation(to_generation)),
+                // Only a receiver that was added by an entry may have a directory.
+                directory: Incarnation(if incarnation % 2 == 0 || (to_index, to_generation) == (0, 0) {
+                    0
+                } else {
+                    incarnation
+                }),
+            }
         }),
     ]
 }
 
+/// Generates a valid hello. Its fields are derived from two arrays of random numbers, some of which are used more than
+/// once, and are reduced to each field's valid range.
 fn peer_hello() -> impl Strategy<Value = PeerHello> {
     let members = prop::option::of((1u64.., prop::collection::vec((1u64.., 1u64..), 1..9)));
     ("\\PC{0,40}", any::<[u64; 4]>(), any::<[u32; 8]>(), members).prop_map(
@@ -291,18 +326,19 @@ fn peer_hello() -> impl Strategy<Value = PeerHello> {
 proptest! {
     #[test]
     fn messages_round_trip(messages in prop::collection::vec((any::<u64>().prop_map(PartitionId), replica_pair(), message()), 0..20)) {
-        let slots = |(p, replicas, m): &(PartitionId, ReplicaPair, PeerBody)| {
-            let replicas = wire::encode_replica_pair(*p, *replicas).into_iter().flatten();
-            replicas.chain(wire::encode_message(*p, m)).collect::<Vec<u8>>()
+        let slots = |(partition, replicas, body): &(PartitionId, ReplicaPair, PeerBody)| {
+            let replicas = wire::encode_replica_pair(*partition, *replicas).into_iter().flatten();
+            replicas.chain(wire::encode_message(*partition, body)).collect::<Vec<u8>>()
         };
         let meta: Vec<u8> = messages.iter().flat_map(slots).collect();
         let decoded: Vec<_> = wire::decode_messages(&meta).collect::<Result<_, _>>().unwrap();
-        for envelope @ (_, _, m) in &messages {
-            let result = wire::decode_appends(&slots(envelope), Bytes::new()).collect::<Result<Vec<_>, _>>();
-            let has_payload = matches!(m, PeerBody::Raft(Message::Immediate(ImmediateMessage::Append(_) | ImmediateMessage::SnapshotPoint { .. })));
+        // Append frames and Fetched frames each accept only the messages whose payload they carry.
+        for addressed_message @ (_, _, body) in &messages {
+            let result = wire::decode_appends(&slots(addressed_message), Bytes::new()).collect::<Result<Vec<_>, _>>();
+            let has_payload = matches!(body, PeerBody::Raft(Message::Immediate(ImmediateMessage::Append(_) | ImmediateMessage::SnapshotPoint { .. })));
             prop_assert_eq!(result.is_ok(), has_payload);
-            let result = wire::decode_fetched(&slots(envelope));
-            let has_payload = match m {
+            let result = wire::decode_fetched(&slots(addressed_message));
+            let has_payload = match body {
                 PeerBody::Repair(repair) => matches!(repair, RepairMessage::Fetched { .. } | RepairMessage::SnapshotPoint),
                 PeerBody::Snapshot(message) => matches!(message, SnapshotMessage::Chunk { .. }),
                 PeerBody::Command => true,
@@ -313,19 +349,19 @@ proptest! {
         prop_assert_eq!(decoded, messages);
     }
 
-    /// Every append except the last declares its share of the frame's payload in bytes, and no append's share may be
-    /// empty.
+    /// Several messages can share the payload of one Append frame. Each message except the last declares its share of
+    /// the payload in bytes. The last declares 0 and takes the rest. No message may end up with an empty share.
     #[test]
-    fn append_payload_shares_are_split_or_rejected(shares in prop::collection::vec(0u32..4, 0..4), bytes in 1u8..8) {
+    fn append_payload_shares_are_split_or_rejected(shares in prop::collection::vec(0u32..4, 0..4), payload_len in 1u8..8) {
         let snapshot_point = PeerBody::Raft(Message::Immediate(ImmediateMessage::SnapshotPoint { generation: Generation(1), round: 0 }));
         let meta = shares.iter().flat_map(|share| {
             let mut slot = wire::encode_message(PartitionId(1), &snapshot_point);
             wire::set_share(&mut slot, *share);
             slot
         });
-        let (meta, payload): (Vec<u8>, Bytes) = (meta.collect(), (0..bytes).collect());
-        let records: Result<Vec<_>, _> = wire::decode_appends(&meta, payload.clone()).map(|append| Ok::<_, WireError>(append?.1)).collect();
-        let is_valid = matches!(shares.split_last(), Some((0, others)) if !others.contains(&0) && others.iter().sum::<u32>() < bytes.into());
+        let (meta, payload): (Vec<u8>, Bytes) = (meta.collect(), (0..payload_len).collect());
+        let records: Result<Vec<_>, _> = wire::decode_appends(&meta, payload.clone()).map(|append| append.map(|(_, records)| records)).collect();
+        let is_valid = matches!(shares.split_last(), Some((0, others)) if !others.contains(&0) && others.iter().sum::<u32>() < payload_len.into());
         prop_assert_eq!(records.is_ok(), is_valid);
         if let Ok(records) = records {
             prop_assert_eq!(records.concat(), payload);
@@ -334,13 +370,13 @@ proptest! {
     }
 
     #[test]
-    fn non_canonical_messages_are_rejected(m in message(), at in 0usize..64, bits in 1u8..) {
-        let slot = wire::encode_message(PartitionId(1), &m);
+    fn non_canonical_messages_are_rejected(body in message(), byte_index in 0usize..64, bits in 1u8..) {
+        let slot = wire::encode_message(PartitionId(1), &body);
         let mut mutated = slot;
-        mutated[at] ^= bits;
+        mutated[byte_index] ^= bits;
         // The mutated slot must either be rejected, or decode to a message that encodes to exactly these bytes.
-        for decoded in wire::decode_messages(&mutated).flatten() {
-            prop_assert_eq!(wire::encode_message(decoded.0, &decoded.2), mutated);
+        for (partition, _, decoded) in wire::decode_messages(&mutated).flatten() {
+            prop_assert_eq!(wire::encode_message(partition, &decoded), mutated);
         }
     }
 
@@ -357,20 +393,24 @@ proptest! {
         }
     }
 
+    /// A shard heartbeat is one heartbeat for all partitions that two shards (event-loop threads) of different nodes
+    /// share. It lists the leaderships that have ended, and the leaders' watermarks.
     #[test]
     fn shard_heartbeats_round_trip(
         (wal_epoch, number, acked_number, wall) in any::<(u64, u64, u64, u64)>(),
         ended in prop::collection::vec(any::<(u64, u64)>(), 0..9),
         watermarks in prop::collection::vec(any::<(u64, u64, u64, u64)>(), 0..9),
         (has_trailing_bytes, bytes) in (any::<bool>(), prop::collection::vec(any::<u8>(), 1..32)),
-        micros in 0u64..1 << 40,
+        lease_micros in 0u64..1 << 40,
     ) {
-        let ended = ended.into_iter().map(|(p, g)| (PartitionId(p), Generation(g))).collect();
-        let watermarks = watermarks.into_iter().map(|(p, g, i, r)| {
-            LeaderWatermarks { partition: PartitionId(p), generation: Generation(g), high_water: Index(i), replicated: Index(r) }
+        let ended = ended.into_iter().map(|(partition, generation)| (PartitionId(partition), Generation(generation))).collect();
+        let watermarks = watermarks.into_iter().map(|(partition, generation, high_water, replicated)| {
+            LeaderWatermarks { partition: PartitionId(partition), generation: Generation(generation), high_water: Index(high_water), replicated: Index(replicated) }
         }).collect();
         let disk = DiskState { oldest_write_age_ms: wall, health: DiskHealth::Deprioritized };
-        let heartbeat = ShardHeartbeat { wal_epoch, number, acked_number, wall: WallMs(wall), disk, ended, watermarks, lease_promise: Duration::from_micros(micros) };
+        let heartbeat = ShardHeartbeat { wal_epoch, number, acked_number, wall: WallMs(wall), disk, ended, watermarks, lease_promise: Duration::from_micros(lease_micros) };
+        // `[1, 2]` are arbitrary values for the sender's WAL epoch and last durable batch, which every peer frame
+        // carries.
         let header = FrameHeader::new(FrameKind::ShardHeartbeat, wire::shard_heartbeat_fields([1, 2], &heartbeat));
         let mut meta = Vec::new();
         wire::encode_shard_heartbeat(&heartbeat, &mut meta);
@@ -382,6 +422,7 @@ proptest! {
         }
     }
 
+    /// An introduction is the reduced hello that a node sends to an unknown party.
     #[test]
     fn introduction_reveals_directory_only_while_awaiting_admission(original in peer_hello()) {
         let hello = original.hello.introduction();
@@ -395,11 +436,11 @@ proptest! {
 
     #[test]
     fn decoders_never_panic_on_arbitrary_bytes(
-        code in any::<u8>(), fields in any::<[u64; 5]>(), small in any::<[u8; 5]>(),
+        coin_flip in any::<u8>(), fields in any::<[u64; 5]>(), small_fields in any::<[u8; 5]>(),
         bytes in prop::collection::vec(any::<u8>(), 0..400),
     ) {
         // Use small numbers half of the time, because they pass more of the validation.
-        let fields = if code & 1 == 0 { fields } else { small.map(u64::from) };
+        let fields = if coin_flip & 1 == 0 { fields } else { small_fields.map(u64::from) };
         let _ = wire::decode_messages(&bytes).count();
         wire::decode_appends(&bytes, bytes.to_vec().into()).for_each(drop);
         let _ = wire::decode_fetched(&bytes);

@@ -1,6 +1,6 @@
-//! Benchmarks hosted shards (driven by the application's async runtime) against the threaded engine, in interleaved
-//! rounds. Arguments: DIRECTORY SECONDS ROUNDS [TIDELOG]. If the path of the `tidelog` binary is given, its
-//! `bench append --inline` is measured too.
+//! Benchmarks the ways to drive a shard (the event loop of a node), in interleaved rounds: as a task of the
+//! application's async runtime (the *host*), and on the engine's own thread. Arguments: DIRECTORY SECONDS ROUNDS
+//! [TIDELOG]. If the path of the `tidelog` binary is given, its `bench append --inline` is measured too.
 //!
 //! The writers are tasks on one thread, and each waits for its 128-byte record before it sends the next. Zero writers
 //! measures an idle node.
@@ -16,7 +16,7 @@ use tidelog::{Engine, PartitionId, config::Config, embedded::no_machines};
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
 fn cpu_time() -> Duration {
-    clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).expect("the clock").into()
+    clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).expect("the process has a CPU clock").into()
 }
 
 /// Records per second, median latency in µs, CPU time per record in µs, and CPU usage in percent of a core.
@@ -30,26 +30,27 @@ async fn run_workload(
     sleep: impl AsyncFn(Duration),
 ) -> Metrics {
     let replica = engine.replica(PartitionId(0));
-    sleep(duration.min(Duration::from_secs(2))).await; // the node prepares its spare segments
-    let (started_at, cpu) = (Instant::now(), cpu_time());
-    let write = async |_| {
+    sleep(duration.min(Duration::from_secs(2))).await; // let the node preallocate its WAL segments
+    let (started_at, cpu_at_start) = (Instant::now(), cpu_time());
+    let run_writer = async |_| {
         let mut latencies = Vec::new();
         while started_at.elapsed() < duration {
             let sent_at = Instant::now();
-            replica.append(&[7; 128][..]).await.expect("an append");
+            replica.append(&[7; 128][..]).await.expect("the append succeeds");
             latencies.push(sent_at.elapsed());
         }
         latencies
     };
-    let mut latencies = futures_util::future::join_all((0..writers).map(write)).await.concat();
+    let mut latencies = futures_util::future::join_all((0..writers).map(run_writer)).await.concat();
     sleep(duration.saturating_sub(started_at.elapsed())).await;
-    let (cpu, elapsed) = (cpu_time() - cpu, started_at.elapsed());
+    let (cpu_used, elapsed) = (cpu_time() - cpu_at_start, started_at.elapsed());
     engine.stop();
-    engine.ended().await.expect("a clean shutdown");
+    engine.ended().await.expect("the node stops cleanly");
     latencies.sort();
-    let (records, cpu, elapsed) = (latencies.len() as f64, cpu.as_secs_f64(), elapsed.as_secs_f64());
+    let (records, cpu_secs, elapsed_secs) =
+        (latencies.len() as f64, cpu_used.as_secs_f64(), elapsed.as_secs_f64());
     let p50 = latencies.get(latencies.len() / 2).map_or(f64::NAN, Duration::as_secs_f64);
-    [records / elapsed, p50 * 1e6, cpu * 1e6 / records, cpu * 100.0 / elapsed]
+    [records / elapsed_secs, p50 * 1e6, cpu_secs * 1e6 / records, cpu_secs * 100.0 / elapsed_secs]
 }
 
 /// Runs the same workload on a shard that is called directly, without an executor or futures.
@@ -63,25 +64,34 @@ fn run_inline(executable: &str, dir: &Path, writers: usize, duration: Duration) 
     let metric =
         |path| round.pointer(path).and_then(|value| value.as_f64()).ok_or("the report lacks a figure");
     let (rate, cpu_us_per_record) = (metric("/records_per_s")?, metric("/cpu_us_per_record")?);
+    // CPU µs per second, divided by 1e4, is the usage in percent of a core.
     Ok([rate, metric("/latency_us/p50")?, cpu_us_per_record, rate * cpu_us_per_record / 1e4])
 }
 
+/// Runs the workload on a new single-node cluster, whose only shard is driven by `host`.
 fn run_round(host: &str, config: Config, writers: usize, duration: Duration) -> Metrics {
     if host == "threaded" {
-        let engine = Engine::open(config).expect("a node");
+        let engine = Engine::open(config).expect("the node opens");
         return tokio_uring::start(run_workload(engine, writers, duration, tokio::time::sleep));
     }
-    let (opening, mut shards) = Engine::hosted(config, no_machines()).expect("a node");
-    let shard = shards.remove(0).start().expect("a shard");
+    let (engine_future, mut shards) = Engine::hosted(config, no_machines()).expect("the node opens");
+    let shard = shards.remove(0).start().expect("the shard starts");
     if host == "glommio" {
         return glommio::LocalExecutor::default().run(async {
             glommio::spawn_local(tidelog_hosts::glommio::run(shard)).detach();
-            run_workload(opening.await.expect("a node"), writers, duration, glommio::timer::sleep).await
+            run_workload(
+                engine_future.await.expect("the node opens"),
+                writers,
+                duration,
+                glommio::timer::sleep,
+            )
+            .await
         });
     }
     tokio_uring::start(async {
         tokio_uring::spawn(tidelog_hosts::tokio::run(shard));
-        run_workload(opening.await.expect("a node"), writers, duration, tokio::time::sleep).await
+        run_workload(engine_future.await.expect("the node opens"), writers, duration, tokio::time::sleep)
+            .await
     })
 }
 
@@ -113,12 +123,14 @@ fn main() -> Result<()> {
     }
     println!("| Writers | Host | Records/s | p50 µs | Processor µs | % of a core |\n{}|", "|---".repeat(6));
     for ((writers, host), mut rounds) in results {
-        let cells = [(0, 0), (1, 0), (2, 2), (3, 2)].map(|(column, digits)| {
+        // Each pair is an index into `Metrics`, and the number of decimals to print.
+        let cells = [(0, 0), (1, 0), (2, 2), (3, 2)].map(|(column, decimals)| {
             rounds.sort_by(|a, b| a[column].total_cmp(&b[column]));
             let [low, median, high] = [0, rounds.len() / 2, rounds.len() - 1].map(|nth| rounds[nth][column]);
+            // An idle node reports only its CPU usage (column 3), and a loaded node reports the other columns.
             let is_shown = (writers == 0) == (column == 3);
             if is_shown {
-                format!("{median:.digits$} ({low:.digits$} to {high:.digits$})")
+                format!("{median:.decimals$} ({low:.decimals$} to {high:.decimals$})")
             } else {
                 String::new()
             }

@@ -1,4 +1,7 @@
 //! A thread-per-core server on tokio-uring. Its arguments are a node's configuration file and the first UDP port.
+//!
+//! Each thread runs one shard (an event loop of the Tidelog node, with its own partitions) and appends the datagrams
+//! that arrive at the thread's port. `server/mod.rs` has the code that does not depend on the runtime.
 
 mod server;
 
@@ -6,20 +9,20 @@ use std::rc::Rc;
 use tokio_uring::net::UdpSocket;
 
 fn main() -> server::ServerResult {
-    server::main(|shard, opening, address| {
+    server::main(|shard, engine_future, address| {
         tokio_uring::start(async {
-            let number = shard.number();
+            let shard_number = shard.number();
             tokio_uring::spawn(tidelog_hosts::tokio::run(shard.start()?));
-            let replica = server::replica_of(number, opening).await?;
+            let replica = server::replica_of(shard_number, engine_future).await?;
             let socket = Rc::new(UdpSocket::bind(address).await?);
             let mut buffer = vec![0; server::DATAGRAM_BYTES];
             loop {
                 let received;
                 (received, buffer) = socket.recv_from(buffer).await;
-                let (len, from) = received?;
+                let (len, client_address) = received?;
                 let (record, replica, socket) = (buffer[..len].to_vec(), replica.clone(), socket.clone());
                 tokio_uring::spawn(async move {
-                    socket.send_to(server::append_and_respond(&replica, record).await, from).await
+                    socket.send_to(server::append_and_respond(&replica, record).await, client_address).await
                 });
             }
         })

@@ -1,5 +1,7 @@
-//! Runs a shard on glommio 0.9. That version cannot poll a foreign file descriptor, so this module reads from the
-//! shard's descriptor as if it were a file.
+//! Runs a shard (one event loop of a Tidelog node) as a task on glommio 0.9. A *tick* is one iteration of that loop.
+//!
+//! An idle shard signals its readiness descriptor when it has work again. This version of glommio cannot poll a foreign
+//! file descriptor, so this module reads from the descriptor as if it were a file.
 
 use glommio::io::BufferedFile;
 use glommio::timer::Timer;
@@ -26,7 +28,8 @@ pub async fn run(shard: Shard) -> std::io::Result<()> {
 /// As [`run`].
 pub async fn run_with(mut shard: Shard, mut tick: impl FnMut(&mut Shard) -> Next) -> std::io::Result<()> {
     let waker_slot = Rc::new(Cell::new(None));
-    let mut watcher = glommio::spawn_local(watch_readiness(shard.readiness_as()?, Rc::clone(&waker_slot)));
+    let mut readiness_watcher =
+        glommio::spawn_local(watch_readiness(shard.readiness_as()?, Rc::clone(&waker_slot)));
     let _sleep_limiter = glommio::spawn_local(limit_sleep());
     let (mut timer, mut timer_deadline) = (Timer::new(Duration::ZERO), Instant::now());
     loop {
@@ -34,7 +37,7 @@ pub async fn run_with(mut shard: Shard, mut tick: impl FnMut(&mut Shard) -> Next
         let until_not_idle = poll_fn(|cx| {
             shard.wake_through(cx.waker());
             waker_slot.set(Some(cx.waker().clone()));
-            if let Poll::Ready(error) = Pin::new(&mut watcher).poll(cx) {
+            if let Poll::Ready(error) = Pin::new(&mut readiness_watcher).poll(cx) {
                 return Poll::Ready(Err(error));
             }
             let deadline = match tick(&mut shard) {
@@ -59,26 +62,30 @@ pub async fn run_with(mut shard: Shard, mut tick: impl FnMut(&mut Shard) -> Next
 /// Wakes the executor at least once a second, without ticking the shard.
 ///
 /// On a CPU-starved thread, glommio 0.9 has been seen to sleep while the shard's descriptor was readable, until a
-/// signal interrupted it. Its loop can park with runnable tasks if its time slice ends before the first task runs. The
-/// second timer is the fallback for when this task is one of those runnable tasks.
+/// signal interrupted the sleep. The cause is that glommio's loop can park with runnable tasks if its time slice ends
+/// before the first task runs.
+///
+/// This task may itself be among those runnable tasks, and then cannot set its one-second timer again. It therefore
+/// also sets a five-second timer, which is still pending in that case and wakes the executor.
 async fn limit_sleep() {
     loop {
         let mut timers = [1, 5].map(|seconds| Timer::new(Duration::from_secs(seconds)));
+        // Polling arms both timers, but the task waits only for the first.
         poll_fn(|cx| timers.each_mut().map(|timer| Pin::new(timer).poll(cx))[0]).await;
     }
 }
 
-/// Wakes the task in `waker` whenever the shard's descriptor is signalled, until a read fails. One read always
+/// Wakes the task in `waker_slot` whenever the shard's descriptor is signalled, until a read fails. One read always
 /// stays in flight, because a cancelled read could consume a notification.
 ///
 /// The reads need their own task, because a pending read retains the waker of every poll, and glommio panics at the
 /// 32,768th clone of a waker. Requests from the host's thread can cause any number of ticks without a notification.
-async fn watch_readiness(readiness: BufferedFile, waker: Rc<Cell<Option<Waker>>>) -> std::io::Error {
+async fn watch_readiness(readiness: BufferedFile, waker_slot: Rc<Cell<Option<Waker>>>) -> std::io::Error {
     loop {
         if let Err(error) = readiness.read_at(0, size_of::<u64>()).await {
             return error.into();
         }
-        if let Some(waker) = waker.take() {
+        if let Some(waker) = waker_slot.take() {
             waker.wake();
         }
     }

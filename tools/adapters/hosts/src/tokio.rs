@@ -1,4 +1,8 @@
-//! Runs a shard on tokio or tokio-uring. The runtime must have its I/O driver and its timers enabled.
+//! Runs a shard (one event loop of a Tidelog node) as a task on tokio or tokio-uring. The runtime must have its I/O
+//! driver and its timers enabled.
+//!
+//! A *tick* is one iteration of the shard's loop. Between ticks, an idle shard's task sleeps until the shard's next
+//! deadline, or until the shard signals through its readiness descriptor that it has work again.
 
 use std::future::poll_fn;
 use std::os::fd::OwnedFd;
@@ -19,14 +23,14 @@ use tokio::io::{Interest, unix::AsyncFd};
 /// # let dir = temporary.path();
 /// use tidelog::{Engine, config::Config, embedded::no_machines};
 /// let (opening, mut shards) = Engine::hosted(Config::single(dir), no_machines())?;
-/// let shard = shards.remove(0).start()?; // on the thread that will turn it
+/// let shard = shards.remove(0).start()?; // on the thread that will drive it
 /// tokio_uring::start(async {
-///     let turning = tokio_uring::spawn(tidelog_hosts::tokio::run(shard));
+///     let shard_task = tokio_uring::spawn(tidelog_hosts::tokio::run(shard));
 ///     let engine = opening.await?;
 ///     let orders = engine.cluster().open_log("default").await?.partition(0);
 ///     orders.append("two apples").await?;
 ///     engine.stop();
-///     turning.await??;
+///     shard_task.await??;
 ///     Ok(engine.ended().await?)
 /// })
 /// # }
@@ -41,7 +45,7 @@ pub async fn run(shard: Shard) -> std::io::Result<()> {
 /// # Errors
 /// As [`run`].
 pub async fn run_with(mut shard: Shard, mut tick: impl FnMut(&mut Shard) -> Next) -> std::io::Result<()> {
-    #[allow(deprecated)] // it is unsound only for a descriptor that its value does not own
+    #[allow(deprecated)] // `with_interest` is sound here, because an `OwnedFd` owns its descriptor
     let readiness = AsyncFd::with_interest(shard.readiness_as::<OwnedFd>()?, Interest::READABLE)?;
     let mut timer = pin!(tokio::time::sleep(std::time::Duration::ZERO));
     loop {

@@ -1,4 +1,4 @@
-//! A cluster of three node processes in a temporary directory, and a client for it.
+//! A cluster of three openraft node processes in a temporary directory, and a client for that cluster.
 
 use crate::network::{Peer, Request};
 use crate::{Record, Result};
@@ -16,15 +16,18 @@ pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(180);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Cluster {
+    /// The harness binary, whose `node` command runs one node.
     executable: PathBuf,
+    /// The name of the log store that the nodes use, such as `tidelog` or `raft-log`.
     store: String,
+    /// The process of node n is at index n - 1.
     nodes: Vec<Child>,
     dir: TempDir,
 }
 
 impl Cluster {
-    pub fn start(executable: &Path, parent: &Path, store: &str) -> Result<Cluster> {
-        let dir = tempfile::tempdir_in(parent)?;
+    pub fn start(executable: &Path, parent_dir: &Path, store: &str) -> Result<Cluster> {
+        let dir = tempfile::tempdir_in(parent_dir)?;
         let mut cluster =
             Cluster { executable: executable.into(), store: store.into(), nodes: Vec::new(), dir };
         for node in NODES {
@@ -40,6 +43,7 @@ impl Cluster {
     fn spawn(&self, node: u64) -> Result<Child> {
         let mut command = Command::new(&self.executable);
         command.arg("node").arg(self.dir()).args([&node.to_string(), &self.store]);
+        // A node exits when its stdin closes, so the pipe keeps it from outliving this process.
         Ok(command.stdin(Stdio::piped()).spawn()?)
     }
 
@@ -52,6 +56,7 @@ impl Cluster {
         }
     }
 
+    /// Waits for a killed node to exit, and starts it again on the same files.
     pub fn restart(&mut self, node: u64) -> Result<()> {
         self.nodes[node as usize - 1].wait()?;
         self.nodes[node as usize - 1] = self.spawn(node)?;
@@ -83,7 +88,8 @@ impl Client {
         &mut self.peers[node as usize - 1]
     }
 
-    /// Retries a record until it is acknowledged. Returns the state machine's record count for the record's writer.
+    /// Retries a record until it is acknowledged. Returns the state machine's response: the number of records that it
+    /// has applied from `record.writer`.
     pub async fn write(&mut self, record: Record) -> u64 {
         loop {
             let call = self.peer(self.leader).call(Request::Write(record.clone()));

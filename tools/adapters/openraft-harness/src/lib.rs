@@ -14,9 +14,10 @@ use serde::{Deserialize, Serialize};
 
 pub type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
+// `D` is the payload of a log entry. `R` is the response to it: the number of records applied from the same writer.
 openraft::declare_raft_types!(pub Types: D = Record, R = u64, Node = openraft::EmptyNode);
 
-/// A writer's record. Each writer numbers its records from 1.
+/// A record that a writer (a client of the service) proposes. Each writer numbers its records from 1.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Record {
     pub writer: u64,
@@ -32,5 +33,9 @@ impl std::fmt::Display for Record {
 
 /// Runs a future on this thread.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future)
+    tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .expect("the tokio runtime starts")
+        .block_on(future)
 }

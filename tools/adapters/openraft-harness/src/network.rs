@@ -1,4 +1,5 @@
-//! Requests and responses over Unix sockets. A frame is a four-byte length followed by a MessagePack value.
+//! The transport of the openraft test cluster, between nodes and from clients: requests and responses over Unix
+//! sockets. A frame is a four-byte length followed by a MessagePack value.
 
 use crate::state_machine::Counts;
 use crate::{Record, Types};
@@ -21,12 +22,14 @@ use tokio::net::UnixStream;
 pub enum Request {
     Append(AppendEntriesRequest<Types>),
     Vote(VoteRequest<Types>),
+    /// Installs a snapshot. The fields are the sender's vote, and the snapshot's metadata and data.
     Snapshot(VoteOf<Types>, SnapshotMetaOf<Types>, Counts),
-    /// The response is the writer's record count.
+    /// Proposes a client's record. The response is the number of records applied from the same writer.
     Write(Record),
-    /// The response is the node's [`Counts`].
+    /// Reads the node's state machine. The response is its [`Counts`]: the number of records applied from each writer.
     Counts,
-    /// The response is a [`Round`](crate::node::Round).
+    /// Makes the leader benchmark itself with `writers` concurrent writers for `time`. The response is the result, a
+    /// [`Round`](crate::node::Round).
     Measure {
         writers: u64,
         time: Duration,
@@ -40,11 +43,12 @@ pub fn socket_path(dir: &Path, node: u64) -> PathBuf {
 pub fn encode_frame(value: &impl Serialize) -> Vec<u8> {
     let mut frame = vec![0; 4];
     rmp_serde::encode::write_named(&mut frame, value).expect("encoding into a vector cannot fail");
-    let len = u32::try_from(frame.len() - 4).expect("a frame is small");
+    let len = u32::try_from(frame.len() - 4).expect("a frame is smaller than 4 GiB");
     frame[..4].copy_from_slice(&len.to_be_bytes());
     frame
 }
 
+/// Reads and decodes one frame.
 pub async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result<T> {
     let mut bytes = vec![0; stream.read_u32().await? as usize];
     stream.read_exact(&mut bytes).await?;
@@ -106,7 +110,7 @@ impl RaftNetworkV2<Types> for Peer {
     }
 }
 
-/// The directory with the sockets of all nodes.
+/// Creates openraft's connections to other nodes. The field is the directory with the sockets of all nodes.
 pub struct Network(pub PathBuf);
 
 impl RaftNetworkFactory<Types> for Network {

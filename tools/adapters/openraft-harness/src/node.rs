@@ -1,4 +1,5 @@
-//! One node of the three-node cluster.
+//! One node process of the three-node openraft cluster that the tests and the benchmark run. It serves Raft messages
+//! and client requests on a Unix socket.
 
 use crate::network::{Network, Request, encode_frame, receive, socket_path};
 use crate::raft_log_store::RaftLogStore;
@@ -21,7 +22,7 @@ type Raft = openraft::Raft<Types, StateMachine>;
 
 const WARM_UP: Duration = Duration::from_millis(300);
 
-/// The result of a measurement.
+/// The result of one benchmark round: the throughput, and percentiles of the write latency.
 #[derive(Serialize, Deserialize)]
 pub struct Round {
     pub records_per_s: f64,
@@ -29,9 +30,11 @@ pub struct Round {
     pub p99: Duration,
 }
 
-/// Runs node `id` in `dir`. The store `tidelog-small` constantly rolls segments and purges its log.
+/// Runs node `id` in `dir`, on the log store named `store`. The store `tidelog-small` is for tests: its segments and
+/// its snapshot interval are so small that it constantly rolls segments and purges its log.
 pub async fn run(dir: &Path, id: u64, store: &str) -> Result<()> {
     let mut options = Options::new(dir.join(format!("{id}.log")));
+    // The intervals and timeouts are in milliseconds.
     let mut config = Config {
         heartbeat_interval: 200,
         election_timeout_min: 1000,
@@ -59,9 +62,10 @@ pub async fn run(dir: &Path, id: u64, store: &str) -> Result<()> {
         "rocksdb" => return serve(dir, id, config, crate::rocks::RocksStore::open(&options.dir)?).await,
         _ => return Err(format!("there is no store {store:?}").into()),
     }
-    serve(dir, id, config, LogStore::new(LocalLog::open(options)?, 1)).await
+    serve(dir, id, config, LogStore::new(LocalLog::open(options)?, /* group */ 1)).await
 }
 
+/// Starts openraft on `store`, and accepts connections until openraft fails. Node 1 initializes a new cluster.
 async fn serve(dir: &Path, id: u64, config: Config, store: impl RaftLogStorage<Types>) -> Result<()> {
     let machine = StateMachine::open(dir.join(format!("{id}.snapshot")))?;
     let raft =
@@ -70,12 +74,13 @@ async fn serve(dir: &Path, id: u64, config: Config, store: impl RaftLogStorage<T
         raft.initialize(BTreeSet::from([1, 2, 3])).await?;
     }
     let _ = std::fs::remove_file(socket_path(dir, id));
-    let (listener, watch) = (UnixListener::bind(socket_path(dir, id))?, raft.wait(None));
-    let mut failed = std::pin::pin!(watch.metrics(|metrics| metrics.running_state.is_err(), "a failure"));
+    let (listener, metrics_watch) = (UnixListener::bind(socket_path(dir, id))?, raft.wait(None));
+    let mut raft_failure =
+        std::pin::pin!(metrics_watch.metrics(|metrics| metrics.running_state.is_err(), "a failure"));
     loop {
         tokio::select! {
             accepted = listener.accept() => drop(tokio::spawn(serve_connection(accepted?.0, raft.clone(), machine.clone()))),
-            metrics = &mut failed => return Err(format!("openraft has stopped: {metrics:?}").into()),
+            metrics = &mut raft_failure => return Err(format!("openraft has stopped: {metrics:?}").into()),
         }
     }
 }
@@ -101,7 +106,8 @@ async fn serve_connection(mut stream: UnixStream, raft: Raft, machine: StateMach
     }
 }
 
-/// Measures a closed-loop workload of 1 KiB records.
+/// Measures a closed-loop workload of 1 KiB records: each of `writers` tasks waits for its record before it sends the
+/// next.
 async fn measure(raft: &Raft, writers: u64, duration: Duration) -> Result<Round> {
     let (measure_from, payload) = (Instant::now() + WARM_UP, Bytes::from(vec![7; 1024]));
     let spawn_writer = |writer| {

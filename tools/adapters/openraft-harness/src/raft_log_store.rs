@@ -1,5 +1,5 @@
-//! A log store built on the `raft-log` crate, as a competitor in the benchmark. It fsyncs in the same calls as
-//! `LogStore`, and uses the same encoding.
+//! An openraft log store built on the `raft-log` crate, as a competitor in the benchmark. To keep the comparison fair,
+//! it fsyncs in the same calls as Tidelog's `LogStore`, and uses the same encoding.
 
 use crate::Types;
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
@@ -36,6 +36,7 @@ impl raft_log::Types for StoreTypes {
     }
 }
 
+/// Gives an openraft value the `Encode` and `Decode` traits that `raft-log` requires, by way of MessagePack.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct MsgPack<T>(T);
 
@@ -76,18 +77,20 @@ impl RaftLogStore {
         self.0.lock().expect("the mutex is not poisoned")
     }
 
+    /// Waits until all earlier writes are fsynced.
     async fn sync(&self) -> io::Result<()> {
         let (sender, receiver) = Types::oneshot();
-        self.log().flush(true, Some(FlushCallback(IOFlushed::signal(sender))))?;
+        self.log().flush(/* sync */ true, Some(FlushCallback(IOFlushed::signal(sender))))?;
         receiver.await.map_err(io::Error::other)?
     }
 }
 
 /// Converts arbitrary bounds into a half-open range of indexes.
 pub(crate) fn half_open_range(range: &impl RangeBounds<u64>) -> Range<u64> {
+    // `inclusive_offset` is what an inclusive bound needs added: 0 at the start of the range, and 1 at its end.
     let to_index = |bound: Bound<&u64>, inclusive_offset: u64, unbounded: u64| match bound {
-        Bound::Included(to_index) => to_index + inclusive_offset,
-        Bound::Excluded(to_index) => to_index + 1 - inclusive_offset,
+        Bound::Included(index) => index + inclusive_offset,
+        Bound::Excluded(index) => index + 1 - inclusive_offset,
         Bound::Unbounded => unbounded,
     };
     to_index(range.start_bound(), 0, 0)..to_index(range.end_bound(), 1, u64::MAX)
@@ -100,7 +103,7 @@ impl RaftLogReader<Types> for RaftLogStore {
     ) -> io::Result<Vec<EntryOf<Types>>> {
         let Range { start, end } = half_open_range(&range);
         let to_entry = |(MsgPack(log_id), MsgPack(payload))| EntryOf::<Types> { log_id, payload };
-        self.log().read(start, end).map(|read| read.map(to_entry)).collect()
+        self.log().read(start, end).map(|result| result.map(to_entry)).collect()
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<VoteOf<Types>>> {
@@ -140,7 +143,7 @@ impl RaftLogStorage<Types> for RaftLogStore {
     {
         let mut log = self.log();
         log.append(entries.into_iter().map(|entry| (MsgPack(entry.log_id), MsgPack(entry.payload))))?;
-        log.flush(true, Some(FlushCallback(callback)))
+        log.flush(/* sync */ true, Some(FlushCallback(callback)))
     }
 
     async fn truncate_after(&mut self, last: Option<LogIdOf<Types>>) -> io::Result<()> {

@@ -1,5 +1,5 @@
-//! A log store built on RocksDB, as a competitor in the benchmark. It fsyncs in the same calls as `LogStore`, and uses
-//! the same encoding.
+//! An openraft log store built on RocksDB, as a competitor in the benchmark. To keep the comparison fair, it fsyncs in
+//! the same calls as Tidelog's `LogStore`, and uses the same encoding.
 //!
 //! A write goes into RocksDB's WAL immediately. A single thread fsyncs that WAL for all waiting callers (group commit).
 
@@ -21,11 +21,14 @@ use std::sync::{Arc, mpsc};
 const VOTE: &[u8] = b"\xffvote";
 const COMMITTED: &[u8] = b"\xffcommitted";
 const PURGED: &[u8] = b"\xffpurged";
+/// The exclusive upper bound for entry indexes. As a key it begins with a zero byte, so it sorts before the metadata
+/// keys.
 const INDEX_END: u64 = u64::MAX >> 8;
 
 #[derive(Clone)]
 pub(crate) struct RocksStore {
     db: Arc<DB>,
+    /// Passes callbacks to the fsync thread, which calls each one after its next fsync.
     sync_requests: mpsc::Sender<IOFlushed<Types>>,
 }
 
@@ -40,7 +43,7 @@ impl RocksStore {
         std::thread::spawn(move || {
             while let Ok(first) = receiver.recv() {
                 let callbacks: Vec<_> = std::iter::once(first).chain(receiver.try_iter()).collect();
-                let result = shared_db.flush_wal(true);
+                let result = shared_db.flush_wal(/* sync */ true);
                 callbacks
                     .into_iter()
                     .for_each(|callback| callback.io_completed(result.clone().map_err(io::Error::other)));
@@ -53,6 +56,7 @@ impl RocksStore {
         self.db.get_pinned(key).map_err(io::Error::other)?.map(|value| decode(&value)).transpose()
     }
 
+    /// Writes `batch` without waiting for an fsync. `callback` is called once the batch is durable.
     fn write(&self, batch: WriteBatch, callback: IOFlushed<Types>) -> io::Result<()> {
         self.db.write(batch).map_err(io::Error::other)?;
         self.sync_requests.send(callback).map_err(|_| io::Error::other("the thread that syncs has ended"))
@@ -65,10 +69,13 @@ impl RocksStore {
         receiver.await.map_err(io::Error::other)?
     }
 
+    /// Iterates over the entries whose indexes are below `end`, from the position that `mode` gives.
     fn entries(&self, end: u64, mode: IteratorMode<'_>) -> impl Iterator<Item = io::Result<EntryOf<Types>>> {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(end.min(INDEX_END).to_be_bytes());
-        self.db.iterator_opt(mode, options).map(|pair| decode(&pair.map_err(io::Error::other)?.1))
+        self.db
+            .iterator_opt(mode, options)
+            .map(|key_and_value| decode(&key_and_value.map_err(io::Error::other)?.1))
     }
 }
 
@@ -90,9 +97,12 @@ impl RaftLogStorage<Types> for RocksStore {
     type LogReader = RocksStore;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
-        let (purged, last) =
+        let (purged, last_entry) =
             (self.get(PURGED)?, self.entries(INDEX_END, IteratorMode::End).next().transpose()?);
-        Ok(LogState { last_purged_log_id: purged, last_log_id: last.map(|entry| entry.log_id).or(purged) })
+        Ok(LogState {
+            last_purged_log_id: purged,
+            last_log_id: last_entry.map(|entry| entry.log_id).or(purged),
+        })
     }
 
     async fn get_log_reader(&mut self) -> RocksStore {
@@ -129,10 +139,11 @@ impl RaftLogStorage<Types> for RocksStore {
     }
 
     async fn purge(&mut self, last: LogIdOf<Types>) -> io::Result<()> {
-        let purged = encode(&last)?;
+        let encoded_last = encode(&last)?;
         let fill = |batch: &mut WriteBatch| {
+            // Eight zero bytes are the key of index 0.
             batch.delete_range([0; 8], (last.index() + 1).to_be_bytes());
-            batch.put(PURGED, purged);
+            batch.put(PURGED, encoded_last);
         };
         self.write_durably(fill).await
     }

@@ -1,5 +1,6 @@
-//! A state machine that counts each writer's records up to the first gap. The state is held in memory, so after a
-//! restart everything since the last snapshot must be replayed from the log.
+//! The state machine of the openraft test cluster. Each writer numbers its records from 1, and the state machine counts
+//! them up to the first gap, so a duplicate is ignored and a lost record stops the count. The state is held in memory,
+//! so after a restart everything since the last snapshot must be replayed from the log.
 
 use crate::Types;
 use futures_util::{Stream, TryStreamExt};
@@ -11,8 +12,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// The record count of each writer.
+/// The record count of each writer, by writer id.
 pub type Counts = BTreeMap<u64, u64>;
+/// Field 0 holds the last applied log id and membership, and field 1 the record counts. A snapshot has the same form.
 type State = (SnapshotMetaOf<Types>, Counts);
 
 #[derive(Clone)]
@@ -37,6 +39,7 @@ impl StateMachine {
         self.state.lock().expect("the mutex is not poisoned")
     }
 
+    /// Reads the snapshot file, if there is one.
     fn load(&self) -> io::Result<Option<State>> {
         match std::fs::read(&self.snapshot_path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -44,6 +47,7 @@ impl StateMachine {
         }
     }
 
+    /// Replaces the snapshot file atomically.
     fn save(&self, state: &State) -> io::Result<()> {
         let temp_path = self.snapshot_path.with_extension("draft");
         std::fs::write(&temp_path, rmp_serde::to_vec_named(state).map_err(io::Error::other)?)?;

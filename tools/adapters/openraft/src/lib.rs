@@ -15,6 +15,8 @@ use tidelog_local::{Batch, Bytes, Durable};
 
 pub use tidelog_local::{Error, LocalLog, Options};
 
+// The keys under which a group stores its vote, its committed log id and its last purged log id. Besides its entries,
+// each group of a `LocalLog` has a small key-value map.
 const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
@@ -63,7 +65,10 @@ impl<C: RaftTypeConfig> LogStore<C> {
         }
     }
 
-    /// Writes the changes that `fill` adds to the batch, together with the pending committed log id.
+    /// Writes the changes that `fill` adds to the batch, together with the pending committed log id. `fill` also gets
+    /// the id of the group.
+    ///
+    /// Returns once the log has accepted the batch. Awaiting the returned `Durable` then waits for the fsync.
     async fn write(&mut self, fill: impl FnOnce(&mut Batch, u64) -> &mut Batch) -> io::Result<Durable> {
         let LogReader { log, group, .. } = &self.reader;
         let mut batch = Batch::new();
@@ -93,8 +98,9 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStore<C> {
     async fn get_log_state(&mut self) -> io::Result<LogState<C>> {
         let last_purged_log_id: Option<LogIdOf<C>> = self.reader.get(PURGED)?;
         let end = self.reader.log.bounds(self.reader.group).map_err(io::Error::other)?.end;
-        let last = self.reader.read(end.saturating_sub(1)..end, 0).await?.pop();
-        let last_log_id = last.map(|entry| entry.log_id()).or_else(|| last_purged_log_id.clone());
+        // A read returns at least one entry, even with a limit of 0 bytes.
+        let last_entry = self.reader.read(end.saturating_sub(1)..end, 0).await?.pop();
+        let last_log_id = last_entry.map(|entry| entry.log_id()).or_else(|| last_purged_log_id.clone());
         Ok(LogState { last_purged_log_id, last_log_id })
     }
 
@@ -126,46 +132,52 @@ impl<C: RaftTypeConfig> RaftLogStorage<C> for LogStore<C> {
         I: IntoIterator<Item = C::Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let (mut first_index, mut ranges) = (None, Vec::new());
+        let (mut first_index, mut entry_byte_ranges) = (None, Vec::new());
         self.encode_buffer.clear();
         for entry in entries {
             let (index, start) = (entry.index(), self.encode_buffer.len());
-            if index.checked_sub(*first_index.get_or_insert(index)) != Some(ranges.len() as u64) {
+            // The indexes must be consecutive, so the n-th entry has the index `first_index + n`.
+            if index.checked_sub(*first_index.get_or_insert(index)) != Some(entry_byte_ranges.len() as u64) {
                 let message = format!("the entry with index {index} does not follow the one before it");
                 return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
             }
             encode_into(&mut self.encode_buffer, &entry)?;
-            ranges.push(start..self.encode_buffer.len());
+            entry_byte_ranges.push(start..self.encode_buffer.len());
         }
-        // The entries share one allocation of exactly their total length, because the log's limits count lengths and
-        // not capacities.
+        // The entries share one allocation of exactly their total length. The log's memory limits count lengths and not
+        // capacities, so excess capacity would be memory that no limit accounts for.
         let buffer = Bytes::copy_from_slice(&self.encode_buffer);
         self.encode_buffer.clear();
         self.encode_buffer.shrink_to(ENCODE_BUFFER_BYTES_RETAINED);
-        let encoded = ranges.into_iter().map(|range| buffer.slice(range));
+        let encoded = entry_byte_ranges.into_iter().map(|range| buffer.slice(range));
         let durable =
             self.write(|batch, group| batch.append(group, first_index.unwrap_or(0), encoded)).await?;
         durable.then(move |result| callback.io_completed(result.map_err(io::Error::other)));
         Ok(())
     }
 
-    /// Waits until the truncation is durable, because openraft may next install a snapshot, which is stored elsewhere.
+    /// Waits until the truncation is durable, because openraft may next install a snapshot. Snapshots are stored
+    /// outside this log, so a crash could otherwise keep the snapshot and lose the truncation before it.
     async fn truncate_after(&mut self, last_log_id: Option<LogIdOf<C>>) -> io::Result<()> {
         let from = last_log_id.map_or(0, |id| id.index().saturating_add(1));
         self.write(|batch, group| batch.truncate_from(group, from)).await?.await.map_err(io::Error::other)
     }
 
     async fn purge(&mut self, log_id: LogIdOf<C>) -> io::Result<()> {
+        // Never move the last purged log id backwards.
         if self.reader.get::<LogIdOf<C>>(PURGED)?.is_some_and(|purged| purged.index() > log_id.index()) {
             return Ok(());
         }
-        let (to, purged) = (log_id.index().saturating_add(1), encode(&log_id)?);
-        let durable = self.write(|batch, group| batch.purge_to(group, to).put(group, PURGED, purged)).await?;
+        let (first_retained, encoded_log_id) = (log_id.index().saturating_add(1), encode(&log_id)?);
+        let durable = self
+            .write(|batch, group| batch.purge_to(group, first_retained).put(group, PURGED, encoded_log_id))
+            .await?;
         durable.await.map_err(io::Error::other)
     }
 }
 
 impl<C: RaftTypeConfig> LogReader<C> {
+    /// Reads and decodes the value that this group has stored under `key`.
     fn get<T: DeserializeOwned>(&self, key: &str) -> io::Result<Option<T>> {
         self.log.get(self.group, key).map_err(io::Error::other)?.map(|value| decode(&value)).transpose()
     }
@@ -209,8 +221,8 @@ impl<C: RaftTypeConfig> RaftLogReader<C> for LogReader<C> {
     }
 }
 
-/// Encodes `value` as MessagePack with field names, which is self-describing. A more compact format would write some
-/// serde types that it cannot read back.
+/// Encodes `value` as MessagePack with field names, which is self-describing. The application chooses the types, and a
+/// more compact format would accept some serde types for writing that it cannot read back.
 fn encode_into<T: Serialize>(bytes: &mut Vec<u8>, value: &T) -> io::Result<()> {
     rmp_serde::encode::write_named(bytes, value).map_err(|error| codec_error::<T>("encoded", &error))
 }

@@ -20,9 +20,10 @@ const CREATE_TABLE_SQL: &str = "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY
 
 /// How long each call of `apply` sleeps, in milliseconds.
 static DELAY_MS: AtomicU64 = AtomicU64::new(0);
-/// The numbers of batches and of entries that have been applied, summed over all nodes.
+/// The number of batches (index 0) and of entries (index 1) that have been applied, summed over all nodes.
 static APPLIED: [AtomicU64; 2] = [AtomicU64::new(0), AtomicU64::new(0)];
 
+/// The database, wrapped so that `apply` sleeps for `DELAY_MS` and counts its work in `APPLIED`.
 struct DelayedDatabase(Database);
 
 impl StateMachine for DelayedDatabase {
@@ -58,13 +59,15 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the node with the given index. Partition 0 holds the database, and partition 1 has no state machine.
+    /// Starts the node with the given index, whose node id is `index + 1`. `joins` is set for an empty node that joins
+    /// the running cluster. Partition 0 holds the database, and partition 1 has no state machine.
     fn start(&self, index: usize, joins: bool) -> Engine {
         let dir = self.dir.join(index.to_string());
         let builder =
             Config::builder("measure").node(index as u64 + 1, dir.join("log")).set("node.create", true);
         let builder =
             (1..).zip(&self.addresses).fold(builder, |it, (id, address)| it.initial_member(id, *address));
+        // Retain no entries for lagging followers, and disable leader balancing, so that node 1 stays the leader.
         let builder = builder.set("retention.follower_bytes", "0B").set("replication.balance_after", "0s");
         let mut config = builder.set("cluster.partitions", 2).set("node.shards", 1).build().unwrap();
         config.joins = joins;
@@ -75,7 +78,7 @@ impl Cluster {
     }
 
     /// Transfers the leadership of a partition to node 1, and returns the partition's handle on that node.
-    fn lead_on_first_node(&self, id: PartitionId) -> Partition {
+    fn move_leader_to_first_node(&self, id: PartitionId) -> Partition {
         while self.nodes[0].replica(id).wait_for_leader().wait().unwrap() != NodeId(1) {
             drop(self.nodes[0].partition_by_id(id).transfer_leadership(Some(NodeId(1))).wait());
         }
@@ -83,10 +86,10 @@ impl Cluster {
     }
 
     /// Replaces node 3 with an empty node. Returns the seconds until the new node serves a query.
-    fn replace(&mut self) -> f64 {
+    fn replace_third_node(&mut self) -> f64 {
         self.nodes.pop().unwrap().close().unwrap();
         std::fs::remove_dir_all(self.dir.join("2")).unwrap();
-        self.nodes.push(self.start(2, true));
+        self.nodes.push(self.start(2, /* joins */ true));
         let (started_at, client) =
             (Instant::now(), Client::connect(ClientOptions::new(self.addresses[..2].to_vec())).unwrap());
         Admin::new(client).replace(NodeId(3), self.addresses[2].into()).wait().unwrap();
@@ -100,11 +103,13 @@ impl Cluster {
     }
 }
 
+/// Returns a statement that writes a 100-byte value. The prime 7919 scatters consecutive numbers over 100,000 rows.
 fn statement(number: usize) -> String {
     format!("REPLACE INTO t VALUES ({}, '{number:>100}')", number * 7919 % 100_000)
 }
 
-/// Keeps `writers` statements in flight while `should_continue` returns true. Returns their sorted latencies.
+/// Keeps `writers` statements in flight while `should_continue` returns true for the elapsed time. Returns their sorted
+/// latencies.
 fn write(log: &Partition, writers: usize, should_continue: impl Fn(Duration) -> bool) -> Vec<Duration> {
     let (started_at, mut in_flight, mut latencies) = (Instant::now(), VecDeque::new(), Vec::new());
     for number in (0..).take_while(|_| should_continue(started_at.elapsed())) {
@@ -118,13 +123,13 @@ fn write(log: &Partition, writers: usize, should_continue: impl Fn(Duration) -> 
     latencies
 }
 
-fn p99(latencies: &[Duration]) -> f64 {
+fn p99_secs(latencies: &[Duration]) -> f64 {
     latencies[latencies.len() * 99 / 100].as_secs_f64()
 }
 
-/// Baseline: the mean statements per second of three concurrent standalone SQLite databases, with one fsync per `batch`
+/// Baseline: the mean statements per second of three concurrent standalone SQLite databases, with one fsync per `batch_size`
 /// statements.
-fn standalone(dir: &Path, batch: usize) -> f64 {
+fn measure_standalone(dir: &Path, batch_size: usize) -> f64 {
     let run_instance = |instance: usize| {
         let db = rusqlite::Connection::open(dir.join(format!("alone-{instance}"))).unwrap();
         db.execute_batch(&format!(
@@ -134,9 +139,10 @@ fn standalone(dir: &Path, batch: usize) -> f64 {
         let (started_at, mut executed) = (Instant::now(), 0);
         while started_at.elapsed() < ROUND_DURATION {
             let transaction = db.unchecked_transaction().unwrap();
-            (executed..executed + batch).for_each(|number| _ = db.execute(&statement(number), []).unwrap());
+            (executed..executed + batch_size)
+                .for_each(|number| _ = db.execute(&statement(number), []).unwrap());
             transaction.commit().unwrap();
-            executed += batch;
+            executed += batch_size;
         }
         executed as f64 / ROUND_DURATION.as_secs_f64() / 3.0
     };
@@ -154,46 +160,58 @@ fn print_ratios(name: &str, mut ratios: Vec<f64>) {
     println!("{name}: {:.2} ({:.2} to {:.2})", ratios[ratios.len() / 2], ratios[0], ratios[ratios.len() - 1]);
 }
 
+/// Compares the replicated database's throughput with that of standalone SQLite, at the same mean batch size.
 fn measure_throughput(cluster: &Cluster) {
     let round = |_| {
         APPLIED.iter().for_each(|count| count.store(0, Relaxed));
-        let rate = write(&cluster.lead_on_first_node(PARTITION), WRITERS, |elapsed| elapsed < ROUND_DURATION)
-            .len() as f64
-            / ROUND_DURATION.as_secs_f64();
-        let batch = (APPLIED[1].load(Relaxed) as f64 / APPLIED[0].load(Relaxed) as f64).round() as usize;
-        let standalone_rate = standalone(&cluster.dir, batch);
-        println!("  {rate:.0} statements a second in batches of {batch}; standalone {standalone_rate:.0}");
+        let rate =
+            write(&cluster.move_leader_to_first_node(PARTITION), WRITERS, |elapsed| elapsed < ROUND_DURATION)
+                .len() as f64
+                / ROUND_DURATION.as_secs_f64();
+        let batch_size = (APPLIED[1].load(Relaxed) as f64 / APPLIED[0].load(Relaxed) as f64).round() as usize;
+        let standalone_rate = measure_standalone(&cluster.dir, batch_size);
+        println!(
+            "  {rate:.0} statements a second in batches of {batch_size}; standalone {standalone_rate:.0}"
+        );
         rate / standalone_rate
     };
     print_ratios("64 writers, replicated ÷ standalone", (0..5).map(round).collect());
 }
 
+/// Measures how much a slow state machine raises the p99 latency of another partition on the same nodes, and reports
+/// whether it causes elections.
 fn measure_slow_state_machine(cluster: &Cluster) {
-    let (slow, other) = (cluster.lead_on_first_node(PARTITION), cluster.lead_on_first_node(PartitionId(1)));
+    let (slow_partition, other_partition) =
+        (cluster.move_leader_to_first_node(PARTITION), cluster.move_leader_to_first_node(PartitionId(1)));
+    // A generation is Raft's term, so it changes with every election.
     let generations =
         || [0, 1].map(|id| cluster.nodes[0].replica(PartitionId(id)).leadership().unwrap().generation);
-    let before = generations();
+    let generations_before = generations();
     let round = |_| {
-        let baseline_p99 = p99(&write(&other, 1, |elapsed| elapsed < ROUND_DURATION));
+        let baseline_p99 = p99_secs(&write(&other_partition, 1, |elapsed| elapsed < ROUND_DURATION));
         DELAY_MS.store(50, Relaxed);
         let contended_p99 = std::thread::scope(|scope| {
-            scope.spawn(|| write(&slow, WRITERS, |elapsed| elapsed < ROUND_DURATION));
-            p99(&write(&other, 1, |elapsed| elapsed < ROUND_DURATION))
+            scope.spawn(|| write(&slow_partition, WRITERS, |elapsed| elapsed < ROUND_DURATION));
+            p99_secs(&write(&other_partition, 1, |elapsed| elapsed < ROUND_DURATION))
         });
         DELAY_MS.store(0, Relaxed);
         contended_p99 / baseline_p99
     };
     print_ratios("p99 of another partition, beside calls of 50 ms ÷ alone", (0..5).map(round).collect());
-    println!("  elections: {}", if generations() == before { "none" } else { "some" });
+    println!("  elections: {}", if generations() == generations_before { "none" } else { "some" });
 }
 
+/// Fills the database to `mebibytes` and times the restart of a node. Then times the replacement of a node, both idle
+/// and under load, against a plain copy of the database file.
 fn measure_large_state(cluster: &mut Cluster, mebibytes: u64) {
-    let log = cluster.lead_on_first_node(PARTITION);
+    let log = cluster.move_leader_to_first_node(PARTITION);
+    // Each row has 4 MiB, and an id above those that `statement` uses.
     for id in 0..mebibytes / 4 {
         log.append(format!("INSERT INTO t VALUES ({}, zeroblob({}))", 1_000_000 + id, 4 << 20))
             .wait()
             .unwrap();
     }
+    // Let every replica apply all rows, and then take a snapshot.
     for replica in cluster.nodes.iter().map(|node| node.replica(PARTITION)) {
         replica
             .read_barrier(ConsistencyLevel::Linearizable)
@@ -203,7 +221,7 @@ fn measure_large_state(cluster: &mut Cluster, mebibytes: u64) {
     }
     cluster.nodes.pop().unwrap().close().unwrap();
     let started_at = Instant::now();
-    cluster.nodes.push(cluster.start(2, false));
+    cluster.nodes.push(cluster.start(2, /* joins */ false));
     cluster.nodes[2].replica(PARTITION).query("SELECT 1", ConsistencyLevel::Linearizable).wait().unwrap();
     println!(
         "{mebibytes} MiB, from a restart to a linearizable read: {:.2} s",
@@ -216,16 +234,16 @@ fn measure_large_state(cluster: &mut Cluster, mebibytes: u64) {
         .unwrap();
     let copy_secs = started_at.elapsed().as_secs_f64();
     std::fs::remove_file(copy).unwrap();
-    let idle_replace_secs = cluster.replace();
+    let idle_replace_secs = cluster.replace_third_node();
     println!(
         "a plain copy: {copy_secs:.1} s; a replacement: {idle_replace_secs:.1} s, {:.2} of its rate",
         copy_secs / idle_replace_secs
     );
-    let (log, is_done) = (cluster.lead_on_first_node(PARTITION), AtomicBool::new(false));
-    let baseline_p99 = p99(&write(&log, 1, |elapsed| elapsed < 3 * ROUND_DURATION));
+    let (log, is_done) = (cluster.move_leader_to_first_node(PARTITION), AtomicBool::new(false));
+    let baseline_p99 = p99_secs(&write(&log, 1, |elapsed| elapsed < 3 * ROUND_DURATION));
     let (loaded_replace_secs, p99_during_replace) = std::thread::scope(|scope| {
-        let load = scope.spawn(|| p99(&write(&log, 1, |_| !is_done.load(Relaxed))));
-        let replace_secs = cluster.replace();
+        let load = scope.spawn(|| p99_secs(&write(&log, 1, |_| !is_done.load(Relaxed))));
+        let replace_secs = cluster.replace_third_node();
         is_done.store(true, Relaxed);
         (replace_secs, load.join().unwrap())
     });
@@ -238,12 +256,13 @@ fn measure_large_state(cluster: &mut Cluster, mebibytes: u64) {
 
 fn main() {
     let mut args = std::env::args().skip(1);
-    let dir = tempfile::tempdir_in(args.next().expect("a directory")).unwrap();
+    let dir = tempfile::tempdir_in(args.next().expect("the first argument must be a directory")).unwrap();
+    // Find three free ports. The listeners are closed again before the nodes start.
     let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let addresses = listeners.map(|it| it.local_addr().unwrap()).to_vec();
     let mut cluster = Cluster { dir: dir.path().into(), addresses, nodes: Vec::new() };
-    cluster.nodes = (0..3).map(|index| cluster.start(index, false)).collect();
-    cluster.lead_on_first_node(PARTITION).append(CREATE_TABLE_SQL).wait().unwrap();
+    cluster.nodes = (0..3).map(|index| cluster.start(index, /* joins */ false)).collect();
+    cluster.move_leader_to_first_node(PARTITION).append(CREATE_TABLE_SQL).wait().unwrap();
     measure_throughput(&cluster);
     measure_slow_state_machine(&cluster);
     measure_large_state(&mut cluster, args.next().map_or(5120, |size| size.parse().unwrap()));

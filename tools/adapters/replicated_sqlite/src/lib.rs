@@ -1,4 +1,8 @@
-//! SQLite as an on-disk replicated state machine. Each record of the log is one SQL statement.
+//! SQLite as an on-disk replicated state machine. Each record of the log is one SQL statement, and an entry (a Raft log
+//! entry) holds one or more records.
+//!
+//! The table `_tidelog` stores the *applied position*, which identifies the last applied entry. It changes in the same
+//! transaction as the data, so after a crash Tidelog knows from which entry to replay.
 
 use rusqlite::hooks::{AuthContext, Authorization};
 use rusqlite::{Connection, Error, ErrorCode, OpenFlags, OptionalExtension, types::Value};
@@ -11,7 +15,8 @@ use tidelog_net::state_machine::{
 };
 use tidelog_net::state_machine::{files, unpack};
 
-/// Commits need no fsync, because the log retains their entries until the next flush.
+/// `synchronous = NORMAL` makes commits skip the fsync. That is safe, because the log retains their entries until
+/// Tidelog has called `flush`.
 const SETUP_SQL: &str = "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA foreign_keys = OFF;
     CREATE TABLE IF NOT EXISTS _tidelog (id INTEGER PRIMARY KEY, applied BLOB)";
 /// These SQL functions are forbidden because they would return a different value on each replica.
@@ -27,22 +32,25 @@ pub struct Database {
 }
 
 impl Database {
-    /// Creates the replica in `dir`. The database is opened later, on an apply thread.
+    /// Creates the replica in `dir`. The database is opened later, when Tidelog calls `open` on the thread that applies
+    /// entries.
     pub fn new(dir: &Path) -> Database {
         Database { dir: dir.into(), db: None, is_client_statement: Arc::default() }
     }
 
     /// The connection of the open database.
     pub fn db(&self) -> &Connection {
-        self.db.as_ref().expect("`open` is the first call")
+        self.db.as_ref().expect("Tidelog calls `open` before any other method")
     }
 
+    /// Opens and sets up the database file. Returns the encoded applied position, if one is stored.
     fn connect(&mut self) -> rusqlite::Result<Option<Vec<u8>>> {
         let db = self.db.insert(Connection::open(self.dir.join("db"))?);
         db.busy_timeout(Duration::ZERO)?;
         db.execute_batch(SETUP_SQL)?;
         for name in NONDETERMINISTIC_FUNCTIONS.split_whitespace() {
             let error = move || Error::UserFunctionError(format!("{name} is not deterministic").into());
+            // Override the built-in function with one that fails. -1 stands for any number of arguments.
             db.create_scalar_function(name, -1, Default::default(), move |_| Err::<i64, _>(error()))?;
         }
         let is_client_statement = Arc::clone(&self.is_client_statement);
@@ -57,13 +65,15 @@ impl Database {
         let (db, changes_before) = (self.db(), self.db().total_changes());
         self.is_client_statement.store(true, Relaxed);
         let rows = db.prepare(&String::from_utf8_lossy(sql)).and_then(|mut statement| {
+            // Reject a write that was sent as a query, and a query that was sent as a write.
             if statement.readonly() == is_write {
                 return Err(Error::InvalidQuery);
             }
-            let columns = if is_write { 0 } else { statement.column_count() };
-            let values =
-                |row: &rusqlite::Row| (0..columns).map(|column| row.get(column).map(format_value)).collect();
-            statement.query_map([], values)?.map(|row| row.map(|row: Vec<_>| row.join("|"))).collect()
+            let column_count = if is_write { 0 } else { statement.column_count() };
+            let format_row = |row: &rusqlite::Row| {
+                (0..column_count).map(|column| row.get(column).map(format_value)).collect()
+            };
+            statement.query_map([], format_row)?.map(|row| row.map(|row: Vec<_>| row.join("|"))).collect()
         });
         self.is_client_statement.store(false, Relaxed);
         let rows: Vec<_> = rows?;
@@ -73,6 +83,7 @@ impl Database {
 
 /// Denies client statements that would control the connection, or store anything outside the replicated tables.
 fn authorize(context: AuthContext<'_>, is_client_statement: bool) -> Authorization {
+    // The `Debug` text begins with the name of the action, and contains the quoted name of its table.
     let action = format!("{:?}", context.action);
     let control_actions = ["Transaction", "Savepoint", "Pragma", "Attach", "Analyze", "CreateVtable"];
     let is_restricted = control_actions.iter().any(|name| action.starts_with(name))
@@ -89,8 +100,8 @@ fn format_value(value: Value) -> String {
     }
 }
 
-/// Classifies an error that is a local failure of this node. Any other error is caused by the statement, so it is the
-/// same on every replica and yields `None`.
+/// If `error` is a local failure of this node, returns how Tidelog should react to it. Any other error is caused by the
+/// statement, so it is the same on every replica and yields `None`.
 fn local_failure(error: &Error) -> Option<MachineError> {
     use ErrorCode::*;
     match error.sqlite_error_code()? {
@@ -114,22 +125,24 @@ impl StateMachine for Database {
 
     /// Commits the entire batch and its applied position in one transaction.
     fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
-        let mut skipped = Vec::new();
-        'again: loop {
+        // The indexes of the statements that have rolled the transaction back.
+        let mut skipped_statements = Vec::new();
+        'redo_batch: loop {
             let transaction = self.db().unchecked_transaction().map_err(to_machine_error)?;
             let statements = batch.iter().flat_map(|entry| entry.records().map(move |sql| (entry, sql)));
-            for (index, (entry, sql)) in statements.enumerate().filter(|(index, _)| !skipped.contains(index))
+            for (index, (entry, sql)) in
+                statements.enumerate().filter(|(index, _)| !skipped_statements.contains(index))
             {
-                match self.run(sql, true) {
+                match self.run(sql, /* is_write */ true) {
                     Ok(changes) => results.set(entry, format!("OK {changes}")),
                     Err(error) if local_failure(&error).is_some() => return Err(to_machine_error(error)),
                     Err(error) => results.set(entry, format!("ERROR {error}")),
                 }
-                // A conflict with `OR ROLLBACK` has also undone the earlier statements, so redo the batch without this
-                // statement.
+                // The connection is back in autocommit mode if a conflict with `OR ROLLBACK` has ended the transaction.
+                // That has also undone the earlier statements, so redo the batch without this statement.
                 if transaction.is_autocommit() {
-                    skipped.push(index);
-                    continue 'again;
+                    skipped_statements.push(index);
+                    continue 'redo_batch;
                 }
             }
             let applied = batch[batch.len() - 1].applied().to_bytes();
@@ -140,7 +153,8 @@ impl StateMachine for Database {
         }
     }
 
-    /// One commit with an fsync makes all earlier commits durable.
+    /// One commit with an fsync makes all earlier commits durable. Setting `user_version` only serves to cause that
+    /// commit.
     fn flush(&mut self) -> Result<()> {
         let sql = "PRAGMA synchronous = FULL; PRAGMA user_version = 1; PRAGMA synchronous = NORMAL";
         self.db().execute_batch(sql).map_err(to_machine_error)
@@ -150,13 +164,13 @@ impl StateMachine for Database {
     /// checkpoints from changing the file.
     fn snapshot(&mut self) -> io::Result<Snapshot> {
         let checkpoint = "PRAGMA wal_checkpoint(TRUNCATE)";
-        let freeze = || {
+        let checkpoint_and_pin = || {
             let is_busy: bool = self.db().query_row(checkpoint, [], |row| row.get(0))?;
             let reader = Connection::open_with_flags(self.dir.join("db"), OpenFlags::SQLITE_OPEN_READ_ONLY)?;
             reader.execute_batch("BEGIN; SELECT 1 FROM _tidelog LIMIT 0")?;
             Ok::<_, Error>((!is_busy).then_some(reader))
         };
-        let reader = freeze().map_err(io::Error::other)?.ok_or(io::ErrorKind::ResourceBusy)?;
+        let reader = checkpoint_and_pin().map_err(io::Error::other)?.ok_or(io::ErrorKind::ResourceBusy)?;
         Ok(Box::new(PinnedSnapshot(files([self.dir.join("db")])?, reader)))
     }
 
@@ -169,7 +183,7 @@ impl StateMachine for Database {
         drop(incoming);
         self.db = None;
         for wal_file in
-            ["db-wal", "db-shm"].map(|wal_file| self.dir.join(wal_file)).iter().filter(|path| path.exists())
+            ["db-wal", "db-shm"].map(|name| self.dir.join(name)).iter().filter(|path| path.exists())
         {
             std::fs::remove_file(wal_file)?;
         }
@@ -181,17 +195,20 @@ impl StateMachine for Database {
     }
 
     fn query(&self, sql: &[u8], response: &mut Vec<u8>) -> bool {
-        let rows = self.run(sql, false);
+        let rows = self.run(sql, /* is_write */ false);
         response.extend(rows.map_or_else(|error| format!("ERROR {error}"), |it| format!("OK {it}")).bytes());
+        // `true` tells Tidelog that this state machine supports queries.
         true
     }
 
+    /// Deletes the database, because this node no longer has a replica of the partition.
     fn removed(mut self: Box<Self>) {
         self.db = None;
         drop(std::fs::remove_dir_all(&self.dir));
     }
 }
 
+/// A snapshot of the database file, and the connection whose read transaction keeps that file unchanged.
 struct PinnedSnapshot(
     Snapshot,
     #[expect(dead_code, reason = "its transaction keeps the file unchanged")] Connection,

@@ -1,4 +1,8 @@
-//! Runs the database in the simulator, both unmodified and with five injected bugs that the simulator must detect.
+//! Runs the database in Tidelog's simulator for state machines, both unmodified and with five injected bugs that the
+//! simulator must detect.
+//!
+//! For each seed, the simulator replicates random statements while it injects faults such as power losses, and compares
+//! the states of the replicas. The *applied position* identifies the last log entry that a database has applied.
 #![allow(clippy::disallowed_types)] // one injected bug depends on hash map iteration order
 
 use replicated_sqlite::Database;
@@ -13,13 +17,20 @@ use tidelog_testing::{Random, Subject, simulate};
 #[derive(Clone, Copy, PartialEq)]
 enum Bug {
     None,
+    /// A statement's effect depends on the iteration order of a hash set.
     HashOrder,
+    /// A statement's effect depends on the wall clock.
     WallClock,
+    /// Snapshots omit the table `notes`.
     SnapshotMissingTable,
+    /// The applied position is not stored atomically with the data.
     PositionOutsideTransaction,
+    /// `flush` does nothing.
     FlushNotDurable,
 }
 
+// A `Subject` tells the simulator how to create the state machine, generate records for it, and describe and check its
+// state.
 impl Subject for Bug {
     type Machine = BuggyDatabase;
 
@@ -27,6 +38,7 @@ impl Subject for Bug {
         BuggyDatabase { database: Database::new(dir), bug: *self, dir: dir.into() }
     }
 
+    /// Returns a random statement. Some violate constraints, and those of the last two arms must always be rejected.
     fn record(&self, random: &mut Random) -> Vec<u8> {
         let (id, amount) = (random.below(12), random.below(100));
         match random.below(12) {
@@ -50,12 +62,13 @@ impl Subject for Bug {
     }
 
     fn describe(&self, machine: &BuggyDatabase) -> String {
-        let rows = |table| {
-            let rows = machine.database.run(format!("SELECT * FROM {table}").as_bytes(), false);
+        let describe_table = |table| {
+            let rows =
+                machine.database.run(format!("SELECT * FROM {table}").as_bytes(), /* is_write */ false);
             let rows = rows.unwrap_or_else(|error| error.to_string());
             rows.split(" ; ").map(|row| format!("{table}: {row}\n")).collect::<String>()
         };
-        rows("accounts") + &rows("notes")
+        describe_table("accounts") + &describe_table("notes")
     }
 
     /// The state must equal that of a standalone database that executes the statements one by one.
@@ -63,9 +76,10 @@ impl Subject for Bug {
         let dir = tempfile::tempdir().unwrap();
         let mut standalone = Bug::None.machine(dir.path());
         standalone.open().unwrap();
-        records.iter().for_each(|sql| drop(standalone.database.run(sql, true)));
-        let is_same = *self != Bug::None || self.describe(&standalone) == self.describe(machine);
-        if is_same { Ok(()) } else { Err("it differs from a database without replication".into()) }
+        records.iter().for_each(|sql| drop(standalone.database.run(sql, /* is_write */ true)));
+        // A database with an injected bug is exempt, because the simulator's own checks must find the bug.
+        let is_accepted = *self != Bug::None || self.describe(&standalone) == self.describe(machine);
+        if is_accepted { Ok(()) } else { Err("it differs from a database without replication".into()) }
     }
 }
 
@@ -87,7 +101,7 @@ impl BuggyDatabase {
         Ok(self.database.db().create_scalar_function("abs", 1, flags, move |call| call.get(0).map(abs))?)
     }
 
-    /// Stores the applied position in a separate transaction, if that is the injected bug.
+    /// Stores the applied position in a separate transaction, in the table `apart`, if that is the injected bug.
     fn store_position_separately(&self, applied: Applied) -> Result<()> {
         if self.bug == Bug::PositionOutsideTransaction {
             self.database.db().execute("REPLACE INTO apart VALUES (1, ?)", [&applied.to_bytes()[..]])?;
@@ -142,11 +156,14 @@ impl StateMachine for BuggyDatabase {
 
 #[test]
 fn replicas_stay_identical_through_100_power_losses() {
-    let report = simulate(Bug::None, 0..12).unwrap();
+    let report = simulate(Bug::None, /* seeds */ 0..12).unwrap();
     println!("{report:#?}");
+    // The runs must have included enough power losses and snapshot installs to prove something.
     assert!(report.faults["power cuts"] >= 100 && report.installs > 12, "{report:?}");
 }
 
+/// Asserts that the simulator fails within 20 seeds, with a description that contains `expected_text`. When two states
+/// differ, the description lists the lines that only the later state has after "only now: ".
 fn assert_detected(bug: Bug, expected_text: &str) {
     let failure = simulate(bug, 0..20).unwrap_err();
     println!("{failure}");

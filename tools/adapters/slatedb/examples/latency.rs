@@ -47,15 +47,17 @@ async fn main() -> Result<()> {
     let store: Arc<dyn ObjectStore> = Arc::new(AmazonS3Builder::from_env().with_bucket_name(bucket).build()?);
     let cluster = tidelog_client::connect(addresses.split(','))?;
 
-    let mut samples = CASES.map(|_| Vec::new());
-    let mut medians = CASES.map(|_| Vec::new());
+    let mut latencies_by_case = CASES.map(|_| Vec::new());
+    let mut round_medians_by_case = CASES.map(|_| Vec::new());
     for round in 0..ROUNDS {
+        // Each round begins with a different case, so that no case benefits from its position.
         for case_index in (0..CASES.len()).map(|position| (position + round) % CASES.len()) {
             let name = format!("latency-{}-{round}-{case_index}", std::process::id());
             let wal = TidelogWal::new(cluster.clone(), &name, name.as_str());
-            let mut latencies = measure(CASES[case_index].0, &name, wal, &store, round_duration).await?;
-            medians[case_index].push(percentile(&mut latencies, 50));
-            samples[case_index].append(&mut latencies);
+            let (case, _) = CASES[case_index];
+            let mut latencies = measure(case, &name, wal, &store, round_duration).await?;
+            round_medians_by_case[case_index].push(percentile(&mut latencies, 50));
+            latencies_by_case[case_index].append(&mut latencies);
         }
     }
 
@@ -66,8 +68,11 @@ async fn main() -> Result<()> {
         "{:28} {:>7} {:>9} {:>9} {:>13}  p50 of each round",
         "WAL", "puts", "p50", "p99", "Tidelog / it"
     );
-    let tidelog_p50 = percentile(&mut samples[0], 50);
-    for (((_, name), latencies), medians) in CASES.iter().zip(&mut samples).zip(medians) {
+    // Tidelog is the first case.
+    let tidelog_p50 = percentile(&mut latencies_by_case[0], 50);
+    for (((_, name), latencies), medians) in
+        CASES.iter().zip(&mut latencies_by_case).zip(round_medians_by_case)
+    {
         let (p50, p99) = (percentile(latencies, 50), percentile(latencies, 99));
         println!(
             "{name:28} {:7} {p50:9.3} {p99:9.3} {:13.3}  {medians:.3?}",
@@ -110,7 +115,7 @@ async fn measure(
     db.close().await?;
     let admin = Admin::builder(path, store.clone());
     let admin = if case == Case::Tidelog { admin.with_wal_admin(Arc::new(wal)) } else { admin };
-    admin.build().delete_db(true).await?;
+    admin.build().delete_db(/* confirm */ true).await?;
     Ok(latencies.split_off(1))
 }
 

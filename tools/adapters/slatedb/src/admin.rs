@@ -1,4 +1,5 @@
-//! Deletes a database's log, and checks whether the database can be cloned.
+//! SlateDB's `WalAdmin` for a WAL in a Tidelog log: deletes a database's log, and checks whether the database can be
+//! cloned.
 //!
 //! A [`TidelogWal`] belongs to one database, and rejects the path of any other.
 
@@ -34,8 +35,8 @@ impl WalAdmin for TidelogWal {
 
     async fn delete_wal(&self, path: &Path, dry_run: bool) -> Result<Vec<String>, WalError> {
         self.check_path(path)?;
-        // A real run deletes without opening first, because only a delete finds a log whose earlier deletion is
-        // incomplete, and waits for that deletion.
+        // Only a dry run opens the log. If an earlier deletion is still incomplete, `open_log` no longer finds the log,
+        // whereas `delete_log` finds it and waits for that deletion.
         let result = if dry_run {
             self.cluster.open_log(&self.log).await.map(drop)
         } else {
@@ -55,10 +56,15 @@ impl WalAdmin for TidelogWal {
         wal_id_last_seen: u64,
     ) -> Result<bool, WalError> {
         self.check_path(path)?;
-        Ok(BatchIterator::new(self.clone(), None, replay_after_wal_id, Some(wal_id_last_seen))
-            .next()
-            .await?
-            .is_none())
+        Ok(BatchIterator::new(
+            self.clone(),
+            /* partition */ None,
+            replay_after_wal_id,
+            Some(wal_id_last_seen),
+        )
+        .next()
+        .await?
+        .is_none())
     }
 
     /// Succeeds only if all writes of the source have been flushed to its LSM tree. The clone then starts with an empty
@@ -70,13 +76,20 @@ impl WalAdmin for TidelogWal {
         _: &Path,
     ) -> Result<(u64, u64), WalError> {
         self.check_path(from)?;
-        let to = manifest.next_wal_sst_id().saturating_sub(1);
-        let mut batches = BatchIterator::new(self.clone(), None, manifest.replay_after_wal_id(), Some(to));
+        let last_wal_id = manifest.next_wal_sst_id().saturating_sub(1);
+        let mut batches = BatchIterator::new(
+            self.clone(),
+            /* partition */ None,
+            manifest.replay_after_wal_id(),
+            Some(last_wal_id),
+        );
         while let Some(batch) = batches.next().await? {
+            // A row above `last_l0_seq` has not been flushed to the LSM tree, so it exists only in the log.
             if batch.rows.iter().any(|row| row.seq > manifest.last_l0_seq()) {
                 return Err(AdapterError::NotFlushed.into_wal_error(&self.log));
             }
         }
+        // The clone's range of WAL file ids is empty: it replays after id 0, and its last id is 0.
         Ok((0, 0))
     }
 }

@@ -1,7 +1,9 @@
-//! Garbage collection: a single trim, up to the first batch that is still referenced or younger than the minimum age.
+//! Garbage collection of the WAL: a single *trim* (the removal of a prefix of the Tidelog log), up to the first write
+//! batch that is still referenced or younger than the minimum age. A batch is stored as one or more records, its
+//! *chunks*.
 //!
-//! The trim is forced (it carries no fencing token), because a collector may run outside the writer. An outdated
-//! manifest is safe, because it only retains more.
+//! The trim is forced (it carries no fencing token), because a collector may run outside the writer's process. A
+//! collector that works from an outdated manifest is safe, because that manifest only makes it retain more.
 
 use crate::TidelogWal;
 use crate::error::AdapterError;
@@ -25,7 +27,8 @@ impl WalGc for TidelogWal {
         let ranges = referenced.iter().map(offset_range).map(|(from, to)| (from.unwrap_or(0), to));
         let first_referenced =
             ranges.filter(|(from, to)| to.is_none_or(|to| *from < to)).map(|(from, _)| from).min();
-        // SlateDB always passes the range of its newest manifest. If there is no range, nothing is removed.
+        // SlateDB always passes the range of its newest manifest. Nothing is removed if there is no non-empty range, if
+        // offset 0 is still referenced, or in a dry run.
         let Some(first_referenced @ 1..) = first_referenced.filter(|_| !dry_run) else { return Ok(()) };
         match self.trim(first_referenced, min_age).await {
             // `Truncated` means that the log already starts after that offset.
@@ -39,10 +42,13 @@ impl TidelogWal {
     /// Removes the batches that end before the record at `retain_from`, and are at least `min_age` old.
     async fn trim(&self, mut retain_from: u64, min_age: Duration) -> Result<(), AdapterError> {
         let Some(partition) = self.find_partition(retain_from).await? else { return Ok(()) };
+        // Also retain everything from the first record that is younger than `min_age`.
         if !min_age.is_zero() {
             let first_recent = self.first_record(&partition, Start::Time(time_before(min_age))).await?;
             retain_from = first_recent.map_or(retain_from, |record| retain_from.min(record.offset.0));
         }
+        // Move back to the first chunk of the batch, so that the trim does not split a batch. Chunks are numbered from
+        // 0.
         if let Some(record) = self.first_record(&partition, Offset(retain_from).into()).await? {
             let chunk = Chunk::decode(&record.payload);
             let chunk =
@@ -57,6 +63,7 @@ impl TidelogWal {
         Ok(())
     }
 
+    /// Returns the first record at or after `from`, or `None` if there is none.
     async fn first_record(&self, partition: &Partition, from: Start) -> Result<Option<Record>, Error> {
         let mut retry = self.retry();
         loop {
@@ -68,7 +75,8 @@ impl TidelogWal {
     }
 }
 
-/// Returns the wall-clock time `age` ago. A wrong clock cannot cause a referenced batch to be removed.
+/// Returns the wall-clock time `age` ago, for comparison with the timestamps of records. A wrong clock cannot cause a
+/// referenced batch to be removed, because the age limit only ever retains more.
 #[expect(clippy::disallowed_methods, reason = "SlateDB does not run in Tidelog's simulator")]
 fn time_before(age: Duration) -> ReplicatedMs {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

@@ -1,13 +1,13 @@
-//! The encoding of a write batch in the log. Integers are little-endian. The format has no checksum, because Tidelog
-//! checksums the records.
+//! The encoding of a SlateDB write batch in a Tidelog log. Integers are little-endian. The format has no checksum,
+//! because Tidelog checksums the records.
 //!
 //! The rows of a batch are encoded back to back, and the result is split into *chunks*. Each chunk is one record:
 //!
 //! | Bytes | Field |
 //! |---|---|
 //! | 1 | version: 1 |
-//! | 1 | 1 in the last piece of the batch, otherwise 0 |
-//! | 4 | number of the piece within its batch, from 0 |
+//! | 1 | 1 in the last chunk of the batch, otherwise 0 |
+//! | 4 | number of the chunk within its batch, from 0 |
 //! | up to [`CHUNK_BYTES_MAX`] | the next bytes of the rows |
 //!
 //! A batch exists if and only if its last chunk is in the log. A chunk with number 0 discards any incomplete batch
@@ -29,8 +29,10 @@ const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 6;
 /// Far below Tidelog's record size limit, so that a large batch does not delay other logs.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
+/// The flags byte, and five 8-byte fields: the sequence number, two times and two lengths.
 const ROW_HEADER_BYTES_MAX: usize = 41;
 
+// The kinds and flags in the first byte of a row.
 const VALUE: u8 = 0;
 const MERGE: u8 = 1;
 const TOMBSTONE: u8 = 2;
@@ -44,15 +46,16 @@ pub(crate) fn encoded_bytes_max(rows: &[RowEntry]) -> usize {
 
 /// An iterator that lazily encodes a write batch into records, one per chunk.
 pub(crate) struct ChunkEncoder<'a> {
+    /// The rows that have not been begun yet.
     rows: &'a [RowEntry],
     /// The remaining parts (header, key, value) of the row that is being encoded. No part is empty.
     parts: VecDeque<Bytes>,
-    next_number: u32,
+    next_chunk_number: u32,
 }
 
 impl ChunkEncoder<'_> {
     pub(crate) fn new(rows: &[RowEntry]) -> ChunkEncoder<'_> {
-        ChunkEncoder { rows, parts: VecDeque::new(), next_number: 0 }
+        ChunkEncoder { rows, parts: VecDeque::new(), next_chunk_number: 0 }
     }
 
     fn is_done(&self) -> bool {
@@ -85,9 +88,10 @@ impl Iterator for ChunkEncoder<'_> {
         if self.is_done() {
             return None;
         }
+        // The second byte marks the last chunk. It is set below, once that is known.
         let mut record = vec![VERSION, 0];
-        record.put_u32_le(self.next_number);
-        self.next_number += 1;
+        record.put_u32_le(self.next_chunk_number);
+        self.next_chunk_number += 1;
         while let free_bytes @ 1.. = HEADER_BYTES + CHUNK_BYTES_MAX - record.len() {
             if let Some(part) = self.parts.front_mut() {
                 record.extend_from_slice(&part.split_to(free_bytes.min(part.len())));
@@ -105,12 +109,14 @@ impl Iterator for ChunkEncoder<'_> {
 
 /// One decoded record: a chunk of a write batch.
 pub(crate) struct Chunk<'a> {
+    /// The position of the chunk within its batch, from 0.
     pub(crate) number: u32,
     is_last: bool,
     bytes: &'a [u8],
 }
 
 impl Chunk<'_> {
+    /// Decodes a record. An error text continues the sentence "the record at offset N …".
     pub(crate) fn decode(record: &[u8]) -> Result<Chunk<'_>, &'static str> {
         match *record {
             [VERSION, last @ (0 | 1), a, b, c, d, ref bytes @ ..] => {
@@ -155,12 +161,12 @@ fn decode_row(bytes: &mut Bytes) -> Option<RowEntry> {
     let (flags, seq) = (bytes.try_get_u8().ok()?, bytes.try_get_u64_le().ok()?);
     let mut read_timestamp = |flag| (flags & flag != 0).then(|| bytes.try_get_i64_le()).transpose().ok();
     let (create_ts, expire_ts) = (read_timestamp(HAS_CREATION)?, read_timestamp(HAS_EXPIRY)?);
-    let lengths = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
+    let (key_len, value_len) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
     let mut take = |length| {
         let length = usize::try_from(length).ok().filter(|length| *length <= bytes.len())?;
         Some(bytes.split_to(length))
     };
-    let (key, value) = (take(lengths.0)?, take(lengths.1)?);
+    let (key, value) = (take(key_len)?, take(value_len)?);
     let value = match flags & !(HAS_CREATION | HAS_EXPIRY) {
         VALUE => ValueDeletable::Value(value),
         MERGE => ValueDeletable::Merge(value),
@@ -188,12 +194,15 @@ mod tests {
     fn batch_encoding_is_stable() {
         let records: Vec<_> =
             ChunkEncoder::new(&[row(ValueDeletable::Merge("vw".into()), Some(3), Some(4))]).collect();
+        // The sequence number, the creation and expiry times, and the lengths of the key and the value.
         let numbers = [7u64, 3, 4, 1, 2].map(u64::to_le_bytes).concat();
+        // Version 1, last chunk, chunk number 0 in four bytes, and the flags 13 = `MERGE | HAS_CREATION | HAS_EXPIRY`.
         assert_eq!(records, [[&[1, 1, 0, 0, 0, 0, 13][..], &numbers, b"kvw"].concat()]);
     }
 
     #[test]
     fn rows_round_trip_at_any_chunk_boundary() {
+        // The first value nearly fills a chunk, so the chunk boundary moves byte by byte through the rows after it.
         for length in CHUNK_BYTES_MAX - 140..CHUNK_BYTES_MAX {
             let rows = vec![
                 row(ValueDeletable::Value(vec![9; length].into()), None, None),
@@ -204,23 +213,31 @@ mod tests {
             let records: Vec<_> = ChunkEncoder::new(&rows).collect();
             let bytes: usize = records.iter().map(|record| record.len() - HEADER_BYTES).sum();
             assert!(bytes <= encoded_bytes_max(&rows) && records.len() == bytes.div_ceil(CHUNK_BYTES_MAX));
-            assert!(decode(&records) == Ok(vec![rows]), "{length}");
+            assert!(
+                decode(&records) == Ok(vec![rows]),
+                "the round trip failed with a first value of {length} bytes"
+            );
         }
     }
 
     #[test]
     fn decode_handles_missing_truncated_and_corrupt_chunks() {
-        let large = [row(ValueDeletable::Value(vec![9; 2 * CHUNK_BYTES_MAX].into()), None, None)];
-        let records: Vec<_> = ChunkEncoder::new(&large).collect();
+        let three_chunk_rows = [row(ValueDeletable::Value(vec![9; 2 * CHUNK_BYTES_MAX].into()), None, None)];
+        let records: Vec<_> = ChunkEncoder::new(&three_chunk_rows).collect();
+        // The middle chunk is missing.
         assert!(decode(&[&records[0], &records[2]]).is_err());
 
         let rows = vec![row(ValueDeletable::Value("v".into()), Some(1), None)];
         let record = ChunkEncoder::new(&rows).next().unwrap();
         for position in 0..record.len() {
-            assert!(position == HEADER_BYTES || decode(&[&record[..position]]).is_err(), "{position}");
+            // Every truncation is detected, except that a header alone is a valid empty batch.
+            assert!(
+                position == HEADER_BYTES || decode(&[&record[..position]]).is_err(),
+                "truncated at {position}"
+            );
             let mut corrupted = record.to_vec();
             corrupted[position] ^= 0xff;
-            assert_ne!(decode(&[corrupted]), Ok(vec![rows.clone()]), "{position}");
+            assert_ne!(decode(&[corrupted]), Ok(vec![rows.clone()]), "corrupted at {position}");
         }
     }
 }

@@ -1,5 +1,8 @@
 //! [`BatchIterator`]: reads the write batches in a range of WAL file ids, for WAL replay and for SlateDB readers.
 //!
+//! Each write batch counts as one SlateDB WAL file. It is stored in the Tidelog log as one or more records (*chunks*),
+//! and its id is the offset after its last chunk.
+//!
 //! A bounded range is served by a linearizable read. An unbounded range tails the log.
 
 use crate::TidelogWal;
@@ -19,6 +22,8 @@ const LOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Converts a range of WAL file ids into the half-open range of offsets in which the last records of those batches lie.
 /// `None` means unbounded.
 pub(crate) fn offset_range(range: &WalFileRange) -> (Option<u64>, Option<u64>) {
+    // The fields of a `WalFileRange` are its start and end bounds. The last record of batch `id` has the offset `id -
+    // 1`.
     let from = match range.0 {
         Bound::Included(id) => Some(id.saturating_sub(1)),
         Bound::Excluded(id) => Some(id),
@@ -43,11 +48,14 @@ impl WalReader for TidelogWal {
 
     /// Returns the end offset of the log. A batch that is still incomplete at that point will get a higher id.
     async fn last_wal_file_id(&self, replay_after_wal_id: u64) -> Result<u64, WalError> {
-        let end = async {
+        let end_offset = async {
             let Some(partition) = self.find_partition(replay_after_wal_id).await? else { return Ok(0) };
             Ok(self.retry().run(|| partition.describe()).await?.bounds.end.0)
         };
-        Ok(end.await.map_err(|error: AdapterError| error.into_wal_error(&self.log))?.max(replay_after_wal_id))
+        Ok(end_offset
+            .await
+            .map_err(|error: AdapterError| error.into_wal_error(&self.log))?
+            .max(replay_after_wal_id))
     }
 }
 
@@ -55,11 +63,14 @@ impl WalReader for TidelogWal {
 /// retries the same record, so no batch is ever skipped.
 pub(crate) struct BatchIterator {
     wal: TidelogWal,
+    /// `None` until the log has been looked up.
     partition: Option<Partition>,
+    /// The open read. `None` before the first record and after an error, so that it is opened again at `next`.
     source: Option<Source>,
-    /// The position of the next record.
+    /// The position of the next record. Besides the offset it has the cluster's recovery epoch (which counts forced
+    /// recoveries), so a read fails with `Diverged` if a recovery has replaced records that were already returned.
     next: OffsetAndEpoch,
-    /// The offset after the last record, or `None` for a tail.
+    /// The exclusive end offset of the range, or `None` for a tail.
     to: Option<u64>,
     /// `None` until the first record has been read.
     assembler: Option<BatchAssembler>,
@@ -109,7 +120,7 @@ impl BatchIterator {
             let source = match &mut self.source {
                 Some(source) => source,
                 None => {
-                    let source = self.open().await?;
+                    let source = self.open_source().await?;
                     self.source.insert(source)
                 }
             };
@@ -126,15 +137,17 @@ impl BatchIterator {
                 },
                 Source::Tail(tail) => match tail.next().await {
                     Some(Ok(TailEvent::Record(record))) => return Ok(record),
-                    // The tail has reached a leader, so reset the retry timeout.
+                    // Any other event shows that the tail has reached a leader, so reset the retry timeout.
                     Some(Ok(_)) => {
                         retry = self.wal.retry();
                         continue;
                     }
                     Some(Err(TailError::Failed(error))) => error,
+                    // The log was trimmed past the tail's position.
                     Some(Err(TailError::Lagged { first })) => RequestError::Truncated { first }.into(),
                     Some(Err(TailError::Diverged { next })) => RequestError::Diverged { from: next }.into(),
                     Some(Err(other)) => Error::Unavailable { reason: other.to_string() },
+                    // A tail ends only if the log is sealed, that is, closed for appends.
                     None => RequestError::Sealed { end: self.next.offset }.into(),
                 },
             };
@@ -143,7 +156,9 @@ impl BatchIterator {
         }
     }
 
-    async fn open(&mut self) -> Result<Source, AdapterError> {
+    /// Starts a read at `self.next`. If no writer has created the log yet, and no records are expected in it, waits for
+    /// the log.
+    async fn open_source(&mut self) -> Result<Source, AdapterError> {
         loop {
             match (&self.partition, self.to) {
                 (Some(partition), Some(to)) => {
@@ -168,6 +183,7 @@ impl WalIterator for BatchIterator {
             self.source = None;
             match error {
                 AdapterError::Tidelog(Error::Rejected(RequestError::Truncated { .. })) => {
+                    // SlateDB expects the first WAL file id that is missing.
                     WalError::WalTruncated(self.next.offset.0.saturating_add(1))
                 }
                 error => error.into_wal_error(&self.wal.log),

@@ -1,7 +1,7 @@
 //! [`Retry`]: retries a request that is safe to repeat, with a delay between attempts.
 //!
-//! An embedded node does not retry requests itself, so without this a read on such a node would fail during every
-//! election.
+//! The handles of an embedded node (a Tidelog node in this process) do not retry requests themselves, so without this a
+//! read on such a node would fail during every election.
 
 use std::time::Duration;
 use tidelog_api::{Error, Pending};
@@ -22,8 +22,8 @@ impl Retry {
 
     /// Waits until the next attempt is due. Returns `error` if it is not retryable or the timeout has expired.
     pub(crate) async fn back_off(&mut self, error: Error) -> Result<(), Error> {
-        let since = *self.failing_since.get_or_insert_with(Instant::now);
-        if !error.is_retryable() || since.elapsed() >= self.timeout {
+        let failing_since = *self.failing_since.get_or_insert_with(Instant::now);
+        if !error.is_retryable() || failing_since.elapsed() >= self.timeout {
             return Err(error);
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -51,6 +51,7 @@ mod tests {
         let transient = || Error::Rejected(RequestError::NotLeader { hint: None, address: None });
         assert_eq!(Retry::new(Duration::MAX).back_off(transient()).await, Ok(()));
         assert!(Retry::new(Duration::MAX).back_off(RequestError::LogDeleted.into()).await.is_err());
+        // The timeout equals one delay, so the first failure is retried and the second is returned.
         let mut retry = Retry::new(RETRY_DELAY);
         assert_eq!(
             retry.back_off(transient()).await.and(retry.back_off(transient()).await),

@@ -1,4 +1,7 @@
-//! [`TidelogWal`]: the WAL of one database, and the fencing of its earlier writers.
+//! [`TidelogWal`]: the WAL of one SlateDB database in a Tidelog log, and the fencing of the database's earlier writers.
+//!
+//! A log has at most one exclusive writer. *Acquiring* the writer with a higher fencing token makes the log reject all
+//! appends of earlier writers. The token is the writer epoch from SlateDB's manifest.
 
 use crate::error::AdapterError;
 use crate::reader::BatchIterator;
@@ -87,10 +90,13 @@ impl TidelogWal {
     async fn acquire_writer(&self, manifest: &VersionedManifest) -> Result<Writer, WalError> {
         let to_wal_error = |error: AdapterError| error.into_wal_error(&self.log);
         let (replay_from, epoch) = (manifest.replay_after_wal_id(), manifest.writer_epoch());
+        // A WAL file id is an end offset, so the log must reach the highest id that the manifest mentions.
         let required_end = manifest.next_wal_sst_id().saturating_sub(1).max(replay_from);
         let partition = match self.find_partition(required_end).await.map_err(to_wal_error)? {
             Some(partition) => partition,
             None => {
+                // Records stay until the garbage collector trims (removes) them, and every append needs a fencing
+                // token.
                 let create =
                     || self.cluster.create_log(&self.log, LogOptions::until_trimmed().require_fence(true));
                 self.retry().run(create).await.map_err(|error| to_wal_error(error.into()))?.partition(0)
@@ -113,6 +119,7 @@ impl TidelogWal {
         let options =
             WriterOptions::exclusive_with_token(epoch).timeout(self.timeout).buffer_bytes(self.buffer_bytes);
         partition.writer_with(options).await.map_err(|error| match error {
+            // This means another database, unless `fence_and_init` finds that a later writer of this one is the cause.
             Error::Rejected(RequestError::TokenTooOld { newest }) => {
                 to_wal_error(AdapterError::ForeignLog { newest_epoch: newest, epoch })
             }
@@ -125,12 +132,14 @@ impl TidelogWal {
 impl WriterInit for TidelogWal {
     async fn fence_and_init(&self, manifest: &mut WriterManifest) -> Result<WriterInitResult, WalError> {
         let acquire_result = self.acquire_writer(&manifest.manifest()).await;
-        // Refresh before checking the result: a higher fencing token or a trim may be due to a later writer of this
-        // database, in which case the refresh fails with `Fenced`.
+        // Refresh the manifest before checking the result. A higher fencing token or a trimmed log may be due to a
+        // later writer of this database. In that case the refresh fails with `Fenced`, which is the error to report.
         manifest.refresh().await?;
         let writer = acquire_result?;
-        let (from, to) = (manifest.replay_after_wal_id(), writer.end().0);
-        let replay = BatchIterator::new(self.clone(), Some(writer.partition().clone()), from, Some(to));
+        // Replay up to the end of the log at the acquisition, which includes everything that earlier writers committed.
+        let (replay_from, replay_to) = (manifest.replay_after_wal_id(), writer.end().0);
+        let replay =
+            BatchIterator::new(self.clone(), Some(writer.partition().clone()), replay_from, Some(replay_to));
         let writer = BatchWriter::start(self, writer);
         Ok(WriterInitResult { replay_iterator: Box::new(replay), wal_writer: Box::new(writer) })
     }

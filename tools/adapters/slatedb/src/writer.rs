@@ -1,11 +1,12 @@
 //! [`BatchWriter`]: sends SlateDB's write batches through one Tidelog [`Writer`].
 //!
-//! Each batch is sent immediately, so there is nothing to flush. Earlier writers are fenced, so this is the only
-//! writer, and offsets have no gaps. The id of a batch is therefore known before the batch is durable.
+//! A batch is stored as one or more records (*chunks*), and its WAL file id is the offset after its last chunk. Each
+//! batch is sent immediately, so there is nothing to flush. Earlier writers are fenced, so this is the only writer, and
+//! offsets have no gaps. The id of a batch is therefore known before the batch is durable.
 //!
-//! One task, the [`Reporter`], awaits the batches in order and calls the listeners. The `Writer` resolves unknown
-//! outcomes. If it gives up, the WAL closes, and the next writer's replay determines which in-flight batches were
-//! committed.
+//! One task, the [`Reporter`], awaits the batches in order and calls SlateDB's listeners. If the outcome of an append
+//! is unknown, for example after a failover, the `Writer` finds out whether it was committed. If the `Writer` gives up,
+//! the WAL closes, and the next writer's replay determines which in-flight batches were committed.
 
 use crate::TidelogWal;
 use crate::error::AdapterError;
@@ -19,26 +20,31 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tidelog_api::{Appended, Pending, Writer};
 use tokio::sync::{mpsc, watch};
 
-/// The bytes charged for a batch in addition to its rows: roughly the size of its slots in the queues.
+/// The bytes that a batch counts against `buffer_bytes` in addition to its rows: roughly the size of its slots in the
+/// queues.
 const BATCH_OVERHEAD_BYTES: usize = 256;
 
 pub(crate) struct BatchWriter {
     writer: Writer,
+    /// The name of the log, for error messages.
     log: Arc<str>,
+    /// Appends wait while this many bytes are not durable yet.
     buffer_bytes: usize,
     /// The offset of the next record.
     next_offset: u64,
     /// The id of the last batch that was sent completely.
-    last_id: u64,
+    last_batch_id: u64,
     observer: Observer,
     /// The queue to the reporter. `buffer_bytes` bounds its length.
     commands: mpsc::UnboundedSender<ReporterCommand>,
     /// The last status that has been delivered to all listeners.
-    reported: watch::Receiver<WalStatus>,
+    reported_status: watch::Receiver<WalStatus>,
 }
 
 enum ReporterCommand {
+    /// Wait until this batch is durable, and report it.
     Await(SentBatch),
+    /// Close the WAL with this reason.
     Close(WalError),
 }
 
@@ -47,9 +53,13 @@ struct SentBatch {
     /// The outcome of the last chunk. It covers the entire batch, because no send succeeds after an earlier send has
     /// failed.
     outcome: Pending<Appended>,
+    /// The WAL file id: the offset at which the batch is expected to end.
     id: u64,
+    /// SlateDB's sequence number of the last row.
     seq: u64,
+    /// The number of rows.
     rows: usize,
+    /// The bytes that the batch counts against `buffer_bytes`.
     bytes: usize,
 }
 
@@ -64,7 +74,7 @@ impl BatchWriter {
             last_flushed_seq: None,
             buffered_wal_entries_count: 0,
         };
-        let ((commands, queue), (status_sender, reported)) =
+        let ((commands, queue), (status_sender, reported_status)) =
             (mpsc::unbounded_channel(), watch::channel(status.clone()));
         let observer = Observer(Arc::new(Mutex::new(WriterStatus { status, listeners: Vec::new() })));
         tokio::spawn(
@@ -75,10 +85,10 @@ impl BatchWriter {
             log,
             buffer_bytes,
             next_offset,
-            last_id: next_offset,
+            last_batch_id: next_offset,
             observer,
             commands,
-            reported,
+            reported_status,
         }
     }
 
@@ -86,8 +96,8 @@ impl BatchWriter {
     /// which may be an earlier failure instead of `reason`.
     async fn close_with(&mut self, reason: WalError) -> WalError {
         drop(self.commands.send(ReporterCommand::Close(reason)));
-        let closed = self.reported.wait_for(|status| status.closed_reason.is_some()).await;
-        closed.map_or_else(
+        let closed_status = self.reported_status.wait_for(|status| status.closed_reason.is_some()).await;
+        closed_status.map_or_else(
             |_| AdapterError::ReporterStopped.into_wal_error(&self.log),
             |status| status.clone().into(),
         )
@@ -95,7 +105,7 @@ impl BatchWriter {
 
     async fn wait_for_capacity(&mut self) -> Result<(), WalError> {
         while self.observer.status()?.estimated_bytes >= self.buffer_bytes.max(1) {
-            if self.reported.changed().await.is_err() {
+            if self.reported_status.changed().await.is_err() {
                 return Err(self.close_with(WalError::Closed).await);
             }
         }
@@ -116,16 +126,17 @@ impl WalWriter for BatchWriter {
                 }
             }
         }
-        let (Some(outcome), Some(row)) = (last_outcome, rows.last()) else { return Ok(()) };
+        let (Some(outcome), Some(last_row)) = (last_outcome, rows.last()) else { return Ok(()) };
         let bytes = BATCH_OVERHEAD_BYTES + format::encoded_bytes_max(rows);
-        let sent = SentBatch { outcome, id: self.next_offset, seq: row.seq, rows: rows.len(), bytes };
-        self.last_id = sent.id;
+        let sent_batch =
+            SentBatch { outcome, id: self.next_offset, seq: last_row.seq, rows: rows.len(), bytes };
+        self.last_batch_id = sent_batch.id;
         {
             let status = &mut self.observer.lock().status;
-            status.estimated_bytes += sent.bytes;
-            status.buffered_wal_entries_count += sent.rows;
+            status.estimated_bytes += sent_batch.bytes;
+            status.buffered_wal_entries_count += sent_batch.rows;
         }
-        if self.commands.send(ReporterCommand::Await(sent)).is_err() {
+        if self.commands.send(ReporterCommand::Await(sent_batch)).is_err() {
             return Err(self.close_with(WalError::Closed).await);
         }
         Ok(())
@@ -133,12 +144,16 @@ impl WalWriter for BatchWriter {
 
     async fn flush(&mut self) -> Result<WalFlushResult, WalError> {
         self.status()?;
-        let (wal_id, mut reported, log) = (self.last_id, self.reported.clone(), Arc::clone(&self.log));
+        let (wal_id, mut reported_status, log) =
+            (self.last_batch_id, self.reported_status.clone(), Arc::clone(&self.log));
         let completion = Box::pin(async move {
             let is_durable = |status: &WalStatus| status.last_flushed_wal_id >= wal_id;
-            match reported.wait_for(|status| is_durable(status) || status.closed_reason.is_some()).await {
+            match reported_status
+                .wait_for(|status| is_durable(status) || status.closed_reason.is_some())
+                .await
+            {
                 Ok(status) if is_durable(&status) => Ok(()),
-                Ok(closed) => Err(closed.clone().into()),
+                Ok(closed_status) => Err(closed_status.clone().into()),
                 Err(_) => Err(AdapterError::ReporterStopped.into_wal_error(&log)),
             }
         });
@@ -182,7 +197,8 @@ impl WalObserver for Observer {
         if status.closed_reason.is_some() { Err(status) } else { Ok(status) }
     }
 
-    /// Never fails, because SlateDB would panic. If the WAL is already closed, the listener is notified immediately.
+    /// Never fails, because SlateDB would panic on an error. If the WAL is already closed, the listener is notified
+    /// immediately.
     fn subscribe(&self, listener: WalStatusListener) -> Result<(), WalError> {
         let mut guard = self.lock();
         if guard.status.closed_reason.is_none() {
@@ -207,7 +223,7 @@ impl Reporter {
     async fn run(self, mut queue: mpsc::UnboundedReceiver<ReporterCommand>) {
         let reason = loop {
             let SentBatch { outcome, id, seq, rows, bytes } = match queue.recv().await {
-                Some(ReporterCommand::Await(sent)) => sent,
+                Some(ReporterCommand::Await(sent_batch)) => sent_batch,
                 Some(ReporterCommand::Close(reason)) => break reason,
                 None => break WalError::Closed,
             };

@@ -1,5 +1,5 @@
-//! A faulty object store, whose requests take simulated time, can lose their responses, and can take effect long after
-//! the caller has given up.
+//! A faulty object store for the backup tests. Its requests take simulated time, can lose their responses, and can take
+//! effect long after the caller has given up.
 
 use crate::harness::Destination;
 use futures_util::stream::BoxStream;
@@ -17,7 +17,7 @@ use tidelog_client::Cluster;
 use tidelog_testing::TestCluster;
 use tidelog_types::Monotonic;
 
-/// A put, or a deletion if the second element is `None`.
+/// A change to the object at a path: a put, or a deletion if the second element is `None`.
 type Mutation = (Path, Option<(PutPayload, PutOptions)>);
 
 #[derive(Clone, Debug)]
@@ -31,7 +31,8 @@ pub(crate) struct FaultyBucket {
 #[derive(Debug)]
 pub(crate) struct State {
     rng: Xoshiro256PlusPlus,
-    /// The mutations that have been sent but have not taken effect yet. The keys are random, and so is the order.
+    /// The mutations that have been sent but have not taken effect yet. They are keyed by random ids, so they complete
+    /// in random order.
     in_flight: BTreeMap<u64, Mutation>,
     outage_ends_at: Monotonic,
     /// Whether every deletion is acknowledged at once but takes effect only later.
@@ -43,7 +44,8 @@ fn no_response() -> Error {
 }
 
 impl FaultyBucket {
-    /// Returns a faulty bucket that shares its files with `reliable`, and a destination that goes through that bucket.
+    /// Returns a faulty bucket that shares its files with `reliable`, and a backup destination that goes through that
+    /// bucket. The test can thus inspect the files through `reliable` without faults.
     pub(crate) fn wrap(
         reliable: &Destination,
         cluster: &TestCluster,
@@ -57,12 +59,12 @@ impl FaultyBucket {
             cluster: cluster.client().cluster(),
             state: Arc::new(state.into()),
         };
-        let (mut faulty, cluster) = (Destination::new(), bucket.cluster.clone());
-        faulty.store = Store::new(Arc::new(bucket.clone()), "bucket", move |time| {
+        let (mut faulty_destination, cluster) = (Destination::new(), bucket.cluster.clone());
+        faulty_destination.store = Store::new(Arc::new(bucket.clone()), "bucket", move |delay| {
             let cluster = cluster.clone();
-            async move { cluster.backend().clock().sleep(time).await }
+            async move { cluster.backend().clock().sleep(delay).await }
         });
-        (bucket, faulty)
+        (bucket, faulty_destination)
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
@@ -73,12 +75,13 @@ impl FaultyBucket {
         self.state().rng.next_u64() % limit
     }
 
-    pub(crate) fn fail_for(&self, time: Duration) {
-        self.state().outage_ends_at = self.cluster.backend().clock().now().after(time);
+    /// Starts an outage, during which every request fails.
+    pub(crate) fn fail_for(&self, duration: Duration) {
+        self.state().outage_ends_at = self.cluster.backend().clock().now().after(duration);
     }
 
     /// Applies one of the in-flight mutations. Returns false if there are none.
-    pub(crate) fn complete_one(&self) -> bool {
+    pub(crate) fn apply_one_in_flight(&self) -> bool {
         self.state().in_flight.pop_first().map(|(_, mutation)| self.apply(mutation)).is_some()
     }
 
@@ -91,7 +94,8 @@ impl FaultyBucket {
         }
     }
 
-    /// Simulates the network for one request or response: waits for a random delay, and sometimes fails.
+    /// Simulates the network for one request or response: waits for up to 20 ms, and then fails one time in eight, or
+    /// always during an outage.
     async fn network_hop(&self) -> Result<()> {
         let clock = self.cluster.backend().clock();
         clock.sleep(Duration::from_millis(1 + self.random_below(20))).await;
@@ -102,14 +106,18 @@ impl FaultyBucket {
         }
     }
 
+    /// Sends a mutation. If the request fails on its way, the mutation stays in flight, and the test may apply it
+    /// later.
     async fn mutate(&self, mutation: Mutation) -> Result<Option<PutResult>> {
-        let (id, is_late) =
+        // A mutation without a payload is a deletion.
+        let (id, is_delayed_deletion) =
             (self.random_below(u64::MAX), mutation.1.is_none() && self.state().delays_deletions);
         self.state().in_flight.insert(id, mutation);
-        if is_late {
+        if is_delayed_deletion {
             return Ok(None);
         }
         self.network_hop().await?;
+        // If the test has applied the mutation in the meantime, the response is lost.
         let mutation = self.state().in_flight.remove(&id).ok_or_else(no_response)?;
         let result = self.apply(mutation);
         self.network_hop().await.and(result)
@@ -134,8 +142,8 @@ impl ObjectStore for FaultyBucket {
     }
 
     fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
-        let (bucket, delete) = (self.clone(), async |it: FaultyBucket, path: Path| {
-            it.mutate((path.clone(), None)).await.map(|_| path)
+        let (bucket, delete) = (self.clone(), async |bucket: FaultyBucket, path: Path| {
+            bucket.mutate((path.clone(), None)).await.map(|_| path)
         });
         paths.and_then(move |path| delete(bucket.clone(), path)).boxed()
     }

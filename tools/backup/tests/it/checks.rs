@@ -1,4 +1,8 @@
-//! Tests of a restore's preflight checks, of aborting a restore, and of restoring permissions.
+//! Tests of the checks that a restore runs before it changes anything, of aborting a restore, and of restoring
+//! permissions. A *manifest* is the JSON file that describes one backup (see `docs/formats/backup.md`).
+//!
+//! `start_cluster` takes the number of nodes and the cluster's age in seconds. `append_batches` takes the number of
+//! batches, of three records each, and the record size in bytes.
 
 use crate::harness::*;
 use serde_json::{Value, json};
@@ -7,7 +11,8 @@ use tidelog_client::{LogOptions, Offset};
 use tidelog_metadata::{AccountChange, Command, Grant, PermissionKind, Quota};
 use tidelog_types::{PrincipalId, checksum};
 
-/// Replaces a field of the first manifest, and updates the manifest's checksum to match.
+/// Replaces a field of the first manifest, and updates the manifest's checksum to match. `field` is a JSON pointer. The
+/// file's first line holds the checksum, and its second line holds the manifest.
 fn patch_manifest(destination: &Destination, field: &str, value: Value) {
     let (path, bytes) = destination.file(".json");
     let mut manifest: Value =
@@ -22,20 +27,26 @@ fn patch_manifest(destination: &Destination, field: &str, value: Value) {
 
 #[test]
 fn invalid_manifest_is_rejected_without_changes() {
-    let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let log = open_log(&mut old, "default");
-    append(&mut old, &log, 2, 10);
-    destination.back_up(&mut old);
-    let (mut new, (path, original), huge) =
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let log = open_log(&mut source, "default");
+    append_batches(&mut source, &log, 2, 10);
+    destination.back_up(&mut source);
+    let (mut target, (path, original_manifest), out_of_range) =
         (start_cluster(1, 5, no_state_machines), destination.file(".json"), 1u64 << 62);
-    let before = new.run(new.client().cluster().list_logs());
+    let logs_before = target.run(target.client().cluster().list_logs());
+    // Each value is impossible, or contradicts the saved records 0..6. `era` is the recovery epoch, a counter of the
+    // recoveries that may have lost records. `last` is the hash of the last entry. `pieces` lists the files of a
+    // snapshot, and here names a file of records instead.
     for (field, value) in [
-        ("/era", json!(huge)),
+        ("/era", json!(out_of_range)),
         ("/logs/0/name", json!("a/b")),
         ("/logs/0/replicas", json!(0)),
         ("/logs/0/settings/record_bytes_max", json!(0)),
         ("/logs/0/partitions", json!([])),
-        ("/logs/0/partitions/0/bounds", json!({"start": huge, "end": huge, "era": 0, "sealed": false})),
+        (
+            "/logs/0/partitions/0/bounds",
+            json!({"start": out_of_range, "end": out_of_range, "era": 0, "sealed": false}),
+        ),
         ("/logs/0/partitions/0/bounds/start", json!(7)),
         ("/logs/0/partitions/0/bounds/end", json!(5)),
         ("/logs/0/partitions/0/bounds/era", json!(40_000)),
@@ -43,23 +54,26 @@ fn invalid_manifest_is_rejected_without_changes() {
         ("/logs/0/partitions/0/state", json!({"end": 3, "pieces": [destination.file("records").0]})),
     ] {
         patch_manifest(&destination, field, value);
-        assert!(destination.restore(&mut new, RestoreOptions::default()).is_err(), "{field}");
-        assert_eq!(new.run(new.client().cluster().list_logs()), before, "{field}");
-        destination.set_file(&path, Some(original.clone()));
+        assert!(destination.restore(&mut target, RestoreOptions::default()).is_err(), "{field}");
+        assert_eq!(target.run(target.client().cluster().list_logs()), logs_before, "{field}");
+        destination.set_file(&path, Some(original_manifest.clone()));
     }
-    let plan = destination.restore(&mut new, RestoreOptions { dry_run: true, ..Default::default() }).unwrap();
+    // With the original manifest, a dry run passes, estimates the disk space for the six records, and changes nothing.
+    let plan =
+        destination.restore(&mut target, RestoreOptions { dry_run: true, ..Default::default() }).unwrap();
     assert_eq!((plan.logs[0].records, plan.nodes[0].needed_bytes), (6, 256));
-    assert_eq!(new.run(new.client().cluster().list_logs()), before);
+    assert_eq!(target.run(target.client().cluster().list_logs()), logs_before);
 }
 
-/// The simulated disk has 1 TiB. The size of a snapshot's chunks is taken from their file names.
+/// The simulated disk has 1 TiB. The manifest is patched to list a snapshot of 6,000 files of 100 MB each, which the
+/// restore counts twice. The files need not exist, because the restore takes their sizes from their names.
 #[test]
 fn restore_that_would_fill_disk_is_rejected() {
-    let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let log = open_log(&mut old, "default");
-    append(&mut old, &log, 1, 10);
-    destination.back_up(&mut old);
-    old.run_for(3 * SECOND);
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let log = open_log(&mut source, "default");
+    append_batches(&mut source, &log, 1, 10);
+    destination.back_up(&mut source);
+    source.run_for(3 * SECOND);
     let chunk_path = format!(
         "{}/state-3-0-1-0-100000000-1-0.lz4",
         destination.file("records").0.rsplit_once('/').unwrap().0
@@ -69,69 +83,81 @@ fn restore_that_would_fill_disk_is_rejected() {
         "/logs/0/partitions/0/state",
         json!({"end": 3, "pieces": vec![chunk_path; 6000]}),
     );
-    assert_fails_with(destination.restore(&mut old, single_log("default", "copy")), "--ignore-space");
+    assert_fails_with(destination.restore(&mut source, single_log("default", "copy")), "--ignore-space");
 }
 
 #[test]
 fn future_timestamps_are_rejected_up_front_or_clamped() {
-    let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let log = open_log(&mut old, "default");
-    append(&mut old, &log, 1, 10);
-    old.run_for(100 * SECOND);
-    append(&mut old, &log, 1, 10);
-    destination.back_up(&mut old);
-    let mut new = start_cluster(1, 5, no_state_machines);
-    assert_fails_with(destination.restore(&mut new, RestoreOptions::default()), "Nothing was changed");
-    destination.restore(&mut new, RestoreOptions { clamp_times: true, ..Default::default() }).unwrap();
-    let restored = open_log(&mut new, "default");
-    let (actual, expected) = (log_content(&mut new, &restored), log_content(&mut old, &log));
-    assert!(actual[..3] == expected[..3] && actual[5].2 == expected[5].2 && actual[5].1 < expected[5].1);
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let log = open_log(&mut source, "default");
+    append_batches(&mut source, &log, 1, 10);
+    // The second batch is written at 100 s, which is in the future for a target whose clock is at 5 s.
+    source.run_for(100 * SECOND);
+    append_batches(&mut source, &log, 1, 10);
+    destination.back_up(&mut source);
+    let mut target = start_cluster(1, 5, no_state_machines);
+    assert_fails_with(destination.restore(&mut target, RestoreOptions::default()), "Nothing was changed");
+    destination.restore(&mut target, RestoreOptions { clamp_times: true, ..Default::default() }).unwrap();
+    let restored = open_log(&mut target, "default");
+    let (actual, expected) = (log_content(&mut target, &restored), log_content(&mut source, &log));
+    // The first batch is unchanged. The last record has its original payload, but an earlier timestamp.
+    assert!(
+        actual[..3] == expected[..3]
+            && actual[5].checksum == expected[5].checksum
+            && actual[5].timestamp < expected[5].timestamp
+    );
 }
 
 #[test]
 fn abort_restore_needs_no_backup_or_leader() {
-    let (mut old, destination) = (start_cluster(3, 0, no_state_machines), Destination::new());
-    let log = create_log(&mut old, "single", LogOptions::until_trimmed().replicas(1));
-    append(&mut old, &log, 2, 10);
-    destination.back_up(&mut old);
-    let call = destination.restore_future(&old, single_log("single", "copy"));
-    drop(destination.run_until_copied(&mut old, call, 1));
-    let copy = open_log(&mut old, "copy");
-    let leader = old.leader(copy.id());
-    old.kill(leader);
-    assert_eq!(old.run(abort_restore(&old.client(), Some("single"))).unwrap(), [""; 0]);
-    assert_eq!(old.run(abort_restore(&old.client(), None)).unwrap(), ["copy"]);
+    let (mut source, destination) = (start_cluster(3, 0, no_state_machines), Destination::new());
+    let log = create_log(&mut source, "single", LogOptions::until_trimmed().replicas(1));
+    append_batches(&mut source, &log, 2, 10);
+    destination.back_up(&mut source);
+    // Abandon a restore after its first file, and kill the only replica of the half-restored log.
+    let call = destination.restore_future(&source, single_log("single", "copy"));
+    drop(destination.run_until_copied(&mut source, call, 1));
+    let copy = open_log(&mut source, "copy");
+    let leader = source.leader(copy.id());
+    source.kill(leader);
+    // `single` is not being restored, so it is not deleted.
+    assert_eq!(source.run(abort_restore(&source.client(), Some("single"))).unwrap(), [""; 0]);
+    assert_eq!(source.run(abort_restore(&source.client(), None)).unwrap(), ["copy"]);
     assert_eq!(
-        destination.restore(&mut old, single_log("single", "copy")).unwrap().logs[0].partitions[0].end,
+        destination.restore(&mut source, single_log("single", "copy")).unwrap().logs[0].partitions[0].end,
         Offset(6)
     );
 }
 
 #[test]
 fn permissions_quotas_revocations_and_owners_are_restored() {
-    let (mut old, mut new, destination) =
+    let (mut source, mut target, destination) =
         (start_cluster(1, 0, no_state_machines), start_cluster(1, 5, no_state_machines), Destination::new());
-    let (core, shop) = (old.client().consistent_core(), PrincipalId::of("shop"));
+    let (core, shop) = (source.client().consistent_core(), PrincipalId::of("shop"));
     for (name, change) in [
         ("shop", AccountChange::Grant(vec![Grant::exact(PermissionKind::ReadLogs, "default")])),
         ("*", AccountChange::Limit(vec![(Quota::Keys, Some(5))])),
         ("thief", AccountChange::Revoke),
     ] {
-        old.run(core.change_account(name, change)).unwrap();
+        source.run(core.change_account(name, change)).unwrap();
     }
-    old.run(core.execute(Command::RestoreKey { key: "key".into(), value: "value".into(), owner: shop }))
+    source
+        .run(core.execute(Command::RestoreKey { key: "key".into(), value: "value".into(), owner: shop }))
         .unwrap();
-    destination.back_up(&mut old);
+    destination.back_up(&mut source);
     // Without TLS no client owns a log, so the owner is patched into the manifest.
     patch_manifest(&destination, "/logs/0/owner", json!(shop));
+    // The restore is rejected if it would revoke its own caller.
     assert_fails_with(
-        destination.restore(&mut new, RestoreOptions { caller: Some("thief".into()), ..Default::default() }),
+        destination
+            .restore(&mut target, RestoreOptions { caller: Some("thief".into()), ..Default::default() }),
         "another admin",
     );
-    destination.restore(&mut new, RestoreOptions::default()).unwrap();
-    assert_eq!(new.run(new.client().consistent_core().accounts()), old.run(core.accounts()));
+    destination.restore(&mut target, RestoreOptions::default()).unwrap();
+    assert_eq!(target.run(target.client().consistent_core().accounts()), source.run(core.accounts()));
+    // A backup of the restored cluster shows that the key and the log have kept their owner.
     let second_destination = Destination::new();
-    second_destination.back_up(&mut new);
+    second_destination.back_up(&mut target);
     assert_eq!(second_destination.file("keys").1, destination.file("keys").1);
     assert!(
         String::from_utf8_lossy(&second_destination.file(".json").1).contains(&format!("\"owner\":{shop}"))

@@ -1,4 +1,5 @@
-//! The test harness: simulated clusters, an in-memory destination for their backups, and helpers to compare logs.
+//! The test harness: simulated clusters, an in-memory destination (the place where backups are stored), and helpers to
+//! compare logs.
 
 use bytes::Bytes;
 use futures_util::{FutureExt, TryStreamExt};
@@ -25,12 +26,14 @@ pub(crate) fn no_state_machines(_: NodeId) -> MachineFactory {
 }
 
 /// Returns a cluster that has already run for `age_secs` seconds. All simulations begin at the same wall-clock time, so
-/// the age determines the cluster's time.
+/// the age determines the cluster's time. The target of a restore is usually given a higher age than the source, so
+/// that the saved timestamps are not in its future.
 pub(crate) fn start_cluster(
     nodes: u64,
     age_secs: u32,
     state_machines: impl FnMut(NodeId) -> MachineFactory + 'static,
 ) -> TestCluster {
+    // The first argument is the seed. The setting keeps leaders from retaining trimmed entries for lagging followers.
     let mut cluster = TestCluster::with(
         nodes + u64::from(age_secs),
         nodes,
@@ -41,32 +44,43 @@ pub(crate) fn start_cluster(
     cluster
 }
 
+/// Creates a log, and returns its first partition.
 pub(crate) fn create_log(cluster: &mut TestCluster, name: &str, options: LogOptions) -> Partition {
     cluster.run(cluster.client().cluster().create_log(name, options)).unwrap().partition(0)
 }
 
+/// Returns the first partition of an existing log.
 pub(crate) fn open_log(cluster: &mut TestCluster, name: &str) -> Partition {
     cluster.run(cluster.client().cluster().open_log(name)).unwrap().partition(0)
 }
 
-/// Appends batches of three records, each batch with a different timestamp.
-pub(crate) fn append(cluster: &mut TestCluster, log: &Partition, batches: u8, record_bytes: usize) {
+/// Appends `batches` batches of three records of `record_bytes` bytes. Each batch gets a different timestamp.
+pub(crate) fn append_batches(cluster: &mut TestCluster, log: &Partition, batches: u8, record_bytes: usize) {
     for batch in 0..batches {
         cluster.run_for(SECOND / 100);
         cluster.run(log.append(Batch::from_iter((0..3).map(|i| vec![batch ^ i; record_bytes])))).unwrap();
     }
 }
 
-/// Returns each record's offset, timestamp and checksum, and whether it is in the same batch as the previous record.
-pub(crate) fn log_content(cluster: &mut TestCluster, log: &Partition) -> Vec<(u64, ReplicatedMs, u32, bool)> {
+/// The properties of a record that a restore must preserve.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct RecordSummary {
+    offset: u64,
+    pub(crate) timestamp: ReplicatedMs,
+    /// The checksum of the payload.
+    pub(crate) checksum: u32,
+    /// Whether the record is in the same batch as the previous record.
+    continues_batch: bool,
+}
+
+/// Returns a summary of each record in the log.
+pub(crate) fn log_content(cluster: &mut TestCluster, log: &Partition) -> Vec<RecordSummary> {
     let (records, mut previous_index) = (cluster.run(log.read(..).try_collect::<Vec<_>>()).unwrap(), None);
-    let summaries = records.iter().map(|it| {
-        (
-            it.offset.0,
-            it.timestamp,
-            tidelog_types::checksum(&it.payload),
-            previous_index.replace(it.index) == Some(it.index),
-        )
+    let summaries = records.iter().map(|record| RecordSummary {
+        offset: record.offset.0,
+        timestamp: record.timestamp,
+        checksum: tidelog_types::checksum(&record.payload),
+        continues_batch: previous_index.replace(record.index) == Some(record.index),
     });
     summaries.collect()
 }
@@ -91,7 +105,8 @@ pub(crate) fn single_log(log: &str, new_name: &str) -> RestoreOptions {
 pub(crate) struct Destination {
     pub(crate) objects: Arc<InMemory>,
     pub(crate) store: Store,
-    /// The number of files copied since the current stage began, or `None` during verification.
+    /// The number of files copied since the current stage of the backup or restore began. `None` before the first
+    /// stage, and during a stage that only verifies files.
     files_copied: Cell<Option<u64>>,
 }
 
@@ -109,12 +124,14 @@ impl Destination {
     pub(crate) fn new() -> Destination {
         let objects = Arc::new(InMemory::new());
         Destination {
+            // The last argument makes retries immediate.
             store: Store::new(objects.clone(), "place", |_| async {}),
             objects,
             files_copied: Cell::new(None),
         }
     }
 
+    /// Returns a backup call that has not begun. It makes progress only while the test polls it.
     pub(crate) fn backup_future(
         &self,
         cluster: &TestCluster,
@@ -134,6 +151,7 @@ impl Destination {
                 &self.store,
                 &options,
                 self,
+                // The signal to stop, which never comes.
                 std::pin::pin!(std::future::pending()),
             )
             .await
@@ -144,7 +162,7 @@ impl Destination {
         run_without_cluster(tidelog_backup::list(&self.store)).unwrap()
     }
 
-    /// Verifies all backups, and returns their faults.
+    /// Verifies all backups, and returns a message for each missing or corrupt file.
     pub(crate) fn faults(&self) -> Vec<String> {
         run_without_cluster(tidelog_backup::verify(&self.store, None, self))
             .unwrap()
@@ -153,7 +171,8 @@ impl Destination {
             .collect()
     }
 
-    /// Prunes as many backups as possible.
+    /// Prunes (deletes) as many old backups as possible. The backups in `forget` are discarded if their manifests are
+    /// unreadable.
     pub(crate) fn prune(&self, forget: &[u64]) -> Result<PruneOutcome, Error> {
         run_without_cluster(tidelog_backup::prune(
             &self.store,
@@ -162,11 +181,12 @@ impl Destination {
         ))
     }
 
-    /// Returns the first file whose path contains `pattern`.
+    /// Returns the path and the content of the first file whose path contains `pattern`.
     pub(crate) fn file(&self, pattern: &str) -> (String, Bytes) {
         self.files().into_iter().find(|(path, _)| path.contains(pattern)).unwrap()
     }
 
+    /// Returns a restore call that has not begun. It makes progress only while the test polls it.
     pub(crate) fn restore_future(
         &self,
         cluster: &TestCluster,
@@ -188,7 +208,8 @@ impl Destination {
         cluster.run(self.restore_future(cluster, options))
     }
 
-    /// Drives a new call until it has copied `files` files, and returns the unfinished call.
+    /// Drives a new backup or restore call until it has copied `files` files, and returns the unfinished call. With 0,
+    /// the call is paused just before it copies its first file.
     pub(crate) fn run_until_copied<F: Future<Output: std::fmt::Debug> + Unpin>(
         &self,
         cluster: &mut TestCluster,
@@ -198,17 +219,18 @@ impl Destination {
         self.files_copied.set(None);
         cluster.until(|_| {
             let result = (&mut call).now_or_never();
-            assert!(result.is_none(), "{result:?}");
+            assert!(result.is_none(), "the call ended before it could be paused: {result:?}");
             (self.files_copied.get() >= Some(files)).then_some(())
         });
         call
     }
 
+    /// Returns the path and the content of every file.
     pub(crate) fn files(&self) -> Vec<(String, Bytes)> {
-        let read = self.objects.list(None).and_then(async |it| {
-            Ok((it.location.to_string(), self.objects.get(&it.location).await?.bytes().await?))
+        let files = self.objects.list(None).and_then(async |object| {
+            Ok((object.location.to_string(), self.objects.get(&object.location).await?.bytes().await?))
         });
-        read.try_collect().now_or_never().unwrap().unwrap()
+        files.try_collect().now_or_never().unwrap().unwrap()
     }
 
     /// Overwrites the file at `path`, or deletes it if `content` is `None`.

@@ -1,4 +1,12 @@
 //! Tests of point-in-time restores.
+//!
+//! Such a restore combines two backups. The *base*, the last backup before the target time, provides the start offsets
+//! and the metadata keys. The first backup after that time provides the newer records. A *gap* is a range of records
+//! that existed at the target time but may be in no backup. A *partial* backup skips some logs, and a *prune* deletes
+//! old backups.
+//!
+//! `start_cluster` takes the number of nodes and the cluster's age in seconds. `append_batches` takes the number of
+//! batches, of three records each, and the record size in bytes.
 
 use crate::harness::*;
 use tidelog_backup::{BackupOptions, RestoreOptions};
@@ -7,125 +15,136 @@ use tidelog_client::{LogOptions, Offset};
 
 #[test]
 fn time_before_trim_restores_start_and_keys_from_base_backup() {
-    let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let log = open_log(&mut old, "default");
-    let (mut all_records, core) = (Vec::new(), old.client().consistent_core());
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let log = open_log(&mut source, "default");
+    let (mut all_records, core) = (Vec::new(), source.client().consistent_core());
+    // Each round trims all earlier records, appends six new ones, and takes a backup.
     for round in 0..4 {
-        old.run(log.trim(Offset(6 * round))).unwrap();
-        append(&mut old, &log, 2, 10);
-        old.run(core.put("round", round.to_string())).unwrap();
-        all_records.extend(log_content(&mut old, &log));
-        destination.back_up(&mut old);
+        source.run(log.trim(Offset(6 * round))).unwrap();
+        append_batches(&mut source, &log, 2, 10);
+        source.run(core.put("round", round.to_string())).unwrap();
+        all_records.extend(log_content(&mut source, &log));
+        destination.back_up(&mut source);
     }
-    let last = destination.list().remove(3);
+    let last_backup = destination.list().remove(3);
+    // The log can be restored to any time from 0 to the beginning of the last backup.
     assert_eq!(
-        (last.restorable[0].end, last.restorable[0].until_ms),
-        (Offset(24), Some([0, last.summary.began_ms]))
+        (last_backup.restorable[0].end, last_backup.restorable[0].until_ms),
+        (Offset(24), Some([0, last_backup.summary.began_ms]))
     );
 
-    let (mut new, up_to) = (start_cluster(1, 5, no_state_machines), |until| RestoreOptions {
+    let (mut target, options_until) = (start_cluster(1, 5, no_state_machines), |until| RestoreOptions {
         until: Some(until),
         ..Default::default()
     });
     assert_fails_with(
-        destination.restore(&mut new, up_to(ReplicatedMs(last.summary.began_ms + 1))),
+        destination.restore(&mut target, options_until(ReplicatedMs(last_backup.summary.began_ms + 1))),
         "only up to",
     );
-    let restored = destination.restore(&mut new, up_to(all_records[12].1)).unwrap();
+    // Record 12 begins the third round. The base is backup 2, which starts at offset 6 and has the key of round 1.
+    let restored = destination.restore(&mut target, options_until(all_records[12].timestamp)).unwrap();
     assert_eq!((restored.base, restored.backup, restored.warnings), (Some(2), 3, vec![]));
-    let log = open_log(&mut new, "default");
-    assert_eq!(log_content(&mut new, &log), all_records[6..15]);
-    assert_eq!(new.run(new.client().consistent_core().get("round")).unwrap().unwrap().value, b"1");
+    let log = open_log(&mut target, "default");
+    assert_eq!(log_content(&mut target, &log), all_records[6..15]);
+    assert_eq!(target.run(target.client().consistent_core().get("round")).unwrap().unwrap().value, b"1");
 }
 
 #[test]
 fn time_within_gap_is_rejected() {
-    for loss in ["trim", "deletion", "successor"] {
-        let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-        let log = open_log(&mut old, "default");
-        append(&mut old, &log, 2, 10);
-        destination.back_up(&mut old);
-        append(&mut old, &log, 2, 10);
-        let (all_records, logs) = (log_content(&mut old, &log), old.client().cluster());
+    // The records 6..12 are lost before the second backup: by a trim, by the deletion of the log, or by its deletion
+    // and the creation of another log with the same name.
+    for loss in ["trim", "deletion", "replacement"] {
+        let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+        let log = open_log(&mut source, "default");
+        append_batches(&mut source, &log, 2, 10);
+        destination.back_up(&mut source);
+        append_batches(&mut source, &log, 2, 10);
+        let (all_records, cluster) = (log_content(&mut source, &log), source.client().cluster());
         match loss {
-            "trim" => drop(old.run(log.trim(Offset(12))).unwrap()),
-            _ => old.run(logs.delete_log("default")).unwrap(),
+            "trim" => drop(source.run(log.trim(Offset(12))).unwrap()),
+            _ => source.run(cluster.delete_log("default")).unwrap(),
         }
-        if loss == "successor" {
-            let log = create_log(&mut old, "default", LogOptions::until_trimmed());
-            append(&mut old, &log, 1, 10);
+        if loss == "replacement" {
+            let log = create_log(&mut source, "default", LogOptions::until_trimmed());
+            append_batches(&mut source, &log, 1, 10);
         }
-        let gaps = destination.back_up(&mut old).gaps;
+        let gaps = destination.back_up(&mut source).gaps;
+        // The backup itself reports a gap only for the trim.
         assert_eq!((gaps.len(), &gaps), ((loss == "trim").into(), &destination.list()[1].gaps));
 
-        let options = RestoreOptions { until: Some(all_records[6].1), ..single_log("default", "copy") };
-        assert_fails_with(destination.restore(&mut old, options.clone()), "--backup 1");
+        let options =
+            RestoreOptions { until: Some(all_records[6].timestamp), ..single_log("default", "copy") };
+        assert_fails_with(destination.restore(&mut source, options.clone()), "--backup 1");
         assert_eq!(
             destination
-                .restore(&mut old, RestoreOptions { allow_gaps: true, ..options })
+                .restore(&mut source, RestoreOptions { allow_gaps: true, ..options })
                 .unwrap()
                 .warnings
                 .len(),
             1
         );
-        let copy = open_log(&mut old, "copy");
-        assert_eq!(log_content(&mut old, &copy), all_records[..6], "{loss}");
+        let copy = open_log(&mut source, "copy");
+        assert_eq!(log_content(&mut source, &copy), all_records[..6], "{loss}");
     }
 }
 
 #[test]
 fn time_covered_only_by_pruned_backups_is_rejected() {
-    let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let log = open_log(&mut old, "default");
-    append(&mut old, &log, 2, 10);
-    let until = Some(log_content(&mut old, &log)[0].1);
-    destination.back_up(&mut old);
-    old.run(log.trim(Offset(6))).unwrap();
-    destination.back_up(&mut old);
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let log = open_log(&mut source, "default");
+    append_batches(&mut source, &log, 2, 10);
+    let until = Some(log_content(&mut source, &log)[0].timestamp);
+    destination.back_up(&mut source);
+    source.run(log.trim(Offset(6))).unwrap();
+    destination.back_up(&mut source);
     destination.prune(&[]).unwrap();
     assert_fails_with(
-        destination.restore(&mut old, RestoreOptions { until, ..single_log("default", "copy") }),
+        destination.restore(&mut source, RestoreOptions { until, ..single_log("default", "copy") }),
         "below the offset 6",
     );
 }
 
 #[test]
 fn log_only_in_lost_or_partial_backup_is_reported() {
-    let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    destination.back_up(&mut old);
-    let log = create_log(&mut old, "brief", LogOptions::until_trimmed());
-    append(&mut old, &log, 1, 10);
-    let options = RestoreOptions { until: Some(log_content(&mut old, &log)[0].1), ..Default::default() };
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    destination.back_up(&mut source);
+    let log = create_log(&mut source, "brief", LogOptions::until_trimmed());
+    append_batches(&mut source, &log, 1, 10);
+    let options =
+        RestoreOptions { until: Some(log_content(&mut source, &log)[0].timestamp), ..Default::default() };
     let partial = BackupOptions { skip: vec!["default".into()], ..Default::default() };
-    old.run(destination.backup_future_with(&old, partial)).unwrap();
-    old.run(old.client().cluster().delete_log("brief")).unwrap();
-    (0..2).for_each(|_| drop(destination.back_up(&mut old)));
+    source.run(destination.backup_future_with(&source, partial)).unwrap();
+    source.run(source.client().cluster().delete_log("brief")).unwrap();
+    (0..2).for_each(|_| drop(destination.back_up(&mut source)));
+    // Backups 1, 3 and 4 are complete, and backup 2 is partial. Deleting `NUMBER.json` loses a backup's manifest.
     destination.set_file(&destination.file("4.json").0, None);
-    assert_fails_with(destination.restore(&mut old, options.clone()), "only backup 2 has it");
+    assert_fails_with(destination.restore(&mut source, options.clone()), "only backup 2 has it");
     destination.set_file(&destination.file("2.json").0, None);
-    assert_fails_with(destination.restore(&mut old, options), "backup 2 may have the logs and keys");
+    assert_fails_with(destination.restore(&mut source, options), "backup 2 may have the logs and keys");
 }
 
 #[test]
 fn records_on_both_sides_of_lost_file_can_be_salvaged() {
-    let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let log = open_log(&mut old, "default");
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let log = open_log(&mut source, "default");
     for _ in 0..3 {
-        append(&mut old, &log, 1, 10);
-        destination.back_up(&mut old);
+        append_batches(&mut source, &log, 1, 10);
+        destination.back_up(&mut source);
     }
-    let all_records = log_content(&mut old, &log);
+    let all_records = log_content(&mut source, &log);
     destination.prune(&[]).unwrap();
+    // Lose the middle one of the three files, which has the offsets 3..6.
     destination.set_file(&destination.file("records-3-6").0, None);
-    for (name, until, salvaged) in
-        [("after", None, &all_records[6..]), ("before", Some(all_records[3].1), &all_records[..3])]
+    for (name, until, expected_records) in
+        [("after", None, &all_records[6..]), ("before", Some(all_records[3].timestamp), &all_records[..3])]
     {
         let options = RestoreOptions { until, ..single_log("default", name) };
-        assert_fails_with(destination.restore(&mut old, options.clone()), "is missing");
-        let restored = destination.restore(&mut old, RestoreOptions { allow_gaps: true, ..options }).unwrap();
+        assert_fails_with(destination.restore(&mut source, options.clone()), "is missing");
+        let restored =
+            destination.restore(&mut source, RestoreOptions { allow_gaps: true, ..options }).unwrap();
         assert!(restored.warnings.concat().contains("below the offset 6"));
-        let copy = open_log(&mut old, name);
-        assert_eq!(log_content(&mut old, &copy), salvaged);
+        let copy = open_log(&mut source, name);
+        assert_eq!(log_content(&mut source, &copy), expected_records);
     }
 }
 
@@ -134,78 +153,82 @@ fn records_on_both_sides_of_lost_file_can_be_salvaged() {
 fn restore_across_key_rotation_includes_records_of_both_backups() {
     use age::secrecy::ExposeSecret;
     use tidelog_backup::Identities;
-    for trimmed in [3, 6] {
-        let (mut old, mut destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-        let (log, key) = (open_log(&mut old, "default"), age::pq::Identity::generate());
+    // The first backup is unencrypted and has the offsets 0..6. The second is encrypted, and either overlaps the first
+    // or starts exactly at its end.
+    for trim_offset in [3, 6] {
+        let (mut source, mut destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+        let (log, key) = (open_log(&mut source, "default"), age::pq::Identity::generate());
         let recipient = key.to_public().to_string().parse().unwrap();
         let identities = Identities::parse(key.to_string().expose_secret().as_bytes()).unwrap();
-        append(&mut old, &log, 2, 10);
-        destination.back_up(&mut old);
-        append(&mut old, &log, 2, 10);
-        let all_records = log_content(&mut old, &log);
-        old.run(log.trim(Offset(trimmed))).unwrap();
-        old.run(
-            destination.backup_future_with(
-                &old,
+        append_batches(&mut source, &log, 2, 10);
+        destination.back_up(&mut source);
+        append_batches(&mut source, &log, 2, 10);
+        let all_records = log_content(&mut source, &log);
+        source.run(log.trim(Offset(trim_offset))).unwrap();
+        source
+            .run(destination.backup_future_with(
+                &source,
                 BackupOptions { recipients: vec![recipient], ..Default::default() },
-            ),
-        )
-        .unwrap();
+            ))
+            .unwrap();
         destination.store = destination.store.with_identities(identities);
         destination
             .restore(
-                &mut old,
-                RestoreOptions { until: Some(all_records[6].1), ..single_log("default", "copy") },
+                &mut source,
+                RestoreOptions { until: Some(all_records[6].timestamp), ..single_log("default", "copy") },
             )
             .unwrap();
-        let copy = open_log(&mut old, "copy");
-        assert_eq!(log_content(&mut old, &copy), all_records[..9]);
+        let copy = open_log(&mut source, "copy");
+        assert_eq!(log_content(&mut source, &copy), all_records[..9]);
     }
 }
 
 #[test]
 fn restored_log_does_not_hide_deleted_log_of_same_name() {
-    let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let log = open_log(&mut old, "default");
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let log = open_log(&mut source, "default");
     for _ in 0..2 {
-        append(&mut old, &log, 1, 10);
-        destination.back_up(&mut old);
+        append_batches(&mut source, &log, 1, 10);
+        destination.back_up(&mut source);
     }
-    append(&mut old, &log, 1, 10);
-    let all_records = log_content(&mut old, &log);
-    old.run(old.client().cluster().delete_log("default")).unwrap();
+    // The records 6..9 are in no backup. The log is then replaced by a restore of backup 1, under the same name.
+    append_batches(&mut source, &log, 1, 10);
+    let all_records = log_content(&mut source, &log);
+    source.run(source.client().cluster().delete_log("default")).unwrap();
     destination
-        .restore(&mut old, RestoreOptions { backup: Some(1), ..single_log("default", "default") })
+        .restore(&mut source, RestoreOptions { backup: Some(1), ..single_log("default", "default") })
         .unwrap();
-    destination.back_up(&mut old);
+    destination.back_up(&mut source);
 
-    let options = RestoreOptions { until: Some(all_records[6].1), ..single_log("default", "copy") };
-    assert_fails_with(destination.restore(&mut old, options.clone()), "--backup 2");
-    destination.restore(&mut old, RestoreOptions { allow_gaps: true, ..options }).unwrap();
-    let copy = open_log(&mut old, "copy");
-    assert_eq!(log_content(&mut old, &copy), all_records[..6]);
+    let options = RestoreOptions { until: Some(all_records[6].timestamp), ..single_log("default", "copy") };
+    assert_fails_with(destination.restore(&mut source, options.clone()), "--backup 2");
+    destination.restore(&mut source, RestoreOptions { allow_gaps: true, ..options }).unwrap();
+    let copy = open_log(&mut source, "copy");
+    assert_eq!(log_content(&mut source, &copy), all_records[..6]);
 }
 
 #[test]
 fn prune_does_not_hide_log_saved_only_by_partial_backup() {
-    let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
     let (log, keep) =
-        (create_log(&mut old, "brief", LogOptions::until_trimmed()), std::time::Duration::from_secs(5));
-    append(&mut old, &log, 1, 10);
-    let until = Some(log_content(&mut old, &log)[0].1);
+        (create_log(&mut source, "brief", LogOptions::until_trimmed()), std::time::Duration::from_secs(5));
+    append_batches(&mut source, &log, 1, 10);
+    let until = Some(log_content(&mut source, &log)[0].timestamp);
     let partial = BackupOptions { skip: vec!["default".into()], ..Default::default() };
-    old.run(destination.backup_future_with(&old, partial)).unwrap();
-    old.run_for(2 * keep);
-    old.run(old.client().cluster().delete_log("brief")).unwrap();
-    create_log(&mut old, "brief", LogOptions::until_trimmed());
-    destination.back_up(&mut old);
+    source.run(destination.backup_future_with(&source, partial)).unwrap();
+    source.run_for(2 * keep);
+    source.run(source.client().cluster().delete_log("brief")).unwrap();
+    create_log(&mut source, "brief", LogOptions::until_trimmed());
+    destination.back_up(&mut source);
 
-    for (keep, rejection) in [(keep, "only backup 1 has it"), (Default::default(), "a pruned backup")] {
+    // The first prune keeps the partial backup 1, and the second removes it. In both cases the restore must fail
+    // instead of using the later log with the same name.
+    for (keep, expected_error) in [(keep, "only backup 1 has it"), (Default::default(), "a pruned backup")] {
         let options = tidelog_backup::PruneOptions { keep, now_ms: u64::MAX, ..Default::default() };
         run_without_cluster(tidelog_backup::prune(&destination.store, &options, &destination)).unwrap();
         assert_fails_with(
-            destination.restore(&mut old, RestoreOptions { until, ..single_log("brief", "copy") }),
-            rejection,
+            destination.restore(&mut source, RestoreOptions { until, ..single_log("brief", "copy") }),
+            expected_error,
         );
     }
 }

@@ -1,4 +1,12 @@
 //! Tests of prunes that run concurrently with backups, and of the faults that stop a prune.
+//!
+//! A *prune* deletes old backups, and the files that no remaining backup needs. Backups and prunes take their numbers
+//! from one sequence. Each backup has a *manifest*, `NUMBER.json`, and stores records in *chunks*, files that it shares
+//! with other backups.
+//!
+//! `start_cluster` takes the number of nodes and the cluster's age in seconds. `append_batches` takes the number of
+//! batches, of three records each, and the record size in bytes. `run_until_copied` pauses a backup after the given
+//! number of files.
 
 use crate::bucket::FaultyBucket;
 use crate::harness::*;
@@ -7,15 +15,16 @@ use tidelog_client::Offset;
 
 #[test]
 fn prune_deletes_unneeded_files_and_dry_run_reports_them() {
-    let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let log = open_log(&mut old, "default");
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let log = open_log(&mut source, "default");
     for round in 0..5 {
-        append(&mut old, &log, 1, 10);
-        old.run(log.trim(Offset(3 * round))).unwrap();
-        old.run_for(SECOND);
-        destination.back_up(&mut old);
+        append_batches(&mut source, &log, 1, 10);
+        source.run(log.trim(Offset(3 * round))).unwrap();
+        source.run_for(SECOND);
+        destination.back_up(&mut source);
     }
-    // The retention window begins between the last two backups, no matter how far ahead the caller's clock is.
+    // The prune must keep the last half second restorable. It counts back from the newest backup, no matter how far
+    // ahead the caller's clock is, so that period begins between the last two backups.
     let (files, keep) = (destination.files(), SECOND / 2);
     for dry_run in [true, false] {
         assert_eq!(destination.files(), files);
@@ -25,6 +34,7 @@ fn prune_deletes_unneeded_files_and_dry_run_reports_them() {
             &destination,
         ))
         .unwrap();
+        // Each of the three removed backups had one chunk that no other backup needs.
         assert_eq!((pruned.removed, pruned.kept, pruned.files), ([1, 2, 3].into(), [4, 5].into(), 3));
     }
     assert_eq!((destination.list().len(), destination.faults()), (2, vec![]));
@@ -32,15 +42,17 @@ fn prune_deletes_unneeded_files_and_dry_run_reports_them() {
 
 #[test]
 fn corruption_or_foreign_files_stop_prune() {
-    let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let log = open_log(&mut old, "default");
-    append(&mut old, &log, 1, 10);
-    (0..3).for_each(|_| drop(destination.back_up(&mut old)));
-    let ((chunk, records), (manifest, text)) = (destination.file("records"), destination.file("2.json"));
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let log = open_log(&mut source, "default");
+    append_batches(&mut source, &log, 1, 10);
+    (0..3).for_each(|_| drop(destination.back_up(&mut source)));
+    let ((chunk_path, chunk_content), (manifest_path, manifest_content)) =
+        (destination.file("records"), destination.file("2.json"));
+    // The faults are a missing chunk, a file of another cluster, and a corrupt manifest. `None` deletes the file.
     for (path, faulty_content, repaired_content, expected_error) in [
-        (&*chunk, None, Some(records), "the newest complete backup is damaged"),
+        (&*chunk_path, None, Some(chunk_content), "the newest complete backup is damaged"),
         ("0badf00d/core/keys", Some("keys".into()), None, "another cluster"),
-        (&manifest, Some(text.slice(1..)), None, "--forget 2"),
+        (&manifest_path, Some(manifest_content.slice(1..)), None, "--forget 2"),
     ] {
         destination.set_file(path, faulty_content);
         let files = destination.files();
@@ -48,60 +60,75 @@ fn corruption_or_foreign_files_stop_prune() {
         assert_eq!(destination.files(), files);
         destination.set_file(path, repaired_content);
     }
+    // Forgetting discards backup 2, whose manifest is now missing. Backup 3 is readable, so it stays.
     assert_eq!(destination.prune(&[2, 3]).unwrap().kept, [3].into());
     assert!(destination.faults().is_empty());
 }
 
-/// By the time the slow backup finishes, the prune has freed the number that it expected to get.
+/// The slow backup expects the number 1. By the time it finishes, two other backups and a prune have taken the numbers
+/// 1 to 3, and the prune has deleted backup 1, so that number appears to be free again.
 #[test]
 fn backup_is_retried_after_losing_race_with_prune() {
-    let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let log = open_log(&mut old, "default");
-    append(&mut old, &log, 1, 10);
-    let slow = destination.backup_future(&old);
-    let slow = destination.run_until_copied(&mut old, slow, 1);
-    (0..2).for_each(|_| drop(destination.back_up(&mut old)));
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let log = open_log(&mut source, "default");
+    append_batches(&mut source, &log, 1, 10);
+    let slow_backup = destination.backup_future(&source);
+    let slow_backup = destination.run_until_copied(&mut source, slow_backup, 1);
+    (0..2).for_each(|_| drop(destination.back_up(&mut source)));
     destination.prune(&[]).unwrap();
-    assert_eq!(old.run(slow).unwrap().summary.backup, 4);
+    assert_eq!(source.run(slow_backup).unwrap().summary.backup, 4);
     assert_eq!((destination.list().len(), destination.faults()), (2, vec![]));
 }
 
-/// A killed run has left a chunk behind. The next backup, which could reuse that chunk, begins either before or after
-/// the prune.
+/// A killed backup has left a chunk behind, and a prune deletes it, but the deletion takes effect only at the end of
+/// the test. The next backup, which could reuse that chunk, begins either before or after the prune.
 #[test]
 fn backup_never_references_file_marked_for_deletion() {
-    for begins_before in [false, true] {
-        let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-        let log = open_log(&mut old, "default");
-        let (bucket, delayed) = FaultyBucket::wrap(&destination, &old, 1);
+    for begins_before_prune in [false, true] {
+        let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+        let log = open_log(&mut source, "default");
+        let (bucket, delayed_destination) = FaultyBucket::wrap(&destination, &source, 1);
         bucket.state().delays_deletions = true;
-        append(&mut old, &log, 1, 10);
-        let killed = destination.backup_future(&old);
-        drop(destination.run_until_copied(&mut old, killed, 1));
+        append_batches(&mut source, &log, 1, 10);
+        let killed_backup = destination.backup_future(&source);
+        drop(destination.run_until_copied(&mut source, killed_backup, 1));
+        // A prune spares the files of backups that began after the newest one. So take a newer backup, which does not
+        // use the chunk.
         let options = tidelog_backup::BackupOptions { skip: vec!["default".into()], ..Default::default() };
-        old.run(destination.backup_future_with(&old, options)).unwrap();
+        source.run(destination.backup_future_with(&source, options)).unwrap();
 
-        let next = destination.backup_future(&old);
-        let next = if begins_before { destination.run_until_copied(&mut old, next, 0) } else { next };
-        assert_eq!(old.run(prune(&delayed.store, &PruneOptions::default(), &delayed)).unwrap().files, 1);
-        old.run(next).unwrap();
-        while bucket.complete_one() {}
+        let next_backup = destination.backup_future(&source);
+        let next_backup = if begins_before_prune {
+            destination.run_until_copied(&mut source, next_backup, 0)
+        } else {
+            next_backup
+        };
+        assert_eq!(
+            source
+                .run(prune(&delayed_destination.store, &PruneOptions::default(), &delayed_destination))
+                .unwrap()
+                .files,
+            1
+        );
+        source.run(next_backup).unwrap();
+        while bucket.apply_one_in_flight() {}
         assert_eq!(destination.faults(), [""; 0]);
     }
 }
 
 #[test]
 fn prune_retains_files_of_running_backup() {
-    let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let log = open_log(&mut old, "default");
-    (0..2).for_each(|_| drop(destination.back_up(&mut old)));
-    append(&mut old, &log, 1, 10);
-    let running = destination.backup_future(&old);
-    let running = destination.run_until_copied(&mut old, running, 1);
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let log = open_log(&mut source, "default");
+    (0..2).for_each(|_| drop(destination.back_up(&mut source)));
+    append_batches(&mut source, &log, 1, 10);
+    let running_backup = destination.backup_future(&source);
+    let running_backup = destination.run_until_copied(&mut source, running_backup, 1);
     let (path, chunk) = destination.file("records");
     assert_eq!(destination.prune(&[]).unwrap().removed, [1].into());
+    // The backup ends with the chunk that it wrote before the prune, and does not write it again.
     assert_eq!(
-        (old.run(running).unwrap().new_bytes, destination.file("records").0),
+        (source.run(running_backup).unwrap().new_bytes, destination.file("records").0),
         (chunk.len() as u64, path)
     );
 }

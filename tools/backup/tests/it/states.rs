@@ -1,8 +1,15 @@
 //! Tests of backing up and restoring state machines.
+//!
+//! A backup saves a snapshot of a partition's state machine, and a restore imports it through the log, in chunks of
+//! `Import::CHUNK_BYTES`. A *log-only* node stores a partition's records but runs no state machine.
+//!
+//! `start_cluster` takes the number of nodes and the cluster's age in seconds. `append_batches` takes the number of
+//! batches, of three records each, and the record size in bytes. `hash_machines` takes the snapshot size in bytes, and
+//! `run_until_copied` pauses a backup or restore after the given number of files.
 
 use crate::harness::{
-    Destination, SECOND, append, assert_fails_with, create_log, log_content, no_state_machines, open_log,
-    single_log, start_cluster,
+    Destination, SECOND, append_batches, assert_fails_with, create_log, log_content, no_state_machines,
+    open_log, single_log, start_cluster,
 };
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -20,36 +27,47 @@ use tidelog_types::{Import, checksum};
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum MachineKind {
+    /// Loses its state on a restart.
     InMemory,
+    /// Like `InMemory`, but runs on the thread that owns the partition instead of on a separate thread.
     OnShard,
+    /// Keeps its flushed state across a restart.
     OnDisk,
-    /// An in-memory state machine that fails this many more snapshots before one succeeds.
-    Compacting(u32),
+    /// An in-memory state machine that fails this many more snapshot attempts before one succeeds.
+    FailsSnapshots(u32),
 }
 
-type Disks = Arc<Mutex<BTreeMap<(NodeId, PartitionId), (u32, Option<Applied>)>>>;
+#[derive(Clone, Copy, Default)]
+struct HashState {
+    hash: u32,
+    /// The position of the last applied entry.
+    applied: Option<Applied>,
+}
+
+/// The flushed state of each replica, which survives restarts.
+type Disks = Arc<Mutex<BTreeMap<(NodeId, PartitionId), HashState>>>;
 
 /// A state machine that hashes all records and their timestamps. Its snapshot is the hash, repeated to fill
 /// `snapshot_bytes`.
 struct HashMachine {
     kind: MachineKind,
     snapshot_bytes: usize,
-    state: (u32, Option<Applied>),
+    state: HashState,
     disks: Disks,
-    key: (NodeId, PartitionId),
+    disk_key: (NodeId, PartitionId),
 }
 
 impl HashMachine {
-    fn encode(&self) -> Vec<u8> {
-        self.state.0.to_le_bytes().repeat(self.snapshot_bytes / 4)
+    fn encode_snapshot(&self) -> Vec<u8> {
+        self.state.hash.to_le_bytes().repeat(self.snapshot_bytes / 4)
     }
 }
 
 impl StateMachine for HashMachine {
     fn open(&mut self) -> Result<Stored> {
-        self.state = self.disks.lock().unwrap().get(&self.key).copied().unwrap_or_default();
+        self.state = self.disks.lock().unwrap().get(&self.disk_key).copied().unwrap_or_default();
         Ok(if self.kind == MachineKind::OnDisk {
-            self.state.1.map_or(Stored::Empty, Stored::At)
+            self.state.applied.map_or(Stored::Empty, Stored::At)
         } else {
             Stored::InMemory
         })
@@ -57,32 +75,33 @@ impl StateMachine for HashMachine {
 
     fn apply(&mut self, batch: &[Entry<'_>], _: &mut Results) -> Result<()> {
         for entry in batch {
-            assert_eq!(entry.offsets.start, self.state.1.map_or(Offset::ZERO, |at| at.end));
+            assert_eq!(entry.offsets.start, self.state.applied.map_or(Offset::ZERO, |applied| applied.end));
             let hash_input =
-                format!("{:?}", (self.state.0, entry.timestamp, Vec::from_iter(entry.records())));
-            self.state = (checksum(hash_input.as_bytes()), Some(entry.applied()));
+                format!("{:?}", (self.state.hash, entry.timestamp, Vec::from_iter(entry.records())));
+            self.state = HashState { hash: checksum(hash_input.as_bytes()), applied: Some(entry.applied()) };
         }
         Ok(())
     }
 
     fn flush(&mut self) -> Result<()> {
-        self.disks.lock().unwrap().insert(self.key, self.state);
+        self.disks.lock().unwrap().insert(self.disk_key, self.state);
         Ok(())
     }
 
     fn snapshot(&mut self) -> io::Result<Snapshot> {
-        if let MachineKind::Compacting(failures @ 1..) = &mut self.kind {
+        if let MachineKind::FailsSnapshots(failures @ 1..) = &mut self.kind {
             *failures -= 1;
             return Err(io::Error::other("not now"));
         }
-        Ok(Box::new(Cursor::new(self.encode())))
+        Ok(Box::new(Cursor::new(self.encode_snapshot())))
     }
 
-    fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
+    fn install(&mut self, applied: Applied, snapshot: &mut dyn Read) -> Result<()> {
         let mut bytes = Vec::new();
         snapshot.read_to_end(&mut bytes)?;
-        self.state = (tidelog_types::u32_at(&bytes, 0), Some(at));
-        if bytes == self.encode() {
+        self.state = HashState { hash: tidelog_types::u32_at(&bytes, 0), applied: Some(applied) };
+        // A snapshot from a state machine with another `snapshot_bytes` is rejected.
+        if bytes == self.encode_snapshot() {
             Ok(())
         } else {
             Err(MachineError::StopPartition("another format".into()))
@@ -90,7 +109,7 @@ impl StateMachine for HashMachine {
     }
 
     fn query(&self, _: &[u8], response: &mut Vec<u8>) -> bool {
-        response.extend(self.state.0.to_le_bytes());
+        response.extend(self.state.hash.to_le_bytes());
         true
     }
 
@@ -107,9 +126,9 @@ fn hash_machines(kind: MachineKind, snapshot_bytes: usize) -> impl FnMut(NodeId)
             Some(HashMachine {
                 kind,
                 snapshot_bytes,
-                state: (0, None),
+                state: HashState::default(),
                 disks: disks.clone(),
-                key: (node, name.id),
+                disk_key: (node, name.id),
             })
         })
     }
@@ -124,119 +143,127 @@ fn query_hash(cluster: &mut TestCluster, log: &Partition, node: NodeId) -> Bytes
 #[test]
 fn every_replica_recovers_state_of_trimmed_log_despite_power_loss() {
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
+    // The snapshot either ends exactly at a chunk boundary, or extends into a second chunk.
     for (kind, extra_bytes) in
         [(MachineKind::InMemory, 0), (MachineKind::OnShard, 400), (MachineKind::OnDisk, 400)]
     {
         let machines = || hash_machines(kind, Import::CHUNK_BYTES + extra_bytes);
-        let (mut old, mut new, destination) =
+        let (mut source, mut target, destination) =
             (start_cluster(3, 0, machines()), start_cluster(3, 3, machines()), Destination::new());
-        let log = create_log(&mut old, "sums", LogOptions::until_trimmed());
-        append(&mut old, &log, 4, 10);
-        old.run(log.trim(Offset(7))).unwrap();
-        // The snapshot is restarted on the next leader.
-        let call = destination.backup_future(&old);
-        let call = destination.run_until_copied(&mut old, call, 1);
-        let leader = old.leader(log.id());
-        old.cut_power(leader);
-        old.start(leader);
-        old.run(call).unwrap();
-        assert_eq!(destination.back_up(&mut old).new_bytes, 0);
+        let log = create_log(&mut source, "sums", LogOptions::until_trimmed());
+        append_batches(&mut source, &log, 4, 10);
+        source.run(log.trim(Offset(7))).unwrap();
+        // Crash the leader in the middle of the backup, which must then fetch the snapshot again from the next leader.
+        let call = destination.backup_future(&source);
+        let call = destination.run_until_copied(&mut source, call, 1);
+        let leader = source.leader(log.id());
+        source.cut_power(leader);
+        source.start(leader);
+        source.run(call).unwrap();
+        assert_eq!(destination.back_up(&mut source).new_bytes, 0);
 
         // Pause the restore after the records and the first snapshot chunk have been imported.
-        let call = destination.restore_future(&new, single_log("sums", "sums"));
-        let call = destination.run_until_copied(&mut new, call, 2);
-        new.cut_power(NODES[2]);
-        let restored = open_log(&mut new, "sums");
+        let call = destination.restore_future(&target, single_log("sums", "sums"));
+        let call = destination.run_until_copied(&mut target, call, 2);
+        // Node 3 misses the rest of the restore, and node 2 crashes in the middle of the snapshot.
+        target.cut_power(NODES[2]);
+        let restored = open_log(&mut target, "sums");
         drop(call);
-        new.cut_power(NODES[1]);
-        new.start(NODES[1]);
-        destination.restore(&mut new, single_log("sums", "sums")).unwrap();
-        new.run_for(3 * SECOND);
+        target.cut_power(NODES[1]);
+        target.start(NODES[1]);
+        destination.restore(&mut target, single_log("sums", "sums")).unwrap();
+        target.run_for(3 * SECOND);
+        // Check every replica once after the restore, and once more after a power loss of all nodes.
         for _ in 0..2 {
-            NODES.into_iter().for_each(|node| new.start(node));
+            NODES.into_iter().for_each(|node| target.start(node));
             for node in NODES {
                 assert_eq!(
-                    query_hash(&mut new, &restored, node),
-                    query_hash(&mut old, &log, leader),
+                    query_hash(&mut target, &restored, node),
+                    query_hash(&mut source, &log, leader),
                     "{kind:?}, node {node}"
                 );
             }
-            NODES.into_iter().for_each(|node| new.cut_power(node));
+            NODES.into_iter().for_each(|node| target.cut_power(node));
         }
     }
 }
 
 #[test]
 fn replica_takes_no_snapshot_before_imported_state_arrives() {
-    let (mut old, destination, node) = (
+    let (mut source, destination, node) = (
         start_cluster(1, 0, hash_machines(MachineKind::InMemory, 2 * Import::CHUNK_BYTES)),
         Destination::new(),
         NodeId(1),
     );
-    let log = open_log(&mut old, "default");
-    append(&mut old, &log, 2, 10);
-    destination.back_up(&mut old);
-    let call = destination.restore_future(&old, single_log("default", "copy"));
-    drop(destination.run_until_copied(&mut old, call, 1));
-    let copy = open_log(&mut old, "copy");
-    let _snapshot_request = old.replica(node, copy.id()).snapshot();
-    old.run_for(2 * SECOND);
-    old.cut_power(node);
-    old.start(node);
-    destination.restore(&mut old, single_log("default", "copy")).unwrap();
-    assert_eq!(query_hash(&mut old, &copy, node), query_hash(&mut old, &log, node));
+    let log = open_log(&mut source, "default");
+    append_batches(&mut source, &log, 2, 10);
+    destination.back_up(&mut source);
+    // Abandon the restore after the records, before the snapshot is imported. A snapshot of the replica's still empty
+    // state must not take the place of the imported one after the restart.
+    let call = destination.restore_future(&source, single_log("default", "copy"));
+    drop(destination.run_until_copied(&mut source, call, 1));
+    let copy = open_log(&mut source, "copy");
+    let _snapshot_request = source.replica(node, copy.id()).snapshot();
+    source.run_for(2 * SECOND);
+    source.cut_power(node);
+    source.start(node);
+    destination.restore(&mut source, single_log("default", "copy")).unwrap();
+    assert_eq!(query_hash(&mut source, &copy, node), query_hash(&mut source, &log, node));
 }
 
 #[test]
 fn point_in_time_restore_requires_earlier_snapshot() {
-    let (mut old, destination, node) =
+    let (mut source, destination, node) =
         (start_cluster(1, 0, hash_machines(MachineKind::InMemory, 4)), Destination::new(), NodeId(1));
-    let log = create_log(&mut old, "sums", LogOptions::until_trimmed());
-    append(&mut old, &log, 3, 10);
-    old.run(log.trim(Offset(3))).unwrap();
-    destination.back_up(&mut old);
-    append(&mut old, &log, 1, 10);
-    let (expected_hash, records) = (query_hash(&mut old, &log, node), log_content(&mut old, &log));
-    append(&mut old, &log, 1, 10);
-    destination.back_up(&mut old);
+    let log = create_log(&mut source, "sums", LogOptions::until_trimmed());
+    append_batches(&mut source, &log, 3, 10);
+    source.run(log.trim(Offset(3))).unwrap();
+    destination.back_up(&mut source);
+    append_batches(&mut source, &log, 1, 10);
+    let (expected_hash, records) = (query_hash(&mut source, &log, node), log_content(&mut source, &log));
+    append_batches(&mut source, &log, 1, 10);
+    destination.back_up(&mut source);
     let until_record =
-        |index: usize| RestoreOptions { until: Some(records[index].1), ..single_log("sums", "cut") };
-    assert_fails_with(destination.restore(&mut old, until_record(0)), "no snapshot from before");
-    destination.restore(&mut old, until_record(records.len() - 1)).unwrap();
-    let restored = open_log(&mut old, "cut");
-    assert_eq!(query_hash(&mut old, &restored, node), expected_hash);
+        |index: usize| RestoreOptions { until: Some(records[index].timestamp), ..single_log("sums", "cut") };
+    // The first records are trimmed, so the state cannot be rebuilt by replay for a time before the first snapshot.
+    assert_fails_with(destination.restore(&mut source, until_record(0)), "no snapshot from before");
+    destination.restore(&mut source, until_record(records.len() - 1)).unwrap();
+    let restored = open_log(&mut source, "cut");
+    assert_eq!(query_hash(&mut source, &restored, node), expected_hash);
 }
 
 #[test]
 fn state_machine_rejects_trimmed_log_without_snapshot() {
-    let (mut old, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
-    let log = open_log(&mut old, "default");
-    append(&mut old, &log, 2, 10);
-    old.run(log.trim(Offset(3))).unwrap();
-    destination.back_up(&mut old);
-    let rejected = destination.restore(
+    let (mut source, destination) = (start_cluster(1, 0, no_state_machines), Destination::new());
+    let log = open_log(&mut source, "default");
+    append_batches(&mut source, &log, 2, 10);
+    source.run(log.trim(Offset(3))).unwrap();
+    destination.back_up(&mut source);
+    let result = destination.restore(
         &mut start_cluster(1, 5, hash_machines(MachineKind::InMemory, 4)),
         RestoreOptions::default(),
     );
-    assert_fails_with(rejected, "neither its snapshot nor its first records");
+    assert_fails_with(result, "neither its snapshot nor its first records");
 }
 
 #[test]
 fn restored_snapshot_does_not_count_towards_retention() {
+    // The snapshot is four times the retention limit. If it counted, the restored records would be removed.
     let machines = || hash_machines(MachineKind::OnDisk, 64 << 10);
-    let (mut old, mut new, destination) =
+    let (mut source, mut target, destination) =
         (start_cluster(1, 0, machines()), start_cluster(1, 3, machines()), Destination::new());
-    let log = create_log(&mut old, "sums", LogOptions::until_trimmed().retention_bytes(16 << 10));
-    append(&mut old, &log, 4, 10);
-    old.run(log.trim(Offset(3))).unwrap();
-    destination.back_up(&mut old);
-    destination.restore(&mut new, single_log("sums", "sums")).unwrap();
-    new.run(new.client().cluster().alter_log("sums", tidelog::logs::LogChange::new().resume_retention()))
+    let log = create_log(&mut source, "sums", LogOptions::until_trimmed().retention_bytes(16 << 10));
+    append_batches(&mut source, &log, 4, 10);
+    source.run(log.trim(Offset(3))).unwrap();
+    destination.back_up(&mut source);
+    destination.restore(&mut target, single_log("sums", "sums")).unwrap();
+    target
+        .run(target.client().cluster().alter_log("sums", tidelog::logs::LogChange::new().resume_retention()))
         .unwrap();
-    let restored = open_log(&mut new, "sums");
-    append(&mut new, &restored, 1, 10);
-    new.run_for(5 * SECOND);
-    assert_eq!(new.run(restored.describe()).unwrap().bounds.start, Offset(3));
+    let restored = open_log(&mut target, "sums");
+    append_batches(&mut target, &restored, 1, 10);
+    target.run_for(5 * SECOND);
+    assert_eq!(target.run(restored.describe()).unwrap().bounds.start, Offset(3));
 }
 
 /// Regression test: the backup was reported as complete although it did not contain the state.
@@ -245,87 +272,97 @@ fn backup_via_log_only_leader_includes_state_or_fails() {
     let (mut hash_factory, stateful_node) = (hash_machines(MachineKind::InMemory, 4), NodeId(1));
     let machines =
         move |node| if node == stateful_node { hash_factory(node) } else { no_state_machines(node) };
-    let (mut old, destination) = (start_cluster(3, 0, machines), Destination::new());
-    let log = create_log(&mut old, "sums", LogOptions::until_trimmed());
-    append(&mut old, &log, 4, 10);
-    old.run(log.trim(Offset(7))).unwrap();
-    old.run_for(SECOND);
-    old.kill(stateful_node);
-    assert_fails_with(old.run(destination.backup_future(&old)), "runs no state machine");
+    let (mut source, destination) = (start_cluster(3, 0, machines), Destination::new());
+    let log = create_log(&mut source, "sums", LogOptions::until_trimmed());
+    append_batches(&mut source, &log, 4, 10);
+    source.run(log.trim(Offset(7))).unwrap();
+    source.run_for(SECOND);
+    source.kill(stateful_node);
+    assert_fails_with(source.run(destination.backup_future(&source)), "runs no state machine");
 
-    old.start(stateful_node);
-    destination.back_up(&mut old);
-    let mut new = start_cluster(1, 30, hash_machines(MachineKind::InMemory, 4));
-    destination.restore(&mut new, single_log("sums", "sums")).unwrap();
-    let restored = open_log(&mut new, "sums");
-    assert_eq!(query_hash(&mut new, &restored, stateful_node), query_hash(&mut old, &log, stateful_node));
+    source.start(stateful_node);
+    destination.back_up(&mut source);
+    let mut target = start_cluster(1, 30, hash_machines(MachineKind::InMemory, 4));
+    destination.restore(&mut target, single_log("sums", "sums")).unwrap();
+    let restored = open_log(&mut target, "sums");
+    assert_eq!(
+        query_hash(&mut target, &restored, stateful_node),
+        query_hash(&mut source, &log, stateful_node)
+    );
 }
 
 #[test]
 fn backup_waits_for_snapshot_and_restore_waits_for_install() {
-    let (mut old, destination) =
-        (start_cluster(1, 0, hash_machines(MachineKind::Compacting(12), 4)), Destination::new());
-    let log = open_log(&mut old, "default");
-    append(&mut old, &log, 2, 10);
-    destination.back_up(&mut old);
-    let mut other = start_cluster(1, 5, hash_machines(MachineKind::InMemory, 8));
-    assert_fails_with(destination.restore(&mut other, RestoreOptions::default()), "another format");
-    assert!(other.run(other.client().cluster().list_logs()).unwrap()[0].settings.is_restoring());
+    let (mut source, destination) =
+        (start_cluster(1, 0, hash_machines(MachineKind::FailsSnapshots(12), 4)), Destination::new());
+    let log = open_log(&mut source, "default");
+    append_batches(&mut source, &log, 2, 10);
+    destination.back_up(&mut source);
+    // The target's state machine expects another snapshot size, so it fails to install the snapshot.
+    let mut target = start_cluster(1, 5, hash_machines(MachineKind::InMemory, 8));
+    assert_fails_with(destination.restore(&mut target, RestoreOptions::default()), "another format");
+    assert!(target.run(target.client().cluster().list_logs()).unwrap()[0].settings.is_restoring());
 }
 
 /// Regression test: the log was opened on log-only nodes, whose backups were then reported as complete without the
 /// state.
 #[test]
 fn restore_does_not_open_log_until_state_machine_runs() {
-    let (mut old, first, node) =
+    let (mut source, first_destination, node) =
         (start_cluster(1, 0, hash_machines(MachineKind::InMemory, 4)), Destination::new(), NodeId(1));
-    let log = create_log(&mut old, "sums", LogOptions::until_trimmed());
-    append(&mut old, &log, 4, 10);
-    old.run(log.trim(Offset(7))).unwrap();
-    first.back_up(&mut old);
+    let log = create_log(&mut source, "sums", LogOptions::until_trimmed());
+    append_batches(&mut source, &log, 4, 10);
+    source.run(log.trim(Offset(7))).unwrap();
+    first_destination.back_up(&mut source);
 
-    let (is_embedded, mut hash_factory) =
+    // The target starts as a log-only node, and gets its state machine at a later restart.
+    let (enable_state_machine, mut hash_factory) =
         (Arc::new(AtomicBool::new(false)), hash_machines(MachineKind::InMemory, 4));
-    let runs_state_machine = is_embedded.clone();
+    let runs_state_machine = enable_state_machine.clone();
     let machines = move |node| {
         if runs_state_machine.load(Ordering::Relaxed) { hash_factory(node) } else { no_state_machines(node) }
     };
-    let (mut new, second) = (start_cluster(1, 5, machines), Destination::new());
+    let (mut target, second_destination) = (start_cluster(1, 5, machines), Destination::new());
     assert_fails_with(
-        first.restore(&mut new, single_log("sums", "sums")),
+        first_destination.restore(&mut target, single_log("sums", "sums")),
         "no replica runs the state machine",
     );
-    assert_eq!(Destination::new().back_up(&mut new).left_out, ["sums"]);
+    assert_eq!(Destination::new().back_up(&mut target).left_out, ["sums"]);
 
-    new.kill(node);
-    is_embedded.store(true, Ordering::Relaxed);
-    new.start(node);
-    first.restore(&mut new, single_log("sums", "sums")).unwrap();
-    second.back_up(&mut new);
-    let mut last = start_cluster(1, 10, hash_machines(MachineKind::InMemory, 4));
-    second.restore(&mut last, single_log("sums", "sums")).unwrap();
-    let restored = open_log(&mut last, "sums");
-    assert_eq!(query_hash(&mut last, &restored, node), query_hash(&mut old, &log, node));
+    target.kill(node);
+    enable_state_machine.store(true, Ordering::Relaxed);
+    target.start(node);
+    first_destination.restore(&mut target, single_log("sums", "sums")).unwrap();
+    // A backup of the restored log must contain the state, which a second restore proves.
+    second_destination.back_up(&mut target);
+    let mut second_target = start_cluster(1, 10, hash_machines(MachineKind::InMemory, 4));
+    second_destination.restore(&mut second_target, single_log("sums", "sums")).unwrap();
+    let restored = open_log(&mut second_target, "sums");
+    assert_eq!(query_hash(&mut second_target, &restored, node), query_hash(&mut source, &log, node));
 }
 
 #[test]
 fn restore_without_state_machine_requires_allow_missing_state() {
-    let (mut old, destination) =
+    let (mut source, destination) =
         (start_cluster(1, 0, hash_machines(MachineKind::InMemory, 4)), Destination::new());
-    let log = create_log(&mut old, "sums", LogOptions::until_trimmed());
-    append(&mut old, &log, 2, 10);
-    let records = log_content(&mut old, &log);
-    append(&mut old, &log, 2, 10);
-    destination.back_up(&mut old);
-    let mut new = start_cluster(1, 5, no_state_machines);
+    let log = create_log(&mut source, "sums", LogOptions::until_trimmed());
+    append_batches(&mut source, &log, 2, 10);
+    let records = log_content(&mut source, &log);
+    append_batches(&mut source, &log, 2, 10);
+    destination.back_up(&mut source);
+    let mut target = start_cluster(1, 5, no_state_machines);
     // The only snapshot is newer than the target time, so the state machine would have to replay the records.
-    let earlier = RestoreOptions { until: Some(records[0].1), ..single_log("sums", "earlier") };
-    for (options, warns) in [(single_log("sums", "sums"), true), (earlier, false)] {
-        assert_fails_with(destination.restore(&mut new, options.clone()), "--allow-missing-state");
-        let restored =
-            destination.restore(&mut new, RestoreOptions { allow_missing_state: true, ..options }).unwrap();
-        assert_eq!(restored.warnings.iter().any(|it| it.contains("no state machine has taken it")), warns);
+    let point_in_time = RestoreOptions { until: Some(records[0].timestamp), ..single_log("sums", "earlier") };
+    for (options, expects_warning) in [(single_log("sums", "sums"), true), (point_in_time, false)] {
+        assert_fails_with(destination.restore(&mut target, options.clone()), "--allow-missing-state");
+        let restored = destination
+            .restore(&mut target, RestoreOptions { allow_missing_state: true, ..options })
+            .unwrap();
+        assert_eq!(
+            restored.warnings.iter().any(|it| it.contains("no state machine has taken it")),
+            expects_warning
+        );
     }
-    let restored = open_log(&mut new, "sums");
-    assert_eq!(log_content(&mut new, &restored), log_content(&mut old, &log));
+    let restored = open_log(&mut target, "sums");
+    assert_eq!(log_content(&mut target, &restored), log_content(&mut source, &log));
 }

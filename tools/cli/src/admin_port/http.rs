@@ -19,8 +19,10 @@ use tidelog_types::{Monotonic, Principal};
 const CONNECTIONS_MAX: usize = 16;
 /// Higher than the connection limit, because a thread that is rendering a page can outlive its connection.
 const THREADS_MAX: usize = 3 * CONNECTIONS_MAX;
+/// The maximum size of a request's head, which is its request line and its headers.
 const HEAD_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
+/// The maximum size of a response that [`get`] reads.
 const PAGE_BYTES_MAX: u64 = 64 << 20;
 /// The time limit for a request and its response together.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,6 +56,7 @@ pub(super) trait Handler: Sync {
 
 /// Serves requests until the process exits. If `tls` is set, each client can choose between HTTP and HTTPS.
 pub(super) fn serve(listener: &TcpListener, tls: Option<&dyn LayerFactory>, handler: &dyn Handler) {
+    // The newest connection comes first. Each entry stays alive for as long as the thread that serves it.
     let mut connections: VecDeque<Weak<TcpStream>> = VecDeque::new();
     std::thread::scope(|scope| {
         loop {
@@ -69,7 +72,7 @@ pub(super) fn serve(listener: &TcpListener, tls: Option<&dyn LayerFactory>, hand
                 .iter()
                 .filter_map(Weak::upgrade)
                 .skip(CONNECTIONS_MAX)
-                .for_each(|old| drop(old.shutdown(Shutdown::Both)));
+                .for_each(|old_stream| drop(old_stream.shutdown(Shutdown::Both)));
             drop(
                 std::thread::Builder::new()
                     .spawn_scoped(scope, move || serve_connection(&stream, tls, handler)),
@@ -82,6 +85,7 @@ pub(super) fn serve(listener: &TcpListener, tls: Option<&dyn LayerFactory>, hand
 fn serve_connection(stream: &TcpStream, tls: Option<&dyn LayerFactory>, handler: &dyn Handler) -> Result<()> {
     let peer = stream.peer_addr()?;
     let (stream, mut first_bytes) = (DeadlineStream::new(stream), [0; 2]);
+    // Peek at the first bytes, which tell a TLS handshake from plain HTTP.
     stream.retry_receive(|stream| stream.peek(&mut first_bytes))?;
     let mut stream = MaybeTlsStream::new(
         stream,
@@ -94,8 +98,8 @@ fn serve_connection(stream: &TcpStream, tls: Option<&dyn LayerFactory>, handler:
     })?;
     let (mut head, mut head_len) = ([0; HEAD_BYTES_MAX], 0);
     let (Response { code, content_type, body }, has_body) = loop {
-        let read = stream.read(&mut head[head_len..])?;
-        head_len += read;
+        let bytes_read = stream.read(&mut head[head_len..])?;
+        head_len += bytes_read;
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut headers);
         break match (
@@ -103,7 +107,7 @@ fn serve_connection(stream: &TcpStream, tls: Option<&dyn LayerFactory>, handler:
             request.method,
             request.path,
         ) {
-            (Ok(false), ..) if read > 0 && head_len < HEAD_BYTES_MAX => continue,
+            (Ok(false), ..) if bytes_read > 0 && head_len < HEAD_BYTES_MAX => continue,
             (Ok(true), Some(method @ ("GET" | "HEAD")), Some(path)) => {
                 let path = path.split_once('?').map_or(path, |(path, _)| path);
                 (handler.handle(path, stream.principal(), peer), method == "GET")
@@ -131,10 +135,10 @@ pub(crate) fn get(address: &str, path: &str, tls: Option<&dyn LayerFactory>) -> 
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
     stream.take(PAGE_BYTES_MAX).read_to_end(&mut page)?;
     match httparse::Response::new(&mut [httparse::EMPTY_HEADER; HEADERS_MAX]).parse(&page) {
-        Ok(httparse::Status::Complete(head)) if page.starts_with(b"HTTP/1.1 403") => {
-            Err(Error::other(String::from_utf8_lossy(&page[head..]).trim()))
+        Ok(httparse::Status::Complete(head_len)) if page.starts_with(b"HTTP/1.1 403") => {
+            Err(Error::other(String::from_utf8_lossy(&page[head_len..]).trim()))
         }
-        Ok(httparse::Status::Complete(head)) => Ok(page.split_off(head)),
+        Ok(httparse::Status::Complete(head_len)) => Ok(page.split_off(head_len)),
         _ => Err(Error::other("the answer is not HTTP")),
     }
 }
@@ -162,7 +166,7 @@ impl DeadlineStream<'_> {
             self.stream.set_read_timeout(Some(self.remaining()?))?;
             match receive(self.stream) {
                 Err(error) if matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock) => {}
-                read => return read,
+                result => return result,
             }
         }
     }
@@ -209,18 +213,23 @@ mod tests {
     #[test]
     fn idle_connections_do_not_lock_out_health_probe() {
         let address = echo_server();
-        let idle = Vec::from_iter((0..2 * THREADS_MAX).map(|_| TcpStream::connect(&address).unwrap()));
+        let idle_connections =
+            Vec::from_iter((0..2 * THREADS_MAX).map(|_| TcpStream::connect(&address).unwrap()));
         assert_eq!(get(&address, "/livez?verbose", None).unwrap(), b"/livez");
-        idle[0].set_nonblocking(true).unwrap();
-        assert_eq!((&idle[0]).read(&mut [0]).ok(), Some(0), "the oldest connection was closed");
+        idle_connections[0].set_nonblocking(true).unwrap();
+        assert_eq!((&idle_connections[0]).read(&mut [0]).ok(), Some(0), "the oldest connection was closed");
     }
 
     #[test]
     fn other_methods_garbage_and_long_requests_are_rejected() {
-        let (address, long) = (echo_server(), format!("GET /{}", "a".repeat(HEAD_BYTES_MAX - 5)));
-        for (request, code) in
-            [("POST / HTTP/1.1\r\n\r\n", 405), ("\0\0\0", 400), (&long, 400), ("HEAD / HTTP/1.0\n\n", 200)]
-        {
+        // With the 5 bytes of "GET /", the long request fills the server's buffer before its head is complete.
+        let (address, long_request) = (echo_server(), format!("GET /{}", "a".repeat(HEAD_BYTES_MAX - 5)));
+        for (request, code) in [
+            ("POST / HTTP/1.1\r\n\r\n", 405),
+            ("\0\0\0", 400),
+            (&long_request, 400),
+            ("HEAD / HTTP/1.0\n\n", 200),
+        ] {
             let (mut stream, mut response) = (TcpStream::connect(&address).unwrap(), String::new());
             stream.write_all(request.as_bytes()).unwrap();
             stream.read_to_string(&mut response).unwrap();

@@ -86,7 +86,7 @@ pub(super) fn render(config: &Config, metrics: impl Collector) -> Response {
     Response { code: 200, content_type: "text/plain; version=0.0.4; charset=utf-8", body }
 }
 
-/// Encodes one metric family: its descriptor, and then each of its series.
+/// Encodes one metric family (all series with the same name): its descriptor, and then each of its series.
 fn family(
     out: &mut DescriptorEncoder<'_>,
     (name, kind, help): (&str, MetricType, &str),
@@ -170,12 +170,13 @@ impl Collector for NodeMetrics {
             )?;
         }
         let requests =
-            self.series_by("kind", |r| r.traffic.requests.iter().map(|(kind, n)| (kind, *n as f64)));
+            self.series_by("kind", |r| r.traffic.requests.iter().map(|(kind, count)| (kind, *count as f64)));
         family(out, ("requests_total", Counter, "Requests of clients."), requests)?;
-        let errors = self.series_by("kind", |r| r.traffic.errors.iter().map(|(kind, n)| (kind, *n as f64)));
+        let errors =
+            self.series_by("kind", |r| r.traffic.errors.iter().map(|(kind, count)| (kind, *count as f64)));
         family(out, ("request_errors_total", Counter, "Errors that clients were told."), errors)?;
-        let throttles =
-            self.series_by("limit", |r| r.traffic.throttles.iter().map(|(limit, n)| (limit, *n as f64)));
+        let throttles = self
+            .series_by("limit", |r| r.traffic.throttles.iter().map(|(limit, count)| (limit, *count as f64)));
         family(
             out,
             ("throttles_total", Counter, "Times that a client has met a limit of its account."),
@@ -189,7 +190,7 @@ impl Collector for NodeMetrics {
         let alarms = self.series_by("kind", |r| {
             AlarmKind::NAMES
                 .iter()
-                .map(|(kind, name)| (name, r.alarms.iter().any(|it| it.kind == *kind).into()))
+                .map(|(kind, name)| (name, r.alarms.iter().any(|alarm| alarm.kind == *kind).into()))
         });
         family(out, ("symptom", Gauge, "1 while the shard has this symptom."), alarms)?;
         for (name, scale, help, histogram_of) in HISTOGRAMS {
@@ -224,7 +225,7 @@ fn power_of_two_buckets(histogram: &Histogram, scale: f64) -> Vec<(f64, u64)> {
     histogram.buckets().filter_map(merge).collect()
 }
 
-/// Throttle counts for the principals that each shard has throttled most often.
+/// Throttle counts for the principals (authenticated clients) that each shard has throttled most often.
 #[derive(Debug)]
 pub(super) struct ClientMetrics(pub(super) Vec<Arc<ShardReport>>);
 
@@ -246,10 +247,12 @@ impl Collector for ClientMetrics {
     }
 }
 
-/// Per-log metrics, summed over this node's replicas of each log.
+/// Per-log metrics by log name, summed over this node's replicas of each log. The sums are in the order of
+/// `LOG_METRICS`.
 #[derive(Debug, Default)]
 pub(super) struct LogMetrics(BTreeMap<String, [u64; LOG_METRICS.len()]>);
 
+/// The name and the help text of each per-log metric.
 const LOG_METRICS: [(&str, &str); 4] = [
     ("log_replicas", "The node's replicas of the log."),
     ("log_partitions_led", "Those of them that lead."),

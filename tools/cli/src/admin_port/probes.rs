@@ -8,7 +8,7 @@ use tidelog::status::{AlarmKind, ShardReport};
 /// The interval at which the shards' reports are sampled.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// A shard counts as hung once its report is unchanged for this many samples. Because samples are counted instead of
-/// time, a pause of the whole process counts as only one.
+/// time, a pause of the whole process counts as only one sample, and is not mistaken for a hung shard.
 const STALE_SAMPLES_MAX: u32 = 10;
 
 /// The result of a check, with the reason if it failed.
@@ -31,15 +31,17 @@ impl ShardLiveness {
     }
 
     pub(super) fn check(&self) -> Check {
-        let hung =
+        let hung_shard =
             self.0.iter().enumerate().find(|(_, (_, stale_samples))| *stale_samples >= STALE_SAMPLES_MAX);
-        hung.map_or(Ok(()), |(shard, (_, stale_samples))| {
+        hung_shard.map_or(Ok(()), |(shard, (_, stale_samples))| {
             Err(format!("shard {shard} has not turned for {:?}", SAMPLE_INTERVAL * *stale_samples))
         })
     }
 }
 
-/// Runs the checks of `/readyz`. `reports` is empty while the node is still starting up.
+/// Runs the checks of `/readyz`, and returns the name and the result of each. `reports` is empty while the node is
+/// still starting up. `waiting_reason` says why the node does not serve, for example because the cluster has not
+/// admitted it yet.
 pub(super) fn readiness(
     reports: &[Arc<ShardReport>],
     liveness: Check,
@@ -88,6 +90,7 @@ mod tests {
     fn one_hung_shard_fails_liveness_probe() {
         let (mut liveness, report_at) =
             (ShardLiveness::default(), |uptime_ms| Arc::new(filled!(ShardReport { uptime_ms })));
+        // Shard 0 reports a new uptime in each sample, while the report of shard 1 never changes.
         for sample in 0..=u64::from(STALE_SAMPLES_MAX) {
             assert_eq!(liveness.check(), Ok(()));
             liveness.sample(&[report_at(sample + 1), report_at(1)]);
@@ -99,18 +102,24 @@ mod tests {
 
     #[test]
     fn readiness_names_failing_check_and_ignores_peers() {
-        let failing = |report: Option<ShardReport>, waiting| {
-            let checks = readiness(report.map(Arc::new).as_slice(), Ok(()), waiting);
+        let failing_checks = |report: Option<ShardReport>, waiting_reason| {
+            let checks = readiness(report.map(Arc::new).as_slice(), Ok(()), waiting_reason);
             Vec::from_iter(checks.into_iter().filter(|(_, check)| check.is_err()).map(|(name, _)| name))
         };
         let with_alarm =
             |kind| filled!(ShardReport { has_caught_up: true, alarms: vec![filled!(Alarm { kind })] });
-        assert_eq!(failing(None, None), ["recovered"]);
-        assert_eq!(failing(Some(ShardReport::default()), None), ["caught_up"]);
-        assert_eq!(failing(Some(with_alarm(AlarmKind::PeerUnreachable)), Some("joins".into())), ["admitted"]);
-        assert_eq!(failing(Some(with_alarm(AlarmKind::DiskFull)), None), ["disk"]);
+        assert_eq!(failing_checks(None, None), ["recovered"]);
+        assert_eq!(failing_checks(Some(ShardReport::default()), None), ["caught_up"]);
         assert_eq!(
-            failing(Some(filled!(ShardReport { is_leaving: true, ..with_alarm(AlarmKind::DiskSlow) })), None),
+            failing_checks(Some(with_alarm(AlarmKind::PeerUnreachable)), Some("joins".into())),
+            ["admitted"]
+        );
+        assert_eq!(failing_checks(Some(with_alarm(AlarmKind::DiskFull)), None), ["disk"]);
+        assert_eq!(
+            failing_checks(
+                Some(filled!(ShardReport { is_leaving: true, ..with_alarm(AlarmKind::DiskSlow) })),
+                None
+            ),
             ["staying"]
         );
     }

@@ -8,7 +8,9 @@ use std::path::Path;
 pub(super) struct ProcessUsage {
     pub(super) cpu_seconds: Option<f64>,
     pub(super) resident_bytes: Option<f64>,
+    /// The number of open file descriptors.
     pub(super) descriptors: Option<f64>,
+    /// The soft limit on open file descriptors (`RLIMIT_NOFILE`).
     pub(super) descriptors_max: Option<f64>,
     /// The total size of the file system that holds the data directory.
     pub(super) disk_bytes: Option<f64>,
@@ -17,13 +19,14 @@ pub(super) struct ProcessUsage {
 impl ProcessUsage {
     pub(super) fn read(data_dir: &Path) -> ProcessUsage {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"));
+        let resident_kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.strip_suffix("kB"));
         let usage = getrusage(UsageWho::RUSAGE_SELF).ok();
         ProcessUsage {
-            cpu_seconds: usage.map(|it| (it.user_time() + it.system_time()).num_microseconds() as f64 / 1e6),
-            resident_bytes: resident.and_then(|kib| kib.trim().parse().ok()).map(|kib: f64| kib * 1024.0),
-            descriptors: std::fs::read_dir("/proc/self/fd").ok().map(|open| open.count() as f64),
-            descriptors_max: getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft as f64),
+            cpu_seconds: usage
+                .map(|usage| (usage.user_time() + usage.system_time()).num_microseconds() as f64 / 1e6),
+            resident_bytes: resident_kib.and_then(|kib| kib.trim().parse().ok()).map(|kib: f64| kib * 1024.0),
+            descriptors: std::fs::read_dir("/proc/self/fd").ok().map(|entries| entries.count() as f64),
+            descriptors_max: getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft_limit, _)| soft_limit as f64),
             disk_bytes: tidelog_io::space(data_dir).ok().map(|space| space.total_bytes as f64),
         }
     }

@@ -1,4 +1,5 @@
-//! Optional TLS over a blocking stream, using the same TLS layer as the shards.
+//! Optional TLS over a blocking stream, for the node's HTTP admin port. It uses the same TLS implementation (a
+//! `ByteLayer`) as the node's other connections.
 
 use std::collections::VecDeque;
 use std::io::{Error, ErrorKind, Read, Result, Write};
@@ -9,22 +10,25 @@ use tidelog_types::Principal;
 pub(super) struct MaybeTlsStream<S> {
     stream: S,
     layer: Option<Box<dyn ByteLayer>>,
+    /// Plaintext that has been received, and that `read` has not returned yet.
     decoded: VecDeque<u8>,
 }
 
 impl<S: Read + Write> MaybeTlsStream<S> {
     /// Wraps `stream`, and completes the TLS handshake if there is a layer.
     pub(super) fn new(stream: S, layer: Option<Box<dyn ByteLayer>>) -> Result<MaybeTlsStream<S>> {
-        let mut secured = MaybeTlsStream { stream, layer, decoded: VecDeque::new() };
-        while let Some(layer) = secured.layer.as_mut().filter(|layer| layer.verified_identity().is_none()) {
-            secured.stream.write_all(&layer.encode(&[]))?;
-            if !secured.receive()? {
+        let mut wrapped = MaybeTlsStream { stream, layer, decoded: VecDeque::new() };
+        while let Some(layer) = wrapped.layer.as_mut().filter(|layer| layer.verified_identity().is_none()) {
+            // Encoding no payload yields the bytes that TLS itself has to send, such as handshake messages.
+            wrapped.stream.write_all(&layer.encode(&[]))?;
+            if !wrapped.receive()? {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
         }
-        Ok(secured)
+        Ok(wrapped)
     }
 
+    /// Returns the identity in the peer's verified certificate, or `None` on a plaintext stream.
     pub(super) fn principal(&self) -> Option<&Principal> {
         Some(&self.layer.as_ref()?.verified_identity()?.principal)
     }
@@ -36,8 +40,9 @@ impl<S: Read + Write> MaybeTlsStream<S> {
         match &mut self.layer {
             None => self.decoded.extend(&buffer[..len]),
             Some(layer) => {
-                let decoded = layer.decode(&buffer[..len], &mut |len| self.decoded.extend(len));
-                decoded.map_err(Error::other).and(self.stream.write_all(&layer.encode(&[])))?;
+                let result = layer.decode(&buffer[..len], &mut |plaintext| self.decoded.extend(plaintext));
+                // Send what TLS has to say in response even if decoding failed, because that may be an alert.
+                result.map_err(Error::other).and(self.stream.write_all(&layer.encode(&[])))?;
             }
         }
         Ok(len > 0)

@@ -1,4 +1,8 @@
 //! `tidelog acl` and `tidelog quota`: manage the permissions and quotas of clients.
+//!
+//! Both belong to a client's *account*, which the consistent core (the Raft group that holds the cluster's metadata)
+//! stores under the name in the client's certificate. Each node enforces its own copy of the accounts, so a command
+//! that changes an account waits until every node has the change.
 
 use super::ClusterArgs;
 use crate::clock;
@@ -142,38 +146,46 @@ impl PermissionArgs {
     /// Pairs each permission with each name or prefix that it applies to. Fails if a permission or a name is left
     /// unpaired.
     fn grants(&self) -> Result<Vec<Grant>, Failure> {
+        // The kinds of objects that permissions apply to, as indexes into the arrays below.
+        const LOGS: usize = 0;
+        const KEYS: usize = 1;
+        const RESOURCES: usize = 2;
+        const CLUSTER: usize = 3;
         let mismatch = || {
             Failure::usage("the rights and the names do not fit each other")
                 .advise("give --log or --logs with read, append or own; --key, --keys, --resource or --resources with read or write; none with observe or admin")
         };
         let log = self.log.as_ref().map(ToString::to_string);
+        // For each kind of object: the flag with an exact name, and the flag with a prefix. Cluster-wide permissions
+        // have no flag, and always get the empty prefix.
         let flags = [
             (&log, &self.logs),
             (&self.key, &self.keys),
             (&self.resource, &self.resources),
             (&None, &Some(String::new())),
         ];
+        // For each kind of object: the name or prefix that was given, if any, and whether it is an exact name.
         let names = flags.map(|(exact, prefix)| Some((exact.as_ref().or(prefix.as_ref())?, exact.is_some())));
-        let (mut grants, mut unused) = (Vec::new(), names.map(|name| name.is_some()));
+        let (mut grants, mut is_name_unused) = (Vec::new(), names.map(|name| name.is_some()));
         for arg in &self.rights {
             let permissions: &[(usize, PermissionKind)] = match arg {
                 PermissionArg::Read => &[
-                    (0, PermissionKind::ReadLogs),
-                    (1, PermissionKind::ReadKeys),
-                    (2, PermissionKind::ReadResources),
+                    (LOGS, PermissionKind::ReadLogs),
+                    (KEYS, PermissionKind::ReadKeys),
+                    (RESOURCES, PermissionKind::ReadResources),
                 ],
-                PermissionArg::Append => &[(0, PermissionKind::AppendLogs)],
-                PermissionArg::Own => &[(0, PermissionKind::OwnLogs)],
+                PermissionArg::Append => &[(LOGS, PermissionKind::AppendLogs)],
+                PermissionArg::Own => &[(LOGS, PermissionKind::OwnLogs)],
                 PermissionArg::Write => {
-                    &[(1, PermissionKind::WriteKeys), (2, PermissionKind::WriteResources)]
+                    &[(KEYS, PermissionKind::WriteKeys), (RESOURCES, PermissionKind::WriteResources)]
                 }
-                PermissionArg::Observe => &[(3, PermissionKind::Observe)],
-                PermissionArg::Admin => &[(3, PermissionKind::Admin)],
+                PermissionArg::Observe => &[(CLUSTER, PermissionKind::Observe)],
+                PermissionArg::Admin => &[(CLUSTER, PermissionKind::Admin)],
             };
             let count_before = grants.len();
-            for &(flag_index, permission) in permissions {
-                unused[flag_index] = false;
-                grants.extend(names[flag_index].map(|(name, is_exact)| Grant {
+            for &(object_kind, permission) in permissions {
+                is_name_unused[object_kind] = false;
+                grants.extend(names[object_kind].map(|(name, is_exact)| Grant {
                     permission,
                     name: name.clone(),
                     is_exact,
@@ -183,7 +195,7 @@ impl PermissionArgs {
                 return Err(mismatch());
             }
         }
-        if unused[..3].contains(&true) { Err(mismatch()) } else { Ok(grants) }
+        if is_name_unused[..CLUSTER].contains(&true) { Err(mismatch()) } else { Ok(grants) }
     }
 }
 
@@ -225,7 +237,7 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
                 return Err(Failure::usage("a client cannot revoke itself")
                     .advise("use the certificate of another admin"));
             }
-            if !args.change.common.accounts()?.iter().any(|it| it.name == args.change.name) {
+            if !args.change.common.accounts()?.iter().any(|account| account.name == args.change.name) {
                 logging::eprint_line(
                     "warning: this client has no grants. Check its name, and remove it from security.admins if it is there",
                 );
@@ -239,21 +251,21 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
                 .common
                 .accounts()?
                 .into_iter()
-                .find(|it| it.name == *name)
+                .find(|account| account.name == *name)
                 .unwrap_or_default()
                 .grants;
             // Warn about remaining grants that overlap the revoked ones, so that the operator does not assume that the
             // permission is gone.
             let overlaps = |remaining: &&Grant| {
-                let mut same_permission = grants.iter().filter(|it| it.permission == remaining.permission);
+                let mut same_permission = grants.iter().filter(|revoked| revoked.permission == remaining.permission);
                 remaining.permission == PermissionKind::Admin
-                    || same_permission.any(|it| remaining.covers(it.name.as_bytes()) || it.covers(remaining.name.as_bytes()))
+                    || same_permission.any(|revoked| remaining.covers(revoked.name.as_bytes()) || revoked.covers(remaining.name.as_bytes()))
             };
-            for remaining in current_grants.iter().filter(|it| !grants.contains(it)).filter(overlaps) {
+            for remaining in current_grants.iter().filter(|grant| !grants.contains(grant)).filter(overlaps) {
                 logging::eprint_line(&format!("warning: client {name} keeps {remaining}"));
             }
             let verb =
-                if grants.iter().any(|it| current_grants.contains(it)) { "no longer has" } else { "did not have" };
+                if grants.iter().any(|grant| current_grants.contains(grant)) { "no longer has" } else { "did not have" };
             args.change
                 .apply(&format!("{verb} the grant {}", comma_separated(&grants)), AccountChange::Withdraw(grants))
         }
@@ -261,7 +273,7 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
         AclCommand::List(args) => {
             args.list("with rights or a revocation", |Account { name, revoked, grants, .. }| {
                 let grants_json = grants.iter().map(
-                    |it| json!({ "right": it.permission, (if it.is_exact { "name" } else { "prefix" }): it.name }),
+                    |grant| json!({ "right": grant.permission, (if grant.is_exact { "name" } else { "prefix" }): grant.name }),
                 );
                 let json = json!({ "name": name, "revoked": revoked, "grants": Vec::from_iter(grants_json) });
                 (json, if *revoked { "revoked".into() } else { comma_separated(grants) })
@@ -273,7 +285,7 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
 pub(crate) fn run_quota(command: QuotaCommand) -> Result<Exit, Failure> {
     match command {
         QuotaCommand::Set(args) => {
-            let all = [
+            let flags = [
                 (Quota::Connections, args.connections),
                 (Quota::BytesPerSecond, args.bytes_per_second),
                 (Quota::Logs, args.logs),
@@ -282,7 +294,8 @@ pub(crate) fn run_quota(command: QuotaCommand) -> Result<Exit, Failure> {
                 (Quota::Keys, args.keys),
                 (Quota::Leases, args.leases),
             ];
-            let limits = Vec::from_iter(all.into_iter().filter_map(|(quota, limit)| Some((quota, limit?.0))));
+            // A flag with the value `none` yields the limit `None`, which removes the quota.
+            let limits = Vec::from_iter(flags.into_iter().filter_map(|(quota, flag)| Some((quota, flag?.0))));
             if limits.is_empty() {
                 return Err(
                     Failure::usage("no limit is given").advise("`tidelog quota set --help` lists them")
@@ -311,7 +324,8 @@ impl ListArgs {
         Ok(accounts)
     }
 
-    /// Prints each account for which `render` returns non-empty text. `qualifier` completes the summary line.
+    /// Prints the accounts. `render` returns an account's JSON and text forms, and an account whose text is empty is
+    /// skipped. `qualifier` completes the summary line, as in "3 clients with a quota".
     fn list(
         &self,
         qualifier: &str,
@@ -319,7 +333,10 @@ impl ListArgs {
     ) -> Result<Exit, Failure> {
         let accounts = self.accounts()?;
         let lines = Vec::from_iter(
-            accounts.iter().map(|it| (&it.name, render(it))).filter(|(_, (_, text))| !text.is_empty()),
+            accounts
+                .iter()
+                .map(|account| (&account.name, render(account)))
+                .filter(|(_, (_, text))| !text.is_empty()),
         );
         let printed = lines
             .iter()
@@ -332,7 +349,8 @@ impl ListArgs {
 }
 
 impl ChangeArgs {
-    /// Applies a change, and waits until every member enforces it. `outcome` is printed after the client's name.
+    /// Applies a change, and waits until every node of the cluster enforces it. `outcome` is printed after the client's
+    /// name.
     fn apply(&self, outcome: &str, change: AccountChange) -> Result<Exit, Failure> {
         let ChangeArgs { name, wait, common: ListArgs { cluster, output } } = self;
         let client = cluster.connect()?;
@@ -341,8 +359,11 @@ impl ChangeArgs {
         let deadline = clock::now().after(*wait);
         let (confirmed, unconfirmed) = loop {
             let reports = node_survey::query_members(&client, &cluster.cluster, node_survey::SHORT_TIMEOUT)?;
+            // A node has the change once its copy of the cluster's metadata has reached the version of the change.
             let has_confirmed = |node: &NodeId| {
-                reports.iter().any(|it| it.status.node == *node && it.status.map_version >= Some(version))
+                reports
+                    .iter()
+                    .any(|report| report.status.node == *node && report.status.map_version >= Some(version))
             };
             let members =
                 node_survey::core_members(&reports).unwrap_or_else(|| client.nodes().into_keys().collect());

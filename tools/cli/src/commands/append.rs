@@ -1,4 +1,9 @@
 //! `tidelog append`: appends records and prints the outcome of each.
+//!
+//! A record is acknowledged, rejected (it is not in the log), or its outcome is unknown (no response arrived in time).
+//! Records are sent in atomic batches, of one record by default. Each batch has a sequence number, which identifies it
+//! in the output and tags its request. With `--session`, the partition also uses that number to drop duplicates, as
+//! Kafka does for an idempotent producer.
 
 use super::fence::{FenceArg, fence};
 use super::lookup::NamedPartition;
@@ -93,13 +98,16 @@ const READ_AHEAD_BATCHES: usize = 16;
 #[derive(Serialize, Default)]
 struct AppendLine {
     sequence: u64,
+    /// `acked`, `unknown`, or `refused` for a rejection.
     outcome: &'static str,
     log: LogName,
     partition: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     offset: Option<u64>,
+    /// The generation (Raft's term) of the log entry that contains the record.
     #[serde(skip_serializing_if = "Option::is_none")]
     generation: Option<u64>,
+    /// The Raft index of that entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     index: Option<u64>,
     /// The read position to pass to `tidelog read --token` so that the read includes this record.
@@ -113,7 +121,8 @@ struct AppendLine {
     no_result: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
-    /// The log's next offset, if the record was rejected because of `--expect` or a seal.
+    /// The log's next offset, if the record was rejected because of `--expect`, or because the log is sealed
+    /// (permanently closed for appends).
     #[serde(skip_serializing_if = "Option::is_none")]
     end: Option<u64>,
     /// The highest fencing token in the log, if the record was rejected because of `--fence`.
@@ -133,7 +142,7 @@ impl AppendLine {
         ))
     }
 
-    fn of(result: &Result<Reply, Error>) -> AppendLine {
+    fn from_result(result: &Result<Reply, Error>) -> AppendLine {
         let line = AppendLine::default();
         match result {
             Ok(Reply::Appended { offsets, position, result }) => AppendLine {
@@ -177,8 +186,8 @@ fn base64(bytes: &[u8]) -> String {
 
 /// Derives a session's key from its name. The key has 128 bits, so that names do not collide.
 pub(crate) fn session_key(name: &str) -> SessionKey {
-    let half = |tag: u8| u128::from(tidelog_metadata::key_hash(&[&[tag], name.as_bytes()].concat()));
-    SessionKey(half(1) << 64 | half(2))
+    let hash_64 = |salt: u8| u128::from(tidelog_metadata::key_hash(&[&[salt], name.as_bytes()].concat()));
+    SessionKey(hash_64(1) << 64 | hash_64(2))
 }
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
@@ -189,14 +198,15 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         ),
         None => Box::new(std::io::stdin()),
     };
+    // One extra request may be in flight for the probe of `OutageDetector`.
     let client = Client::connect(
         args.cluster.options()?.timeout(args.timeout).in_flight_max(args.in_flight as usize + 1),
     );
-    let client = client.map_err(Failure::failed)?; // one extra slot is for the probe of `OutageDetector`
+    let client = client.map_err(Failure::failed)?;
     let target = args.records.partition.find(&client.cluster(), args.timeout)?;
-    let (handle, partition) = (target.partition.within(args.timeout), target.partition.id());
+    let (partition_handle, partition) = (target.partition.within(args.timeout), target.partition.id());
     let open_session = |name: &String| {
-        let opened = handle.open_session(session_key(name)).wait();
+        let opened = partition_handle.open_session(session_key(name)).wait();
         opened.map_err(|error| Failure::failed(format!("cannot open the session {name:?}: {error}")))
     };
     let session = args.session.as_ref().map(open_session).transpose()?;
@@ -211,32 +221,33 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let mut queue = client.raw_queue();
     let mut next_sequence = first_sequence;
     let mut failure = None;
-    let mut outage = OutageDetector::new(partition, args.timeout);
+    let mut outage_detector = OutageDetector::new(partition, args.timeout);
     let mut results = Vec::new();
     let mut options = AppendOptions::new();
     options.expected = args.expect;
     options.fence = args.fence.as_ref().map(|fence| fence.resolve(&client)).transpose()?;
-    // The failed record that stops the input, because later records could only be appended after it.
-    let mut stopped_at = None;
-    let in_flight = if args.expect.is_some() { 1 } else { args.in_flight as usize };
+    // The sequence number of a failed batch that all later batches had to follow. Once it is set, the rest of the input
+    // is rejected without being sent.
+    let mut blocking_failure = None;
+    // With `--expect`, each append's expected offset comes from the previous response.
+    let in_flight_max = if args.expect.is_some() { 1 } else { args.in_flight as usize };
     // A separate thread reads the input, so that slow input delays neither earlier records nor their outcomes.
-    let mut records = Some(read_ahead(input, args.records.framing, args.batch));
-    while records.is_some() || queue.in_flight() > 0 {
-        outage.maybe_probe(&mut queue, records.is_some() && stopped_at.is_none());
-        let wants_input =
-            stopped_at.is_some() || !outage.is_holding() && outage.appends_in_flight(&queue) < in_flight;
-        match next_event(records.as_ref().filter(|_| wants_input), &mut queue, &mut results) {
-            Event::Input(Ok((count, batch))) => {
-                printer.add_pending(count);
-                match (batch, stopped_at) {
-                    (Ok(_), _) if outage.detected_by.is_some() => {
-                        printer.complete(next_sequence, AppendLine::rejected(outage.rejection_message()))?
-                    }
+    let mut batches = Some(read_ahead(input, args.records.framing, args.batch));
+    while batches.is_some() || queue.in_flight() > 0 {
+        outage_detector.maybe_probe(&mut queue, batches.is_some() && blocking_failure.is_none());
+        let wants_input = blocking_failure.is_some()
+            || !outage_detector.is_holding() && outage_detector.appends_in_flight(&queue) < in_flight_max;
+        match next_event(batches.as_ref().filter(|_| wants_input), &mut queue, &mut results) {
+            Event::Input(Ok((record_count, batch))) => {
+                printer.add_pending(record_count);
+                match (batch, blocking_failure) {
+                    (Ok(_), _) if outage_detector.detected_by.is_some() => printer
+                        .complete(next_sequence, AppendLine::rejected(outage_detector.rejection_message()))?,
                     (Ok(_), Some(predecessor)) => {
                         printer.complete(next_sequence, AppendLine::blocked_by(predecessor))?
                     }
                     (Ok(batch), None) => {
-                        outage.on_send();
+                        outage_detector.on_send();
                         options.session =
                             session.map(|session| SessionRef { session, sequence: Sequence(next_sequence) });
                         if queue
@@ -250,49 +261,61 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
                     }
                     // Only this batch is rejected. Later batches are still sent, unless `--expect` is given.
                     (Err(too_large), _) => {
-                        stopped_at = stopped_at.or(args.expect.map(|_| next_sequence));
+                        blocking_failure = blocking_failure.or(args.expect.map(|_| next_sequence));
                         printer.complete(next_sequence, AppendLine::rejected(too_large))?;
                     }
                 }
                 next_sequence += 1;
             }
             Event::Input(Err(error)) => failure = Some(Failure::failed(error)),
-            Event::InputEnded => records = None,
+            Event::InputEnded => batches = None,
             Event::Results => {
                 for mut completed in results.drain(..) {
-                    // The queue bypasses the partition's handle, so translate errors here as the handle would.
+                    // The partition may have been looked up in a cached copy of the catalog (the cluster's list of
+                    // logs), which can be outdated. The partition's handle translates errors for that case, but the
+                    // queue bypasses the handle, so translate them here.
                     if uses_cached_catalog {
                         completed.outcome = completed.outcome.map_err(Error::for_cached_catalog);
                     }
-                    outage.on_result(completed.tag, &completed.outcome, outage.appends_in_flight(&queue) > 0);
+                    outage_detector.on_result(
+                        completed.tag,
+                        &completed.outcome,
+                        outage_detector.appends_in_flight(&queue) > 0,
+                    );
                     if completed.tag == PROBE_TAG {
                         continue;
                     }
                     if args.expect.is_some() {
                         match &completed.outcome {
                             Ok(Reply::Appended { offsets, position, .. }) => {
+                                // The next batch must directly follow this one, in the same recovery epoch. That epoch
+                                // changes when a forced recovery may have lost the end of the log, so that offsets are
+                                // reused.
                                 options.expected = Some(OffsetAndEpoch::new(
                                     offsets.end,
                                     position.generation.recovery_epoch(),
                                 ));
                             }
-                            _ => stopped_at = Some(completed.tag),
+                            _ => blocking_failure = Some(completed.tag),
                         }
                     }
-                    let mut line = AppendLine::of(&completed.outcome);
-                    match (&completed.outcome, stopped_at) {
+                    let mut line = AppendLine::from_result(&completed.outcome);
+                    match (&completed.outcome, blocking_failure) {
+                        // A failed batch leaves a gap in the session's sequence numbers. Report that failure as the
+                        // cause, instead of the gap.
                         (Err(Error::Rejected(RequestError::SequenceGap { .. })), Some(predecessor))
                             if predecessor < completed.tag =>
                         {
                             line = AppendLine::blocked_by(predecessor);
                         }
+                        // The writer has been fenced, so the session cannot continue past this batch.
                         (_, None) if session.is_some() && line.newest_token.is_some() => {
-                            stopped_at = Some(completed.tag)
+                            blocking_failure = Some(completed.tag)
                         }
                         _ => {}
                     }
                     if let Ok(Reply::Appended { position, .. }) = &completed.outcome {
-                        line.token = handle.read_token(*position).map(|token| token.to_string());
+                        line.token = partition_handle.read_token(*position).map(|token| token.to_string());
                     }
                     printer.complete(completed.tag, line)?;
                 }
@@ -303,7 +326,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let exit = printer.finish()?;
     if let (Some(name), Some(session), Exit::Success, None) = (&args.session, session, &exit, &failure)
         && args.close_session
-        && let Err(error) = handle.close_session(session_key(name), session).wait()
+        && let Err(error) = partition_handle.close_session(session_key(name), session).wait()
     {
         // Only warn, because a failure would make the caller repeat the command, perhaps in a new session.
         logging::eprint_line(&format!(
@@ -316,7 +339,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     }
 }
 
-/// The tag of an [`OutageDetector`]'s probe. The tags of records begin at 1.
+/// The tag of an [`OutageDetector`]'s probe. An append's tag is its sequence number, which is at least 1.
 const PROBE_TAG: u64 = 0;
 /// The timeout of a probe, after which the next probe is sent.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -329,11 +352,13 @@ const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
 /// rejected without being sent.
 struct OutageDetector {
     partition: PartitionId,
+    /// The timeout of one append.
     timeout: Duration,
     /// When the current wait for a response began.
     waiting_since: Option<Monotonic>,
-    /// The record whose timeout revealed the current outage, and the time at which it did.
+    /// The sequence number of the batch whose timeout revealed the current outage. `None` if there is no outage.
     detected_by: Option<u64>,
+    /// When the latest outage was detected.
     detected_at: Option<Monotonic>,
     probe_in_flight: bool,
 }
@@ -379,7 +404,7 @@ impl OutageDetector {
             self.detected_by = None;
             self.waiting_since = has_in_flight.then(clock::now);
         } else if self.detected_by.is_none()
-            && self.waiting_since.is_some_and(|sent| clock::now().since(sent) >= self.timeout)
+            && self.waiting_since.is_some_and(|start| clock::now().since(start) >= self.timeout)
         {
             (self.detected_by, self.detected_at) = (Some(tag), Some(clock::now()));
         }
@@ -387,7 +412,8 @@ impl OutageDetector {
 
     /// Whether records are currently held back, neither sent nor rejected.
     fn is_holding(&self) -> bool {
-        self.detected_by.is_some() && self.detected_at.is_some_and(|at| clock::now().since(at) < HOLD_TIMEOUT)
+        self.detected_by.is_some()
+            && self.detected_at.is_some_and(|detected_at| clock::now().since(detected_at) < HOLD_TIMEOUT)
     }
 
     /// Returns the error message for a record that is rejected without being sent.
@@ -410,34 +436,35 @@ enum Event {
     Results,
 }
 
-/// Waits for the next input item, if `records` is `Some`, or for completed requests, which are added to `results`.
+/// Waits for the next input item, if `batches` is `Some`, or for completed requests, which are added to `results`.
 fn next_event(
-    records: Option<&Receiver<Input>>,
+    batches: Option<&Receiver<Input>>,
     queue: &mut RequestQueue<Reply>,
     results: &mut Vec<Completed<Reply>>,
 ) -> Event {
-    let next = tidelog_io::wait_on_this_thread(None, |cx| {
-        match records.map(Receiver::try_recv) {
-            Some(Ok(record)) => return Poll::Ready(Event::Input(record)),
+    let event = tidelog_io::wait_on_this_thread(None, |cx| {
+        match batches.map(Receiver::try_recv) {
+            Some(Ok(input)) => return Poll::Ready(Event::Input(input)),
             Some(Err(TryRecvError::Disconnected)) => return Poll::Ready(Event::InputEnded),
             Some(Err(TryRecvError::Empty)) | None => {}
         }
-        let idle = records.is_some() && queue.in_flight() == 0;
-        if idle { Poll::Pending } else { queue.poll(cx, results).map(|()| Event::Results) }
+        let only_input_can_arrive = batches.is_some() && queue.in_flight() == 0;
+        if only_input_can_arrive { Poll::Pending } else { queue.poll(cx, results).map(|()| Event::Results) }
     });
-    next.expect("a wait without a timeout always returns a value")
+    event.expect("a wait without a timeout always returns a value")
 }
 
-/// Reads the next `size` records, or fewer at the end of the input. If the input fails in the middle of a batch, only
+/// Reads the next `batch_records` records, or fewer at the end of the input. If the input fails in the middle of a batch, only
 /// the error is returned.
-fn next_batch(input: &mut RecordReader<impl std::io::BufRead>, size: u32) -> Option<Input> {
-    let (mut records, mut count, mut bytes, mut too_large) = (Vec::new(), 0, 0, None);
-    while count < size {
+fn next_batch(input: &mut RecordReader<impl std::io::BufRead>, batch_records: u32) -> Option<Input> {
+    let (mut records, mut count, mut total_bytes, mut too_large) = (Vec::new(), 0, 0, None);
+    while count < batch_records {
         match input.next() {
-            Ok(Some(record)) if size == 1 => return Some(Ok((1, Ok(record.into())))),
+            Ok(Some(record)) if batch_records == 1 => return Some(Ok((1, Ok(record.into())))),
             Ok(Some(record)) => {
-                bytes += framed_bytes(record.len());
-                records.extend((bytes <= PAYLOAD_BYTES_MAX).then_some(record));
+                total_bytes += framed_bytes(record.len());
+                // Records of an oversized batch are only counted, because the batch will be rejected.
+                records.extend((total_bytes <= PAYLOAD_BYTES_MAX).then_some(record));
             }
             Ok(None) => break,
             Err(error @ InputError::TooLarge { .. }) => too_large = too_large.or(Some(error.to_string())),
@@ -446,20 +473,22 @@ fn next_batch(input: &mut RecordReader<impl std::io::BufRead>, size: u32) -> Opt
         count += 1;
     }
     let over_limit_message = || {
-        format!("the batch has {bytes} bytes, over the limit of {PAYLOAD_BYTES_MAX}; use a smaller --batch")
+        format!(
+            "the batch has {total_bytes} bytes, over the limit of {PAYLOAD_BYTES_MAX}; use a smaller --batch"
+        )
     };
-    let too_large = too_large.or_else(|| (bytes > PAYLOAD_BYTES_MAX).then(over_limit_message));
+    let too_large = too_large.or_else(|| (total_bytes > PAYLOAD_BYTES_MAX).then(over_limit_message));
     (count > 0).then(|| Ok((count, too_large.map_or_else(|| Ok(Batch::from_iter(records)), Err))))
 }
 
 /// Reads batches on a separate thread, at most [`READ_AHEAD_BATCHES`] in advance, and wakes the calling thread for
 /// each. The channel closes after the last batch, or after an error that ends the input.
-fn read_ahead(input: Box<dyn Read + Send>, framing: Framing, size: u32) -> Receiver<Input> {
-    let (sender, records) = bounded(READ_AHEAD_BATCHES);
+fn read_ahead(input: Box<dyn Read + Send>, framing: Framing, batch_records: u32) -> Receiver<Input> {
+    let (sender, receiver) = bounded(READ_AHEAD_BATCHES);
     let waker = tidelog_io::with_thread_context(|cx| cx.waker().clone());
     std::thread::spawn(move || {
         let mut input = RecordReader::new(BufReader::with_capacity(1 << 20, input), framing);
-        while let Some(batch) = next_batch(&mut input, size) {
+        while let Some(batch) = next_batch(&mut input, batch_records) {
             let is_last = batch.is_err();
             if sender.send(batch).is_err() || is_last {
                 break;
@@ -469,7 +498,7 @@ fn read_ahead(input: Box<dyn Read + Send>, framing: Framing, size: u32) -> Recei
         drop(sender);
         waker.wake();
     });
-    records
+    receiver
 }
 
 /// Counts of the outcomes so far, shared with the signal handler, which prints them on an interrupt.
@@ -484,11 +513,11 @@ struct OutcomeCounters {
 
 impl OutcomeCounters {
     fn summary(&self) -> String {
-        let [next, acked, unknown, rejected] =
+        let [next_sequence, acked, unknown, rejected] =
             [&self.next_sequence, &self.acked, &self.unknown, &self.rejected]
                 .map(|n| n.load(Ordering::Relaxed));
         format!(
-            "{acked} acknowledged, {unknown} unknown, {rejected} refused; from record {next} on, any record that was sent may or may not be in the log"
+            "{acked} acknowledged, {unknown} unknown, {rejected} refused; from record {next_sequence} on, any record that was sent may or may not be in the log"
         )
     }
 }
@@ -497,16 +526,20 @@ impl OutcomeCounters {
 struct OutcomePrinter {
     out: Printer,
     output: Output,
+    /// The partition that the records go to.
     target: NamedPartition,
     /// The sequence number of the first batch in `pending`.
     next_sequence: u64,
     /// The batches that have not been printed yet, each with its record count and its outcome, if known.
     pending: VecDeque<(u32, Option<AppendLine>)>,
+    /// The number of acknowledged records printed so far. `unknown` and `rejected` count records too.
     acked: u64,
     unknown: u64,
     rejected: u64,
     progress_shown_at: Monotonic,
+    /// Whether stderr is a terminal, and so should show progress.
     is_terminal: bool,
+    /// Collapses consecutive failures with the same reason in the text output.
     failures: FailureCollapser,
     counters: Arc<OutcomeCounters>,
 }
@@ -532,23 +565,25 @@ impl OutcomePrinter {
         }
     }
 
-    /// Registers the next batch, which has `records` records and no outcome yet.
-    fn add_pending(&mut self, records: u32) {
-        self.pending.push_back((records, None));
+    /// Registers the next batch, which has `record_count` records and no outcome yet.
+    fn add_pending(&mut self, record_count: u32) {
+        self.pending.push_back((record_count, None));
     }
 
+    /// Stores the outcome of the batch `sequence`, and prints all outcomes that no longer wait for an earlier batch.
     fn complete(&mut self, sequence: u64, line: AppendLine) -> std::io::Result<()> {
         let (log, partition) = (self.target.log.clone(), self.target.number);
-        self.pending[(sequence - self.next_sequence) as usize].1 =
-            Some(AppendLine { sequence, log, partition, ..line });
-        let mut printed = false;
-        while let Some((records, Some(mut line))) = self.pending.pop_front_if(|(_, line)| line.is_some()) {
+        let (_, outcome) = &mut self.pending[(sequence - self.next_sequence) as usize];
+        *outcome = Some(AppendLine { sequence, log, partition, ..line });
+        let mut has_printed = false;
+        while let Some((record_count, Some(mut line))) = self.pending.pop_front_if(|(_, line)| line.is_some())
+        {
             self.next_sequence += 1;
             *match line.outcome {
                 "acked" => &mut self.acked,
                 "unknown" => &mut self.unknown,
                 _ => &mut self.rejected,
-            } += u64::from(records);
+            } += u64::from(record_count);
             let counters = &*self.counters;
             for (counter, value) in [
                 (&counters.acked, self.acked),
@@ -562,14 +597,14 @@ impl OutcomePrinter {
                 (Output::Json, _) => {
                     // The state machine's result belongs to the last record of the batch.
                     let mut result = line.result.take();
-                    for remaining in (0..records).rev() {
+                    for remaining in (0..record_count).rev() {
                         line.result = result.take_if(|_| remaining == 0);
                         self.out.object(&line)?;
                         line.offset = line.offset.map(|offset| offset + 1);
                     }
                 }
                 (Output::Text, error) => {
-                    let noun = if records == 1 { "record" } else { "batch" };
+                    let noun = if record_count == 1 { "record" } else { "batch" };
                     let reason = error.as_ref().map(|error| format!("{}: {error}", line.outcome));
                     let lines = self
                         .failures
@@ -577,10 +612,14 @@ impl OutcomePrinter {
                     lines.iter().try_for_each(|line| self.out.line(line))?;
                 }
             }
-            printed = true;
+            has_printed = true;
         }
         // Flush only when caught up, so that a reader sees each outcome promptly but a bulk load is not slowed down.
-        if printed && self.pending.iter().all(|(_, line)| line.is_none()) { self.out.flush() } else { Ok(()) }
+        if has_printed && self.pending.iter().all(|(_, line)| line.is_none()) {
+            self.out.flush()
+        } else {
+            Ok(())
+        }
     }
 
     fn show_progress(&mut self) {
@@ -597,11 +636,13 @@ impl OutcomePrinter {
         }
     }
 
+    /// Prints the summary. The exit code is a success only if every record was acknowledged.
     fn finish(mut self) -> Result<Exit, Failure> {
         if self.is_terminal {
             let _ = writeln!(std::io::stderr());
         }
         if self.output == Output::Text {
+            // `None` flushes the failures that are still collapsed.
             self.failures.record(None).iter().try_for_each(|line| self.out.line(line))?;
             let records = count(self.acked + self.unknown + self.rejected, "record");
             self.out.line(format!(
@@ -621,6 +662,8 @@ mod tests {
 
     #[test]
     fn partial_batch_is_never_sent() {
+        // Splits the input into batches of two records. Each item is `None` for an input error, and otherwise the
+        // number of records read, with the batch's length, or with `None` if the batch is too large.
         let batches = |input: &[u8], framing| {
             let mut input = RecordReader::new(input, framing);
             let sizes =
@@ -630,7 +673,10 @@ mod tests {
                 .collect::<Vec<_>>()
         };
         assert_eq!(batches(b"a\nb\nc\n", Framing::Lines), [Some((2, Some(2))), Some((1, Some(1)))]);
+        // The input ends inside the second record, so the first record is not sent either.
         assert_eq!(batches(b"\x01\0\0\0a\x05\0\0\0b", Framing::Length), [None]);
+        // A batch that is too large, or has a record that is too large, is rejected as a whole. The next batch is
+        // valid.
         for record_bytes in [PAYLOAD_BYTES_MAX, PAYLOAD_BYTES_MAX + 1] {
             let input = [&b"a\n"[..], &vec![b'x'; record_bytes], b"\nc\n"].concat();
             assert_eq!(batches(&input, Framing::Lines), [Some((2, None)), Some((1, Some(1)))]);
@@ -646,7 +692,7 @@ mod tests {
                 position,
                 result: result.map(Into::into).ok_or(tidelog::NoResult::NoStateMachine),
             });
-            serde_json::to_string(&AppendLine::of(&reply)).unwrap()
+            serde_json::to_string(&AppendLine::from_result(&reply)).unwrap()
         };
         let without_result = r#"{"sequence":0,"outcome":"acked","log":"default","partition":0,"offset":5,"generation":2,"index":7}"#;
         assert_eq!(line(None), without_result);

@@ -1,4 +1,7 @@
 //! `tidelog backup` and `tidelog restore`. The implementation is in the crate `tidelog-backup`.
+//!
+//! A *destination* (a `Store`) is a directory or an S3 prefix with numbered, incremental backups. Each backup has a
+//! *manifest*, which lists its contents.
 
 use super::ClusterArgs;
 use crate::clock;
@@ -130,12 +133,13 @@ pub(crate) struct IdentityArgs {
 }
 
 impl IdentityArgs {
+    /// Opens an existing destination, with the secret keys from `--identity` for decrypting its backups.
     fn open_store(&self, destination: &str) -> Result<Store, Failure> {
         let read_identities = |path: &PathBuf| {
             let keys = std::fs::read(path).and_then(|file| Identities::parse(&file));
             keys.map_err(|error| Failure::usage(format!("--identity {}: {error}", path.display())))
         };
-        Ok(Store::open(destination, false)?
+        Ok(Store::open(destination, /* create_if_missing */ false)?
             .with_identities(self.identity.as_ref().map(read_identities).transpose()?.unwrap_or_default()))
     }
 }
@@ -220,6 +224,7 @@ const CORRUPT_HINT: &str = "`tidelog backup verify` shows which backups are whol
 const UNREADABLE_HINT: &str =
     "--skip leaves out a log that stays unreadable, and --stale saves nodes that have no majority";
 
+/// Whether a request to the cluster failed in a way that a retry may fix.
 fn is_transient(error: &Error) -> bool {
     matches!(error, Error::Cluster { error, .. } if !error.is_denied() && !matches!(error.rejection(), Some(RequestError::Invalid { .. })))
 }
@@ -250,7 +255,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 }
 
 fn create(args: &CreateArgs) -> Result<Exit, Failure> {
-    let (client, store) = (args.client.connect()?, Store::open(&args.to, true)?);
+    let (client, store) = (args.client.connect()?, Store::open(&args.to, /* create_if_missing */ true)?);
     let options = BackupOptions {
         rate: args.rate.0.and_then(NonZeroU64::new),
         skip: args.skip.clone(),
@@ -258,47 +263,50 @@ fn create(args: &CreateArgs) -> Result<Exit, Failure> {
         stale: args.stale,
         copy_only: args.copy_only,
     };
-    let ((interrupt_tx, interrupted), (finished_tx, finished_rx)) =
+    // On Ctrl-C, the cleanup action interrupts the backup by dropping `interrupt_tx`. It then delays the exit until
+    // `finished_tx` is dropped, so that the backup can release its holds.
+    let ((interrupt_tx, interrupt_rx), (finished_tx, finished_rx)) =
         (futures_channel::oneshot::channel::<()>(), std::sync::mpsc::channel::<()>());
     let _cleanup = crate::signals::register_cleanup(move || {
         drop(interrupt_tx);
         _ = finished_rx.recv_timeout(RELEASE_TIMEOUT);
     })?;
-    let interrupted = pin!(async { _ = interrupted.await });
-    let created =
+    let interrupted = pin!(async { _ = interrupt_rx.await });
+    let outcome =
         block_on(tidelog_backup::create(&client, &store, &options, &CopyProgress::new(), interrupted));
     drop(finished_tx);
-    let created = created.map_err(|error| match is_transient(&error) {
+    let outcome = outcome.map_err(|error| match is_transient(&error) {
         true => Failure::failed(&error).advise(format!("{RETRY_HINT}. {UNREADABLE_HINT}")),
         false => error.into(),
     })?;
-    warn(&created.warnings);
-    warn(&created.gaps);
-    if !created.gaps.is_empty() {
+    warn(&outcome.warnings);
+    warn(&outcome.gaps);
+    if !outcome.gaps.is_empty() {
         crate::logging::eprint_line(
             "  next: back up more often, or run `tidelog log alter NAME --wait-for-backup`",
         );
     }
-    for log in args.skip.iter().filter(|log| !created.left_out.contains(log)) {
+    for log in args.skip.iter().filter(|log| !outcome.left_out.contains(log)) {
         crate::logging::eprint_line(&format!(
             "warning: --skip {log} has no effect, because the cluster has no such log"
         ));
     }
-    for log in &created.left_out {
+    for log in &outcome.left_out {
         let reason =
             if args.skip.contains(log) { "" } else { ", because it was being created, deleted or restored" };
         args.output.print_summary(format!("the log {log} is left out{reason}"))?;
     }
     let (number, totals, new_size) =
-        (created.summary.backup, totals(&created.summary), human_size(created.new_bytes));
+        (outcome.summary.backup, format_totals(&outcome.summary), human_size(outcome.new_bytes));
     args.output.print(
-        &created,
+        &outcome,
         format!("backup {number} is in {}: {totals}, of which {new_size} are new", args.to),
     )?;
     Ok(Exit::Success)
 }
 
-fn totals(summary: &Summary) -> String {
+/// Formats a backup's numbers of logs, records and bytes, preceded by its kind unless it is complete.
+fn format_totals(summary: &Summary) -> String {
     let kind = match summary.kind {
         BackupKind::Complete => "",
         BackupKind::Partial => "PARTIAL, ",
@@ -316,7 +324,9 @@ fn totals(summary: &Summary) -> String {
 fn abbreviate(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> String {
     let mut items = items.into_iter();
     let mut shown = Vec::from_iter(items.by_ref().take(LISTED_ITEMS_MAX).map(|item| item.to_string()));
-    shown.extend(Some(items.count()).filter(|more| *more > 0).map(|more| format!("and {more} more")));
+    shown.extend(
+        Some(items.count()).filter(|omitted| *omitted > 0).map(|omitted| format!("and {omitted} more")),
+    );
     shown.join(separator)
 }
 
@@ -326,27 +336,29 @@ fn warn(warnings: &[impl std::fmt::Display]) {
     }
 }
 
-/// Prints backups and the ranges that they can restore. `description` formats an intact backup. Returns the number of
-/// corrupt backups.
+/// Prints backups and the ranges of offsets that they can restore. `describe` formats an intact backup. Returns the
+/// number of corrupt backups.
 fn print_backups(
     output: OutputArgs,
     backups: &[ListedBackup],
-    description: fn(&Summary) -> String,
+    describe: fn(&Summary) -> String,
 ) -> Result<u64, Failure> {
-    let mut logs = std::collections::BTreeMap::<&str, Vec<&Span>>::new();
+    let mut spans_by_log = std::collections::BTreeMap::<&str, Vec<&Span>>::new();
     for backup @ ListedBackup { summary, faults, gaps, restorable } in backups {
         if !gaps.is_empty() {
             output.print_summary(format!("  {}", abbreviate(gaps, "\n  ")))?;
         }
         let description = if faults.is_empty() {
-            description(summary)
+            describe(summary)
         } else {
             format!("is damaged:\n  {}", abbreviate(faults, "\n  "))
         };
         output.print(backup, format!("backup {} {description}", summary.backup))?;
-        restorable.iter().for_each(|span| logs.entry(&span.log).or_default().push(span));
+        restorable.iter().for_each(|span| spans_by_log.entry(&span.log).or_default().push(span));
     }
-    for (log, mut spans) in logs {
+    for (log, mut spans) in spans_by_log {
+        // Only the first spans are shown, so sort the non-empty ones first, and then by their last backup, newest
+        // first.
         spans.sort_by_key(|span| (span.start == span.end, std::cmp::Reverse(span.backups[1])));
         let lines =
             spans.iter().map(|Span { partition, start, end, backups: [first, last], until_ms, .. }| {
@@ -368,18 +380,20 @@ fn print_backups(
 }
 
 fn list(FromArgs { from, output }: &FromArgs) -> Result<Exit, Failure> {
-    let backups = block_on(tidelog_backup::list(&Store::open(from, false)?))?;
-    let corrupt = print_backups(*output, &backups, |summary @ Summary { cluster, cluster_name, .. }| {
-        let (began, totals, logs) =
-            (iso_time(summary.began_ms), totals(summary), abbreviate(&summary.logs, ", "));
-        let keys =
-            String::from_iter(summary.recipients.iter().map(|key| format!(", encrypted for {key:.62}")));
-        format!("of cluster {cluster_name:?} ({cluster}), begun at {began}: {totals} ({logs}){keys}")
-    })?;
+    let backups = block_on(tidelog_backup::list(&Store::open(from, /* create_if_missing */ false)?))?;
+    let corrupt_count =
+        print_backups(*output, &backups, |summary @ Summary { cluster, cluster_name, .. }| {
+            let (began, totals, logs) =
+                (iso_time(summary.began_ms), format_totals(summary), abbreviate(&summary.logs, ", "));
+            // An X25519 public key of age has 62 characters. Longer keys are cut off.
+            let keys =
+                String::from_iter(summary.recipients.iter().map(|key| format!(", encrypted for {key:.62}")));
+            format!("of cluster {cluster_name:?} ({cluster}), begun at {began}: {totals} ({logs}){keys}")
+        })?;
     output.print_summary(format!("{from} has {}", count(backups.len() as u64, "backup")))?;
-    match corrupt {
+    match corrupt_count {
         0 => Ok(Exit::Success),
-        _ => Err(Failure::failed(format!("{} cannot be read", count(corrupt, "manifest"))).advise(
+        _ => Err(Failure::failed(format!("{} cannot be read", count(corrupt_count, "manifest"))).advise(
             "put the files back, or take a backup and give them up with `tidelog backup prune --forget`",
         )),
     }
@@ -391,12 +405,12 @@ fn verify(
     keys: &IdentityArgs,
 ) -> Result<Exit, Failure> {
     let backups = block_on(tidelog_backup::verify(&keys.open_store(from)?, backup, &CopyProgress::new()))?;
-    if keys.identity.is_none() && backups.iter().any(|it| !it.summary.recipients.is_empty()) {
+    if keys.identity.is_none() && backups.iter().any(|listed| !listed.summary.recipients.is_empty()) {
         warn(&["encrypted files were checked only by their checksums: --identity also decrypts them"]);
     }
-    match print_backups(*output, &backups, |summary| format!("is whole: {}", totals(summary)))? {
+    match print_backups(*output, &backups, |summary| format!("is whole: {}", format_totals(summary)))? {
         0 => Ok(Exit::Success),
-        corrupt => Err(Failure::failed(format!("{} cannot be restored in full", count(corrupt, "backup")))
+        corrupt_count => Err(Failure::failed(format!("{} cannot be restored in full", count(corrupt_count, "backup")))
             .advise("delete the damaged files, and run `tidelog backup create`: it copies the records again that the cluster still has. `tidelog backup prune --forget` gives up a lost manifest")),
     }
 }
@@ -405,7 +419,8 @@ fn prune(
     PruneArgs { destination: FromArgs { from, output }, keep, forget, dry_run }: PruneArgs,
 ) -> Result<Exit, Failure> {
     let now_ms = u64::try_from(clock::wall().as_millis()).unwrap_or(0);
-    let (store, options) = (Store::open(&from, false)?, PruneOptions { keep, now_ms, forget, dry_run });
+    let (store, options) =
+        (Store::open(&from, /* create_if_missing */ false)?, PruneOptions { keep, now_ms, forget, dry_run });
     let pruned = block_on(tidelog_backup::prune(&store, &options, &CopyProgress::new()))?;
     let [removed, retained] = [&pruned.removed, &pruned.kept].map(|numbers| match numbers.len() as u64 {
         0 => "no backup".into(),
@@ -422,6 +437,7 @@ fn prune(
 pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
     let RestoreArgs { backup, until, allow_gaps, clamp_times, ignore_space, dry_run, output, .. } = args;
     let (client, allow_missing_state) = (args.client.connect()?, args.allow_missing_state);
+    // The name of the log in the backup, and the name to restore it under.
     let log = args.log.map(|log| (log.to_string(), String::from(args.new_name.unwrap_or(log))));
     let Some(from) = args.from.filter(|_| !args.abort) else {
         let deleted =
@@ -470,7 +486,10 @@ fn describe_restore(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreO
     let logs = restored.logs.iter().map(|log| {
         let (name, records, replicas) =
             (&log.name, count(log.records, "record"), count(log.replicas.into(), "replica"));
-        let offsets = abbreviate(log.partitions.iter().map(|it| format!("{}..{}", it.start, it.end)), ", ");
+        let offsets = abbreviate(
+            log.partitions.iter().map(|partition| format!("{}..{}", partition.start, partition.end)),
+            ", ",
+        );
         let advice =
             format!("; its retention is suspended until `tidelog log alter {name} --resume-retention`");
         format!(
@@ -480,10 +499,10 @@ fn describe_restore(restored @ RestoreOutcome { backup, dry_run, .. }: &RestoreO
     });
     let nodes =
         restored.nodes.iter().filter(|_| *dry_run).map(|NodeSpace { node, needed_bytes, room_bytes }| {
-            let bytes = room_bytes.map_or("has not reported its space".into(), |bytes| {
+            let space = room_bytes.map_or("has not reported its space".into(), |bytes| {
                 format!("has space for {}", human_size(bytes))
             });
-            format!("node {node} gets {}, and {bytes}\n", human_size(*needed_bytes))
+            format!("node {node} gets {}, and {space}\n", human_size(*needed_bytes))
         });
     let base_backup = restored
         .base

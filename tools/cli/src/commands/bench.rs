@@ -53,6 +53,7 @@ pub(crate) struct MovedArgs {
     _arguments: Vec<std::ffi::OsString>,
 }
 
+/// Returns the error for a subcommand that has moved to `cargo xtask devbench`.
 fn moved_error(name: &str) -> Failure {
     Failure::usage(format!(
         "the {name} benchmark has moved out of this program, because it only serves development"
@@ -86,15 +87,17 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 /// Every result file of this kind begins with `prefix`. A non-empty file that does not is never overwritten.
 pub(super) fn prepare_to_write(path: &Path, prefix: &str) -> Result<(), Failure> {
     check_replaceable(path, prefix)?;
+    // On an interrupt, this removes the files in the result's directory that are named after this process.
     sweep_on_interrupt(path.with_file_name("."))?;
     Ok(tidelog_runner::results::check_writable(path)?)
 }
 
+/// Fails if `path` is a non-empty file that does not begin with `prefix`.
 fn check_replaceable(path: &Path, prefix: &str) -> Result<(), Failure> {
-    let mut actual = vec![0; prefix.len()];
+    let mut file_start = vec![0; prefix.len()];
     if path.metadata().is_ok_and(|file| file.is_file() && file.len() > 0)
-        && (std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut actual)).is_err()
-            || actual != prefix.as_bytes())
+        && (std::fs::File::open(path).and_then(|mut file| file.read_exact(&mut file_start)).is_err()
+            || file_start != prefix.as_bytes())
     {
         let message = format!("{} exists, and this command did not write it", path.display());
         return Err(Failure::usage(message).advise("name another file, or remove that one"));

@@ -15,10 +15,10 @@ pub(super) fn create(cluster: &LocalCluster) -> Result<Files, Failure> {
     issue_certificate(cluster, &Principal::Client("admin".into()))
 }
 
-/// Issues a certificate.
+/// Issues a certificate for `principal` from the cluster's certificate authority. It is valid for a year.
 fn issue_certificate(cluster: &LocalCluster, principal: &Principal) -> Result<Files, Failure> {
     Authority::open(&pki_dir(cluster))
-        .and_then(|it| it.issue(principal, &[], validity_from_now(YEAR)))
+        .and_then(|authority| authority.issue(principal, &[], validity_from_now(YEAR)))
         .map_err(Failure::failed)
 }
 
@@ -30,6 +30,7 @@ pub(super) fn set_up_node(cluster: &LocalCluster, node: u64) -> Result<(), Failu
     cluster.add_section(node, &text).map_err(Failure::failed)
 }
 
+/// Returns the directory of the certificate authority, next to the configuration file of node 1.
 fn pki_dir(cluster: &LocalCluster) -> PathBuf {
     cluster.config_path(1).with_file_name("pki")
 }

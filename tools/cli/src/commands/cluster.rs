@@ -1,5 +1,8 @@
 //! `tidelog cluster`: dispatches the subcommands, and implements `tidelog cluster raise`, which raises the cluster's
 //! feature level after all nodes have been upgraded.
+//!
+//! The feature level is a version number that determines which features the nodes may use, like Kafka's
+//! `metadata.version`. During a rolling upgrade it stays at the old value, so that old and new binaries work together.
 
 mod health;
 mod settings;
@@ -27,7 +30,7 @@ const RAISE_EXAMPLES: &str = "Examples:
 Nodes are updated one after the other. When all of them run the new version, this command lets them use its new features. \
 After that a node with an earlier version is refused.";
 
-/// The interval between two polls.
+/// The interval between two checks of the nodes' feature levels.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(clap::Subcommand, Debug)]
@@ -60,6 +63,7 @@ pub(crate) struct RaiseArgs {
     output: OutputArgs,
 }
 
+/// One node in the JSON output of `tidelog cluster raise`.
 #[derive(Serialize)]
 struct RaiseLine {
     node: u64,
@@ -81,19 +85,21 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let deadline = clock::now().after(args.timeout);
     loop {
         let nodes = member_statuses(&client, &args.cluster)?;
-        let level = nodes.iter().map(|node| node.feature_level_supported).max().unwrap_or(0);
-        if let Some(node) = nodes.iter().find(|node| node.feature_level_supported < level) {
+        let target_level = nodes.iter().map(|node| node.feature_level_supported).max().unwrap_or(0);
+        if let Some(node) = nodes.iter().find(|node| node.feature_level_supported < target_level) {
             return Err(Failure::failed(format!(
-                "node {} runs an earlier version, which speaks feature level {} and not {level}",
+                "node {} runs an earlier version, which speaks feature level {} and not {target_level}",
                 node.node, node.feature_level_supported
             ))
             .advise("update it first"));
         }
-        // A node that waits to be admitted adopts the cluster's level on admission.
+        // Skip nodes that still wait to be admitted, and so belong to no cluster yet. They adopt the cluster's level on
+        // admission.
         let nodes: Vec<NodeStatus> = nodes.into_iter().filter(|node| !node.cluster.is_empty()).collect();
-        let lagging: Vec<&NodeStatus> = nodes.iter().filter(|node| node.feature_level < level).collect();
+        let lagging: Vec<&NodeStatus> =
+            nodes.iter().filter(|node| node.feature_level < target_level).collect();
         if lagging.is_empty() || args.dry_run {
-            return print_levels(&args, &nodes, level);
+            return print_levels(&args, &nodes, target_level);
         }
         let mut last_error = String::new();
         for node in lagging {
@@ -106,7 +112,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         }
         if clock::now() >= deadline {
             return Err(Failure::failed(format!(
-                "not every node uses feature level {level} yet. {last_error}"
+                "not every node uses feature level {target_level} yet. {last_error}"
             ))
             .advise("give the command again: it goes on from there"));
         }
@@ -119,6 +125,7 @@ fn member_statuses(client: &Client, args: &ClusterArgs) -> Result<Vec<NodeStatus
     let reports = node_survey::query_required(client, &args.cluster)?;
     if let Some(report) = reports.iter().find(|report| !report.reachable) {
         let name = match report.status.node.get() {
+            // The id is 0 if it is unknown.
             0 => format!("the node at {}", report.status.address),
             node => format!("node {node}"),
         };
@@ -128,7 +135,7 @@ fn member_statuses(client: &Client, args: &ClusterArgs) -> Result<Vec<NodeStatus
     Ok(reports.into_iter().map(|report| report.status).collect())
 }
 
-fn print_levels(args: &RaiseArgs, nodes: &[NodeStatus], level: u32) -> Result<Exit, Failure> {
+fn print_levels(args: &RaiseArgs, nodes: &[NodeStatus], target_level: u32) -> Result<Exit, Failure> {
     let mut out = Printer::new();
     for node in nodes {
         let (id, node_level) = (node.node.get(), node.feature_level);
@@ -138,16 +145,16 @@ fn print_levels(args: &RaiseArgs, nodes: &[NodeStatus], level: u32) -> Result<Ex
                 level: node_level,
                 supported: node.feature_level_supported,
             })?,
-            Output::Text if node_level < level => {
-                out.line(format!("node {id} uses feature level {node_level}, and can use {level}"))?
+            Output::Text if node_level < target_level => {
+                out.line(format!("node {id} uses feature level {node_level}, and can use {target_level}"))?
             }
             Output::Text => out.line(format!("node {id} uses feature level {node_level}"))?,
         }
     }
     out.flush()?;
-    args.output.print_summary(match nodes.iter().all(|node| node.feature_level >= level) {
-        true => format!("the cluster uses feature level {level}"),
-        false => format!("dry run: the cluster would use feature level {level}. Nothing was changed"),
+    args.output.print_summary(match nodes.iter().all(|node| node.feature_level >= target_level) {
+        true => format!("the cluster uses feature level {target_level}"),
+        false => format!("dry run: the cluster would use feature level {target_level}. Nothing was changed"),
     })?;
     Ok(Exit::Success)
 }

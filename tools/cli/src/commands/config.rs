@@ -1,4 +1,5 @@
-//! `tidelog config`: creates, validates, prints and explains a configuration.
+//! `tidelog config`: creates, validates, prints and explains a node's configuration. A *key* is one setting, such as
+//! `wal.sync`, and a *profile* is a named set of values for keys.
 
 mod cores;
 mod init;
@@ -78,7 +79,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     }
 }
 
-/// A diagnostic as JSON.
+/// An error or a warning about a key, as JSON.
 #[derive(Serialize)]
 struct DiagnosticLine<'c> {
     line: Option<usize>,
@@ -91,8 +92,8 @@ struct DiagnosticLine<'c> {
 impl<'c> From<&'c Diagnostic> for DiagnosticLine<'c> {
     fn from(diagnostic: &'c Diagnostic) -> DiagnosticLine<'c> {
         DiagnosticLine {
-            line: diagnostic.at.map(|at| at.line),
-            column: diagnostic.at.map(|at| at.column),
+            line: diagnostic.at.map(|position| position.line),
+            column: diagnostic.at.map(|position| position.column),
             key: &diagnostic.key,
             value: &diagnostic.value,
             problem: &diagnostic.problem,
@@ -104,9 +105,11 @@ fn diagnostic_lines(diagnostics: &[Diagnostic]) -> Vec<DiagnosticLine<'_>> {
     diagnostics.iter().map(DiagnosticLine::from).collect()
 }
 
+/// The JSON output of `tidelog config check`.
 #[derive(Serialize)]
 struct CheckOutput<'c> {
     file: String,
+    /// `ok` or `invalid`.
     outcome: &'static str,
     errors: Vec<DiagnosticLine<'c>>,
     warnings: Vec<DiagnosticLine<'c>>,
@@ -137,11 +140,11 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
         let diagnostics = vec![Diagnostic { at: None, key: "node.cores".into(), value, problem }];
         return Err(ConfigError::Invalid { source_name: file.display().to_string(), diagnostics });
     }
-    let rejections =
-        tidelog_net::internal::config_errors(&config).into_iter().map(|rejection| rejection.to_string());
+    let network_errors =
+        tidelog_net::internal::config_errors(&config).into_iter().map(|error| error.to_string());
     let missing_address =
         config.advertised_address().is_none().then(|| "the node has no address: set node.listen".to_owned());
-    let diagnostic =
+    let node_diagnostic =
         |problem| Diagnostic { at: None, key: "node.id".into(), value: config.node.id.to_string(), problem };
     let kafka_diagnostic =
         tidelog_kafka::Port::rejection(&config).zip(config.kafka.listen.as_ref()).map(|(reason, address)| {
@@ -153,10 +156,11 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
             }
         });
     let diagnostics =
-        Vec::from_iter(rejections.chain(missing_address).map(diagnostic).chain(kafka_diagnostic));
+        Vec::from_iter(network_errors.chain(missing_address).map(node_diagnostic).chain(kafka_diagnostic));
     if !diagnostics.is_empty() {
         return Err(ConfigError::Invalid { source_name: file.display().to_string(), diagnostics });
     }
+    // `node.shards` may be "auto", so check the limits again with the number of shards (threads) that it resolves to.
     if let Ok(shards) = shards(&mut *io, &options) {
         config.check_shards(shards).map_err(|error| match error {
             ConfigError::Invalid { mut diagnostics, .. } => {
@@ -168,6 +172,7 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
         })?;
     }
     match inspect(&mut *io, &options) {
+        // A node is excluded from voting if it has lost entries that it had acknowledged.
         Ok(Some(Identity { excluded: Some(excluded), .. })) => {
             let warning = data_dir_diagnostic(format!(
                 "the node would start, but not vote or confirm records: {excluded}"
@@ -188,22 +193,22 @@ fn load_for_start(file: &Path) -> Result<Config, ConfigError> {
 }
 
 fn check(args: &FileArgs) -> Result<Exit, Failure> {
-    let checked = load_for_start(&args.file);
+    let load_result = load_for_start(&args.file);
     let file = args.file.display().to_string();
     let mut printer = Printer::new();
     if args.output.output == Output::Json {
-        let (outcome, errors, warnings): (_, &[Diagnostic], &[Diagnostic]) = match &checked {
+        let (outcome, errors, warnings): (_, &[Diagnostic], &[Diagnostic]) = match &load_result {
             Ok(config) => ("ok", &[], &config.warnings),
             Err(error @ ConfigError::Read { .. }) => return Err(error.clone().into()),
             Err(error) => ("invalid", error.diagnostics(), &[]),
         };
-        let space = checked.as_ref().ok().and_then(|config| DiskSpace::measure(config).ok());
+        let space = load_result.as_ref().ok().and_then(|config| DiskSpace::measure(config).ok());
         let (errors, warnings) = (diagnostic_lines(errors), diagnostic_lines(warnings));
         printer.object(&CheckOutput { file, outcome, errors, warnings, space })?;
         printer.flush()?;
-        return Ok(if checked.is_ok() { Exit::Success } else { Exit::Usage });
+        return Ok(if load_result.is_ok() { Exit::Success } else { Exit::Usage });
     }
-    let config = checked?;
+    let config = load_result?;
     for warning in &config.warnings {
         printer.line(format_args!("warning: {file}:{warning}"))?;
     }
@@ -234,11 +239,14 @@ struct KeyExplanation {
     key: &'static str,
     /// The value as TOML, or null if it is not set.
     value: Option<String>,
+    /// Where the value comes from, such as the file, a profile or the default.
     origin: String,
     unit: &'static str,
     bounds: String,
     default: String,
+    /// Whether the nodes of a cluster may have different values.
     scope: &'static str,
+    /// The description of what the key does.
     effect: &'static str,
 }
 
@@ -258,6 +266,7 @@ impl From<&Explanation<'_>> for KeyExplanation {
     }
 }
 
+/// The JSON output of `tidelog config show`.
 #[derive(Serialize)]
 struct ShowOutput {
     profile: Vec<String>,
@@ -294,14 +303,16 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
     let mut selected: Vec<&str> = Vec::new();
     for name in &args.keys {
         let count_before = selected.len();
-        selected.extend(keys().iter().filter(|k| k.name == name || k.section() == name).map(|k| k.name));
+        selected.extend(
+            keys().iter().filter(|key| key.name == name || key.section() == name).map(|key| key.name),
+        );
         if selected.len() == count_before {
             return Err(Failure::usage(format!("there is no key or section {name:?}"))
                 .advise("`tidelog config reference` lists every key"));
         }
     }
     if args.keys.is_empty() {
-        selected = keys().iter().map(|k| k.name).collect();
+        selected = keys().iter().map(|key| key.name).collect();
     }
     let mut printer = Printer::new();
     for (position, explanation) in selected.iter().filter_map(|name| config.explain(name)).enumerate() {

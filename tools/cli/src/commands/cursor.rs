@@ -1,5 +1,8 @@
 //! `tidelog cursor`: manages cursors, which are named offsets in a partition. Records at or after a cursor are never
 //! trimmed or expired.
+//!
+//! On the command line, an offset may carry its recovery epoch (`OFFSET@ERA`). That number changes when a forced
+//! recovery may have lost the end of the log, so that offsets are reused.
 
 use super::CommonArgs;
 use super::fence::{AuthorityArgs, failure_with_hint};
@@ -46,6 +49,7 @@ pub(crate) struct NameArgs {
     name: CursorName,
     #[command(flatten)]
     partition: PartitionArgs,
+    // The fencing token, or `--force`, that permits the change of a cursor that was set with a token.
     #[command(flatten)]
     by: AuthorityArgs,
     #[command(flatten)]
@@ -78,6 +82,7 @@ pub(crate) struct ListArgs {
 pub(super) struct CursorLine {
     name: CursorName,
     offset: u64,
+    /// The bytes of the log that the cursor retains.
     bytes: u64,
     expires_in_ms: Option<u64>,
 }
@@ -100,6 +105,7 @@ impl CursorLine {
     }
 }
 
+/// One line of `tidelog cursor list`.
 #[derive(Serialize)]
 struct ListedCursor<'a> {
     log: &'a LogName,
@@ -125,14 +131,16 @@ fn set_or_delete(
     let target = args.partition.find(&args.common.connect()?, args.common.timeout)?;
     let (partition, name) = (&target.partition, args.name.as_str());
     let authority = args.by.resolve(&args.common)?;
-    let changed = match position {
-        Some((at, expiry)) => partition.set_cursor_with(authority, name, at, expiry),
+    let request = match position {
+        Some((offset_and_epoch, expiry)) => {
+            partition.set_cursor_with(authority, name, offset_and_epoch, expiry)
+        }
         None => partition.delete_cursor_with(authority, name),
     };
-    changed
+    request
         .wait()
         .map_err(|error| failure_with_hint(format!("cannot change the cursor {name} of {target}"), &error))?;
-    let offset = position.map(|(at, _)| at.offset);
+    let offset = position.map(|(offset_and_epoch, _)| offset_and_epoch.offset);
     let json =
         serde_json::json!({ "log": target.log, "partition": target.number, "name": name, "offset": offset });
     args.common.print(&json, || match offset {

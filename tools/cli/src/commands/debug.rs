@@ -22,7 +22,7 @@ pub(crate) const EXAMPLES: &str = "Example:
 The archive has the cluster's health and each node's status. From nodes with `admin.listen` it also has the configuration, the \
 metrics, the probes, facts about the host and the last 1,000 lines of the log. It has names and addresses, but no records.";
 
-/// The admin port's paths, each with its file name in the archive.
+/// The paths to fetch from each node's HTTP admin port, each with its file name in the archive.
 const PAGES: [(&str, &str); 5] = [
     ("/metrics", "metrics.txt"),
     ("/readyz", "readyz.txt"),
@@ -53,13 +53,17 @@ pub(crate) struct Args {
     output: OutputArgs,
 }
 
+/// The archive that is being collected. Serialized, it is the command's JSON output.
 #[derive(Default, Serialize)]
 struct Bundle {
+    /// The path of the archive.
     file: PathBuf,
+    /// The name and the content of each file in the archive.
     #[serde(skip)]
     files: Vec<(String, Vec<u8>)>,
     /// The parts that could not be fetched, each with the reason.
     missing: Vec<String>,
+    /// The TLS settings for requests to admin ports.
     #[serde(skip)]
     tls: Option<std::sync::Arc<dyn tidelog_connection::LayerFactory>>,
 }
@@ -69,6 +73,7 @@ impl Bundle {
         self.files.push((name, format!("{:#}\n", json!(value)).into_bytes()));
     }
 
+    /// Adds a node's status, and the pages of its admin port if it has one.
     fn add_node(&mut self, report: &NodeReport) {
         let (status, folder) = (&report.status, format!("node-{}", report.status.node));
         if !report.reachable {
@@ -79,21 +84,28 @@ impl Bundle {
             ));
         }
         self.add_json(format!("{folder}/status.json"), report);
-        let listen = status.settings.get("admin.listen").and_then(|listen| listen.parse::<Address>().ok());
+        let admin_address = status
+            .settings
+            .get("admin.listen")
+            .and_then(|admin_address| admin_address.parse::<Address>().ok());
         let is_loopback =
             |address: &Address| address.socket().is_some_and(|socket| socket.ip().is_loopback());
-        match listen.zip(status.address.parse::<Address>().ok()) {
+        match admin_address.zip(status.address.parse::<Address>().ok()) {
             // Use the node's own host, because a wildcard or loopback address would reach this host instead.
-            Some((listen, node)) if listen.is_wildcard() || is_loopback(&listen) && !is_loopback(&node) => {
-                self.add_pages(&folder, &node.with_port(listen.port()));
+            Some((admin_address, node_address))
+                if admin_address.is_wildcard()
+                    || is_loopback(&admin_address) && !is_loopback(&node_address) =>
+            {
+                self.add_pages(&folder, &node_address.with_port(admin_address.port()));
             }
-            Some((listen, _)) => self.add_pages(&folder, &listen),
+            Some((admin_address, _)) => self.add_pages(&folder, &admin_address),
             None => self
                 .missing
                 .push(format!("{folder}: everything but the status, because admin.listen is not set")),
         }
     }
 
+    /// Fetches `PAGES` from an admin port into `folder`. It stops at the first page that fails.
     fn add_pages(&mut self, folder: &str, admin_address: &Address) {
         for (path, name) in PAGES {
             match http::get(&admin_address.to_string(), path, self.tls.as_deref()) {

@@ -1,9 +1,9 @@
 //! `tidelog demo`: runs a cluster on this machine, kills its leader, and compares all replicas.
 //!
 //! The nodes are processes of this executable on the loopback interface, with real data directories. The demo creates a
-//! log and writes to it under open-loop load, and the leader gets SIGKILL halfway through. To validate the run, the
-//! clients' own record of their appends ([`ledger`]) is compared with what each node reads from its local log, and with
-//! the files on disk after the nodes have stopped.
+//! log and writes to it under open-loop load (at a fixed rate, without waiting for responses), and the leader gets
+//! SIGKILL halfway through. To validate the run, the clients' own record of their appends ([`ledger`]) is compared with
+//! what each node reads from its local log, and with the files on disk after the nodes have stopped.
 
 mod check;
 mod ledger;
@@ -41,7 +41,8 @@ of the records offered outside the fail-over were acknowledged.";
 const DEFAULT_RATE: u64 = 2000;
 /// The name of the log.
 const LOG_NAME: &str = "demo";
-/// The number of partitions of the log under load. It is raised to the number of shards per node if that is larger.
+/// The number of partitions of the log under load. It is raised to the number of shards (event-loop threads) per node
+/// if that is larger.
 const PARTITIONS: u32 = 3;
 
 #[derive(Debug, clap::Args)]
@@ -110,7 +111,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         return Err(Failure::usage(format!("--payload {} is over the limit of 2 MiB", args.payload)));
     }
     // Read the input first, so that a missing file starts no nodes.
-    let source = args.input.as_deref().map(lines::InputFile::read).transpose()?;
+    let input_file = args.input.as_deref().map(lines::InputFile::read).transpose()?;
     let progress = ProgressPrinter { quiet: args.output.output == Output::Json };
     let temp_dir = std::env::temp_dir().join(format!("tidelog-demo-{}", std::process::id()));
     let dir = args.dir.clone().unwrap_or_else(|| temp_dir.join("data"));
@@ -122,9 +123,11 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
             .advise("name another --dir, or empty it"));
     }
     report::check_replaceable(&report_dir)?;
-    let shards = args.nodes * u64::from(args.shards);
-    if let Some(rejection) =
-        DiskSpace::measure(&profile_config).ok().and_then(|space| space.rejection_reason_for_nodes(shards))
+    // Each shard has its own WAL, so it needs as much disk space as a node with one shard.
+    let total_shards = args.nodes * u64::from(args.shards);
+    if let Some(rejection) = DiskSpace::measure(&profile_config)
+        .ok()
+        .and_then(|space| space.rejection_reason_for_nodes(total_shards))
     {
         return Err(Failure::failed(rejection).advise("make room, or name another --dir"));
     }
@@ -151,24 +154,26 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         if args.tls { ", over TLS" } else { "" }
     ));
     let addresses = local_nodes::free_addresses(args.nodes, args.shards).map_err(Failure::failed)?;
-    let spec = local_nodes::cluster_spec("demo", addresses.clone(), args.shards, args.nodes)
-        .map_err(Failure::failed)?;
+    let spec =
+        local_nodes::cluster_spec("demo", addresses.clone(), args.shards, /* replication */ args.nodes)
+            .map_err(Failure::failed)?;
     let mut cluster =
         LocalCluster::prepare(&dir, ClusterSpec { profiles, ..spec }).map_err(Failure::failed)?;
     let tls = args.tls.then(|| super::certificates::create(&cluster)).transpose()?;
     cluster.start_stopped().map_err(Failure::failed)?;
+    // The report shows the configuration of node 1.
     let config = Config::load(cluster.config_path(1))?;
-    let options = ClientOptions::new(addresses).timeout(writers::TIMEOUT);
-    let options = super::pki::with_tls(options, tls.clone())?;
-    let client = Client::connect(options.in_flight_bytes_max(1 << 30)).map_err(Failure::failed)?;
-    let options = LogOptions::until_trimmed().partitions(partitions).replicas(args.nodes as u32);
-    let log = client.cluster().create_log(LOG_NAME, options).wait();
+    let client_options = ClientOptions::new(addresses).timeout(writers::TIMEOUT);
+    let client_options = super::pki::with_tls(client_options, tls.clone())?;
+    let client = Client::connect(client_options.in_flight_bytes_max(1 << 30)).map_err(Failure::failed)?;
+    let log_options = LogOptions::until_trimmed().partitions(partitions).replicas(args.nodes as u32);
+    let log = client.cluster().create_log(LOG_NAME, log_options).wait();
     let log = log.map_err(|error| Failure::failed(format!("cannot create the log {LOG_NAME}: {error}")))?;
     let demo_log = check::DemoLog { client, log, shards: args.shards };
     let rate = args.rate.unwrap_or(if args.tour { DEFAULT_RATE / 4 } else { DEFAULT_RATE });
-    let outcome = match &source {
+    let outcome = match &input_file {
         _ if args.tour => tour::run(&args, rate, tls, &demo_log, &mut cluster, &progress),
-        Some(source) => lines::run(&args, source, &demo_log, &mut cluster, &progress),
+        Some(input_file) => lines::run(&args, input_file, &demo_log, &mut cluster, &progress),
         None => load::run(&args, rate, &demo_log, &mut cluster, &progress),
     }?;
     let json =
@@ -202,18 +207,18 @@ fn apply_profiles(config: &mut Config, profiles: &[String]) -> Result<Vec<String
 
 /// Describes the workload for the report. With `--input`, it is closed-loop and has no fixed payload size or rate.
 fn describe_load(args: &Args, rate: u64, partitions: u32) -> tidelog_runner::Shape {
-    let mut load = tidelog_runner::Shape {
+    let mut shape = tidelog_runner::Shape {
         partitions: partitions.into(),
         nodes: Some(args.nodes as u32),
         ..Default::default()
     };
     if args.input.is_some() {
-        (load.mode, load.writers) = ("closed".into(), Some(lines::IN_FLIGHT_MAX as u32));
+        (shape.mode, shape.writers) = ("closed".into(), Some(lines::IN_FLIGHT_MAX as u32));
     } else {
-        (load.mode, load.offered_per_s) = ("open".into(), Some(rate as f64));
-        load.payload_bytes = (args.payload as usize).max(ledger::PAYLOAD_BYTES_MIN);
+        (shape.mode, shape.offered_per_s) = ("open".into(), Some(rate as f64));
+        shape.payload_bytes = (args.payload as usize).max(ledger::PAYLOAD_BYTES_MIN);
     }
-    load
+    shape
 }
 
 /// Installs a signal handler that kills the nodes and removes the temporary directory. A directory given with `--dir`
@@ -221,9 +226,9 @@ fn describe_load(args: &Args, rate: u64, partitions: u32) -> tidelog_runner::Sha
 fn clean_up_on_interrupt(temp_dir: PathBuf) -> Result<(), Failure> {
     signals::on_interrupt(move || {
         tidelog_launcher::kill_all();
-        let removed = signals::remove(&temp_dir);
+        let remove_result = signals::remove(&temp_dir);
         logging::eprint_line("error: interrupted before the end, so the result is not known");
-        if let Err(error) = removed {
+        if let Err(error) = remove_result {
             logging::eprint_line(&format!("  next: remove {}: {error}", temp_dir.display()));
         }
         Exit::Failed

@@ -47,7 +47,7 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     // Check all ports first, because the other nodes would keep waiting for a node that cannot listen.
-    let kafka_ports = args.kafka.into_iter().flat_map(|first| first..first + args.nodes);
+    let kafka_ports = args.kafka.into_iter().flat_map(|first_port| first_port..first_port + args.nodes);
     for port in (args.port..args.port + args.nodes)
         .flat_map(|port| [port, port + ADMIN_PORT_OFFSET])
         .chain(kafka_ports)
@@ -57,8 +57,9 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
                 .advise("stop the program that listens there, or give another --port or --kafka")
         })?;
     }
-    let temporary = || std::env::temp_dir().join(format!("tidelog-dev-{:08x}", tidelog_io::random() as u32));
-    let dir = std::path::absolute(args.dir.clone().unwrap_or_else(temporary)).map_err(Failure::usage)?;
+    let new_temp_dir =
+        || std::env::temp_dir().join(format!("tidelog-dev-{:08x}", tidelog_io::random() as u32));
+    let dir = std::path::absolute(args.dir.clone().unwrap_or_else(new_temp_dir)).map_err(Failure::usage)?;
     check_dir_reusable(&dir, args.nodes)?;
     // After a failure the directory is left in place, because the error message refers to a log file in it.
     serve(args, &dir)?;
@@ -110,6 +111,7 @@ fn first_node_config(dir: &Path) -> Option<Config> {
 fn serve(args: &Args, dir: &Path) -> Result<(), Failure> {
     static IS_UP: AtomicBool = AtomicBool::new(false);
     static STOP_REQUESTED: AtomicBool = AtomicBool::new(false);
+    // The first signal requests a clean stop. A second signal, or a signal during startup, kills the nodes.
     let on_signal = |_| {
         if STOP_REQUESTED.swap(true, Ordering::SeqCst) || !IS_UP.load(Ordering::SeqCst) {
             tidelog_launcher::kill_all();
@@ -117,30 +119,37 @@ fn serve(args: &Args, dir: &Path) -> Result<(), Failure> {
     };
     tidelog_io::signals::on_termination(on_signal).map_err(Failure::failed)?;
     let addresses = (args.port..args.port + args.nodes).map(|port| ([127, 0, 0, 1], port).into()).collect();
-    let mut spec = local_nodes::cluster_spec(CLUSTER_NAME, addresses, 1, args.nodes.min(3).into())
-        .map_err(Failure::failed)?;
+    let mut spec = local_nodes::cluster_spec(
+        CLUSTER_NAME,
+        addresses,
+        /* shards */ 1,
+        /* replication */ args.nodes.min(3).into(),
+    )
+    .map_err(Failure::failed)?;
     spec.profiles.push("laptop".into());
     // Put each node in its own process group. Otherwise Ctrl-C would reach the node too, which would then treat the
     // stop signal from this process as a second one and abort.
     spec.customize_command = |command| local_nodes::configure_command(command.process_group(0));
     let mut cluster = LocalCluster::prepare(dir, spec).map_err(Failure::failed)?;
     for node in cluster.nodes() {
-        let admin = format!("[admin]\nlisten = \"{}\"\n", admin_address(cluster.address(node)));
-        cluster.add_section(node, &admin).map_err(Failure::failed)?;
-        if let Some(port_base) = args.kafka.map(|first| u64::from(first) - 1) {
-            let kafka = format!(
+        let admin_section = format!("[admin]\nlisten = \"{}\"\n", admin_address(cluster.address(node)));
+        cluster.add_section(node, &admin_section).map_err(Failure::failed)?;
+        if let Some(port_base) = args.kafka.map(|first_port| u64::from(first_port) - 1) {
+            // The node itself expands `{host}` and `{PORT_BASE+id}` in `advertise`.
+            let kafka_section = format!(
                 "[kafka]\nlisten = \"127.0.0.1:{}\"\nadvertise = \"{{host}}:{{{port_base}+id}}\"\nrebalance_delay = \"0s\"\n",
                 port_base + node
             );
-            cluster.add_section(node, &kafka).map_err(Failure::failed)?;
+            cluster.add_section(node, &kafka_section).map_err(Failure::failed)?;
         }
     }
-    let started = cluster.start_stopped();
+    let start_result = cluster.start_stopped();
     IS_UP.store(true, Ordering::SeqCst);
+    // A signal during startup has killed the nodes, so a failed start is not an error.
     if STOP_REQUESTED.load(Ordering::SeqCst) {
         return Ok(());
     }
-    started.map_err(Failure::failed)?;
+    start_result.map_err(Failure::failed)?;
     ignore_broken_pipe(announce(args, dir, &cluster))?;
     let mut should_stop = false;
     while !should_stop {
@@ -157,19 +166,20 @@ fn serve(args: &Args, dir: &Path) -> Result<(), Failure> {
     cluster.stop().map_err(Failure::failed)
 }
 
-fn admin_address(node: SocketAddr) -> SocketAddr {
-    SocketAddr::new(node.ip(), node.port() + ADMIN_PORT_OFFSET)
+fn admin_address(node_address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(node_address.ip(), node_address.port() + ADMIN_PORT_OFFSET)
 }
 
 /// Prints how to connect to the cluster.
 fn announce(args: &Args, dir: &Path, cluster: &LocalCluster) -> std::io::Result<()> {
-    let id = first_node_config(dir).and_then(|config| {
+    // The cluster's random id is chosen at bootstrap, and stored in each data directory.
+    let cluster_id = first_node_config(dir).and_then(|config| {
         let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).ok()?;
         Some(directory::inspect(&mut *io, &Options::from(&config)).ok()??.bootstrapped?.cluster)
     });
     let mut text = format!(
         "{} is up. Its files and logs are in {}\n",
-        ClusterName::new(CLUSTER_NAME, id),
+        ClusterName::new(CLUSTER_NAME, cluster_id),
         dir.display()
     );
     let mut nodes = Vec::new();

@@ -33,18 +33,21 @@ pub(crate) struct Args {
     output: OutputArgs,
 }
 
+/// The result for one node.
 #[derive(Serialize)]
 struct Diagnosis {
-    /// `None` if the directory is not writable.
+    /// The description of the host and the measurements of its disk. `None` if the directory is not writable.
     #[serde(flatten)]
     preflight: Option<Preflight>,
     /// Why `preflight` is missing.
     not_measured: Option<String>,
+    /// The reasons why the node would not start.
     #[serde(rename = "refusals")]
     rejections: Vec<String>,
     /// The combined resource needs of all nodes given with `--config`. Only the last diagnosis includes them.
     #[serde(skip_serializing_if = "Option::is_none")]
     host: Option<HostRequirements>,
+    /// `ok`, or `refused` if there are `rejections`.
     #[serde(rename = "verdict")]
     result: &'static str,
 }
@@ -54,12 +57,13 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let mut dirs =
         Vec::from_iter(configs.iter().map(|config| nearest_existing(&config.node.data_dir).to_owned()));
     if configs.is_empty() {
-        (configs, dirs) = (vec![new_node_in(&args.dir)?], vec![args.dir.clone()]);
+        (configs, dirs) = (vec![new_node_config(&args.dir)?], vec![args.dir.clone()]);
     }
+    // On an interrupt, remove the temporary files of the measurement.
     dirs.iter().cloned().try_for_each(signals::sweep_on_interrupt)?;
     let (mut printer, mut all_can_start) = (Printer::new(), true);
     for (i, (config, dir)) in configs.iter().zip(&dirs).enumerate() {
-        let mut diagnosis = diagnose(config, dir, args.config.is_empty())?;
+        let mut diagnosis = diagnose(config, dir, /* is_new */ args.config.is_empty())?;
         diagnosis.host = (i + 1 == args.config.len())
             .then(|| HostRequirements::new(&configs, &tidelog_io::Machine::read()));
         all_can_start &= diagnosis.rejections.is_empty();
@@ -99,7 +103,7 @@ const DIR_HINT: &str = "use a directory that exists, can be written to, and has 
 
 /// Returns the configuration of `serve --dev` with a new data directory inside `dir`, so that the existing contents of
 /// `dir` do not matter.
-fn new_node_in(dir: &Path) -> Result<Config, Failure> {
+fn new_node_config(dir: &Path) -> Result<Config, Failure> {
     std::fs::read_dir(dir).map_err(|error| {
         Failure::failed(format!("cannot use {}: {error}", dir.display())).advise(DIR_HINT)
     })?;
@@ -110,9 +114,10 @@ fn new_node_in(dir: &Path) -> Result<Config, Failure> {
 }
 
 impl Diagnosis {
+    /// Formats the diagnosis for text output.
     fn lines(&self, config: &Config) -> Vec<String> {
-        let unmeasured = |reason| row("warning", format!("the disk could not be measured: {reason}"));
-        let mut lines = Vec::from_iter(self.not_measured.as_ref().map(unmeasured));
+        let not_measured_row = |reason| row("warning", format!("the disk could not be measured: {reason}"));
+        let mut lines = Vec::from_iter(self.not_measured.as_ref().map(not_measured_row));
         let mut warning_count = lines.len();
         if let Some(preflight) = &self.preflight {
             lines = preflight.lines();

@@ -1,4 +1,7 @@
 //! The flags `--fence` and `--force`, with which a command acts on a partition that a fencing token protects.
+//!
+//! A *fence* is a resource, such as the name of a lease, together with a fencing token. Each new holder of the resource
+//! gets a higher token, and a partition rejects a request whose token is lower than one that it has already seen.
 
 use super::CommonArgs;
 use crate::failure::Failure;
@@ -16,27 +19,29 @@ pub(crate) struct FenceArg {
 
 /// Parses the value of `--fence`.
 pub(super) fn fence(text: &str) -> Result<FenceArg, String> {
-    let parts = text.rsplit_once(':').and_then(|(resource, token)| {
+    let parsed = text.rsplit_once(':').and_then(|(resource, token)| {
         let token = token.parse().ok().filter(|token| *token > 0)?;
         (!resource.is_empty() && resource.parse() != Ok(0u128))
             .then(|| FenceArg { resource: resource.into(), token })
     });
-    parts.ok_or_else(|| {
+    parsed.ok_or_else(|| {
         "write RESOURCE:TOKEN, such as printer:4711. The token is a number from 1 on, and so is a resource of your own".into()
     })
 }
 
 impl FenceArg {
-    /// Builds the fence. If the resource is given by name, its id is looked up in the consistent core.
+    /// Builds the fence. The resource is a numeric id, a name, or `@writer` for the partition's exclusive writer. A
+    /// name is looked up in the consistent core (the Raft group that stores the cluster's metadata).
     pub(super) fn resolve(&self, client: &Client) -> Result<Fence, Failure> {
         let FenceArg { resource, token } = self;
         let id = match resource.parse().ok().and_then(ResourceId::new) {
             _ if resource == "@writer" => ResourceId::WRITER,
+            // `parse` accepts a leading `+`, but such a resource is a name.
             Some(id) if !resource.starts_with('+') => id,
             _ => {
                 let lookup = match client.consistent_core().resource(resource.as_str()).wait() {
-                    // The lookup only catches mistakes early. The id is derived from the name, so a client that may not
-                    // read the resource computes it.
+                    // The lookup only catches mistakes early. The id is derived from the name, so a client without
+                    // permission to read the resource can compute the id itself.
                     Err(error) if error.is_denied() => Some(tidelog_metadata::resource_id(resource)),
                     lookup => lookup.map_err(Failure::failed)?,
                 };
@@ -62,6 +67,7 @@ pub(super) struct AuthorityArgs {
 }
 
 impl AuthorityArgs {
+    /// Returns the authority under which the command acts: a fence, `--force`, or neither.
     pub(super) fn resolve(&self, common: &CommonArgs) -> Result<Authority, Failure> {
         Ok(match &self.fence {
             Some(fence) => fence.resolve(&common.client()?)?.into(),
@@ -71,12 +77,13 @@ impl AuthorityArgs {
     }
 }
 
+/// Whether a trim was rejected because a backup's cursor (a named offset that prevents trimming) retains the records.
 pub(super) fn is_held_for_backup(error: &Error) -> bool {
     matches!(error.rejection(), Some(RequestError::HeldByCursor { name, .. }) if name.is_for_backup())
 }
 
-/// Builds the failure for a trim, a seal or a cursor change, with a hint if a fence is missing or a backup holds the
-/// records.
+/// Builds the failure for a trim, a seal (closing a log for appends) or a cursor change, with a hint if a fence is
+/// missing or a backup holds the records.
 pub(super) fn failure_with_hint(action: String, error: &Error) -> Failure {
     if *error == RequestError::FenceRequired {
         Failure::failed(format!("{action}: it is protected by a fence"))

@@ -1,4 +1,5 @@
-//! `tidelog group`: shows Kafka consumer groups, by reading the internal log in which they are stored.
+//! `tidelog group`: shows Kafka consumer groups, by reading the internal log in which they are stored. A Kafka topic is
+//! a Tidelog log of the same name.
 
 use super::CommonArgs;
 use super::lookup::open_log;
@@ -34,11 +35,13 @@ pub(crate) enum Command {
     },
 }
 
+/// One consumer group in the output.
 #[derive(Serialize)]
 struct GroupLine {
     group: String,
+    /// Kafka's generation id of the group, which each rebalance raises.
     generation: i32,
-    /// `None` if a partition with a committed offset does not respond.
+    /// The total lag of the partitions with a committed offset. `None` if such a partition does not respond.
     lag: Option<u64>,
     members: Vec<MemberLine>,
     partitions: Vec<PartitionLine>,
@@ -47,6 +50,7 @@ struct GroupLine {
 #[derive(Serialize)]
 struct MemberLine {
     id: String,
+    /// Kafka's `group.instance.id`, if the member is static.
     instance: Option<String>,
     client_id: String,
     host: String,
@@ -56,9 +60,12 @@ struct MemberLine {
 struct PartitionLine {
     log: String,
     partition: i32,
+    /// The offset at which the group resumes, if it has committed one.
     offset: Option<i64>,
+    /// The partition's end offset, if the partition responds.
     end: Option<u64>,
     lag: Option<u64>,
+    /// The id of the member that the partition is assigned to.
     member: Option<String>,
 }
 
@@ -70,12 +77,14 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::List(common) => (None, common),
         Command::Describe { group, common } => (Some(group), common),
     };
-    let client = common.connect()?;
-    let open = |name: &str| match name.parse().map(|name| open_log(&client, &name, common.timeout)) {
+    let cluster = common.connect()?;
+    // Yields `None` if there is no such log, which includes topic names that are not valid log names.
+    let open_if_exists = |name: &str| match name.parse().map(|name| open_log(&cluster, &name, common.timeout))
+    {
         Err(_) | Ok(Err(Error::NoSuchLog { .. })) => Ok(None),
         Ok(opened) => opened.map(Some),
     };
-    let lines = load_groups(&open, name_filter).map_err(|error| match error {
+    let lines = load_groups(&open_if_exists, name_filter).map_err(|error| match error {
         Error::Rejected(RequestError::Denied { .. }) => Failure::failed("only an admin may read the groups")
             .advise("use an admin's certificate, or a Kafka client"),
         _ => Failure::failed(format!("cannot read the groups: {error}")),
@@ -92,12 +101,13 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     )
 }
 
+/// Reads all groups, or only the group `name_filter`, and the offset bounds of their topics.
 fn load_groups(
-    open: &dyn Fn(&str) -> Result<Option<Log>, Error>,
+    open_if_exists: &dyn Fn(&str) -> Result<Option<Log>, Error>,
     name_filter: Option<&String>,
 ) -> Result<Vec<GroupLine>, Error> {
     let (mut groups, mut topics) = (BTreeMap::new(), BTreeMap::new());
-    for (number, partition) in (0..).zip(open(LogName::GROUPS)?.iter().flat_map(Log::partitions)) {
+    for (number, partition) in (0..).zip(open_if_exists(LogName::GROUPS)?.iter().flat_map(Log::partitions)) {
         if name_filter.is_none_or(|name| partition_of_group(name) == number) {
             groups.extend(match read_groups(&partition).wait() {
                 // The group coordinator has just rewritten the groups and trimmed the old records, so read again.
@@ -109,16 +119,18 @@ fn load_groups(
     groups.retain(|name, _| name_filter.is_none_or(|name_filter| name_filter == name));
     for (name, _) in groups.values().flat_map(|group| partition_owners(group).into_keys()) {
         if !topics.contains_key(&name)
-            && let Some(log) = open(&name)?
+            && let Some(log) = open_if_exists(&name)?
         {
-            let bounds = log.describe().wait()?.into_iter().map(|(_, it)| Some(it.ok()?.bounds));
+            let bounds =
+                log.describe().wait()?.into_iter().map(|(_, description)| Some(description.ok()?.bounds));
             topics.insert(name, (log, bounds.collect()));
         }
     }
-    Ok(groups.into_iter().map(|(name, group)| GroupLine::of(name, group, &topics)).collect())
+    Ok(groups.into_iter().map(|(name, group)| GroupLine::new(name, group, &topics)).collect())
 }
 
-/// Maps each partition that has a committed offset or is assigned to a member to that member, if any.
+/// Returns the topic and partition index of each partition that the group has a committed offset for, or has assigned
+/// to a member. The value is the id of that member, if there is one.
 fn partition_owners(group: &StoredGroup) -> BTreeMap<(String, i32), Option<String>> {
     let mut owners = BTreeMap::from_iter(group.offsets.keys().map(|key| (key.clone(), None)));
     for (id, member) in
@@ -134,33 +146,43 @@ fn partition_owners(group: &StoredGroup) -> BTreeMap<(String, i32), Option<Strin
 }
 
 impl GroupLine {
-    fn of(name: String, group: StoredGroup, topics: &BTreeMap<String, TopicBounds>) -> GroupLine {
+    fn new(name: String, group: StoredGroup, topics: &BTreeMap<String, TopicBounds>) -> GroupLine {
         let partitions = Vec::from_iter(partition_owners(&group).into_iter().filter_map(|(key, member)| {
-            let (log, partition_bounds) = topics.get(&key.0)?;
-            let bounds = *partition_bounds.get(usize::try_from(key.1).ok()?)?;
-            let commit = group.offsets.get(&key).filter(|it| it.topic == log.info().topic_id());
-            let resume_offset = commit.and_then(|it| {
-                it.resume_offset(log.info().id, &log.partition(key.1.cast_unsigned())).wait().ok()
+            let (topic, partition_index) = (&key.0, key.1);
+            let (log, partition_bounds) = topics.get(topic)?;
+            let bounds = *partition_bounds.get(usize::try_from(partition_index).ok()?)?;
+            // Ignore a commit for a deleted topic of the same name.
+            let commit = group.offsets.get(&key).filter(|commit| commit.topic == log.info().topic_id());
+            let resume_offset = commit.and_then(|commit| {
+                commit
+                    .resume_offset(log.info().id, &log.partition(partition_index.cast_unsigned()))
+                    .wait()
+                    .ok()
             });
-            let lag = resume_offset
-                .zip(bounds)
-                .map(|(offset, it)| it.end.0.saturating_sub(it.start.0.max(offset.try_into().unwrap_or(0))));
+            // Records before the start of the log have been removed, so they do not count as lag.
+            let lag = resume_offset.zip(bounds).map(|(offset, bounds)| {
+                bounds.end.get().saturating_sub(bounds.start.get().max(offset.try_into().unwrap_or(0)))
+            });
             Some(PartitionLine {
-                log: key.0,
-                partition: key.1,
-                offset: resume_offset.or(commit.map(|it| it.offset)),
-                end: bounds.map(|it| it.end.0),
+                log: topic.clone(),
+                partition: partition_index,
+                offset: resume_offset.or(commit.map(|commit| commit.offset)),
+                end: bounds.map(|bounds| bounds.end.get()),
                 lag,
                 member,
             })
         }));
-        let members = group.membership.members.into_iter().map(|(id, it)| MemberLine {
+        let members = group.membership.members.into_iter().map(|(id, member)| MemberLine {
             id,
-            instance: it.instance,
-            client_id: it.client_id,
-            host: it.host,
+            instance: member.instance,
+            client_id: member.client_id,
+            host: member.host,
         });
-        let lag = partitions.iter().filter(|it| it.offset.is_some()).map(|it| it.lag).sum();
+        let lag = partitions
+            .iter()
+            .filter(|partition| partition.offset.is_some())
+            .map(|partition| partition.lag)
+            .sum();
         GroupLine {
             group: name,
             generation: group.membership.generation,
@@ -172,7 +194,7 @@ impl GroupLine {
 
     /// Formats the group as text. Control characters are escaped, because clients choose the names.
     fn describe(&self, detailed: bool) -> String {
-        let or_unknown = |number: Option<u64>| number.map_or("unknown".into(), |it| it.to_string());
+        let or_unknown = |number: Option<u64>| number.map_or("unknown".into(), |number| number.to_string());
         let mut text = format!(
             "{}: {}, lag {}",
             self.group.escape_debug(),
@@ -181,7 +203,9 @@ impl GroupLine {
         );
         if detailed {
             text.extend(
-                self.members.iter().map(|it| format!("\n  member {} on {}", it.id.escape_debug(), it.host)),
+                self.members
+                    .iter()
+                    .map(|member| format!("\n  member {} on {}", member.id.escape_debug(), member.host)),
             );
             for PartitionLine { log, partition, offset, end, lag, member } in &self.partitions {
                 let offset = offset.map_or("no offset".into(), |offset| {

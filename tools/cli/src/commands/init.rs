@@ -8,7 +8,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use tidelog::config::Config;
 
-/// The file in a data directory that holds the seed addresses of `init --join` until the node is admitted.
+/// The file in a data directory that holds the seeds (the addresses of existing nodes given with `init --join`) until
+/// the node is admitted to the cluster.
 pub(crate) const SEEDS_FILE: &str = "seeds";
 
 pub(crate) const EXAMPLES: &str = "Example:
@@ -52,12 +53,15 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     }
     let existing_dir = crate::disk_space::nearest_existing(&config.node.data_dir);
     let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
+    // A node with `node.host` normally has a drive of its own, so a directory on the root file system suggests a
+    // missing mount.
     if !config.node.host.is_empty() && device(existing_dir) == device(Path::new("/")) {
         crate::logging::eprint_line(&format!(
             "warning: {} is on the root file system. If its drive is not mounted, remove the directory, mount the drive, and run this again",
             config.node.data_dir.display()
         ));
     }
+    // If this runs as root, create the files as the owner of the directory.
     crate::owner::switch_to_owner_of(existing_dir)?;
     tidelog::init(&config).map_err(Failure::failed)?;
     if config.joins {

@@ -1,5 +1,8 @@
 //! `tidelog core`: reads, writes and watches the key-value store of the consistent core, the Raft group that holds the
 //! cluster's metadata.
+//!
+//! Every change gets a *version* from one increasing sequence, like a revision in etcd. A key has the version of its
+//! last change, and version 0 means that the key does not exist.
 
 use super::{ClusterArgs, consistent_core};
 use crate::failure::{Exit, Failure, allow_closed_stdout};
@@ -84,6 +87,7 @@ pub(crate) struct KeyArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct PutArgs {
+    // The key, and the flags that all subcommands share.
     #[command(flatten)]
     at: KeyArgs,
     /// The value, or `-` to read it from standard input
@@ -99,6 +103,7 @@ pub(crate) struct PutArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct DeleteArgs {
+    // The key, and the flags that all subcommands share.
     #[command(flatten)]
     at: KeyArgs,
     /// Delete the key only if it has this version
@@ -122,6 +127,7 @@ pub(crate) struct ListArgs {
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct WatchArgs {
+    // The prefix to watch, and the flags that all subcommands share.
     #[command(flatten)]
     of: ListArgs,
     /// The version of the first change. Default: the next one
@@ -163,16 +169,16 @@ enum JsonValue<'a> {
 }
 
 impl<'a> JsonKey<'a> {
-    fn of(key: &'a [u8]) -> JsonKey<'a> {
+    fn new(key: &'a [u8]) -> JsonKey<'a> {
         std::str::from_utf8(key).map_or_else(|_| JsonKey::KeyBase64(STANDARD.encode(key)), JsonKey::Key)
     }
 }
 
 impl<'a> KeyLine<'a> {
-    fn of(key: &'a [u8], value: &'a [u8], version: u64) -> KeyLine<'a> {
+    fn new(key: &'a [u8], value: &'a [u8], version: u64) -> KeyLine<'a> {
         let text = std::str::from_utf8(value);
         let value = text.map_or_else(|_| JsonValue::ValueBase64(STANDARD.encode(value)), JsonValue::Value);
-        KeyLine { key: JsonKey::of(key), value, version }
+        KeyLine { key: JsonKey::new(key), value, version }
     }
 }
 
@@ -205,7 +211,9 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             };
             let core = consistent_core(&args.at.cluster)?;
             let result = match (args.if_version, args.lease) {
-                (Some(expected), _) => core.put_if(args.at.key.as_str(), value, expected).wait(),
+                (Some(expected_version), _) => {
+                    core.put_if(args.at.key.as_str(), value, expected_version).wait()
+                }
                 (None, Some(lease)) => core.put_leased(args.at.key.as_str(), value, lease).wait().map(Ok),
                 (None, None) => core.put(args.at.key.as_str(), value).wait().map(Ok),
             };
@@ -215,7 +223,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::Delete(args) => {
             let core = consistent_core(&args.at.cluster)?;
             let result = match args.if_version {
-                Some(expected) => core.delete_if(args.at.key.as_str(), expected).wait(),
+                Some(expected_version) => core.delete_if(args.at.key.as_str(), expected_version).wait(),
                 None => core.delete(args.at.key.as_str()).wait().map(Ok),
             };
             report_change(&args.at, "deleted", result)
@@ -254,9 +262,9 @@ fn delete_all(KeyArgs { key: prefix, cluster, output }: &KeyArgs) -> Result<Exit
     let core = consistent_core(cluster)?;
     let keys = core.list(prefix.as_str()).wait().map_err(Failure::failed)?;
     for chunk in keys.chunks(IN_FLIGHT_MAX) {
-        let mut pending: Vec<_> = chunk.iter().map(|view| core.delete(view.key.clone())).collect();
+        let mut pending: Vec<_> = chunk.iter().map(|entry| core.delete(entry.key.clone())).collect();
         // A deletion is only sent when it is first polled, so poll them all to run them concurrently.
-        let deleted = tidelog_io::wait_on_this_thread(None, |cx| {
+        let result = tidelog_io::wait_on_this_thread(None, |cx| {
             for mut deletion in std::mem::take(&mut pending) {
                 if Pin::new(&mut deletion).poll(cx)?.is_pending() {
                     pending.push(deletion);
@@ -264,7 +272,7 @@ fn delete_all(KeyArgs { key: prefix, cluster, output }: &KeyArgs) -> Result<Exit
             }
             if pending.is_empty() { Poll::Ready(Ok::<_, Error>(())) } else { Poll::Pending }
         });
-        deleted.transpose().map_err(|error| {
+        result.transpose().map_err(|error| {
             Failure::failed(format!("some keys with the prefix {prefix:?} may be left: {error}"))
                 .advise("give the command again")
         })?;
@@ -277,20 +285,20 @@ fn delete_all(KeyArgs { key: prefix, cluster, output }: &KeyArgs) -> Result<Exit
 fn get(args: &KeyArgs) -> Result<Exit, Failure> {
     let entry = consistent_core(&args.cluster)?.get(args.key.as_str()).wait().map_err(Failure::failed)?;
     let mut out = Printer::new();
-    let Some(view) = entry else {
+    let Some(entry) = entry else {
         if args.output.output == Output::Json {
-            out.object(&AbsentKeyLine { key: JsonKey::of(args.key.as_bytes()), version: 0 })?;
+            out.object(&AbsentKeyLine { key: JsonKey::new(args.key.as_bytes()), version: 0 })?;
             out.flush()?;
         }
         return Err(Failure::failed(format!("there is no key {:?}", args.key)));
     };
     match args.output.output {
-        Output::Json => out.object(&KeyLine::of(&view.key, &view.value, view.version))?,
+        Output::Json => out.object(&KeyLine::new(&entry.key, &entry.value, entry.version))?,
         Output::Text if out.is_terminal() => {
-            let value = view.value.strip_suffix(b"\n").unwrap_or(&view.value);
+            let value = entry.value.strip_suffix(b"\n").unwrap_or(&entry.value);
             value.split(|byte| *byte == b'\n').try_for_each(|line| out.line(escaped(line)))?;
         }
-        Output::Text => out.writer().write_all(&view.value)?,
+        Output::Text => out.writer().write_all(&entry.value)?,
     }
     out.flush()?;
     Ok(Exit::Success)
@@ -299,12 +307,12 @@ fn get(args: &KeyArgs) -> Result<Exit, Failure> {
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let keys = consistent_core(&args.cluster)?.list(args.prefix.as_str()).wait().map_err(Failure::failed)?;
     let mut out = Printer::new();
-    for view in &keys {
+    for entry in &keys {
         match args.output.output {
-            Output::Json => out.object(&KeyLine::of(&view.key, &view.value, view.version))?,
+            Output::Json => out.object(&KeyLine::new(&entry.key, &entry.value, entry.version))?,
             Output::Text => {
-                let (key, value) = (escaped(&view.key), escaped(&view.value));
-                out.line(format!("{key} = {value}  (version {})", view.version))?;
+                let (key, value) = (escaped(&entry.key), escaped(&entry.value));
+                out.line(format!("{key} = {value}  (version {})", entry.version))?;
             }
         }
     }
@@ -312,21 +320,21 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
     Ok(Exit::Success)
 }
 
-fn watch(WatchArgs { of, from }: &WatchArgs) -> Result<Exit, Failure> {
-    let core = consistent_core(&of.cluster)?;
-    let from = match from {
+fn watch(WatchArgs { of: args, from }: &WatchArgs) -> Result<Exit, Failure> {
+    let core = consistent_core(&args.cluster)?;
+    let from_version = match from {
         Some(from) => *from,
         None => core.version().wait().map_err(Failure::failed)? + 1,
     };
     signals::on_stdout_closed(|| Exit::Success)?;
-    let mut watch = core.watch(of.prefix.as_str(), from);
+    let mut watch = core.watch(args.prefix.as_str(), from_version);
     let mut out = Printer::new();
     loop {
         let Change { version, key, value } = next_change(|| watch.wait_next())?;
-        match (of.output.output, &value) {
-            (Output::Json, Some(value)) => out.object(&KeyLine::of(&key, value, version))?,
+        match (args.output.output, &value) {
+            (Output::Json, Some(value)) => out.object(&KeyLine::new(&key, value, version))?,
             (Output::Json, None) => {
-                out.object(&DeletedKeyLine { key: JsonKey::of(&key), deleted: true, version })?
+                out.object(&DeletedKeyLine { key: JsonKey::new(&key), deleted: true, version })?
             }
             (Output::Text, Some(value)) => {
                 let (key, value) = (escaped(&key), escaped(value));
@@ -357,7 +365,7 @@ fn next_change(mut wait: impl FnMut() -> Result<Change, WatchError>) -> Result<C
 }
 
 /// Returns the JSON name of a change's outcome, and the key's version if it is known.
-fn outcome(result: &Result<Result<u64, Conflict>, Error>) -> (&'static str, Option<u64>) {
+fn classify_outcome(result: &Result<Result<u64, Conflict>, Error>) -> (&'static str, Option<u64>) {
     match result {
         Ok(Ok(version)) => ("done", Some(*version)),
         Ok(Err(conflict)) => ("conflict", Some(conflict.version)),
@@ -366,12 +374,14 @@ fn outcome(result: &Result<Result<u64, Conflict>, Error>) -> (&'static str, Opti
     }
 }
 
+/// Prints the result of a put or a delete. `verb` completes "the key is …". A conflict means that the key did not have
+/// the version of `--if-version`.
 fn report_change(
     KeyArgs { key, output, .. }: &KeyArgs,
     verb: &str,
     result: Result<Result<u64, Conflict>, Error>,
 ) -> Result<Exit, Failure> {
-    let (outcome, version) = outcome(&result);
+    let (outcome, version) = classify_outcome(&result);
     let mut out = Printer::new();
     if output.output == Output::Json {
         let error = result.as_ref().err().map(ToString::to_string);
@@ -428,7 +438,7 @@ mod tests {
 
     #[test]
     fn unknown_outcome_is_not_reported_as_rejected() {
-        assert_eq!(outcome(&Err(unknown())), ("unknown", None));
-        assert_eq!(outcome(&Err(unavailable())), ("refused", None));
+        assert_eq!(classify_outcome(&Err(unknown())), ("unknown", None));
+        assert_eq!(classify_outcome(&Err(unavailable())), ("refused", None));
     }
 }

@@ -97,18 +97,21 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             leaders.into_iter().map(|(partition, leader)| (partition, leader.is_some())).collect()
         }
     };
+    // Partitions are popped from the end, so reversing the list starts the transfers in ascending order.
     partitions.reverse();
     let mut queue = client.raw_queue();
+    // `started_at` has an entry for each unfinished transfer, whether it is in flight or waits for a retry. Each
+    // request is tagged with its partition's id.
     let (mut started_at, mut completed) = (BTreeMap::new(), Vec::new());
     let mut out = Printer::new();
     let (total, mut transferred, mut failures) = (partitions.len(), 0, FailureCollapser::default());
     // Cleared after the first timeout, so that thousands of partitions do not each wait for a dead target or a missing
     // leader.
     let mut keep_waiting = true;
-    let (mut to_retry, mut retry_at) = (Vec::new(), clock::now());
+    let (mut partitions_to_retry, mut retry_at) = (Vec::new(), clock::now());
     loop {
         if clock::now() >= retry_at {
-            to_retry.drain(..).try_for_each(|partition| {
+            partitions_to_retry.drain(..).try_for_each(|partition| {
                 let elapsed =
                     started_at.get(&partition).map_or(Duration::ZERO, |start| clock::now().since(*start));
                 submit(
@@ -134,10 +137,11 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         if started_at.is_empty() {
             break;
         }
-        if to_retry.len() == started_at.len() {
+        if partitions_to_retry.len() == started_at.len() {
+            // No request is in flight, so there is no response to wait for.
             std::thread::park_timeout(RETRY_DELAY);
         } else {
-            queue.wait((!to_retry.is_empty()).then_some(RETRY_DELAY), &mut completed);
+            queue.wait((!partitions_to_retry.is_empty()).then_some(RETRY_DELAY), &mut completed);
         }
         for Completed { tag: partition, outcome, .. } in completed.drain(..) {
             let Some(elapsed) = started_at.get(&partition).map(|start| clock::now().since(*start)) else {
@@ -145,7 +149,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             };
             keep_waiting &= elapsed < args.timeout;
             if keep_waiting && is_retryable(&outcome, &args) {
-                to_retry.push(partition);
+                partitions_to_retry.push(partition);
                 continue;
             }
             started_at.remove(&partition);
@@ -169,6 +173,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             out.flush()?;
         }
     }
+    // Print the failures that the collapser still holds back.
     failures.record(None).iter().try_for_each(|line| out.line(line))?;
     out.flush()?;
     if args.all {
@@ -203,16 +208,18 @@ fn submit(
 
 /// Returns the selected partitions, each with its leader in the newest generation that any node reports.
 fn current_leaders(client: &Client, args: &Args) -> Result<BTreeMap<u64, Option<u64>>, Failure> {
-    let requested = args.log.ids(client, args.partition)?;
+    let requested_ids = args.log.ids(client, args.partition)?;
     let reports = crate::node_survey::query_all(client, &args.cluster.cluster)?;
     let mut leaders: BTreeMap<u64, (u64, Option<u64>)> = BTreeMap::new();
     for replica in reports.iter().flat_map(|report| report.partitions()) {
-        let is_selected =
-            requested.as_ref().is_none_or(|requested| requested.contains(&replica.partition.get()))
-                && args.to.is_none_or(|to| replica.voters.contains(&NodeId(to)));
+        let is_selected = requested_ids
+            .as_ref()
+            .is_none_or(|requested_ids| requested_ids.contains(&replica.partition.get()))
+            && args.to.is_none_or(|to| replica.voters.contains(&NodeId(to)));
         if is_selected {
-            let newest = leaders.entry(replica.partition.get()).or_default();
-            *newest = (*newest).max((replica.generation.get(), replica.leader.map(NodeId::get)));
+            let generation_and_leader = leaders.entry(replica.partition.get()).or_default();
+            *generation_and_leader =
+                (*generation_and_leader).max((replica.generation.get(), replica.leader.map(NodeId::get)));
         }
     }
     if leaders.is_empty() {
@@ -248,9 +255,9 @@ fn print_plan(args: &Args, leaders: &BTreeMap<u64, Option<u64>>) -> Result<Exit,
         }
     }
     out.flush()?;
-    let moving = leaders.values().flatten().filter(|leader| args.to != Some(**leader)).count();
+    let transfer_count = leaders.values().flatten().filter(|leader| args.to != Some(**leader)).count();
     args.output.print_summary(format!(
-        "dry run: {moving} of {} would be transferred. Nothing was changed",
+        "dry run: {transfer_count} of {} would be transferred. Nothing was changed",
         count(leaders.len() as u64, "leadership")
     ))?;
     Ok(if leaders.values().all(Option::is_some) { Exit::Success } else { Exit::Failed })

@@ -1,5 +1,10 @@
 //! `tidelog lease` and `tidelog task`: leases on named resources and on the tasks of a group, which an application
 //! holds for as long as it keeps renewing them.
+//!
+//! The consistent core (the Raft group that holds the cluster's metadata) grants the leases. A lease's id is also its
+//! fencing token. A *fence* pairs a resource with such a token: a partition rejects an append whose token is below the
+//! highest one that it has seen for that resource. A *task group* is a fixed number of tasks that the core distributes
+//! over the applications that have joined the group.
 
 mod job;
 mod run;
@@ -209,6 +214,7 @@ struct LeaseLine<'a> {
     group: Option<&'a str>,
     holder: &'a str,
     ttl_ms: u32,
+    /// The number of metadata keys that are deleted when the lease ends.
     keys: u64,
 }
 
@@ -280,8 +286,9 @@ fn to_failure(error: Error) -> Failure {
     }
 }
 
-fn already_held(resource: &str, held: &ResourceHeld) -> Failure {
-    Failure::failed(format!("{resource:?} is held by {:?}", held.holder)).advise("wait for it with --wait")
+fn already_held(resource: &str, conflict: &ResourceHeld) -> Failure {
+    Failure::failed(format!("{resource:?} is held by {:?}", conflict.holder))
+        .advise("wait for it with --wait")
 }
 
 fn grant(args: &GrantArgs) -> Result<Exit, Failure> {
@@ -294,46 +301,49 @@ fn grant(args: &GrantArgs) -> Result<Exit, Failure> {
     }
     let (sent_at, fence) = loop {
         let sent_at = clock::now();
-        let granted = core.grant(args.resource.as_str(), holder.as_str(), args.ttl).wait();
-        if args.output.output == Output::Json && !(args.wait && matches!(&granted, Ok(Err(_)))) {
-            print_rejection(&granted)?;
+        let grant_result = core.grant(args.resource.as_str(), holder.as_str(), args.ttl).wait();
+        // With `--wait`, a resource that is held is not reported, because the request is repeated once it is free.
+        if args.output.output == Output::Json && !(args.wait && matches!(&grant_result, Ok(Err(_)))) {
+            print_rejection(&grant_result)?;
         }
-        let not_granted = |error: Error| match error.outcome() {
+        let grant_failure = |error: Error| match error.outcome() {
             Outcome::Unknown => to_failure(error)
                 .advise(format!("run the command again with --holder {holder}: it gets the same lease")),
             _ => to_failure(error),
         };
-        match granted.map_err(not_granted)? {
+        match grant_result.map_err(grant_failure)? {
             Ok(fence) => break (sent_at, fence),
             Err(_) if args.wait => {
                 core.wait_until_free(args.resource.as_str()).wait().map_err(to_failure)?;
             }
-            Err(held) => return Err(already_held(&args.resource, &held)),
+            Err(conflict) => return Err(already_held(&args.resource, &conflict)),
         }
     };
     // The lease's TTL may have started to run as soon as the request was sent.
-    let remaining = args.ttl.saturating_sub(clock::now().since(sent_at));
-    if remaining.is_zero() {
+    let remaining_ttl = args.ttl.saturating_sub(clock::now().since(sent_at));
+    if remaining_ttl.is_zero() {
         return Err(Failure::failed(format!(
             "the lease was over when the answer came, after {:?}",
             args.ttl
         ))
         .advise("ask again, with a longer --ttl"));
     }
-    let printed = print_grant(args, fence, remaining);
-    if printed.is_err() {
-        // Revoke the lease, because it could not be printed, so nobody could renew or revoke it.
+    let print_result = print_grant(args, fence, remaining_ttl);
+    if print_result.is_err() {
+        // The user has not learned the lease's id and so can neither renew nor revoke the lease. Revoke it here.
         core.revoke(fence.token).wait().map_err(to_failure)?;
     }
-    printed?;
+    print_result?;
     Ok(Exit::Success)
 }
 
 /// Prints, as JSON, why a lease was not granted.
-fn print_rejection(granted: &Result<Result<Fence, ResourceHeld>, Error>) -> std::io::Result<()> {
-    let rejection = match granted {
+fn print_rejection(grant_result: &Result<Result<Fence, ResourceHeld>, Error>) -> std::io::Result<()> {
+    let rejection = match grant_result {
         Ok(Ok(_)) => return Ok(()),
-        Ok(Err(held)) => NotGrantedLine { outcome: "held", holder: Some(held.holder.clone()), error: None },
+        Ok(Err(conflict)) => {
+            NotGrantedLine { outcome: "held", holder: Some(conflict.holder.clone()), error: None }
+        }
         Err(error) => {
             let outcome = if error.outcome() == Outcome::Unknown { "unknown" } else { "refused" };
             NotGrantedLine { outcome, holder: None, error: Some(error.to_string()) }
@@ -348,11 +358,11 @@ fn print_rejection(granted: &Result<Result<Fence, ResourceHeld>, Error>) -> std:
 fn print_grant(
     args: &GrantArgs,
     Fence { resource, token }: Fence,
-    remaining: Duration,
+    remaining_ttl: Duration,
 ) -> std::io::Result<()> {
     let fence = format!("{}:{token}", args.resource);
     let text = format!("lease {token}: append with --fence {fence}");
-    let expires_in_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
+    let expires_in_ms = u64::try_from(remaining_ttl.as_millis()).unwrap_or(u64::MAX);
     let (lease, resource) = (token, resource.to_string());
     args.output.print(&GrantLine { outcome: "granted", lease, token, fence, resource, expires_in_ms }, text)
 }
@@ -365,17 +375,17 @@ fn renew(args: &KeepArgs) -> Result<Exit, Failure> {
             format!("lease {lease} {}", if renewed { "was kept" } else { "has ended" }),
         )
     };
-    let mut lost = core.renew(args.leases.clone()).wait().map_err(to_failure)?;
-    args.leases.iter().try_for_each(|lease| print_renewal(*lease, !lost.contains(lease)))?;
-    if args.follow && lost.is_empty() {
-        lost = renew_until_lost(&core, &args.leases, sent_at)?;
-        lost.iter().try_for_each(|lease| print_renewal(*lease, false))?;
+    let mut lost_leases = core.renew(args.leases.clone()).wait().map_err(to_failure)?;
+    args.leases.iter().try_for_each(|lease| print_renewal(*lease, !lost_leases.contains(lease)))?;
+    if args.follow && lost_leases.is_empty() {
+        lost_leases = renew_until_lost(&core, &args.leases, sent_at)?;
+        lost_leases.iter().try_for_each(|lease| print_renewal(*lease, false))?;
     }
-    Ok(if lost.is_empty() { Exit::Success } else { Exit::Failed })
+    Ok(if lost_leases.is_empty() { Exit::Success } else { Exit::Failed })
 }
 
-/// Keeps renewing `leases` until some of them have ended, and returns those. `renewed_at` is when the last successful
-/// renewal was sent.
+/// Keeps renewing `leases`, three times per TTL, until some of them have ended, and returns the ended leases.
+/// `renewed_at` is when the last successful renewal was sent.
 fn renew_until_lost(
     core: &ConsistentCore,
     leases: &[u64],
@@ -384,18 +394,18 @@ fn renew_until_lost(
     signals::on_interrupt(|| Exit::Success)?;
     signals::on_stdout_closed(|| Exit::Success)?;
     let all_leases = core.leases().wait().map_err(to_failure)?;
-    let shortest =
+    let shortest_ttl_ms =
         all_leases.iter().filter(|view| leases.contains(&view.lease)).map(|view| view.ttl_ms).min();
-    let ttl = Duration::from_millis(shortest.unwrap_or(*LEASE_TTL_MS.start()).into());
+    let ttl = Duration::from_millis(shortest_ttl_ms.unwrap_or(*LEASE_TTL_MS.start()).into());
     loop {
-        let due = renewed_at.after(ttl / 3).max(clock::now().after(super::member::POLL_INTERVAL));
-        while clock::now() < due {
-            std::thread::park_timeout(due.since(clock::now()));
+        let renew_at = renewed_at.after(ttl / 3).max(clock::now().after(super::member::POLL_INTERVAL));
+        while clock::now() < renew_at {
+            std::thread::park_timeout(renew_at.since(clock::now()));
         }
         let sent_at = clock::now();
         match core.renew(leases).wait_timeout(ttl / 3) {
-            Ok(lost) if lost.is_empty() => renewed_at = sent_at,
-            Ok(lost) => return Ok(lost),
+            Ok(lost_leases) if lost_leases.is_empty() => renewed_at = sent_at,
+            Ok(lost_leases) => return Ok(lost_leases),
             Err(_) if clock::now() < renewed_at.after(ttl) => {}
             Err(error) => {
                 return Err(Failure::failed(format!(
@@ -463,6 +473,7 @@ fn list_tasks(args: &TasksArgs) -> Result<Exit, Failure> {
 
 fn join(args: &JoinArgs) -> Result<Exit, Failure> {
     let core = consistent_core(&args.cluster)?;
+    // A task count of 0 accepts the count that the group already has.
     let mut membership =
         core.join(args.group.as_str(), args.tasks.unwrap_or(0), args.ttl).wait().map_err(to_failure)?;
     let token = membership.token();

@@ -1,4 +1,7 @@
-//! `tidelog log`: creates, changes, describes and deletes logs.
+//! `tidelog log`: creates, changes, describes, trims, seals and deletes logs.
+//!
+//! A log corresponds to a Kafka topic. A *trim* removes the records below an offset, and a *seal* permanently closes a
+//! partition for appends. A *cursor* is a named offset: records at or after it are never trimmed or expired.
 
 use super::CommonArgs;
 use super::cursor::CursorLine;
@@ -182,12 +185,15 @@ impl SettingsArgs {
         }
     }
 
+    /// Implements `--wait-for-backup` by setting or deleting the cursor `NEXT_BACKUP` in each partition. An existing
+    /// cursor is not moved.
     fn apply_wait_for_backup(&self, log: &Log) -> Result<(), Failure> {
         let Some(should_wait) = self.wait_for_backup else { return Ok(()) };
         let (name, to_failure) = (CursorName::NEXT_BACKUP, self.log.failure_to("apply --wait-for-backup to"));
         for (number, description) in log.describe().wait().map_err(&to_failure)? {
             let (partition, description) = (log.partition(number), description.map_err(&to_failure)?);
-            match (description.cursors.iter().any(|cursor| cursor.name.as_str() == name), should_wait) {
+            let has_cursor = description.cursors.iter().any(|cursor| cursor.name.as_str() == name);
+            match (has_cursor, should_wait) {
                 (false, true) => {
                     partition.set_cursor(name, description.bounds.start).wait().map_err(&to_failure)?
                 }
@@ -233,7 +239,7 @@ pub(crate) struct TrimArgs {
     #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::offset_and_epoch)]
     before: OffsetAndEpoch,
     #[command(flatten)]
-    by: AuthorityArgs,
+    authority: AuthorityArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -241,7 +247,7 @@ pub(crate) struct SealArgs {
     #[command(flatten)]
     log: NameArgs,
     #[command(flatten)]
-    by: AuthorityArgs,
+    authority: AuthorityArgs,
 }
 
 /// The JSON form of a log.
@@ -254,6 +260,7 @@ struct LogLine<'a> {
     settings: Settings,
     #[serde(skip_serializing_if = "Properties::is_empty")]
     properties: &'a Properties,
+    /// Whether to warn that the log has Kafka's `cleanup.policy=compact`, under which it retains all records.
     #[serde(skip)]
     is_compact: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -282,11 +289,13 @@ struct PartitionLine {
 struct PartitionState {
     start: u64,
     end: u64,
+    /// Increases when a disaster recovery may have replaced records, so that an offset can be qualified with it.
     #[serde(rename = "era")]
     recovery_epoch: u64,
     sealed: bool,
     bytes: u64,
     leader: u64,
+    /// The fencing token of the partition's exclusive writer, if one has been acquired.
     writer_token: Option<u64>,
     cursors: Vec<CursorLine>,
 }
@@ -393,10 +402,10 @@ fn describe_partitions(log: &Log) -> Result<Vec<PartitionLine>, Error> {
 }
 
 /// Seals a log, and reports each partition.
-fn seal(SealArgs { log: args, by }: &SealArgs) -> Result<Exit, Failure> {
-    let (name, mut sealed, mut failed) = (&args.name, 0, Vec::new());
-    let by = by.resolve(&args.common)?;
-    let results = args.open()?.seal_with(by).wait();
+fn seal(SealArgs { log: args, authority }: &SealArgs) -> Result<Exit, Failure> {
+    let (name, mut sealed_count, mut failures) = (&args.name, 0, Vec::new());
+    let authority = authority.resolve(&args.common)?;
+    let results = args.open()?.seal_with(authority).wait();
     for (number, result) in
         results.map_err(|error| failure_with_hint(format!("cannot seal the log {name}"), &error))?
     {
@@ -405,18 +414,20 @@ fn seal(SealArgs { log: args, by }: &SealArgs) -> Result<Exit, Failure> {
                 let json = serde_json::json!({ "log": name, "partition": number, "end": end });
                 let text = || format!("partition {number} of the log {name} is sealed at offset {end}");
                 args.common.print(&json, text)?;
-                sealed += 1;
+                sealed_count += 1;
             }
-            Err(error) => failed.push((number, error)),
+            Err(error) => failures.push((number, error)),
         }
     }
-    if let [(number, error), others @ ..] = &failed[..] {
+    if let [(number, error), others @ ..] = &failures[..] {
         let more = if others.is_empty() { String::new() } else { format!(", and {} more", others.len()) };
         let failure =
             failure_with_hint(format!("cannot seal partition {number} of the log {name}{more}"), error);
         return Err(failure.advise("give the command again"));
-    } else if sealed > 1 {
-        args.common.output.print_summary(format!("all {sealed} partitions of the log {name} are sealed"))?;
+    } else if sealed_count > 1 {
+        args.common
+            .output
+            .print_summary(format!("all {sealed_count} partitions of the log {name} are sealed"))?;
     }
     Ok(Exit::Success)
 }
@@ -487,16 +498,20 @@ fn execute(command: Command) -> Result<Exit, Failure> {
                 args.partition.unwrap_or(0),
                 common.timeout,
             )?;
-            let by = args.by.resolve(common)?;
-            let trim = |by| target.partition.trim_with(by, args.before).wait().map(|bounds| bounds.start);
-            let start = match trim(by) {
-                Err(error) if by == Authority::Force && is_held_for_backup(&error) => trim(Authority::Admin)
-                    .inspect(|_| {
+            let authority = args.authority.resolve(common)?;
+            let trim = |authority| {
+                target.partition.trim_with(authority, args.before).wait().map(|bounds| bounds.start)
+            };
+            // A forced trim still stops at a backup's cursor. Only an admin may pass that cursor, so retry as an admin.
+            let start = match trim(authority) {
+                Err(error) if authority == Authority::Force && is_held_for_backup(&error) => {
+                    trim(Authority::Admin).inspect(|_| {
                         crate::logging::eprint_line(
                             "warning: the trim has removed records that were kept for a backup",
                         )
-                    }),
-                trimmed => trimmed,
+                    })
+                }
+                result => result,
             };
             let start = start.map_err(|error| failure_with_hint(format!("cannot trim {target}"), &error))?;
             let json = serde_json::json!({ "log": name, "partition": target.number, "start": start });

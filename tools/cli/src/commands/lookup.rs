@@ -1,7 +1,10 @@
 //! Finds the log or the partition that the flags of a command name.
 //!
-//! Names are resolved by the consistent core. Partitions stay available while the core has no quorum, so a lookup then
-//! falls back to one node's cached copy of the catalog.
+//! Names are resolved in the *catalog*, the list of logs and their partitions. It is stored in the consistent core, the
+//! Raft group that holds the cluster's metadata. Partitions stay available while the core has no quorum, so a lookup
+//! then falls back to one node's cached copy of the catalog.
+//!
+//! A partition has both a *number*, which counts from 0 within its log, and an *id*, which is unique in the cluster.
 
 use crate::failure::Failure;
 use crate::flag;
@@ -69,13 +72,19 @@ impl PartitionArgs {
         }
         // The ids of the default log's partitions equal their numbers, so they can be addressed even if no node can
         // resolve the log's name.
-        let is_initial = self.log.as_str() == LogName::DEFAULT && self.key.is_none();
-        match open_log(cluster, &self.log, if is_initial { timeout.min(CORE_TIMEOUT) } else { timeout }) {
+        let can_address_by_id = self.log.as_str() == LogName::DEFAULT && self.key.is_none();
+        match open_log(
+            cluster,
+            &self.log,
+            if can_address_by_id { timeout.min(CORE_TIMEOUT) } else { timeout },
+        ) {
             Ok(log) => {
                 let number = self.key.as_ref().map_or(number, |key| log.number_for(key).into());
                 look_up_partition(cluster, &log, &self.log, number, timeout)
             }
-            Err(error) if is_initial && !error.is_denied() && !matches!(error, Error::NoSuchLog { .. }) => {
+            Err(error)
+                if can_address_by_id && !error.is_denied() && !matches!(error, Error::NoSuchLog { .. }) =>
+            {
                 Ok(by_id(&cluster.clone().with_cached_catalog(), true))
             }
             Err(error) => Err(Failure::failed(format!("cannot open the log {}: {error}", self.log))),
@@ -143,7 +152,7 @@ pub(crate) fn partition_label(id: u64, log: &str, number: u32) -> String {
 /// has lost its quorum must not stop the command.
 pub(super) fn open_log(cluster: &Cluster, name: &LogName, timeout: Duration) -> Result<Log, Error> {
     match cluster.open_log(name.as_str()).wait_timeout(timeout.min(CORE_TIMEOUT)) {
-        definitive @ (Ok(_) | Err(Error::NoSuchLog { .. })) => definitive,
+        definitive_result @ (Ok(_) | Err(Error::NoSuchLog { .. })) => definitive_result,
         Err(error) if error.is_denied() => Err(error),
         // Wait a little longer, so that the client's own timeout fires first, because its error includes the nodes'
         // responses. A node that is down adds another second.

@@ -42,10 +42,13 @@ pub(crate) fn completions(args: &CompletionsArgs, mut command: clap::Command) ->
 pub(crate) fn man(args: &ManArgs, command: clap::Command) -> Result<Exit, Failure> {
     let (mut command, dir) = (command.disable_help_subcommand(true), args.dir.display());
     command.build();
-    let pages = std::fs::create_dir_all(&args.dir).and_then(|()| write_pages(&command, &args.dir));
-    let pages = pages.map_err(|error| Failure::failed(format!("cannot write to {dir}: {error}")))?;
-    args.output
-        .print(&serde_json::json!({ "pages": pages }), format!("wrote {} to {dir}", count(pages, "page")))?;
+    let page_count = std::fs::create_dir_all(&args.dir).and_then(|()| write_pages(&command, &args.dir));
+    let page_count =
+        page_count.map_err(|error| Failure::failed(format!("cannot write to {dir}: {error}")))?;
+    args.output.print(
+        &serde_json::json!({ "pages": page_count }),
+        format!("wrote {} to {dir}", count(page_count, "page")),
+    )?;
     Ok(Exit::Success)
 }
 
@@ -54,17 +57,18 @@ fn write_pages(command: &clap::Command, dir: &Path) -> std::io::Result<u64> {
     let man = clap_mangen::Man::new(command.clone()).source(concat!("tidelog ", env!("CARGO_PKG_VERSION")));
     let mut page = Vec::new();
     man.render(&mut page)?;
-    let fix_line = |fix_line: &str| match fix_line {
+    // The generator puts `after_help`, which holds the examples, into a section named EXTRA.
+    let fix_line = |line: &str| match line {
         ".SH EXTRA" => ".SH EXAMPLES\n".to_owned(),
         "Example:" | "Examples:" => String::new(),
         // Use no-fill mode, because an example that is reflowed or hyphenated could not be pasted into a shell.
-        _ if fix_line.starts_with("  ") => format!(".nf\n{fix_line}\n.fi\n"),
-        _ => format!("{fix_line}\n"),
+        _ if line.starts_with("  ") => format!(".nf\n{line}\n.fi\n"),
+        _ => format!("{line}\n"),
     };
     std::fs::write(
         dir.join(man.get_filename()),
         String::from_utf8_lossy(&page).lines().map(fix_line).collect::<String>(),
     )?;
-    let mut visible = command.get_subcommands().filter(|sub| !sub.is_hide_set());
-    visible.try_fold(1, |pages, sub| Ok(pages + write_pages(sub, dir)?))
+    let mut visible_subcommands = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+    visible_subcommands.try_fold(1, |page_count, subcommand| Ok(page_count + write_pages(subcommand, dir)?))
 }

@@ -3,6 +3,9 @@
 //! Nodes join and leave the cluster as a whole, and the consistent core (the Raft group that holds the cluster's
 //! metadata) then moves the partitions: see [`requests`]. Only `partition reconfigure`, which is meant for emergencies,
 //! changes a partition's members without the core.
+//!
+//! A *configuration* is a partition's set of voters and learners, and its id is the index of the log entry that set it.
+//! The *partition map* is the core's versioned record of the nodes that each partition is placed on.
 
 pub(crate) mod forecast;
 pub(crate) mod partitions;
@@ -88,6 +91,7 @@ pub(crate) struct ListArgs {
     output: OutputArgs,
 }
 
+// The flags that all commands which change a membership share.
 #[derive(clap::Args, Debug)]
 struct MoveOptionArgs {
     #[command(flatten)]
@@ -102,6 +106,7 @@ struct MoveOptionArgs {
     output: OutputArgs,
 }
 
+/// A set of node ids.
 pub(crate) type Nodes = BTreeSet<u64>;
 
 /// The voters and learners of a partition.
@@ -116,8 +121,10 @@ impl Members {
     /// moves a partition.
     fn step_towards(&self, desired: &Members) -> Members {
         let ids = |nodes: &Nodes| nodes.iter().copied().map(NodeId).collect();
-        let to_metadata =
-            |it: &Members| tidelog_metadata::Members::new(ids(&it.voters), ids(&it.learners), |_| 0);
+        // Only node ids matter here, so every member gets the data directory tag 0.
+        let to_metadata = |members: &Members| {
+            tidelog_metadata::Members::new(ids(&members.voters), ids(&members.learners), |_| 0)
+        };
         Members::of(&to_metadata(self).step_towards(&to_metadata(desired)))
     }
 
@@ -146,7 +153,7 @@ struct MembersView {
     configuration: u64,
     leader: u64,
     voters: Nodes,
-    /// The old voters during a joint configuration.
+    /// The old voters while a membership change is in progress (Raft's joint consensus).
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     outgoing: Nodes,
     learners: Nodes,
@@ -157,6 +164,7 @@ struct MembersView {
 struct DryRunOutput<'a> {
     #[serde(flatten)]
     view: &'a MembersView,
+    /// The members after the first step.
     next: &'a Members,
 }
 
@@ -194,18 +202,22 @@ impl MembersView {
     }
 }
 
-/// Describes the partitions among `requested` for which no leader has reported a view. Empty if there are none.
-fn describe_leaderless(requested: &BTreeSet<u64>, views: &[MembersView]) -> String {
-    let with_leader: BTreeSet<u64> = views.iter().map(|view| view.partition).collect();
-    let missing: Vec<String> =
-        requested.difference(&with_leader).map(|id| PartitionId(*id).to_string()).collect();
-    match &missing[..] {
+/// Describes the partitions among `requested_ids` for which no leader has reported a view. Empty if there are none.
+fn describe_leaderless(requested_ids: &BTreeSet<u64>, views: &[MembersView]) -> String {
+    let ids_with_leader: BTreeSet<u64> = views.iter().map(|view| view.partition).collect();
+    let leaderless_ids: Vec<String> =
+        requested_ids.difference(&ids_with_leader).map(|id| PartitionId(*id).to_string()).collect();
+    match &leaderless_ids[..] {
         [] => String::new(),
-        [one] => format!("partition {one}"),
-        [first @ .., _] if first.len() >= LISTED_PARTITIONS_MAX => {
-            format!("{} partitions: {}, …", missing.len(), missing[..LISTED_PARTITIONS_MAX].join(", "))
+        [id] => format!("partition {id}"),
+        [all_but_last @ .., _] if all_but_last.len() >= LISTED_PARTITIONS_MAX => {
+            format!(
+                "{} partitions: {}, …",
+                leaderless_ids.len(),
+                leaderless_ids[..LISTED_PARTITIONS_MAX].join(", ")
+            )
         }
-        all => format!("the partitions {}", all.join(", ")),
+        ids => format!("the partitions {}", ids.join(", ")),
     }
 }
 
@@ -253,13 +265,18 @@ impl MembersClient<'_> {
     fn partitions(&self) -> Result<BTreeSet<u64>, Failure> {
         let (nodes, core) = (self.nodes()?, self.client.consistent_core());
         let map = core.partitions().wait_timeout(CORE_TIMEOUT);
-        let newest =
+        let best_informed_node =
             nodes.iter().max_by_key(|node| node.map_version).map(|node| node.node).unwrap_or_default();
-        let ids: Vec<PartitionId> =
-            match map.or_else(|_| core.partitions_known_by(newest).wait_timeout(CACHED_CATALOG_TIMEOUT)) {
-                Ok(views) => views.iter().map(|view| view.partition).collect(),
-                Err(_) => nodes.iter().flat_map(|node| &node.partitions).map(|p| p.partition).collect(),
-            };
+        // If the core does not respond, use the newest copy of the partition map, and failing that, the replicas that
+        // the nodes report.
+        let ids: Vec<PartitionId> = match map
+            .or_else(|_| core.partitions_known_by(best_informed_node).wait_timeout(CACHED_CATALOG_TIMEOUT))
+        {
+            Ok(views) => views.iter().map(|view| view.partition).collect(),
+            Err(_) => {
+                nodes.iter().flat_map(|node| &node.partitions).map(|replica| replica.partition).collect()
+            }
+        };
         Ok(ids.into_iter().chain([PartitionId::CORE]).map(PartitionId::get).collect())
     }
 
@@ -311,10 +328,9 @@ impl MembersClient<'_> {
         if let Some(leader) = cached_leader {
             let status = ClientRequest::status_from(Target::Node(NodeId(leader)), PartitionId(partition));
             if let Ok(Reply::Status(node)) = self.client.request(status.within(LEADER_TIMEOUT)).wait() {
-                let leader_replica = node
-                    .partitions
-                    .iter()
-                    .find(|p| p.partition.get() == partition && p.role == ReplicaRole::Leader);
+                let leader_replica = node.partitions.iter().find(|replica| {
+                    replica.partition.get() == partition && replica.role == ReplicaRole::Leader
+                });
                 if let Some(leader_replica) = leader_replica {
                     return Ok(Some(MembersView::of(leader_replica, leader)));
                 }
@@ -335,12 +351,18 @@ impl MembersClient<'_> {
             let replicas = node
                 .partitions
                 .iter()
-                .filter(|p| filter.is_none_or(|filter| filter.contains(&p.partition.get())));
-            for p in replicas.filter(|p| p.role == ReplicaRole::Leader) {
+                .filter(|replica| filter.is_none_or(|filter| filter.contains(&replica.partition.get())));
+            for replica in replicas.filter(|replica| replica.role == ReplicaRole::Leader) {
                 // Prefer the newest generation, because the leader of an earlier one has been deposed and does not know
                 // it yet.
-                if by_partition.get(&p.partition).is_none_or(|(generation, _)| *generation < p.generation) {
-                    by_partition.insert(p.partition, (p.generation, MembersView::of(p, node.node.get())));
+                if by_partition
+                    .get(&replica.partition)
+                    .is_none_or(|(generation, _)| *generation < replica.generation)
+                {
+                    by_partition.insert(
+                        replica.partition,
+                        (replica.generation, MembersView::of(replica, node.node.get())),
+                    );
                 }
             }
         }
@@ -360,11 +382,11 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let filter = args.log.ids(&cluster.client, args.partition)?;
-    let requested = filter.clone().map_or_else(|| cluster.partitions(), Ok)?;
+    let requested_ids = filter.clone().map_or_else(|| cluster.partitions(), Ok)?;
     // Wait for leaders, because a leadership transfer may be in progress.
     let deadline = clock::now().after(ELECTION_WAIT);
     let mut views = cluster.fetch_views(filter.as_ref())?;
-    while !describe_leaderless(&requested, &views).is_empty() && clock::now() < deadline {
+    while !describe_leaderless(&requested_ids, &views).is_empty() && clock::now() < deadline {
         std::thread::park_timeout(POLL_INTERVAL);
         views = cluster.fetch_views(filter.as_ref())?;
     }
@@ -376,9 +398,9 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
         }
     }
     out.flush()?;
-    let missing = describe_leaderless(&requested, &views);
-    if !missing.is_empty() {
-        return Err(Failure::failed(format!("no node that answers leads {missing}")));
+    let leaderless_text = describe_leaderless(&requested_ids, &views);
+    if !leaderless_text.is_empty() {
+        return Err(Failure::failed(format!("no node that answers leads {leaderless_text}")));
     }
     Ok(Exit::Success)
 }
@@ -421,44 +443,51 @@ fn reconfigure_to(
     partitions: &[u64],
     expected_configuration: u64,
     force: bool,
-    desired: impl Fn(&MembersView) -> Members,
+    desired_members: impl Fn(&MembersView) -> Members,
 ) -> Result<Exit, Failure> {
     let deadline = clock::now().after(options.timeout);
     for &partition in partitions {
-        let mut explanation = "no node that answers leads it".to_owned();
+        let mut wait_reason = "no node that answers leads it".to_owned();
         let mut indicator = None;
         // The member sets that this command has found or requested. Any other set means a concurrent change.
         let mut known_members: Vec<Members> = Vec::new();
         loop {
             let view = cluster.fetch_view(partition)?;
             match &view {
+                // The indicator is created at the first wait, so this check is not repeated at every poll.
                 None if indicator.is_none() => check_exists(&cluster.client, partition)?,
                 None => {}
                 Some(view) => {
-                    let current = Members { voters: view.voters.clone(), learners: view.learners.clone() };
-                    let explanation = if known_members.is_empty() {
+                    let current_members =
+                        Members { voters: view.voters.clone(), learners: view.learners.clone() };
+                    // At the first poll, another configuration id is accepted only if the members are already the
+                    // desired ones, so that a completed command can be repeated.
+                    let conflict = if known_members.is_empty() {
                         let is_mismatch = view.configuration != expected_configuration
-                            && (current != desired(view) || !view.outgoing.is_empty());
+                            && (current_members != desired_members(view) || !view.outgoing.is_empty());
                         is_mismatch.then(|| format!("the configuration is not {expected_configuration}."))
                     } else {
-                        (!known_members.contains(&current))
+                        (!known_members.contains(&current_members))
                             .then(|| "somebody else has changed the members meanwhile:".to_owned())
                     };
-                    if let Some(explanation) = explanation {
-                        return Err(Failure::failed(format!("{explanation} {}", view.text())).advise(
-                            format!("if that is what is to be changed: --expect {}", view.configuration),
-                        ));
+                    if let Some(conflict) = conflict {
+                        return Err(Failure::failed(format!("{conflict} {}", view.text())).advise(format!(
+                            "if that is what is to be changed: --expect {}",
+                            view.configuration
+                        )));
                     }
                     if known_members.is_empty() {
-                        known_members.push(current);
+                        known_members.push(current_members);
                     }
                 }
             }
             // The leader completes a joint configuration by itself, so take no step meanwhile. The inner option is
             // `None` if nothing is left to do.
             let step = view.as_ref().filter(|view| view.outgoing.is_empty()).map(|view| {
-                let current = Members { voters: view.voters.clone(), learners: view.learners.clone() };
-                Some(current.step_towards(&desired(view))).filter(|next| *next != current)
+                let current_members =
+                    Members { voters: view.voters.clone(), learners: view.learners.clone() };
+                Some(current_members.step_towards(&desired_members(view)))
+                    .filter(|next| *next != current_members)
             });
             match (view, step) {
                 (Some(view), Some(None)) => {
@@ -472,25 +501,25 @@ fn reconfigure_to(
                     break;
                 }
                 (Some(view), Some(Some(next))) => {
-                    known_members.push(next.clone()); // even if the request gets no response
+                    known_members.push(next.clone()); // the step may take effect even without a response
                     match request_step(&cluster.client, &view, &next, force, deadline) {
                         Ok(_) => continue,
-                        Err(StepRejection::Retryable(reason)) => explanation = reason,
+                        Err(StepRejection::Retryable(reason)) => wait_reason = reason,
                         Err(StepRejection::Permanent(reason)) => {
                             return Err(Failure::failed(format!("partition {partition}: {reason}")));
                         }
                     }
                 }
-                (Some(view), _) => explanation = format!("a change is under way: {}", view.text()),
+                (Some(view), _) => wait_reason = format!("a change is under way: {}", view.text()),
                 (None, _) => {}
             }
             if clock::now() >= deadline {
-                return Err(Failure::failed(format!("partition {partition}: {explanation}"))
+                return Err(Failure::failed(format!("partition {partition}: {wait_reason}"))
                     .advise("give the command again: it goes on from there"));
             }
             indicator
                 .get_or_insert_with(WaitIndicator::new)
-                .report(&format!("partition {partition}: {explanation}"), None);
+                .report(&format!("partition {partition}: {wait_reason}"), None);
             std::thread::park_timeout(POLL_INTERVAL);
         }
     }

@@ -83,7 +83,7 @@ impl ClusterArgs {
     }
 }
 
-/// Connects to the cluster and returns a handle to its consistent core.
+/// Connects to the cluster and returns a handle to its consistent core, the Raft group that holds its metadata.
 fn consistent_core(args: &ClusterArgs) -> Result<ConsistentCore, Failure> {
     Ok(args.connect()?.consistent_core())
 }

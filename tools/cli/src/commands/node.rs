@@ -1,4 +1,10 @@
-//! `tidelog node`: lists the nodes, drains a running node, or adopts the moved data directory of a stopped node.
+//! `tidelog node`: lists the nodes, drains a running node, announces a maintenance, or adopts the moved data directory
+//! of a stopped node.
+//!
+//! To *drain* a node is to move its leaderships and replicas to other nodes. A node does not start on a data directory
+//! that was copied, because two nodes with one identity could lose acknowledged records. To *adopt* the directory is to
+//! declare that it was moved instead. An *excluded* node is missing data that it once acknowledged, so it may neither
+//! vote nor acknowledge records.
 
 pub(super) mod list;
 mod maintain;
@@ -92,7 +98,7 @@ pub(crate) struct UndrainArgs {
     #[arg(long, value_name = "D", default_value = "30s", value_parser = flag::duration)]
     timeout: Duration,
     #[command(flatten)]
-    plan: DryRunArgs,
+    dry_run_args: DryRunArgs,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -141,8 +147,10 @@ struct AdoptionLine {
     /// Whether an excluded directory, or one with an older WAL, was allowed to take part in replication again.
     #[serde(rename = "lifted")]
     exclusion_lifted: bool,
+    /// The location in the file system (not a time) at which the identity file says that it was written.
     #[serde(skip_serializing_if = "Option::is_none")]
     written_at: Option<String>,
+    /// The location at which the identity file is now.
     found_at: String,
     /// Why the node is excluded, if it is.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -179,16 +187,17 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)?;
     let adoption = adopt(&mut *io, dir, !args.dry_run, args.lift_bar).map_err(Failure::failed)?;
     let line = adoption_line(dir.display().to_string(), &adoption);
-    let text = describe(&line, adoption.identity.bootstrapped.as_ref().map(|it| it.cluster));
+    let text = describe(&line, adoption.identity.bootstrapped.as_ref().map(|bootstrap| bootstrap.cluster));
     args.output.print(&line, text)?;
     Ok(Exit::Success)
 }
 
-/// Drains nodes and waits until they have no leaderships or replicas that other nodes could take, or undrains them.
+/// Drains nodes and waits until they have no leaderships or replicas that other nodes could take. If `drained` is
+/// false, undrains them instead.
 fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let (session, nodes) = (AdminSession::new(&cluster, args.timeout), args.target.nodes(&cluster.client)?);
-    if args.plan.dry_run {
+    if args.dry_run_args.dry_run {
         for &node in &nodes {
             cluster.check_member(node.get())?;
             let removal = session.admin(|_| {}).with_group(nodes.clone()).check_removal(node);
@@ -204,35 +213,37 @@ fn drain(args: &UndrainArgs, drained: bool, keep_replicas: bool) -> Result<Exit,
             nodes.iter().map(|&node| CoreCommand::Drain { node, drained }),
         );
     }
-    session.nodes()?;
+    session.nodes()?; // waits until at least one node responds
     nodes
         .iter()
         .try_for_each(|node| drain_and_wait(args, &session, (node.get(), &nodes), drained, keep_replicas))?;
     Ok(Exit::Success)
 }
 
-/// Sends the drain or undrain request for a `group` of nodes, and waits for one node of that group.
+/// Sends the drain or undrain request for all `selected_nodes` at once, so that no replica moves from one of them to
+/// another, and waits for `node` only.
 fn drain_and_wait(
     args: &UndrainArgs,
     session: &AdminSession<'_>,
-    (node, group): (u64, &[NodeId]),
+    (node, selected_nodes): (u64, &[NodeId]),
     drained: bool,
     keep_replicas: bool,
 ) -> Result<(), Failure> {
     let (progress_tx, progress_rx) = mpsc::channel();
     let admin = session
-        .admin(move |waiting| waiting.drain.into_iter().for_each(|progress| _ = progress_tx.send(progress)));
-    let admin = admin.with_group(group.to_vec());
+        .admin(move |update| update.drain.into_iter().for_each(|progress| _ = progress_tx.send(progress)));
+    let admin = admin.with_group(selected_nodes.to_vec());
     let result =
         if drained { admin.drain(NodeId(node), keep_replicas) } else { admin.undrain(NodeId(node)) }.wait();
     drop(admin);
+    // After a failure, such as a timeout, fall back to the last progress update, so that the JSON output still has it.
     let last_progress = result.as_ref().ok().copied().or_else(|| progress_rx.try_iter().last());
-    let last_progress = last_progress.map(|it| DrainLine {
+    let last_progress = last_progress.map(|progress| DrainLine {
         node,
         drained,
-        leaderships: it.leaderships,
-        movable_replicas: it.movable_replicas,
-        unmovable_replicas: it.unmovable_replicas,
+        leaderships: progress.leaderships,
+        movable_replicas: progress.movable_replicas,
+        unmovable_replicas: progress.unmovable_replicas,
     });
     let mut out = Printer::new();
     match (args.output.output, last_progress) {
@@ -240,14 +251,15 @@ fn drain_and_wait(
         (Output::Text, Some(_)) if result.is_ok() && !drained => {
             out.line(format!("node {node} may lead again"))?
         }
-        (Output::Text, Some(DrainLine { unmovable_replicas: unmovable, .. })) if result.is_ok() => {
-            let unmovable =
-                unmovable.filter(|unmovable| *unmovable > 0).map(|unmovable| count(unmovable, "replica"));
-            let unmovable = unmovable
-                .map(|unmovable| format!(". It keeps {unmovable}, because no other node could hold them"));
+        (Output::Text, Some(DrainLine { unmovable_replicas, .. })) if result.is_ok() => {
+            let unmovable_text = unmovable_replicas
+                .filter(|replicas| *replicas > 0)
+                .map(|replicas| count(replicas, "replica"));
+            let unmovable_note = unmovable_text
+                .map(|replicas| format!(". It keeps {replicas}, because no other node could hold them"));
             out.line(format!(
                 "node {node} is drained and leads no partition{}",
-                unmovable.unwrap_or_default()
+                unmovable_note.unwrap_or_default()
             ))?;
         }
         _ => {}
@@ -271,9 +283,9 @@ fn adoption_line(directory: String, adoption: &Adoption) -> AdoptionLine {
     }
 }
 
-fn describe(line: &AdoptionLine, id: Option<ClusterId>) -> String {
+fn describe(line: &AdoptionLine, cluster_id: Option<ClusterId>) -> String {
     let AdoptionLine { directory, node, cluster_name, found_at, .. } = line;
-    let subject = format!("{directory} of node {node}, {}", ClusterName::new(cluster_name, id));
+    let subject = format!("{directory} of node {node}, {}", ClusterName::new(cluster_name, cluster_id));
     let written_at = line.written_at.as_deref().unwrap_or("a place that it does not name");
     let summary = match (line.in_place, line.adopted) {
         (true, _) if line.exclusion_lifted => format!("{subject}: the directory was not moved"),

@@ -160,7 +160,7 @@ fn issue(args: &IssueArgs) -> Result<(), Failure> {
     for principal in principals {
         let files = authority.issue(&principal, &args.host, validity.clone()).map_err(Failure::failed)?;
         let [ca, certificate, key] =
-            [files.ca, files.certificate, files.key].map(|it| it.display().to_string());
+            [files.ca, files.certificate, files.key].map(|path| path.display().to_string());
         args.output.print(
             &json!({ "principal": principal.to_string(), "ca": ca, "certificate": certificate, "key": key, "expires": expires }),
             format!("wrote {certificate} and {key} for {principal}, valid until {expires}"),

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tidelog::internal::request::{Read, Reply, Request, WaitPolicy};
 use tidelog::positions::ReadToken;
 use tidelog::reads::{Page, Start};
-use tidelog::{ConsistencyLevel as EngineLevel, Error, Partition, Record, RequestError};
+use tidelog::{ConsistencyLevel, Error, Partition, Record, RequestError};
 use tidelog_net::reads::Target;
 use tidelog_types::{NodeId, Offset};
 
@@ -61,12 +61,13 @@ impl StartArgs {
     pub(super) fn resolve(
         &self,
         partition: &Partition,
-        consistency: EngineLevel,
+        consistency: ConsistencyLevel,
     ) -> Result<Option<Start>, Error> {
-        let Some(last) = self.last else { return Ok(self.from) };
+        let Some(record_count) = self.last else { return Ok(self.from) };
+        // Read an empty range, only to learn the partition's start and end offsets.
         let bounds = partition.read_page(..Offset::ZERO, consistency).wait()?.bounds;
-        let first = Offset(bounds.end.0.saturating_sub(last));
-        Ok(Some(if first > bounds.start { first.into() } else { Start::First }))
+        let first_offset = Offset(bounds.end.0.saturating_sub(record_count));
+        Ok(Some(if first_offset > bounds.start { first_offset.into() } else { Start::First }))
     }
 }
 
@@ -142,8 +143,10 @@ pub(crate) struct Args {
 #[derive(Serialize)]
 struct RecordLine {
     offset: u64,
+    /// Increases when a disaster recovery may have replaced records, so it tells apart records with the same offset.
     #[serde(rename = "era")]
     recovery_epoch: u64,
+    /// The Raft index of the entry that contains the record.
     index: u64,
     generation: u64,
     timestamp_ms: u64,
@@ -155,11 +158,15 @@ struct RecordLine {
 impl RecordLine {
     fn of(record: &Record) -> RecordLine {
         let base64 = |bytes: &[u8]| base64::engine::general_purpose::STANDARD.encode(bytes);
-        let kafka = record.kafka.as_ref().map(|it| {
-let headers = Vec::from_iter(it.headers().map(|(name, value)| (String::from_utf8_lossy(name), value.map(base64))));
-let (key, is_tombstone) = (it.key.as_deref().map(base64), it.value.is_none());
-serde_json::json!({ "key": key, "headers": headers, "timestamp_ms": it.timestamp_ms, "tombstone": is_tombstone })
-});
+        let kafka = record.kafka.as_ref().map(|kafka| {
+            let headers = Vec::from_iter(
+                kafka.headers().map(|(name, value)| (String::from_utf8_lossy(name), value.map(base64))),
+            );
+            let (key, is_tombstone) = (kafka.key.as_deref().map(base64), kafka.value.is_none());
+            serde_json::json!({
+                "key": key, "headers": headers, "timestamp_ms": kafka.timestamp_ms, "tombstone": is_tombstone
+            })
+        });
         RecordLine {
             offset: record.offset.get(),
             recovery_epoch: record.generation.recovery_epoch().get(),
@@ -172,11 +179,13 @@ serde_json::json!({ "key": key, "headers": headers, "timestamp_ms": it.timestamp
     }
 }
 
+/// The last line of the JSON output, which describes the partition at the time of the read.
 #[derive(Serialize)]
 struct EndLine {
     event: &'static str,
     /// The offset after the last committed record.
     end: u64,
+    /// Whether the partition is permanently closed for appends.
     sealed: bool,
     high_water: u64,
     /// The read includes all records acknowledged longer ago than this. Absent if the node does not know.
@@ -187,7 +196,7 @@ struct EndLine {
 pub(crate) struct ReadParameters {
     pub(crate) from: Start,
     pub(crate) to: Option<Offset>,
-    pub(crate) consistency: EngineLevel,
+    pub(crate) consistency: ConsistencyLevel,
     pub(crate) target: Target,
     /// The timeout for one page, including retries.
     pub(crate) timeout: Duration,
@@ -238,6 +247,7 @@ pub(crate) fn read_all(
         let (records, next) = (std::mem::take(&mut page.records), page.next);
         let no_progress = records.is_empty() && from == Start::At(next);
         records.into_iter().try_for_each(&mut on_record)?;
+        // The end offset comes from the first page, because otherwise the read would never end on a growing log.
         let page = first_page.take().unwrap_or(page);
         let end = to.map_or(page.bounds.end, |to| to.min(page.bounds.end));
         if next.offset >= end {
@@ -258,22 +268,23 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
 }
 
 /// Returns the consistency level that the flags request.
-pub(crate) fn consistency_of(args: &Args) -> Result<EngineLevel, Failure> {
-    let stale =
-        |max_staleness: Option<Duration>| max_staleness.map_or(EngineLevel::Local, EngineLevel::Stale);
+pub(crate) fn consistency_of(args: &Args) -> Result<ConsistencyLevel, Failure> {
+    let stale = |max_staleness: Option<Duration>| {
+        max_staleness.map_or(ConsistencyLevel::Local, ConsistencyLevel::Stale)
+    };
     match (args.level, args.token, args.max_staleness) {
-        (None | Some(ConsistencyArg::Session), Some(token), _) => Ok(EngineLevel::Session(token)),
+        (None | Some(ConsistencyArg::Session), Some(token), _) => Ok(ConsistencyLevel::Session(token)),
         (Some(ConsistencyArg::Session), None, _) => Err(Failure::usage(
             "--level session needs --token: the token that `tidelog append --output json` printed for a record",
         )),
         (Some(_), Some(_), _) => Err(Failure::usage("--token is for --level session")),
         (None | Some(ConsistencyArg::Stale), None, Some(max_staleness)) => Ok(stale(Some(max_staleness))),
         (Some(_), None, Some(_)) => Err(Failure::usage("--max-staleness is for --level stale")),
-        (Some(ConsistencyArg::Stale | ConsistencyArg::Local), None, None) => Ok(EngineLevel::Local),
-        (Some(ConsistencyArg::Linearizable), None, None) => Ok(EngineLevel::Linearizable),
-        (Some(ConsistencyArg::Lease), None, None) => Ok(EngineLevel::Lease),
-        (None, None, None) if args.node.is_some() => Ok(EngineLevel::Local),
-        (None, None, None) => Ok(EngineLevel::Linearizable),
+        (Some(ConsistencyArg::Stale | ConsistencyArg::Local), None, None) => Ok(ConsistencyLevel::Local),
+        (Some(ConsistencyArg::Linearizable), None, None) => Ok(ConsistencyLevel::Linearizable),
+        (Some(ConsistencyArg::Lease), None, None) => Ok(ConsistencyLevel::Lease),
+        (None, None, None) if args.node.is_some() => Ok(ConsistencyLevel::Local),
+        (None, None, None) => Ok(ConsistencyLevel::Linearizable),
     }
 }
 
@@ -291,7 +302,7 @@ fn read(args: Args) -> Result<Exit, Failure> {
     }
     let client = args.cluster.connect()?.with_timeout(args.timeout);
     let named_partition = args.records.partition.find(&client.cluster(), args.timeout)?;
-    let target = args.node.map_or(Target::Leader, |n| Target::Node(NodeId(n)));
+    let target = args.node.map_or(Target::Leader, |node| Target::Node(NodeId(node)));
     let from =
         args.start.resolve(&named_partition.partition.at(target.clone()).within(args.timeout), consistency);
     let parameters = ReadParameters {

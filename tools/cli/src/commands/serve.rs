@@ -65,6 +65,7 @@ struct ReadyLine {
     admin: Option<SocketAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     kafka: Option<SocketAddr>,
+    /// How long it took to open the node, including WAL recovery.
     recovered_ms: u64,
     recovery: String,
 }
@@ -106,12 +107,12 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         tracing::warn!("{warning}");
     }
     let node = config.node.id.get();
-    let stop = StopHandler::default();
-    let handler = stop.clone();
-    tidelog_io::signals::on_termination(move |count| handler.on_stop_request(count))
+    let stop_handler = StopHandler::default();
+    let handler = stop_handler.clone();
+    tidelog_io::signals::on_termination(move |request_count| handler.on_stop_request(request_count))
         .map_err(Failure::failed)?;
     if args.until_stdin_closes {
-        let handler = stop.clone();
+        let handler = stop_handler.clone();
         std::thread::spawn(move || {
             // A read error also means that the parent is gone.
             let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
@@ -120,19 +121,20 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     }
     let announcer = Announcer::new();
     config.joins = !args.join.is_empty();
+    // Seeds are the addresses at which the node first looks for its cluster.
     let seeds_file = config.node.data_dir.join(super::init::SEEDS_FILE);
     let stored_seeds = std::fs::read_to_string(&seeds_file).unwrap_or_default();
     config.seeds =
         args.join.into_iter().chain(stored_seeds.lines().filter_map(|line| line.parse().ok())).collect();
     config.as_later_version = args.as_later_version;
     tracing::info!(directory = %config.node.data_dir.display(), "opening");
-    let (port, admin) = AdminPort::start(&config)?;
+    let (admin_port, admin) = AdminPort::start(&config)?;
     let kafka = tidelog_kafka::Port::bind(&config).map_err(Failure::failed)?;
     let started_at = crate::clock::now();
     let engine = tidelog_net::open(config).map_err(Failure::failed)?;
     let recovered_ms = u64::try_from(crate::clock::now().since(started_at).as_millis()).unwrap_or(u64::MAX);
-    stop.register(&engine);
-    port.on_node_opened(&engine)?;
+    stop_handler.register(&engine);
+    admin_port.on_node_opened(&engine)?;
     let ready = engine.ready().clone();
     let serving_result = engine
         .wait_serving(|reason| announcer.announce(&WaitingLine { event: "waiting", node, reason }))
@@ -170,12 +172,12 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Reports when the node stops serving, with the reason, and when it serves again. This can happen because peers may
 /// reject a node after it was ready. Returns when the node has stopped.
 fn watch_serving(engine: &Engine, report: impl Fn(Option<&str>)) {
-    let mut reported: Option<String> = None;
+    let mut reported_reason: Option<String> = None;
     while engine.ended().wait_timeout(WATCH_INTERVAL).is_none() {
         let reason = waiting_reason(engine);
-        if reason != reported {
+        if reason != reported_reason {
             report(reason.as_deref());
-            reported = reason;
+            reported_reason = reason;
         }
     }
 }
@@ -207,12 +209,13 @@ impl StopHandler {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(engine.clone());
     }
 
-    fn on_stop_request(&self, count: u64) {
+    /// `request_count` is the number of stop requests so far, including this one.
+    fn on_stop_request(&self, request_count: u64) {
         // The lock is held until the end of this function, so the node is either asked to stop or never registered.
         let engine = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match &*engine {
-            Some(engine) if count == 1 => engine.stop(),
-            None if count == 1 => {
+            Some(engine) if request_count == 1 => engine.stop(),
+            None if request_count == 1 => {
                 // WAL recovery can be aborted at any point, just as by a crash, and this process has not acknowledged
                 // anything yet.
                 tracing::info!("stopped while the WAL was being opened. The next start repeats the recovery");

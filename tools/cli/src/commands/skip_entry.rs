@@ -1,4 +1,5 @@
-//! `tidelog recover skip-entry`: makes the consistent core skip an entry that no node can apply.
+//! `tidelog recover skip-entry`: makes the consistent core (the Raft group that holds the cluster's metadata) skip an
+//! entry that no node can apply.
 
 use super::ClusterArgs;
 use crate::failure::{Exit, Failure};
@@ -35,8 +36,8 @@ struct SkipOutput {
 pub(crate) fn run(Args { entry, cluster, output }: &Args) -> Result<Exit, Failure> {
     let client = cluster.connect()?;
     let has_applied_entry = |node: &&NodeStatus| {
-        let core = node.partitions.iter().find(|replica| replica.partition == PartitionId::CORE);
-        core.is_some_and(|core| core.applied >= Some(Index(*entry)))
+        let core_replica = node.partitions.iter().find(|replica| replica.partition == PartitionId::CORE);
+        core_replica.is_some_and(|core_replica| core_replica.applied >= Some(Index(*entry)))
     };
     if let Some(node) = reachable_statuses(&client, &cluster.cluster)?.iter().find(has_applied_entry) {
         return Err(Failure::failed(format!(

@@ -65,8 +65,10 @@ struct SnapshotLine {
 
 /// The timeout of a status request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-/// The interval between progress lines, on a terminal and otherwise.
-const PROGRESS_INTERVALS: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3));
+/// The interval between updates of the progress line on a terminal.
+const TERMINAL_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between progress lines if stderr is a file or a pipe.
+const REDIRECTED_PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let Command::Take(args) = command;
@@ -78,7 +80,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         let request = ClientRequest::snapshot(PartitionId(partition), node.target());
         submit(&mut queue, tag, request.within(args.timeout))?;
     }
-    let count = nodes.len() as u64;
+    let node_count = nodes.len() as u64;
     request_statuses(&mut queue, &nodes)?;
     let mut progress = ProgressLine::new(args.timeout);
     let mut completed = Vec::new();
@@ -86,8 +88,9 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     while nodes.iter().any(|node| node.outcome.is_none()) {
         queue.wait(Some(progress.interval), &mut completed);
         for Completed { tag, outcome: result, .. } in completed.drain(..) {
-            let Some(node) = nodes.get_mut((tag % count) as usize) else { continue };
-            if tag >= count {
+            // The snapshot request to the i-th node has the tag `i`, and its status requests `node_count + i`.
+            let Some(node) = nodes.get_mut((tag % node_count) as usize) else { continue };
+            if tag >= node_count {
                 node.last_status = Some(result);
                 continue;
             }
@@ -170,7 +173,7 @@ struct ProgressLine {
 impl ProgressLine {
     fn new(timeout: Duration) -> ProgressLine {
         let (is_terminal, now) = (std::io::stderr().is_terminal(), clock::now());
-        let interval = if is_terminal { PROGRESS_INTERVALS.0 } else { PROGRESS_INTERVALS.1 };
+        let interval = if is_terminal { TERMINAL_PROGRESS_INTERVAL } else { REDIRECTED_PROGRESS_INTERVAL };
         ProgressLine { is_terminal, started_at: now, reported_at: now, interval, timeout }
     }
 

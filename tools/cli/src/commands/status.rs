@@ -21,8 +21,10 @@ One address is enough: the other nodes of the cluster are found through it. Exit
 serve or has a full disk, or if a partition is not served. An address that belongs to no member, such as that of a removed node, \
 is only noted. `tidelog cluster health` also fails if something is slow or at risk.";
 
+/// The maximum number of findings (problems that the health check has found) that the text shows.
 const FINDINGS_SHOWN: usize = 8;
-/// The maximum number of waits of one kind that the text shows for a node: in the summary, and with `--partitions`.
+/// The maximum number of waits of one kind that the text shows for a node: in the summary, and with `--partitions`. A
+/// *wait* is a node's report that something is blocked, such as a partition that waits for a leader.
 const WAITS_SHOWN: [usize; 2] = [1, 10];
 
 #[derive(Debug, clap::Args)]
@@ -48,7 +50,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         reports.iter().try_for_each(|report| out.object(report))?;
     } else {
         out.line(format!("{} is {}", ClusterName::of(&reports), health.summary()))?;
-        health.finding_lines(FINDINGS_SHOWN).iter().try_for_each(|report| out.line(report))?;
+        health.finding_lines(FINDINGS_SHOWN).iter().try_for_each(|line| out.line(line))?;
         super::node::list::print(&mut out, &reports)?;
         for report in &reports {
             if args.partitions || !report.reachable {
@@ -67,13 +69,13 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
 /// Sets each replica's lag, which is how far its high-water mark is below the highest one among the partition's
 /// replicas.
 fn add_lag(reports: &mut [NodeReport]) {
-    let mut highest: BTreeMap<PartitionId, Index> = BTreeMap::new();
-    for p in reports.iter().flat_map(|report| &report.status.partitions) {
-        let mark = highest.entry(p.partition).or_default();
-        *mark = p.high_water.max(*mark);
+    let mut highest_marks: BTreeMap<PartitionId, Index> = BTreeMap::new();
+    for replica in reports.iter().flat_map(|report| &report.status.partitions) {
+        let mark = highest_marks.entry(replica.partition).or_default();
+        *mark = replica.high_water.max(*mark);
     }
-    for p in reports.iter_mut().flat_map(|report| &mut report.status.partitions) {
-        p.lag = highest.get(&p.partition).map(|mark| mark.get() - p.high_water.get());
+    for replica in reports.iter_mut().flat_map(|report| &mut report.status.partitions) {
+        replica.lag = highest_marks.get(&replica.partition).map(|mark| mark.get() - replica.high_water.get());
     }
 }
 
@@ -140,10 +142,11 @@ fn print_node(out: &mut Printer, report: &NodeReport) -> std::io::Result<()> {
     } else if !status.disk_trouble.is_empty() {
         out.line(format!("  disk: {}", status.disk_trouble))?;
     }
+    // Scrubbing reads the WAL in the background to find corruption.
     for (shard, scrub) in status.scrub.iter().enumerate() {
-        let cell = if status.scrub.len() > 1 { format!(" shard {shard}") } else { String::new() };
+        let shard_label = if status.scrub.len() > 1 { format!(" shard {shard}") } else { String::new() };
         out.line(format!(
-            "  scrubbing{cell}: passes {}, {} bytes in this one, {} entries repaired, {} damaged ranges without consequence, {} written again{}{}",
+            "  scrubbing{shard_label}: passes {}, {} bytes in this one, {} entries repaired, {} damaged ranges without consequence, {} written again{}{}",
             scrub.passes,
             scrub.bytes,
             scrub.repaired,
@@ -153,42 +156,43 @@ fn print_node(out: &mut Printer, report: &NodeReport) -> std::io::Result<()> {
             scrub.last
         ))?;
     }
-    let log = |p: &PartitionStatus| {
-        if p.log.is_empty() { "-".to_owned() } else { format!("{}/{}", p.log, p.number) }
+    let log = |replica: &PartitionStatus| {
+        if replica.log.is_empty() { "-".to_owned() } else { format!("{}/{}", replica.log, replica.number) }
     };
-    let offsets = |p: &PartitionStatus| format!("{}..{}", p.start, p.end);
+    let offsets = |replica: &PartitionStatus| format!("{}..{}", replica.start, replica.end);
     let width = |min: usize, cell: &dyn Fn(&PartitionStatus) -> String| {
-        status.partitions.iter().map(|p| cell(p).len()).fold(min, usize::max)
+        status.partitions.iter().map(|replica| cell(replica).len()).fold(min, usize::max)
     };
+    // The minimum widths are the lengths of the column titles.
     let (id_width, log_width, offsets_width) =
-        (width(9, &|p| p.partition.to_string()), width(10, &log), width(7, &offsets));
+        (width(9, &|replica| replica.partition.to_string()), width(10, &log), width(7, &offsets));
     if !status.partitions.is_empty() {
         out.line(format!(
             "  {:<id_width$}  {:<log_width$}  {:<offsets_width$}  role       leader  generation  readable   low-water  held by                       snapshot   applied    durable    high-water  lag        last",
             "partition", "log/number", "offsets"
         ))?;
     }
-    for p in &status.partitions {
-        let leader = p.leader.map_or("-".to_owned(), |n| n.to_string());
+    for replica in &status.partitions {
+        let leader = replica.leader.map_or("-".to_owned(), |node| node.to_string());
         out.line(format!(
             "  {:<id_width$}  {:<log_width$}  {:<offsets_width$}  {:<9}  {:<6}  {:<10}  {:<9}  {:<9}  {:<28}  {:<9}  {:<9}  {:<9}  {:<10}  {:<9}  {}",
-            p.partition.to_string(),
-            log(p),
-            offsets(p),
-            p.role,
+            replica.partition.to_string(),
+            log(replica),
+            offsets(replica),
+            replica.role,
             leader,
-            p.generation.get(),
-            p.first_readable.get(),
-            p.low_water.get(),
-            p.low_water_held_by,
-            p.snapshot.get(),
-            p.applied.map_or("none".to_owned(), |applied| applied.to_string()),
-            p.durable.get(),
-            p.high_water.get(),
-            p.lag.unwrap_or(0),
-            p.last
+            replica.generation.get(),
+            replica.first_readable.get(),
+            replica.low_water.get(),
+            replica.low_water_held_by,
+            replica.snapshot.get(),
+            replica.applied.map_or("none".to_owned(), |applied| applied.to_string()),
+            replica.durable.get(),
+            replica.high_water.get(),
+            replica.lag.unwrap_or(0),
+            replica.last
         ))?;
-        for note in notes(p) {
+        for note in notes(replica) {
             out.line(format!("    {note}"))?;
         }
     }
@@ -207,16 +211,16 @@ fn print_waits(
     NodeStatus { node, waits, .. }: &NodeStatus,
     max_per_kind: usize,
 ) -> std::io::Result<()> {
-    let mut kinds: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut counts_by_kind: BTreeMap<&str, usize> = BTreeMap::new();
     for WaitStatus { kind, subject, waits_for, waited_ms, command, .. } in waits {
-        if *kinds.entry(kind).and_modify(|count| *count += 1).or_insert(1) <= max_per_kind {
+        if *counts_by_kind.entry(kind).and_modify(|count| *count += 1).or_insert(1) <= max_per_kind {
             let seconds = waited_ms / 1000;
             out.line(format!(
                 "WAIT on node {node}: {subject} has waited {seconds} s for {waits_for}. Way out: `{command}`"
             ))?;
         }
     }
-    kinds.into_iter().filter(|(_, count)| *count > max_per_kind).try_for_each(|(kind, count)| {
+    counts_by_kind.into_iter().filter(|(_, count)| *count > max_per_kind).try_for_each(|(kind, count)| {
         out.line(format!(
             "WAIT on node {node}: {} more of the kind `{kind}`: see --output json",
             count - max_per_kind
@@ -240,66 +244,71 @@ fn describe_lag(follower: &FollowerStatus) -> String {
 }
 
 /// Returns the notes for the operator that are printed below a partition's row.
-fn notes(p: &PartitionStatus) -> Vec<String> {
+fn notes(replica: &PartitionStatus) -> Vec<String> {
     let mut notes = Vec::new();
-    if p.role == ReplicaRole::Leader {
+    if replica.role == ReplicaRole::Leader {
         let nodes = |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-        let mut members = format!("configuration {}: voters {}", p.configuration, nodes(&p.voters));
-        if !p.outgoing.is_empty() {
-            members += &format!(", changing from {}", nodes(&p.outgoing));
+        let mut members =
+            format!("configuration {}: voters {}", replica.configuration, nodes(&replica.voters));
+        if !replica.outgoing.is_empty() {
+            members += &format!(", changing from {}", nodes(&replica.outgoing));
         }
-        if !p.learners.is_empty() {
-            members += &format!(", learners {}", nodes(&p.learners));
+        if !replica.learners.is_empty() {
+            members += &format!(", learners {}", nodes(&replica.learners));
         }
         notes.push(members);
-        notes.extend(p.followers.iter().filter(|follower| follower.entries_behind > 0).map(describe_lag));
+        notes.extend(
+            replica.followers.iter().filter(|follower| follower.entries_behind > 0).map(describe_lag),
+        );
     }
-    if !p.removal_reported_by.is_empty() {
+    if !replica.removal_reported_by.is_empty() {
         notes.push(format!(
             "nodes {:?} say that this replica was removed from the partition. If `tidelog member list` does not show this node there: `tidelog partition forget {} NODE`, with this node's id",
-            ids(&p.removal_reported_by), p.partition
+            ids(&replica.removal_reported_by), replica.partition
         ));
     }
-    if p.corrupt_entries > 0 {
-        notes.push(format!("{} entries are damaged here", p.corrupt_entries));
+    if replica.corrupt_entries > 0 {
+        notes.push(format!("{} entries are damaged here", replica.corrupt_entries));
     }
-    if !p.needs_snapshot.is_empty() {
+    if !replica.needs_snapshot.is_empty() {
         notes.push(format!(
             "nodes {:?} need a snapshot, because the entries that they lack have been removed: they fetch it from a node that has one",
-            ids(&p.needs_snapshot)
+            ids(&replica.needs_snapshot)
         ));
     }
-    if let Some(SnapshotProgress { from, received_bytes, bytes, running_ms, .. }) = &p.receives_snapshot {
+    if let Some(SnapshotProgress { from, received_bytes, bytes, running_ms, .. }) = &replica.receives_snapshot
+    {
         let seconds = *running_ms as f64 / 1000.0;
-        let remaining = match bytes.saturating_sub(*received_bytes) as f64 / *received_bytes as f64 * seconds
-        {
-            remaining if remaining.is_normal() => format!(", and about {remaining:.0} s more"),
-            _ => String::new(),
-        };
+        let remaining_text =
+            match bytes.saturating_sub(*received_bytes) as f64 / *received_bytes as f64 * seconds {
+                // The estimate is zero, infinite or NaN if the total size is unknown or nothing has arrived yet.
+                remaining_s if remaining_s.is_normal() => format!(", and about {remaining_s:.0} s more"),
+                _ => String::new(),
+            };
         let of_total =
             if *bytes == 0 { String::new() } else { format!(" of {}", format_rounded_size(*bytes)) };
         let received = format_rounded_size(*received_bytes);
         notes.push(format!(
-            "a snapshot comes from node {from}: {received}{of_total} in {seconds:.0} s{remaining}"
+            "a snapshot comes from node {from}: {received}{of_total} in {seconds:.0} s{remaining_text}"
         ));
     }
-    if !p.lost.is_empty() {
+    if !replica.lost.is_empty() {
         notes.push(format!(
             "nodes {:?} lack entries that they had confirmed, and no longer count for majorities: see docs/operations.md",
-            ids(&p.lost)
+            ids(&replica.lost)
         ));
     }
-    if p.contradicted {
+    if replica.contradicted {
         notes.push(
             "the leader sent other entries where this node has committed ones: keep the directory of this node, and see docs/operations.md"
                 .into(),
         );
     }
-    if p.awaits_recovery {
+    if replica.awaits_recovery {
         notes.push("this replica waits for a recovery: see `tidelog recover plan`".into());
     }
-    if p.rejected_messages > 0 {
-        notes.push(format!("{} messages that no correct peer sends were refused", p.rejected_messages));
+    if replica.rejected_messages > 0 {
+        notes.push(format!("{} messages that no correct peer sends were refused", replica.rejected_messages));
     }
     notes
 }
@@ -325,7 +334,7 @@ mod tests {
     #[test]
     fn notes_describe_replica_problems() {
         assert!(notes(&PartitionStatus::default()).is_empty());
-        let unhealthy = filled!(PartitionStatus {
+        let unhealthy_replica = filled!(PartitionStatus {
             removal_reported_by: vec![NodeId(1)],
             corrupt_entries: 3,
             needs_snapshot: vec![NodeId(2)],
@@ -339,7 +348,7 @@ mod tests {
             contradicted: true,
             rejected_messages: 7
         });
-        let text = notes(&unhealthy).join("\n");
+        let text = notes(&unhealthy_replica).join("\n");
         for part in [
             "partition forget 0",
             "3 entries are damaged",
@@ -369,6 +378,7 @@ mod tests {
         ];
         let mut leader = filled!(PartitionStatus { role: ReplicaRole::Leader, last: Index(90), followers });
         let lines = notes(&leader);
+        // Skip the first note, which lists the members. Node 2 is not behind, so it gets no note.
         let lines: Vec<&str> = lines.iter().skip(1).map(String::as_str).collect();
         assert_eq!(
             lines,

@@ -46,9 +46,13 @@ pub(crate) struct Args {
 #[derive(Serialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 enum Event {
+    /// Every record that was acknowledged before the command began has been printed.
     CaughtUp { end: Offset },
+    /// The partition is permanently closed for appends, so no record follows.
     Sealed { end: Offset },
+    /// Records were removed before they were read. The log now begins at `first`.
     Lagged { first: Offset },
+    /// A disaster recovery has replaced records that may already have been printed. The tail continues at `next`.
     Replaced { next: Offset },
 }
 
@@ -64,18 +68,18 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
     let from = args
         .start
         .resolve(&partition, ConsistencyLevel::Linearizable)
-        .map_err(|e| Failure::failed(format!("{named_partition}: {e}")))?;
+        .map_err(|error| Failure::failed(format!("{named_partition}: {error}")))?;
     let mut tail = partition.tail(from.unwrap_or(Start::End)).within(args.timeout);
     signals::on_stdout_closed(|| Exit::Success)?;
     let mut out = Printer::new();
-    let json = args.print.is_json();
+    let is_json = args.print.is_json();
     // `has_responded` is set after the first response. `missing_replica` holds the first and the latest time at which
     // the node was found to have no replica.
     let (mut has_responded, mut missing_replica) = (false, None);
     loop {
         // Flush only before waiting, so that a reader sees each record promptly but a long log is not slowed down.
-        let ready = tidelog_io::with_thread_context(|cx| tail.poll_next(cx));
-        let next = match ready {
+        let poll_result = tidelog_io::with_thread_context(|cx| tail.poll_next(cx));
+        let next = match poll_result {
             Poll::Ready(next) => next,
             Poll::Pending => {
                 out.flush()?;
@@ -91,27 +95,28 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
             Ok(TailEvent::Record(record)) => {
                 args.print.print_record(&mut out, args.records.framing, &record)?
             }
-            Ok(TailEvent::CaughtUp { end }) if json => out.object(&Event::CaughtUp { end })?,
-            Ok(TailEvent::Sealed { end }) if json => out.object(&Event::Sealed { end })?,
+            Ok(TailEvent::CaughtUp { end }) if is_json => out.object(&Event::CaughtUp { end })?,
+            Ok(TailEvent::Sealed { end }) if is_json => out.object(&Event::Sealed { end })?,
             Ok(_) => {}
-            Err(TailError::Lagged { first }) if json => out.object(&Event::Lagged { first })?,
+            Err(TailError::Lagged { first }) if is_json => out.object(&Event::Lagged { first })?,
             Err(TailError::Lagged { first }) => {
                 logging::eprint_line(&format!(
                     "warning: the log begins at offset {first} now: records before it were removed before this command had read them"
                 ));
             }
-            Err(TailError::Diverged { next }) if json => out.object(&Event::Replaced { next })?,
+            Err(TailError::Diverged { next }) if is_json => out.object(&Event::Replaced { next })?,
             Err(error @ TailError::Diverged { .. }) => logging::eprint_line(&format!("warning: {error}")),
             Err(error) => {
                 // A node that is being replaced has no replica for a while.
                 let is_transient = has_responded
                     && matches!(error, TailError::Failed(Error::Rejected(RequestError::NoSuchPartition(_))));
                 let now = clock::now();
-                let (since, _) = missing_replica
-                    .filter(|(_, last)| now.since(*last) < 10 * POLL_INTERVAL)
+                // After ten poll intervals without this error, assume a new outage and restart the timeout.
+                let (missing_since, _) = missing_replica
+                    .filter(|(_, last_missing_at)| now.since(*last_missing_at) < 10 * POLL_INTERVAL)
                     .unwrap_or((now, now));
-                missing_replica = Some((since, now));
-                if !is_transient || now.since(since) >= args.timeout {
+                missing_replica = Some((missing_since, now));
+                if !is_transient || now.since(missing_since) >= args.timeout {
                     out.flush()?;
                     let from = tail.position().map(|at| format!(" from offset {}", at.offset));
                     return Err(Failure::failed(format!(

@@ -42,8 +42,8 @@ pub(crate) struct Args {
 
 /// Parses the value of `--interval`.
 fn interval(text: &str) -> Result<Duration, String> {
-    let long_enough = Some(flag::duration(text)?).filter(|time| time.as_secs() >= 2);
-    long_enough
+    let valid_interval = Some(flag::duration(text)?).filter(|time| time.as_secs() >= 2);
+    valid_interval
         .ok_or_else(|| "a shard reports about once a second, so the interval must be 2s or more".into())
 }
 
@@ -51,10 +51,11 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let client = args.cluster.connect()?;
     let query_nodes =
         move || node_survey::query_members(&client, &args.cluster.cluster, node_survey::SHORT_TIMEOUT);
-    let (mut sampler, first) = (Sampler::default(), query_nodes()?);
-    node_survey::require_response(&first)?;
+    let (mut sampler, first_reports) = (Sampler::default(), query_nodes()?);
+    node_survey::require_response(&first_reports)?;
+    // The first sample is the baseline for the rates and has none itself, so only the interactive screen shows it.
     #[cfg_attr(not(feature = "top"), expect(unused_variables))]
-    let first = sampler.next(clock::now(), first);
+    let first_sample = sampler.next(clock::now(), first_reports);
     // Sample on a separate thread, so that an unresponsive node does not delay keyboard input.
     let (sender, samples) = crossbeam_channel::bounded(0);
     std::thread::spawn(move || {
@@ -72,7 +73,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         ));
     }
     cfg_select! {
-        feature = "top" => screen::show(first, &samples, view),
+        feature = "top" => screen::show(first_sample, &samples, view),
         _ => Err(Failure::failed("this build does not have the interactive screen")
             .advise("build it with `--features top`, or print samples with --count")),
     }

@@ -1,4 +1,5 @@
-//! `tidelog tune`: benchmarks a disk and writes a configuration profile for it.
+//! `tidelog tune`: benchmarks a disk and writes a *profile* for it: a TOML file of settings that a node's configuration
+//! can include.
 
 use crate::commands::bench::node::NodeArgs;
 use crate::failure::{Exit, Failure};
@@ -84,21 +85,22 @@ pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
         offered_per_s: args.rate,
         writers: args.writers.unwrap_or((256 * partitions).min(65_536)),
     };
+    // Remove the benchmark's data if the command is interrupted.
     signals::sweep_on_interrupt(args.dir.clone())?;
     super::bench::warn_if_unoptimised();
-    let tuned = tune(&base_config, options, &Bar::new())?;
+    let tuning_result = tune(&base_config, options, &Bar::new())?;
     // The result is printed even if the file cannot be written, and vice versa.
-    let written = tuned.profile().and_then(|text| write_atomically(&args.out, text.as_bytes()));
+    let write_result = tuning_result.profile().and_then(|text| write_atomically(&args.out, text.as_bytes()));
     let mut out = Printer::new();
     match args.output.output {
-        Output::Json => out.object(&tuned)?,
-        Output::Text => out.line(&tuned)?,
+        Output::Json => out.object(&tuning_result)?,
+        Output::Text => out.line(&tuning_result)?,
     }
     out.flush()?;
-    written?;
+    write_result?;
     if args.output.output == Output::Text {
         out.line(format_args!("Wrote {}.", args.out.display()))?;
-        if !tuned.values.is_empty() {
+        if !tuning_result.values.is_empty() {
             let path = std::path::absolute(&args.out).map_err(Failure::failed)?;
             out.line(format_args!("  next: add {path:?} to the list `profile` in the node's configuration"))?;
         }

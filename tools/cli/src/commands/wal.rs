@@ -1,5 +1,9 @@
 //! `tidelog wal`: inspects the WALs in the data directory of a stopped or running node. Each shard has one WAL, in its
 //! own `shard-N` directory. All subcommands are read-only, except for `repair --apply`.
+//!
+//! The *identity file* of a data directory says which node and cluster the directory belongs to. It also records the
+//! last *WAL epoch*, a number that increases each time the WAL is opened, so that a missing or rolled-back WAL is
+//! detected.
 
 mod backup;
 mod diff;
@@ -152,30 +156,33 @@ fn find_wal_dirs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Fail
     let mut wal_dirs = Vec::new();
     for dir in dirs {
         let names = list_dir(io, dir)?;
-        let is_shard = names.iter().any(|name| name.ends_with(".wal"));
-        let data_dir = dir.parent().filter(|_| is_shard).unwrap_or(dir);
-        if std::fs::read(data_dir.join("identity")).is_ok_and(|file| IdentityFile::is_earlier_format(&file))
+        let is_shard_dir = names.iter().any(|name| name.ends_with(".wal"));
+        let data_dir = dir.parent().filter(|_| is_shard_dir).unwrap_or(dir);
+        // Reject a directory in an earlier on-disk format first, with the reason that loading its identity gives.
+        if std::fs::read(data_dir.join("identity"))
+            .is_ok_and(|identity_file| IdentityFile::is_earlier_format(&identity_file))
             && let Some(Err(reason)) = load_identity(io, data_dir)?
         {
             return Err(Failure::failed(reason));
         }
-        if is_shard {
+        if is_shard_dir {
             wal_dirs.push(dir.clone());
             continue;
         }
-        let shards = names.iter().filter(|name| name.starts_with("shard-"));
+        let shard_dir_names = names.iter().filter(|name| name.starts_with("shard-"));
         let count_before = wal_dirs.len();
-        wal_dirs.extend(shards.map(|name| dir.join(name)));
+        wal_dirs.extend(shard_dir_names.map(|name| dir.join(name)));
         if wal_dirs.len() > count_before {
             continue;
         }
-        let file = load_identity(io, dir)?;
+        // There is no WAL here. The identity file tells whether there should be one.
+        let identity_file = load_identity(io, dir)?;
         let dir = dir.display();
-        return Err(match file {
+        return Err(match identity_file {
             None => Failure::usage(format!("{dir} has no WAL"))
                 .advise("use the data directory of a node: the path in [node] data_dir of its configuration"),
             Some(Err(reason)) => Failure::failed(format!("{dir} has no WAL, and its identity file is damaged: {reason}")),
-            Some(Ok(file)) if file.identity.wal_epoch > 0 => Failure::failed(format!(
+            Some(Ok(identity_file)) if identity_file.identity.wal_epoch > 0 => Failure::failed(format!(
                 "the WAL is gone from {dir}, although its identity file says that there was one. A node without its WAL must not vote"
             ))
             .advise("restore the directory, or replace the node"),
@@ -187,23 +194,24 @@ fn find_wal_dirs(io: &mut dyn Io, dirs: &[PathBuf]) -> Result<Vec<PathBuf>, Fail
     Ok(wal_dirs)
 }
 
-/// Like [`identity`], for the data directory that contains a WAL. Each shard has its own identity file, which records
+/// Like [`load_identity`], for the data directory that contains a WAL. Each shard has its own identity file, which records
 /// the last epoch of that shard's WAL.
 fn load_wal_identity(
     io: &mut dyn Io,
     wal_dir: &Path,
 ) -> Result<Option<Result<IdentityFile, String>>, Failure> {
     let Some(data_dir) = wal_dir.parent() else { return Ok(None) };
+    // Shard 0 uses the node's identity file, so only the other shards have a second file to merge in.
     let (mut node_file, shard) = match (load_identity(io, data_dir)?, shard_of(wal_dir)) {
         (Some(Ok(node_file)), Some(shard @ ShardId(1..))) => (node_file, shard),
         (node_file, _) => return Ok(node_file),
     };
-    let missing = || {
+    let missing_file_error = || {
         Err(format!(
             "the identity file of shard {shard} is missing, so a node refuses to start. Restore the file"
         ))
     };
-    Ok(Some(load_shard_identity(io, data_dir, shard)?.unwrap_or_else(missing).map(|shard_file| {
+    Ok(Some(load_shard_identity(io, data_dir, shard)?.unwrap_or_else(missing_file_error).map(|shard_file| {
         node_file.identity.wal_epoch = shard_file.identity.wal_epoch;
         node_file.corruption = shard_file.corruption.or(node_file.corruption);
         node_file
@@ -292,7 +300,7 @@ fn is_in_data_dir(dirs: &[PathBuf], wal_dir: &Path) -> bool {
     !dirs.iter().any(|dir| dir == wal_dir)
 }
 
-/// Describes the corrupt copy of the identity within the identity file, if there is one.
+/// The identity file stores redundant copies of the identity. Describes the corrupt copy, if there is one.
 fn describe_corrupt_copy(identity_file: &IdentityFile) -> Option<String> {
     identity_file.corruption.as_ref().map(CopyCorruption::to_string)
 }
@@ -335,7 +343,8 @@ fn kind_name(kind: RecordKind) -> &'static str {
     }
 }
 
-/// Describes a replica's vote for the text output.
+/// Describes a replica's vote for the text output. A vote for `NodeId::NOBODY` marks a replica that `tidelog recover`
+/// has prepared for a disaster recovery.
 fn describe_vote(node: u64) -> String {
     match node == tidelog_types::NodeId::NOBODY.get() {
         true => "vote for nobody (prepared for a recovery)".to_owned(),

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+/// For each crate, the names of the workspace crates that it depends on.
 type Dependencies = BTreeMap<String, BTreeSet<String>>;
 
 fn repo_root() -> PathBuf {
@@ -17,32 +18,35 @@ fn read_file(path: &str) -> String {
 }
 
 /// Returns the parts of `text` that are enclosed in pairs of `delimiter`.
-fn between(text: &str, delimiter: char) -> impl Iterator<Item = &str> {
+fn enclosed_parts(text: &str, delimiter: char) -> impl Iterator<Item = &str> {
     text.split(delimiter).skip(1).step_by(2)
 }
 
 /// Returns each workspace member's dependencies on other members, excluding dev-dependencies.
 fn manifest_dependencies() -> Dependencies {
     let workspace = read_file("Cargo.toml");
-    let (_, members) = workspace.split_once("members = [").expect("the members");
-    let (members, _) = members.split_once(']').expect("the end of the members");
-    let expand = |member: &str| match member.strip_suffix('*') {
+    let (_, members) = workspace.split_once("members = [").expect("Cargo.toml lists the workspace members");
+    let (members, _) = members.split_once(']').expect("the list of members is closed");
+    let expand_glob = |member: &str| match member.strip_suffix('*') {
         Some(folder) => {
             let entries = std::fs::read_dir(repo_root().join(folder)).expect("a folder");
-            entries.map(|it| format!("{folder}{}", it.expect("an entry").file_name().display())).collect()
+            entries
+                .map(|entry| format!("{folder}{}", entry.expect("an entry").file_name().display()))
+                .collect()
         }
         None => vec![member.to_owned()],
     };
-    between(members, '"')
-        .flat_map(expand)
+    enclosed_parts(members, '"')
+        .flat_map(expand_glob)
         .map(|member| {
             let manifest = read_file(&format!("{member}/Cargo.toml"));
             let (mut section, mut name, mut dependencies) = ("", "", BTreeSet::new());
             for line in manifest.lines() {
+                // The first word of the line is the TOML key.
                 match line.split_once([' ', '.', '=']) {
                     _ if line.starts_with('[') => section = line,
                     Some(("name", _)) if section == "[package]" => {
-                        name = between(line, '"').next().expect("a name")
+                        name = enclosed_parts(line, '"').next().expect("a name")
                     }
                     Some((key, _)) if section == "[dependencies]" && key.starts_with("tidelog") => {
                         dependencies.insert(key.to_owned());
@@ -62,7 +66,7 @@ fn documented_crate_dependencies_match_manifests() {
     let rows = table.lines().skip(1).take_while(|line| line.starts_with('|'));
     let documented: Dependencies = rows
         .map(|row| {
-            let mut names = between(row, '`').map(str::to_owned);
+            let mut names = enclosed_parts(row, '`').map(str::to_owned);
             (names.next().expect("a crate"), names.collect())
         })
         .collect();
@@ -78,9 +82,10 @@ fn documented_crate_dependencies_match_manifests() {
 fn paths_named_in_architecture_page_exist() {
     let page = read_file("docs/architecture.md");
     let folders = ["engine/", "net/", "bench/", "tools/", "docs/"];
+    // Every other part is a code block, which is skipped.
     let prose = page.split("```").step_by(2);
     let paths: BTreeSet<&str> = prose
-        .flat_map(|prose| between(prose, '`'))
+        .flat_map(|prose| enclosed_parts(prose, '`'))
         .filter(|name| folders.iter().any(|folder| name.starts_with(folder)))
         .collect();
     assert!(paths.len() > 30, "too few paths were found: {paths:?}");
@@ -94,11 +99,11 @@ fn tokenize(source: &str) -> Vec<&str> {
     let mut tokens = Vec::new();
     for line in code.lines().map(str::trim).filter(|line| !line.starts_with("//")) {
         let mut rest = line;
-        while let Some(first) = rest.chars().next() {
+        while let Some(first_char) = rest.chars().next() {
             let word_len = rest.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(rest.len());
-            let length = if rest.starts_with("::") { 2 } else { word_len.max(first.len_utf8()) };
-            tokens.push(&rest[..length]);
-            rest = rest[length..].trim_start();
+            let token_len = if rest.starts_with("::") { 2 } else { word_len.max(first_char.len_utf8()) };
+            tokens.push(&rest[..token_len]);
+            rest = rest[token_len..].trim_start();
         }
     }
     tokens
@@ -132,7 +137,8 @@ fn expand_use_tree<'a>(
     }
 }
 
-/// Returns the paths that start at each token for which `is_start(previous_token, token)` holds.
+/// Returns the Rust paths, as lists of segments, that start at each token for which `is_start(previous_token, token)`
+/// holds.
 fn find_paths<'a>(tokens: &'a [&'a str], is_start: impl Fn(&str, &str) -> bool) -> Vec<Vec<&'a str>> {
     let mut paths = Vec::new();
     for i in (1..tokens.len()).filter(|i| is_start(tokens[i - 1], tokens[*i])) {
@@ -141,10 +147,11 @@ fn find_paths<'a>(tokens: &'a [&'a str], is_start: impl Fn(&str, &str) -> bool) 
     paths
 }
 
-/// The layers of the engine, and the names that the crate's root exports.
+/// The layers of the engine, and the names that the crate's root exports. Each top-level folder of `engine/node/src` is
+/// a layer, which may import only from itself and from the layers below it.
 struct Layers {
     /// The folders of `engine/node/src`, from the top down.
-    order: Vec<String>,
+    top_down: Vec<String>,
     /// The folder or external crate that each export of `lib.rs` comes from.
     export_sources: BTreeMap<String, String>,
 }
@@ -154,16 +161,17 @@ impl Layers {
         let page = read_file("docs/architecture.md");
         let (_, table) = page.split_once("| Layer | Content |\n").expect("the table of layers");
         let rows = table.lines().skip(1).take_while(|line| line.starts_with('|'));
-        let folders = rows.filter_map(|row| between(row, '`').next()?.strip_prefix("engine/node/src/"));
-        let lib = read_file("engine/node/src/lib.rs");
-        let tokens = tokenize(&lib);
+        let folders =
+            rows.filter_map(|row| enclosed_parts(row, '`').next()?.strip_prefix("engine/node/src/"));
+        let lib_source = read_file("engine/node/src/lib.rs");
+        let tokens = tokenize(&lib_source);
         let export_sources =
             find_paths(&tokens, |previous, _| previous == "use").into_iter().map(|mut path| {
                 path.retain(|segment| !["crate", "self"].contains(segment));
                 (path[path.len() - 1].to_owned(), path[0].to_owned())
             });
         Layers {
-            order: folders.map(str::to_owned).collect(),
+            top_down: folders.map(str::to_owned).collect(),
             export_sources: export_sources.filter(|(name, _)| name != "*").collect(),
         }
     }
@@ -173,7 +181,7 @@ impl Layers {
     fn upward_imports(&self, file: &str, source: &str) -> Vec<String> {
         let module = file.trim_end_matches(".rs").trim_end_matches("/mod");
         let layer = module.split('/').next().unwrap_or_default();
-        let Some(layer_index) = self.order.iter().position(|it| it == layer) else {
+        let Some(layer_index) = self.top_down.iter().position(|it| it == layer) else {
             return vec![format!("{file} is in no layer")];
         };
         let tokens = tokenize(source);
@@ -182,22 +190,23 @@ impl Layers {
         // A single word is a visibility, as in `pub(crate)`.
         paths.retain(|path| path.len() > 1);
         let is_allowed = |path: &[&str]| {
-            let mut absolute: Vec<&str> = module.split('/').collect();
+            let mut absolute_path: Vec<&str> = module.split('/').collect();
             for segment in path {
                 match *segment {
-                    "crate" => absolute.clear(),
-                    "super" => _ = absolute.pop(),
+                    "crate" => absolute_path.clear(),
+                    "super" => _ = absolute_path.pop(),
                     "self" => {}
-                    name => absolute.push(name),
+                    name => absolute_path.push(name),
                 }
             }
-            let first = absolute.first().copied().unwrap_or_default();
-            let target_layer = self.export_sources.get(first).map_or(first, String::as_str);
+            let first_segment = absolute_path.first().copied().unwrap_or_default();
+            // A name that the crate's root re-exports belongs to the layer, or the crate, that it comes from.
+            let target_layer = self.export_sources.get(first_segment).map_or(first_segment, String::as_str);
             target_layer.starts_with("tidelog_")
-                || self.order[layer_index..].iter().any(|it| it == target_layer)
+                || self.top_down[layer_index..].iter().any(|it| it == target_layer)
         };
-        let rejected = paths.iter().filter(|path| !is_allowed(path));
-        rejected.map(|path| format!("{file} uses {}", path.join("::"))).collect()
+        let violations = paths.iter().filter(|path| !is_allowed(path));
+        violations.map(|path| format!("{file} uses {}", path.join("::"))).collect()
     }
 }
 
@@ -220,18 +229,23 @@ fn engine_files(folder: &str) -> Vec<String> {
 fn engine_layers_import_only_downward() {
     let layers = Layers::read();
     let mut files = engine_files("");
+    // These two files belong to no layer, because they re-export items from all layers.
     files.retain(|file| file != "lib.rs" && file != "internal.rs");
     assert!(files.len() > 50, "too few files were found: {files:?}");
-    let upward: Vec<String> = files
+    let violations: Vec<String> = files
         .iter()
         .flat_map(|file| layers.upward_imports(file, &read_file(&format!("engine/node/src/{file}"))))
         .collect();
-    assert!(upward.is_empty(), "these break the order of the layers in docs/architecture.md: {upward:#?}");
+    assert!(
+        violations.is_empty(),
+        "these imports break the order of the layers in docs/architecture.md: {violations:#?}"
+    );
 }
 
 #[test]
 fn upward_import_is_detected_in_every_syntax() {
     let layers = Layers::read();
+    // Each case is a file, its source, and the expected number of violations.
     let cases = [
         ("replica/a.rs", "use crate::shard::Shard;", 1),
         ("replica/a.rs", "fn f(_: &crate::node::Node) {}", 1),
@@ -256,9 +270,9 @@ fn upward_import_is_detected_in_every_syntax() {
             0,
         ),
     ];
-    for (file, source, expected) in cases {
-        let upward = layers.upward_imports(file, source);
-        assert_eq!(upward.len(), expected, "{file}: {source}: {upward:?}");
+    for (file, source, expected_count) in cases {
+        let violations = layers.upward_imports(file, source);
+        assert_eq!(violations.len(), expected_count, "{file}: {source}: {violations:?}");
     }
 }
 
@@ -280,7 +294,7 @@ fn text_files(folder: &str) -> Vec<(String, String)> {
     files
 }
 
-/// The server and the ordinary commands must not depend on the benchmark library.
+/// The server and the ordinary commands must not depend on the benchmark library, `tidelog_runner`.
 #[test]
 fn only_benchmark_commands_use_benchmark_library() {
     let is_benchmark_command = |path: &str| {
@@ -288,22 +302,26 @@ fn only_benchmark_commands_use_benchmark_library() {
             path.strip_prefix("tools/cli/src/commands/").and_then(|rest| rest.split(['/', '.']).next());
         matches!(command, Some("bench" | "demo" | "tune"))
     };
-    let users =
+    let files_using_runner =
         text_files("tools/cli/src/").into_iter().filter(|(_, source)| source.contains("tidelog_runner"));
-    let (allowed, others): (Vec<_>, Vec<_>) =
-        users.map(|(path, _)| path).partition(|path| is_benchmark_command(path));
-    assert!(!allowed.is_empty(), "no use of tidelog_runner was found");
-    assert!(others.is_empty(), "only bench, demo and tune may use tidelog_runner: {others:#?}");
+    let (allowed_files, forbidden_files): (Vec<_>, Vec<_>) =
+        files_using_runner.map(|(path, _)| path).partition(|path| is_benchmark_command(path));
+    assert!(!allowed_files.is_empty(), "no use of tidelog_runner was found");
+    assert!(
+        forbidden_files.is_empty(),
+        "only bench, demo and tune may use tidelog_runner: {forbidden_files:#?}"
+    );
 }
 
 #[test]
 fn no_crate_is_inside_another_crate() {
     let files = text_files("");
     let packages = files.iter().filter(|(_, content)| content.lines().any(|line| line == "[package]"));
-    let crates = Vec::from_iter(packages.filter_map(|(path, _)| path.strip_suffix("Cargo.toml")));
-    assert!(crates.len() > 20, "too few crates were found: {crates:?}");
-    let is_nested = |inner: &&&str| crates.iter().any(|outer| *inner != outer && inner.starts_with(outer));
-    assert_eq!(Vec::from_iter(crates.iter().filter(is_nested)), Vec::<&&str>::new());
+    let crate_dirs = Vec::from_iter(packages.filter_map(|(path, _)| path.strip_suffix("Cargo.toml")));
+    assert!(crate_dirs.len() > 20, "too few crates were found: {crate_dirs:?}");
+    let is_nested =
+        |inner: &&&str| crate_dirs.iter().any(|outer| *inner != outer && inner.starts_with(outer));
+    assert_eq!(Vec::from_iter(crate_dirs.iter().filter(is_nested)), Vec::<&&str>::new());
 }
 
 #[test]
@@ -311,6 +329,7 @@ fn tests_cited_in_guarantees_exist() {
     let files = text_files("");
     let mut tests: BTreeSet<&str> = BTreeSet::new();
     for (path, content) in &files {
+        // The consensus crate also has data-driven tests, each of which is a text file with the test's name.
         if let Some(transcript) = path.strip_prefix("engine/consensus/tests/testdata/") {
             tests.extend(transcript.strip_suffix(".txt"));
         } else if path.ends_with(".rs") {
@@ -318,13 +337,18 @@ fn tests_cited_in_guarantees_exist() {
         }
     }
     let page = read_file("docs/guarantees.md");
+    // The parts alternate between a name in backticks and the text after it.
     let parts: Vec<&str> = page.split('`').skip(1).collect();
     let mut cited = Vec::new();
     // A citation is a name in snake case, in a list in parentheses or in the last column of a table.
     for pair in parts.chunks(2) {
-        let (name, after) = (pair[0], pair[1]);
+        let (name, following_text) = (pair[0], pair[1]);
         let is_name = name.contains('_') && name.chars().all(|c| matches!(c, 'a'..='z' | '0'..='9' | '_'));
-        if is_name && (after.starts_with(')') || after.trim() == "," || after.starts_with(" |\n")) {
+        if is_name
+            && (following_text.starts_with(')')
+                || following_text.trim() == ","
+                || following_text.starts_with(" |\n"))
+        {
             cited.push(name);
         }
     }
@@ -335,18 +359,18 @@ fn tests_cited_in_guarantees_exist() {
 
 #[test]
 fn referenced_documentation_pages_exist() {
-    let (mut count, mut missing) = (0, Vec::new());
+    let (mut reference_count, mut missing) = (0, Vec::new());
     for (path, content) in text_files("") {
         for word in content.split(|c: char| !c.is_alphanumeric() && !"/._-".contains(c)) {
             let page = word.trim_start_matches(['.', '/']).trim_end_matches('.');
             if page.starts_with("docs/") && page.ends_with(".md") {
-                count += 1;
+                reference_count += 1;
                 if !repo_root().join(page).exists() {
                     missing.push(format!("{path} names {page}"));
                 }
             }
         }
     }
-    assert!(count > 50, "too few references were found: {count}");
+    assert!(reference_count > 50, "too few references were found: {reference_count}");
     assert!(missing.is_empty(), "these pages do not exist: {missing:#?}");
 }

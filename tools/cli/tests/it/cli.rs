@@ -1,7 +1,15 @@
-//! Black-box tests of the command line: exit codes, which stream the output goes to, and its format.
+//! Black-box tests of the command line: exit codes, which stream the output goes to, and its format. Exit code 1 means
+//! that the operation failed, and 2 that the usage or the configuration is invalid. An error's hint is printed on a
+//! line that begins with `next: `.
 
 use std::path::PathBuf;
 use std::process::Command;
+
+/// Runs the `tidelog` binary, and returns only its exit code.
+pub(crate) fn exit_code(args: &[&str]) -> i32 {
+    let (code, _, _) = tidelog(args);
+    code
+}
 
 /// Runs the `tidelog` binary, and returns its exit code, stdout and stderr.
 pub(crate) fn tidelog(args: &[&str]) -> (i32, String, String) {
@@ -41,11 +49,12 @@ partitions = 8
 
 #[test]
 fn config_check_rejects_exposed_kafka_port() {
-    for (host, expected) in [("127.0.0.1", 0), ("0.0.0.0", 2)] {
+    // The Kafka port may listen only on a loopback address here, because this configuration has no TLS.
+    for (host, expected_code) in [("127.0.0.1", 0), ("0.0.0.0", 2)] {
         let kafka = format!("[kafka]\nlisten = '{host}:9092'\nadvertise = '{{host}}:{{9091+id}}'");
-        let (code, _, error) =
+        let (code, _, stderr) =
             tidelog(&["config", "check", ConfigFile::new(&format!("{VALID_CONFIG}{kafka}")).path_str()]);
-        assert_eq!((code, error.contains("only loopback")), (expected, expected == 2), "{error}");
+        assert_eq!((code, stderr.contains("only loopback")), (expected_code, expected_code == 2), "{stderr}");
     }
 }
 
@@ -54,6 +63,7 @@ fn config_check_accepts_valid_config_with_warnings() {
     let file = ConfigFile::new(VALID_CONFIG);
     let (code, stdout, stderr) = tidelog(&["config", "check", file.path_str()]);
     assert_eq!((code, stderr.as_str()), (0, ""));
+    // Two nodes imply two replicas, and an even number of replicas is valid but causes a warning.
     assert!(stdout.contains("warning: ") && stdout.contains("cluster.replication = 2: is even"), "{stdout}");
     assert!(stdout.contains("is sound: node 1 of cluster \"demo\""), "{stdout}");
 
@@ -66,6 +76,7 @@ fn config_check_accepts_valid_config_with_warnings() {
 
 #[test]
 fn invalid_config_exits_2_and_lists_every_error() {
+    // The segment size is too small (line 11 of the file), and `sync` is misspelled (line 12).
     let file = ConfigFile::new(&format!("{VALID_CONFIG}[wal]\nsegment_size = \"1MiB\"\nsinc = \"auto\"\n"));
     for command in [["config", "check"], ["config", "show"], ["config", "explain"]] {
         let (code, stdout, stderr) = tidelog(&[command[0], command[1], file.path_str()]);
@@ -100,15 +111,16 @@ fn missing_config_exits_2() {
 #[test]
 fn config_show_output_round_trips() {
     let file = ConfigFile::new(VALID_CONFIG);
-    let (code, shown, _) = tidelog(&["config", "show", file.path_str()]);
+    let (code, first_output, _) = tidelog(&["config", "show", file.path_str()]);
     assert_eq!(code, 0);
-    assert!(shown.contains("segment_size = \"16MiB\" # profile laptop"), "{shown}");
-    let (code, shown_again, stderr) = tidelog(&["config", "show", ConfigFile::new(&shown).path_str()]);
+    assert!(first_output.contains("segment_size = \"16MiB\" # profile laptop"), "{first_output}");
+    let (code, second_output, stderr) =
+        tidelog(&["config", "show", ConfigFile::new(&first_output).path_str()]);
     assert_eq!(code, 0, "{stderr}");
-    let values = |text: &str| -> Vec<String> {
-        text.lines().map(|l| l.split(" # ").next().unwrap_or("").to_owned()).collect()
+    let without_comments = |text: &str| -> Vec<String> {
+        text.lines().map(|line| line.split(" # ").next().unwrap_or("").to_owned()).collect()
     };
-    assert_eq!(values(&shown), values(&shown_again));
+    assert_eq!(without_comments(&first_output), without_comments(&second_output));
 
     let (_, json, _) = tidelog(&["config", "show", file.path_str(), "--output", "json"]);
     let response: serde_json::Value = serde_json::from_str(&json).expect("one JSON object");
@@ -119,16 +131,21 @@ fn config_show_output_round_trips() {
 #[test]
 fn config_init_writes_valid_config_and_overwrites_only_with_force() {
     let file = ConfigFile::new(VALID_CONFIG);
-    let init = ["config", "init", file.path_str(), "--id=2", "--nodes=a:1,b:1,c:1", "--set=wal.budget=10GB"];
-    let text = || std::fs::read_to_string(&file.path).expect("the file");
-    assert_eq!((tidelog(&init).0, text().as_str()), (1, VALID_CONFIG));
-    let (code, _, error) = tidelog(&[&init[..], &["--set=wal.none=1"]].concat());
-    assert!(code == 2 && error.contains("the command line: unknown key"), "{error}");
-    assert_eq!(tidelog(&[&init[..], &["--force"]].concat()).0, 0);
-    let uncommented = text().replace("\n# ", "\n ## ").replace("\n#", "\n");
-    for text in [text(), uncommented] {
+    let init_args =
+        ["config", "init", file.path_str(), "--id=2", "--nodes=a:1,b:1,c:1", "--set=wal.budget=10GB"];
+    let read_config = || std::fs::read_to_string(&file.path).expect("the file");
+    // The file exists, so the command fails and leaves it alone.
+    assert_eq!((exit_code(&init_args), read_config().as_str()), (1, VALID_CONFIG));
+    let (code, _, stderr) = tidelog(&[&init_args[..], &["--set=wal.none=1"]].concat());
+    assert!(code == 2 && stderr.contains("the command line: unknown key"), "{stderr}");
+    assert_eq!(exit_code(&[&init_args[..], &["--force"]].concat()), 0);
+    // The file has explanations (`# text`) and disabled settings (`#key = value`). It must also be valid with all of
+    // those settings enabled.
+    let uncommented = read_config().replace("\n# ", "\n ## ").replace("\n#", "\n");
+    for text in [read_config(), uncommented] {
         let config =
             tidelog::config::Config::parse(&text, "written").expect("the written configuration is valid");
+        // The budget is rounded down to a multiple of 4096 bytes.
         assert_eq!(
             (config.node.id.get(), config.cluster.replication, config.wal.budget),
             (2, 3, 10_000_000_000 / 4096 * 4096)
@@ -155,7 +172,7 @@ fn config_explain_describes_keys() {
 
 #[test]
 fn usage_errors_exit_2_with_hint() {
-    for (line, part) in [
+    for (line, expected_text) in [
         ("", "Usage:"),
         ("frobnicate", "unrecognized subcommand"),
         ("config check", "<FILE>"),
@@ -185,7 +202,7 @@ fn usage_errors_exit_2_with_hint() {
         let args = Vec::from_iter(line.split_whitespace().map(|word| word.trim_matches('\'')));
         let (code, stdout, stderr) = tidelog(&args);
         assert_eq!((code, stdout.as_str()), (2, ""), "{args:?}: {stderr}");
-        assert!(stderr.contains(part), "{args:?}: {stderr}");
+        assert!(stderr.contains(expected_text), "{args:?}: {stderr}");
     }
 }
 
@@ -199,6 +216,7 @@ fn unknown_command_is_usage_error() {
 /// If no node responds, the command does nothing and exits with code 1.
 #[test]
 fn unreachable_cluster_exits_1() {
+    // Nothing listens on port 1.
     for args in [
         &["member", "add", "4", "--timeout", "1s"][..],
         &["leader", "transfer", "--all"],
@@ -214,8 +232,8 @@ fn unreachable_cluster_exits_1() {
 #[test]
 fn doctor_measures_disk_and_leaves_no_files() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let name = dir.path().to_str().expect("UTF-8");
-    let (code, stdout, stderr) = tidelog(&["doctor", "--dir", name, "--output", "json"]);
+    let dir_arg = dir.path().to_str().expect("UTF-8");
+    let (code, stdout, stderr) = tidelog(&["doctor", "--dir", dir_arg, "--output", "json"]);
     assert_eq!((code, stderr.as_str()), (0, ""));
     let response: serde_json::Value = serde_json::from_str(&stdout).expect("one JSON object");
     assert!(response["sync"]["dsync"]["p50_us"].as_u64().is_some_and(|us| us > 0), "{response}");
@@ -240,6 +258,7 @@ fn help_lists_the_commands() {
     assert_eq!((code, stdout), (0, format!("tidelog {}\n", env!("CARGO_PKG_VERSION"))));
 }
 
+/// These two benchmarks are development tools that are not part of the `tidelog` binary.
 #[test]
 fn moved_benchmarks_point_to_xtask_devbench() {
     let help = crate::command::tidelog(&["bench", "--help"]).assert_success().stdout;

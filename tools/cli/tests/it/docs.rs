@@ -5,14 +5,14 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-fn root() -> PathBuf {
+fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).expect("the repository").to_path_buf()
 }
 
 /// Reads every Markdown file of the repository, keyed by its relative path. Hidden folders and build output are
 /// skipped.
-fn pages() -> BTreeMap<PathBuf, String> {
-    let (root, mut pages, mut folders) = (root(), BTreeMap::new(), vec![PathBuf::new()]);
+fn read_pages() -> BTreeMap<PathBuf, String> {
+    let (root, mut pages, mut folders) = (repo_root(), BTreeMap::new(), vec![PathBuf::new()]);
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(root.join(&folder)).expect("a folder") {
             let entry = entry.expect("an entry");
@@ -33,31 +33,37 @@ fn pages() -> BTreeMap<PathBuf, String> {
 
 #[test]
 fn summary_lists_every_page() {
-    let pages = pages();
+    let pages = read_pages();
     let summary = pages.get(Path::new("docs/SUMMARY.md")).expect("docs/SUMMARY.md");
-    let in_docs = Vec::from_iter(pages.keys().filter_map(|path| path.strip_prefix("docs").ok()?.to_str()));
-    assert!(in_docs.len() > 10, "the pages are found: {in_docs:?}");
+    let docs_pages = Vec::from_iter(pages.keys().filter_map(|path| path.strip_prefix("docs").ok()?.to_str()));
+    assert!(docs_pages.len() > 10, "too few pages were found: {docs_pages:?}");
     let is_missing = |page: &&str| *page != "SUMMARY.md" && !summary.contains(&format!("]({page})"));
-    let missing = Vec::from_iter(in_docs.into_iter().filter(is_missing));
+    let missing = Vec::from_iter(docs_pages.into_iter().filter(is_missing));
     assert!(missing.is_empty(), "pages that docs/SUMMARY.md does not list: {missing:?}");
 }
 
-/// The examples on this page belong to several workspaces, so they are excerpts of files that those workspaces compile.
+/// The examples in `docs/ways-to-embed.md` belong to several workspaces, so they cannot be compiled together. Each is
+/// instead an excerpt of the compiled file that its section links to.
 #[test]
 fn embedding_examples_match_their_sources() {
-    let page = std::fs::read_to_string(root().join("docs/ways-to-embed.md")).expect("the page");
+    let page = std::fs::read_to_string(repo_root().join("docs/ways-to-embed.md")).expect("the page");
     let sections: Vec<&str> = page.split("\n## ").skip(1).collect();
-    assert_eq!(sections.len(), page.matches("](#").count(), "each row of the table has a section");
+    assert_eq!(
+        sections.len(),
+        page.matches("](#").count(),
+        "each link in the page's overview table must have a section"
+    );
     for section in sections {
-        let (text, code) = section.split_once("```rust\n").expect("an example");
+        let (text, code) = section.split_once("```rust\n").expect("each section has a Rust example");
         let (_, link) = text.rsplit_once("](").expect("a link to the source");
         let file = link.split(')').next().unwrap_or_default();
-        let source = std::fs::read_to_string(root().join("docs").join(file)).expect("the source");
-        let mut lines = source.lines();
-        for quoted in code.lines().map(str::trim).take_while(|line| *line != "```") {
+        let source = std::fs::read_to_string(repo_root().join("docs").join(file)).expect("the source");
+        let mut source_lines = source.lines();
+        // `any` advances the iterator, so the lines must occur in the source in the same order.
+        for example_line in code.lines().map(str::trim).take_while(|line| *line != "```") {
             assert!(
-                quoted == "// …" || lines.any(|line| line.ends_with(quoted)),
-                "{file} is missing `{quoted}`"
+                example_line == "// …" || source_lines.any(|line| line.ends_with(example_line)),
+                "{file} is missing `{example_line}`"
             );
         }
     }
@@ -65,7 +71,7 @@ fn embedding_examples_match_their_sources() {
 
 /// Returns the product's source code without comments and tests.
 fn product_source() -> String {
-    let (root, mut code) = (root(), String::new());
+    let (root, mut code) = (repo_root(), String::new());
     let mut folders = ["engine", "net", "tools"].map(|name| root.join(name)).to_vec();
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(folder).expect("a folder") {
@@ -86,14 +92,15 @@ fn product_source() -> String {
     code
 }
 
-/// Returns the parts of a quoted message that are contiguous in the source. A message is split at `…`, at placeholders
-/// and numbers, and at colons, where the code joins a subject and its problem.
+/// Returns the parts of a quoted error message that must appear literally in the source. A message is split at `…`, at
+/// the placeholders `N` and `DIR`, at numbers, and at colons, where the code joins a subject and its problem.
 fn fixed_parts(message: &str) -> Vec<String> {
     let is_variable = |word: &str| {
         let word = word.trim_matches(|c: char| c.is_ascii_punctuation());
         matches!(word, "N" | "DIR") || word.starts_with(|c: char| c.is_ascii_digit())
     };
     let mut parts = vec![String::new()];
+    // The extra placeholder `N` ends the current part at each `…`.
     for word in message.replace(": ", "…").split('…').flat_map(|part| part.split_whitespace().chain(["N"]))
     {
         match parts.last_mut() {
@@ -101,32 +108,34 @@ fn fixed_parts(message: &str) -> Vec<String> {
             _ => parts.push(String::new()),
         }
     }
-    // A single word would be found anywhere.
+    // Drop single words, because they would be found anywhere.
     parts.retain(|part| part.contains(' '));
     parts
 }
 
-/// A user who searches the documentation for an error message must find it in the table.
+/// A user who searches the documentation for an error message must find it in the table of messages. So the table must
+/// quote the messages as the code words them.
 #[test]
 fn documented_messages_exist_in_source() {
-    let page = std::fs::read_to_string(root().join("docs/operations.md")).expect("the page");
+    let page = std::fs::read_to_string(repo_root().join("docs/operations.md")).expect("the page");
     let table = page.split("## Messages and what to do").nth(1).expect("the section");
     let rows = table.lines().skip(1).take_while(|line| !line.starts_with('#'));
-    let cells = rows.filter_map(|row| row.strip_prefix("| ")?.split(" | ").next());
+    let message_cells = rows.filter_map(|row| row.strip_prefix("| ")?.split(" | ").next());
     let source = product_source();
-    let (mut quoted, mut missing) = (0, Vec::new());
-    for cell in cells {
+    let (mut checked_parts, mut missing) = (0, Vec::new());
+    for cell in message_cells {
         // Quoted names of fields and files are single words, which `fixed_parts` drops.
+        // A message that itself contains backticks is enclosed in double backticks.
         let cell = cell.replace("`` ", "``").replace(" ``", "``");
         let quotes: Vec<&str> =
             if cell.contains("``") { cell.split("``").collect() } else { cell.split('`').collect() };
         for part in quotes.into_iter().skip(1).step_by(2).flat_map(fixed_parts) {
-            quoted += 1;
+            checked_parts += 1;
             if !source.contains(&part) {
                 missing.push(part);
             }
         }
     }
-    assert!(quoted > 25, "the table is found: {quoted} messages");
+    assert!(checked_parts > 25, "too few messages were found in the table: {checked_parts}");
     assert!(missing.is_empty(), "no message in the source contains these words:\n{}", missing.join("\n"));
 }

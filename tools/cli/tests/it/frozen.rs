@@ -1,8 +1,10 @@
 //! Compatibility tests: every build must read what each past release wrote, namely data directories, a backup and
 //! network frames. The exception is version 0.1, whose data directories, peers and admin requests must be rejected.
 //!
-//! The script `tools/cli/tests/frozen/record` recorded the files. If a test here fails, fix the code and leave the
-//! files as they are.
+//! The script `tools/cli/tests/frozen/record` recorded the files from a cluster of two nodes, together with the output
+//! of some commands. If a test here fails, fix the code and leave the files as they are.
+//!
+//! `docs/formats/wire.md` specifies the frames.
 
 use crate::clock::wait_for;
 use crate::command::{ProgramOutput, TIDELOG_BIN, run};
@@ -20,7 +22,17 @@ use tidelog_types::u32_at;
 /// Version 0.1 had a frame kind and a response code for each admin request. These numbers must never be reused.
 const RETIRED_KINDS: [u8; 10] = [36, 37, 38, 39, 40, 41, 42, 43, 47, 56];
 const RETIRED_RESPONSE_CODES: [u8; 8] = [3, 5, 6, 7, 8, 9, 12, 15];
-const NODES: [&str; 2] = ["data1", "data2"];
+
+/// The byte offsets of two fields in a frame's header.
+const FRAME_KIND_OFFSET: usize = 9;
+const FRAME_PAYLOAD_LEN_OFFSET: usize = 20;
+/// A response is a fixed header followed by extra bytes, and is padded to a multiple of 8 bytes.
+const RESPONSE_HEADER_BYTES: usize = 32;
+const RESPONSE_CODE_OFFSET: usize = 8;
+const RESPONSE_EXTRA_LEN_OFFSET: usize = 12;
+
+/// The names of the two nodes' data directories, and of their configuration files.
+const DATA_DIRS: [&str; 2] = ["data1", "data2"];
 
 fn dir_entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path())
@@ -30,24 +42,27 @@ fn dir_entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 struct Release {
     is_v0_1: bool,
     dir: TempDir,
+    /// The address of the first node.
     address: String,
-    expected: Vec<Value>,
+    /// The recorded commands, each with its exit code and output.
+    recorded_commands: Vec<Value>,
 }
 
 impl Release {
     fn all() -> Vec<Release> {
         let folders = dir_entries(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/frozen"));
-        let all: Vec<Release> = folders.filter(|path| path.is_dir()).map(Release::unpack).collect();
-        assert!(all.len() >= 2, "a release is missing");
-        all
+        let releases: Vec<Release> = folders.filter(|path| path.is_dir()).map(Release::unpack).collect();
+        assert!(releases.len() >= 2, "a release is missing");
+        releases
     }
 
     fn unpack(folder: PathBuf) -> Release {
         let (dir, archive) =
             (TempDir::new().unwrap(), fs::File::open(folder.join("recorded.tar.gz")).unwrap());
         tar::Archive::new(flate2::read::GzDecoder::new(archive)).unpack(&dir).unwrap();
-        let [address, second_address] = NODES.map(|_| free_address().to_string());
-        for config in NODES.map(|node| dir.path().join(format!("{node}.toml"))) {
+        let [address, second_address] = DATA_DIRS.map(|_| free_address().to_string());
+        // Replace the addresses of the recording with free ones.
+        for config in DATA_DIRS.map(|node| dir.path().join(format!("{node}.toml"))) {
             let text = fs::read_to_string(&config).unwrap();
             fs::write(
                 config,
@@ -55,9 +70,9 @@ impl Release {
             )
             .unwrap();
         }
-        let expected =
+        let recorded_commands =
             crate::command::json_lines(&fs::read_to_string(folder.join("expected.jsonl")).unwrap());
-        Release { is_v0_1: folder.ends_with("0.1"), dir, address, expected }
+        Release { is_v0_1: folder.ends_with("0.1"), dir, address, recorded_commands }
     }
 
     fn command(&self, line: &str) -> Command {
@@ -66,15 +81,17 @@ impl Release {
         command
     }
 
+    /// Starts both nodes, and waits until every partition has a leader.
     fn serve(&self) -> [Process; 2] {
         let start = |node| node::spawn(self.command(&format!("serve --config {node}.toml")));
-        let mut nodes = NODES.map(start);
+        let mut nodes = DATA_DIRS.map(start);
         nodes.iter_mut().for_each(|node| _ = node.wait_ready());
         // Some commands give up early while a partition elects its leader.
         wait_for("the leaders", || (self.run_json("status").code == 0).then_some(()));
         nodes
     }
 
+    /// Runs a command with JSON output. Its stdin has one record, `again`, for the commands that append.
     fn run_json(&self, line: &str) -> ProgramOutput {
         run(&mut self.command(&format!("{line} --output json")), b"again\n".to_vec())
     }
@@ -88,20 +105,21 @@ impl Release {
     /// Runs a recorded command again, and asserts that its exit code and output match the recording.
     fn assert_replays(&self, expected: &Value) {
         let output = self.run_json(expected["command"].as_str().unwrap());
-        let is_same = expected["code"] == output.code && includes(&output.json().into(), &expected["lines"]);
-        assert!(is_same, "expected {expected}\nfound {output:?}");
+        let matches_recording =
+            expected["code"] == output.code && contains_expected(&output.json().into(), &expected["lines"]);
+        assert!(matches_recording, "expected {expected}\nfound {output:?}");
     }
 }
 
 /// Whether two values are equal, apart from fields that a later version has added.
-fn includes(actual: &Value, expected: &Value) -> bool {
+fn contains_expected(actual: &Value, expected: &Value) -> bool {
     match (actual, expected) {
-        (_, Value::Object(fields)) => {
-            fields.iter().all(|(name, value)| actual.get(name).is_some_and(|actual| includes(actual, value)))
-        }
+        (_, Value::Object(fields)) => fields
+            .iter()
+            .all(|(name, value)| actual.get(name).is_some_and(|actual| contains_expected(actual, value))),
         (Value::Array(actual), Value::Array(items)) => {
             actual.len() == items.len()
-                && actual.iter().zip(items).all(|(actual, item)| includes(actual, item))
+                && actual.iter().zip(items).all(|(actual, item)| contains_expected(actual, item))
         }
         _ => actual == expected,
     }
@@ -127,12 +145,13 @@ fn node_starts_on_data_directory_of_each_release() {
     for release in Release::all().into_iter().filter(|it| !it.is_v0_1) {
         release.run_ok("wal verify data1");
         let nodes = release.serve();
-        release.expected.iter().for_each(|expected| release.assert_replays(expected));
+        release.recorded_commands.iter().for_each(|expected| release.assert_replays(expected));
+        // The recorded session (an idempotent producer) can continue its sequence numbers.
         release.run_ok("append --log orders --session import --first-sequence 8");
         for node in nodes {
             node.signal(nix::sys::signal::SIGKILL);
-            // A node would also start if it could not use its checkpoints or its auxiliary files, so only its log shows
-            // that it did use them.
+            // A node would also start if it could not use its WAL checkpoints or its auxiliary files, because it would
+            // then scan the WAL instead. So only its log shows that it did use them.
             let (_, log) = node.wait_exit();
             assert!(
                 log.contains("from the checkpoint") && !log.contains("damaged") && !log.contains("corrupt"),
@@ -143,11 +162,12 @@ fn node_starts_on_data_directory_of_each_release() {
     }
 }
 
-/// Regression: `verify` took the owner of a WAL from its segments, whereas startup takes it from the identity file.
+/// Regression: `verify` took the owner of a WAL from its segments, whereas startup takes it from the data directory's
+/// identity file. So `verify` accepted a WAL that was moved in from another node.
 #[test]
 fn verify_and_start_reject_wal_of_another_node() {
     for release in Release::all().into_iter().filter(|it| !it.is_v0_1) {
-        let [own_wal, other_wal] = NODES.map(|node| release.dir.path().join(node).join("shard-0000"));
+        let [own_wal, other_wal] = DATA_DIRS.map(|node| release.dir.path().join(node).join("shard-0000"));
         fs::remove_dir_all(&own_wal).unwrap();
         fs::rename(other_wal, own_wal).unwrap();
         let [verify_output, serve_output] = ["wal verify data1", "serve --config data1.toml"]
@@ -161,7 +181,8 @@ fn verify_and_start_reject_wal_of_another_node() {
     }
 }
 
-/// The recorded log was written by the example `raft_log`.
+/// `LocalLog` is the WAL as a standalone library. The recorded log was written by the example `raft_log`, and has the
+/// two groups (independent sequences of entries) 7 and 8.
 #[test]
 fn local_log_of_each_release_opens() {
     for release in Release::all().into_iter().filter(|it| !it.is_v0_1) {
@@ -179,7 +200,7 @@ fn local_log_of_each_release_opens() {
 fn directory_of_earlier_format_is_rejected_untouched() {
     for release in Release::all().into_iter().filter(|it| it.is_v0_1) {
         let directory = release.dir.path().join("data1");
-        let before = read_files(&directory);
+        let files_before = read_files(&directory);
         for line in [
             "serve --config data1.toml",
             "node adopt data1",
@@ -189,7 +210,7 @@ fn directory_of_earlier_format_is_rejected_untouched() {
         ] {
             let output = run(&mut release.command(line), Vec::new());
             assert!(output.code == 1 && suggests_backup_and_restore(&output.stderr), "{line}: {output:?}");
-            assert!(read_files(&directory) == before, "{line} has changed the directory");
+            assert!(read_files(&directory) == files_before, "{line} has changed the directory");
         }
     }
 }
@@ -198,12 +219,13 @@ fn directory_of_earlier_format_is_rejected_untouched() {
 fn backup_of_each_release_restores() {
     for release in Release::all() {
         release.run_ok("backup verify --from backup");
-        for node in NODES {
+        for node in DATA_DIRS {
             fs::remove_dir_all(release.dir.path().join(node)).unwrap();
         }
         let _nodes = release.serve();
         release.run_ok("restore --from backup");
-        for expected in release.expected.iter().filter(|expected| expected["restored"] == true) {
+        // `restored` marks the commands whose output is the same on a restored cluster.
+        for expected in release.recorded_commands.iter().filter(|expected| expected["restored"] == true) {
             release.assert_replays(expected);
         }
     }
@@ -212,10 +234,10 @@ fn backup_of_each_release_restores() {
 /// Returns the user records in a sequence of encoded entries, as text.
 fn record_texts(entries: &[u8]) -> Vec<String> {
     let entries = tidelog_types::record::records(entries).map(Result::unwrap);
-    entries.flat_map(|(_, header, payload)| header.batch.records(payload)).map(text).collect()
+    entries.flat_map(|(_, header, payload)| header.batch.records(payload)).map(to_text).collect()
 }
 
-fn text(bytes: &[u8]) -> String {
+fn to_text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into()
 }
 
@@ -244,8 +266,9 @@ fn describe_frame(header: &FrameHeader, frame: &[u8], is_v0_1: bool) -> Result<V
         }
         FrameKind::Messages => wire::decode_messages(meta).try_for_each(|message| message.map(drop))?,
         FrameKind::Append => {
-            for append in wire::decode_appends(meta, payload) {
-                parts.extend(record_texts(&append?.1));
+            for decoded in wire::decode_appends(meta, payload) {
+                let (_, entries) = decoded?;
+                parts.extend(record_texts(&entries));
             }
         }
         FrameKind::Fetched => _ = wire::decode_fetched(meta)?,
@@ -255,11 +278,16 @@ fn describe_frame(header: &FrameHeader, frame: &[u8], is_v0_1: bool) -> Result<V
             parts.push(format!("node {}", wire::ServerHello::decode(header, meta)?.node))
         }
         FrameKind::Responses => {
-            let mut rest = meta;
-            while !rest.is_empty() {
-                let bytes = rest.split_off(..32 + (u32_at(rest, 12) as usize).next_multiple_of(8)).unwrap();
+            let mut remaining = meta;
+            while !remaining.is_empty() {
+                let bytes = remaining
+                    .split_off(
+                        ..RESPONSE_HEADER_BYTES
+                            + (u32_at(remaining, RESPONSE_EXTRA_LEN_OFFSET) as usize).next_multiple_of(8),
+                    )
+                    .unwrap();
                 let decoded = wire::decode_responses(bytes).next().unwrap();
-                if RETIRED_RESPONSE_CODES.contains(&bytes[8]) {
+                if RETIRED_RESPONSE_CODES.contains(&bytes[RESPONSE_CODE_OFFSET]) {
                     assert!(decoded.is_err(), "{decoded:?}");
                     continue;
                 }
@@ -281,18 +309,19 @@ fn describe_frame(header: &FrameHeader, frame: &[u8], is_v0_1: bool) -> Result<V
                 parts.push(format!("node {} at {}", status.node, status.address));
             }
         }
+        // All remaining kinds are client requests.
         _ => {
             let call = wire::decode_request(header, meta, payload)?;
             assert_eq!(wire::encode_request(call.request_id, &call.request), frame);
             match call.request {
-                Request::Write(Write::Append { batch, .. }) => parts.extend(batch.records().map(text)),
+                Request::Write(Write::Append { batch, .. }) => parts.extend(batch.records().map(to_text)),
                 Request::Read(Read::Query { query, .. }) => {
                     _ = tidelog_metadata::Query::decode(&query).expect("a query")
                 }
                 Request::Write(Write::Command { command }) => {
                     let command = tidelog_metadata::Command::decode(&command).expect("a command");
                     if let tidelog_metadata::Command::Put { key, value, .. } = command {
-                        parts.push(format!("{} = {}", text(&key), text(&value)));
+                        parts.push(format!("{} = {}", to_text(&key), to_text(&value)));
                     }
                 }
                 _ => {}
@@ -302,40 +331,43 @@ fn describe_frame(header: &FrameHeader, frame: &[u8], is_v0_1: bool) -> Result<V
     Ok(parts)
 }
 
-/// The frame kinds and contents that the commands in `EXPECTED_FRAMES`, in the `record` script, produce.
+/// The frame kinds that the recording of every release must contain, some followed by a description from
+/// `describe_frame`. The commands in the `record` script produce them.
 const EXPECTED_FRAMES: &str = "Hello, ClientHello other, Rejected, ServerHello node 1, AppendRequest plain, \
     AppendRequest in-session, AppendIf conditional, Responses appended 2..3, Records plain in-session conditional, \
     Command greeting = hello, StatusResponse node 2 at 127.63.0.1:7102, OpenSession, Read, Status, \
     Query, Routes, Operate, Export, Import";
+/// The frames that version 0.1 did not have, or that are no longer decoded in its format.
 const EXPECTED_FRAMES_SINCE_0_2: &str = "Hello node 2 of frozen, Messages, ShardHeartbeat, Append plain, Append in-session, Append conditional, Admin";
 
 #[test]
 fn frames_of_each_release_decode() {
     for release in Release::all() {
-        let mut found = BTreeSet::new();
+        let mut found_frames = BTreeSet::new();
         for path in dir_entries(&release.dir.path().join("frames")) {
             let mut stream = &fs::read(&path).unwrap()[..];
             while !stream.is_empty() {
-                if RETIRED_KINDS.contains(&stream[9]) {
-                    assert_eq!(FrameHeader::decode(stream), Err(WireError::Kind(stream[9])));
-                    stream = &stream[wire::HEADER_BYTES + wire::padded(u32_at(stream, 20) as usize)..];
-                    found.insert("retired".to_owned());
+                if RETIRED_KINDS.contains(&stream[FRAME_KIND_OFFSET]) {
+                    assert_eq!(FrameHeader::decode(stream), Err(WireError::Kind(stream[FRAME_KIND_OFFSET])));
+                    stream = &stream[wire::HEADER_BYTES
+                        + wire::padded(u32_at(stream, FRAME_PAYLOAD_LEN_OFFSET) as usize)..];
+                    found_frames.insert("retired".to_owned());
                     continue;
                 }
                 let header = FrameHeader::decode(stream).unwrap().expect("a complete header");
                 let frame = stream.split_off(..header.frame_bytes()).expect("a complete frame");
                 let parts = describe_frame(&header, frame, release.is_v0_1)
                     .unwrap_or_else(|e| panic!("{path:?}, {header:?}: {e}"));
-                found.insert(format!("{:?}", header.kind));
-                found.extend(parts.iter().map(|part| format!("{:?} {part}", header.kind)));
+                found_frames.insert(format!("{:?}", header.kind));
+                found_frames.extend(parts.iter().map(|part| format!("{:?} {part}", header.kind)));
             }
         }
         let version_specific = if release.is_v0_1 { "retired" } else { EXPECTED_FRAMES_SINCE_0_2 };
         let missing: Vec<&str> = EXPECTED_FRAMES
             .split(", ")
             .chain(version_specific.split(", "))
-            .filter(|expected| !found.contains(*expected))
+            .filter(|expected| !found_frames.contains(*expected))
             .collect();
-        assert!(missing.is_empty(), "{missing:?} are not among {found:?}");
+        assert!(missing.is_empty(), "{missing:?} are not among {found_frames:?}");
     }
 }

@@ -1,4 +1,5 @@
-//! `tidelog config init` for a host with several drives.
+//! Tests of `tidelog config init` for a host with several drives. Such a host runs one node per drive, so the command
+//! writes one configuration file for each data directory.
 
 use crate::command::{ProgramOutput, tidelog};
 use std::path::Path;
@@ -13,12 +14,16 @@ fn config_init(dir: &Path, flags: &str) -> ProgramOutput {
 #[test]
 fn each_drive_gets_node_with_own_ports_and_tuned_shards() {
     let dir = tempfile::tempdir().unwrap();
+    // A profile is a file of default settings. This one sets the number of shards (threads, each with its own WAL).
     std::fs::write(dir.path().join("tuned.toml"), "[node]\nshards = 1\n").unwrap();
+    // `--shared-drive` allows both directories to be on the same drive, as they are in this test.
     config_init(dir.path(), "--host db1 --data-dir DIR/a,DIR/b --shared-drive --profile DIR/tuned.toml")
         .assert_success();
+    // The ids count up from `--id`, and the ports are 100 apart.
     for (id, drive, port) in [(11, "a", 7101), (12, "b", 7201)] {
         let config = Config::load(dir.path().join(format!("{id}.toml"))).unwrap();
         assert_eq!((&*config.node.host, config.node.shards), ("db1", 1));
+        // The admin (metrics) port is 79 above the node's port.
         assert_eq!(
             (config.advertised_address().unwrap().port(), config.admin.listen.unwrap().port()),
             (port, port + 79)
@@ -44,7 +49,12 @@ fn invalid_layout_is_rejected_before_anything_is_written() {
         ),
         ("--host db1 --data-dir DIR/a --set node.host=db{id}", "cannot change node.host"),
     ] {
+        // Exit code 2 means invalid usage. The symlink must remain the directory's only entry.
         config_init(dir.path(), flags).assert_failure(2, &[reason]);
-        assert_eq!(dir.path().read_dir().unwrap().count(), 1, "{flags}");
+        assert_eq!(
+            dir.path().read_dir().unwrap().count(),
+            1,
+            "files were written despite the error: {flags}"
+        );
     }
 }

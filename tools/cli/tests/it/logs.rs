@@ -1,4 +1,9 @@
-//! Named logs through the command line: their lifecycle, invalid input, and the commands for operators.
+//! Tests of named logs (like Kafka topics) through the command line: their lifecycle, invalid input, and the commands
+//! for operators.
+//!
+//! A *trim* removes the records below an offset, a *cursor* is a named offset that blocks trims, and a *seal* ends a
+//! log for good. Every cluster also has the log `default`, and the *consistent core*, a partition that stores the
+//! cluster's metadata. `assert_failure` takes the exit code: 1 for a failed operation, and 2 for invalid usage.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, ClusterSpec};
@@ -29,6 +34,7 @@ fn read(cluster: &Cluster, flags: &str) -> String {
     output.stdout.lines().collect::<Vec<_>>().join(" ")
 }
 
+/// Returns the value of the field `name` from each line that has it.
 fn u64_fields(lines: &[Value], name: &str) -> Vec<u64> {
     lines.iter().filter_map(|line| line[name].as_u64()).collect()
 }
@@ -44,12 +50,14 @@ fn append_rejected(cluster: &Cluster, lines: &str, flags: &str) -> String {
 
 #[test]
 fn directory_backup_restores_into_another_node() {
-    let start = |partitions| Cluster::start(&ClusterSpec { nodes: 1, partitions, ..ClusterSpec::default() });
-    let (old, new, dir) = (start(2), start(1), tempfile::tempdir().unwrap());
+    let start_with_partitions =
+        |partitions| Cluster::start(&ClusterSpec { nodes: 1, partitions, ..ClusterSpec::default() });
+    let (source, target, dir) =
+        (start_with_partitions(2), start_with_partitions(1), tempfile::tempdir().unwrap());
     let backup_dir = dir.path().join("new/backups").display().to_string();
-    run_ok(&old, "log alter default --retention-age 1h");
-    old.append_acked("a\nb\nc\n", &words("--partition 1"));
-    assert_eq!(u64_fields(&run_ok(&old, &format!("backup create --to {backup_dir}")), "records"), [3]);
+    run_ok(&source, "log alter default --retention-age 1h");
+    source.append_acked("a\nb\nc\n", &words("--partition 1"));
+    assert_eq!(u64_fields(&run_ok(&source, &format!("backup create --to {backup_dir}")), "records"), [3]);
     let backup_command = |verb| tidelog(&["backup", verb, "--from", &backup_dir, "--output", "json"]);
     assert_eq!(
         (u64_fields(&backup_command("list").json(), "backup"), backup_command("verify").code),
@@ -57,16 +65,25 @@ fn directory_backup_restores_into_another_node() {
     );
 
     assert_eq!(
-        run_ok(&new, &format!("restore --from {backup_dir}"))[0]["logs"][0]["retention_suspended"],
+        run_ok(&target, &format!("restore --from {backup_dir}"))[0]["logs"][0]["retention_suspended"],
         true
     );
-    assert_eq!(read(&new, "--partition 1"), "a b c");
-    assert_eq!(run_ok(&new, "log alter default --resume-retention")[0]["settings"]["suspended"], "nothing");
+    assert_eq!(read(&target, "--partition 1"), "a b c");
+    assert_eq!(
+        run_ok(&target, "log alter default --resume-retention")[0]["settings"]["suspended"],
+        "nothing"
+    );
 
-    let cluster = backup_command("list").json().remove(0)["cluster"].take();
-    std::fs::remove_dir_all(format!("{backup_dir}/{}", cluster.as_str().unwrap())).unwrap();
-    let rejected = try_run(&new, &format!("restore --from {backup_dir} --log default --as copy"));
-    assert_eq!((backup_command("verify").code, rejected.code, run_ok(&new, "log list").len()), (1, 1, 1));
+    // Delete the backup's data files. The verification and a restore must both fail, and the restore must create no
+    // log.
+    let cluster_tag = backup_command("list").json().remove(0)["cluster"].take();
+    std::fs::remove_dir_all(format!("{backup_dir}/{}", cluster_tag.as_str().unwrap())).unwrap();
+    let rejected = try_run(&target, &format!("restore --from {backup_dir} --log default --as copy"));
+    assert_eq!(
+        (backup_command("verify").code, rejected.code, run_ok(&target, "log list").len()),
+        (1, 1, 1),
+        "the exit codes of verify and restore, and the number of logs"
+    );
 }
 
 #[test]
@@ -77,6 +94,7 @@ fn log_lifecycle_from_create_to_delete() {
     assert_eq!(run_ok(&cluster, "log create orders")[0]["id"], created["id"], "a create can be repeated");
 
     let acks = cluster.append("a\nb\nc\nd\ne\n", &words("--log orders --batch 2 --expect 0")).json();
+    // Each batch of two records has one sequence number, and one Raft entry.
     assert_eq!(
         (u64_fields(&acks, "offset"), u64_fields(&acks, "sequence")),
         (vec![0, 1, 2, 3, 4], vec![1, 1, 2, 2, 3])
@@ -86,12 +104,13 @@ fn log_lifecycle_from_create_to_delete() {
     assert_eq!(read(&cluster, "--log orders --last 2"), "d e");
     assert_eq!(read(&cluster, "--log orders --from now"), "");
     assert_eq!(read(&cluster, "--log default"), "", "logs are independent");
-    let times = u64_fields(&run_ok(&cluster, "read --log orders"), "timestamp_ms");
-    for time in [times[0], times[4], times[4] + 1] {
-        let later = run_ok(&cluster, &format!("read --log orders --from @{time}"));
+    let timestamps = u64_fields(&run_ok(&cluster, "read --log orders"), "timestamp_ms");
+    // `--from @T` begins at the first record whose timestamp is at least T.
+    for timestamp in [timestamps[0], timestamps[4], timestamps[4] + 1] {
+        let records = run_ok(&cluster, &format!("read --log orders --from @{timestamp}"));
         assert_eq!(
-            u64_fields(&later, "offset"),
-            Vec::from_iter((0..5).filter(|offset| times[*offset as usize] >= time))
+            u64_fields(&records, "offset"),
+            Vec::from_iter((0..5).filter(|offset| timestamps[*offset as usize] >= timestamp))
         );
     }
 
@@ -106,6 +125,7 @@ fn log_lifecycle_from_create_to_delete() {
     assert!(run_ok(&cluster, "cursor list --log orders").is_empty());
 
     run_ok(&cluster, "log create fenced --require-fence");
+    // `7:3` is a fence: the resource 7 with the fencing token 3.
     run_ok(&cluster, "cursor set a --log fenced --offset 0 --fence 7:3");
     for line in ["cursor delete a --log fenced", "log trim fenced --before 0", "log seal fenced"] {
         try_run(&cluster, line).assert_failure(1, &["protected by a fence", "--force"]);
@@ -117,9 +137,9 @@ fn log_lifecycle_from_create_to_delete() {
     let leader =
         run_ok(&cluster, "log describe orders")[0]["partitions"][0]["leader"].as_u64().expect("a node");
     cluster.take(leader).kill();
-    let contact = cluster.cluster_addresses();
+    let addresses = cluster.cluster_addresses();
     let mut tail = BackgroundCommand::start(&words(&format!(
-        "tail --log orders --from first --output json --cluster {contact}"
+        "tail --log orders --from first --output json --cluster {addresses}"
     )));
     assert_eq!(u64_fields(&cluster.append("f\n", &["--log", "orders"]).json(), "offset"), [5]);
     assert_eq!(run_ok(&cluster, "log seal orders")[0]["end"], 6);
@@ -130,27 +150,32 @@ fn log_lifecycle_from_create_to_delete() {
 
     assert_eq!(run_ok(&cluster, "log alter orders --quota 1MiB")[0]["settings"]["quota_bytes"], 1 << 20);
     let described = run_ok(&cluster, "log describe orders").remove(0);
-    let extent = |p: &Value| json!([p["partition"], p["start"], p["end"], p["sealed"]]);
-    assert_eq!(extent(&described["partitions"][0]), json!([0, 3, 6, true]), "{described}");
+    let bounds_and_seal = |partition: &Value| {
+        json!([partition["partition"], partition["start"], partition["end"], partition["sealed"]])
+    };
+    assert_eq!(bounds_and_seal(&described["partitions"][0]), json!([0, 3, 6, true]), "{described}");
 
     run_ok(&cluster, "log delete orders");
     let names: Vec<Value> = run_ok(&cluster, "log list").iter().map(|log| log["name"].clone()).collect();
     assert_eq!(names, ["default"]);
     for node in cluster.nodes() {
+        // Only the partition of `default` and the consistent core remain.
         wait_for("the replicas to be deleted", || {
             (cluster.status(node)?["partitions"].as_array()?.len() == 2).then_some(())
         });
     }
+    // A new log with the same name has a new id, and starts empty.
     assert_ne!(run_ok(&cluster, "log create orders")[0]["id"], created["id"]);
     assert_eq!(u64_fields(&cluster.append("new\n", &["--log", "orders"]).json(), "offset"), [0]);
     assert_eq!(read(&cluster, "--log orders"), "new");
     assert_eq!(run_ok(&cluster, "log alter orders --partitions 2")[0]["partition_count"], 2);
     let described = run_ok(&cluster, "log describe orders").remove(0);
-    assert_eq!(extent(&described["partitions"][1]), json!([1, 0, 0, false]), "{described}");
+    assert_eq!(bounds_and_seal(&described["partitions"][1]), json!([1, 0, 0, false]), "{described}");
     cluster.stop();
 
-    let data = cluster.paths(leader % 3 + 1).data_str();
-    let dump = tidelog(&["wal", "dump", data]).stdout;
+    // The WAL of a node that was never killed shows every step above. `forget` is the record that deletes a partition.
+    let data_dir = cluster.paths(leader % 3 + 1).data_str();
+    let dump = tidelog(&["wal", "dump", data_dir]).stdout;
     for part in [
         "offsets 2..4",
         "sets the cursor billing to offset 3",
@@ -161,7 +186,7 @@ fn log_lifecycle_from_create_to_delete() {
     ] {
         assert!(dump.contains(part), "{part}: {dump}");
     }
-    assert_eq!(tidelog(&["wal", "diff", data, cluster.paths(leader).data_str()]).code, 0);
+    assert_eq!(tidelog(&["wal", "diff", data_dir, cluster.paths(leader).data_str()]).code, 0);
 }
 
 #[test]
@@ -179,14 +204,15 @@ fn invalid_input_gives_clear_error_and_changes_nothing() {
         run_ok(&cluster, line);
     }
     cluster.append_acked("one\ntwo\n", &["--log", "a"]);
+    // The first append exceeds the quota of one byte, so the log rejects all later ones.
     cluster.append("first\n", &["--log", "full"]);
     run_ok(&cluster, "log trim a --before 1");
-    let state = || {
+    let describe_all_logs = || {
         let logs = run_ok(&cluster, "log list");
         let names = logs.iter().filter_map(|log| log["name"].as_str());
         names.map(|name| run_ok(&cluster, &format!("log describe {name}"))).collect::<Vec<_>>()
     };
-    let before = state();
+    let descriptions_before = describe_all_logs();
 
     for name in ["", &"x".repeat(129), "a/b", "..", "a\tb", "a\u{1b}[0m"] {
         cluster.command(&["log", "create", name]).assert_failure(2, &["is not a valid name for a log"]);
@@ -198,7 +224,7 @@ fn invalid_input_gives_clear_error_and_changes_nothing() {
         .arg(OsStr::from_bytes(b"a\xff"));
     run(&mut command, Vec::new()).assert_failure(2, &["invalid UTF-8"]);
 
-    for (line, code, part) in [
+    for (line, code, expected_text) in [
         ("append --log a --batch 0", 2, "0 is not in 1..=65536"),
         ("log create b --partitions 65537", 2, "65537 is not in 1..=65536"),
         ("log create b --quota 0", 2, "`none` means no limit"),
@@ -212,6 +238,8 @@ fn invalid_input_gives_clear_error_and_changes_nothing() {
         ),
         ("log alter a --replicas 2", 1, "2 replicas need as many nodes"),
         ("log alter sealed --partitions 2", 1, "the log sealed is sealed and takes no more partitions"),
+        // `1@7` is offset 1 in recovery epoch 7. That counter advances when a log loses records, which this log never
+        // has.
         ("read --log a --from 1@7", 1, "the position is not from this log's history"),
         ("log trim a --before 2@7", 1, "the position is not from this log's history"),
         ("log create a --partitions 2", 1, "the log a exists already"),
@@ -226,21 +254,21 @@ fn invalid_input_gives_clear_error_and_changes_nothing() {
         ("log trim gone --before 0", 1, "there is no log \"gone\""),
         ("log alter gone --quota 1MiB", 1, "there is no log \"gone\""),
     ] {
-        try_run(&cluster, line).assert_failure(code, &[part]);
+        try_run(&cluster, line).assert_failure(code, &[expected_text]);
     }
-    let record = |kibibytes: usize| format!("{}\n", "x".repeat(kibibytes << 10));
-    for (lines, flags, part) in [
-        (record(1024).repeat(2), "--log a --batch 2", "over the limit of 2097152"),
-        (record(1) + &record(1537), "--log a --batch 2", "the limit is 1572864"),
-        (record(1), "--log a --expect 3", "the log ends at offset 2"),
-        (record(1), "--log sealed", "the log is sealed at offset 0"),
-        (record(1), "--log fenced", "needs the current fence"),
-        (record(1), "--log full", "the quota of its log is 1"),
+    let record_of_kib = |kibibytes: usize| format!("{}\n", "x".repeat(kibibytes << 10));
+    for (lines, flags, expected_text) in [
+        (record_of_kib(1024).repeat(2), "--log a --batch 2", "over the limit of 2097152"),
+        (record_of_kib(1) + &record_of_kib(1537), "--log a --batch 2", "the limit is 1572864"),
+        (record_of_kib(1), "--log a --expect 3", "the log ends at offset 2"),
+        (record_of_kib(1), "--log sealed", "the log is sealed at offset 0"),
+        (record_of_kib(1), "--log fenced", "needs the current fence"),
+        (record_of_kib(1), "--log full", "the quota of its log is 1"),
     ] {
         let reason = append_rejected(&cluster, &lines, flags);
-        assert!(reason.contains(part), "{flags}: {reason}");
+        assert!(reason.contains(expected_text), "{flags}: {reason}");
     }
-    assert_eq!(state(), before);
+    assert_eq!(describe_all_logs(), descriptions_before);
 }
 
 #[test]
@@ -249,9 +277,10 @@ fn seal_reports_failed_partition_and_seals_others() {
     run_ok(&cluster, "log create a --partitions 3 --replicas 1");
     let described = run_ok(&cluster, "log describe a").remove(0);
     let leaders = u64_fields(described["partitions"].as_array().expect("a list"), "leader");
+    // Each partition has its only replica on a different node, so only partition 0 becomes unavailable.
     cluster.take(leaders[0]).kill();
     // Retry, because on a busy machine more than one partition may time out.
-    let output = wait_for("two seals", || {
+    let output = wait_for("two partitions to be sealed", || {
         Some(try_run(&cluster, "log seal a --timeout 300ms")).filter(|output| output.json().len() == 2)
     });
     assert!(output.code == 1 && output.stderr.contains("cannot seal partition 0 "), "{}", output.stderr);
@@ -264,18 +293,25 @@ fn admin_commands_accept_partition_by_log_name() {
     run_ok(&cluster, "log create solo --partitions 2 --replicas 1");
     run_ok(&cluster, "log create wide --partitions 2");
     cluster.append_acked("one\ntwo\n", &words("--log wide --partition 1"));
-    let id = run_ok(&cluster, "log describe wide")[0]["partitions"][1]["id"].as_u64().expect("an id");
-    let is_target = |line: &Value| line["partition"] == id && line["log"] == "wide" && line["number"] == 1;
+    let partition_id =
+        run_ok(&cluster, "log describe wide")[0]["partitions"][1]["id"].as_u64().expect("an id");
+    // `partition` is the cluster-wide id of a partition, and `number` is its number within its log.
+    let is_wide_partition_1 =
+        |line: &Value| line["partition"] == partition_id && line["log"] == "wide" && line["number"] == 1;
     for line in [
         "member list --log wide --partition 1",
         "partition explain 1 --log wide",
         "recover plan --log wide --partition 1",
-        &format!("member list --partition {id}"),
+        &format!("member list --partition {partition_id}"),
     ] {
         let lines = run_ok(&cluster, line);
-        assert!(lines.len() == 1 && is_target(&lines[0]), "{line}: {lines:?}");
+        assert!(lines.len() == 1 && is_wide_partition_1(&lines[0]), "{line}: {lines:?}");
     }
-    assert_eq!(run_ok(&cluster, "member list").len(), 6, "default, both logs, and the core");
+    assert_eq!(
+        run_ok(&cluster, "member list").len(),
+        6,
+        "one partition of default, two of each new log, and the core"
+    );
     assert_eq!(u64_fields(&run_ok(&cluster, "partition list --log wide"), "number"), [0, 1]);
     assert_eq!(
         run_ok(&cluster, "partition explain 0 --log solo")[0]["missing"],
@@ -284,10 +320,11 @@ fn admin_commands_accept_partition_by_log_name() {
     );
     let moved = run_ok(&cluster, "leader transfer --all --log wide --to 2 --timeout 40s");
     assert_eq!(u64_fields(&moved, "leader"), [2, 2]);
-    let replica = cluster.partition_status(2, id).expect("a replica");
-    assert!(is_target(&replica) && replica["start"] == 0 && replica["end"] == 2, "{replica}");
+    let replica = cluster.partition_status(2, partition_id).expect("a replica");
+    assert!(is_wide_partition_1(&replica) && replica["start"] == 0 && replica["end"] == 2, "{replica}");
 
-    // The only replica of a partition can move, and three replicas on three nodes cannot.
+    // Draining a node moves its replicas away. The only replica of a partition can move, but three replicas on three
+    // nodes cannot. In the output, `holds` counts the movable replicas that remain, and `keeps` the immovable ones.
     let node = run_ok(&cluster, "member list --log solo --partition 0")[0]["leader"].clone();
     cluster.append_acked("kept\n", &["--log", "solo"]);
     let drained = run_ok(&cluster, &format!("node drain {node}")).remove(0);
@@ -304,10 +341,11 @@ fn retention_config_of_one_node_removes_no_records() {
     cluster.take(3).kill();
     cluster.paths(3).edit_config("[wal]", "[retention]\nage = \"1s\"\n[wal]");
     cluster.start_node(3);
-    // The node also leads a second log with a retention of its own, which shows when the age has passed and retention
-    // has run.
+    // The node also leads a second log with a retention of its own. When that log's record is gone, enough time has
+    // passed for the stale setting to have removed the records of `default` too.
     run_ok(&cluster, "log create witness --retention-age 1s");
     run_ok(&cluster, "leader transfer --log witness --partition 0 --to 3 --timeout 40s");
+    // Node 3 also leads partition 0, that of `default`.
     cluster.make_leader(3, 0);
     cluster.append_acked("removed\n", &["--log", "witness"]);
     wait_for("the retention of the second log", || read(&cluster, "--log witness").is_empty().then_some(()));

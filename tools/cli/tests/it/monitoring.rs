@@ -1,4 +1,5 @@
-//! The admin port, `cluster health`, `top` and `debug bundle` on real nodes.
+//! Tests of the admin port (a node's HTTP port for metrics and health checks), `cluster health`, `top` and `debug
+//! bundle`, on real nodes.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, ClusterSpec};
@@ -8,10 +9,13 @@ use serde_json::Value;
 use std::io::{Read, Write};
 use std::process::Command;
 
-const ADMIN: &str = "[admin]\nlisten = \"127.0.0.1:0\"\ncursor_bytes = \"1KiB\"\n";
+/// Enables the admin port, and raises the alarm `cursor_behind` once a cursor (a reader's named offset) retains 1 KiB.
+const ADMIN_CONFIG: &str = "[admin]\nlisten = \"127.0.0.1:0\"\ncursor_bytes = \"1KiB\"\n";
 
-fn get(ready: &Value, path: &str) -> String {
-    let mut stream = std::net::TcpStream::connect(ready["admin"].as_str().expect("an admin port")).unwrap();
+/// Requests `path` from the admin port that the node announced in its ready line, and returns the entire response.
+fn http_get(ready_line: &Value, path: &str) -> String {
+    let mut stream =
+        std::net::TcpStream::connect(ready_line["admin"].as_str().expect("an admin port")).unwrap();
     stream.write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes()).unwrap();
     std::io::read_to_string(stream).unwrap()
 }
@@ -19,12 +23,12 @@ fn get(ready: &Value, path: &str) -> String {
 #[test]
 fn admin_port_and_monitoring_commands_report_node_state() {
     let mut cluster =
-        Cluster::prepare(&ClusterSpec { nodes: 1, extra_config: ADMIN, ..ClusterSpec::default() });
-    let ready = cluster.start_node(1);
+        Cluster::prepare(&ClusterSpec { nodes: 1, extra_config: ADMIN_CONFIG, ..ClusterSpec::default() });
+    let ready_line = cluster.start_node(1);
     let wait_for_metric = |name: &str, value: &str| {
         let has_metric =
             |page: &String| page.lines().any(|line| line.starts_with(name) && line.ends_with(value));
-        wait_for(name, || Some(get(&ready, "/metrics")).filter(has_metric))
+        wait_for(name, || Some(http_get(&ready_line, "/metrics")).filter(has_metric))
     };
     cluster.append_acked(&format!("{}\n", "r".repeat(100)).repeat(50), &[]);
     let baseline_metrics = wait_for_metric("tidelog_append_seconds_count", " 50");
@@ -37,43 +41,51 @@ fn admin_port_and_monitoring_commands_report_node_state() {
     {
         assert!(
             include_str!("../../../../docs/monitoring.md").contains(&format!("`{name}")),
-            "{name} is documented"
+            "the metric {name} is missing from docs/monitoring.md"
         );
     }
     cluster.run_ok(&["log", "create", "many", "--partitions", "100"]);
     cluster.run_ok(&["cursor", "set", "reader", "--offset", "0"]);
+    // More partitions must not add time series. The node now leads 102: the 100 new ones, that of the log `default`,
+    // and the consistent core (the Raft group that stores the cluster's metadata).
     assert_eq!(
         wait_for_metric("tidelog_partitions_led", " 102.0").lines().count(),
         baseline_metrics.lines().count()
     );
-    assert!(get(&ready, "/metrics/logs").contains("log=\"many\"} 100.0"));
-    assert!(get(&ready, "/livez").starts_with("HTTP/1.1 200"));
+    assert!(http_get(&ready_line, "/metrics/logs").contains("log=\"many\"} 100.0"));
+    assert!(http_get(&ready_line, "/livez").starts_with("HTTP/1.1 200"));
     let host = serde_json::json!(tidelog_runner::host::Host::detect(Some(&cluster.paths(1).data)));
-    let page = get(&ready, "/debug/host");
-    assert!(page.ends_with(&format!("\r\n\r\n{host:#}\n")), "a benchmark's report has {host:#}, but: {page}");
+    let page = http_get(&ready_line, "/debug/host");
+    assert!(
+        page.ends_with(&format!("\r\n\r\n{host:#}\n")),
+        "expected the host description of benchmark reports, {host:#}, but got: {page}"
+    );
 
+    // Alarms are called `symptom` in metrics and logs.
     wait_for_metric("tidelog_symptom", "\"cursor_behind\"} 1.0");
     let health = cluster.command(&["cluster", "health", "--wait", "60s"]);
     assert!(health.code == 0 && health.stdout.contains("on node 1, the cursor reader holds"), "{health:?}");
     assert_eq!(cluster.run_ok(&["node", "list"])[0]["leads"], 102);
     assert_eq!(cluster.run_ok(&["top", "--count", "1"])[0]["logs"].as_array().map(Vec::len), Some(2));
 
-    let file = cluster.paths(1).config.with_file_name("bundle.tar.gz");
+    let bundle_path = cluster.paths(1).config.with_file_name("bundle.tar.gz");
     cluster.run_ok(&[
         "debug",
         "bundle",
         "--out",
-        file.to_str().unwrap(),
+        bundle_path.to_str().unwrap(),
         "--admin",
-        ready["admin"].as_str().unwrap(),
+        ready_line["admin"].as_str().unwrap(),
     ]);
     let mut bundle = String::new();
-    flate2::read::GzDecoder::new(std::fs::File::open(file).unwrap()).read_to_string(&mut bundle).unwrap();
+    flate2::read::GzDecoder::new(std::fs::File::open(bundle_path).unwrap())
+        .read_to_string(&mut bundle)
+        .unwrap();
     for part in ["node-1/status.json", "tidelog_live", "segment_size", "\"kernel\""] {
-        assert!(bundle.contains(part), "{part}");
+        assert!(bundle.contains(part), "the bundle is missing {part}");
     }
-    assert_eq!(bundle.matches("symptom=\"cursor_behind\"").count(), 1, "the alarm is logged once");
-    assert!(!bundle.contains("a record\n"));
+    assert_eq!(bundle.matches("symptom=\"cursor_behind\"").count(), 1, "the alarm must be logged once");
+    assert!(!bundle.contains(&"r".repeat(100)), "the bundle must contain no record");
     cluster.stop();
 }
 
@@ -82,16 +94,16 @@ fn admin_port_and_monitoring_commands_report_node_state() {
 #[test]
 fn node_without_peers_notifies_systemd_and_logs_json() {
     let cluster = Cluster::prepare(&ClusterSpec::default());
-    let path = cluster.paths(1).config.with_file_name("notify");
-    let (socket, mut message) = (std::os::unix::net::UnixDatagram::bind(&path).unwrap(), [0; 64]);
+    let socket_path = cluster.paths(1).config.with_file_name("notify");
+    let (socket, mut buffer) = (std::os::unix::net::UnixDatagram::bind(&socket_path).unwrap(), [0; 64]);
     let mut serve = Command::new(TIDELOG_BIN);
     serve.args(["serve", "--config", cluster.paths(1).config_str()]);
-    serve.env("NOTIFY_SOCKET", path).env("TIDELOG_LOG_FORMAT", "json");
+    serve.env("NOTIFY_SOCKET", socket_path).env("TIDELOG_LOG_FORMAT", "json");
     let node = node::spawn(serve);
     socket.set_nonblocking(true).unwrap();
     for expected in ["READY=1\n", "WATCHDOG=1\n"] {
-        let bytes = wait_for(expected, || socket.recv(&mut message).ok());
-        assert_eq!(&message[..bytes], expected.as_bytes());
+        let received_len = wait_for(expected, || socket.recv(&mut buffer).ok());
+        assert_eq!(&buffer[..received_len], expected.as_bytes());
     }
     node.wait_logged(&["\"level\":\"INFO\",\"message\":\"opening\""]);
 }

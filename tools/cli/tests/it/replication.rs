@@ -1,4 +1,9 @@
-//! Normal operation of a three-node cluster: appends, reads, sessions, status, and a clean shutdown.
+//! Normal operation of a three-node cluster: appends, reads, sessions (idempotent producers), status, and a clean
+//! shutdown.
+//!
+//! A record has an *offset*, and lies in a Raft entry with an *index* and a *generation* (Raft's term). The *high-water
+//! mark* is the commit index. The helpers of `Cluster` identify nodes and partitions by number, the node first, as in
+//! `wait_high_water(node, partition, index)`.
 
 use crate::clock::{Deadline, wait_for};
 use crate::cluster::{Cluster, ClusterSpec, STABLE_LEADER_CONFIG};
@@ -7,7 +12,7 @@ use crate::history::{Load, check_all_logs, read_local};
 use crate::node::ProcessExt;
 use serde_json::{Value, json};
 
-fn keys(object: &Value) -> Vec<&str> {
+fn sorted_keys(object: &Value) -> Vec<&str> {
     let mut keys: Vec<&str> = object.as_object().expect("an object").keys().map(String::as_str).collect();
     keys.sort_unstable();
     keys
@@ -35,7 +40,7 @@ fn records_round_trip_through_three_nodes() {
     for (sequence, ack) in (1..).zip(&acks) {
         assert_eq!((&ack["log"], &ack["offset"]), (&json!("default"), &json!(sequence - 1)));
         assert_eq!(
-            keys(ack),
+            sorted_keys(ack),
             ["generation", "index", "log", "offset", "outcome", "partition", "sequence", "token"],
             "{ack}"
         );
@@ -44,31 +49,37 @@ fn records_round_trip_through_three_nodes() {
             (&json!(sequence), &json!("acked"), &json!(1))
         );
     }
-    let last = acks[2]["index"].as_u64().expect("an index");
+    let last_index = acks[2]["index"].as_u64().expect("an index");
 
     for node in cluster.nodes() {
-        cluster.wait_high_water(node, 1, last);
+        cluster.wait_high_water(node, 1, last_index);
         let output = cluster.subcommand("read", &["--partition", "1", "--node", &node.to_string()]);
         assert_eq!((output.code, output.stderr.as_str()), (0, ""));
         let lines = output.json();
+        // JSON output has the payloads in base64. `era` is the recovery epoch, which advances when a log loses records.
         for (payload, (ack, line)) in ["b25l", "", "dGhyZWUgw7w="].into_iter().zip(acks.iter().zip(&lines)) {
-            assert_eq!(keys(line), ["era", "generation", "index", "offset", "payload", "timestamp_ms"]);
+            assert_eq!(
+                sorted_keys(line),
+                ["era", "generation", "index", "offset", "payload", "timestamp_ms"]
+            );
             assert_eq!((&line["payload"], &line["index"]), (&json!(payload), &ack["index"]), "node {node}");
             assert_eq!((&line["offset"], &line["generation"]), (&ack["offset"], &ack["generation"]));
         }
-        assert_eq!(keys(&lines[3]), ["end", "event", "high_water", "sealed", "staleness_ms"]);
+        assert_eq!(sorted_keys(&lines[3]), ["end", "event", "high_water", "sealed", "staleness_ms"]);
         assert_eq!((&lines[3]["event"], lines.len()), (&json!("end"), 4));
     }
 
     // Read the raw bytes, as lines and with length prefixes. The leader responds, whichever node is contacted.
     for node in cluster.nodes() {
-        let contact = cluster.address(node).to_string();
-        let read = ["read", "--cluster", &contact, "--partition", "1"];
-        assert_eq!(tidelog(&read).stdout, "one\n\nthree \u{fc}\n");
-        let framed = tidelog(&[&read[..], &["--framing", "length", "--from", "2", "--to", "3"]].concat());
+        let address = cluster.address(node).to_string();
+        let read_args = ["read", "--cluster", &address, "--partition", "1"];
+        assert_eq!(tidelog(&read_args).stdout, "one\n\nthree \u{fc}\n");
+        let framed =
+            tidelog(&[&read_args[..], &["--framing", "length", "--from", "2", "--to", "3"]].concat());
+        // The record has 8 bytes, and its length is a little-endian 32-bit number.
         assert_eq!(framed.stdout, "\u{8}\0\0\0three \u{fc}");
         let output =
-            tidelog_with_stdin(&["append", "--cluster", &contact, "--timeout", "40s"], b"plain\n".to_vec());
+            tidelog_with_stdin(&["append", "--cluster", &address, "--timeout", "40s"], b"plain\n".to_vec());
         assert_eq!((output.code, output.stderr.as_str()), (0, ""));
         assert_eq!(output.stdout, "1 record to partition 0: 1 acknowledged, 0 unknown, 0 refused\n");
     }
@@ -126,11 +137,12 @@ fn invalid_requests_are_rejected_with_message() {
     );
     assert_eq!((output.code, &output.json()[0]["outcome"]), (1, &json!("refused")), "{output:?}");
     assert!(output.stdout.contains(&dead_address) && output.stdout.contains("refused"), "{output:?}");
-    // Regression: the address of a removed node made `status` fail for ever, which blocked rolling restarts.
+    // Regression: the address of a removed node made `status` fail for ever, which blocked rolling restarts. `status`
+    // must fail only if no address responds.
     cluster.wait_serving();
     assert_eq!(tidelog(&["status", "--cluster", &dead_address]).code, 1);
-    let contact = format!("{dead_address},{}", cluster.address(1));
-    let output = tidelog(&["status", "--cluster", &contact, "--output", "json"]);
+    let addresses = format!("{dead_address},{}", cluster.address(1));
+    let output = tidelog(&["status", "--cluster", &addresses, "--output", "json"]);
     let lines = output.json();
     assert_eq!(
         (output.code, &lines[0]["reachable"], &lines[1]["reachable"]),
@@ -143,30 +155,45 @@ fn invalid_requests_are_rejected_with_message() {
 #[test]
 fn session_deduplicates_retried_appends() {
     let mut cluster = Cluster::start(&ClusterSpec::default());
-    let session = |first: &'static str| ["--session", "import", "--first-sequence", first];
-    let first = cluster.append_acked("a\nb\nc\n", &session("1"));
-    assert_eq!(cluster.append_acked("a\nb\nc\n", &session("1")), first);
-    assert_eq!(cluster.append_acked("c\nd\n", &session("3"))[0], first[2]);
-    let gap = cluster.append("x\n", &session("9"));
-    assert_eq!((gap.code, &gap.json()[0]["outcome"]), (1, &json!("refused")), "{gap:?}");
-    assert!(gap.stdout.contains("next sequence number of this session is 5"), "{gap:?}");
+    let session_args =
+        |first_sequence: &'static str| ["--session", "import", "--first-sequence", first_sequence];
+    let first_indexes = cluster.append_acked("a\nb\nc\n", &session_args("1"));
+    assert_eq!(cluster.append_acked("a\nb\nc\n", &session_args("1")), first_indexes);
+    assert_eq!(cluster.append_acked("c\nd\n", &session_args("3"))[0], first_indexes[2]);
+    let skipped_sequence = cluster.append("x\n", &session_args("9"));
+    assert_eq!(
+        (skipped_sequence.code, &skipped_sequence.json()[0]["outcome"]),
+        (1, &json!("refused")),
+        "{skipped_sequence:?}"
+    );
+    assert!(
+        skipped_sequence.stdout.contains("next sequence number of this session is 5"),
+        "{skipped_sequence:?}"
+    );
     // Without a session, the same payload is another record.
-    assert!(cluster.append_acked("a\n", &[])[0] > first[2]);
+    assert!(cluster.append_acked("a\n", &[])[0] > first_indexes[2]);
 
     // Deduplication also works across a leader failover.
     let leader = cluster.wait_leader(0);
     cluster.take(leader).kill();
-    assert_eq!(cluster.append_acked("a\nb\nc\n", &session("1")), first);
-    let after = cluster.append_acked("d\ne\n", &session("4"));
+    assert_eq!(cluster.append_acked("a\nb\nc\n", &session_args("1")), first_indexes);
+    let later_indexes = cluster.append_acked("d\ne\n", &session_args("4"));
     cluster.start_node(leader);
     cluster.wait_leader(0);
     for node in cluster.nodes() {
-        cluster.wait_high_water(node, 0, after[1]);
+        cluster.wait_high_water(node, 0, later_indexes[1]);
         let log: Vec<String> = read_local(&cluster, node).into_iter().map(|record| record.payload).collect();
         assert_eq!(log, ["a", "b", "c", "d", "a", "e"], "node {node}");
     }
-    assert_eq!(cluster.append_acked("d\ne\n", &[&session("4")[..], &["--close-session"]].concat()), after);
-    assert!(cluster.append_acked("f\n", &session("1"))[0] > after[1], "the name now refers to a new session");
+    // A retry is still deduplicated when it also closes the session.
+    assert_eq!(
+        cluster.append_acked("d\ne\n", &[&session_args("4")[..], &["--close-session"]].concat()),
+        later_indexes
+    );
+    assert!(
+        cluster.append_acked("f\n", &session_args("1"))[0] > later_indexes[1],
+        "the name now refers to a new session"
+    );
 }
 
 /// After a SIGTERM under load, the nodes exit with code 0, no acknowledged record is lost, the WALs are intact, and the
@@ -178,13 +205,16 @@ fn clean_shutdown_under_load_loses_nothing() {
     load.wait_acked(500);
     cluster.stop();
     let mut history = load.finish();
-    assert!(history.iter().any(|record| record.outcome != "acked"), "the shutdown interrupted the load");
+    assert!(
+        history.iter().any(|record| record.outcome != "acked"),
+        "the shutdown must have interrupted the load"
+    );
     let data_dirs: Vec<_> = cluster.nodes().map(|node| cluster.paths(node).data_str().to_owned()).collect();
-    let verify: Vec<&str> = ["wal", "verify", "--output", "json"]
+    let verify_args: Vec<&str> = ["wal", "verify", "--output", "json"]
         .into_iter()
         .chain(data_dirs.iter().map(String::as_str))
         .collect();
-    let output = tidelog(&verify).assert_success();
+    let output = tidelog(&verify_args).assert_success();
     for line in output.json() {
         assert_eq!((&line["outcome"], &line["findings"]), (&json!("ok"), &json!([])), "{line}");
     }
@@ -192,11 +222,13 @@ fn clean_shutdown_under_load_loses_nothing() {
     let load = Load::start(&cluster, "second", &["--in-flight", "32", "--timeout", "40s"]);
     load.wait_acked(200);
     history.extend(load.finish());
+    // Both loads together have at least 500 + 200 acknowledged records.
     assert!(check_all_logs(&cluster, &history) >= 700);
     cluster.stop();
 }
 
-/// Runs the demo on a real file. Every replica gets the lines exactly once and in order, although the leader is killed.
+/// Runs `tidelog demo`, which starts three nodes, appends the lines of a file and kills the leader on the way. Every
+/// replica must get the lines exactly once and in order.
 #[test]
 fn demo_replicates_input_file_across_leader_kill() {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -217,13 +249,18 @@ fn demo_replicates_input_file_across_leader_kill() {
     ]);
     assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{output:?}");
     let result = &output.json()[0];
+    // The input has 3,000 lines of text, 3,000 empty lines, and a last line without a newline.
     assert_eq!(
         (&result["verdict"], &result["reports"][0]["records"]),
         (&json!("ok"), &json!(6001)),
         "{result}"
     );
     let copies = result["copies"].as_array().expect("copies");
-    assert_eq!(copies.len(), 6, "three from the nodes, three from their files");
+    assert_eq!(
+        copies.len(),
+        6,
+        "three copies are read from the running nodes, and three from their WAL files"
+    );
     assert!(copies.iter().all(|copy| copy["sha256"] == result["input_sha256"]), "{result}");
     assert!(result["kill"]["node"].is_u64() && result["reports"][0]["errors"] == 0, "{result}");
     for file in ["report.html", "report.json", "latency.hlog", "config.toml"] {
@@ -240,14 +277,17 @@ fn demo_replicates_input_file_across_leader_kill() {
 fn demo_succeeds_with_very_short_input_file() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path_of = |file: &str| dir.path().join(file).to_str().expect("UTF-8").to_owned();
-    for lines in 1..=2 {
-        let (input, data, report) =
-            (path_of("lines"), path_of(&format!("data-{lines}")), path_of(&format!("report-{lines}")));
-        std::fs::write(&input, "a line\n".repeat(lines)).expect("a file");
+    for line_count in 1..=2 {
+        let (input, data, report) = (
+            path_of("lines"),
+            path_of(&format!("data-{line_count}")),
+            path_of(&format!("report-{line_count}")),
+        );
+        std::fs::write(&input, "a line\n".repeat(line_count)).expect("a file");
         let output =
             tidelog(&["demo", "--input", &input, "--dir", &data, "--report", &report, "--output", "json"]);
-        assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{lines} lines: {output:?}");
-        assert_eq!(output.json()[0]["verdict"], json!("ok"), "{lines} lines: {output:?}");
+        assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{line_count} lines: {output:?}");
+        assert_eq!(output.json()[0]["verdict"], json!("ok"), "{line_count} lines: {output:?}");
     }
 }
 
@@ -266,6 +306,7 @@ fn read_from_unknown_node_fails_at_once() {
 #[test]
 fn read_without_quorum_fails_at_its_timeout() {
     let mut cluster = Cluster::start(&ClusterSpec::default());
+    // Node 3 learns that the record is committed, and then loses both peers.
     let index = cluster.append_acked("here\n", &[])[0];
     cluster.wait_high_water(3, 0, index);
     for node in [1, 2] {
@@ -275,10 +316,10 @@ fn read_without_quorum_fails_at_its_timeout() {
     let output = cluster.subcommand("read", &["--timeout", "1s"]);
     output.assert_failure(1, &["it had 1000 ms"]);
     assert!(!deadline.has_passed(), "the read must not wait for the default timeout of ten seconds");
-    let local = cluster.subcommand("read", &["--timeout", "5s", "--node", "3"]);
+    let local_read = cluster.subcommand("read", &["--timeout", "5s", "--node", "3"]);
     // A read of one node's local replica needs no quorum, and finds that node although the addresses listed before it
     // are dead.
-    assert_eq!((local.code, &local.json()[0]["index"]), (0, &index.into()), "{local:?}");
+    assert_eq!((local_read.code, &local_read.json()[0]["index"]), (0, &index.into()), "{local_read:?}");
 }
 
 /// Retention also removes entries on followers, even while their leader is healthy and the cluster is idle.
@@ -292,13 +333,14 @@ fn retention_removes_entries_on_followers() {
     let lines: Vec<String> = (0..2000).map(|n| format!("{n}:{}", "r".repeat(500))).collect();
     assert_eq!(cluster.append(&lines.join("\n"), &[]).code, 0);
     for node in cluster.nodes() {
-        // The exact low-water mark varies: a follower retains its own 64 KiB, plus the distance between two size
-        // samples.
+        // The low-water mark is the first index that a node still stores. Its exact value varies, because a follower
+        // retains its own 64 KiB, and retention measures the log's size only at intervals. So the test only requires
+        // that more than half of the entries are gone.
         wait_for(&format!("node {node} to remove old entries"), || {
             let log = &cluster.status(node)?["partitions"][0];
             (log["end"] == 2000 && log["low_water"].as_u64()? > log["last"].as_u64()? / 2 + 2).then_some(())
         });
     }
-    assert_eq!(cluster.wait_leader(0), leader, "retention needed no election");
+    assert_eq!(cluster.wait_leader(0), leader, "retention must work without a leader change");
     cluster.stop();
 }

@@ -10,12 +10,13 @@ use std::process::Command;
 use tidelog_connection::LayerFactory;
 use tidelog_tls::{Credentials, Files};
 
-fn command(dir: &Path, line: &str) -> Command {
+fn tidelog_command(dir: &Path, line: &str) -> Command {
     let mut command = Command::new(TIDELOG_BIN);
     command.args(line.split(' ')).current_dir(dir);
     command
 }
 
+/// Asserts the exit code, and that stdout or stderr contains `expected_text`.
 #[track_caller]
 fn assert_output(output: &ProgramOutput, code: i32, expected_text: &str) {
     assert!(
@@ -30,11 +31,12 @@ fn tls_handshake(address: &str, files: Files) {
     let (mut tls, mut buffer) = (Credentials::load(files).unwrap().client_layer(), [0; 4096]);
     let mut stream = std::net::TcpStream::connect(address).unwrap();
     while stream.write_all(&tls.encode(&[])).is_ok()
-        && let Ok(bytes @ 1..) = stream.read(&mut buffer)
-        && tls.decode(&buffer[..bytes], &mut |_| {}).is_ok()
+        && let Ok(received_len @ 1..) = stream.read(&mut buffer)
+        && tls.decode(&buffer[..received_len], &mut |_| {}).is_ok()
     {}
 }
 
+/// Asserts that only the owner can access `path` and everything below it.
 fn assert_private(path: &Path) {
     let mode = path.metadata().unwrap().permissions().mode() & 0o777;
     assert_eq!(mode, if path.is_dir() { 0o700 } else { 0o600 }, "{path:?}");
@@ -44,7 +46,9 @@ fn assert_private(path: &Path) {
 #[test]
 fn node_without_certificate_listens_only_on_loopback() {
     let dir = tempfile::tempdir().unwrap();
-    let output = run(&mut command(dir.path(), "serve --dev --dir data --listen 0.0.0.0:0"), Vec::new());
+    let output =
+        run(&mut tidelog_command(dir.path(), "serve --dev --dir data --listen 0.0.0.0:0"), Vec::new());
+    // The error names the setting that allows plaintext connections from other hosts.
     assert_output(&output, 1, "security.mode = \"open\"");
     assert!(!dir.path().join("data").exists());
 }
@@ -52,28 +56,34 @@ fn node_without_certificate_listens_only_on_loopback() {
 #[test]
 fn permissions_are_granted_enforced_audited_and_revoked() {
     let (dir, address) = (tempfile::tempdir().unwrap(), free_address());
-    let run_local = |line: &str| run(&mut command(dir.path(), line), b"record\n".to_vec());
-    let run_as = |name: &str, line: &str| {
-        run_local(&format!(
-            "{line} --cluster {address} --tls-ca ca.pem --tls-cert client-{name}.pem --tls-key client-{name}.key"
+    let run_without_certificate =
+        |line: &str| run(&mut tidelog_command(dir.path(), line), b"record\n".to_vec());
+    let run_as = |client: &str, line: &str| {
+        run_without_certificate(&format!(
+            "{line} --cluster {address} --tls-ca ca.pem --tls-cert client-{client}.pem --tls-key client-{client}.key"
         ))
     };
+    // Create a CA, and certificates for the node and for two clients. `admin` has all permissions, and `shop` has none.
     for line in ["init", "issue node 1", "issue client admin shop"] {
-        assert_output(&run_local(&format!("pki {line} --dir .")), 0, "wrote");
+        assert_output(&run_without_certificate(&format!("pki {line} --dir .")), 0, "wrote");
     }
-    assert_output(&run_local("pki init --dir ."), 1, "has a CA already");
+    assert_output(&run_without_certificate("pki init --dir ."), 1, "has a CA already");
     std::fs::create_dir(dir.path().join("data")).unwrap();
-    let mut serve = command(dir.path(), &format!("serve --dev --dir data --listen {address}"));
-    let files = [("CA", "ca.pem"), ("CERTIFICATE", "node-1.pem"), ("KEY", "node-1.key")];
-    serve.envs(files.map(|(key, file)| (format!("TIDELOG_SECURITY_{key}"), file)));
+    let mut serve = tidelog_command(dir.path(), &format!("serve --dev --dir data --listen {address}"));
+    let certificate_files = [("CA", "ca.pem"), ("CERTIFICATE", "node-1.pem"), ("KEY", "node-1.key")];
+    serve.envs(certificate_files.map(|(key, file)| (format!("TIDELOG_SECURITY_{key}"), file)));
     serve.envs([("TIDELOG_ADMIN_LISTEN", "127.0.0.1:0"), ("TIDELOG_LOG", "error")]);
     let mut node = node::spawn(serve);
     let admin_port = node.wait_ready()["admin"].as_str().unwrap().to_owned();
 
     assert_output(&run_as("shop", "read"), 1, "lacks the right read --log ");
+    // `append` is a permission on logs, so it cannot be granted for metadata keys.
     assert_output(&run_as("admin", "acl grant shop append --keys k"), 2, "do not fit");
+    // `--log` grants access to exactly one name, so `def` does not cover the log `default`. `--logs` below takes a
+    // prefix.
     assert_output(&run_as("admin", "acl grant shop read --log def --wait 60s"), 0, "has read --log \"def\"");
     assert_output(&run_as("shop", "read"), 1, "lacks the right");
+    // The admin (HTTP) port does not show the names of logs and clients to a request without a certificate.
     for page in ["logs", "clients"] {
         let (mut plaintext, mut response) =
             (std::net::TcpStream::connect(&admin_port).unwrap(), String::new());
@@ -90,10 +100,12 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
     assert_eq!(run_as("shop", "append").code, 0);
     assert_output(&run_as("shop", "read"), 0, "record");
     assert_output(&run_as("shop", "log seal default"), 1, "may not seal");
+    // The audit log records both allowed and denied requests.
     node.wait_logged(&["allowed who=\"client admin\" from=127.", "refused who=\"client shop\" from=127."]);
     assert_output(&run_as("shop", "member list"), 1, "lacks the right observe");
     assert_output(&run_as("admin", "acl grant shop observe --wait 60s"), 0, "has observe");
     assert_output(&run_as("shop", "cluster accept-time"), 1, "lacks the right admin");
+    // A debug bundle has the metrics for both clients, but the node's log only for the admin.
     for (name, sees_log) in [("admin", true), ("shop", false)] {
         run_as(name, &format!("debug bundle --out {name}.gz --admin {admin_port}"));
         let (file, mut bundle) =
@@ -104,8 +116,9 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
     node.wait_logged(&["what=\"the admin port: /debug/log\""]);
     assert_output(&run_as("admin", "acl list"), 0, "shop");
     node.wait_logged(&["list rights and quotas"]);
-    assert_output(&run_local("pki init --dir other"), 0, "wrote");
-    assert_output(&run_local("pki issue client admin --dir other"), 0, "wrote");
+    // A certificate for `admin` from another CA is rejected.
+    assert_output(&run_without_certificate("pki init --dir other"), 0, "wrote");
+    assert_output(&run_without_certificate("pki issue client admin --dir other"), 0, "wrote");
     let [ca, certificate, key] =
         ["ca.pem", "other/client-admin.pem", "other/client-admin.key"].map(|it| dir.path().join(it));
     tls_handshake(&admin_port, Files { ca, certificate, key });

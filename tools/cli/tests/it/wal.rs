@@ -1,7 +1,15 @@
 //! Black-box tests of `tidelog wal dump`, `verify`, `diff` and `repair`, on WALs that the production code writes and
 //! the tests then corrupt.
+//!
+//! Each shard (thread) of a node has one WAL for all its partitions. The WAL consists of segment files, which hold
+//! *batches*: groups of records that are written and fsynced together. A bad batch is *corrupt* if later data shows
+//! that it was once durable. Otherwise it may just be *torn* by a crash. A *generation* is Raft's term, and the
+//! *high-water mark* is the commit index.
+//!
+//! The commands print `damaged` for corrupt, `promise` for a hard state (generation and vote), and `cut` for a
+//! truncation. They exit with 1 if they find a problem, and with 2 for invalid usage.
 
-use crate::cli::tidelog;
+use crate::cli::{exit_code, tidelog};
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::node::read_files;
 use serde_json::Value;
@@ -14,6 +22,7 @@ use tidelog_types::{
 };
 use tidelog_wal::{LostEntries, Options, Replay, Wal, WalEvent};
 
+/// Ignores the records that are replayed when a WAL is opened.
 struct NoopReplay;
 impl Replay for NoopReplay {
     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
@@ -21,16 +30,18 @@ impl Replay for NoopReplay {
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn high_water(&mut self, _: PartitionId, _: Index) {}
     fn corrupt(&mut self, _: PartitionId, lost: LostEntries) {
+        // Entries that are only suspect (torn, but possibly acknowledged) are expected.
         assert!(lost.suspect, "no entry may be definitely corrupt: {lost:?}");
     }
     fn moved(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
 }
 
-/// A writer of one shard's WAL in a data directory.
+/// A writer of one shard's WAL in a data directory, for the partitions 0 and 1.
 struct WalWriter {
     io: Box<dyn Io>,
     wal: Wal,
+    /// The ticket (sequence number) of the last write. The WAL reports durability by ticket.
     last_ticket: u64,
     /// The index of each partition's last entry.
     last_index: [u64; 2],
@@ -46,9 +57,12 @@ impl WalWriter {
         let dir = tidelog::internal::DataDir::new(data_dir).wal(ShardId(0));
         let options = Options {
             segment_bytes: 16 << 20,
+            // One preallocated segment.
             spares: 1,
-            // Longer than the test runs, because a sync marker would record that the last batch is durable.
+            // Longer than the test runs. Otherwise the idle WAL would write a sync marker, an empty batch which records
+            // that the last batch is durable, and a torn last batch would count as corrupt.
             marker_after: std::time::Duration::from_secs(3600),
+            // The incarnation is the id of the data directory, which is normally random.
             ..Options::new(dir, NodeId(1), ShardId(0), Incarnation(7))
         };
         let (wal, _, _) = Wal::open(io.as_mut(), options, &mut NoopReplay).expect("a new log");
@@ -85,8 +99,8 @@ impl WalWriter {
         self.wal.append_entry(ticket, &header, payload).expect("the batch has room");
     }
 
-    /// Closes the WAL as a clean shutdown does: it writes the hints, and a sync marker that records the last batch as
-    /// durable.
+    /// Closes the WAL as a clean shutdown does: it writes the high-water marks, and a sync marker that records the last
+    /// batch as durable.
     fn close(&mut self) {
         self.wal.close(self.io.as_mut());
     }
@@ -122,17 +136,17 @@ impl WalWriter {
 /// Writes three batches: a hard state and entries 1 and 2 of partition 0; a hard state and entry 1 of partition 1;
 /// entry 3 of partition 0.
 fn write_three_batches(data_dir: &Path) -> WalWriter {
-    let mut log = WalWriter::new(data_dir);
-    log.append_hard_state(0);
-    log.append_entry(0, b"one");
-    log.append_entry(0, &[0xFF; 5000]);
-    log.flush_batch();
-    log.append_hard_state(1);
-    log.append_entry(1, b"other");
-    log.flush_batch();
-    log.append_entry(0, &[b'x'; 9000]);
-    log.flush_batch();
-    log
+    let mut writer = WalWriter::new(data_dir);
+    writer.append_hard_state(0);
+    writer.append_entry(0, b"one");
+    writer.append_entry(0, &[0xFF; 5000]);
+    writer.flush_batch();
+    writer.append_hard_state(1);
+    writer.append_entry(1, b"other");
+    writer.flush_batch();
+    writer.append_entry(0, &[b'x'; 9000]);
+    writer.flush_batch();
+    writer
 }
 
 /// Returns a directory with the WAL of [`write_three_batches`], which was not closed, as after a crash.
@@ -142,7 +156,8 @@ fn crashed_wal() -> tempfile::TempDir {
     dir
 }
 
-/// Asserts the exit code and the `outcome` field of a command, and returns its JSON report.
+/// Takes the exit code and the JSON report of a command. Asserts the code and the report's `outcome` field, and returns
+/// the report.
 #[track_caller]
 fn assert_outcome((code, report): (i32, Value), expected_code: i32, outcome: &str) -> Value {
     assert_eq!((code, &report["outcome"]), (expected_code, &outcome.into()), "{report}");
@@ -168,11 +183,12 @@ fn path_str(path: &Path) -> &str {
 
 /// Returns the file, offset and length of each non-empty batch in a dump.
 fn batches(lines: &[Value]) -> Vec<(PathBuf, u64, u64)> {
-    let non_empty = lines.iter().filter(|l| l["event"] == "batch" && l["records"].as_u64() > Some(0));
+    let non_empty =
+        lines.iter().filter(|line| line["event"] == "batch" && line["records"].as_u64() > Some(0));
     non_empty
-        .map(|l| {
-            let number = |field: &str| l[field].as_u64().expect("a number");
-            (PathBuf::from(l["file"].as_str().expect("a path")), number("offset"), number("bytes"))
+        .map(|line| {
+            let number = |field: &str| line[field].as_u64().expect("a number");
+            (PathBuf::from(line["file"].as_str().expect("a path")), number("offset"), number("bytes"))
         })
         .collect()
 }
@@ -185,17 +201,19 @@ fn overwrite(file: &Path, offset: u64, bytes: &[u8]) {
 #[test]
 fn intact_wal_dumps_and_verifies() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut log = write_three_batches(dir.path());
-    log.truncate(0, 2);
-    log.flush_batch();
-    log.close();
+    let mut writer = write_three_batches(dir.path());
+    writer.truncate(0, 2);
+    writer.flush_batch();
+    writer.close();
 
     let lines = dump(dir.path(), &[]);
     assert_eq!(lines[0]["event"], "segment");
+    // `store` is the incarnation.
     assert_eq!((&lines[0]["node"], &lines[0]["store"]), (&1.into(), &"0000000000000007".into()));
     let records: Vec<&Value> = lines.iter().filter(|l| l["event"] == "record").collect();
     let kinds: Vec<&str> = records.iter().filter_map(|l| l["kind"].as_str()).collect();
     assert_eq!(kinds[..7], ["promise", "data", "data", "promise", "data", "data", "cut"]);
+    // This is `one` in base64.
     assert_eq!(records[1]["payload"], "b25l");
     assert_eq!((&records[2]["index"], &records[2]["payload_bytes"]), (&2.into(), &5000.into()));
     assert_eq!((&records[2]["first_offset"], &records[2]["count"]), (&1.into(), &1.into()));
@@ -220,6 +238,7 @@ fn intact_wal_dumps_and_verifies() {
     let report = assert_outcome(verify(dir.path()), 0, "ok");
     assert_eq!(report["findings"], serde_json::json!([]));
     let partition = &report["partitions"][0];
+    // `promised` is the generation in the hard state.
     assert_eq!(
         (&partition["first"], &partition["last"], &partition["promised"]),
         (&1.into(), &2.into(), &1.into())
@@ -236,14 +255,16 @@ fn intact_wal_dumps_and_verifies() {
 fn verify_locates_mid_log_corruption_and_exits_1() {
     let dir = crashed_wal();
     let (file, offset, _) = batches(&dump(dir.path(), &[]))[0].clone();
+    // Corrupt the first batch. The later batches show that it was durable.
     overwrite(&file, offset + 1000, b"?");
 
     let report = assert_outcome(verify(dir.path()), 1, "damaged");
     let finding = &report["findings"][0];
     assert_eq!((&finding["verdict"], &finding["offset"]), (&"damaged".into(), &offset.into()), "{report}");
     assert_eq!(finding["file"], path_str(&file));
+    // The spans list the records that were in the bad batch.
     let entries = finding["spans"].as_array().expect("spans").iter().find(|s| s["kind"] == "entries");
-    let entries = entries.expect("the entries lost are named");
+    let entries = entries.expect("the report lists the lost entries");
     assert_eq!(
         (&entries["partition"], &entries["first"], &entries["last"]),
         (&0.into(), &1.into(), &2.into())
@@ -272,27 +293,30 @@ fn torn_tail_is_not_corruption() {
 
     let report = assert_outcome(verify(dir.path()), 0, "ok");
     assert_eq!(report["partitions"][0]["last"], 2, "the torn batch does not count: {report}");
-    let corrupt = report["findings"].as_array().expect("findings").iter().any(|f| f["verdict"] == "damaged");
-    assert!(!corrupt, "{report}");
+    let has_corruption =
+        report["findings"].as_array().expect("findings").iter().any(|f| f["verdict"] == "damaged");
+    assert!(!has_corruption, "{report}");
 }
 
 #[test]
 fn verify_exits_1_on_corrupt_segment_header() {
     let dir = crashed_wal();
     let (file, _, _) = batches(&dump(dir.path(), &[])).pop().expect("a batch");
+    // Overwrite both copies of the segment header, which fill the first two pages.
     overwrite(&file, 0, &[0x55; 8192]);
     let report = assert_outcome(verify(dir.path()), 1, "damaged");
+    // `stopped` gives the reason why the scan could not continue.
     assert!(report["stopped"].as_str().is_some_and(|reason| reason.contains(path_str(&file))), "{report}");
 }
 
 #[test]
 fn dump_and_verify_reject_directory_without_wal() {
     let dir = tempfile::tempdir().expect("a directory");
-    for (path, part) in [(path_str(dir.path()), "has no WAL"), ("/nonexistent", "/nonexistent")] {
+    for (path, expected_text) in [(path_str(dir.path()), "has no WAL"), ("/nonexistent", "/nonexistent")] {
         for command in ["dump", "verify"] {
             let (code, stdout, stderr) = tidelog(&["wal", command, path]);
             assert_eq!((code, stdout.as_str()), (2, ""), "{stderr}");
-            assert!(stderr.contains(part) && stderr.contains("next: "), "{stderr}");
+            assert!(stderr.contains(expected_text) && stderr.contains("next: "), "{stderr}");
         }
     }
 }
@@ -300,19 +324,18 @@ fn dump_and_verify_reject_directory_without_wal() {
 #[test]
 fn dump_applies_filters_and_payload_encodings() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut log = write_three_batches(dir.path());
-    log.record_high_water(0, 2);
-    log.truncate(0, 2);
-    log.flush_batch();
-    log.close();
+    let mut writer = write_three_batches(dir.path());
+    writer.record_high_water(0, 2);
+    writer.truncate(0, 2);
+    writer.flush_batch();
+    writer.close();
+    // Returns the kind, the partition and the index of each record that the dump shows.
     let dumped_records = |args: &[&str]| -> Vec<(String, u64, u64)> {
         let lines = dump(dir.path(), args);
         let records = lines.iter().filter(|line| line["event"] == "record");
         let number = |line: &Value, field: &str| line[field].as_u64().expect("a number");
-        let position = |line: &Value| (number(line, "partition"), number(line, "index"));
-        records
-            .map(|l| (l["kind"].as_str().expect("a kind").to_owned(), position(l).0, position(l).1))
-            .collect()
+        let kind = |line: &Value| line["kind"].as_str().expect("a kind").to_owned();
+        records.map(|line| (kind(line), number(line, "partition"), number(line, "index"))).collect()
     };
     let data = |partition, index| ("data".to_owned(), partition, index);
     assert_eq!(dumped_records(&["--kind", "data", "--from", "2"]), [data(0, 2), data(0, 3)]);
@@ -331,8 +354,10 @@ fn dump_applies_filters_and_payload_encodings() {
         "a truncation that retains the entire range is not shown"
     );
 
-    let control = dump(dir.path(), &["--kind", "promise", "--kind", "cut", "--kind", "high_water"]);
-    let record_of_kind = |kind: &str| control.iter().find(|l| l["kind"] == kind).expect("it exists").clone();
+    let control_lines = dump(dir.path(), &["--kind", "promise", "--kind", "cut", "--kind", "high_water"]);
+    let record_of_kind = |kind: &str| {
+        control_lines.iter().find(|l| l["kind"] == kind).expect("the dump has a record of this kind").clone()
+    };
     assert_eq!(
         (&record_of_kind("promise")["promised_generation"], &record_of_kind("promise")["vote_for"]),
         (&1.into(), &1.into())
@@ -343,67 +368,77 @@ fn dump_applies_filters_and_payload_encodings() {
     );
     assert_eq!(record_of_kind("high_water")["high_water"], 2);
 
-    let payload = |encoding| dump(dir.path(), &["--to", "1", "--partition", "0", "--payload", encoding]);
+    let dump_first_entry =
+        |encoding| dump(dir.path(), &["--to", "1", "--partition", "0", "--payload", encoding]);
     for (encoding, expected) in [("hex", "6f6e65".into()), ("base64", "b25l".into()), ("none", Value::Null)] {
-        let lines = payload(encoding);
+        let lines = dump_first_entry(encoding);
         assert_eq!(lines.last().expect("the record")["payload"], expected, "{encoding}");
     }
-    let text =
-        tidelog(&["wal", "dump", path_str(dir.path()), "--partition", "0", "--to", "1", "--payload", "hex"])
-            .1;
+    let (_, text, _) =
+        tidelog(&["wal", "dump", path_str(dir.path()), "--partition", "0", "--to", "1", "--payload", "hex"]);
     assert!(text.contains("3 bytes 6f6e65") && !text.contains("one"), "{text}");
     let (code, _, stderr) = tidelog(&["wal", "dump", path_str(dir.path()), "--kind", "nothing"]);
     assert_eq!(code, 2, "{stderr}");
 }
 
-/// A segment header is stored twice, so one corrupt copy is reported but loses no data.
+/// A segment header is stored twice, and a batch's footer is needed only if the batch is corrupt. So a corrupt copy of
+/// the header and a corrupt footer are reported, but lose no data.
 #[test]
 fn verify_only_notes_corrupt_header_copy_and_footer() {
     let dir = crashed_wal();
     let (file, offset, bytes) = batches(&dump(dir.path(), &[]))[0].clone();
+    // The second copy of the header begins at byte 4096.
     overwrite(&file, 4096 + 20, b"?");
-    // The footer's spans, which list the batch's contents, are in the last page of the batch, before the zero padding.
+    // The footer, which lists the batch's contents, is in the last page of the batch, before the zero padding. It
+    // begins with the magic bytes `TLfo`.
     let segment = std::fs::read(&file).expect("the segment");
     let end = usize::try_from(offset + bytes).expect("a size");
-    let footer = (0..end).rev().find(|at| segment[*at..].starts_with(b"TLfo")).expect("a footer");
-    overwrite(&file, footer as u64 + 10, &[segment[footer + 10] ^ 1]);
+    let footer_offset =
+        (0..end).rev().find(|position| segment[*position..].starts_with(b"TLfo")).expect("a footer");
+    overwrite(&file, footer_offset as u64 + 10, &[segment[footer_offset + 10] ^ 1]);
     let report = assert_outcome(verify(dir.path()), 0, "ok");
-    let copy = &report["headers_bad"][0];
-    assert_eq!((&copy["file"], &copy["offset"]), (&path_str(&file).into(), &4096.into()), "{report}");
+    let bad_header = &report["headers_bad"][0];
+    assert_eq!(
+        (&bad_header["file"], &bad_header["offset"]),
+        (&path_str(&file).into(), &4096.into()),
+        "{report}"
+    );
     assert_eq!(report["footers_bad"], 1, "{report}");
     assert_eq!(report["notes"].as_array().map(Vec::len), Some(1), "{report}");
 }
 
-fn diff(a: &Path, b: &Path) -> (i32, Value) {
-    let (code, stdout, stderr) = tidelog(&["wal", "diff", path_str(a), path_str(b), "--output", "json"]);
+fn diff(a_dir: &Path, b_dir: &Path) -> (i32, Value) {
+    let (code, stdout, stderr) =
+        tidelog(&["wal", "diff", path_str(a_dir), path_str(b_dir), "--output", "json"]);
     (code, serde_json::from_str(&stdout).unwrap_or_else(|e| panic!("{e}: {stdout} {stderr}")))
 }
 
 /// Creates two WALs with the same first two entries.
-fn two_logs() -> [(tempfile::TempDir, WalWriter); 2] {
+fn two_equal_wals() -> [(tempfile::TempDir, WalWriter); 2] {
     [(), ()].map(|()| {
         let dir = tempfile::tempdir().expect("a directory");
-        let mut log = WalWriter::new(dir.path());
-        log.append_hard_state(0);
-        log.append_entry(0, b"one");
-        log.append_entry(0, b"two");
-        log.flush_batch();
-        (dir, log)
+        let mut writer = WalWriter::new(dir.path());
+        writer.append_hard_state(0);
+        writer.append_entry(0, b"one");
+        writer.append_entry(0, b"two");
+        writer.flush_batch();
+        (dir, writer)
     })
 }
 
 #[test]
 fn diff_treats_prefix_as_same_log() {
-    let [(a, mut a_log), (b, b_log)] = two_logs();
-    a_log.append_entry(0, b"three");
-    a_log.record_high_water(0, 3);
-    a_log.append_hard_state(1);
-    a_log.append_entry(1, b"of another partition");
-    a_log.flush_batch();
-    a_log.close();
-    let report = assert_outcome(diff(a.path(), b.path()), 0, "same");
+    let [(a_dir, mut a_writer), (b_dir, b_writer)] = two_equal_wals();
+    a_writer.append_entry(0, b"three");
+    a_writer.record_high_water(0, 3);
+    a_writer.append_hard_state(1);
+    a_writer.append_entry(1, b"of another partition");
+    a_writer.flush_batch();
+    a_writer.close();
+    let report = assert_outcome(diff(a_dir.path(), b_dir.path()), 0, "same");
     let partition = &report["partitions"][0];
     assert_eq!((&partition["same_entries"], &partition["first_differing"]), (&2.into(), &Value::Null));
+    // `beyond` counts the entries past the end of the other log, and a `one_sided` partition is in only one WAL.
     assert_eq!((&partition["a"]["beyond"], &partition["b"]["beyond"]), (&1.into(), &0.into()));
     assert_eq!(
         (&partition["a"]["last"], &partition["a"]["high_water"], &partition["b"]["last"]),
@@ -411,75 +446,80 @@ fn diff_treats_prefix_as_same_log() {
     );
     assert_eq!(report["partitions"][1]["outcome"], "one_sided");
     let (code, text, _) =
-        tidelog(&["wal", "diff", path_str(a.path()), path_str(b.path()), "--partition", "0"]);
+        tidelog(&["wal", "diff", path_str(a_dir.path()), path_str(b_dir.path()), "--partition", "0"]);
     assert_eq!(code, 0);
     assert!(text.contains("offsets 0..3") && text.contains("offsets 0..2"), "{text}");
     assert!(text.contains("1 beyond the other's end") && !text.contains("partition 1"), "{text}");
-    drop((a_log, b_log));
+    drop((a_writer, b_writer));
 }
 
 #[test]
 fn diff_fails_only_if_committed_entries_diverge() {
-    let [(a, mut a_log), (b, mut b_log)] = two_logs();
-    // `a` was an isolated leader of generation 1. The others continued in generation 2.
-    a_log.append_entry(0, b"never committed");
-    a_log.flush_batch();
-    b_log.generation = [2; 2];
-    b_log.append_hard_state(0);
-    b_log.append_entry(0, b"committed");
-    b_log.append_entry(0, b"and more");
-    b_log.record_high_water(0, 4);
-    b_log.flush_batch();
-    b_log.close();
-    let report = assert_outcome(diff(a.path(), b.path()), 0, "parted");
+    let [(a_dir, mut a_writer), (b_dir, mut b_writer)] = two_equal_wals();
+    // Node A was an isolated leader of generation 1. Node B continued with the others in generation 2. The outcome
+    // `parted` means that the logs have diverged in a way that Raft allows.
+    a_writer.append_entry(0, b"never committed");
+    a_writer.flush_batch();
+    b_writer.generation = [2; 2];
+    b_writer.append_hard_state(0);
+    b_writer.append_entry(0, b"committed");
+    b_writer.append_entry(0, b"and more");
+    b_writer.record_high_water(0, 4);
+    b_writer.flush_batch();
+    b_writer.close();
+    let report = assert_outcome(diff(a_dir.path(), b_dir.path()), 0, "parted");
     let differing = &report["partitions"][0]["first_differing"];
     assert_eq!((&differing["index"], &differing["committed_in"]), (&3.into(), &"b".into()), "{report}");
     assert_eq!(differing["offset"], 2, "{report}");
     assert_eq!((&differing["a_generation"], &differing["b_generation"]), (&1.into(), &2.into()));
 
-    // Once `a` considers its own entry committed too, one of the two has lost an acknowledged entry.
-    a_log.record_high_water(0, 3);
-    a_log.close();
-    let report = assert_outcome(diff(a.path(), b.path()), 1, "contradiction");
+    // Once A considers its own entry committed too, one of the two has lost an acknowledged entry.
+    a_writer.record_high_water(0, 3);
+    a_writer.close();
+    let report = assert_outcome(diff(a_dir.path(), b_dir.path()), 1, "contradiction");
     assert_eq!(report["partitions"][0]["first_differing"]["committed_in"], "both", "{report}");
 
-    // A truncation removes the difference. `a` is then a prefix of `b`.
-    let [(a, mut a_log), _] = two_logs();
-    a_log.append_entry(0, b"never committed");
-    a_log.flush_batch();
-    a_log.truncate(0, 2);
-    a_log.flush_batch();
-    assert_outcome(diff(a.path(), b.path()), 0, "same");
+    // A truncation removes the difference. A's log is then a prefix of B's.
+    let [(a_dir, mut a_writer), _] = two_equal_wals();
+    a_writer.append_entry(0, b"never committed");
+    a_writer.flush_batch();
+    a_writer.truncate(0, 2);
+    a_writer.flush_batch();
+    assert_outcome(diff(a_dir.path(), b_dir.path()), 0, "same");
 }
 
 #[test]
 fn diff_reports_conflicting_payloads_and_corruption() {
-    let [(a, mut a_log), (b, mut b_log)] = two_logs();
-    a_log.append_entry(0, b"this");
-    a_log.flush_batch();
-    b_log.append_entry(0, b"that");
-    b_log.flush_batch();
-    let report = assert_outcome(diff(a.path(), b.path()), 1, "contradiction");
+    let [(a_dir, mut a_writer), (b_dir, mut b_writer)] = two_equal_wals();
+    // The same index and generation with two different payloads must never occur.
+    a_writer.append_entry(0, b"this");
+    a_writer.flush_batch();
+    b_writer.append_entry(0, b"that");
+    b_writer.flush_batch();
+    let report = assert_outcome(diff(a_dir.path(), b_dir.path()), 1, "contradiction");
     let reason = report["partitions"][0]["why"].as_str().expect("a reason");
     assert!(reason.contains("two contents"), "{reason}");
 
-    let [(a, a_log), (b, mut b_log)] = two_logs();
-    b_log.append_entry(0, b"more");
-    b_log.flush_batch();
-    b_log.append_entry(0, b"and more");
-    b_log.flush_batch();
-    let (file, offset, _) = batches(&dump(b.path(), &[]))[1].clone();
+    let [(a_dir, a_writer), (b_dir, mut b_writer)] = two_equal_wals();
+    b_writer.append_entry(0, b"more");
+    b_writer.flush_batch();
+    b_writer.append_entry(0, b"and more");
+    b_writer.flush_batch();
+    // Corrupt the second of B's three batches.
+    let (file, offset, _) = batches(&dump(b_dir.path(), &[]))[1].clone();
     overwrite(&file, offset + 200, b"?");
-    let report = assert_outcome(diff(a.path(), b.path()), 1, "damaged");
+    let report = assert_outcome(diff(a_dir.path(), b_dir.path()), 1, "damaged");
     assert!(report["b_damaged"].as_str().is_some_and(|reason| reason.contains(path_str(&file))), "{report}");
-    drop(a_log);
+    drop(a_writer);
 }
 
-/// Adds the identity file of a bootstrapped cluster of `replication` nodes, with each partition on all of them.
-fn write_identity(data_dir: &Path, replication: u64) {
+/// Adds the identity file, which records the node and the cluster that a data directory belongs to. It describes an
+/// established cluster of `node_count` nodes, with each partition on all of them.
+fn write_identity(data_dir: &Path, node_count: u64) {
     use tidelog::internal::bootstrap::{BootstrapRecord, Member};
+    // Node 1 gets the incarnation 7, as in `WalWriter`.
     let members =
-        (1..=replication).map(|node| Member { node: NodeId(node), incarnation: Incarnation(6 + node) });
+        (1..=node_count).map(|node| Member { node: NodeId(node), incarnation: Incarnation(6 + node) });
     let identity = tidelog::internal::identity::Identity {
         cluster_name: "test".into(),
         node: NodeId(1),
@@ -507,6 +547,7 @@ fn repair(dir: &Path, extra_args: &[&str]) -> (i32, Value) {
     (code, serde_json::from_str(&stdout).unwrap_or_else(|e| panic!("{e}: {stdout} {stderr}")))
 }
 
+/// Returns the names of the steps in a repair plan.
 fn steps(plan: &Value) -> Vec<&str> {
     plan["steps"].as_array().expect("steps").iter().filter_map(|step| step["step"].as_str()).collect()
 }
@@ -523,14 +564,15 @@ fn repair_plans_backs_up_and_leaves_torn_tail() {
     let dir = crashed_wal();
     write_identity(dir.path(), 1);
     let file = tear_last_batch(dir.path());
+    // Add two faults that can be repaired: a corrupt copy of the segment header, and a half-written spare segment.
     overwrite(&file, 4096 + 20, b"?");
-    let unfinished = file.with_file_name("free-9.tmp");
-    std::fs::write(&unfinished, vec![0; 8192]).expect("a file");
-    let before = read_files(dir.path());
+    let unfinished_spare = file.with_file_name("free-9.tmp");
+    std::fs::write(&unfinished_spare, vec![0; 8192]).expect("a file");
+    let files_before = read_files(dir.path());
 
     let plan = assert_outcome(repair(dir.path(), &[]), 0, "planned");
     assert_eq!(steps(&plan), ["rewrite_header", "remove_file"], "{plan}");
-    assert!(read_files(dir.path()) == before, "a plan changes nothing");
+    assert!(read_files(dir.path()) == files_before, "a plan changes nothing");
 
     let backup_dir = tempfile::tempdir().expect("a directory");
     let applied = assert_outcome(
@@ -540,12 +582,13 @@ fn repair_plans_backs_up_and_leaves_torn_tail() {
     );
     let backup = PathBuf::from(applied["backup"].as_str().expect("a path"));
     assert_eq!(backup, backup_dir.path().join("repair-0001"));
-    for path in [&file, &unfinished] {
+    for path in [&file, &unfinished_spare] {
         let backup_copy = backup.join("shard-0000").join(path.file_name().expect("a name"));
-        assert!(std::fs::read(backup_copy).expect("a copy") == before[path], "{}", path.display());
+        assert!(std::fs::read(backup_copy).expect("a copy") == files_before[path], "{}", path.display());
     }
-    assert!(!unfinished.exists());
+    assert!(!unfinished_spare.exists());
     let (code, report) = verify(dir.path());
+    // The torn tail remains as the only finding.
     assert_eq!(
         (code, report["findings"].as_array().map(Vec::len), &report["headers_bad"]),
         (0, Some(1), &Value::Array(vec![]))
@@ -561,7 +604,8 @@ fn repair_plans_backs_up_and_leaves_torn_tail() {
 }
 
 /// A voter of a replicated partition may have voted or acknowledged entries based on its tail. Only the node itself can
-/// decide what to do with the tail, at startup and together with its peers.
+/// decide what to do with the tail, at startup and together with its peers. So `repair` reports `sound`, which means
+/// that it has nothing to do.
 #[test]
 fn repair_leaves_torn_tail_of_replicated_voter() {
     let dir = crashed_wal();
@@ -570,18 +614,20 @@ fn repair_leaves_torn_tail_of_replicated_voter() {
     assert_outcome(repair(dir.path(), &["--apply"]), 0, "sound");
 }
 
-/// Regression: once a start has marked an entry as suspect (torn, but possibly acknowledged), no bad batch reveals that
-/// entry any more. `verify` then reported corruption without a reason, while `repair` reported none.
+/// Regression: once a node's startup has marked an entry as suspect (torn, but possibly acknowledged), no bad batch
+/// reveals that entry any more. `verify` then reported corruption without a reason, while `repair` reported none.
 #[test]
 fn verify_and_repair_report_entry_marked_suspect_earlier() {
     let dir = crashed_wal();
     let (file, offset, _) = batches(&dump(dir.path(), &[])).pop().expect("a batch");
     overwrite(&file, offset + 4096, &[0; 512]);
-    let mut log = WalWriter::new(dir.path());
-    log.wal.close(log.io.as_mut());
+    // Opening the WAL recovers it, as a node's startup does.
+    let mut writer = WalWriter::new(dir.path());
+    writer.wal.close(writer.io.as_mut());
     write_identity(dir.path(), 3);
     let ((verify_code, report), (repair_code, plan)) = (verify(dir.path()), repair(dir.path(), &[]));
     assert_eq!((verify_code, repair_code), (1, 1), "{report} {plan}");
+    // `left` lists the problems that the repair leaves unresolved.
     for message in [&report["notes"][0], &plan["left"][0]["what"]] {
         assert!(
             message.as_str().is_some_and(|message| message.contains("partition 0 from entry 3 on")),
@@ -592,14 +638,15 @@ fn verify_and_repair_report_entry_marked_suspect_earlier() {
 
 #[test]
 fn repair_never_drops_possibly_committed_entries() {
-    for (voters, part) in [(1, "the only copy"), (3, "it fetches the damaged entries from them")] {
+    for (voters, expected_hint) in [(1, "the only copy"), (3, "it fetches the damaged entries from them")] {
         let dir = crashed_wal();
         write_identity(dir.path(), voters);
         let (file, offset, _) = batches(&dump(dir.path(), &[]))[0].clone();
         overwrite(&file, offset + 1000, b"?");
         tear_last_batch(dir.path());
+        // Even this repairable leftover must stay, because the WAL also has corruption.
         std::fs::write(file.with_file_name("free-9.tmp"), vec![0; 8192]).expect("a file");
-        let before = read_files(dir.path());
+        let files_before = read_files(dir.path());
         let (code, plan) = repair(dir.path(), &["--apply"]);
         assert_eq!((code, &plan["outcome"], steps(&plan).len()), (1, &"damaged".into(), 0), "{plan}");
         let unrepaired = &plan["left"][0];
@@ -613,10 +660,10 @@ fn repair_never_drops_possibly_committed_entries() {
                 .is_some_and(|description| description.contains("partition 0 index 1..=2")),
             "{plan}"
         );
-        assert!(unrepaired["next"].as_str().is_some_and(|hint| hint.contains(part)), "{plan}");
-        let after: std::collections::BTreeMap<_, _> =
+        assert!(unrepaired["next"].as_str().is_some_and(|hint| hint.contains(expected_hint)), "{plan}");
+        let files_after: std::collections::BTreeMap<_, _> =
             read_files(dir.path()).into_iter().filter(|(path, _)| !path.ends_with("LOCK")).collect();
-        assert!(after == before, "nothing is changed");
+        assert!(files_after == files_before, "nothing is changed");
     }
 }
 
@@ -630,11 +677,15 @@ fn repair_requires_identity_and_stopped_node() {
     let (code, stdout, stderr) = tidelog(&["wal", "repair", path_str(dir.path()), "--apply"]);
     assert_eq!((code, stdout.as_str()), (1, ""));
     assert!(stderr.contains("is in use") && stderr.contains("stop the node first"), "{stderr}");
-    assert_eq!(repair(dir.path(), &[]).0, 0, "planning does not need the lock");
+    let (plan_code, _) = repair(dir.path(), &[]);
+    assert_eq!(plan_code, 0, "planning does not need the lock");
     drop(lock);
-    assert_eq!(repair(dir.path(), &["--apply"]).0, 0);
+    let (apply_code, _) = repair(dir.path(), &["--apply"]);
+    assert_eq!(apply_code, 0);
 }
 
+/// `LocalLog` is the WAL as a standalone library, whose partitions are called groups. It has no peers to repair from,
+/// so `repair` copies the intact entries into a new directory.
 #[test]
 fn repair_reports_losses_and_salvages_local_log() {
     use tidelog_local::{Batch, LocalLog, Options};
@@ -642,18 +693,21 @@ fn repair_reports_losses_and_salvages_local_log() {
     let (dir, salvage_dir) = (temporary.path().join("log"), temporary.path().join("new"));
     let (mut options, mut batch) = (Options::new(&dir), Batch::new());
     options.segment_bytes = 256 << 10;
+    // Three entries in group 1 and one in group 2, each from index 0.
     batch.append(1, 0, ["first", "<damaged>", "third"]).append(2, 0, ["whole"]);
     LocalLog::open(options).and_then(|log| log.write(batch)?.wait()).expect("a write");
-    assert_eq!(repair(&dir, &[]).1["outcome"], "sound");
+    let (_, report) = repair(&dir, &[]);
+    assert_eq!(report["outcome"], "sound");
 
     let segment = dir.join("0000000000000000.wal");
     let mut bytes = std::fs::read(&segment).expect("a segment");
-    let at = bytes.windows(9).position(|window| window == b"<damaged>").expect("the entry");
-    bytes[at] ^= 1;
+    let entry_offset = bytes.windows(9).position(|window| window == b"<damaged>").expect("the entry");
+    bytes[entry_offset] ^= 1;
     std::fs::write(&segment, bytes).expect("a segment");
     let (code, stdout, _) = tidelog(&["wal", "repair", path_str(&dir)]);
     assert!(code == 1 && stdout.contains("group 1: keeps entries 0 to 0; loses entries 1 to 2"), "{stdout}");
-    assert!(tidelog(&["wal", "repair", path_str(&dir), "--apply"]).2.contains("--into"));
+    let (_, _, stderr) = tidelog(&["wal", "repair", path_str(&dir), "--apply"]);
+    assert!(stderr.contains("--into"));
 
     let (code, report) = repair(&dir, &["--apply", "--into", path_str(&salvage_dir)]);
     assert_eq!((code, &report["outcome"]), (0, &"salvaged".into()), "{report}");
@@ -661,17 +715,20 @@ fn repair_reports_losses_and_salvages_local_log() {
     assert_eq!((log.bounds(1), log.bounds(2)), (Ok(0..1), Ok(0..1)));
 }
 
-/// Regression: `verify` read only the WAL, and passed directories that a start rejected.
+/// Regression: `verify` read only the WAL, and so passed directories on which a node then failed to start.
 #[test]
 fn verify_validates_every_file_read_at_startup() {
     let mut cluster = Cluster::prepare(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
-    let (first, second) = (cluster.address(1), crate::node::free_address());
+    let (first_address, second_address) = (cluster.address(1), crate::node::free_address());
     cluster.paths(1).edit_config("[node]\n", "[node]\nshards = 2\n");
-    cluster
-        .paths(1)
-        .edit_config(&format!("address = \"{first}\""), &format!("addresses = [\"{first}\", \"{second}\"]"));
+    cluster.paths(1).edit_config(
+        &format!("address = \"{first_address}\""),
+        &format!("addresses = [\"{first_address}\", \"{second_address}\"]"),
+    );
     cluster.start_all();
     cluster.wait_serving();
+    // Give the consistent core, the Raft group that stores the cluster's metadata, a snapshot that the node depends on.
+    // `low_water` is the first index that the node still stores.
     cluster.run_ok(&["core", "put", "key", &"x".repeat(20_000)]);
     cluster.run_ok(&["snapshot", "take", "--partition", "core"]);
     crate::clock::wait_for("the snapshot to replace the log", || {
@@ -679,33 +736,39 @@ fn verify_validates_every_file_read_at_startup() {
         (core["low_water"].as_u64() > Some(1)).then_some(())
     });
     cluster.stop();
-    let data = &cluster.paths(1).data;
-    let verify = |code: i32, expected_text: &str| {
-        let (actual_code, stdout, stderr) = tidelog(&["wal", "verify", path_str(data)]);
+    let data_dir = &cluster.paths(1).data;
+    let assert_verify = |code: i32, expected_text: &str| {
+        let (actual_code, stdout, stderr) = tidelog(&["wal", "verify", path_str(data_dir)]);
         assert!(
             actual_code == code && (stdout.contains(expected_text) || stderr.contains(expected_text)),
             "{stdout}{stderr}"
         );
     };
-    let flip = |file: &Path| {
+    let flip_middle_bit = |file: &Path| {
         let bytes = std::fs::read(file).expect("the file");
         overwrite(file, bytes.len() as u64 / 2, &[bytes[bytes.len() / 2] ^ 1]);
     };
-    let verify_without = |path: &Path, code, expected_text| {
-        std::fs::rename(path, data.join("aside")).expect("it exists");
-        verify(code, expected_text);
-        std::fs::rename(data.join("aside"), path).expect("the file is restored");
+    let assert_verify_without = |path: &Path, code, expected_text| {
+        std::fs::rename(path, data_dir.join("aside")).expect("the file exists");
+        assert_verify(code, expected_text);
+        std::fs::rename(data_dir.join("aside"), path).expect("the file is restored");
     };
-    verify(0, "ok");
+    assert_verify(0, "ok");
 
-    let snapshots = std::fs::read_dir(data.join(format!("snap/{}", PartitionId::CORE.get())));
-    let snapshot = snapshots.expect("snapshots").next().expect("one").expect("its name").path();
-    flip(&snapshot);
-    verify(1, "the snapshot of partition core cannot be used");
-    assert_eq!(tidelog(&["wal", "repair", path_str(data)]).0, 1);
-    flip(&snapshot);
-    verify_without(&snapshot, 1, path_str(&snapshot));
-    verify_without(&data.join("shard-0001"), 1, "shard-0001");
-    flip(&data.join("time"));
-    verify(0, "time: the file is corrupt (not needed)");
+    let snapshots = std::fs::read_dir(data_dir.join(format!("snap/{}", PartitionId::CORE.get())));
+    let snapshot = snapshots
+        .expect("a snapshot directory")
+        .next()
+        .expect("a snapshot")
+        .expect("a directory entry")
+        .path();
+    flip_middle_bit(&snapshot);
+    assert_verify(1, "the snapshot of partition core cannot be used");
+    assert_eq!(exit_code(&["wal", "repair", path_str(data_dir)]), 1);
+    flip_middle_bit(&snapshot);
+    assert_verify_without(&snapshot, 1, path_str(&snapshot));
+    assert_verify_without(&data_dir.join("shard-0001"), 1, "shard-0001");
+    // This file saves the node's clock across restarts. A node can start without it.
+    flip_middle_bit(&data_dir.join("time"));
+    assert_verify(0, "time: the file is corrupt (not needed)");
 }

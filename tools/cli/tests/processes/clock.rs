@@ -43,6 +43,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Aborts this process, and kills the nodes that it started, if a test does not finish in time. The timeouts of
 /// individual waits cannot catch a loop that never waits.
 pub(crate) struct Watchdog {
+    /// Dropping this sender disconnects the channel, which ends the watchdog's thread.
     _cancel_on_drop: Sender<()>,
 }
 
@@ -53,14 +54,15 @@ impl Watchdog {
 
     /// Starts a watchdog whose timeout is extended by `extra_time`, for a test that is meant to run that long.
     pub(crate) fn with_extra_time(extra_time: Duration) -> Watchdog {
-        let limit = TEST_TIMEOUT + extra_time;
+        let timeout = TEST_TIMEOUT + extra_time;
         let (cancel, cancelled) = std::sync::mpsc::channel();
-        let name = std::thread::current().name().unwrap_or("a test").to_owned();
+        let test_name = std::thread::current().name().unwrap_or("a test").to_owned();
         std::thread::spawn(move || {
-            if cancelled.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
+            if cancelled.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout) {
                 // Write directly, because the test harness captures the output of print macros until the test ends.
-                let message =
-                    format!("error: {name} has not finished after {limit:?}: aborting the test binary\n");
+                let message = format!(
+                    "error: {test_name} has not finished after {timeout:?}: aborting the test binary\n"
+                );
                 let _ = std::io::stderr().write_all(message.as_bytes());
                 kill_children();
                 std::process::abort();
@@ -70,6 +72,7 @@ impl Watchdog {
     }
 }
 
+/// Kills the child processes of this process. Linux lists them separately for each thread (task).
 fn kill_children() {
     for task in std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
         let children = std::fs::read_to_string(task.path().join("children")).unwrap_or_default();

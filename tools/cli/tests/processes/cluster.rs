@@ -1,4 +1,6 @@
 //! A test cluster of real node processes, with helpers that run client commands against it.
+//!
+//! Nodes are numbered from 1. A *generation* is Raft's term, and the *high-water mark* is the commit index.
 
 use crate::clock::{Watchdog, wait_for};
 use crate::command::{ProgramOutput, TIDELOG_BIN, tidelog, tidelog_with_stdin};
@@ -11,7 +13,7 @@ use std::process::Stdio;
 use tempfile::TempDir;
 use tidelog_launcher::LocalCluster;
 
-/// The partition id of the consistent core.
+/// The partition id of the consistent core, the Raft group that stores the cluster's metadata.
 pub(crate) const CORE: u64 = tidelog_types::PartitionId::CORE.get();
 
 /// The configuration of a test cluster.
@@ -19,6 +21,7 @@ pub(crate) const CORE: u64 = tidelog_types::PartitionId::CORE.get();
 pub(crate) struct ClusterSpec<'a> {
     pub(crate) name: &'a str,
     pub(crate) nodes: u64,
+    /// The number of partitions of the log `default`. Their ids count from 0.
     pub(crate) partitions: u64,
     /// Additional TOML that is appended to the configuration of every node.
     pub(crate) extra_config: &'a str,
@@ -35,10 +38,11 @@ impl Default for ClusterSpec<'_> {
 pub(crate) const STABLE_LEADER_CONFIG: &str =
     "[replication]\nelection_timeout = \"2s\"\nchannel_timeout = \"2s\"\nstall_timeout = \"5s\"\n";
 
-/// Small segments, because a node writes little in a test.
+/// Small WAL segments, and only one preallocated spare segment, because a node writes little in a test.
 const SMALL_WAL_CONFIG: &str = "[wal]\nsegment_size = \"16MiB\"\nspare_segments = 1\n";
 
-/// A [`LocalCluster`] in a temporary directory. Its nodes log to pipes, because some tests fill the disk.
+/// A [`LocalCluster`] in a temporary directory. Its nodes log to pipes instead of files, because some tests fill the
+/// disk.
 pub(crate) struct Cluster {
     local: LocalCluster,
     node_paths: Vec<NodePaths>,
@@ -80,7 +84,7 @@ impl Cluster {
         self._watchdog = Watchdog::with_extra_time(extra_time);
     }
 
-    /// Writes the configuration of one more node, which is not an initial member.
+    /// Writes the configuration of one more node, which is not an initial member, and returns its id.
     pub(crate) fn prepare_joining_node(&mut self) -> u64 {
         let id = self.add_node(free_address()).expect("a configuration");
         self.node_paths.push(NodePaths { config: self.config_path(id), data: self.data_dir(id) });
@@ -89,7 +93,8 @@ impl Cluster {
 
     /// Starts a node on a new directory, to join the cluster through node 1 or 2. Does not wait until it is ready.
     pub(crate) fn spawn_joining(&mut self, node: u64) {
-        self.spawn_with(node, true, Some(Stdio::piped())).expect("the program starts");
+        let joins = true;
+        self.spawn_with(node, joins, Some(Stdio::piped())).expect("the program starts");
     }
 
     /// Changes a node's data directory. Call this before the node's first start.
@@ -105,7 +110,9 @@ impl Cluster {
         cluster.start_and_wait_leader();
         for node in cluster.nodes() {
             wait_for("a leader of every partition", || {
-                let has_leader = |p: &Value| p["leader"].is_u64() && p["high_water"].as_u64() > Some(0);
+                let has_leader = |partition: &Value| {
+                    partition["leader"].is_u64() && partition["high_water"].as_u64() > Some(0)
+                };
                 cluster.status(node)?["partitions"].as_array()?.iter().all(has_leader).then_some(())
             });
         }
@@ -123,15 +130,17 @@ impl Cluster {
 
     /// Like `spawn_node`, but the node logs to the given `stderr`.
     pub(crate) fn spawn_logging_to(&mut self, node: u64, stderr: Stdio) {
-        self.spawn_with(node, false, Some(stderr)).expect("the program starts");
+        let joins = false;
+        self.spawn_with(node, joins, Some(stderr)).expect("the program starts");
     }
 
-    /// Starts a node, waits until it is ready, and returns its ready line.
+    /// Starts a node, waits until it is ready, and returns its ready line, the JSON event that it prints at that point.
     pub(crate) fn start_node(&mut self, node: u64) -> Value {
         self.spawn_node(node);
         self.node(node).wait_ready()
     }
 
+    /// Starts every node, and waits until all are ready. They start together, because they wait for each other.
     pub(crate) fn start_all(&mut self) {
         self.nodes().for_each(|node| self.spawn_node(node));
         self.nodes().for_each(|node| drop(self.node(node).wait_ready()));
@@ -199,9 +208,9 @@ impl Cluster {
     /// Appends one record per line. The default timeout gives a cluster that has just lost its leader time to elect
     /// another.
     pub(crate) fn append(&self, lines: &str, args: &[&str]) -> ProgramOutput {
-        let contact = self.cluster_addresses();
+        let addresses = self.cluster_addresses();
         let timeout: &[&str] = if args.contains(&"--timeout") { &[] } else { &["--timeout", "40s"] };
-        let common_args = ["append", "--cluster", &contact, "--output", "json"];
+        let common_args = ["append", "--cluster", &addresses, "--output", "json"];
         tidelog_with_stdin(&[&common_args, timeout, args].concat(), lines.as_bytes().to_vec())
     }
 
@@ -209,11 +218,11 @@ impl Cluster {
     pub(crate) fn append_acked(&self, lines: &str, args: &[&str]) -> Vec<u64> {
         let output = self.append(lines, args);
         assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{output:?}");
-        let index = |line: &Value| {
+        let acked_index = |line: &Value| {
             assert_eq!(line["outcome"], "acked", "{output:?}");
             line["index"].as_u64().expect("an index")
         };
-        output.json().iter().map(index).collect()
+        output.json().iter().map(acked_index).collect()
     }
 
     /// Waits until `status` succeeds, which means that every node and every partition is serving.
@@ -231,7 +240,7 @@ impl Cluster {
     /// Returns a node's status of one partition.
     pub(crate) fn partition_status(&self, node: u64, partition: u64) -> Option<Value> {
         let status = self.status(node)?;
-        status["partitions"].as_array()?.iter().find(|p| p["partition"] == partition).cloned()
+        status["partitions"].as_array()?.iter().find(|replica| replica["partition"] == partition).cloned()
     }
 
     /// Waits until the running nodes agree on a partition's leader, which must be running and must have committed in
@@ -243,20 +252,24 @@ impl Cluster {
     /// Like `wait_leader`, among the given nodes only.
     pub(crate) fn wait_leader_among(&self, partition: u64, nodes: &[u64]) -> u64 {
         wait_for("a leader that all nodes agree on", || {
-            let views: Option<Vec<Value>> =
+            let statuses: Option<Vec<Value>> =
                 nodes.iter().map(|node| self.partition_status(*node, partition)).collect();
-            let views = views?;
-            let leader = views.first()?["leader"].as_u64().filter(|leader| nodes.contains(leader))?;
-            let generation = views.first()?["generation"].as_u64()?;
-            let agrees = |v: &Value| v["leader"] == leader && v["generation"] == generation;
-            let has_one_leader = views.iter().filter(|v| v["role"] == "leader").count() == 1;
-            (has_one_leader && views.iter().all(|v| agrees(v) && v["high_water"].as_u64() > Some(0)))
-                .then_some(leader)
+            let statuses = statuses?;
+            let leader = statuses.first()?["leader"].as_u64().filter(|leader| nodes.contains(leader))?;
+            let generation = statuses.first()?["generation"].as_u64()?;
+            let agrees_on_leader =
+                |status: &Value| status["leader"] == leader && status["generation"] == generation;
+            let has_one_leader = statuses.iter().filter(|status| status["role"] == "leader").count() == 1;
+            (has_one_leader
+                && statuses
+                    .iter()
+                    .all(|status| agrees_on_leader(status) && status["high_water"].as_u64() > Some(0)))
+            .then_some(leader)
         })
     }
 
     /// Waits until the leader knows that an entry is durable on `node`. A follower's high-water mark does not imply
-    /// that.
+    /// that, because the other replicas may have committed the entry.
     pub(crate) fn wait_confirmed(&self, node: u64, partition: u64, index: u64) {
         self.wait_high_water(node, partition, index);
         wait_for(&format!("node {node} to confirm index {index}"), || {
@@ -304,6 +317,7 @@ impl DerefMut for Cluster {
     }
 }
 
+/// Returns a node's position in `node_paths`.
 fn node_index(node: u64) -> usize {
     usize::try_from(node).expect("a small number") - 1
 }

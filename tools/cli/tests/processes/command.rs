@@ -10,6 +10,7 @@ pub(crate) const TIDELOG_BIN: &str = env!("CARGO_BIN_EXE_tidelog");
 /// The exit code and output of one run of the program.
 #[derive(Debug)]
 pub(crate) struct ProgramOutput {
+    /// The exit code, or -1 if a signal ended the program.
     pub(crate) code: i32,
     pub(crate) stdout: String,
     pub(crate) stderr: String,
@@ -42,8 +43,9 @@ impl ProgramOutput {
 }
 
 pub(crate) fn json_lines(text: &str) -> Vec<Value> {
-    let object = |line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{line:?} is not JSON: {e}"));
-    text.lines().map(object).collect()
+    let parse_line =
+        |line| serde_json::from_str(line).unwrap_or_else(|e| panic!("{line:?} is not JSON: {e}"));
+    text.lines().map(parse_line).collect()
 }
 
 /// Runs `tidelog` to completion.
@@ -58,19 +60,22 @@ pub(crate) fn tidelog_with_stdin(args: &[&str], input: Vec<u8>) -> ProgramOutput
 
 /// Runs a command to completion. Kills it and panics if it exceeds `WAIT_TIMEOUT`.
 pub(crate) fn run(command: &mut Command, input: Vec<u8>) -> ProgramOutput {
-    let pipes = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = pipes.spawn().expect("the program starts");
-    let mut stdin = child.stdin.take().expect("a pipe");
+    let piped_command = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = piped_command.spawn().expect("the program starts");
+    let mut stdin = child.stdin.take().expect("the stream is piped");
     // Ignore write errors, because the command may exit without reading all of its input.
     let writer = std::thread::spawn(move || drop(stdin.write_all(&input)));
-    let (stdout, stderr) = (child.stdout.take().expect("a pipe"), child.stderr.take().expect("a pipe"));
+    let (stdout, stderr) = (
+        child.stdout.take().expect("the stream is piped"),
+        child.stderr.take().expect("the stream is piped"),
+    );
     let (stdout, stderr) = (read_in_background(stdout), read_in_background(stderr));
     let exit_status = wait_or_kill(&mut child);
-    writer.join().expect("no panic");
+    writer.join().expect("the I/O thread does not panic");
     let output = ProgramOutput {
         code: exit_status.and_then(|status| status.code()).unwrap_or(-1),
-        stdout: stdout.join().expect("no panic"),
-        stderr: stderr.join().expect("no panic"),
+        stdout: stdout.join().expect("the I/O thread does not panic"),
+        stderr: stderr.join().expect("the I/O thread does not panic"),
     };
     assert!(exit_status.is_some(), "{command:?} did not end within {WAIT_TIMEOUT:?}: {output:?}");
     output
@@ -97,7 +102,7 @@ impl BackgroundCommand {
     /// Waits for the next line, which is JSON.
     pub(crate) fn next_line(&mut self) -> Value {
         let mut line = String::new();
-        self.output.as_mut().expect("a pipe").read_line(&mut line).expect("its output");
+        self.output.as_mut().expect("stdout is still open").read_line(&mut line).expect("stdout is readable");
         json_lines(&line).pop().expect("the command prints another line")
     }
 
@@ -128,7 +133,8 @@ impl Drop for BackgroundCommand {
 /// Waits for a child and returns its exit status, or `None` if it timed out and had to be killed.
 fn wait_or_kill(child: &mut Child) -> Option<ExitStatus> {
     let deadline = crate::clock::Deadline::after(WAIT_TIMEOUT);
-    wait_for("a command", || match child.try_wait().expect("a child") {
+    // The outer `Some` ends the polling, and the inner value is the result.
+    wait_for("a command to exit", || match child.try_wait().expect("the child's status is available") {
         Some(status) => Some(Some(status)),
         None if deadline.has_passed() => {
             let _ = child.kill();

@@ -1,5 +1,8 @@
 //! Records the outcomes that clients received for their appends (the history), and checks the logs of the nodes against
 //! them.
+//!
+//! A record has an *offset*, which counts only records, and lies in a Raft entry with an *index* and a *generation*
+//! (Raft's term). Several records may share an entry. The *high-water mark* is the commit index.
 
 use crate::clock::wait_for;
 use crate::cluster::Cluster;
@@ -17,6 +20,7 @@ use std::thread::JoinHandle;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct ReportedRecord {
     pub(crate) payload: String,
+    /// `acked`, `refused` (definitely not appended), or `unknown`.
     pub(crate) outcome: String,
     pub(crate) offset: Option<u64>,
     pub(crate) index: Option<u64>,
@@ -32,13 +36,21 @@ impl ReportedRecord {
     }
 }
 
+#[derive(Clone, Copy, Default)]
+struct OutcomeCounts {
+    total: usize,
+    acked: usize,
+}
+
 /// A running `tidelog append` that sends an endless stream of records, as fast as they are acknowledged.
 pub(crate) struct Load {
     child: Child,
     stop_requested: Arc<AtomicBool>,
+    /// The thread that writes the records to the command's stdin.
     feeder: JoinHandle<ChildStdin>,
-    /// How many outcomes have been printed, and how many of them are `acked`.
-    counts: Arc<Mutex<(usize, usize)>>,
+    /// The numbers of outcomes that the command has printed so far.
+    counts: Arc<Mutex<OutcomeCounts>>,
+    /// The thread that collects the command's stdout.
     reader: JoinHandle<String>,
     name: String,
 }
@@ -46,6 +58,7 @@ pub(crate) struct Load {
 impl Load {
     /// Returns a payload that is unique to the load's name and the sequence number.
     fn payload(name: &str, sequence: u64) -> String {
+        // The multiplication only yields varied digits, to pad the record to a realistic size.
         format!("{name}:{sequence}:{:0>80}", sequence.wrapping_mul(0x9E37_79B9_7F4A_7C15))
     }
 
@@ -61,7 +74,8 @@ impl Load {
             .expect("the program starts");
         let mut stdin = child.stdin.take().expect("a pipe");
         let stdout = child.stdout.take().expect("a pipe");
-        let (stop, counts) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new((0, 0))));
+        let (stop, counts) =
+            (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(OutcomeCounts::default())));
         let (feeder_stop, reader_counts, load_name) =
             (Arc::clone(&stop), Arc::clone(&counts), name.to_owned());
         let feeder = std::thread::spawn(move || {
@@ -75,35 +89,36 @@ impl Load {
             stdin
         });
         let reader = std::thread::spawn(move || {
-            let mut printed = String::new();
+            let mut output = String::new();
             for line in BufReader::new(stdout).lines() {
                 let line = line.expect("UTF-8");
-                let mut counts = reader_counts.lock().expect("no panic");
-                *counts = (counts.0 + 1, counts.1 + usize::from(line.contains("\"acked\"")));
-                printed.extend([&line, "\n"]);
+                let mut counts = reader_counts.lock().expect("the load's threads do not panic");
+                counts.total += 1;
+                counts.acked += usize::from(line.contains("\"acked\""));
+                output.extend([&line, "\n"]);
             }
-            printed
+            output
         });
         Load { child, stop_requested: stop, feeder, counts, reader, name: name.to_owned() }
     }
 
-    fn counts(&self) -> (usize, usize) {
-        *self.counts.lock().expect("no panic")
+    fn counts(&self) -> OutcomeCounts {
+        *self.counts.lock().expect("the load's threads do not panic")
     }
 
     /// Waits until `count` more records have been acknowledged.
     pub(crate) fn wait_acked(&self, count: usize) {
-        let (_, before) = self.counts();
+        let acked_before = self.counts().acked;
         wait_for(&format!("{count} more acknowledgements"), || {
-            (self.counts().1 >= before + count).then_some(())
+            (self.counts().acked >= acked_before + count).then_some(())
         });
     }
 
     /// Waits until a record has an outcome other than `acked`.
     pub(crate) fn wait_unacknowledged(&self) {
         wait_for("a record that is not acknowledged", || {
-            let (outcomes, acked) = self.counts();
-            (outcomes > acked).then_some(())
+            let OutcomeCounts { total, acked } = self.counts();
+            (total > acked).then_some(())
         });
     }
 
@@ -112,13 +127,13 @@ impl Load {
         self.stop_requested.store(true, Ordering::Relaxed);
         // The feeder may be blocked on a full pipe, and the client may be waiting for a response. Both waits are
         // bounded.
-        wait_for("the load's feeder", || self.feeder.is_finished().then_some(()));
-        drop(self.feeder.join().expect("no panic"));
-        wait_for("the load to exit", || self.child.try_wait().expect("a child"));
+        wait_for("the load to stop writing records", || self.feeder.is_finished().then_some(()));
+        drop(self.feeder.join().expect("the load's threads do not panic"));
+        wait_for("the load to exit", || self.child.try_wait().expect("the child's status is available"));
         wait_for("the load's last line", || self.reader.is_finished().then_some(()));
-        let lines = json_lines(&self.reader.join().expect("no panic"));
+        let lines = json_lines(&self.reader.join().expect("the load's threads do not panic"));
         let to_record = |(sequence, line): (u64, &Value)| {
-            assert_eq!(line["sequence"], sequence, "one line per record, in order");
+            assert_eq!(line["sequence"], sequence, "the output must have one line per record, in order");
             ReportedRecord::new(Load::payload(&self.name, sequence), line)
         };
         (1..).zip(&lines).map(to_record).collect()
@@ -150,27 +165,31 @@ pub(crate) fn read_partition(cluster: &Cluster, node: u64, partition: u64, from:
     let partition = partition.to_string();
     let mut args = vec!["--node", &node_arg, "--partition", &partition];
     args.extend(from.iter().flat_map(|from| ["--from", from.as_str()]));
-    let output = wait_for("a read that retention does not overtake", || {
+    let output = wait_for("a read whose records are not removed by retention meanwhile", || {
         let output = cluster.subcommand("read", &args);
-        // Retention may remove the beginning of the log between two chunks of the read.
-        let overtaken = from.is_none() && output.code == 1 && output.stderr.contains("have been removed");
-        (!overtaken).then_some(output)
+        // Retention may remove the beginning of the log between two requests of the read. The read is then repeated.
+        let records_were_removed =
+            from.is_none() && output.code == 1 && output.stderr.contains("have been removed");
+        (!records_were_removed).then_some(output)
     });
     assert_eq!((output.code, output.stderr.as_str()), (0, ""), "node {node}");
     let mut lines = output.json();
-    let end = lines.pop().expect("a closing line");
-    assert_eq!(end["event"], "end", "{end}");
+    let end_line = lines.pop().expect("the output ends with an `end` event");
+    assert_eq!(end_line["event"], "end", "{end_line}");
     let records: Vec<Record> = lines.iter().map(parse_record).collect();
     for pair in records.windows(2) {
-        assert!(pair[0].offset + 1 == pair[1].offset && pair[0].index <= pair[1].index, "no gaps: {pair:?}");
+        assert!(
+            pair[0].offset + 1 == pair[1].offset && pair[0].index <= pair[1].index,
+            "offsets must be consecutive, and indexes must not decrease: {pair:?}"
+        );
     }
     assert!(
-        records.last().is_none_or(|r| Some(r.index) <= end["high_water"].as_u64()),
-        "no record is above the high-water mark"
+        records.last().is_none_or(|record| Some(record.index) <= end_line["high_water"].as_u64()),
+        "no record may be above the high-water mark"
     );
     assert!(
-        records.last().is_none_or(|r| end["end"] == r.offset + 1),
-        "the read reaches the end of the log: {end}"
+        records.last().is_none_or(|record| end_line["end"] == record.offset + 1),
+        "the read must reach the end of the log: {end_line}"
     );
     records
 }
@@ -217,7 +236,7 @@ pub(crate) fn check_log(log: &[Record], history: &[ReportedRecord]) -> usize {
     acked
 }
 
-/// The highest index that was acknowledged.
+/// Returns the highest index that was acknowledged, or 0 if there is none.
 pub(crate) fn last_acked(history: &[ReportedRecord]) -> u64 {
     history
         .iter()
@@ -230,16 +249,17 @@ pub(crate) fn last_acked(history: &[ReportedRecord]) -> u64 {
 /// Waits until every running node has all acknowledged records, and checks each node's local log with `check_log`. The
 /// logs must be equal up to the last acknowledged record. Returns the number of acknowledged records.
 pub(crate) fn check_all_logs(cluster: &Cluster, history: &[ReportedRecord]) -> usize {
-    let last = last_acked(history);
+    let last_acked_index = last_acked(history);
     // After a restart, the high-water mark rises only once a new leader has committed in its own generation.
     cluster.wait_leader(0);
     let mut first_log: Option<Vec<Record>> = None;
     let mut acked = 0;
     for node in cluster.running() {
-        cluster.wait_high_water(node, 0, last);
+        cluster.wait_high_water(node, 0, last_acked_index);
         let log = read_local(cluster, node);
         acked = check_log(&log, history);
-        let acked_prefix: Vec<Record> = log.into_iter().filter(|record| record.index <= last).collect();
+        let acked_prefix: Vec<Record> =
+            log.into_iter().filter(|record| record.index <= last_acked_index).collect();
         match &first_log {
             Some(first_log) => {
                 assert!(*first_log == acked_prefix, "node {node} has a different log than the first node")

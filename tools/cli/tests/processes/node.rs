@@ -1,4 +1,7 @@
 //! Helpers for a single node: waits and assertions on its process, and access to its files.
+//!
+//! A node writes its diagnostic log to stderr, and JSON events to stdout. It prints the *ready line* once it has
+//! started, and before that a `waiting` line for each reason that delays it.
 
 use crate::clock::wait_for;
 use crate::command::TIDELOG_BIN;
@@ -24,7 +27,7 @@ pub(crate) fn serve(config: &Path, flags: &[&str]) -> Process {
 
 impl ProcessExt for Process {}
 
-/// Waits on a process. Each wait fails the test if it times out.
+/// Methods that wait for something to happen in a node's process. Each wait fails the test if it times out.
 pub(crate) trait ProcessExt: BorrowMut<Process> + Sized {
     /// Waits for the ready line on stdout and returns it. Only `waiting` lines may precede it.
     fn wait_ready(&mut self) -> Value {
@@ -44,7 +47,7 @@ pub(crate) trait ProcessExt: BorrowMut<Process> + Sized {
         })
     }
 
-    /// Returns the log so far.
+    /// Returns the diagnostic log so far.
     fn log(&self) -> String {
         self.borrow().stderr.text()
     }
@@ -64,7 +67,7 @@ pub(crate) trait ProcessExt: BorrowMut<Process> + Sized {
 
     /// Waits until the log of the process contains all `parts`.
     fn wait_logged(&self, parts: &[&str]) {
-        wait_for(&format!("{parts:?} in a log"), || {
+        wait_for(&format!("{parts:?} in the node's log"), || {
             let log = self.log();
             parts.iter().all(|part| log.contains(part)).then_some(())
         });
@@ -81,7 +84,9 @@ fn wait_exit(process: &mut Process) -> (Option<i32>, String) {
     // The last lines may still be in the pipe.
     (
         status.code(),
-        wait_for("the rest of its log", || process.stderr.is_complete().then(|| process.stderr.text())),
+        wait_for("the rest of the node's log", || {
+            process.stderr.is_complete().then(|| process.stderr.text())
+        }),
     )
 }
 

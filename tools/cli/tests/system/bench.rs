@@ -1,4 +1,8 @@
 //! Runs `tidelog bench` with real processes: the workloads that kill nodes, and the cleanup after a run.
+//!
+//! A benchmark run consists of several measured *rounds*. `--rate` offers a fixed number of records per second, and
+//! `--closed N` runs N writers that each wait for their acknowledgement. `assert_failure` takes the exit code: 1 for a
+//! failed run, and 2 for invalid usage.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, ClusterSpec};
@@ -12,16 +16,21 @@ use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
 
-/// Runs a workload with small files below `dir`, and asserts that it leaves no file or process behind.
+/// Runs a workload with small files below `dir`, and asserts that it leaves no file or process behind. `--no-device`
+/// skips the measurement of the raw disk.
 fn bench(dir: &Path, line: &str) -> ProgramOutput {
     let common_args =
         ["--dir", dir.to_str().expect("UTF-8"), "--profile", "laptop", "--no-device", "--output", "json"];
     let output = tidelog(&[&["bench"], &Vec::from_iter(line.split(' '))[..], &common_args].concat());
-    assert!(is_empty_dir(dir) && count_processes_using(dir) == 0, "{output:?}");
+    assert!(
+        is_empty_dir(dir) && count_processes_using(dir) == 0,
+        "the run left files or processes behind: {output:?}"
+    );
     output
 }
 
-fn reports(line: &str) -> Vec<Value> {
+/// Runs a workload that must succeed, and returns its JSON reports.
+fn run_and_report(line: &str) -> Vec<Value> {
     let output = bench(tempfile::tempdir().expect("a temporary directory").path(), line).assert_success();
     output.json()
 }
@@ -37,56 +46,66 @@ fn start_long_bench(args: &[&str]) -> Process {
     bench
 }
 
+/// Sends SIGINT to a benchmark, and asserts that it reports the interruption and fails.
 fn interrupt(bench: Process) {
     bench.signal(Signal::SIGINT);
     bench.wait_logged(&["error: interrupted before the end"]);
-    assert_eq!(bench.wait_exit().0, Some(1));
+    let (code, _) = bench.wait_exit();
+    assert_eq!(code, Some(1));
 }
 
 #[test]
 fn failover_bench_reports_fault_and_gap_without_errors() {
+    // By default the leader is killed, so the first flag is only a placeholder. `--freeze` stops the leader with
+    // SIGSTOP.
     for (flag, fault_label) in [("--quiet", "killed"), ("--freeze", "frozen")] {
-        let report = &reports(&format!("failover {flag} --rate 200 --rounds 2 --seconds 1 --warmup 0.1"))[0];
+        let report =
+            &run_and_report(&format!("failover {flag} --rate 200 --rounds 2 --seconds 1 --warmup 0.1"))[0];
+        // `shape` describes the workload.
         assert_eq!((&report["shape"]["nodes"], &report["errors"]), (&3.into(), &0.into()), "{report}");
         for round in 0..2 {
-            let (gap, mark) =
+            // The gap is the pause in acknowledgements, and a mark labels the fault on the report's timeline.
+            let (gap_ms, mark_label) =
                 (&report["rounds"][round]["figures"]["gap_ms"], &report["marks"][round]["label"]);
-            assert!(gap.as_f64().is_some_and(|ms| ms > 0.0), "{report}");
-            assert!(mark.as_str().is_some_and(|label| label.ends_with(fault_label)), "{report}");
+            assert!(gap_ms.as_f64().is_some_and(|ms| ms > 0.0), "{report}");
+            assert!(mark_label.as_str().is_some_and(|label| label.ends_with(fault_label)), "{report}");
         }
     }
 }
 
 #[test]
 fn recovery_bench_reports_open_time_per_round() {
-    let report = &reports("recovery --size 4MiB --rate 100 --rounds 2 --seconds 0.2 --warmup 0")[0];
+    let report = &run_and_report("recovery --size 4MiB --rate 100 --rounds 2 --seconds 0.2 --warmup 0")[0];
     for round in 0..2 {
-        let ms = |name| report["rounds"][round]["figures"][name].as_f64().expect("a figure");
-        assert!(0.0 < ms("open_ms") && ms("open_ms") <= ms("first_ack_ms"), "{report}");
+        let figure_ms = |name| report["rounds"][round]["figures"][name].as_f64().expect("a figure");
+        // The restarted node must open its WAL before it can acknowledge a record.
+        assert!(0.0 < figure_ms("open_ms") && figure_ms("open_ms") <= figure_ms("first_ack_ms"), "{report}");
     }
 }
 
-/// Regression: the client's connection limit allowed only one shard of each node, so the load stalled.
+/// Regression: the client's connection limit allowed connections to only one shard of each node, so the load stalled. A
+/// shard is a thread with its own port and partitions.
 #[test]
 fn every_writer_reaches_every_shard_of_every_node() {
     let line =
         "append --nodes 3 --set node.shards=2 --partitions 200 --closed 64 --rounds 1 --seconds 1 --warmup 3";
-    let report = &reports(line)[0];
+    let report = &run_and_report(line)[0];
     assert!(report["errors"] == 0 && report["records"].as_u64() > Some(0), "{report}");
 }
 
+/// A sweep repeats a load at increasing rates.
 #[test]
 fn sweep_saves_one_report_per_rate() {
     let out = tempfile::tempdir().expect("a temporary directory");
     let file = out.path().join("sweep.json");
-    let printed = reports(&format!(
+    let printed_reports = run_and_report(&format!(
         "sweep --from 100 --to 200 --rounds 1 --seconds 0.3 --warmup 0 --save {}",
         file.display()
     ));
-    let saved = tidelog_runner::Results::load(&file).expect("a result file").reports;
-    assert_eq!(saved.len(), printed.len());
+    let saved_reports = tidelog_runner::Results::load(&file).expect("a result file").reports;
+    assert_eq!(saved_reports.len(), printed_reports.len());
     assert_eq!(
-        (saved[0].shape.offered_per_s, saved[saved.len() - 1].shape.offered_per_s),
+        (saved_reports[0].shape.offered_per_s, saved_reports[saved_reports.len() - 1].shape.offered_per_s),
         (Some(100.0), Some(200.0))
     );
 }
@@ -95,10 +114,13 @@ fn sweep_saves_one_report_per_rate() {
 fn interrupted_bench_leaves_no_nodes_or_files() {
     for nodes in [&[][..], &["--nodes", "3"]] {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let (path, save) = (dir.path().to_str().expect("UTF-8"), dir.path().join("results.json"));
+        let (path, results_path) = (dir.path().to_str().expect("UTF-8"), dir.path().join("results.json"));
         interrupt(start_long_bench(
-            &[&["--dir", path, "--profile", "laptop", "--save", save.to_str().expect("UTF-8")], nodes]
-                .concat(),
+            &[
+                &["--dir", path, "--profile", "laptop", "--save", results_path.to_str().expect("UTF-8")],
+                nodes,
+            ]
+            .concat(),
         ));
         wait_for("the nodes to exit", || (count_processes_using(dir.path()) == 0).then_some(()));
         assert!(is_empty_dir(dir.path()), "{nodes:?}");
@@ -108,11 +130,11 @@ fn interrupted_bench_leaves_no_nodes_or_files() {
 #[test]
 fn interrupted_bench_deletes_its_log_and_touches_no_other() {
     let mut cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
-    let logs = |cluster: &Cluster| cluster.command(&["log", "list"]).stdout;
+    let list_logs = |cluster: &Cluster| cluster.command(&["log", "list"]).stdout;
     let bench = start_long_bench(&["--cluster", &cluster.cluster_addresses()]);
-    assert!(logs(&cluster).contains("bench-"));
+    assert!(list_logs(&cluster).contains("bench-"));
     interrupt(bench);
-    assert!(!logs(&cluster).contains("bench-"), "{}", logs(&cluster));
+    assert!(!list_logs(&cluster).contains("bench-"), "{}", list_logs(&cluster));
     assert_eq!(cluster.run_ok(&["log", "describe", "default"])[0]["partitions"][0]["end"], 0);
     cluster.stop();
 }
@@ -130,26 +152,27 @@ fn bench_rejects_small_disk_and_unwritable_output_at_once() {
         .assert_failure(2, &["--set cannot change node.data_dir"]);
 }
 
+/// An output file may replace only an earlier file of the same kind.
 #[test]
 fn bench_output_overwrites_only_earlier_results() {
     let (dir, out) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
-    let [json, log, page, unrelated_file] =
+    let [results_file, latency_log, html_page, unrelated_file] =
         ["r.json", "l.hlog", "p.html", "node.toml"].map(|name| out.path().join(name).display().to_string());
     std::fs::write(&unrelated_file, "[node]\n").expect("a file");
-    let append = |flags: String| {
+    let bench_append = |flags: String| {
         bench(dir.path(), &format!("append --closed 1 --seconds 0.1 --rounds 1 --warmup 0 {flags}"))
     };
     for _ in 0..2 {
-        assert_eq!(append(format!("--save {json} --latency-log {log}")).code, 0);
-        assert_eq!(tidelog(&["bench", "report", &json, "--out", &page]).code, 0);
+        assert_eq!(bench_append(format!("--save {results_file} --latency-log {latency_log}")).code, 0);
+        assert_eq!(tidelog(&["bench", "report", &results_file, "--out", &html_page]).code, 0);
     }
     let dir_arg = dir.path().to_str().expect("UTF-8");
     for rejected in [
-        append(format!("--save {unrelated_file}")),
-        append(format!("--latency-log {unrelated_file}")),
-        append(format!("--save {log}")),
-        tidelog(&["bench", "report", &json, "--out", &json]),
-        tidelog(&["bench", "suite", "--dir", dir_arg, "--save", &json, "--out", &unrelated_file]),
+        bench_append(format!("--save {unrelated_file}")),
+        bench_append(format!("--latency-log {unrelated_file}")),
+        bench_append(format!("--save {latency_log}")),
+        tidelog(&["bench", "report", &results_file, "--out", &results_file]),
+        tidelog(&["bench", "suite", "--dir", dir_arg, "--save", &results_file, "--out", &unrelated_file]),
         tidelog(&["tune", "--dir", dir_arg, "--out", &unrelated_file]),
     ] {
         rejected.assert_failure(2, &["did not write it"]);

@@ -1,4 +1,8 @@
 //! Renders the HTML pages of `demo` and `bench report` in a real browser, and checks the pixels of a screenshot.
+//!
+//! The script in `browser.html` inspects a rendered page and returns JSON. For each plot, `blue` counts the pixels of
+//! the first data series, `red` counts those of event markers such as a kill, and `hidden` lists unreadable labels.
+//! `foreign` counts the elements that could load an external resource.
 
 use crate::command::{run, tidelog};
 use serde_json::{Value, json};
@@ -9,13 +13,14 @@ use std::process::Command;
 /// A name that must be shown as text, and not interpreted as HTML.
 const HTML_INJECTION: &str = "<img src=x>";
 
-/// Runs Chromium in `dir`, and returns its output. Set `TIDELOG_TEST_CHROMIUM` to use a binary other than Debian's.
-fn chromium(dir: &Path, action: &str, page: &str) -> String {
+/// Runs Chromium in `dir` with the flag `action_flag`, and returns its output. Set `TIDELOG_TEST_CHROMIUM` to use a
+/// binary other than Debian's.
+fn chromium(dir: &Path, action_flag: &str, page: &str) -> String {
     let program = std::env::var_os("TIDELOG_TEST_CHROMIUM").unwrap_or("chromium-headless-shell".into());
     let mut command = Command::new(program);
     command.args(["--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"]);
     command.args(["--disable-background-networking", "--disable-component-update", "--hide-scrollbars"]);
-    command.args(["--allow-file-access-from-files", "--window-size=1000,6000", action]);
+    command.args(["--allow-file-access-from-files", "--window-size=1000,6000", action_flag]);
     // Chromium's sandbox does not work as root.
     command.args((dir.metadata().expect("a directory").uid() == 0).then_some("--no-sandbox"));
     command
@@ -27,12 +32,14 @@ fn chromium(dir: &Path, action: &str, page: &str) -> String {
 
 /// Renders `dir/page.html` and the given SVG files. Checks the properties that every plot must have, and returns the
 /// findings of `browser.html`, which inspects the rendered page.
-fn render(dir: &Path, files: &[&str]) -> Value {
+fn render(dir: &Path, svg_files: &[&str]) -> Value {
     chromium(dir, "--screenshot=page.png", "page.html");
     std::fs::write(dir.join("browser.html"), include_str!("browser.html")).expect("a file");
-    let document = chromium(dir, "--dump-dom", &format!("browser.html?{}", files.join("&")));
-    let findings_json =
-        document.split_once("<pre>").and_then(|(_, rest)| rest.split_once("</pre>")).expect("findings").0;
+    let document = chromium(dir, "--dump-dom", &format!("browser.html?{}", svg_files.join("&")));
+    let (findings_json, _) = document
+        .split_once("<pre>")
+        .and_then(|(_, rest)| rest.split_once("</pre>"))
+        .expect("the script prints its findings");
     let findings: Value =
         serde_json::from_str(findings_json).unwrap_or_else(|error| panic!("{error}: {document}"));
     let [plots, files] = ["plots", "files"].map(|list| findings[list].as_array().expect("a list"));
@@ -44,7 +51,7 @@ fn render(dir: &Path, files: &[&str]) -> Value {
         "labels are clipped or covered: {}",
         findings["plots"]
     );
-    assert_eq!(findings["foreign"], 0, "the page loads no external resources");
+    assert_eq!(findings["foreign"], 0, "the page must load no external resources");
     findings
 }
 
@@ -52,15 +59,17 @@ fn contains_text(value: &Value, text: &str) -> bool {
     value.to_string().contains(text)
 }
 
-/// Returns a result file as another engine's benchmark driver would write it: two systems under the same load, and a
-/// rate sweep.
+/// Returns a result file as another engine's benchmark driver would write it: two systems under the same closed-loop
+/// load, and one system at three increasing rates, the last of which overloads it.
 fn third_party_results() -> Value {
+    // `shape` describes the workload. The latencies are in microseconds.
     let report = |name: &str, shape: Value, rate: f64, p50: f64| {
         let latency =
             json!({"p50": p50, "p90": 2.0 * p50, "p99": 4.0 * p50, "p999": 8.0 * p50, "max": 9.0 * p50});
         let round = |factor: f64| json!({"seconds": 1, "records": rate as u64, "records_per_s": factor * rate, "latency_us": latency});
         json!({"workload": "append", "name": name, "shape": shape, "rounds": ([0.9, 1.0, 1.1].map(round))})
     };
+    // With 16 writers that each wait for their response, the latency is 16 / rate seconds.
     let closed_loop =
         |name, rate| report(name, json!({"writers": 16, "payload_bytes": 100}), rate, 16e6 / rate);
     let open_loop =
@@ -94,12 +103,14 @@ fn demo_page_shows_timeline_and_kill() {
     std::fs::rename(path_of("report.html"), path_of("page.html")).expect("the page");
     let output =
         tidelog(&["bench", "report", &path_of("report.json"), "--svg", &path_of(""), "--only", "timeline"]);
-    let file = path_of("demo-1-kib-records-3-nodes-timeline.svg");
-    assert_eq!((output.code, output.stdout.trim()), (0, file.as_str()), "{output:?}");
-    assert!(std::fs::metadata(&file).expect("the plot").len() < 10 << 10);
+    let svg_file = path_of("demo-1-kib-records-3-nodes-timeline.svg");
+    assert_eq!((output.code, output.stdout.trim()), (0, svg_file.as_str()), "{output:?}");
+    // The plot is smaller than 10 KiB.
+    assert!(std::fs::metadata(&svg_file).expect("the plot").len() < 10 << 10);
 
-    let findings = render(dir.path(), &[&file]);
+    let findings = render(dir.path(), &[&svg_file]);
     let (timeline, percentiles) = (&findings["plots"][0], &findings["plots"][1]);
+    // The timeline labels the leader's kill, and shows the raw disk's fsync latency for comparison.
     assert!(
         contains_text(timeline, ") killed; fail-over: ") && contains_text(timeline, "raw 4 KiB sync"),
         "{timeline}"
@@ -116,6 +127,7 @@ fn demo_page_shows_timeline_and_kill() {
     );
 }
 
+/// The *knee* is the highest rate that a system sustains before its latency climbs.
 #[test]
 fn result_page_shows_bars_and_latency_knee() {
     let dir = tempfile::tempdir().expect("a temporary directory");
@@ -132,9 +144,10 @@ fn result_page_shows_bars_and_latency_knee() {
     ])
     .assert_success();
 
-    let files: Vec<&str> = output.stdout.lines().skip(1).collect();
-    let findings = render(dir.path(), &files);
-    assert_eq!((files.len(), findings["plots"].as_array().map(Vec::len)), (3, Some(3)), "{findings}");
+    // The first line names the page.
+    let svg_files: Vec<&str> = output.stdout.lines().skip(1).collect();
+    let findings = render(dir.path(), &svg_files);
+    assert_eq!((svg_files.len(), findings["plots"].as_array().map(Vec::len)), (3, Some(3)), "{findings}");
     assert!(
         contains_text(&findings["plots"][0], "50k") && contains_text(&findings["plots"][0], "img src=x"),
         "{findings}"
@@ -146,19 +159,25 @@ fn result_page_shows_bars_and_latency_knee() {
 fn rejected_report_leaves_no_file() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path_of = |file: &str| dir.path().join(file).to_str().expect("UTF-8").to_owned();
-    let (good, corrupt, page, text) =
+    let (valid, truncated, page, text) =
         (path_of("good"), path_of("damaged"), path_of("page.html"), third_party_results().to_string());
-    std::fs::write(&good, &text).expect("a file");
-    std::fs::write(&corrupt, &text[..text.len() / 2]).expect("a file");
-    let report = |args: &[&str]| tidelog(&[&["bench", "report", &good], args].concat());
-    report(&[&corrupt, "--out", &page]).assert_failure(1, &[&corrupt, "damaged"]);
+    std::fs::write(&valid, &text).expect("a file");
+    std::fs::write(&truncated, &text[..text.len() / 2]).expect("a file");
+    let report = |args: &[&str]| tidelog(&[&["bench", "report", &valid], args].concat());
+    report(&[&truncated, "--out", &page]).assert_failure(1, &[&truncated, "damaged"]);
     report(&[]).assert_failure(2, &["--out"]);
-    for other in [&good, &corrupt] {
-        report(&["--out", other]).assert_failure(2, &["did not write it"]);
+    // The page must not overwrite a file that is not an earlier page.
+    for input_file in [&valid, &truncated] {
+        report(&["--out", input_file]).assert_failure(2, &["did not write it"]);
     }
+    // An unknown plot name is rejected, with a list of the valid ones.
     report(&["--out", &page, "--svg", &path_of("svg"), "--only", "pie"])
         .assert_failure(2, &["\"pie\"", "records-bars"]);
     report(&["--out", &path_of("missing/page.html"), "--svg", &path_of("svg")])
         .assert_failure(1, &["missing/page.html"]);
-    assert_eq!(std::fs::read_dir(dir.path()).expect("a directory").count(), 2);
+    assert_eq!(
+        std::fs::read_dir(dir.path()).expect("a directory").count(),
+        2,
+        "only the two input files may exist"
+    );
 }

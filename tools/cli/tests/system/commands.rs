@@ -1,5 +1,5 @@
 //! Commands that users run by hand or from a script: their output while they run, how they exit, and what they leave
-//! behind.
+//! behind. `assert_failure` takes the exit code: 1 for a failed operation, and 2 for invalid usage.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, ClusterSpec};
@@ -11,7 +11,8 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Outcomes must be streamed, because the input may be the tail of a log file that grows for days.
+/// The outcome of each append must be printed at once, because the input may be the tail of a log file that grows for
+/// days.
 #[test]
 fn append_prints_each_outcome_before_next_record_arrives() {
     let mut cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
@@ -26,13 +27,14 @@ fn append_prints_each_outcome_before_next_record_arrives() {
     let (sender, lines) = std::sync::mpsc::channel();
     std::thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| sender.send(line)));
     for sequence in 1..=3 {
-        writeln!(input, "record {sequence}").expect("it reads its input");
+        writeln!(input, "record {sequence}").expect("the command reads its input");
         let line = wait_for("the outcome of a record", || lines.try_recv().ok());
         let line: Value = serde_json::from_str(&line).expect("JSON");
         assert_eq!((&line["sequence"], &line["outcome"]), (&sequence.into(), &"acked".into()), "{line}");
     }
     drop(input);
-    let status = wait_for("the command to exit", || child.try_wait().expect("a child"));
+    let status =
+        wait_for("the command to exit", || child.try_wait().expect("the child's status is available"));
     assert!(status.success(), "{status}");
     cluster.stop();
 }
@@ -52,13 +54,18 @@ pub(crate) fn count_processes_using(dir: &Path) -> usize {
 #[test]
 fn demo_reports_missing_input_file_and_starts_nothing() {
     let dir = tempfile::tempdir().expect("a temporary directory");
-    let (missing, data) = (dir.path().join("missing"), dir.path().join("data"));
+    let (missing_input, data_dir) = (dir.path().join("missing"), dir.path().join("data"));
     let mut command = Command::new(TIDELOG_BIN);
-    command.args(["demo", "--input"]).arg(&missing).arg("--dir").arg(&data).env("TMPDIR", dir.path());
+    command
+        .args(["demo", "--input"])
+        .arg(&missing_input)
+        .arg("--dir")
+        .arg(&data_dir)
+        .env("TMPDIR", dir.path());
     let output = run(&mut command, Vec::new());
-    output.assert_failure(2, &[missing.to_str().expect("UTF-8")]);
-    assert_eq!(output.stdout, "", "the demo did not start");
-    assert!(is_empty_dir(dir.path()), "nothing is created");
+    output.assert_failure(2, &[missing_input.to_str().expect("UTF-8")]);
+    assert_eq!(output.stdout, "", "the demo must not start");
+    assert!(is_empty_dir(dir.path()), "the demo must create nothing");
 }
 
 #[test]
@@ -71,31 +78,35 @@ fn interrupted_demo_leaves_no_nodes_or_files() {
         wait_for("the three nodes of the demo", || (count_processes_using(dir.path()) == 3).then_some(()));
         demo.signal(signal);
         demo.wait_logged(&["error: interrupted before the end"]);
-        assert_eq!(demo.wait_exit().0, Some(1));
+        let (code, _) = demo.wait_exit();
+        assert_eq!(code, Some(1));
         wait_for("the nodes to exit", || (count_processes_using(dir.path()) == 0).then_some(()));
-        assert!(is_empty_dir(dir.path()), "{signal}: its files are removed");
+        assert!(is_empty_dir(dir.path()), "{signal}: the demo must remove its files");
     }
 }
 
-/// The offered rate of ten million records a second is unreachable, with one fsync after another.
+/// The benchmark offers ten million records a second, which the node cannot make durable.
 #[test]
 fn bench_fails_if_rate_is_not_reached() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let bench = |load_args: &[&str]| {
         let dir = dir.path().to_str().expect("UTF-8");
-        let short = ["--seconds", "0.3", "--warmup", "0.1", "--rounds", "1", "--no-device"];
-        let small = ["--payload", "16B", "--set", "wal.segment_size=16MiB", "--quiet", "--output", "json"];
-        tidelog(&[&["bench", "append", "--dir", dir], &short[..], &small, load_args].concat())
+        let short_run_args = ["--seconds", "0.3", "--warmup", "0.1", "--rounds", "1", "--no-device"];
+        let small_data_args =
+            ["--payload", "16B", "--set", "wal.segment_size=16MiB", "--quiet", "--output", "json"];
+        tidelog(
+            &[&["bench", "append", "--dir", dir], &short_run_args[..], &small_data_args, load_args].concat(),
+        )
     };
     let output = bench(&["--rate", "10000000"]);
     output.assert_failure(1, &["the rate was not reached", "offer less with --rate"]);
-    assert_eq!(output.json().len(), 1, "the report is printed nevertheless");
-    // A closed-loop run has no target rate that it could miss.
+    assert_eq!(output.json().len(), 1, "the report must be printed despite the failure");
+    // A closed-loop run, whose writer waits for each acknowledgement, has no target rate that it could miss.
     let output = bench(&["--closed", "1"]);
     assert_eq!((output.code, output.stderr.as_str()), (0, ""));
 }
 
-/// The retention setting exceeds any disk.
+/// The retention setting exceeds any disk. The commands report its size plus a margin of 25 % as the required space.
 #[test]
 fn inspection_commands_report_required_disk_space() {
     let extra_config = "[retention]\nbytes = \"1000000GiB\"\n";
@@ -108,16 +119,22 @@ fn inspection_commands_report_required_disk_space() {
             assert!(output.stdout.contains(part), "{args:?}: {part:?} is not in {}", output.stdout);
         }
     };
-    let too_small = "too small for the records to be kept: they need 1250000 GiB";
-    assert_prints(&["config", "check", &config], &["disk space: ", "free, needed: 1250000 GiB", too_small]);
-    assert_prints(&["doctor", "--config", &config], &["disk space", "free, needed: 1250000 GiB", too_small]);
+    let too_small_warning = "too small for the records to be kept: they need 1250000 GiB";
+    assert_prints(
+        &["config", "check", &config],
+        &["disk space: ", "free, needed: 1250000 GiB", too_small_warning],
+    );
+    assert_prints(
+        &["doctor", "--config", &config],
+        &["disk space", "free, needed: 1250000 GiB", too_small_warning],
+    );
     cluster.start_all();
-    cluster.node(1).wait_logged(&["disk space: ", too_small, "a smaller retention.bytes"]);
+    cluster.node(1).wait_logged(&["disk space: ", too_small_warning, "a smaller retention.bytes"]);
     let address = cluster.address(1).to_string();
     cluster.wait_serving();
     assert_prints(
         &["status", "--partitions", "--cluster", &address],
-        &["the configuration needs 1250000 GiB", too_small],
+        &["the configuration needs 1250000 GiB", too_small_warning],
     );
     cluster.stop();
 }

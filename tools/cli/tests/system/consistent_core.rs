@@ -1,5 +1,8 @@
-//! Cluster membership and placement through the consistent core: nodes join and leave the cluster, and replicas move
-//! accordingly.
+//! Cluster membership and placement through the consistent core, the Raft group that stores the cluster's metadata and
+//! plans the moves of replicas. Nodes join and leave the cluster, and replicas move accordingly.
+//!
+//! To *drain* a node is to move its leaderships and replicas to other nodes. A *zone* is a failure domain, such as a
+//! rack. `wait_high_water(node, partition, index)` waits until a node knows that the index is committed.
 
 use crate::clock::wait_for;
 use crate::cluster::{Cluster, ClusterSpec};
@@ -16,8 +19,8 @@ fn core_membership(cluster: &Cluster) -> Vec<Value> {
 }
 
 /// Waits until no partition is moving, and returns the number of replicas on each node.
-fn replica_counts(cluster: &Cluster) -> BTreeMap<u64, usize> {
-    let partitions = wait_for("partitions that do not move", || {
+fn settled_replica_counts(cluster: &Cluster) -> BTreeMap<u64, usize> {
+    let partitions = wait_for("all moves to end", || {
         let partitions = cluster.run_ok(&["partition", "list"]);
         partitions.iter().all(|partition| partition["moves"].is_null()).then_some(partitions)
     });
@@ -38,55 +41,57 @@ fn replicas_rebalance_as_nodes_join_and_leave() {
     // This client knows only the node that will leave.
     let client = Client::connect(ClientOptions::new(vec![cluster.address(2)])).expect("a client");
     let partition = client.cluster().open_log("default").wait().expect("a response").partition_for("a key");
-    let explained = &cluster.run_ok(&["partition", "explain", "--key", "a key"])[0];
+    let placement = &cluster.run_ok(&["partition", "explain", "--key", "a key"])[0];
     assert_eq!(
-        explained["partition"],
+        placement["partition"],
         partition.id().get(),
         "the client library and the CLI route the key alike"
     );
-    partition.append("before").wait().expect("it is appended");
+    partition.append("before").wait().expect("the append succeeds");
 
-    let fourth = cluster.prepare_joining_node();
-    cluster.spawn_joining(fourth);
-    let address = cluster.address(fourth).to_string();
-    let forecast = |cluster: &Cluster, args: &[&str]| {
+    let fourth_node = cluster.prepare_joining_node();
+    cluster.spawn_joining(fourth_node);
+    let address = cluster.address(fourth_node).to_string();
+    let dry_run = |cluster: &Cluster, args: &[&str]| {
         cluster.run_ok(&[args, &["--dry-run"]].concat()).pop().expect("a summary line")
     };
-    // The planner does not move a partition until its leader has reported to the consistent core.
-    wait_for("a forecast", || {
-        (forecast(&cluster, &["member", "add", "4", "--address", &address])["replicas_copied"] == 6)
+    // The planner does not move a partition until its leader has reported to the consistent core. It then gives the new
+    // node a quarter of the 24 replicas (8 partitions with 3 each).
+    wait_for("the dry run to plan six moves", || {
+        (dry_run(&cluster, &["member", "add", "4", "--address", &address])["replicas_copied"] == 6)
             .then_some(())
     });
     cluster.run_ok(&["member", "add", "4", "--address", &address]);
-    cluster.node(fourth).wait_ready();
+    cluster.node(fourth_node).wait_ready();
     wait_for("a balanced cluster", || {
-        (replica_counts(&cluster) == [(1, 6), (2, 6), (3, 6), (4, 6)].into()).then_some(())
+        (settled_replica_counts(&cluster) == [(1, 6), (2, 6), (3, 6), (4, 6)].into()).then_some(())
     });
-    let members = |cluster: &Cluster| core_membership(cluster)[0]["configuration"].clone();
-    let before = members(&cluster);
+    let core_configuration = |cluster: &Cluster| core_membership(cluster)[0]["configuration"].clone();
+    let configuration_before = core_configuration(&cluster);
     for node in ["1", "2", "3", "4"] {
         // Adding an existing member changes nothing, even if it is the core's leader.
         cluster.run_ok(&["member", "add", node]);
-        assert_eq!(members(&cluster), before, "{node} is a member");
+        assert_eq!(core_configuration(&cluster), configuration_before, "node {node} was already a member");
     }
-    for (args, moved) in
+    for (args, expected_moves) in
         [(["node", "drain", "2"], 6), (["member", "remove", "2"], 6), (["node", "undrain", "2"], 0)]
     {
-        assert_eq!(forecast(&cluster, &args)["partitions_moved"], moved, "{args:?}");
+        assert_eq!(dry_run(&cluster, &args)["partitions_moved"], expected_moves, "{args:?}");
     }
-    let explained = &cluster.run_ok(&["partition", "explain", "0"])[0];
-    let drained = explained["nodes"].as_array().into_iter().flatten().any(|node| node["drained"] == true);
-    assert!(!drained, "a dry run changes nothing: {explained}");
-    assert_eq!(explained["nodes"].as_array().map(Vec::len), Some(4), "{explained}");
+    let placement = &cluster.run_ok(&["partition", "explain", "0"])[0];
+    let is_any_drained =
+        placement["nodes"].as_array().into_iter().flatten().any(|node| node["drained"] == true);
+    assert!(!is_any_drained, "a dry run changes nothing: {placement}");
+    assert_eq!(placement["nodes"].as_array().map(Vec::len), Some(4), "{placement}");
 
     // A dead node can still be removed.
     cluster.take(2).kill();
     cluster.run_ok(&["member", "remove", "2", "--timeout", "60s"]);
-    assert_eq!(replica_counts(&cluster), [(1, 8), (3, 8), (4, 8)].into());
-    let again = tidelog(&["member", "remove", "2", "--cluster", &cluster.cluster_addresses()]);
+    assert_eq!(settled_replica_counts(&cluster), [(1, 8), (3, 8), (4, 8)].into());
+    let repeated_removal = tidelog(&["member", "remove", "2", "--cluster", &cluster.cluster_addresses()]);
     assert!(
-        again.code == 0 && again.stdout.contains("nothing is to be done"),
-        "node 2 has already been removed: {again:?}"
+        repeated_removal.code == 0 && repeated_removal.stdout.contains("nothing is to be done"),
+        "node 2 has already been removed: {repeated_removal:?}"
     );
     cluster.command(&["node", "drain", "99"]).assert_failure(1, &["node 99 is no member of the cluster"]);
     let statuses = wait_for("a status of the remaining nodes", || {
@@ -96,15 +101,17 @@ fn replicas_rebalance_as_nodes_join_and_leave() {
     let nodes: Vec<_> = statuses.iter().map(|line| line["node"].clone()).collect();
     assert!(!nodes.contains(&json!(2)), "node 2 has been removed: {nodes:?}");
 
-    // No other node could hold the replicas, so only the leaderships move.
-    assert_eq!(forecast(&cluster, &["node", "drain", "4"])["replicas_kept"], 8);
-    let drained = &cluster.run_ok(&["node", "drain", "4"])[0];
+    // With three nodes left, no other node could hold the replicas, so only the leaderships move. In the output,
+    // `leads` counts the remaining leaderships, `holds` the remaining movable replicas, and `keeps` the immovable ones.
+    assert_eq!(dry_run(&cluster, &["node", "drain", "4"])["replicas_kept"], 8);
+    let drain_report = &cluster.run_ok(&["node", "drain", "4"])[0];
     assert_eq!(
-        (&drained["leads"], &drained["holds"], &drained["keeps"]),
+        (&drain_report["leads"], &drain_report["holds"], &drain_report["keeps"]),
         (&json!(0), &json!(0), &json!(8)),
-        "{drained}"
+        "{drain_report}"
     );
     cluster.run_ok(&["node", "drain", "3"]);
+    // The last node that is not drained cannot give its leaderships away, and the command must fail at once.
     cluster
         .command(&["node", "drain", "1", "--timeout", "1h"])
         .assert_failure(1, &["no other node could take over"]);
@@ -114,7 +121,7 @@ fn replicas_rebalance_as_nodes_join_and_leave() {
         .command(&["member", "remove", "4"])
         .assert_failure(1, &["only 2 nodes on different hosts could hold them", "--force"]);
 
-    partition.append("after").wait().expect("the client finds the others");
+    partition.append("after").wait().expect("the client finds the remaining nodes although node 2 is gone");
     load.wait_acked(100);
     let history = load.finish();
     for node in [1, 3, 4] {
@@ -132,17 +139,19 @@ fn operators_control_zones_balancing_and_moves() {
         cluster.paths(node).edit_config("[node]\n", &format!("[node]\nzone = \"{zone}\"\n"));
     }
     cluster.start_all();
+    // Every node has a replica of the core, but only three of the four vote.
     wait_for("four members of the core", || {
         let core = cluster.command(&["member", "list", "--partition", "core"]).json().pop()?;
         (core["voters"].as_array()?.len() == 3 && core["learners"].as_array()?.len() == 1).then_some(())
     });
-    assert_eq!(replica_counts(&cluster).values().sum::<usize>(), 12);
-    let spans_zones = |partition: &Value| {
+    assert_eq!(settled_replica_counts(&cluster).values().sum::<usize>(), 12);
+    // Only nodes 1 and 2 share a zone.
+    let spans_three_zones = |partition: &Value| {
         let voters = partition["voters"].as_array().cloned().unwrap_or_default();
         !(voters.contains(&json!(1)) && voters.contains(&json!(2)))
     };
     wait_for("replicas in three zones", || {
-        cluster.run_ok(&["partition", "list"]).iter().all(spans_zones).then_some(())
+        cluster.run_ok(&["partition", "list"]).iter().all(spans_three_zones).then_some(())
     });
     cluster.run_ok(&["partition", "balance", "on"]);
     cluster.run_ok(&["partition", "balance", "off"]);
@@ -152,13 +161,13 @@ fn operators_control_zones_balancing_and_moves() {
         output.stdout.contains("partition 0 does not move").then_some(())
     });
     // An operator moves a replica by hand while automatic balancing is off.
-    let voters = |partition: &str| {
-        let list = cluster.run_ok(&["partition", "explain", partition]).remove(0);
-        (list["voters"].as_array().cloned().unwrap_or_default(), list["moves"].is_null())
+    let voters_and_settled = |partition: &str| {
+        let placement = cluster.run_ok(&["partition", "explain", partition]).remove(0);
+        (placement["voters"].as_array().cloned().unwrap_or_default(), placement["moves"].is_null())
     };
-    let (before, _) = voters("1");
-    let from = before[0].as_u64().expect("a node");
-    let to = (1..=4).find(|node| !before.contains(&json!(node))).expect("a node");
+    let (voters_before, _) = voters_and_settled("1");
+    let from = voters_before[0].as_u64().expect("a node");
+    let to = (1..=4).find(|node| !voters_before.contains(&json!(node))).expect("a node");
     cluster.run_ok(&[
         "partition",
         "move",
@@ -169,10 +178,13 @@ fn operators_control_zones_balancing_and_moves() {
         &to.to_string(),
         "--wait",
     ]);
-    let (after, is_settled) = voters("1");
-    assert!(is_settled && after.contains(&json!(to)) && !after.contains(&json!(from)), "{after:?}");
+    let (voters_after, is_settled) = voters_and_settled("1");
+    assert!(
+        is_settled && voters_after.contains(&json!(to)) && !voters_after.contains(&json!(from)),
+        "{voters_after:?}"
+    );
     let (from_arg, to_arg) = (from.to_string(), to.to_string());
-    let again = [
+    let move_args = [
         "partition",
         "move",
         "1",
@@ -183,8 +195,8 @@ fn operators_control_zones_balancing_and_moves() {
         "--cluster",
         &cluster.cluster_addresses(),
     ];
-    let again = tidelog(&again);
-    assert!(again.code == 0 && again.stdout.contains("nothing moves"), "{again:?}");
+    let repeated_move = tidelog(&move_args);
+    assert!(repeated_move.code == 0 && repeated_move.stdout.contains("nothing moves"), "{repeated_move:?}");
     cluster
         .command(&["partition", "move", "1", "--from", &to.to_string(), "--to", "9"])
         .assert_failure(1, &["node 9 is no member of the cluster"]);
@@ -196,7 +208,8 @@ fn operators_control_zones_balancing_and_moves() {
     cluster.stop();
 }
 
-/// Regression: the stale replica contacted only the members that it knew, and those had left as well. So it was never
+/// Regression: a node was offline while its replica was moved away. After the restart, the stale replica asked only the
+/// members that it knew whether it still belonged to the partition, and those had left as well. So it was never
 /// deleted, and blocked the next replica of the partition on its node.
 #[test]
 fn stale_replica_is_deleted_after_all_known_members_left() {
@@ -204,19 +217,20 @@ fn stale_replica_is_deleted_after_all_known_members_left() {
     cluster.start_all();
     cluster.append_acked("first\n", &[]);
     cluster.run_ok(&["partition", "balance", "off"]);
-    let old: Vec<u64> = replica_counts(&cluster).into_keys().collect();
-    let new: Vec<u64> = cluster.nodes().filter(|node| !old.contains(node)).collect();
+    let old_members: Vec<u64> = settled_replica_counts(&cluster).into_keys().collect();
+    let new_members: Vec<u64> = cluster.nodes().filter(|node| !old_members.contains(node)).collect();
     let move_replica = |cluster: &Cluster, from: u64, to: u64| {
         let args = ["partition", "move", "0", "--from", &from.to_string(), "--to", &to.to_string()];
         wait_for("the move to be accepted", || (cluster.command(&args).code == 0).then_some(()));
-        wait_for("the move", || replica_counts(cluster).contains_key(&to).then_some(()));
+        wait_for("the move", || settled_replica_counts(cluster).contains_key(&to).then_some(()));
     };
-    cluster.wait_high_water(old[0], 0, 2);
-    cluster.take(old[0]).kill();
-    old.iter().zip(&new).for_each(|(from, to)| move_replica(&cluster, *from, *to));
-    cluster.start_node(old[0]);
-    move_replica(&cluster, new[0], old[0]);
-    let last = cluster.append_acked("second\n", &[])[0];
-    cluster.wait_high_water(old[0], 0, last);
+    // Index 2 is the appended record.
+    cluster.wait_high_water(old_members[0], 0, 2);
+    cluster.take(old_members[0]).kill();
+    old_members.iter().zip(&new_members).for_each(|(from, to)| move_replica(&cluster, *from, *to));
+    cluster.start_node(old_members[0]);
+    move_replica(&cluster, new_members[0], old_members[0]);
+    let last_index = cluster.append_acked("second\n", &[])[0];
+    cluster.wait_high_water(old_members[0], 0, last_index);
     cluster.stop();
 }

@@ -19,6 +19,7 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
+    /// Creates and mounts an ext4 image of `bytes` bytes.
     pub(crate) fn new(bytes: u64) -> Result<Disk, String> {
         let dir = TempDir::new().map_err(|e| e.to_string())?;
         let (image, mount_point) = (dir.path().join("image"), dir.path().join("disk"));
@@ -54,8 +55,10 @@ fn flush_count(path: &Path) -> Option<u64> {
     let (major, minor) = ((device >> 8) & 0xfff, (device & 0xff) | ((device >> 12) & 0xf_ff00));
     let stats = std::fs::read_to_string("/proc/diskstats").ok()?;
     let rows = stats.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let mut rows =
-        rows.filter(|w| w.first() == Some(&&*major.to_string()) && w.get(1) == Some(&&*minor.to_string()));
+    let mut rows = rows.filter(|columns| {
+        columns.first() == Some(&&*major.to_string()) && columns.get(1) == Some(&&*minor.to_string())
+    });
+    // Column 18, counted from 0, is the number of completed flush requests.
     rows.next()?.get(18)?.parse().ok()
 }
 
@@ -72,6 +75,7 @@ fn full_tmpfs_rejects_appends_until_space_is_freed() {
     fill_and_free(&Disk::tmpfs(150 << 20).expect(NEEDS_ROOT));
 }
 
+/// Runs a node on `disk` until the disk is full, and then frees space by deleting a filler file.
 fn fill_and_free(disk: &Disk) {
     let filler = disk.mount_point.join("filler");
     std::fs::write(&filler, vec![1; 40 << 20]).expect("space for the filler");
@@ -93,7 +97,7 @@ fn fill_and_free(disk: &Disk) {
     let outcomes = append(&cluster, 0, 250, "1s");
     let count =
         |outcomes: &[Value], outcome: &str| outcomes.iter().filter(|line| line["outcome"] == outcome).count();
-    assert!(count(&outcomes, "acked") > 50, "many records fit");
+    assert!(count(&outcomes, "acked") > 50, "many records are acknowledged before the disk is full");
     let rejected = outcomes.iter().find(|line| line["outcome"] == "refused").expect("the disk is full");
     assert!(
         rejected["error"].as_str().is_some_and(|reason| reason.contains("busy: the disk is full")),
@@ -128,9 +132,10 @@ fn each_acknowledgement_requires_device_flush() {
     let mut cluster = Cluster::prepare_in(mount_point, &ClusterSpec { nodes: 1, ..ClusterSpec::default() });
     cluster.start_and_wait_leader();
     let lines: String = (0..RECORDS).map(|n| format!("{n}\n")).collect();
-    let before = flush_count(mount_point).expect("/proc/diskstats counts the flushes of a loop device");
+    let flushes_before =
+        flush_count(mount_point).expect("/proc/diskstats counts the flushes of a loop device");
     cluster.append_acked(&lines, &["--in-flight", "1"]);
-    let flushes = flush_count(mount_point).expect("the flush count is still available") - before;
+    let flushes = flush_count(mount_point).expect("the flush count is still available") - flushes_before;
     assert!(flushes >= RECORDS, "{flushes} flushes for {RECORDS} records, one at a time");
     cluster.stop();
 }

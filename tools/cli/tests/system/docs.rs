@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-const START: &str = include_str!("../../../../docs/start-here.md");
+const START_PAGE: &str = include_str!("../../../../docs/start-here.md");
 const CONCEPTS: &str = include_str!("../../../../docs/concepts.md");
 const BACKUP: &str = include_str!("../../../../docs/backup.md");
 const OPERATIONS: &str = include_str!("../../../../docs/operations.md");
@@ -20,38 +20,42 @@ struct Example {
     output: String,
 }
 
+/// Extracts the examples from the `sh` and `console` blocks of a Markdown page.
 fn examples(page: &str) -> Vec<Example> {
-    let (mut all, mut lines) = (Vec::<Example>::new(), page.lines());
+    let (mut examples, mut lines) = (Vec::<Example>::new(), page.lines());
     while let Some(line) = lines.next() {
         let Some((indent, language)) = line.split_once("```") else { continue };
         let block = lines.by_ref().take_while(|line| line.trim() != "```");
         let block: Vec<&str> = block.map(|line| line.strip_prefix(indent).unwrap_or(line)).collect();
         if language == "sh" {
-            all.push(Example { command: block.join("\n"), output: String::new() });
+            examples.push(Example { command: block.join("\n"), output: String::new() });
         }
         for line in block.into_iter().filter(|_| language == "console") {
             match line.strip_prefix("$ ") {
-                Some(command) => all.push(Example { command: command.into(), output: String::new() }),
-                None => all.last_mut().expect("a command comes first").output.extend([line, "\n"]),
+                Some(command) => examples.push(Example { command: command.into(), output: String::new() }),
+                None => examples.last_mut().expect("a command comes first").output.extend([line, "\n"]),
             }
         }
     }
-    assert!(!all.is_empty(), "the page has no commands");
-    all
+    assert!(!examples.is_empty(), "the page has no commands");
+    examples
 }
 
+/// Whether `text` matches `pattern`, in which `…` stands for any text.
 fn matches(pattern: &str, text: &str) -> bool {
     let Some((head, rest)) = pattern.split_once('…') else { return pattern == text };
     let Some(text) = text.strip_prefix(head) else { return false };
     (0..=text.len()).filter_map(|start| text.get(start..)).any(|tail| matches(rest, tail))
 }
 
+/// Runs the examples in one shell, and asserts that each succeeds and prints its documented output.
 fn run(examples: impl IntoIterator<Item = Example>) {
     let (examples, dir) = (Vec::from_iter(examples), tempfile::tempdir().expect("a directory"));
     let bin = Path::new(TIDELOG_BIN).parent().expect("a directory").display();
     let mut script = format!("set -ev\nip link set lo up\nPATH={bin}:$PATH\nmkdir work\ncd work\n");
     for (number, example) in examples.iter().enumerate() {
-        writeln!(script, "{{ {}\n}} >../{number}.out", example.command).expect("a string");
+        writeln!(script, "{{ {}\n}} >../{number}.out", example.command)
+            .expect("writing to a string succeeds");
     }
     let mut shell = Command::new("timeout");
     shell.args(["--signal=KILL", "300", "unshare", "--net", "--pid", "--mount-proc", "--kill-child"]);
@@ -67,9 +71,11 @@ fn run(examples: impl IntoIterator<Item = Example>) {
     }
 }
 
-/// The examples from "Three nodes" on: the configuration files, the start of the nodes, and the first append.
-fn three_nodes() -> impl Iterator<Item = Example> {
-    examples(START.split_once("## Three nodes").expect("the section").1).into_iter()
+/// The examples of the start page from the section "Three nodes" on. The first example writes the configuration files,
+/// the second starts the nodes, and the third appends records. The tests of other pages begin with as many of these as
+/// they need.
+fn three_node_examples() -> impl Iterator<Item = Example> {
+    examples(START_PAGE.split_once("## Three nodes").expect("the section").1).into_iter()
 }
 
 #[test]
@@ -80,24 +86,26 @@ fn ellipsis_matches_any_text() {
 
 #[test]
 fn start_page_commands_print_documented_output() {
-    run(examples(START));
+    run(examples(START_PAGE));
 }
 
 #[test]
 fn concepts_page_commands_work() {
-    run(three_nodes().take(3).chain(examples(CONCEPTS)));
+    run(three_node_examples().take(3).chain(examples(CONCEPTS)));
 }
 
 #[test]
 fn backup_page_commands_work() {
-    run(three_nodes().take(3).chain(examples(BACKUP)));
+    run(three_node_examples().take(3).chain(examples(BACKUP)));
 }
 
 #[test]
 fn operations_page_commands_work() {
-    run(three_nodes().take(1).chain(examples(OPERATIONS)));
+    run(three_node_examples().take(1).chain(examples(OPERATIONS)));
 }
 
+/// The shell function `up` starts `tidelog dev` in the background, and sets `DEV` to its process id and `READY` to its
+/// ready line. A cluster with `--dir` keeps its records across a restart, and a cluster without it leaves no files.
 #[test]
 fn dev_cluster_survives_node_loss_and_restarts_with_its_records() {
     run(examples(
@@ -121,6 +129,8 @@ kept
     ));
 }
 
+/// Checks that binary data is escaped on a terminal (which `script` provides) but not in a pipe, that thousands of
+/// equal rejections are summarized, and that a dry run of an impossible request fails.
 #[test]
 fn text_output_is_escaped_and_brief_and_dry_runs_validate() {
     run(examples(

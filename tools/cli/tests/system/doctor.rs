@@ -6,7 +6,8 @@ use crate::disk::Disk;
 use crate::faulty_disk::NEEDS_ROOT;
 use std::process::Command;
 
-/// Asserts that `doctor` and `serve` reject the node for the same reason, after the shell has run `setup`.
+/// Asserts that `doctor` and `serve` reject the node for the same reason, after the shell has run the command `setup`
+/// (`:` does nothing).
 fn assert_both_reject(config: &str, setup: &str, reason: &str) {
     let run_after_setup = |command: &str| {
         let script = format!("{setup}; exec \"$0\" {command} --config \"$1\"");
@@ -22,8 +23,9 @@ fn assert_both_reject(config: &str, setup: &str, reason: &str) {
 fn doctor_rejects_what_serve_rejects() {
     let mut cluster = Cluster::prepare(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
     let (config, data) = (cluster.paths(1).config_str().to_owned(), cluster.paths(1).data.clone());
-    let text = std::fs::read_to_string(&config).expect("the configuration");
-    std::fs::write(&config, text.replace("[node]\n", "[node]\nshards = 2\n")).expect("the configuration");
+    let config_text = std::fs::read_to_string(&config).expect("the configuration");
+    std::fs::write(&config, config_text.replace("[node]\n", "[node]\nshards = 2\n"))
+        .expect("the configuration");
     let doctor = || tidelog(&["doctor", "--config", &config, "--output", "json"]);
     cluster.start_all();
     assert_both_reject(&config, ":", "in use by another process");
@@ -31,7 +33,8 @@ fn doctor_rejects_what_serve_rejects() {
     let healthy = doctor();
     assert_eq!((healthy.code, &healthy.json()[0]["verdict"]), (0, &"ok".into()), "{healthy:?}");
 
-    let absent = format!("export TIDELOG_NODE_CREATE=false TIDELOG_NODE_DATA_DIR={}/absent", data.display());
+    let missing_dir_setup =
+        format!("export TIDELOG_NODE_CREATE=false TIDELOG_NODE_DATA_DIR={}/absent", data.display());
     for (setup, reason) in [
         ("ulimit -n 1024", "file descriptors"),
         ("export TIDELOG_NODE_CORES=1022-1023", "may not use"),
@@ -39,14 +42,15 @@ fn doctor_rejects_what_serve_rejects() {
         ("export TIDELOG_NODE_SHARDS=1", "created with [node] shards = 2"),
         ("export TIDELOG_NODE_LISTEN=192.0.2.1:7101", "192.0.2.1"),
         ("export TIDELOG_NODE_DATA_DIR=/dev/null/data", "to which this user may write"),
-        (&absent, "missing or empty"),
+        (&missing_dir_setup, "missing or empty"),
     ] {
         assert_both_reject(&config, setup, reason);
     }
     let listener = std::net::TcpListener::bind(cluster.address(1).to_string()).expect("the node's address");
     assert_both_reject(&config, ":", &cluster.address(1).to_string());
 
-    // Every reason is reported at once.
+    // With the address still in use, also remove the identity file of shard 1, which records how recent that shard's
+    // WAL must be. `doctor` reports both problems at once.
     std::fs::remove_file(data.join(tidelog::internal::identity::file_name(tidelog_types::ShardId(1))))
         .expect("the identity of shard 1");
     assert_eq!(doctor().json()[0]["refusals"].as_array().map(Vec::len), Some(2));
@@ -54,7 +58,7 @@ fn doctor_rejects_what_serve_rejects() {
     assert_both_reject(&config, ":", "how new the WAL of shard 1 is");
 }
 
-/// Such a node would wait for space and never become ready.
+/// The file size limit is smaller than a WAL segment, so a node would wait for space and never become ready.
 #[test]
 fn doctor_rejects_host_without_space_for_segment() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -70,7 +74,8 @@ fn doctor_warns_of_in_memory_directory() {
     assert!(output.stdout.contains("in memory and not durable"), "{output:?}");
 }
 
-/// The file `LOCK` has no allocated block, as after a power loss, so even the process id cannot be written.
+/// The test empties the data directory's `LOCK` file, so that it has no allocated block, as after a power loss. On the
+/// full disk, the node then cannot even write its process id into that file.
 #[test]
 fn node_starts_on_full_disk_as_doctor_predicts() {
     let disk = Disk::tmpfs(150 << 20).expect(NEEDS_ROOT);

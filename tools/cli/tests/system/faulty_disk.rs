@@ -30,6 +30,7 @@ pub(crate) enum FileSystem {
 }
 
 impl FileSystem {
+    /// Returns the command line that creates this file system, without the path of the image.
     fn mkfs(self) -> &'static [&'static str] {
         match self {
             FileSystem::Ext4 => &["mkfs.ext4", "-q", "-O", "has_journal"],
@@ -50,7 +51,7 @@ pub(crate) struct FaultyDisk {
 
 impl FaultyDisk {
     /// Creates a disk of `bytes` bytes, backed by sparse files.
-    pub(crate) fn new(inner: FileSystem, bytes: u64) -> Result<FaultyDisk, String> {
+    pub(crate) fn new(file_system: FileSystem, bytes: u64) -> Result<FaultyDisk, String> {
         let dir = TempDir::new().map_err(|e| e.to_string())?;
         let disk = FaultyDisk {
             mount_point: dir.path().join("disk"),
@@ -62,12 +63,13 @@ impl FaultyDisk {
         for path in [&disk.mount_point, &disk.outer_mount_point] {
             std::fs::create_dir(path).map_err(|e| e.to_string())?;
         }
+        // Check now that perl is installed, because `fail` needs it.
         run_checked(Command::new("perl").args(["-e", "1"]))?;
         create_sparse_file(&disk.outer_image, bytes + bytes / 2)?;
         make_file_system(FileSystem::Ext4, &disk.outer_image)?;
         mount(&disk.outer_image, &disk.outer_mount_point)?;
         create_sparse_file(&disk.inner_image, bytes)?;
-        make_file_system(inner, &disk.inner_image)?;
+        make_file_system(file_system, &disk.inner_image)?;
         mount(&disk.inner_image, &disk.mount_point)?;
         // The image and its directory entry must survive a power loss.
         run_checked(Command::new("sync").arg("-f").arg(&disk.outer_mount_point))?;
@@ -130,16 +132,16 @@ fn make_file_system(file_system: FileSystem, image: &Path) -> Result<(), String>
 /// Mounts an image on a new loop device. This avoids `mount -o loop`, which would first search the existing devices for
 /// the image while other tests fail and detach theirs.
 pub(crate) fn mount(image: &Path, mount_point: &Path) -> Result<(), String> {
-    let attached = Command::new("losetup").args(["--find", "--show"]).arg(image).output();
-    let attached = attached.map_err(|e| format!("losetup: {e}"))?;
-    if !attached.status.success() {
-        return Err(String::from_utf8_lossy(&attached.stderr).into_owned());
+    let losetup = Command::new("losetup").args(["--find", "--show"]).arg(image).output();
+    let losetup = losetup.map_err(|e| format!("losetup: {e}"))?;
+    if !losetup.status.success() {
+        return Err(String::from_utf8_lossy(&losetup.stderr).into_owned());
     }
-    let device = String::from_utf8_lossy(&attached.stdout).trim().to_owned();
-    let mounted = run_checked(Command::new("mount").arg(&device).arg(mount_point));
-    // A device that is in use is detached when its file system is unmounted.
+    let device = String::from_utf8_lossy(&losetup.stdout).trim().to_owned();
+    let mount_result = run_checked(Command::new("mount").arg(&device).arg(mount_point));
+    // Because the device is in use, the kernel defers this detach until the file system is unmounted.
     run_checked(Command::new("losetup").args(["--detach", &device]))?;
-    mounted
+    mount_result
 }
 
 /// Runs a command. On failure, returns its stderr as the error.

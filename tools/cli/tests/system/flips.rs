@@ -6,6 +6,12 @@
 //! several bytes, so that the node fails to start. The bytes are then restored, as from a backup, and the node must be
 //! intact. The two copies of a segment header may be corrupted one after the other, because a bad copy is rewritten.
 //!
+//! The *scrubber* is the background task that rereads a node's WAL to find corruption. A *summary* is the index of a
+//! segment's entries, and a *checkpoint* saves the WAL's state so that recovery need not replay everything. Each WAL
+//! batch ends in a footer that lists the contents of both that batch and the previous one. A *WAL epoch* is the part of
+//! the WAL that one run of the node wrote, and the *identity file* says which node and cluster a data directory belongs
+//! to.
+//!
 //! Set `TIDELOG_TEST_ROUNDS` to run more rounds.
 
 use crate::clock::wait_for;
@@ -46,6 +52,7 @@ impl Random {
 /// A three-node cluster in which bits of the node `VICTIM` are flipped.
 struct FlipTest {
     cluster: Cluster,
+    /// The outcome of every append so far.
     history: Vec<ReportedRecord>,
     random: Random,
     /// How often each outcome occurred, by kind of structure and state of the node (stopped or running).
@@ -81,8 +88,8 @@ impl FlipTest {
         }
     }
 
-    /// Produces summaries, checkpoints and hard states in the node's WAL, by writing more than a segment over several
-    /// restarts.
+    /// Produces summaries, checkpoints and hard states in the victim's WAL, by writing more than a segment over several
+    /// restarts. The restarts alternate between a kill and a clean shutdown.
     fn populate_wal(&mut self) {
         for run in 0..4 {
             self.append(&format!("life {run}"), 12, 150_000);
@@ -121,18 +128,19 @@ impl FlipTest {
         panic!("the log of node {VICTIM} never contains a {kind:?}");
     }
 
-    /// Picks a structure of this kind, and a byte and a bit in it. Returns `None` if the last such structure has been
-    /// reclaimed with its segment.
+    /// Picks a structure of this kind, and returns it with the file offset of one of its bytes and a bit number.
+    /// Returns `None` if the last such structure has been reclaimed with its segment.
     fn pick_target(&mut self, kind: Kind) -> Option<(Target, u64, u32)> {
         let mut targets = find_targets(&self.cluster.paths(VICTIM).data);
         let candidates = targets.remove(&kind)?;
         // Half of the time, pick one of the newest structures, which recovery reads and the node depends on.
-        let from = if self.random.below(2) == 0 { candidates.len().saturating_sub(3) } else { 0 };
-        let index =
-            from + usize::try_from(self.random.below((candidates.len() - from) as u64)).expect("small");
+        let first_candidate = if self.random.below(2) == 0 { candidates.len().saturating_sub(3) } else { 0 };
+        let index = first_candidate
+            + usize::try_from(self.random.below((candidates.len() - first_candidate) as u64))
+                .expect("the index fits");
         let target = candidates[index].clone();
         let byte = target.bytes.start + self.random.below(target.bytes.end - target.bytes.start);
-        let bit = u32::try_from(self.random.below(8)).expect("small");
+        let bit = u32::try_from(self.random.below(8)).expect("a bit number fits");
         Some((target, byte, bit))
     }
 
@@ -156,6 +164,7 @@ impl FlipTest {
         }
     }
 
+    /// Returns a field of the victim's scrubber status.
     fn scrub_status(&self, field: &str) -> Option<Value> {
         Some(self.cluster.status(VICTIM)?["scrub"][0][field].clone())
     }
@@ -164,8 +173,8 @@ impl FlipTest {
     /// corrupt.
     fn wait_repaired(&self) {
         let passes = || self.scrub_status("passes")?.as_u64();
-        let before = wait_for("the scrubber's passes", passes);
-        wait_for("two more scrub passes", || (passes()? >= before + 2).then_some(()));
+        let passes_before = wait_for("the scrubber's passes", passes);
+        wait_for("two more scrub passes", || (passes()? >= passes_before + 2).then_some(()));
         wait_for("the node to repair its corrupt entries", || {
             (self.cluster.partition_status(VICTIM, 0)?["damaged"] == 0).then_some(())
         });
@@ -200,7 +209,7 @@ impl FlipTest {
         }
     }
 
-    /// Flips a bit while the node is down, after a kill or a clean shutdown.
+    /// Flips a bit while the node is down. The node is killed if `kill` is set, and otherwise shut down cleanly.
     fn flip_while_stopped(&mut self, kind: Kind, kill: bool) {
         let (target, byte, bit) =
             wait_for("a structure that still exists after the node has stopped", || {
@@ -225,7 +234,7 @@ impl FlipTest {
             target.reported_offset
         );
         eprintln!("{description}");
-        let verified = self.cluster.verify(VICTIM);
+        let verify_output = self.cluster.verify(VICTIM);
         let expected_text = match kind {
             Kind::IdentityFirstCopy | Kind::IdentitySecondCopy => "identity: ",
             // Corrupt footers are only counted, because the batch itself is intact.
@@ -233,26 +242,30 @@ impl FlipTest {
             _ => target.file.to_str().expect("UTF-8"),
         };
         assert!(
-            verified.stdout.contains(expected_text),
-            "{description}: verify must report it, whether or not it counts as corruption: {verified:?}"
+            verify_output.stdout.contains(expected_text),
+            "{description}: `wal verify` must report the flip, even if it exits with code 0: {verify_output:?}"
         );
-        if matches!(kind, Kind::Payload | Kind::RecordHeader | Kind::NoOp) && verified.code == 1 {
+        if matches!(kind, Kind::Payload | Kind::RecordHeader | Kind::NoOp) && verify_output.code == 1 {
             for part in [&format!("byte {}", target.reported_offset), "partition 0", "index"] {
-                assert!(verified.stdout.contains(part), "{description}: {part}: {verified:?}");
+                assert!(verify_output.stdout.contains(part), "{description}: {part}: {verify_output:?}");
             }
         }
         let outcome = self.start_victim(&description, &target, &|| flip(&target.file, byte, bit));
         self.assert_no_corrupt_reads();
         self.assert_recovered(&description);
         assert_eq!(outcome, Outcome::Repaired, "{description}: redundancy must cover a single corrupt byte");
-        self.record_outcome(kind, "stopped", format!("{outcome:?}, verify exited with {}", verified.code));
+        self.record_outcome(
+            kind,
+            "stopped",
+            format!("{outcome:?}, verify exited with {}", verify_output.code),
+        );
     }
 
     /// Flips a bit in a running node, whose scrubber must find and report the corruption. (The scrubber does not read
     /// the identity file.) Then restarts the node.
     fn flip_while_running(&mut self, kind: Kind) {
-        let repaired = self.scrub_status("repaired").and_then(|n| n.as_u64());
-        let rewritten = self.scrub_status("rewritten").and_then(|n| n.as_u64());
+        let repaired_before = self.scrub_status("repaired").and_then(|n| n.as_u64());
+        let rewritten_before = self.scrub_status("rewritten").and_then(|n| n.as_u64());
         let (target, byte, bit) = wait_for("a structure in a segment that is not reclaimed", || {
             self.ensure_present(kind);
             self.pick_target(kind).filter(|(target, byte, bit)| try_flip(&target.file, *byte, *bit).is_some())
@@ -273,14 +286,15 @@ impl FlipTest {
             });
         }
         self.wait_repaired();
-        let repaired = self.scrub_status("repaired").and_then(|n| n.as_u64()) > repaired;
-        let rewritten = self.scrub_status("rewritten").and_then(|n| n.as_u64()) > rewritten;
+        let repaired = self.scrub_status("repaired").and_then(|n| n.as_u64()) > repaired_before;
+        let rewritten = self.scrub_status("rewritten").and_then(|n| n.as_u64()) > rewritten_before;
         if matches!(kind, Kind::SegmentHeader | Kind::SegmentHeaderCopy)
             && let Ok(file) = std::fs::read(&target.file)
         {
+            // The two copies of the header are the first two pages of the segment.
             assert!(
                 rewritten && file[..4096] == file[4096..8192],
-                "{description}: the copies are the same again"
+                "{description}: the corrupt copy of the segment header must be rewritten"
             );
         }
         self.cluster.take(VICTIM).kill();
@@ -296,7 +310,8 @@ impl FlipTest {
         self.record_outcome(kind, "running", format!("{repair_method}{outcome:?}"));
     }
 
-    /// Corrupts several bytes at once while the node is down, to cause a failure that no single byte can.
+    /// Corrupts several bytes at once while the node is down, to cause a failure that no single byte can. Each item of
+    /// `flips` is a structure and the file offset of a byte in it. If the node fails to start, it must report `target`.
     fn flip_many_while_stopped(
         &mut self,
         description: &str,
@@ -305,15 +320,15 @@ impl FlipTest {
     ) -> Outcome {
         let flip_all = || flips.iter().for_each(|(flipped, byte)| flip(&flipped.file, *byte, 3));
         flip_all();
-        let verified = self.cluster.verify(VICTIM);
+        let verify_output = self.cluster.verify(VICTIM);
         let outcome = self.start_victim(description, target, &flip_all);
-        eprintln!("{description}: verify {}, {outcome:?}", verified.code);
+        eprintln!("{description}: verify {}, {outcome:?}", verify_output.code);
         self.assert_no_corrupt_reads();
         self.assert_recovered(description);
         if outcome == Outcome::Rejected {
             assert_eq!(
-                verified.code, 1,
-                "{description}: verify must report corruption that prevents a start: {verified:?}"
+                verify_output.code, 1,
+                "{description}: verify must report corruption that prevents a start: {verify_output:?}"
             );
         }
         outcome
@@ -322,6 +337,8 @@ impl FlipTest {
     /// Corrupts a batch and both footers that list its contents. The batch was durable, and its contents are then
     /// unknown.
     fn corrupt_batch_and_its_footers(&mut self) -> Outcome {
+        // Each of these appends gets its own WAL batch. The third is corrupted, so that later batches prove it was
+        // durable.
         for n in 0..6 {
             self.append(&format!("alone {n} of {}", self.history.len()), 1, 50);
         }
@@ -335,19 +352,21 @@ impl FlipTest {
             |candidate: &&Target| candidate.file == batch.file && candidate.reported_offset >= batch.offset;
         let headers: Vec<&Target> = targets[&Kind::BatchHeader].iter().filter(is_in_or_after_batch).collect();
         let footers: Vec<&Target> = targets[&Kind::FooterOwn].iter().filter(is_in_or_after_batch).collect();
+        // The second footer is that of the next batch. The offset 9 is just a byte that the checksum covers.
         let flips = [headers[0], footers[0], footers[1]]
             .map(|structure| (structure.clone(), structure.bytes.start + 9));
         let target = headers[0].clone();
         self.flip_many_while_stopped("a batch and both footers that list it", &flips, &target)
     }
 
-    /// Corrupts both checkpoints that headers may refer to.
+    /// Corrupts the end records of the three newest checkpoints. These include both checkpoints that batch headers may
+    /// refer to.
     fn corrupt_both_checkpoints(&mut self) -> Outcome {
         self.cluster.take(VICTIM).kill();
         let targets = find_targets(&self.cluster.paths(VICTIM).data);
-        let ends = &targets[&Kind::CheckpointEnd];
+        let checkpoint_ends = &targets[&Kind::CheckpointEnd];
         let flips: Vec<(Target, u64)> =
-            ends.iter().rev().take(3).map(|end| (end.clone(), end.bytes.start + 50)).collect();
+            checkpoint_ends.iter().rev().take(3).map(|end| (end.clone(), end.bytes.start + 50)).collect();
         let target = flips[0].0.clone();
         self.flip_many_while_stopped("all new checkpoints", &flips, &target)
     }
@@ -357,8 +376,8 @@ impl FlipTest {
         self.wait_repaired();
         self.append(&format!("after {description}"), 1, 40);
         check_all_logs(&self.cluster, &self.history);
-        let verified = self.cluster.verify(VICTIM);
-        assert_eq!(verified.code, 0, "{description}: {verified:?}");
+        let verify_output = self.cluster.verify(VICTIM);
+        assert_eq!(verify_output.code, 0, "{description}: {verify_output:?}");
     }
 
     /// Stops the cluster, and asserts that every WAL is intact.
@@ -384,7 +403,8 @@ fn flip_each(kinds: &[Kind]) -> FlipTest {
     test.populate_wal();
     for round in 0..rounds {
         for (n, kind) in kinds.iter().enumerate() {
-            test.flip_while_stopped(*kind, (round + n) % 2 == 0);
+            let kill = (round + n) % 2 == 0;
+            test.flip_while_stopped(*kind, kill);
             test.flip_while_running(*kind);
             test.print_outcomes();
         }

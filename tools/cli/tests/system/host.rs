@@ -18,12 +18,12 @@ const NOBODY: u32 = 65534;
 /// Runs `work` where io_uring is forbidden, as in container runtimes.
 fn without_io_uring<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| {
-        let filtered = scope.spawn(|| {
-            // The filter applies to this thread and its children, and ends with the thread.
+        let restricted_thread = scope.spawn(|| {
+            // The seccomp filter applies to this thread and its children, and ends with the thread.
             forbid(IO_URING_SETUP, EPERM);
             work()
         });
-        filtered.join().expect("no panic")
+        restricted_thread.join().expect("no panic")
     })
 }
 
@@ -33,10 +33,11 @@ fn without_io_uring<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 fn node_falls_back_to_blocking_io_without_io_uring() {
     let mut cluster = Cluster::prepare(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
     cluster.paths(1).edit_config("[node]\n", "[node]\nshards = 2\n");
-    let (first, second) = (cluster.address(1), free_address());
-    cluster
-        .paths(1)
-        .edit_config(&format!("address = \"{first}\""), &format!("addresses = [\"{first}\", \"{second}\"]"));
+    let (first_address, second_address) = (cluster.address(1), free_address());
+    cluster.paths(1).edit_config(
+        &format!("address = \"{first_address}\""),
+        &format!("addresses = [\"{first_address}\", \"{second_address}\"]"),
+    );
     let config = cluster.paths(1).config_str().to_owned();
     let serve = || {
         let mut command = Command::new(TIDELOG_BIN);
@@ -59,33 +60,35 @@ fn node_falls_back_to_blocking_io_without_io_uring() {
     cluster.stop();
 }
 
-/// The demo runs nodes as processes, and the benchmark embeds one.
+/// Covers both ways to run a node: the demo starts node processes, and the benchmark embeds a node in its own process.
 #[test]
 fn demo_and_bench_run_without_io_uring() {
     let scratch = tempfile::tempdir().expect("a directory");
     let dir = scratch.path().to_str().expect("a name");
-    let demo = ["demo", "--seconds", "4", "--rate", "200", "--dir", "data", "--report", "."];
-    let demo = || {
+    let demo_args = ["demo", "--seconds", "4", "--rate", "200", "--dir", "data", "--report", "."];
+    let run_demo = || {
         let mut command = Command::new(TIDELOG_BIN);
-        run(command.current_dir(dir).args(demo).args(["--profile", "laptop,polled.toml"]), Vec::new())
+        run(command.current_dir(dir).args(demo_args).args(["--profile", "laptop,polled.toml"]), Vec::new())
     };
-    demo().assert_failure(2, &["polled.toml"]);
+    // The profile file does not exist yet.
+    run_demo().assert_failure(2, &["polled.toml"]);
     std::fs::write(scratch.path().join("polled.toml"), "[io]\npolled = true\n").expect("a file");
-    let demo = without_io_uring(demo);
+    let demo = without_io_uring(run_demo);
     assert!(demo.code == 0 && demo.stdout.contains("seccomp"), "{demo:?}");
     let log = std::fs::read_to_string(scratch.path().join("data/n1.log")).expect("a log");
     assert!(log.contains("runs without polled I/O: it needs io_uring"), "{log}");
-    let bench = ["bench", "append", "--dir", dir, "--closed", "4", "--seconds", "0.2", "--warmup", "0"];
-    let bench = without_io_uring(|| tidelog(&[&bench[..], &["--rounds", "2", "--output", "json"]].concat()))
-        .assert_success();
+    let bench_args = ["bench", "append", "--dir", dir, "--closed", "4", "--seconds", "0.2", "--warmup", "0"];
+    let bench =
+        without_io_uring(|| tidelog(&[&bench_args[..], &["--rounds", "2", "--output", "json"]].concat()))
+            .assert_success();
     let report = &bench.json()[0];
     assert!(report["records"].as_u64() > Some(0), "{report}");
     assert!(report["settings"].to_string().contains("blocking"), "{report}");
 }
 
-/// Files are limited to 4 MiB, and segments are 16 MiB. A node with a new WAL waits and reports why. A node with an
-/// existing WAL serves its records and accepts no more than fit. By default, the kernel would kill the process with a
-/// signal.
+/// Files are limited to 4 MiB (`ulimit -f` counts blocks of 512 bytes), and segments are 16 MiB. A node with a new WAL
+/// waits and reports why. A node with an existing WAL serves its records, and rejects appends that do not fit. The node
+/// must not die of SIGXFSZ, which by default kills a process that exceeds the limit.
 #[test]
 fn file_size_limit_is_treated_as_full_disk() {
     let mut cluster = Cluster::prepare(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
@@ -103,14 +106,15 @@ fn file_size_limit_is_treated_as_full_disk() {
     node.wait_not_ready_because(&["for lack of disk space", "ulimit -f"]);
     assert_disk_full(&cluster, "too early\n");
     node.signal(Signal::SIGTERM);
-    let exit = node.wait_ready_or_exit().expect_err("the node never becomes ready");
-    assert_eq!(exit.0, Some(0), "{}", exit.1);
+    let (code, log) = node.wait_ready_or_exit().expect_err("the node never becomes ready");
+    assert_eq!(code, Some(0), "{log}");
 
     cluster.start_all();
     let index = cluster.append_acked("here\n", &[])[0];
     cluster.stop();
     let mut node = spawn_limited(&cluster);
     node.wait_ready();
+    // Four records of 1.25 MiB each.
     assert_disk_full(&cluster, &format!("{}\n", "x".repeat(5 << 20 >> 2)).repeat(4));
     assert_eq!(crate::history::read_local(&cluster, 1).len(), 1, "the existing record is readable");
     node.signal(Signal::SIGTERM);
@@ -208,7 +212,8 @@ fn unreadable_wal_is_not_reported_as_corrupt() {
     // A node creates its identity file readable only by its own user.
     verify().assert_failure(1, &["identity", "cannot be read, so its state is unknown", "Permission denied"]);
     chmod(&paths.data.join("identity"), 0o644);
-    // The same holds for the auxiliary files, which a node also reads at startup.
+    // The same holds for the small files in which a node stores what it knows about its peers and the time, and which
+    // it also reads at startup.
     verify().assert_failure(1, &["cannot be read, so its state is unknown", "Permission denied"]);
     let auxiliary_files = ["peers", "addresses", "time"].map(|name| paths.data.join(name));
     auxiliary_files.iter().filter(|file| file.exists()).for_each(|file| chmod(file, 0o644));
@@ -221,11 +226,14 @@ fn unreadable_wal_is_not_reported_as_corrupt() {
     chmod(&paths.data, 0o755);
 }
 
-/// Regression: `sudo tidelog node adopt` left an identity file that the service could not read.
+/// Regression: `sudo tidelog node adopt`, which accepts a data directory that was moved or copied, left a root-owned
+/// identity file that the node's own user could not read.
 #[test]
 fn root_leaves_no_root_owned_files_in_data_directory() {
     let mut cluster = Cluster::prepare(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
     let paths = cluster.paths(1).clone();
+    // Runs a script, and asserts that `nobody` still owns everything in the data directory. In the script, `$0` is the
+    // `tidelog` binary, `$1` the data directory, and `$2` the configuration file.
     let as_root = |script: &str| {
         let script = format!("set -e; {{ {script}; }} >&2; find $1 ! -uid {NOBODY}");
         let output = run(

@@ -29,6 +29,7 @@ fn read_until_closed(mut stream: TcpStream) -> Vec<u8> {
     received
 }
 
+/// Returns the frame with which a client opens a connection. Its five kind-specific header fields are zero.
 fn client_hello() -> Vec<u8> {
     FrameHeader::new(FrameKind::ClientHello, [0; 5]).encode().to_vec()
 }
@@ -36,6 +37,7 @@ fn client_hello() -> Vec<u8> {
 /// Returns a frame header with an arbitrary payload length and a valid checksum.
 fn forged_header(payload_len: u32) -> Vec<u8> {
     let mut header = FrameHeader::new(FrameKind::AppendRequest, [0; 5]).encode();
+    // Bytes 20 to 23 hold the payload length, and the first four bytes hold the checksum of the rest.
     header[20..24].copy_from_slice(&payload_len.to_le_bytes());
     let crc = crc32c::crc32c(&header[4..]);
     header[..4].copy_from_slice(&crc.to_le_bytes());
@@ -53,6 +55,7 @@ fn node_survives_garbage_partial_frames_and_forged_lengths() {
         // The node may have closed before all of it is written.
         let _ = stream.write_all(garbage);
         let received = read_until_closed(stream);
+        // The largest input may cause a reset, which can discard the node's response.
         assert!(garbage.len() > 4096 || !received.is_empty(), "the client receives a reason");
     }
     assert_serving(&cluster);
@@ -117,6 +120,7 @@ fn clients_beyond_connection_limit_are_rejected() {
     let handshake = || {
         let mut stream = connect(address);
         stream.write_all(&client_hello()).expect("a hello");
+        // One frame header.
         let mut response = [0; 64];
         stream.read_exact(&mut response).expect("a response");
         let header = FrameHeader::decode(&response).expect("a frame").expect("a complete header");
@@ -153,6 +157,6 @@ fn only_oversized_record_is_rejected() {
     assert!(error.contains("2097153 bytes") && error.contains("limit of 2097152"), "{error}");
     let log = crate::history::read_local(&cluster, 1);
     let sizes: Vec<usize> = log.iter().map(|record| record.payload.len()).collect();
-    assert_eq!(sizes, [6, PAYLOAD_BYTES_MAX, 6]);
+    assert_eq!(sizes, ["before".len(), PAYLOAD_BYTES_MAX, "behind".len()]);
     cluster.stop();
 }

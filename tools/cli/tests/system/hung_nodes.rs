@@ -21,43 +21,49 @@ fn append_resumes_when_hung_cluster_responds_again() {
     check_all_logs(&cluster, &load.finish());
 }
 
-/// Regression: the given addresses were mistaken for the entire cluster, and a hung node delayed the responses of the
-/// others.
+/// Regression: `status` took the addresses in `--cluster` for the entire cluster, and a hung node delayed the responses
+/// of the other nodes.
 #[test]
 fn status_via_one_address_lists_all_nodes_including_hung_one() {
     let mut cluster = Cluster::start(&ClusterSpec::default());
     let leader = cluster.wait_leader(0);
     cluster.append_acked("a\nb\n", &[]);
-    let stopped = cluster.nodes().find(|node| *node != leader).expect("a follower");
-    cluster.node(stopped).signal(Signal::SIGSTOP);
+    let hung_node = cluster.nodes().find(|node| *node != leader).expect("a follower");
+    cluster.node(hung_node).signal(Signal::SIGSTOP);
     let output = tidelog(&["status", "--cluster", &cluster.address(leader).to_string(), "--output", "json"]);
-    cluster.node(stopped).signal(Signal::SIGCONT);
+    cluster.node(hung_node).signal(Signal::SIGCONT);
     let lines = output.json();
     assert_eq!((output.code, lines.len()), (1, 3), "{output:?}");
     assert_eq!(lines[0]["node"], json!(leader), "the node whose address was given comes first");
     for line in &lines {
-        let hangs = line["node"] == json!(stopped);
-        assert_eq!(line["reachable"], json!(!hangs), "{line}");
-        if hangs {
-            assert_eq!(line["address"], json!(cluster.address(stopped).to_string()));
-            assert!(line["error"].as_str().expect("why").contains("1000 ms"), "{line}");
+        let is_hung = line["node"] == json!(hung_node);
+        assert_eq!(line["reachable"], json!(!is_hung), "{line}");
+        if is_hung {
+            assert_eq!(line["address"], json!(cluster.address(hung_node).to_string()));
+            assert!(line["error"].as_str().expect("an error message").contains("1000 ms"), "{line}");
         } else {
-            let (skew, error) = (&line["clock_skew_ms"], &line["clock_skew_error_ms"]);
-            let (skew, error) = (skew.as_i64().expect("a skew"), error.as_u64().expect("an error"));
-            assert!(skew.unsigned_abs() <= error, "all nodes share this host's clock: {line}");
+            let (skew, skew_error) = (&line["clock_skew_ms"], &line["clock_skew_error_ms"]);
+            let (skew, skew_error) =
+                (skew.as_i64().expect("a skew"), skew_error.as_u64().expect("the uncertainty of the skew"));
+            assert!(skew.unsigned_abs() <= skew_error, "all nodes share this host's clock: {line}");
             let partition = &line["partitions"][0];
             assert!(partition["lag"].is_u64() && partition["applied"].is_null(), "{partition}");
         }
     }
 }
 
-/// Regression: a status was a single response, and one that was too large made the node appear *not reachable*.
+/// Regression: a node sent its status in a single response. With many partitions, the response was too large, and the
+/// node appeared *not reachable*.
 #[test]
 fn status_of_many_partitions_is_paginated() {
     let cluster = Cluster::start(&ClusterSpec { nodes: 1, partitions: 600, ..ClusterSpec::default() });
     let status = cluster.status(1).expect("the node responds");
     let partitions = status["partitions"].as_array().expect("partitions");
-    let numbers: Vec<u64> = partitions.iter().filter_map(|p| p["partition"].as_u64()).collect();
-    assert!(numbers.into_iter().eq((0..600).chain([crate::cluster::CORE])), "each partition once, in order");
+    let partition_ids: Vec<u64> = partitions.iter().filter_map(|p| p["partition"].as_u64()).collect();
+    // The list ends with the consistent core, the partition that stores the cluster's metadata.
+    assert!(
+        partition_ids.into_iter().eq((0..600).chain([crate::cluster::CORE])),
+        "each partition once, in order"
+    );
     assert!(status.get("next_partition").is_none(), "{}", status["next_partition"]);
 }

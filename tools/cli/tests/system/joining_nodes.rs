@@ -1,5 +1,7 @@
 //! The commands `member add` and `member replace`. Joins and replacements under faults are covered by the simulator's
 //! scenarios.
+//!
+//! A joining node waits until the consistent core (the Raft group that stores the cluster's metadata) admits it.
 
 use crate::clock::wait_for;
 use crate::cluster::{CORE, Cluster, ClusterSpec};
@@ -22,8 +24,8 @@ fn wiped_node_rejoins_under_its_old_id() {
     cluster.take(3).kill();
     std::fs::rename(&data, &lost_dir).expect("a rename");
 
-    // Without `--join`, the node would be an initial member that votes again. The other nodes reject it, and explain
-    // what to do.
+    // Without `--join`, the node would act as one of the cluster's initial members, and vote again although it has
+    // forgotten its earlier votes. The other nodes reject it, and explain what to do.
     cluster.spawn_node(3);
     cluster.node(3).wait_not_ready_because(&[
         "another data directory",
@@ -32,21 +34,21 @@ fn wiped_node_rejoins_under_its_old_id() {
     ]);
     cluster.take(3).kill();
 
-    // The node is not admitted yet. It waits, and the others are a majority without it.
+    // The node is not admitted yet, so it waits. `member add` rejects it, because its id already belongs to a member.
     cluster.spawn_joining(3);
     cluster.node(3).wait_not_ready_because(&["joins a running cluster", "tidelog member replace 3"]);
     let address = cluster.address(3).to_string();
     cluster
         .command(&["member", "add", "3", "--address", &address])
         .assert_failure(1, &["node 3 is a member with another data directory", "tidelog member replace 3"]);
-    // The plan follows the consistent core's partition map, and a partition that has just elected its leader may not
-    // have reported to the core yet.
+    // Retry, because the plan is computed from the consistent core's map of partitions to nodes, and a partition that
+    // has just elected its leader may not have reported its members to the core yet.
     wait_for("a plan that copies both replicas", || {
         let plan = last_line(&cluster, &["member", "replace", "3", "--dry-run"]);
         (plan["replicas_copied"] == 2).then_some(())
     });
 
-    // The command times out at once, and is run again.
+    // With a zero timeout, the command gives up at once. Running it again must resume the replacement.
     wait_for("the replacement", || {
         let output = cluster.command(&["member", "replace", "3", "--timeout", "0s"]);
         if output.code != 0 {
@@ -56,8 +58,12 @@ fn wiped_node_rejoins_under_its_old_id() {
     });
     cluster.node(3).wait_ready();
     for partition in [0, 1] {
-        let view = last_line(&cluster, &["member", "list", "--partition", &partition.to_string()]);
-        assert_eq!((&view["voters"], &view["learners"]), (&json!([1, 2, 3]), &json!([])), "{view}");
+        let membership = last_line(&cluster, &["member", "list", "--partition", &partition.to_string()]);
+        assert_eq!(
+            (&membership["voters"], &membership["learners"]),
+            (&json!([1, 2, 3]), &json!([])),
+            "{membership}"
+        );
     }
     cluster.wait_high_water(3, 0, indexes[1]);
     // With one of the other nodes down, the new node provides the second vote of the quorum.
@@ -81,7 +87,7 @@ fn wiped_node_rejoins_under_its_old_id() {
     for node in [1, 2] {
         cluster.node(node).wait_logged(&["the data directory of node 3 was replaced"]);
     }
-    // The replaced directory remembers this, even when no other node runs.
+    // The node persists that its directory was replaced, so it still knows after a restart with no other node running.
     let reason = ["this data directory was replaced", "no longer votes"];
     cluster.node(3).wait_not_ready_because(&reason);
     cluster.kill_all();
@@ -108,12 +114,14 @@ fn initial_member_advertises_its_new_address() {
     );
     cluster.paths(1).edit_config("[cluster]\n", "[security]\nmode = \"open\"\n[cluster]\n");
     cluster.start_node(1);
-    let other = cluster.address(2).to_string();
+    let node_2_address = cluster.address(2).to_string();
     wait_for("node 2 to report the new address", || {
-        let nodes = tidelog(&["status", "--cluster", &other, "--output", "json"]).json();
+        let nodes = tidelog(&["status", "--cluster", &node_2_address, "--output", "json"]).json();
         nodes
             .iter()
-            .any(|it| it["node"] == 1 && it["reachable"] == true && it["address"] == *advertised)
+            .any(|status| {
+                status["node"] == 1 && status["reachable"] == true && status["address"] == *advertised
+            })
             .then_some(())
     });
 }
@@ -133,36 +141,41 @@ fn failed_join_reports_its_reason() {
     let address = cluster.address(follower).to_string();
     add(&cluster, 4, &address).assert_failure(1, &[&format!("node {follower} answers there, not node 4")]);
 
-    // The id belongs to a running node.
-    let fourth = cluster.prepare_joining_node();
-    let paths = cluster.paths(fourth).clone();
-    let (own_id_line, taken_id_line) = (format!("id = {fourth}\n"), format!("id = {follower}\n"));
-    let entry = |id: u64| format!("{{ id = {id}, address = \"{}\" }}", cluster.address(id));
+    // The new node is configured with the id of a running node.
+    let fourth_node = cluster.prepare_joining_node();
+    let paths = cluster.paths(fourth_node).clone();
+    let (own_id_line, taken_id_line) = (format!("id = {fourth_node}\n"), format!("id = {follower}\n"));
+    let member_entry = |id: u64| format!("{{ id = {id}, address = \"{}\" }}", cluster.address(id));
     paths.edit_config(&own_id_line, &taken_id_line);
-    paths.edit_config(&format!("  {},\n", entry(follower)), "");
-    paths.edit_config(&format!("{{ id = {fourth}, "), &format!("{{ id = {follower}, "));
-    cluster.spawn_joining(fourth);
-    cluster.node(fourth).wait_not_ready_because(&["joins a running cluster"]);
-    let address = cluster.address(fourth).to_string();
+    paths.edit_config(&format!("  {},\n", member_entry(follower)), "");
+    paths.edit_config(&format!("{{ id = {fourth_node}, "), &format!("{{ id = {follower}, "));
+    cluster.spawn_joining(fourth_node);
+    cluster.node(fourth_node).wait_not_ready_because(&["joins a running cluster"]);
+    let address = cluster.address(fourth_node).to_string();
     add(&cluster, follower, &address)
         .assert_failure(1, &[&format!("node {follower} runs already"), "another id"]);
-    cluster.take(fourth).kill();
+    cluster.take(fourth_node).kill();
     std::fs::remove_dir_all(&paths.data).expect("the removal succeeds");
 
     // The node is configured with another cluster's name.
-    let fifth = cluster.prepare_joining_node();
-    cluster.paths(fifth).edit_config("\"acceptance\"", "\"other\"");
-    cluster.spawn_joining(fifth);
-    cluster.node(fifth).wait_not_ready_because(&["belongs to the cluster", "correct [cluster] name"]);
-    add(&cluster, fifth, &cluster.address(fifth).to_string())
+    let fifth_node = cluster.prepare_joining_node();
+    cluster.paths(fifth_node).edit_config("\"acceptance\"", "\"other\"");
+    cluster.spawn_joining(fifth_node);
+    cluster.node(fifth_node).wait_not_ready_because(&["belongs to the cluster", "correct [cluster] name"]);
+    add(&cluster, fifth_node, &cluster.address(fifth_node).to_string())
         .assert_failure(1, &["belongs to the cluster", "\"other\""]);
-    cluster.take(fifth).kill();
+    cluster.take(fifth_node).kill();
 
     cluster.append_acked("here\n", &[]);
-    assert_eq!(last_line(&cluster, &["member", "list"])["configuration"], 0, "nothing was changed");
+    assert_eq!(
+        last_line(&cluster, &["member", "list"])["configuration"],
+        0,
+        "the membership must be unchanged"
+    );
 }
 
-/// Regression: the command excluded an intact directory, and its dry run promised to copy the replica.
+/// Regression: `member replace` shut out a data directory that held the only replica of a partition, even if that
+/// directory was intact, and its dry run promised to copy the replica.
 #[test]
 fn discarding_only_replica_requires_force() {
     let mut cluster = Cluster::start(&ClusterSpec::default());
@@ -171,6 +184,7 @@ fn discarding_only_replica_requires_force() {
     cluster.spawn_joining(3);
     cluster.node(3).wait_not_ready_because(&["joins a running cluster"]);
     cluster.command(&["member", "replace", "3"]).assert_failure(1, &["the only full replica", "--force"]);
+    // With `--force`, the node is admitted. The command still times out, because the lost replica cannot be copied.
     wait_for("the replacement in the consistent core", || {
         let output = cluster.command(&["member", "replace", "3", "--force", "--timeout", "2s"]);
         output.stderr.contains("node 3 lacks").then_some(())

@@ -45,7 +45,7 @@ fn kill_repeatedly_on(file_system: FileSystem) {
         cluster.verify(1).assert_success();
         cluster.start_all();
         let acked = check_all_logs(&cluster, &history);
-        assert!(acked >= 300 * (round + 1), "{acked} in round {round}");
+        assert!(acked >= 300 * (round + 1), "only {acked} records were acknowledged by round {round}");
     }
     cluster.stop();
     cluster.verify(1).assert_success();

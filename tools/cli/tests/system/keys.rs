@@ -1,14 +1,18 @@
-//! The `core` command, for the key-value store of the consistent core. The semantics of that store are tested by the
-//! simulator's scenarios.
+//! The `core` command, for the key-value store of the consistent core (the Raft group that stores the cluster's
+//! metadata). The semantics of that store are tested by the simulator's scenarios.
+//!
+//! Every change gets the next version from one counter that all keys share. A missing key has version 0.
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::command::{BackgroundCommand, ProgramOutput, tidelog, tidelog_with_stdin};
 use serde_json::{Value, json};
 
+/// Runs a subcommand of `tidelog core`, with JSON output.
 fn core(cluster: &Cluster, args: &[&str]) -> ProgramOutput {
     tidelog(&[&["core"], args, &["--cluster", &cluster.cluster_addresses(), "--output", "json"]].concat())
 }
 
+/// Asserts that a command succeeded, and returns its first JSON line.
 fn first_line(output: &ProgramOutput) -> Value {
     assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{output:?}");
     output.json().remove(0)
@@ -31,19 +35,19 @@ fn keys_are_set_read_listed_deleted_and_watched() {
     core(&cluster, &["delete", "jobs/none", "--if-version", "3"])
         .assert_failure(1, &["there is no key \"jobs/none\""]);
     let contact = cluster.cluster_addresses();
-    let from_input = ["core", "put", "other", "-", "--cluster", &contact];
-    assert_eq!(tidelog_with_stdin(&from_input, "a\nb\n".into()).code, 0);
+    let put_from_stdin = ["core", "put", "other", "-", "--cluster", &contact];
+    assert_eq!(tidelog_with_stdin(&put_from_stdin, "a\nb\n".into()).code, 0);
     let get = tidelog(&["core", "get", "other", "--cluster", &contact]);
     assert_eq!((get.code, get.stdout.as_str()), (0, "a\nb\n"), "the value is printed verbatim");
     core(&cluster, &["put", "big", &"x".repeat(24577)])
         .assert_failure(1, &["a value has at most 24576 bytes"]);
-    let long =
+    let oversized_put =
         tidelog_with_stdin(&["core", "put", "big", "-", "--cluster", &contact], "x".repeat(1 << 20).into());
-    long.assert_failure(1, &["a value has at most 24576 bytes, and this one has 1048576"]);
-    let absent = core(&cluster, &["get", "big"]);
-    absent.assert_failure(1, &["there is no key \"big\""]);
+    oversized_put.assert_failure(1, &["a value has at most 24576 bytes, and this one has 1048576"]);
+    let missing_key = core(&cluster, &["get", "big"]);
+    missing_key.assert_failure(1, &["there is no key \"big\""]);
     assert_eq!(
-        absent.json(),
+        missing_key.json(),
         [json!({ "key": "big", "version": 0 })],
         "scripts can distinguish a missing key from a failure"
     );

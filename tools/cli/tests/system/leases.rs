@@ -1,5 +1,9 @@
 //! The `lease` and `task` commands, the client thread that renews leases, and the example `worker_pool`.
 //!
+//! The consistent core (the Raft group that stores the cluster's metadata) grants leases on named resources. A lease's
+//! id is also its fencing token. A *fence* is the pair `resource:token`: a partition rejects an append whose token is
+//! lower than one that it has already seen. The *tasks* of a group are leased to the group's members in the same way.
+//!
 //! The semantics of leases, fences and tasks are tested by the simulator's scenarios.
 
 use crate::clock::wait_for;
@@ -32,43 +36,55 @@ fn append_with_fence(cluster: &Cluster, fence: &Value) -> ProgramOutput {
 fn leases_are_granted_renewed_listed_and_revoked() {
     let mut cluster = Cluster::start(&ClusterSpec::default());
     let grant = ["lease", "grant", "printer", "--ttl", "1h"];
-    let first = cluster.run_ok(&[&grant[..], &["--holder", "a"]].concat()).remove(0);
-    assert_eq!(first["lease"], first["token"]);
-    assert_eq!(first["fence"], format!("printer:{}", first["token"]));
-    assert!(first["resource"].is_string(), "it is a string, because jq would round such a large number");
-    assert!((1..=3_600_000).contains(&first["expires_in_ms"].as_u64().expect("a number")), "{first}");
+    let first_lease = cluster.run_ok(&[&grant[..], &["--holder", "a"]].concat()).remove(0);
+    assert_eq!(first_lease["lease"], first_lease["token"]);
+    assert_eq!(first_lease["fence"], format!("printer:{}", first_lease["token"]));
+    assert!(
+        first_lease["resource"].is_string(),
+        "the resource id must be a string, because jq would round such a large number"
+    );
+    assert!(
+        (1..=3_600_000).contains(&first_lease["expires_in_ms"].as_u64().expect("a number")),
+        "{first_lease}"
+    );
     let conflict = cluster.command(&grant);
     conflict.assert_failure(1, &["held by \"a\"", "--wait"]);
     assert_eq!(conflict.json(), [json!({ "outcome": "held", "holder": "a" })]);
-    let lease = first["lease"].to_string();
-    assert_eq!(append_with_fence(&cluster, &first["fence"]).code, 0);
-    cluster.run_ok(&["core", "put", "printers/a", "ready", "--lease", &lease]);
+    let lease_id = first_lease["lease"].to_string();
+    assert_eq!(append_with_fence(&cluster, &first_lease["fence"]).code, 0);
+    cluster.run_ok(&["core", "put", "printers/a", "ready", "--lease", &lease_id]);
     assert_eq!(
-        cluster.run_ok(&["lease", "keep", &lease]),
-        [json!({ "lease": first["lease"], "kept": true })]
+        cluster.run_ok(&["lease", "keep", &lease_id]),
+        [json!({ "lease": first_lease["lease"], "kept": true })]
     );
-    let listed = json!({ "lease": first["lease"], "resource": "printer", "holder": "a", "ttl_ms": 3_600_000, "keys": 1 });
-    assert_eq!(cluster.run_ok(&["lease", "list"]), [listed]);
+    let expected_listing = json!({ "lease": first_lease["lease"], "resource": "printer", "holder": "a", "ttl_ms": 3_600_000, "keys": 1 });
+    assert_eq!(cluster.run_ok(&["lease", "list"]), [expected_listing]);
 
     // The holder shortens its lease to one second, and the next client waits for it to expire.
-    let shortened = client(&cluster).consistent_core().grant("printer", "a", Duration::from_secs(1)).wait();
-    shortened.expect("a response").expect("the same holder");
-    let second = cluster.run_ok(&[&grant[..], &["--wait"]].concat()).remove(0);
-    let renewal = cluster.command(&["lease", "keep", &lease]);
-    assert_eq!((renewal.code, renewal.json()), (1, vec![json!({ "lease": first["lease"], "kept": false })]));
-    assert_eq!(append_with_fence(&cluster, &second["fence"]).code, 0);
-    let stale_append = append_with_fence(&cluster, &first["fence"]);
+    let shorter_grant =
+        client(&cluster).consistent_core().grant("printer", "a", Duration::from_secs(1)).wait();
+    shorter_grant.expect("a response").expect("the current holder is granted the lease again");
+    let second_lease = cluster.run_ok(&[&grant[..], &["--wait"]].concat()).remove(0);
+    let renewal = cluster.command(&["lease", "keep", &lease_id]);
+    assert_eq!(
+        (renewal.code, renewal.json()),
+        (1, vec![json!({ "lease": first_lease["lease"], "kept": false })])
+    );
+    assert_eq!(append_with_fence(&cluster, &second_lease["fence"]).code, 0);
+    let stale_append = append_with_fence(&cluster, &first_lease["fence"]);
     assert!(
         stale_append.code == 1 && stale_append.stdout.contains("another holder has written"),
         "{stale_append:?}"
     );
 
-    let revoke = ["lease", "revoke", &second["lease"].to_string(), "--cluster", &cluster.cluster_addresses()];
+    let revoke =
+        ["lease", "revoke", &second_lease["lease"].to_string(), "--cluster", &cluster.cluster_addresses()];
     assert_eq!(tidelog(&revoke).code, 0);
     assert!(cluster.run_ok(&["lease", "list"]).is_empty());
 
     append_with_fence(&cluster, &json!("scanner:1"))
         .assert_failure(1, &["does not know a resource \"scanner\""]);
+    // `recover skip-entry` rejects an entry of the core that has not failed: here an applied one, and a future one.
     cluster.command(&["recover", "skip-entry", "2"]).assert_failure(1, &["is past entry 2"]);
     cluster
         .command(&["recover", "skip-entry", "99999"])
@@ -96,6 +112,8 @@ fn lease_run_passes_fence_and_propagates_exit_code() {
 fn lease_run_kills_command_before_lease_becomes_free() {
     let mut cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
     let (contact, core) = (cluster.cluster_addresses(), client(&cluster).consistent_core());
+    // Runs a shell script, which begins with `prelude`, under a lease on `resource`. Returns the `lease run` process,
+    // and a function that tells whether the script's child is still alive.
     let start = |resource: &str, prelude: &str| {
         // The child of the command ignores SIGTERM.
         let script = &format!("trap '' TERM; {prelude} sleep 600 & echo $!; wait");
@@ -112,56 +130,63 @@ fn lease_run_kills_command_before_lease_becomes_free() {
             "-c",
             script,
         ]);
-        let child = format!("/proc/{}/cwd", run.next_line());
-        let is_alive = move || std::fs::read_link(&child).is_ok();
+        let child_cwd = format!("/proc/{}/cwd", run.next_line());
+        let is_alive = move || std::fs::read_link(&child_cwd).is_ok();
         assert!(is_alive());
         (run, is_alive)
     };
-    let (disconnected, is_alive) = start("cut-off", "");
+    // This run and the renewer below keep their leases until the cluster is killed at the end.
+    let (disconnected_run, is_alive) = start("cut-off", "");
     let lease = cluster.run_ok(&["lease", "grant", "kept", "--ttl", "5s"])[0]["lease"].to_string();
     let mut renewer =
         BackgroundCommand::start(&["lease", "keep", &lease, "--follow", "--cluster", &contact, "-o", "json"]);
     assert_eq!(renewer.next_line()["kept"], true);
+    // These two runs stop renewing. Each resource is named after the signal that its `lease run` process receives.
     let killed = start("SIGKILL", "");
     killed.0.signal(Signal::SIGKILL);
-    // Regression: the guard, which is the second process of `lease run`, learned of a command only after the command
-    // had started, from the process that is suspended here.
+    // Regression: `lease run` has a second process, the guard, which kills the command when the lease runs out. The
+    // guard learned the command's process id from the main process after the command had started, so it never learned
+    // the id if the main process was suspended at once, as it is here.
     let suspended = start("SIGSTOP", "kill -STOP $PPID;");
     for (signal, (_, is_alive)) in [("SIGKILL", &killed), ("SIGSTOP", &suspended)] {
         core.wait_until_free(signal).wait().expect("a response");
         assert!(!is_alive(), "after {signal}");
     }
-    assert!(is_alive() && cluster.run_ok(&["lease", "list"]).len() == 2, "the older leases were renewed");
+    assert!(
+        is_alive() && cluster.run_ok(&["lease", "list"]).len() == 2,
+        "the first two leases must have been renewed in the meantime"
+    );
     cluster.kill_all();
-    assert_eq!((disconnected.wait_exit(), renewer.wait_exit()), (Some(1), Some(1)));
+    assert_eq!((disconnected_run.wait_exit(), renewer.wait_exit()), (Some(1), Some(1)));
     wait_for("the command to exit", || (!is_alive()).then_some(()));
 }
 
-/// In `task join | worker`, the worker dies. Other members must get its tasks, although `task join` has nothing to
-/// print and so gets no write error.
+/// Simulates the pipeline `task join | worker` when the worker dies. Other members must get its tasks, although `task
+/// join` has nothing to print and so gets no write error.
 #[test]
 fn task_member_leaves_when_its_stdout_is_closed() {
     let mut cluster = Cluster::start(&ClusterSpec::default());
     let contact = cluster.cluster_addresses();
     let join =
         ["task", "join", "jobs", "--tasks", "1", "--ttl", "1h", "--cluster", &contact, "--output", "json"];
-    let mut first = BackgroundCommand::start(&join);
-    assert_eq!(first.next_line()["event"], "got");
-    let mut second = BackgroundCommand::start(&join);
-    assert_eq!(first.stop_reading(), Some(0));
-    let assignment = second.next_line();
+    let mut first_member = BackgroundCommand::start(&join);
+    assert_eq!(first_member.next_line()["event"], "got");
+    let mut second_member = BackgroundCommand::start(&join);
+    assert_eq!(first_member.stop_reading(), Some(0));
+    let assignment = second_member.next_line();
     assert_eq!(assignment["event"], "got");
     let tasks = cluster.run_ok(&["task", "list", "jobs"]);
     assert!(tasks[0]["lease"].is_u64() && tasks[0]["fence"] == assignment["fence"], "{tasks:?}");
     cluster.stop();
 }
 
-/// The simulator runs the lease renewer without its thread and without the host's clock, so this test covers those.
+/// The simulator runs the lease renewer without its background thread and without the host's clock, so this test covers
+/// the thread and the clock.
 #[test]
 fn background_thread_renews_leases() {
     let mut cluster = Cluster::start(&ClusterSpec::default());
     let core = client(&cluster).consistent_core();
-    drop(core.lease("printer", HOUR).wait().expect("a response").expect("free"));
+    drop(core.lease("printer", HOUR).wait().expect("a response").expect("the resource is free"));
     wait_for("the dropped lease to end", || {
         core.leases().wait().expect("a response").is_empty().then_some(())
     });
@@ -175,6 +200,7 @@ fn background_thread_renews_leases() {
             (lease, last_remaining) = (acquire(), HOUR);
             return None;
         }
+        // The remaining time only grows if the lease was renewed.
         (std::mem::replace(&mut last_remaining, remaining) < remaining).then_some(())
     });
     cluster.kill_all();
@@ -189,7 +215,7 @@ fn worker_pool_example_does_each_part_once() {
     let client = client(&cluster);
     let job = Job { name: "job".into(), parts: 12, partition: PartitionId(0), timeout: HOUR };
     let ((paused_tx, paused_rx), (resume_tx, resume_rx)) = (channel(), channel());
-    let first = std::thread::spawn({
+    let first_worker = std::thread::spawn({
         let (client, job, mut started_parts) = (client.clone(), job.clone(), 0);
         let do_part = move |_| {
             started_parts += 1;
@@ -203,10 +229,10 @@ fn worker_pool_example_does_each_part_once() {
     paused_rx.recv().expect("the worker reaches its third part");
     let core = client.consistent_core();
     core.revoke(core.leases().wait().expect("a response")[0].lease).wait().expect("a response");
-    let by_second = work(&client, &job, |_| {}).expect("the job is done");
+    let second_worker_parts = work(&client, &job, |_| {}).expect("the job is done");
     resume_tx.send(()).expect("the worker waits");
-    let by_first = first.join().expect("no panic");
-    assert_eq!((by_first.len(), by_second.len()), (2, 10));
+    let first_worker_parts = first_worker.join().expect("no panic");
+    assert_eq!((first_worker_parts.len(), second_worker_parts.len()), (2, 10));
 
     let read = client.partition_by_id(job.partition).read(..).wait().expect("the log");
     let mut parts: Vec<u32> = read.into_iter().filter_map(|record| job.part_of(&record.payload)).collect();

@@ -14,7 +14,7 @@ const PIPE_BYTES: usize = 64 << 10;
 /// Returns a pipe that is full, so that the next write blocks.
 fn full_pipe() -> (PipeReader, PipeWriter) {
     let (reader, mut writer) = std::io::pipe().expect("a pipe");
-    writer.write_all(&[b'\n'; PIPE_BYTES]).expect("as much as fits");
+    writer.write_all(&[b'\n'; PIPE_BYTES]).expect("the pipe takes its full capacity");
     (reader, writer)
 }
 
@@ -40,7 +40,8 @@ fn assert_works_with_stderr(stderr: impl Fn() -> Stdio) {
     cluster.stop();
 }
 
-/// Regression: when the reader died, the next log line terminated every node that logged into its pipe.
+/// Regression: after the process that read the pipe had died, every node that logged into the pipe terminated on its
+/// next log line.
 #[test]
 fn nodes_survive_closed_stderr_pipe() {
     let (reader, writer) = std::io::pipe().expect("a pipe");
@@ -48,7 +49,7 @@ fn nodes_survive_closed_stderr_pipe() {
     assert_works_with_stderr(|| writer.try_clone().expect("a descriptor").into());
 }
 
-/// Regression: an unread pipe blocked shards in a write, and SIGTERM did nothing.
+/// Regression: when nobody read the pipe, the node's shard threads blocked while logging, and SIGTERM did nothing.
 #[test]
 fn nodes_survive_unread_stderr_pipe() {
     let (_reader, writer) = full_pipe();
@@ -70,11 +71,11 @@ fn buffered_log_lines_arrive_when_pipe_is_read() {
     cluster.node(1).wait_ready();
     cluster.append_acked("one\n", &[]);
     let mut lines = BufReader::new(reader).lines().map(|line| line.expect("text"));
-    assert!(lines.any(|line| line.contains("opening")), "the first line of a node's log");
+    assert!(lines.any(|line| line.contains("opening")), "the node's first log line must arrive");
 }
 
-/// Regression: stdout on a full disk terminated every node that had to wait at startup, and an unread pipe kept SIGTERM
-/// from terminating the process.
+/// Regression: a node that waits at startup prints the reason to stdout. If stdout was on a full disk, that write
+/// terminated the node. If it was an unread pipe, SIGTERM no longer terminated the node.
 #[test]
 fn node_survives_blocked_or_failing_stdout() {
     let (_reader, unread_pipe) = full_pipe();
@@ -88,9 +89,9 @@ fn node_survives_blocked_or_failing_stdout() {
             .stdin(Stdio::null())
             .stderr(Stdio::null());
         let mut child = command.stdout(stdout).spawn().expect("the program starts");
-        let waiting =
+        let wait_reason =
             wait_for("the node to wait", || cluster.status(1)?["waiting"].as_str().map(str::to_owned));
-        assert!(waiting.contains("not bootstrapped yet"), "{waiting}");
+        assert!(wait_reason.contains("not bootstrapped yet"), "{wait_reason}");
         assert_eq!(child.try_wait().expect("a child"), None, "the node is still running");
         nix::sys::signal::kill(
             nix::unistd::Pid::from_raw(child.id() as i32),

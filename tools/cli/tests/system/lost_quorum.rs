@@ -3,6 +3,10 @@
 //!
 //! These tests show that the `recover` command works with the recovery planner. The rules are tested by the simulator's
 //! scenarios.
+//!
+//! `recover plan` prints an `outcome` for each partition: `works` if it has a leader, `waits` if a majority responds
+//! and can still elect one, and `recoverable` if it can continue from a surviving replica, whose log is kept up to the
+//! index `kept_to`. The consistent core ("the core") is the Raft group that stores the cluster's metadata.
 
 use crate::clock::wait_for;
 use crate::cluster::{CORE, Cluster, ClusterSpec};
@@ -15,6 +19,7 @@ fn stop_balancing(cluster: &Cluster) {
     wait_for("the core", || (cluster.command(&["partition", "balance", "off"]).code == 0).then_some(()));
 }
 
+/// Reads all records of a partition as text.
 fn payloads(cluster: &Cluster, partition: u64) -> Vec<String> {
     let output = tidelog(&[
         "read",
@@ -51,11 +56,13 @@ fn partitions_recover_after_two_of_five_nodes_are_destroyed() {
     wait_for("every replica to have every record", || {
         let statuses: Vec<Value> = cluster.nodes().filter_map(|node| cluster.status(node)).collect();
         let replicas = statuses.iter().filter_map(|status| status["partitions"].as_array()).flatten();
-        let caught_up = replicas.filter(|p| {
-            let partition = p["partition"].as_u64().expect("a number") as usize;
-            last_indexes.get(partition).is_some_and(|end| p["durable"].as_u64() >= Some(*end))
+        let caught_up_replicas = replicas.filter(|replica| {
+            let partition = replica["partition"].as_u64().expect("a number") as usize;
+            last_indexes
+                .get(partition)
+                .is_some_and(|last_index| replica["durable"].as_u64() >= Some(*last_index))
         });
-        (caught_up.count() == 3 * partitions as usize).then_some(())
+        (caught_up_replicas.count() == 3 * partitions as usize).then_some(())
     });
     for node in [4, 5] {
         cluster.wipe(node);
@@ -63,21 +70,22 @@ fn partitions_recover_after_two_of_five_nodes_are_destroyed() {
 
     let (code, plan) = wait_for("the partitions to lose their leaders", || {
         let output = cluster.command(&["recover", "plan"]);
-        let reported = output.json();
-        // A leader that has lost its quorum takes a moment to notice.
-        let is_alone = |line: &Value| line["missing"] == json!([4, 5]) && line["voters"][3].is_null();
-        let is_unsettled = reported
+        let plan_lines = output.json();
+        // A leader that has lost its quorum takes a moment to notice. A partition has lost its quorum if nodes 4 and 5
+        // are among its at most three voters.
+        let has_lost_quorum = |line: &Value| line["missing"] == json!([4, 5]) && line["voters"][3].is_null();
+        let is_unsettled = plan_lines
             .iter()
-            .any(|line| line["outcome"] == "waits" || line["outcome"] == "works" && is_alone(line));
-        (!is_unsettled && reported.iter().any(|line| line["outcome"] == "recoverable"))
-            .then_some((output.code, reported))
+            .any(|line| line["outcome"] == "waits" || line["outcome"] == "works" && has_lost_quorum(line));
+        (!is_unsettled && plan_lines.iter().any(|line| line["outcome"] == "recoverable"))
+            .then_some((output.code, plan_lines))
     });
     assert_eq!(code, 1, "{plan:?}");
     let recoverable: Vec<&Value> = plan.iter().filter(|line| line["outcome"] == "recoverable").collect();
-    for reported in &recoverable {
-        let partition = reported["partition"].as_u64().expect("a number") as usize;
-        assert_eq!(reported["missing"], json!([4, 5]), "{reported}");
-        assert!(reported["kept_to"].as_u64() >= Some(last_indexes[partition]), "{reported}");
+    for partition_plan in &recoverable {
+        let partition = partition_plan["partition"].as_u64().expect("a number") as usize;
+        assert_eq!(partition_plan["missing"], json!([4, 5]), "{partition_plan}");
+        assert!(partition_plan["kept_to"].as_u64() >= Some(last_indexes[partition]), "{partition_plan}");
     }
 
     // Mistaken commands change nothing.
@@ -144,6 +152,8 @@ fn partition_without_replicas_does_not_block_node_replacement() {
     let mut cluster = Cluster::prepare(&ClusterSpec {
         nodes: 5,
         partitions: 8,
+        // The `[wal]` header keeps the helper from inserting its own section first, so `replication` stays in
+        // `[cluster]`.
         extra_config: "replication = 2\n[wal]\n",
         ..ClusterSpec::default()
     });
@@ -151,26 +161,30 @@ fn partition_without_replicas_does_not_block_node_replacement() {
     let members =
         wait_for("leaders", || Some(cluster.command(&["member", "list"])).filter(|output| output.code == 0))
             .json();
-    let lost = [0, 1].map(|i| members[0]["voters"][i].as_u64().expect("a node"));
-    for node in lost {
+    // Destroy both replicas of the first partition.
+    let lost_nodes = [0, 1].map(|i| members[0]["voters"][i].as_u64().expect("a node"));
+    for node in lost_nodes {
         cluster.wipe(node);
     }
     cluster.wait_leader(CORE);
-    cluster.spawn_joining(lost[0]);
+    cluster.spawn_joining(lost_nodes[0]);
+    // The command times out, because the destroyed partition cannot be copied, but the node must be admitted.
     wait_for("the replacement in the consistent core", || {
-        let output = cluster.command(&["member", "replace", &lost[0].to_string(), "--timeout", "3s"]);
-        (output.code == 1 && output.stderr.contains(&format!("node {} lacks", lost[0]))).then_some(())
+        let output = cluster.command(&["member", "replace", &lost_nodes[0].to_string(), "--timeout", "3s"]);
+        (output.code == 1 && output.stderr.contains(&format!("node {} lacks", lost_nodes[0]))).then_some(())
     });
-    cluster.node(lost[0]).wait_ready();
+    cluster.node(lost_nodes[0]).wait_ready();
     cluster.stop();
 }
 
-/// Regression: a restore counted the lost nodes as available, and did not report lost records. `member add` discarded
-/// the only replica of a partition.
+/// Regression tests for three bugs after a disaster recovery: `restore` counted the lost nodes as available for
+/// replicas, `restore` did not report that records were lost, and `member add` discarded the only replica of a
+/// partition.
 #[test]
 fn restore_and_member_add_account_for_recovery_losses() {
     let (mut cluster, dir) = (Cluster::start(&ClusterSpec::default()), tempfile::tempdir().unwrap());
     let destination = dir.path().to_str().unwrap();
+    // Runs a command line, in which `DEST` stands for the backup directory.
     let run = |cluster: &Cluster, line: &str| {
         cluster.command(&Vec::from_iter(
             line.split(' ').map(|word| if word == "DEST" { destination } else { word }),
@@ -179,28 +193,31 @@ fn restore_and_member_add_account_for_recovery_losses() {
     cluster.append_acked("kept\n", &[]);
     run(&cluster, "backup create --to DEST").assert_success();
     run(&cluster, "log create solo --replicas 1 --partitions 3").assert_success();
+    // Node 1 will be the only survivor, so it needs the core's entry that adds `solo` to the catalog (the list of
+    // logs).
     wait_for("the catalog on node 1", || {
-        let [first, others @ ..] =
+        let [durable_on_1, durable_on_others @ ..] =
             [1, 2, 3].map(|node| cluster.partition_status(node, CORE)?["durable"].as_u64());
-        (first.is_some() && others == [first; 2]).then_some(())
+        (durable_on_1.is_some() && durable_on_others == [durable_on_1; 2]).then_some(())
     });
     cluster.take(1).kill();
     cluster.append_acked("lost\n", &[]);
-    let until = run(&cluster, "read --last 1").json()[0]["timestamp_ms"].clone();
+    let lost_record_time = run(&cluster, "read --last 1").json()[0]["timestamp_ms"].clone();
     cluster.wipe(2);
     cluster.wipe(3);
     cluster.spawn_node(1);
-    let plan = wait_for("a plan", || {
+    let plan_id = wait_for("a plan", || {
         let lines = run(&cluster, "recover plan").json();
         let is_settled = lines.iter().all(|line| line["outcome"] != "waits");
         Some(lines.first().filter(|_| is_settled)?["plan"].as_str()?.to_owned())
     });
-    run(&cluster, &format!("recover apply --lost 2,3 --plan {plan}"))
+    // The partitions of `solo` on nodes 2 and 3 have no surviving replica. The command recovers the others, and fails.
+    run(&cluster, &format!("recover apply --lost 2,3 --plan {plan_id}"))
         .assert_failure(1, &["does not recover partition"]);
 
     let partitions = run(&cluster, "partition list").json();
     let node = (2..=3)
-        .find(|node| partitions.iter().any(|it| it["voters"] == json!([node])))
+        .find(|node| partitions.iter().any(|partition| partition["voters"] == json!([node])))
         .expect("the log `solo` is spread over the nodes");
     cluster.spawn_joining(node);
     run(&cluster, &format!("member add {node} --address {}", cluster.address(node)))
@@ -208,7 +225,7 @@ fn restore_and_member_add_account_for_recovery_losses() {
     run(&cluster, "log delete solo --force").assert_success();
 
     run(&cluster, "backup create --to DEST").assert_success();
-    let restore = format!("restore --from DEST --log default --as copy --until @{until}");
+    let restore = format!("restore --from DEST --log default --as copy --until @{lost_record_time}");
     run(&cluster, &restore).assert_failure(1, &["was recovered between the backups"]);
     let restored = run(&cluster, &format!("{restore} --allow-gaps"));
     assert_eq!(restored.code, 0, "{restored:?}");

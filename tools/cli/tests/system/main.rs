@@ -1,5 +1,5 @@
-//! The system tests: real nodes on the real kernel, which are killed, and whose data is corrupted or copied and whose
-//! disks are filled.
+//! The system tests, which run real node processes on the real kernel. They kill the nodes, corrupt or copy their data,
+//! and fill their disks.
 //!
 //! These tests need root and some minutes. `cargo xtask system` runs them; `cargo test` alone does not.
 

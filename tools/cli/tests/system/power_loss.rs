@@ -1,6 +1,7 @@
 //! A power loss on all nodes tears the last write on a majority, and one command recovers all partitions.
 //!
-//! Killing a process tears no write, so the tests append a torn batch to the WAL of a killed node.
+//! Killing a process tears no write, so the tests append a torn batch to the WAL of a killed node. The batch affects
+//! every partition, including the consistent core (the Raft group that stores the cluster's metadata).
 
 use crate::clock::wait_for;
 use crate::cluster::{CORE, Cluster, ClusterSpec};
@@ -24,6 +25,7 @@ struct WalEnd {
 }
 
 impl WalEnd {
+    /// Finds the end of the WAL with `wal dump`.
     fn read(data_dir: &Path) -> WalEnd {
         let dump =
             tidelog(&["wal", "dump", "--output", "json", "--payload", "none", data_dir.to_str().unwrap()]);
@@ -39,46 +41,65 @@ impl WalEnd {
         end
     }
 
-    /// Appends a batch of which only the header and the footer have reached the disk (`docs/formats/batch.md`). The
-    /// footer lists the entries of each partition up to the one after the last intact entry, whose generation and index
-    /// are in `intact`.
-    fn append_torn_batch(&self, intact: &BTreeMap<u64, (u64, u64)>) {
+    /// Appends a batch of which only the header and the footer have reached the disk. `docs/formats/batch.md` has the
+    /// layout.
+    ///
+    /// `last_intact` gives the generation and index of each partition's last entry that is intact on any node. The
+    /// footer claims that the batch held each partition's entries from the end of this node's log up to one past that
+    /// entry.
+    fn append_torn_batch(&self, last_intact: &BTreeMap<u64, (u64, u64)>) {
         let file = std::fs::OpenOptions::new().read(true).write(true).open(&self.file).unwrap();
         let mut prev_header = [0; 128];
         file.read_exact_at(&mut prev_header, self.batch_offset).unwrap();
+        // Reads eight bytes of the previous batch's header. It has `store_id` at offset 16, `segment_seq` at 24, `lsn`
+        // (the batch's byte position in the WAL) at 40, `batch_seq` at 48, and `total_len` at 80.
         let prev_field =
             |offset: usize| u64::from_le_bytes(prev_header[offset..offset + 8].try_into().unwrap());
         let prev_batch_bytes = prev_field(80) & 0xffff_ffff;
         let (lsn, sequence) = (prev_field(40) + prev_batch_bytes, prev_field(48) + 1);
 
-        let (mut spans, mut records) = (Vec::new(), 0);
-        for (partition, (generation, index)) in intact {
+        let (mut spans, mut record_count) = (Vec::new(), 0);
+        for (partition, (generation, index)) in last_intact {
             let last_index = self.last_entries[partition].1;
             let count = index + 1 - last_index;
-            spans.extend([*partition, *generation, last_index + 1, count | (128 + 128 * records) << 32, 2]);
-            records += count;
+            // A span is a range of entries: partition, generation, first index, count and byte offset, and kind (2 for
+            // ordinary entries). The batch header and each imaginary record take 128 bytes.
+            spans.extend([
+                *partition,
+                *generation,
+                last_index + 1,
+                count | (128 + 128 * record_count) << 32,
+                2,
+            ]);
+            record_count += count;
         }
-        let footer_offset = (128 + 128 * records as usize).next_multiple_of(PAGE_BYTES);
-        let bytes = (footer_offset + 64 + 8 * spans.len()).next_multiple_of(PAGE_BYTES);
-        let with_magic_and_crc = |numbers: &[u64], magic: &[u8]| {
-            let rest = Vec::from_iter(numbers.iter().flat_map(|prev_field| prev_field.to_le_bytes()));
-            [magic, &crc32c::crc32c(&rest).to_le_bytes(), &rest].concat()
+        let footer_offset = (128 + 128 * record_count as usize).next_multiple_of(PAGE_BYTES);
+        // The footer has a header of 64 bytes, followed by the spans.
+        let batch_bytes = (footer_offset + 64 + 8 * spans.len()).next_multiple_of(PAGE_BYTES);
+        let with_magic_and_crc = |words: &[u64], magic: &[u8]| {
+            let body = Vec::from_iter(words.iter().flat_map(|word| word.to_le_bytes()));
+            [magic, &crc32c::crc32c(&body).to_le_bytes(), &body].concat()
         };
+        // Start from the previous header without its magic and checksum, so word `i` is at offset `8 + 8 * i`.
         let mut header = Vec::from_iter((8..128).step_by(8).map(prev_field));
         header[0] &= 0xffff_ffff; // no flags
+        // `lsn`, `batch_seq`, `prev_lsn` and `durable_lsn`.
         header[4..8].copy_from_slice(&[lsn, sequence, prev_field(40), lsn]);
+        // `total_len` with `footer_offset`, `record_count`, and `prev_crc`.
         header[9..12].copy_from_slice(&[
-            bytes as u64 | (footer_offset as u64) << 32,
-            records,
+            batch_bytes as u64 | (footer_offset as u64) << 32,
+            record_count,
             prev_field(0) >> 32,
         ]);
         let header = with_magic_and_crc(&header, b"TLba");
         let header_crc = u32::from_le_bytes(header[4..8].try_into().unwrap());
+        // `store_id`, `segment_seq`, `lsn`, `batch_seq`, the number of spans, `echo_batch_seq` (none), and
+        // `header_crc`.
         let footer_header =
-            [prev_field(16), prev_field(24), lsn, sequence, intact.len() as u64, 0, header_crc.into()];
+            [prev_field(16), prev_field(24), lsn, sequence, last_intact.len() as u64, 0, header_crc.into()];
         let footer = with_magic_and_crc(&[&footer_header[..], &spans].concat(), b"TLfo");
 
-        let mut batch = vec![0; bytes];
+        let mut batch = vec![0; batch_bytes];
         batch[..header.len()].copy_from_slice(&header);
         batch[footer_offset..][..footer.len()].copy_from_slice(&footer);
         file.write_all_at(&batch, self.batch_offset + prev_batch_bytes).unwrap();
@@ -94,21 +115,23 @@ fn cluster_after_power_loss() -> Cluster {
     cluster.append_acked("before\n", &["--partition", "0"]);
     cluster.run_ok(&["partition", "balance", "off"]);
     wait_for("equal logs", || {
-        let ends = |node| {
-            let end = |it: &Value| [it["last"].clone(), it["durable"].clone(), it["high_water"].clone()];
+        let log_ends = |node| {
+            let end = |replica: &Value| {
+                [replica["last"].clone(), replica["durable"].clone(), replica["high_water"].clone()]
+            };
             Some(Vec::from_iter(cluster.status(node)?["partitions"].as_array()?.iter().map(end)))
         };
-        let first = ends(1)?;
-        (first.iter().all(|[last, _, committed]| last == committed)
-            && [ends(2)?, ends(3)?] == [first.clone(), first])
+        let ends_on_node_1 = log_ends(1)?;
+        (ends_on_node_1.iter().all(|[last, _, committed]| last == committed)
+            && [log_ends(2)?, log_ends(3)?] == [ends_on_node_1.clone(), ends_on_node_1])
         .then_some(())
     });
     cluster.kill_all();
-    let ends = [1, 2, 3].map(|node| WalEnd::read(&cluster.paths(node).data));
-    let newest =
-        |partition: &u64| (*partition, ends.iter().map(|end| end.last_entries[partition]).max().unwrap());
-    let intact = ends[0].last_entries.keys().map(newest).collect();
-    ends[..2].iter().for_each(|end| end.append_torn_batch(&intact));
+    let wal_ends = [1, 2, 3].map(|node| WalEnd::read(&cluster.paths(node).data));
+    let newest_entry =
+        |partition: &u64| (*partition, wal_ends.iter().map(|end| end.last_entries[partition]).max().unwrap());
+    let last_intact = wal_ends[0].last_entries.keys().map(newest_entry).collect();
+    wal_ends[..2].iter().for_each(|end| end.append_torn_batch(&last_intact));
     cluster
 }
 
@@ -116,9 +139,11 @@ fn cluster_after_power_loss() -> Cluster {
 fn wait_recovery_plan(cluster: &Cluster) -> Vec<Value> {
     wait_for("`cluster health` to report the torn entries", || {
         let health = cluster.command(&["cluster", "health"]).json().pop()?;
+        // The consistent core counts as one more partition.
         let all_partitions = format!("{} partitions", PARTITIONS + 1);
-        let covers_all = |it: &Value| {
-            it["kind"] == "torn_entries" && it["text"].as_str().unwrap().starts_with(&all_partitions)
+        let covers_all = |finding: &Value| {
+            finding["kind"] == "torn_entries"
+                && finding["text"].as_str().unwrap().starts_with(&all_partitions)
         };
         health["findings"].as_array()?.iter().any(covers_all).then_some(())
     });
@@ -128,10 +153,11 @@ fn wait_recovery_plan(cluster: &Cluster) -> Vec<Value> {
         "{plan:?}"
     );
     for line in &plan {
-        let torn = line["kept_to"].as_u64().unwrap() + 1;
+        // The plan keeps everything up to `kept_to`, and discards only the torn entry.
+        let torn_index = line["kept_to"].as_u64().unwrap() + 1;
         assert_eq!(
             line["given_up"],
-            json!({ "first": torn, "last": torn, "known_committed": false }),
+            json!({ "first": torn_index, "last": torn_index, "known_committed": false }),
             "{line}"
         );
     }

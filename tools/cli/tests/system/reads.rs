@@ -10,6 +10,7 @@ use crate::node::ProcessExt;
 fn read_accepts_every_consistency_level() {
     let mut cluster = Cluster::start(&ClusterSpec::default());
     let ack = cluster.append("one\n", &[]).json().remove(0);
+    // The token names the position of the append. A read that passes it must see that record (read-your-writes).
     let (offset, token) = (ack["offset"].to_string(), ack["token"].as_str().expect("a token"));
     let follower = (cluster.wait_leader(0) % 3 + 1).to_string();
     let levels: [&[&str]; 5] = [
@@ -21,6 +22,7 @@ fn read_accepts_every_consistency_level() {
     ];
     for level in levels {
         let lines = cluster.run_ok(&[&["read", "--node", &follower, "--from", &offset][..], level].concat());
+        // The output is the record and a closing line.
         assert_eq!((lines.len(), &lines[0]["index"]), (2, &ack["index"]), "{level:?}: {lines:?}");
     }
     let stale_read = cluster.run_ok(&["read", "--node", &follower, "--max-staleness", "1h"]);
@@ -31,17 +33,18 @@ fn read_accepts_every_consistency_level() {
         (&["--level", "linearizable", "--max-staleness", "1s"], "--max-staleness is for --level stale"),
         (&["--level", "newest"], "newest"),
     ];
-    for (args, part) in invalid_args {
-        cluster.subcommand("read", args).assert_failure(2, &[part]);
+    for (args, expected_error) in invalid_args {
+        cluster.subcommand("read", args).assert_failure(2, &[expected_error]);
     }
     cluster.stop();
 }
 
-/// Regression: the tail ended when its node had been readmitted and had no replica yet.
+/// Regression: `tail --node` exited when that node had been wiped and readmitted, and had no replica of the partition
+/// yet.
 #[test]
 fn tail_of_one_node_waits_while_it_has_no_replica() {
     let mut cluster = Cluster::start(&ClusterSpec::default());
-    let before = cluster.append_acked("before\n", &[])[0];
+    let first_index = cluster.append_acked("before\n", &[])[0];
     let contact = cluster.cluster_addresses();
     let run = |args: &[&str]| {
         tidelog(&[args, &["--cluster", &contact]].concat()).assert_success();
@@ -57,7 +60,7 @@ fn tail_of_one_node_waits_while_it_has_no_replica() {
         "--output",
         "json",
     ]);
-    assert_eq!(tail.next_line()["index"], before);
+    assert_eq!(tail.next_line()["index"], first_index);
     assert_eq!(tail.next_line()["event"], "caught_up");
     cluster.wipe(3);
     cluster.spawn_joining(3);
@@ -66,15 +69,17 @@ fn tail_of_one_node_waits_while_it_has_no_replica() {
     run(&["partition", "reconfigure", "0", "--expect", "0", "--voters", "1,2", "--force"]);
     run(&["member", "replace", "3"]);
     cluster.node(3).wait_ready();
-    let after = cluster.append_acked("after\n", &[])[0];
+    let second_index = cluster.append_acked("after\n", &[])[0];
     run(&["partition", "balance", "on"]);
-    assert_eq!(tail.next_line()["index"], after);
+    assert_eq!(tail.next_line()["index"], second_index);
     assert_eq!(tail.stop_reading(), Some(0));
     cluster.stop();
     cluster.subcommand("tail", &["--timeout", "300ms"]).assert_failure(1, &["300 ms"]);
 }
 
-/// Regression: the retry read the entry that had opened its session, and failed because retention had removed it.
+/// Regression: a client retried an append with the same session (like Kafka's producer id) and sequence number. To
+/// handle the retry, the node read the entry that had opened the session, and failed because retention had removed that
+/// entry.
 #[test]
 fn conditional_append_retry_is_deduplicated_after_retention() {
     let mut cluster = Cluster::start(&ClusterSpec {
@@ -82,15 +87,19 @@ fn conditional_append_retry_is_deduplicated_after_retention() {
         extra_config: "[retention]\nage = \"1s\"\n",
         ..ClusterSpec::default()
     });
-    let session = ["--session", "s", "--first-sequence", "1", "--expect"];
-    let append = |end: &str| cluster.append_acked("once\n", &[&session[..], &[end]].concat());
-    let first = append("0@0");
+    let session_args = ["--session", "s", "--first-sequence", "1", "--expect"];
+    // `--expect` makes the append conditional on the log's end: an offset, optionally followed by `@` and the recovery
+    // epoch, which changes when a disaster recovery discards records.
+    let append =
+        |expected_end: &str| cluster.append_acked("once\n", &[&session_args[..], &[expected_end]].concat());
+    let original_indexes = append("0@0");
     wait_for("retention", || {
         cluster.append_acked("more\n", &[]);
-        (cluster.partition_status(1, 0)?["first_readable"].as_u64() > Some(first[0])).then_some(())
+        (cluster.partition_status(1, 0)?["first_readable"].as_u64() > Some(original_indexes[0])).then_some(())
     });
-    for end in ["0@0", "0", "18446744073709551615"] {
-        assert_eq!(append(end), first, "{end}");
+    // The retry is recognized as a duplicate, whatever its condition says.
+    for expected_end in ["0@0", "0", "18446744073709551615"] {
+        assert_eq!(append(expected_end), original_indexes, "{expected_end}");
     }
     cluster.stop();
 }

@@ -1,4 +1,5 @@
-//! Nodes with several shards, in real processes.
+//! Nodes with several shards, in real processes. A shard is a thread with its own WAL and its own port. Partition `p`
+//! belongs to shard `p % shards`.
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::command::tidelog;
@@ -14,17 +15,20 @@ const SHARDS: [u64; 3] = [2, 1, 4];
 /// A partition that nodes 1 and 3 hold in shard 1.
 const PARTITION: u64 = 5;
 
+/// Starts three nodes with the shard counts in `SHARDS`, and waits until all eight partitions have a leader.
 fn start() -> Cluster {
     let mut cluster = Cluster::prepare(&ClusterSpec { partitions: 8, ..ClusterSpec::default() });
     for (node, shards) in (1..).zip(SHARDS).filter(|(_, shards)| *shards > 1) {
         let paths = cluster.paths(node);
         paths.edit_config("[node]\n", &format!("[node]\nshards = {shards}\n"));
-        let first = cluster.address(node);
-        let others: String = (1..shards).map(|_| format!(", \"{}\"", free_address())).collect();
-        for other in cluster.nodes() {
-            let (single_address, all_addresses) =
-                (format!("address = \"{first}\""), format!("addresses = [\"{first}\"{others}]"));
-            cluster.paths(other).edit_config(&single_address, &all_addresses);
+        let first_address = cluster.address(node);
+        let further_addresses: String = (1..shards).map(|_| format!(", \"{}\"", free_address())).collect();
+        for config_owner in cluster.nodes() {
+            let (single_address, all_addresses) = (
+                format!("address = \"{first_address}\""),
+                format!("addresses = [\"{first_address}\"{further_addresses}]"),
+            );
+            cluster.paths(config_owner).edit_config(&single_address, &all_addresses);
         }
     }
     cluster.start_all();
@@ -37,13 +41,16 @@ fn start() -> Cluster {
 #[test]
 fn start_fails_if_any_shard_address_is_in_use() {
     let cluster = Cluster::prepare(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
-    let (first, in_use) = (cluster.address(1), free_address());
+    let (first_address, occupied_address) = (cluster.address(1), free_address());
     let paths = cluster.paths(1);
     paths.edit_config("[node]\n", "[node]\nshards = 2\n");
-    paths.edit_config(&format!("address = \"{first}\""), &format!("addresses = [\"{first}\", \"{in_use}\"]"));
-    let _holder = std::net::TcpListener::bind(in_use).expect("the address is free");
+    paths.edit_config(
+        &format!("address = \"{first_address}\""),
+        &format!("addresses = [\"{first_address}\", \"{occupied_address}\"]"),
+    );
+    let _holder = std::net::TcpListener::bind(occupied_address).expect("the address is free");
     let output = tidelog(&["serve", "--config", paths.config_str()]);
-    output.assert_failure(1, &["cannot listen", &in_use.to_string(), "is in use"]);
+    output.assert_failure(1, &["cannot listen", &occupied_address.to_string(), "is in use"]);
     assert!(!paths.data.exists(), "no data directory is created for a node that cannot listen");
 }
 
@@ -52,17 +59,20 @@ fn start_fails_if_any_shard_address_is_in_use() {
 #[test]
 fn two_hundred_clients_reach_32_shards_with_default_limits() {
     let mut cluster = Cluster::prepare(&ClusterSpec { nodes: 1, partitions: 32, ..ClusterSpec::default() });
-    let (first, paths) = (cluster.address(1), cluster.paths(1));
-    let others: String = (1..32).map(|_| format!(", \"{}\"", free_address())).collect();
+    let (first_address, paths) = (cluster.address(1), cluster.paths(1));
+    let further_addresses: String = (1..32).map(|_| format!(", \"{}\"", free_address())).collect();
     paths.edit_config("[node]\n", "[node]\nshards = 32\n");
-    // The test's segments are small. With this budget, the WAL keeps as many of them open as it would with segments of
-    // the default size.
+    // The limit on open files depends on how many segments fit into `wal.budget`. The test's segments are small, so the
+    // budget is lowered to give as many segments as the defaults would.
     paths.edit_config("[wal]\n", "[wal]\nbudget = \"1GiB\"\n");
-    paths.edit_config(&format!("address = \"{first}\""), &format!("addresses = [\"{first}\"{others}]"));
+    paths.edit_config(
+        &format!("address = \"{first_address}\""),
+        &format!("addresses = [\"{first_address}\"{further_addresses}]"),
+    );
     cluster.start_all();
-    let options = ClientOptions::new(vec![first]).timeout(Duration::from_secs(60));
+    let options = ClientOptions::new(vec![first_address]).timeout(Duration::from_secs(60));
     let clients = Vec::from_iter((0..200).map(|_| Client::connect(options.clone()).expect("a thread")));
-    let descriptors = format!("/proc/{}/fd", cluster.process_ids()[0]);
+    let fd_dir = format!("/proc/{}/fd", cluster.process_ids()[0]);
     // The first shard may serve a client's first appends on behalf of the other shards, so keep appending until all
     // connections exist.
     crate::clock::wait_for("the node to hold a connection of each client to each shard", || {
@@ -74,13 +84,14 @@ fn two_hundred_clients_reach_32_shards_with_default_limits() {
         let is_socket = |file: &DirEntry| {
             read_link(file.path()).is_ok_and(|it| it.to_string_lossy().starts_with("socket:"))
         };
-        let sockets = read_dir(&descriptors).expect("the node runs").flatten().filter(is_socket).count();
-        // Each shard also has a listening socket.
+        let sockets = read_dir(&fd_dir).expect("the node runs").flatten().filter(is_socket).count();
+        // Each of the 32 shards has 200 client connections and one listening socket.
         (sockets >= 201 * 32).then_some(())
     });
     cluster.stop();
 }
 
+/// A *bound* in the status is a limited resource, such as a queue or a cache, with its current use and its limit.
 #[test]
 fn status_shows_each_bound_for_its_fullest_shard() {
     let cluster = start();
@@ -94,6 +105,7 @@ fn status_shows_each_bound_for_its_fullest_shard() {
     let find_bound =
         |node, name: &str| bounds(node).into_iter().find(|bound| bound["name"] == name).expect(name);
     assert_eq!(find_bound(3, "cache_bytes")["shard"], 1, "the shard with the load");
+    // Node 2 is connected to the two shards of node 1 and the four shards of node 3.
     assert_eq!(find_bound(2, "peer_shards")["used"], 2 + 4);
     let limit = |node| find_bound(node, "client_connections")["limit"].as_u64().expect("a number");
     assert_eq!(limit(3), limit(2), "the limit applies to each shard");
@@ -124,13 +136,14 @@ fn nodes_with_different_shard_counts_survive_kills_under_load() {
     let history = load.finish();
     for (node, shards) in (1..).zip(SHARDS) {
         cluster.wait_high_water(node, PARTITION, last_acked(&history));
+        // The test has waited seven times for 300 acknowledgements.
         assert!(check_log(&read_partition(&cluster, node, PARTITION, None), &history) >= 2100);
         let status = cluster.status(node).expect("the node responds");
         assert_eq!((&status["shards"], &status["waiting"]), (&shards.into(), &"".into()));
         assert_eq!(
             status["partitions"].as_array().map(Vec::len),
             Some(9),
-            "the partitions of all shards, and the core"
+            "the status lists all eight partitions and the metadata partition"
         );
     }
     cluster.stop();

@@ -26,7 +26,8 @@ impl Drop for FrozenFileSystem {
     }
 }
 
-fn number(status: Option<Value>, key: &str) -> u64 {
+/// Returns a numeric field of a node's status, or 0 if the node is unreachable or the field is missing.
+fn status_field(status: Option<Value>, key: &str) -> u64 {
     status.and_then(|status| status[key].as_u64()).unwrap_or(0)
 }
 
@@ -43,7 +44,7 @@ fn leader_with_stalled_disk_transfers_leadership() {
     let load = Load::start(&cluster, "load", &["--in-flight", "64", "--timeout", "10s"]);
     load.wait_acked(300);
     let leader = cluster.wait_leader(0);
-    let stalls = number(cluster.status(leader), "stalls");
+    let stalls_before = status_field(cluster.status(leader), "stalls");
     let mount_point = &disks[usize::try_from(leader - 1).expect("a small number")].mount_point;
     let frozen = FrozenFileSystem::new(mount_point).expect(NEEDS_ROOT);
     cluster.node(leader).wait_logged(&["the disk has stalled", "the leadership is transferred to that node"]);
@@ -51,22 +52,23 @@ fn leader_with_stalled_disk_transfers_leadership() {
     let next_leader = cluster.wait_leader_among(0, &others);
     load.wait_acked(1000);
     assert!(
-        number(cluster.status(leader), "stalled_ms") > 0,
+        status_field(cluster.status(leader), "stalled_ms") > 0,
         "the node still serves its status, which reports the stall"
     );
-    assert_eq!(number(cluster.status(leader), "stalls"), stalls + 1);
-    assert_eq!(number(cluster.status(next_leader), "stalled_ms"), 0);
+    assert_eq!(status_field(cluster.status(leader), "stalls"), stalls_before + 1);
+    assert_eq!(status_field(cluster.status(next_leader), "stalled_ms"), 0);
 
     drop(frozen);
     cluster.node(leader).wait_logged(&["the disk takes writes again"]);
-    let recovered =
+    let recovered_status =
         wait_for("the disk to recover", || cluster.status(leader).filter(|status| status["stalled_ms"] == 0));
     assert!(
-        number(Some(recovered), "ranks_behind_ms") > 0,
+        status_field(Some(recovered_status), "ranks_behind_ms") > 0,
         "the node has a lower election priority for a while"
     );
     load.wait_acked(1000);
     let history = load.finish();
+    // The test has waited for 300 + 1000 + 1000 acknowledgements.
     assert!(check_all_logs(&cluster, &history) >= 2300);
     assert_eq!(cluster.wait_leader(0), next_leader, "leadership does not return automatically");
     cluster.stop();

@@ -28,19 +28,22 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The number of records, and a checksum over all of them.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
-struct Digest(u32, u32);
+struct Digest {
+    records: u32,
+    checksum: u32,
+}
 
 impl Digest {
     fn with_record(self, record: &[u8]) -> Digest {
-        Digest(self.0 + 1, crc32c::crc32c_append(self.1, record))
+        Digest { records: self.records + 1, checksum: crc32c::crc32c_append(self.checksum, record) }
     }
 
     fn encode(self) -> Vec<u8> {
-        [self.0, self.1].map(u32::to_le_bytes).concat()
+        [self.records, self.checksum].map(u32::to_le_bytes).concat()
     }
 
     fn decode(bytes: &[u8]) -> Digest {
-        Digest(tidelog_types::u32_at(bytes, 0), tidelog_types::u32_at(bytes, 4))
+        Digest { records: tidelog_types::u32_at(bytes, 0), checksum: tidelog_types::u32_at(bytes, 4) }
     }
 }
 
@@ -48,6 +51,7 @@ impl Digest {
 struct DigestMachine {
     file: Option<PathBuf>,
     digest: Digest,
+    /// The position of the last applied entry.
     applied: Option<Applied>,
 }
 
@@ -98,7 +102,7 @@ impl StateMachine for DigestMachine {
     }
 }
 
-/// Runs a node with state machines until it is killed.
+/// Runs a node with state machines until it is killed. `path` is its configuration file.
 fn run_embedded_node(path: PathBuf) {
     tracing_subscriber::fmt().with_writer(io::stderr).init();
     let mut config = tidelog::config::Config::load(&path).expect("a configuration");
@@ -114,6 +118,7 @@ fn run_embedded_node(path: PathBuf) {
     tidelog_net::open_with(config, machines).expect("the node starts").join().expect("the node runs");
 }
 
+/// Starts this test binary as a node with state machines. If `joins` is set, the node joins the running cluster.
 fn start_embedded(config: &Path, joins: bool) -> Process {
     let mut command = Command::new(std::env::current_exe().expect("the test binary"));
     command.args(["--exact", TEST_NAME, "--nocapture"]).env("STATES_NODE", config);
@@ -126,7 +131,7 @@ struct Ledger(Mutex<Vec<Digest>>);
 
 impl Ledger {
     fn last(&self) -> Digest {
-        *self.0.lock().expect("no panic").last().expect("the empty digest")
+        *self.0.lock().expect("no panic").last().expect("the ledger starts with the digest of no records")
     }
 
     /// Appends with one new writer, adds the new records to the ledger, and trims them from the log. `acked` holds the
@@ -137,23 +142,23 @@ impl Ledger {
             acked.insert(writer.send(record.clone()).wait()?.wait()?.offsets.start, record);
         }
         drop(writer);
-        for record in log.read(Offset(self.last().0.into())..).all().wait()? {
+        for record in log.read(Offset(self.last().records.into())..).all().wait()? {
             assert!(acked.remove(&record.offset).is_none_or(|sent| sent == record.payload), "{record:?}");
             let next = self.last().with_record(&record.payload);
             self.0.lock().expect("no panic").push(next);
         }
         assert!(acked.is_empty(), "acknowledged records are lost: {acked:?}");
-        log.trim(Offset(self.last().0.into())).wait().map(drop)
+        log.trim(Offset(self.last().records.into())).wait().map(drop)
     }
 
-    /// Checks that a state equals the ledger's digest for the same number of records, and is no older than `oldest`.
-    fn check(&self, subject: &str, state: &[u8], oldest: Digest) {
+    /// Checks that a state equals the ledger's digest for the same number of records, and is no older than `min_digest`.
+    fn check(&self, subject: &str, state: &[u8], min_digest: Digest) {
         let state = Digest::decode(state);
         let expected =
-            wait_for("the ledger", || self.0.lock().expect("no panic").get(state.0 as usize).copied());
+            wait_for("the ledger", || self.0.lock().expect("no panic").get(state.records as usize).copied());
         assert!(
-            state == expected && state.0 >= oldest.0,
-            "{subject}: {state:?}, not {expected:?} after {oldest:?}"
+            state == expected && state.records >= min_digest.records,
+            "{subject}: the state is {state:?}, but must be {expected:?} and no older than {min_digest:?}"
         );
     }
 }
@@ -193,7 +198,9 @@ struct Harness {
     logs: Vec<TestLog>,
     /// For each log, the minimum number of voters with a state machine that it must have now.
     min_copies: [usize; LOGS.len()],
+    /// For each log, its current replication factor.
     replicas: [usize; LOGS.len()],
+    /// The state of the random number generator.
     random: u64,
 }
 
@@ -228,6 +235,7 @@ impl Harness {
 
     fn start(&mut self, node: u64) {
         let config = &self.cluster.paths(node).config;
+        // Nodes 1 to 3 are the initial members, and later nodes join.
         let process = match (is_log_only(node), node > 3) {
             (true, true) => node::serve(config, &["--join", &self.contact]),
             (true, false) => node::serve(config, &[]),
@@ -236,8 +244,8 @@ impl Harness {
         self.nodes.insert(node, process);
     }
 
-    /// Adds a node. If there are six nodes already, one is removed first, and at least three with state machines
-    /// remain.
+    /// Adds a node. If there are six nodes already, the oldest node that is not an initial member is removed first. At
+    /// least three nodes with state machines remain.
     fn add_node(&mut self) {
         if let Some(&node) = self.nodes.keys().nth(3).filter(|_| self.nodes.len() == 6) {
             self.retry_until_ok(&format!("member remove {node} --timeout 20s"));
@@ -252,8 +260,8 @@ impl Harness {
         ));
     }
 
-    /// Drains and undrains a node. The drain may time out, because it cannot finish while only log-only nodes could
-    /// take the replicas. Some drains are interrupted by a kill.
+    /// Drains a node, which moves its replicas to other nodes, and then undrains it. The drain may time out, because it
+    /// cannot finish while only log-only nodes could take the replicas. Some drains are interrupted by a kill.
     fn drain(&mut self) {
         let node = self.random_node();
         if self.random_below(2) == 0 {
@@ -284,7 +292,7 @@ impl Harness {
     /// Takes a backup, and restores it into a new node.
     fn back_up(&mut self) {
         let backup_dir = self.cluster.paths(1).data.with_file_name("backup").display().to_string();
-        let oldest = Vec::from_iter(self.logs.iter().map(|it| it.ledger.last()));
+        let digests_before = Vec::from_iter(self.logs.iter().map(|it| it.ledger.last()));
         self.retry_until_ok(&format!("backup create --to {backup_dir}"));
         let new_cluster =
             Cluster::prepare(&ClusterSpec { name: "restored", nodes: 1, ..ClusterSpec::default() });
@@ -292,10 +300,10 @@ impl Harness {
         new_cluster.wait_serving();
         new_cluster.run_ok(&["restore", "--from", &backup_dir]);
         let restored = tidelog_client::connect([new_cluster.cluster_addresses().as_str()]).expect("a client");
-        for (TestLog { name, ledger, .. }, oldest) in self.logs.iter().zip(oldest) {
+        for (TestLog { name, ledger, .. }, min_digest) in self.logs.iter().zip(digests_before) {
             let log = restored.open_log(name).wait().expect("the log").partition(0);
             let state = log.query("", ConsistencyLevel::Linearizable).wait().expect("a state");
-            ledger.check(&format!("the restored {name}"), &state, oldest);
+            ledger.check(&format!("the restored {name}"), &state, min_digest);
         }
     }
 
@@ -303,10 +311,11 @@ impl Harness {
     /// ledger.
     fn check(&mut self) {
         for (i, TestLog { name, log, ledger, writers }) in self.logs.iter().enumerate() {
-            let oldest = ledger.last();
+            let digest_before = ledger.last();
             let states = wait_for(&format!("the states of {name}"), || {
-                let listed = self.retry_until_ok(&format!("partition list --log {name}")).json().pop()?;
-                let voters = listed["voters"].as_array()?.iter().filter_map(|node| node.as_u64());
+                let partition_info =
+                    self.retry_until_ok(&format!("partition list --log {name}")).json().pop()?;
+                let voters = partition_info["voters"].as_array()?.iter().filter_map(|node| node.as_u64());
                 let query_state = |node| {
                     log.at(Target::Node(NodeId(node)))
                         .within(REQUEST_TIMEOUT / 5)
@@ -319,16 +328,16 @@ impl Harness {
             });
             assert!(
                 states.len() >= self.min_copies[i],
-                "{name} had {} copies: {states:?}",
+                "{name} must have at least {} copies of its state, but has: {states:?}",
                 self.min_copies[i]
             );
             self.min_copies[i] = states.len().min(self.replicas[i]);
-            states
-                .iter()
-                .for_each(|(node, state)| ledger.check(&format!("{name} on node {node}"), state, oldest));
+            states.iter().for_each(|(node, state)| {
+                ledger.check(&format!("{name} on node {node}"), state, digest_before)
+            });
             wait_for(&format!("a new record of {name}"), || {
                 assert!(!writers.is_finished(), "the writers of {name} have failed");
-                (ledger.last() != oldest).then_some(())
+                (ledger.last() != digest_before).then_some(())
             });
         }
         self.nodes
@@ -352,6 +361,7 @@ fn every_state_matches_its_ledger() {
     let mut cluster =
         Cluster::prepare(&ClusterSpec { extra_config: &extra_config, ..ClusterSpec::default() });
     cluster.extend_timeout(duration);
+    // Of the three initial members, nodes 1 and 2 have state machines.
     let (contact, min_copies, replicas) = (cluster.cluster_addresses(), [2; LOGS.len()], [3; LOGS.len()]);
     let mut harness =
         Harness { cluster, contact, nodes: BTreeMap::new(), logs: Vec::new(), min_copies, replicas, random };
@@ -375,7 +385,7 @@ fn every_state_matches_its_ledger() {
             harness.check();
         }
         let (nodes, records) =
-            (harness.nodes.keys(), harness.logs.iter().map(|it| it.ledger.last().0).sum::<u32>());
+            (harness.nodes.keys(), harness.logs.iter().map(|it| it.ledger.last().records).sum::<u32>());
         // Write directly, because the test harness captures the output of print macros.
         writeln!(
             io::stderr(),

@@ -1,4 +1,7 @@
 //! The WAL reclaims space on real, full disks without outside help.
+//!
+//! The logs `kept` and `large` share the WAL's segments. To free the space of `large`, the WAL must therefore rewrite
+//! those segments, copying the records of `kept`, although the disk is full.
 
 use crate::clock::wait_for;
 use crate::cluster::ClusterSpec;
@@ -20,14 +23,14 @@ fn record(offset: u64) -> Vec<u8> {
 }
 
 /// Appends to both logs, twice as much to `large`. Returns whether every record was acknowledged.
-fn append(large: &Partition, retained: &Partition) -> bool {
-    let end = retained.describe().wait().expect("a node with a full disk responds").bounds.end.0;
+fn append(large: &Partition, kept: &Partition) -> bool {
+    let end = kept.describe().wait().expect("a node with a full disk responds").bounds.end.0;
     let with_timeout = |log: &Partition| log.within(Duration::from_secs(2));
     let batch = |first: u64| (first..first + 4).map(record).collect::<tidelog_net::client::Batch>();
-    // Each append to `retained` waits for the previous one, so that a rejection cannot leave a gap.
+    // Each append to `kept` waits for the previous one, so that a rejection cannot leave a gap.
     (end..end + 64).step_by(4).all(|first| {
-        let sent = [large, large, retained].map(|log| with_timeout(log).append(batch(first)));
-        sent.map(|append| append.wait().is_ok()) == [true; 3]
+        let appends = [large, large, kept].map(|log| with_timeout(log).append(batch(first)));
+        appends.map(|append| append.wait().is_ok()) == [true; 3]
     })
 }
 
@@ -40,10 +43,11 @@ fn fill_and_free(file_system: FileSystem, rounds: u64) {
         prepare_with_data_on(&disk, &ClusterSpec { nodes: 1, extra_config, ..ClusterSpec::default() });
     nodes.extend_timeout(Duration::from_secs(60 * rounds + 60));
     nodes.start_and_wait_leader();
+    // `nodes` controls the node process, and `cluster` is the client's handle.
     let cluster: Cluster = connect([nodes.cluster_addresses()]).expect("a client");
     let create =
         |name| cluster.create_log(name, LogOptions::until_trimmed()).wait().expect("a log").partition(0);
-    let (retained, mut large) = (create("kept"), create("large"));
+    let (kept, mut large) = (create("kept"), create("large"));
     let bounds = |log: &Partition| log.describe().wait().expect("a node with a full disk responds").bounds;
     let is_full = |nodes: &crate::cluster::Cluster| {
         nodes.status(1).is_some_and(|status| {
@@ -51,14 +55,11 @@ fn fill_and_free(file_system: FileSystem, rounds: u64) {
         })
     };
     for round in 0..rounds {
-        let before = bounds(&retained).end.0;
-        while append(&large, &retained) || !is_full(&nodes) {}
-        let end = bounds(&retained).end.0;
-        assert!(end - before >= 1000, "round {round} accepted only {} records", end - before);
-        retained
-            .trim(Offset(end.saturating_sub(RETAINED_RECORDS)))
-            .wait()
-            .expect("a full disk accepts a trim");
+        let previous_end = bounds(&kept).end.0;
+        while append(&large, &kept) || !is_full(&nodes) {}
+        let end = bounds(&kept).end.0;
+        assert!(end - previous_end >= 1000, "round {round} accepted only {} records", end - previous_end);
+        kept.trim(Offset(end.saturating_sub(RETAINED_RECORDS))).wait().expect("a full disk accepts a trim");
         let retention =
             |bytes| cluster.alter_log("large", LogChange::default().retention_bytes(bytes)).wait();
         match round % 3 {
@@ -67,7 +68,8 @@ fn fill_and_free(file_system: FileSystem, rounds: u64) {
             _ => drop(retention(Some(1 << 20)).expect("a full disk accepts a change of settings")),
         }
         for _ in 0..round % 4 {
-            // The kill lands during the segment rewrites, or between them and their checkpoints.
+            // The kill lands during the segment rewrites, or after a rewrite and before the WAL checkpoint that records
+            // it.
             let bytes = wal_bytes(&nodes, 1);
             wait_for("a file to change", || {
                 (wal_bytes(&nodes, 1) != bytes || !is_full(&nodes)).then_some(())
@@ -75,6 +77,7 @@ fn fill_and_free(file_system: FileSystem, rounds: u64) {
             nodes.kill_and_restart(1);
             nodes.wait_leader(0);
         }
+        // The retained records with 25% overhead, plus a fixed allowance of segments.
         let wal_bytes_max = RETAINED_RECORDS * RECORD_BYTES * 5 / 4 + 12 * SEGMENT_BYTES;
         wait_for("the space to be reclaimed", || {
             (wal_bytes(&nodes, 1) <= wal_bytes_max && !is_full(&nodes)).then_some(())
@@ -83,15 +86,15 @@ fn fill_and_free(file_system: FileSystem, rounds: u64) {
             1 => large = create("large"),
             _ => drop(retention(None).expect("the setting is accepted")),
         }
-        let mut next = end.saturating_sub(RETAINED_RECORDS);
-        for stored in retained.read(..).into_iter().map(|stored| stored.expect("every record is readable")) {
+        let mut next_offset = end.saturating_sub(RETAINED_RECORDS);
+        for stored in kept.read(..).into_iter().map(|stored| stored.expect("every record is readable")) {
             assert!(
-                stored.offset.0 == next && stored.payload == record(next),
-                "round {round}: offset {next}"
+                stored.offset.0 == next_offset && stored.payload == record(next_offset),
+                "round {round}: offset {next_offset}"
             );
-            next += 1;
+            next_offset += 1;
         }
-        assert_eq!(next, end, "round {round}");
+        assert_eq!(next_offset, end, "round {round}");
     }
     nodes.stop();
     nodes.verify(1).assert_success();

@@ -11,9 +11,19 @@ fn transfer_waits_for_its_target() {
     let mut cluster = Cluster::start(&ClusterSpec::default());
     let target = cluster.wait_leader(0) % 3 + 1;
     cluster.take(target).kill();
-    let (to, contact) = (target.to_string(), cluster.cluster_addresses());
-    let args =
-        ["leader", "transfer", "--partition", "0", "--to", &to, "--cluster", &contact, "--output", "json"];
+    let (target_arg, contact) = (target.to_string(), cluster.cluster_addresses());
+    let args = [
+        "leader",
+        "transfer",
+        "--partition",
+        "0",
+        "--to",
+        &target_arg,
+        "--cluster",
+        &contact,
+        "--output",
+        "json",
+    ];
     let transfer_within = |timeout| tidelog(&[&args[..], &["--timeout", timeout]].concat());
     let output = transfer_within("1s");
     assert!(output.code == 1 && output.json()[0]["took_ms"].as_u64() >= Some(1000), "{output:?}");
@@ -25,16 +35,17 @@ fn transfer_waits_for_its_target() {
     assert_eq!((output.code, &output.json()[0]["leader"]), (0, &target.into()), "{output:?}");
     assert!(output.json()[0]["transferred"] == true && output.json()[0]["generation"].is_u64(), "{output:?}");
 
-    let all = cluster.run_ok(&["leader", "transfer", "--all", "--to", &to, "--timeout", "40s"]);
+    let transfers = cluster.run_ok(&["leader", "transfer", "--all", "--to", &target_arg, "--timeout", "40s"]);
     assert!(
-        all.len() == 2 && all.iter().all(|line| line["leader"] == target),
-        "the core's leadership moves too: {all:?}"
+        transfers.len() == 2 && transfers.iter().all(|line| line["leader"] == target),
+        "both partition 0 and the metadata partition must move: {transfers:?}"
     );
     let output = cluster.command(&["leader", "transfer", "--partition", "0", "--to", "9"]);
     assert!(output.code == 1 && output.stdout.contains("node 9 is no voter of the partition"), "{output:?}");
 }
 
-/// After the undrain, `replication.balance_after` gives the node a leadership again.
+/// Draining a node moves its leaderships to other nodes. After the undrain, leader balancing (which starts after
+/// `replication.balance_after`) gives the node a leadership again.
 #[test]
 fn drained_node_leads_again_after_undrain() {
     let extra_config = "[replication]\nbalance_after = \"500ms\"\n";

@@ -1,4 +1,8 @@
 //! `tidelog tune` and `tidelog bench compare` with real nodes. The statistics and the search have unit tests.
+//!
+//! `tune` searches for good settings and writes them to a profile (a configuration file). `bench compare` runs a
+//! workload alternately with two setups, A and B, or compares two saved results. `--closed N` is a closed loop of N
+//! writers.
 
 use crate::command::{TIDELOG_BIN, tidelog};
 use crate::commands::{count_processes_using, is_empty_dir};
@@ -25,17 +29,21 @@ fn compare_alternates_tuned_profile_with_another_binary() {
     let output =
         run(&format!("tune {COMMON_ARGS} --goal throughput --seconds 2 --out DIR/t.toml --output json"), dir)
             .assert_success();
-    let tuned = &output.json()[0];
-    assert!(tuned["figures"][0]["a"].as_f64() > Some(0.0) && tuned["attempts"][0].is_object(), "{tuned}");
+    let tune_report = &output.json()[0];
+    assert!(
+        tune_report["figures"][0]["a"].as_f64() > Some(0.0) && tune_report["attempts"][0].is_object(),
+        "{tune_report}"
+    );
 
     let workload = format!("append {COMMON_ARGS} --closed 4 --seconds 0.05 --warmup 0");
+    // Side A is the tuned profile. Side B names a binary and changes one setting.
     let sides = format!("DIR/t.toml program:{TIDELOG_BIN},wal.marker_after=70ms");
     let output =
         run(&format!("bench compare {sides} --pairs 10 --output json -- {workload}"), dir).assert_success();
-    let compared = &output.json()[0];
-    assert_eq!(compared["loads"][0]["rounds"], serde_json::json!([10, 10]));
-    assert!(compared["loads"][0]["figures"][0]["ratio"].as_f64() > Some(0.0), "{compared}");
-    assert!(!compared["notes"].to_string().contains("the same settings"), "{compared}");
+    let comparison = &output.json()[0];
+    assert_eq!(comparison["loads"][0]["rounds"], serde_json::json!([10, 10]));
+    assert!(comparison["loads"][0]["figures"][0]["ratio"].as_f64() > Some(0.0), "{comparison}");
+    assert!(!comparison["notes"].to_string().contains("the same settings"), "{comparison}");
     std::fs::remove_file(dir.join("t.toml")).expect("the profile");
     assert!(is_empty_dir(dir));
 }
@@ -51,8 +59,8 @@ fn compare_requires_intact_result_files_of_same_load() {
             0
         );
     }
-    let same = run("bench compare DIR/1.json DIR/1.json --output json", dir);
-    assert_eq!(same.json()[0]["loads"][0]["figures"][0]["ratio"], 1.0, "{same:?}");
+    let self_comparison = run("bench compare DIR/1.json DIR/1.json --output json", dir);
+    assert_eq!(self_comparison.json()[0]["loads"][0]["figures"][0]["ratio"], 1.0, "{self_comparison:?}");
     run("bench compare DIR/1.json DIR/2.json", dir).assert_failure(2, &["different loads", "2 in flight"]);
     std::fs::write(dir.join("2.json"), "{\"format\":").expect("a file");
     run("bench compare DIR/1.json DIR/2.json", dir).assert_failure(1, &["2.json"]);
@@ -70,9 +78,9 @@ fn interrupted_tune_or_compare_leaves_no_files_or_processes() {
         let mut command = Command::new(TIDELOG_BIN);
         command.args(words(&line, dir.path()));
         let process = node::spawn(command);
-        let is_data = |entry: std::fs::DirEntry| entry.path().is_dir();
-        crate::clock::wait_for("a round", || {
-            std::fs::read_dir(dir.path()).ok()?.flatten().any(is_data).then_some(())
+        let is_data_dir = |entry: std::fs::DirEntry| entry.path().is_dir();
+        crate::clock::wait_for("the first benchmark round to create its directory", || {
+            std::fs::read_dir(dir.path()).ok()?.flatten().any(is_data_dir).then_some(())
         });
         process.signal(Signal::SIGINT);
         process.wait_logged(&["error: interrupted before the end"]);

@@ -14,11 +14,11 @@ fn node_that_cannot_listen_leaves_no_directory() {
     let temp_dir = TempDir::new().expect("a temporary directory");
     let dir = temp_dir.path().join("data");
     let dir_arg = dir.to_str().expect("UTF-8");
-    let in_use = free_address();
-    let _other = TcpListener::bind(in_use).expect("the address is free");
+    let occupied_address = free_address();
+    let _listener = TcpListener::bind(occupied_address).expect("the address is free");
     // The second address is reserved for documentation, so no host has it.
     for (address, reason) in
-        [(in_use.to_string(), "is in use"), ("192.0.2.1:7101".into(), "cannot listen on")]
+        [(occupied_address.to_string(), "is in use"), ("192.0.2.1:7101".into(), "cannot listen on")]
     {
         let output = tidelog(&["serve", "--dev", "--dir", dir_arg, "--listen", &address]);
         output.assert_failure(1, &["cannot listen on", &address, reason]);
@@ -29,7 +29,7 @@ fn node_that_cannot_listen_leaves_no_directory() {
     node::spawn(command).wait_ready();
 }
 
-/// Regression: each group of 256 lines waited for its own timeout.
+/// Regression: `append` sends its input in groups of 256 lines, and each group waited for a full timeout of its own.
 #[test]
 fn large_append_to_unreachable_cluster_fails_in_bounded_time() {
     const RECORDS: usize = 200_000;
@@ -44,8 +44,8 @@ fn large_append_to_unreachable_cluster_fails_in_bounded_time() {
     for (sequence, line) in (1..).zip(&lines) {
         assert_eq!((&line["sequence"], &line["outcome"]), (&sequence.into(), &"refused".into()), "{line}");
     }
-    let last = lines.last().expect("a line")["error"].to_string();
-    assert!(last.contains("the record was not sent"), "{last}");
+    let last_error = lines.last().expect("a line")["error"].to_string();
+    assert!(last_error.contains("the record was not sent"), "{last_error}");
 }
 
 /// Regression: the command waited for ten minutes without any output.
@@ -62,12 +62,14 @@ fn snapshot_take_reports_unreachable_node_and_times_out() {
     }
 }
 
-/// Regression: the log was opened with the client's default timeout of 5 s.
+/// Regression: the command looked up the log by its name with the client's default timeout of 5 s, and ignored
+/// `--timeout`.
 #[test]
 fn read_timeout_also_applies_to_opening_log() {
     for command in ["read", "tail"] {
         let output =
             tidelog(&[command, "--cluster", &free_address().to_string(), "--log", "a", "--timeout", "6s"]);
+        // The error message says how long the request was allowed to take: "it had N ms".
         let timeout_ms =
             output.stderr.split_once("it had ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
         assert!(output.code == 1 && timeout_ms > Some(5000), "{output:?}");

@@ -24,6 +24,7 @@ pub struct Entry {
 
 /// All replicas. Time passes only in [`Cluster::tick`].
 pub struct Cluster {
+    /// Each node's storage, and its replica, which is `None` while the node is crashed.
     nodes: BTreeMap<u64, (MemStorage, Option<RawNode<MemStorage>>)>,
     in_flight: Vec<Message>,
 }
@@ -34,7 +35,7 @@ fn start(id: u64, storage: &MemStorage, applied: u64) -> RawNode<MemStorage> {
         applied,
         election_tick: ELECTION_TICKS as usize,
         heartbeat_tick: 1,
-        // Nodes campaign only when the test tells them to.
+        // This timeout never expires, so nodes campaign only when the test tells them to.
         min_election_tick: 1 << 30,
         max_election_tick: (1 << 30) + 1,
         check_quorum: true,

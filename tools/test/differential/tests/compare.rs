@@ -49,34 +49,37 @@ enum Event {
 struct ClusterPair {
     tidelog_cluster: World,
     raft_rs: Cluster,
+    /// The sides of the network partition. Only nodes of the same group can reach each other.
     groups: Vec<Vec<u64>>,
-    removed: Vec<u64>,
-    appended: u64,
+    removed_nodes: Vec<u64>,
+    /// The number of proposals so far, which makes each payload unique.
+    proposal_count: u64,
     counts: EventCounts,
 }
 
 impl ClusterPair {
     fn new() -> ClusterPair {
-        let mut tidelog_cluster = World::new(NODES, 1);
+        let seed = 1;
+        let mut tidelog_cluster = World::new(NODES, seed);
         tidelog_cluster.nodes.values_mut().for_each(|node| node.disk.omits_hints = true);
-        let all = (1..=NODES).collect();
+        let all_nodes = (1..=NODES).collect();
         ClusterPair {
             tidelog_cluster,
             raft_rs: Cluster::new(NODES),
-            groups: vec![all],
-            removed: Vec::new(),
-            appended: 0,
+            groups: vec![all_nodes],
+            removed_nodes: Vec::new(),
+            proposal_count: 0,
             counts: EventCounts::default(),
         }
     }
 
     fn members(&self) -> impl Iterator<Item = u64> + use<> {
-        let removed = self.removed.clone();
-        (1..=NODES).filter(move |id| !removed.contains(id))
+        let removed_nodes = self.removed_nodes.clone();
+        (1..=NODES).filter(move |id| !removed_nodes.contains(id))
     }
 
     fn is_running(&self, id: u64) -> bool {
-        self.tidelog_cluster.is_up(id) && !self.removed.contains(&id)
+        self.tidelog_cluster.is_up(id) && !self.removed_nodes.contains(&id)
     }
 
     fn deliver_all(&mut self) {
@@ -87,13 +90,15 @@ impl ClusterPair {
         self.raft_rs.deliver_all(&self.groups);
     }
 
-    /// Tells the replicas which channels are up, so that they do not wait for responses that cannot arrive.
+    /// Tells the Tidelog replicas which channels (connections to peers) are up, so that they do not wait for responses
+    /// that cannot arrive.
     fn update_channels(&mut self) {
         for id in self.members().filter(|id| self.is_running(*id)).collect::<Vec<_>>() {
             for peer in self.members().filter(|peer| *peer != id) {
-                let up = self.groups.iter().any(|group| group.contains(&id) && group.contains(&peer));
+                let is_same_group =
+                    self.groups.iter().any(|group| group.contains(&id) && group.contains(&peer));
                 self.tidelog_cluster.set_channel(id, peer, false);
-                if up && self.tidelog_cluster.is_up(peer) {
+                if is_same_group && self.tidelog_cluster.is_up(peer) {
                     self.tidelog_cluster.set_channel(id, peer, true);
                 }
             }
@@ -123,8 +128,8 @@ impl ClusterPair {
             if !self.is_running(id) || !self.tidelog_cluster.replica(id).is_leader() {
                 continue;
             }
-            self.appended += 1;
-            let content = format!("entry {}", self.appended);
+            self.proposal_count += 1;
+            let content = format!("entry {}", self.proposal_count);
             let accepted =
                 self.tidelog_cluster.propose(id, &content, None, None).is_some_and(|result| result.is_ok());
             assert_eq!(accepted, self.raft_rs.append(id, &content), "whether node {id} accepts an append");
@@ -139,8 +144,9 @@ impl ClusterPair {
     fn apply_event(&mut self, event: &Event) {
         let logs_before: Vec<(u64, Vec<Entry>)> = self.members().map(|id| (id, self.log(id))).collect();
         self.execute_event(event);
-        let is_truncation =
-            |(id, log): &(u64, Vec<Entry>)| !self.removed.contains(id) && !self.log(*id).starts_with(log);
+        let is_truncation = |(id, log): &(u64, Vec<Entry>)| {
+            !self.removed_nodes.contains(id) && !self.log(*id).starts_with(log)
+        };
         self.counts.truncations += u32::from(logs_before.iter().any(is_truncation));
     }
 
@@ -188,13 +194,14 @@ impl ClusterPair {
             }
             Event::Crash(node) => {
                 if self.is_running(*node) {
-                    self.tidelog_cluster.crash(*node, 0);
+                    let surviving_steps = 0; // no pending write reaches the disk
+                    self.tidelog_cluster.crash(*node, surviving_steps);
                     self.raft_rs.crash(*node);
                     self.update_channels();
                 }
             }
             Event::Restart(node) => {
-                if !self.is_running(*node) && !self.removed.contains(node) {
+                if !self.is_running(*node) && !self.removed_nodes.contains(node) {
                     self.tidelog_cluster.start(*node);
                     self.raft_rs.start(*node);
                     self.update_channels();
@@ -213,7 +220,7 @@ impl ClusterPair {
                 self.wait();
                 let Some(leader) = self.leader().filter(|leader| leader != node) else { return };
                 let remaining_voters: Vec<u64> = self.members().filter(|id| id != node).collect();
-                if self.removed.contains(node) || remaining_voters.len() < 2 {
+                if self.removed_nodes.contains(node) || remaining_voters.len() < 2 {
                     return;
                 }
                 if self
@@ -224,7 +231,7 @@ impl ClusterPair {
                     self.raft_rs.remove(leader, *node);
                     self.deliver_all();
                     self.wait();
-                    self.removed.push(*node);
+                    self.removed_nodes.push(*node);
                     self.counts.removals += 1;
                     self.raft_rs.crash(*node);
                 }
@@ -316,6 +323,7 @@ fn same_events_produce_same_logs_as_raft_rs() {
             clusters.apply_event(event);
         }
         let (total, this_run) = (&mut *totals.borrow_mut(), &clusters.counts);
+        // The totals count runs, so a run adds at most 1 to each.
         for (total, this_run) in [
             (&mut total.two_leaders, this_run.two_leaders),
             (&mut total.truncations, this_run.truncations),
@@ -333,6 +341,7 @@ fn same_events_produce_same_logs_as_raft_rs() {
     let totals = totals.into_inner();
     println!("{cases} runs; those with each kind of event: {totals:?}");
     let EventCounts { two_leaders, truncations, transfers, removals, lost_elections } = totals;
+    // Each situation must occur in more than 1% of the runs.
     assert!(
         [two_leaders, truncations, transfers, removals, lost_elections]
             .iter()

@@ -20,7 +20,11 @@ use tidelog_testing::internal::{SimProcess, net_options, poll_transport};
 use tidelog_types::{ClusterId, Incarnation, Monotonic, NodeId, PartitionId};
 
 const PORT: u16 = 7101;
-const MS: u64 = 1_000_000;
+const NS_PER_MS: u64 = 1_000_000;
+
+/// The simulated hosts of the client that sends the fuzz input, and of the client that connects afterwards.
+const FUZZING_CLIENT_HOST: u64 = 8;
+const SECOND_CLIENT_HOST: u64 = 9;
 
 /// Node 1, and the remote end of its most recent connection.
 struct Harness<'a> {
@@ -28,6 +32,7 @@ struct Harness<'a> {
     tick: &'a mut dyn FnMut() -> Option<Monotonic>,
     io: SimIo,
     conn: Option<ConnId>,
+    /// The TLS layer, or `None` for a plaintext connection.
     layer: Option<Box<dyn ByteLayer>>,
     received: Vec<u8>,
     unsent: Vec<u8>,
@@ -44,7 +49,7 @@ impl<'a> Harness<'a> {
         io.submit(IoTag::net(0), Op::Connect { address: io.world().address(1, PORT).into() });
         let mut harness =
             Harness { tick, io, conn: None, layer, received: vec![], unsent: vec![], is_sending: false };
-        harness.run(100 * MS); // long enough for node startup and a handshake
+        harness.run(100 * NS_PER_MS); // long enough for node startup and a handshake
         harness
     }
 
@@ -59,6 +64,8 @@ impl<'a> Harness<'a> {
         }
     }
 
+    /// Handles the remote end's completed I/O, and sends its unsent bytes. Tag 0 marks a connect or a receive, and tag
+    /// 1 marks a send.
     fn exchange(&mut self) {
         let mut completions = Vec::new();
         self.io.poll(Wait::No, &mut completions);
@@ -70,17 +77,19 @@ impl<'a> Harness<'a> {
                     self.received.extend(&buffer.bytes[..])
                 }
                 (Ok(Output::Received { buffer, bytes: 1.. }), Some(layer)) => {
-                    layer.decode(&buffer.bytes, &mut |it| self.received.extend(it)).expect("valid TLS");
+                    layer
+                        .decode(&buffer.bytes, &mut |plaintext| self.received.extend(plaintext))
+                        .expect("the node sends valid TLS");
                 }
                 _ => continue,
             }
-            let conn = self.conn.expect("a connection");
+            let conn = self.conn.expect("the connection is established");
             self.io.submit(IoTag::net(0), Op::Recv { conn, buffer: RecvBuffer::new(4096) });
         }
         let Some(conn) = self.conn.filter(|_| !self.is_sending) else { return };
         let mut bytes = Bytes::from(std::mem::take(&mut self.unsent));
         if let Some(layer) = &mut self.layer {
-            bytes = layer.encode(Some(bytes).filter(|it| !it.is_empty()).as_slice()).into();
+            bytes = layer.encode(Some(bytes).filter(|bytes| !bytes.is_empty()).as_slice()).into();
         }
         if !bytes.is_empty() {
             self.is_sending = true;
@@ -93,12 +102,12 @@ impl<'a> Harness<'a> {
     fn send(&mut self, bytes: &[u8], chunk_size: u8) -> Vec<(FrameHeader, &[u8])> {
         for chunk in bytes.chunks(if chunk_size == 0 { usize::MAX } else { chunk_size.into() }) {
             self.unsent.extend(chunk);
-            self.run(MS);
+            self.run(NS_PER_MS);
         }
-        self.run(100 * MS);
-        let (mut frames, mut rest) = (Vec::new(), &self.received[..]);
-        while let Some(header) = FrameHeader::decode(rest).expect("the node sends valid frames")
-            && let Some(frame) = rest.split_off(..header.frame_bytes())
+        self.run(100 * NS_PER_MS);
+        let (mut frames, mut unparsed) = (Vec::new(), &self.received[..]);
+        while let Some(header) = FrameHeader::decode(unparsed).expect("the node sends valid frames")
+            && let Some(frame) = unparsed.split_off(..header.frame_bytes())
         {
             frames.push((header, &frame[wire::HEADER_BYTES..][..header.meta_len as usize]));
         }
@@ -119,11 +128,12 @@ impl<'a> Harness<'a> {
 pub fn client_connection(data: &[u8]) {
     let &[mode, chunk_size, ref bytes @ ..] = data else { return };
     let (world, mut config, has_tls) = (World::new(1), Config::single("/data"), mode % 4 == 1);
-    config.apply_profile("tiny").expect("a profile");
+    config.apply_profile("tiny").expect("the profile exists");
     config.cluster.nodes = vec![InitialMember::new(NodeId(1), vec![world.address(1, PORT)])];
     // Each input starts a node, so its segments are small.
     let mut options = Options { shards: 1, ..Options::from(&config) };
     (options.wal.segment_size, options.wal.batch_max) = (160 << 10, 64 << 10);
+    // `PARTIES[0]` has the certificate of node 1, and `PARTIES[2]` has that of a client.
     let mut net = net_options(&options);
     let (data_dir, dials_with_tls, is_required, admins, vouch_for) = Default::default();
     net.security.tls = Some(Tls {
@@ -134,9 +144,13 @@ pub fn client_connection(data: &[u8]) {
         admins,
         vouch_for,
     });
-    let mut node = SimProcess::server(Box::new(world.boot(1)), options, net).expect("a node");
+    let mut node = SimProcess::server(Box::new(world.boot(1)), options, net).expect("the node starts");
     let mut tick = || Some(node.tick().expect("the node does not fail").expect("the node does not stop"));
-    let mut harness = Harness::dial(world.boot(8), &mut tick, has_tls.then(|| PARTIES[2].0.client_layer()));
+    let mut harness = Harness::dial(
+        world.boot(FUZZING_CLIENT_HOST),
+        &mut tick,
+        has_tls.then(|| PARTIES[2].0.client_layer()),
+    );
     harness.client_handshake();
     for (header, meta) in harness.send(&fix_frame_checksums(bytes), chunk_size) {
         assert!(!has_tls || !matches!(header.kind, FrameKind::Records | FrameKind::StatusResponse));
@@ -145,8 +159,8 @@ pub fn client_connection(data: &[u8]) {
             assert!(!has_tls || matches!(response, Err(RequestError::Denied { .. })), "{response:?}");
         }
     }
-    world.kill(8);
-    let mut harness = Harness::dial(world.boot(9), &mut tick, None);
+    world.kill(FUZZING_CLIENT_HOST);
+    let mut harness = Harness::dial(world.boot(SECOND_CLIENT_HOST), &mut tick, None);
     harness.client_handshake();
     let status =
         wire::encode_request(1, &Request::Read(Read::Status { first: PartitionId(0), partitions_max: 1 }));
@@ -155,7 +169,7 @@ pub fn client_connection(data: &[u8]) {
 
 /// Returns the first hello message that a cluster member sends in [`peer_connection`].
 pub fn peer_hello(node: u64) -> PeerHello {
-    let members = (1..=3).map(|it| Member { node: NodeId(it), incarnation: Incarnation(it) }).collect();
+    let members = (1..=3).map(|id| Member { node: NodeId(id), incarnation: Incarnation(id) }).collect();
     let hello = Hello {
         node: NodeId(node),
         incarnation: Incarnation(node),
@@ -194,15 +208,20 @@ pub fn peer_connection(data: &[u8]) {
     };
     let (mut harness, is_member) = (Harness::dial(world.boot(2), &mut tick, None), mode % 2 == 1);
     if is_member {
+        // The handshake has three hellos: node 2's, the response of node 1 with its process nonce, and a second one
+        // from node 2 that echoes the nonce.
         let (mut first_hello, mut second_hello) = (Vec::new(), Vec::new());
         peer_hello(2).put(&mut first_hello);
         let (header, meta) = harness.send(&first_hello, 0)[0];
-        let to_process = PeerHello::decode(&header, meta).expect("a hello").hello.process_nonce;
+        let to_process = PeerHello::decode(&header, meta)
+            .expect("the node responds with a valid hello")
+            .hello
+            .process_nonce;
         PeerHello { to_process, ..peer_hello(2) }.put(&mut second_hello);
         harness.send(&second_hello, 0);
     }
     harness.send(&fix_frame_checksums(bytes), chunk_size);
     world.kill(2);
-    Harness::dial(world.boot(9), &mut tick, None).client_handshake();
+    Harness::dial(world.boot(SECOND_CLIENT_HOST), &mut tick, None).client_handshake();
     assert!(was_up || !is_member, "three hellos establish a channel");
 }

@@ -36,6 +36,7 @@ pub(crate) fn message(data: &[u8]) {
     check_api::<ours::describe_cluster::Request, theirs::DescribeClusterRequest>(data);
 }
 
+/// Compares Tidelog's codec `C` with the reference codec `T`, for the request and the response in every version.
 fn check_api<C: ApiRequest, T: Request>(data: &Bytes) {
     assert_eq!(C::API.key, T::KEY);
     for version in C::API.versions {
@@ -45,15 +46,20 @@ fn check_api<C: ApiRequest, T: Request>(data: &Bytes) {
     }
 }
 
+/// If Tidelog decodes `data`, checks that the reference codec decodes Tidelog's encoding of the message, and encodes it
+/// to the same bytes.
+///
 /// The reference codec preallocates memory according to the counts in its input, so it is given only bytes that
 /// Tidelog's Kafka gateway has encoded.
 fn compare<M: Wire, T: Decodable + Encodable>(data: &Bytes, api: &Api, version: i16) {
     let Some(message) = Decoder::new(data.clone()).body::<M>(api, version) else { return };
+    // Skip the frame's 4-byte length prefix and, in flexible versions, one byte for the header's empty tagged fields.
     let has_tags = version >= api.flexible_from && api.key != ours::api_versions::KEY;
     let body = Bytes::from(Encoder::default().frame(api, version, &message).concat())
         .slice(4 + usize::from(has_tags)..);
     let mut reencoded = Vec::new();
-    let result = T::decode(&mut body.clone(), version).and_then(|it| it.encode(&mut reencoded, version));
+    let result =
+        T::decode(&mut body.clone(), version).and_then(|decoded| decoded.encode(&mut reencoded, version));
     assert!(
         result.is_ok() && reencoded == body,
         "{} differs in version {version}: {result:?}",

@@ -49,10 +49,10 @@ pub const TARGETS: &[Target] = &[
     ("kafka_batch", kafka::batch, 1),
 ];
 
-/// Returns `data` with the checksum of the range `covered` written at `crc_offset`, or `None` if `data` is too short.
-fn with_valid_crc(data: &[u8], crc_offset: usize, covered: std::ops::Range<usize>) -> Option<Vec<u8>> {
+/// Returns `data` with the CRC of the range `checksummed` written at `crc_offset`, or `None` if `data` is too short.
+fn with_valid_crc(data: &[u8], crc_offset: usize, checksummed: std::ops::Range<usize>) -> Option<Vec<u8>> {
     let mut bytes = data.to_vec();
-    let crc = crc32c::crc32c(bytes.get(covered)?);
+    let crc = crc32c::crc32c(bytes.get(checksummed)?);
     bytes.get_mut(crc_offset..crc_offset + 4)?.copy_from_slice(&crc.to_le_bytes());
     Some(bytes)
 }
@@ -60,11 +60,11 @@ fn with_valid_crc(data: &[u8], crc_offset: usize, covered: std::ops::Range<usize
 fn decode_raw_and_with_valid_crc(
     data: &[u8],
     crc_offset: usize,
-    covered: std::ops::Range<usize>,
+    checksummed: std::ops::Range<usize>,
     decode: impl Fn(&[u8]),
 ) {
     decode(data);
-    if let Some(corrected) = with_valid_crc(data, crc_offset, covered) {
+    if let Some(corrected) = with_valid_crc(data, crc_offset, checksummed) {
         decode(&corrected);
     }
 }
@@ -73,12 +73,12 @@ fn decode_raw_and_with_valid_crc(
 fn fix_frame_checksums(data: &[u8]) -> Vec<u8> {
     use FrameKind::*;
     let mut bytes = data.to_vec();
-    let mut rest = &mut bytes[..];
-    while let Some(header_bytes) = rest.split_off_mut(..wire::HEADER_BYTES) {
+    let mut unparsed = &mut bytes[..];
+    while let Some(header_bytes) = unparsed.split_off_mut(..wire::HEADER_BYTES) {
         let crc = crc32c::crc32c(&header_bytes[4..]);
         header_bytes[..4].copy_from_slice(&crc.to_le_bytes());
         let Ok(Some(mut header)) = FrameHeader::decode(header_bytes) else { break };
-        let Some(body) = rest.split_off_mut(..header.frame_bytes() - header_bytes.len()) else { break };
+        let Some(body) = unparsed.split_off_mut(..header.frame_bytes() - header_bytes.len()) else { break };
         let (meta, payload) = body.split_at_mut(header.meta_padded());
         let mut payload = &mut payload[..header.payload_len as usize];
         let envelope = match header.kind {
@@ -86,17 +86,19 @@ fn fix_frame_checksums(data: &[u8]) -> Vec<u8> {
             Admin => &mut *payload,
             _ => &mut [],
         };
-        if let Some((crc, covered)) = envelope.split_first_chunk_mut() {
-            *crc = crc32c::crc32c(covered).to_le_bytes();
+        if let Some((crc, checksummed)) = envelope.split_first_chunk_mut() {
+            *crc = crc32c::crc32c(checksummed).to_le_bytes();
         }
         header.meta_crc = crc32c::crc32c(meta);
         if matches!(header.kind, Read | Query)
             && let Some(policy) = payload.split_off_mut(..64)
         {
+            // The payload begins with a 64-byte wait policy, which has its own checksum at byte 56.
             let crc = crc32c::crc32c(&policy[..56]);
             policy[56..60].copy_from_slice(&crc.to_le_bytes());
         }
         if matches!(header.kind, AppendRequest | AppendIf | AppendCoalesced | Command | Operate | Query) {
+            // The low 32 bits of this field are the payload's checksum.
             header.fields[4] = header.fields[4] >> 32 << 32 | u64::from(crc32c::crc32c(payload));
         }
         header_bytes.copy_from_slice(&header.encode());
@@ -109,11 +111,11 @@ pub fn frame(data: &[u8]) {
     [data, &fix_frame_checksums(data)].into_iter().for_each(|data| {
         let Ok(Some(header)) = FrameHeader::decode(data) else { return };
         assert_eq!(header.encode(), data[..wire::HEADER_BYTES]);
-        let rest = &data[wire::HEADER_BYTES..];
-        let meta_padded = rest.get(..header.meta_padded()).unwrap_or(rest);
+        let unparsed = &data[wire::HEADER_BYTES..];
+        let meta_padded = unparsed.get(..header.meta_padded()).unwrap_or(unparsed);
         let _ = header.check_meta(meta_padded);
         let meta = meta_padded.get(..header.meta_len as usize).unwrap_or(meta_padded);
-        let payload = Bytes::copy_from_slice(rest.get(header.meta_padded()..).unwrap_or_default());
+        let payload = Bytes::copy_from_slice(unparsed.get(header.meta_padded()..).unwrap_or_default());
         let payload = payload.slice(..payload.len().min(header.payload_len as usize));
         let _ = wire::decode_request(&header, meta, payload.clone());
         let _ = wire::decode_records(&header, meta, payload.clone());
@@ -133,6 +135,7 @@ pub fn frame(data: &[u8]) {
 
 /// Fuzzes a record: its header, its header extension, and the batch in its payload.
 pub fn record(data: &[u8]) {
+    // Byte 14 has the flags. If either of its two lowest bits is set, an extension follows the header.
     let extended = data.get(14).is_some_and(|flags| flags & 3 != 0);
     let header_len = if extended { 2 * HEADER_BYTES } else { HEADER_BYTES };
     decode_raw_and_with_valid_crc(data, 0, 4..header_len, |data| {
@@ -146,7 +149,7 @@ pub fn record(data: &[u8]) {
         assert_eq!(
             control
                 .extension()
-                .and_then(|reencoded| Control::decode(header.kind, &reencoded))
+                .and_then(|extension| Control::decode(header.kind, &extension))
                 .unwrap_or_default(),
             control
         );
@@ -172,6 +175,8 @@ pub fn footer(data: &[u8]) {
     let read_count = |offset: usize| {
         data.get(offset..).and_then(<[u8]>::first_chunk).map_or(0, |b| u32::from_le_bytes(*b) as usize)
     };
+    // The footer counts the spans (ranges of records) of its own batch at byte 40, and those that it repeats from the
+    // previous batch (the echo) at byte 44.
     let spans = read_count(40).saturating_add(read_count(44)).min(data.len());
     decode_raw_and_with_valid_crc(data, 4, 8..footer_bytes(spans), |data| {
         let Ok(footer) = Footer::decode(data) else { return };
@@ -241,7 +246,7 @@ pub fn summary(data: &[u8]) {
         encode_summary(&header, spans.iter().map(|(partition, span)| (*partition, &span[..])), 512)
     {
         visit_summary(&chunk, &mut |partition, span| decoded_spans.push((partition, [span])))
-            .expect("a valid chunk");
+            .expect("an encoded chunk can be decoded");
     }
     assert_eq!(decoded_spans, spans);
 }
@@ -257,11 +262,12 @@ pub fn snapshot(data: &[u8]) {
         .collect();
     let (file, mut verifier, mut payload_bytes) = (pages.concat(), SnapshotVerifier::default(), 0);
     loop {
-        let rest = &file[verifier.offset() as usize..];
-        let _ = verifier.clone().verify_next(rest);
-        let is_chunk = rest.starts_with(b"TDSC") && rest.len() >= CHUNK_HEADER_BYTES;
-        let end = if is_chunk { CHUNK_HEADER_BYTES + u32_at(rest, 20) as usize } else { PAGE_BYTES };
-        match verifier.verify_next(&with_valid_crc(rest, 4, 8..end).unwrap_or_default()) {
+        let unparsed = &file[verifier.offset() as usize..];
+        let _ = verifier.clone().verify_next(unparsed);
+        // A chunk begins with this magic number, and has the length of its payload at byte 20.
+        let is_chunk = unparsed.starts_with(b"TDSC") && unparsed.len() >= CHUNK_HEADER_BYTES;
+        let end = if is_chunk { CHUNK_HEADER_BYTES + u32_at(unparsed, 20) as usize } else { PAGE_BYTES };
+        match verifier.verify_next(&with_valid_crc(unparsed, 4, 8..end).unwrap_or_default()) {
             Ok(VerifiedPart::Header(_)) => {}
             Ok(VerifiedPart::Chunk(_, payload)) => payload_bytes += payload.len() as u64,
             Ok(VerifiedPart::End(totals)) => {
@@ -293,17 +299,20 @@ pub fn consistent_core(data: &[u8]) {
     let bootstrap = || Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3);
     let _ = (QueryResponse::decode(data), Outcome::decode(data));
     let _ = bootstrap().restore(&mut &data[..]);
-    let (mut never_restarted, mut restarted, mut rest) = (bootstrap(), bootstrap(), data);
+    let (mut never_restarted, mut restarted, mut unparsed) = (bootstrap(), bootstrap(), data);
     let mut position = Position::new(Index(0), Generation(1));
-    while let [event, length, after_header @ ..] = rest {
+    while let [event, length, after_header @ ..] = unparsed {
         let (bytes, after_entry) = after_header.split_at(after_header.len().min(usize::from(*length)));
         let author = [None, Some("a"), Some("b"), None][usize::from(event >> 6)];
         let mut payload = Command::with_author(bytes, author.map_or(PrincipalId::NONE, PrincipalId::of));
-        (rest, position.index) = (after_entry, position.index.next());
+        (unparsed, position.index) = (after_entry, position.index.next());
         match event % 8 {
+            // An election.
             1 => position.generation.0 += 1,
+            // A forced recovery from a lost quorum, which skips many generations.
             2 => position.generation.0 += 1 << 16,
             3 => payload = Command::Assign(never_restarted.assignments()).encode(),
+            // A restart from a snapshot.
             4 => {
                 let mut saved = std::mem::replace(&mut restarted, bootstrap()).save();
                 restarted.restore(&mut saved).expect("a saved state can be restored");
@@ -332,13 +341,13 @@ pub fn config(data: &[u8]) {
         Ok(config) => {
             let written = config.to_toml();
             let reparsed = Config::parse(&written, "again.toml").expect("a written configuration parses");
-            assert_eq!(values(&reparsed.to_toml()), values(&written));
+            assert_eq!(lines_without_comments(&reparsed.to_toml()), lines_without_comments(&written));
         }
         Err(error) => drop(error.to_string()),
     }
 }
 
 /// Returns the lines without their trailing comments, which say where each value comes from.
-fn values(text: &str) -> Vec<&str> {
+fn lines_without_comments(text: &str) -> Vec<&str> {
     text.lines().map(|line| line.rsplit_once(" # ").map_or(line, |(value, _)| value)).collect()
 }

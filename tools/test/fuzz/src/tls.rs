@@ -16,16 +16,18 @@ pub(crate) static PARTIES: LazyLock<[Party; 4]> = LazyLock::new(|| {
     let temp_dir = || tempfile::tempdir().expect("a temporary directory");
     let ca_dirs = [temp_dir(), temp_dir()];
     let [trusted_ca, untrusted_ca] =
-        ca_dirs.each_ref().map(|it| Authority::create(it.path(), "fuzz").expect("a CA"));
+        ca_dirs.each_ref().map(|dir| Authority::create(dir.path(), "fuzz").expect("a CA can be created"));
     let (node, client) = (|id| Principal::Node(NodeId(id)), || Principal::Client("shop".into()));
     [(&trusted_ca, node(1)), (&trusted_ca, node(2)), (&trusted_ca, client()), (&untrusted_ca, client())].map(
         |(ca, principal)| {
             let validity = Duration::ZERO..Duration::from_secs(1 << 33);
-            let mut files = ca.issue(&principal, &[], validity).expect("a certificate");
+            let mut files = ca.issue(&principal, &[], validity).expect("the CA issues a certificate");
+            // Every party trusts only the first CA, whichever CA issued its own certificate.
             files.ca = ca_dirs[0].path().join("ca.pem");
-            let credentials = Credentials::load(files).expect("credentials");
-            let key = (principal != client())
-                .then(|| credentials.open_directory(temp_dir().path()).expect("a key"));
+            let credentials = Credentials::load(files).expect("the credentials can be loaded");
+            let key = (principal != client()).then(|| {
+                credentials.open_directory(temp_dir().path()).expect("a data directory's key can be created")
+            });
             (credentials, VerifiedIdentity { principal, key })
         },
     )
@@ -63,7 +65,8 @@ impl Endpoint {
     /// layer that has failed.
     fn receive(&mut self, from: &mut Endpoint, count: usize) {
         let bytes: Vec<_> = from.in_transit.drain(..count.min(from.in_transit.len())).collect();
-        self.failed = self.failed || self.layer.decode(&bytes, &mut |it| self.delivered.extend(it)).is_err();
+        self.failed = self.failed
+            || self.layer.decode(&bytes, &mut |plaintext| self.delivered.extend(plaintext)).is_err();
         self.send(&[]);
         assert!(from.sent.starts_with(&self.delivered), "only frames that were sent are delivered");
         assert!(
@@ -77,29 +80,33 @@ impl Endpoint {
 /// bit selects the endpoint, a two-byte position, and a count. The attacker splits, corrupts, drops, inserts, replays
 /// and reflects bytes.
 pub fn tls(data: &[u8]) {
-    let Some((first, mut rest)) = data.split_first() else { return };
-    let (node, initiator, is_untrusted) = (&PARTIES[0], &PARTIES[1 + usize::from(first % 3)], first % 3 == 2);
+    let Some((party_byte, mut remaining_steps)) = data.split_first() else { return };
+    let (node, initiator, is_untrusted) =
+        (&PARTIES[0], &PARTIES[1 + usize::from(party_byte % 3)], party_byte % 3 == 2);
     let (mut client, mut server) =
         (Endpoint::new(initiator.0.client_layer()), Endpoint::new(node.0.server_layer()));
     let mut is_tampered = false;
-    while let &[action, low, high, byte, ref after_step @ ..] = rest {
+    while let &[action, low, high, byte, ref after_step @ ..] = remaining_steps {
         let (from, to) =
             if action % 2 == 0 { (&mut client, &mut server) } else { (&mut server, &mut client) };
         let (position, count) = (usize::from(u16::from_le_bytes([low, high])), usize::from(byte));
         let clamped_position = position.min(from.in_transit.len());
-        rest = after_step;
+        remaining_steps = after_step;
         is_tampered |= action / 2 % 7 > 1;
         match action / 2 % 7 {
+            // Actions 0 and 1 are honest: they deliver some bytes, or send frames.
             0 => to.receive(from, position),
             1 => from.send(&[after_step.len().to_string().into(), vec![byte; position / 2].into()]),
-            2 => from.in_transit.get_mut(clamped_position).into_iter().for_each(|it| *it ^= byte),
+            // Actions 2 to 4 corrupt, drop and insert bytes.
+            2 => from.in_transit.get_mut(clamped_position).into_iter().for_each(|target| *target ^= byte),
             3 => drop(
                 from.in_transit.drain(clamped_position..from.in_transit.len().min(clamped_position + count)),
             ),
             4 => {
-                let inserted = rest.split_off(..count.min(after_step.len())).unwrap_or_default();
+                let inserted = remaining_steps.split_off(..count.min(after_step.len())).unwrap_or_default();
                 from.in_transit.splice(clamped_position..clamped_position, inserted.iter().copied());
             }
+            // Action 5 replays the sender's bytes, and action 6 reflects the receiver's own bytes back to it.
             5 => from.in_transit.extend(&from.recorded[from.recorded.len().saturating_sub(position)..]),
             _ => from.in_transit.extend(&to.recorded[to.recorded.len().saturating_sub(position)..]),
         }
@@ -118,7 +125,7 @@ pub fn tls(data: &[u8]) {
         [(&client, &server, &server_identity), (&server, &client, &initiator.1)]
     {
         assert!(
-            endpoint.layer.verified_identity().is_none_or(|it| it == identity),
+            endpoint.layer.verified_identity().is_none_or(|proven| proven == identity),
             "only the true identity is proven"
         );
         let is_complete = endpoint.layer.verified_identity().is_some() && endpoint.delivered == other.sent;

@@ -36,8 +36,10 @@ The exit code is 1 if a bug is not caught, and 2 if the tool cannot do its work.
   --budget N    stops N seconds after the build, and reports the other bugs as not run";
 
 struct Options {
+    /// Substrings of the names of the bugs to run. If there are none, all bugs run.
     names: Vec<String>,
     seed_search: SeedSearch,
+    /// Whether to search simulator seeds even for the bugs that name a test.
     seeds_only: bool,
     jobs: u64,
     budget: Option<Duration>,
@@ -112,9 +114,9 @@ fn run(options: &Options) -> Result<bool> {
     let trials =
         Trials::new(&work_dir, &source, executables, options.budget.map(|budget| started_at + budget))?;
     let (queue, outcomes) = (Mutex::new(selected.iter()), Mutex::new(Vec::new()));
-    let next = || queue.lock().expect("no job panics").next();
+    let next_bug = || queue.lock().expect("no job panics").next();
     let job = || -> Result<()> {
-        while let Some(bug) = next() {
+        while let Some(bug) = next_bug() {
             let test = bug.test().filter(|_| !options.seeds_only);
             let outcome = test.map_or_else(
                 || trials.search_seeds(bug, options.seed_search),

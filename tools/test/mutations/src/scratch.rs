@@ -81,6 +81,7 @@ fn with_switches(source: &Source, bugs: &[Bug]) -> Result<BTreeMap<PathBuf, Vec<
     for Bug { name, edits, .. } in bugs {
         for edit in edits {
             let (path, range) = source.find(edit).map_err(|error| format!("bugs.toml: {name}: {error}"))?;
+            // A switch around an expression needs parentheses, but a switch around a statement does not.
             let (open, close) = if edit.text.trim_end().ends_with(';') { ("", "") } else { ("(", ")") };
             let faulty = edit.faulty.replace('\n', " ");
             let prefix = format!("{open}if seeded_bug({name:?}) {{ {faulty} }} else {{ ");
@@ -90,7 +91,7 @@ fn with_switches(source: &Source, bugs: &[Bug]) -> Result<BTreeMap<PathBuf, Vec<
             file_insertions.push((range.end, length, format!(" }}{close}")));
         }
     }
-    let function = format!(
+    let switch_function = format!(
         "\nfn seeded_bug(name: &str) -> bool {{
             static ON: std::sync::OnceLock<String> = std::sync::OnceLock::new();
             ON.get_or_init(|| std::env::var({SWITCH_ENV_VAR:?}).unwrap_or_default()) == name
@@ -103,7 +104,7 @@ fn with_switches(source: &Source, bugs: &[Bug]) -> Result<BTreeMap<PathBuf, Vec<
         for (offset, _, text) in insertions.into_iter().rev() {
             bytes.splice(offset..offset, text.bytes());
         }
-        bytes.extend(function.bytes());
+        bytes.extend(switch_function.bytes());
     }
     Ok(files)
 }
@@ -140,7 +141,7 @@ mod tests {
         let bugs = [bug("inner", "a", "c\n.d"), bug("outer", "a.b();", "")];
         let written =
             String::from_utf8(with_switches(&source, &bugs).unwrap().remove(&path).unwrap()).unwrap();
-        let first = r#"if seeded_bug("outer") {  } else { (if seeded_bug("inner") { c .d } else { a })"#;
-        assert_eq!(Vec::from_iter(written.lines().take(2)), [first, ".b(); }"]);
+        let first_line = r#"if seeded_bug("outer") {  } else { (if seeded_bug("inner") { c .d } else { a })"#;
+        assert_eq!(Vec::from_iter(written.lines().take(2)), [first_line, ".b(); }"]);
     }
 }

@@ -55,28 +55,31 @@ impl Source {
         let pattern = format!("{} {} {}", edit.before, edit.text, edit.after);
         let pattern_tokens: Vec<&[u8]> =
             tokenize(&pattern).into_iter().map(|token| &pattern.as_bytes()[token]).collect();
-        let (first, count) = (tokenize(&edit.before).len(), tokenize(&edit.text).len());
-        if count == 0 {
+        let (text_start, text_token_count) = (tokenize(&edit.before).len(), tokenize(&edit.text).len());
+        if text_token_count == 0 {
             return Err("the text is empty".into());
         }
-        let mut found = Vec::new();
+        let mut occurrences = Vec::new();
         for (path, tokens) in &self.production_tokens {
             let bytes = &self.files[path];
             for window in tokens.windows(pattern_tokens.len()) {
                 if window
                     .iter()
                     .zip(&pattern_tokens)
-                    .all(|(token, pattern_tokens)| bytes[token.clone()] == **pattern_tokens)
+                    .all(|(token, pattern_token)| bytes[token.clone()] == **pattern_token)
                 {
-                    found.push((path.as_path(), window[first].start..window[first + count - 1].end));
+                    occurrences.push((
+                        path.as_path(),
+                        window[text_start].start..window[text_start + text_token_count - 1].end,
+                    ));
                 }
             }
         }
-        if found.len() != 1 {
-            let (pattern, paths) = (pattern.trim(), Vec::from_iter(found.iter().map(|(path, _)| path)));
+        if occurrences.len() != 1 {
+            let (pattern, paths) = (pattern.trim(), Vec::from_iter(occurrences.iter().map(|(path, _)| path)));
             return Err(format!("`{pattern}` must occur once in the product, and occurs in {paths:?}").into());
         }
-        Ok(found.remove(0))
+        Ok(occurrences.remove(0))
     }
 
     /// Returns the directory of the package that defines the test with this name.
@@ -94,8 +97,9 @@ impl Source {
 
     /// Whether a line of a file is production code, as opposed to test code.
     pub(crate) fn is_production_line(&self, path: &Path, line: usize) -> bool {
-        let end = self.production_tokens.get(path).and_then(|tokens| tokens.last());
-        end.is_some_and(|end| line <= self.files[path][..end.end].split(|byte| *byte == b'\n').count())
+        let last_token = self.production_tokens.get(path).and_then(|tokens| tokens.last());
+        last_token
+            .is_some_and(|token| line <= self.files[path][..token.end].split(|byte| *byte == b'\n').count())
     }
 }
 
@@ -141,8 +145,9 @@ fn without_tests(text: &str) -> &str {
 fn test_names<'a>(path: &'a Path, text: &'a str) -> Vec<&'a str> {
     match path.extension().and_then(|extension| extension.to_str()) {
         Some("rs") => {
-            let functions = text.split("#[test]").skip(1).filter_map(|rest| rest.split_once("fn "));
-            functions.filter_map(|(_, rest)| rest.split('(').next()).collect()
+            let functions =
+                text.split("#[test]").skip(1).filter_map(|following_text| following_text.split_once("fn "));
+            functions.filter_map(|(_, following_text)| following_text.split('(').next()).collect()
         }
         Some("txt") if path.iter().any(|part| part == "testdata") => {
             Vec::from_iter(path.file_stem().and_then(|name| name.to_str()))
@@ -156,16 +161,17 @@ fn test_names<'a>(path: &'a Path, text: &'a str) -> Vec<&'a str> {
 fn tokenize(text: &str) -> Vec<Range<usize>> {
     let is_identifier_byte = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_' || !byte.is_ascii();
     let (bytes, mut tokens, mut offset) = (text.as_bytes(), Vec::<Range<usize>>::new(), 0);
-    while let rest @ [first, ..] = &bytes[offset..] {
-        if rest.starts_with(b"//") {
-            offset += rest.iter().take_while(|byte| **byte != b'\n').count();
+    while let unparsed @ [first, ..] = &bytes[offset..] {
+        if unparsed.starts_with(b"//") {
+            offset += unparsed.iter().take_while(|byte| **byte != b'\n').count();
         } else if first.is_ascii_whitespace() {
             offset += 1;
         } else {
+            // Drop a trailing comma before a closing bracket.
             if b")]}".contains(first) {
                 tokens.pop_if(|last| bytes[last.start] == b',');
             }
-            let length = rest.iter().take_while(|byte| is_identifier_byte(byte)).count().max(1);
+            let length = unparsed.iter().take_while(|byte| is_identifier_byte(byte)).count().max(1);
             tokens.push(offset..offset + length);
             offset += length;
         }

@@ -10,13 +10,17 @@ use std::path::Path;
 #[serde(deny_unknown_fields)]
 pub(crate) struct Bug {
     pub(crate) name: String,
+    /// The rule that the bug breaks.
     pub(crate) rule: String,
+    /// The numbers, in `docs/INVARIANTS.md`, of the invariants that the bug violates.
     pub(crate) invariants: Vec<u8>,
     pub(crate) edits: Vec<Edit>,
+    /// The name of a test, or `"seeds"` for the simulator's seed search.
     caught_by: String,
 }
 
-/// A snippet of production code, and its faulty replacement.
+/// A snippet of production code (`text`), and its replacement (`faulty`). `before` and `after` are the code around the
+/// snippet, which is needed if the snippet alone is not unique.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Edit {
@@ -64,7 +68,7 @@ mod tests {
         let mut errors = Vec::new();
         for bug in super::read(crate::repository()).unwrap() {
             let snippet_errors = bug.edits.iter().filter_map(|edit| source.find(edit).err());
-            let test_error = bug.test().and_then(|test_error| source.package_of_test(test_error).err());
+            let test_error = bug.test().and_then(|test| source.package_of_test(test).err());
             errors.extend(snippet_errors.chain(test_error).map(|error| format!("{}: {error}", bug.name)));
         }
         assert!(

@@ -60,6 +60,7 @@ impl fmt::Display for TrialOutcome {
 #[derive(Deserialize)]
 struct Failure {
     invariant: u8,
+    /// `"checker"` if one of the simulator's checkers reported the violation, as opposed to a panic.
     noticed_by: String,
 }
 
@@ -77,7 +78,7 @@ struct Test {
 /// Runs the executables of one build.
 pub(crate) struct Trials<'a> {
     source: &'a Source,
-    logs: PathBuf,
+    log_dir: PathBuf,
     simulator: PathBuf,
     tests: Vec<Test>,
     /// When the time budget runs out.
@@ -93,11 +94,11 @@ impl Trials<'_> {
         executables: Executables,
         deadline: Option<Instant>,
     ) -> Result<Trials<'a>> {
-        let (logs, mut tests) = (work_dir.join("logs"), Vec::new());
-        std::fs::create_dir_all(&logs)?;
+        let (log_dir, mut tests) = (work_dir.join("logs"), Vec::new());
+        std::fs::create_dir_all(&log_dir)?;
         for (executable, package) in executables.tests {
             let listing =
-                process::run(Command::new(&executable).arg("--list"), &logs.join("list"), RUN_TIME_MAX)?;
+                process::run(Command::new(&executable).arg("--list"), &log_dir.join("list"), RUN_TIME_MAX)?;
             for path in listing.output.lines().filter_map(|line| line.strip_suffix(": test")) {
                 tests.push(Test {
                     executable: executable.clone(),
@@ -108,7 +109,7 @@ impl Trials<'_> {
         }
         Ok(Trials {
             source,
-            logs,
+            log_dir,
             simulator: executables.simulator,
             tests,
             deadline,
@@ -124,7 +125,7 @@ impl Trials<'_> {
         };
         let mut command = Command::new(&test.executable);
         command.current_dir(&test.package).args(["--exact", &test.path, "--include-ignored"]);
-        // Request one full round, because by default (the first test tier) a test runs only part of a round.
+        // Without this variable, some randomized tests run only a sample of their cases, and could miss the bug.
         command.env("TIDELOG_TEST_ROUNDS", "1");
         let Some(outcome) = self.run(&mut command, bug, true)? else { return Ok(TrialOutcome::NotRun) };
         match outcome.passed {
@@ -143,7 +144,7 @@ impl Trials<'_> {
 
     /// Runs simulator seeds until a checker reports a violation of one of the bug's invariants.
     pub(crate) fn search_seeds(&self, bug: &Bug, search: SeedSearch) -> Result<TrialOutcome> {
-        let (mut cpu_time, mut tried, mut ignored_failures) =
+        let (mut cpu_time, mut seeds_tried, mut ignored_failures) =
             (Duration::ZERO, 0, BTreeMap::<String, u64>::new());
         let format_ignored = |ignored_failures: &BTreeMap<String, u64>| -> String {
             ignored_failures
@@ -151,13 +152,13 @@ impl Trials<'_> {
                 .map(|(reason, count)| format!("; {count} passed over for {reason}"))
                 .collect()
         };
-        while tried < search.seeds && cpu_time < SEARCH_TIME_MAX {
-            let seed = search.first + tried;
+        while seeds_tried < search.seeds && cpu_time < SEARCH_TIME_MAX {
+            let seed = search.first + seeds_tried;
             let mut command = Command::new(&self.simulator);
             command.args([format!("--seed={seed}"), format!("--seconds={}", search.seconds)]);
             command.args(["--trace-lines=0", "--output=json"]);
             let Some(outcome) = self.run(&mut command, bug, true)? else { return Ok(TrialOutcome::NotRun) };
-            (cpu_time, tried) = (cpu_time + outcome.cpu_time, tried + 1);
+            (cpu_time, seeds_tried) = (cpu_time + outcome.cpu_time, seeds_tried + 1);
             let reason = match (outcome.passed, parse_failure(&outcome.output)) {
                 (Some(true), _) => continue,
                 (None, _) => "a time-out".into(),
@@ -181,7 +182,7 @@ impl Trials<'_> {
             *ignored_failures.entry(reason).or_default() += 1;
         }
         let reason =
-            format!("{tried} seeds took {} s{}", cpu_time.as_secs(), format_ignored(&ignored_failures));
+            format!("{seeds_tried} seeds took {} s{}", cpu_time.as_secs(), format_ignored(&ignored_failures));
         Ok(self.missed(bug, &reason))
     }
 
@@ -211,22 +212,23 @@ impl Trials<'_> {
 
     /// Runs the command with the bug switched on or off. Returns `None` if the time budget runs out first.
     fn run(&self, command: &mut Command, bug: &Bug, is_bug_enabled: bool) -> Result<Option<ProcessOutcome>> {
-        let remaining = self
+        let remaining_budget = self
             .deadline
             .map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
-        if remaining.is_zero() {
+        if remaining_budget.is_zero() {
             return Ok(None);
         }
         command
             .env(SWITCH_ENV_VAR, if is_bug_enabled { bug.name.as_str() } else { "" })
             .env("RUST_BACKTRACE", "0");
         let outcome =
-            process::run(command, &self.log_path(bug, is_bug_enabled), remaining.min(RUN_TIME_MAX))?;
-        Ok(Some(outcome).filter(|outcome| outcome.passed.is_some() || remaining >= RUN_TIME_MAX))
+            process::run(command, &self.log_path(bug, is_bug_enabled), remaining_budget.min(RUN_TIME_MAX))?;
+        // A timeout that the budget has shortened says nothing about the bug, so the trial counts as not run.
+        Ok(Some(outcome).filter(|outcome| outcome.passed.is_some() || remaining_budget >= RUN_TIME_MAX))
     }
 
     fn log_path(&self, bug: &Bug, is_bug_enabled: bool) -> PathBuf {
-        self.logs.join(format!("{}{}.log", bug.name, if is_bug_enabled { "" } else { ".without" }))
+        self.log_dir.join(format!("{}{}.log", bug.name, if is_bug_enabled { "" } else { ".without" }))
     }
 }
 
@@ -241,8 +243,8 @@ fn parse_failure(output: &str) -> Option<Failure> {
 
 /// Whether the first panic in a test's output comes from test code, as opposed to production code.
 fn panicked_in_test_code(source: &Source, output: &str) -> bool {
-    let location = output.split_once(" panicked at ").and_then(|(_, rest)| {
-        let mut parts = rest.split(':');
+    let location = output.split_once(" panicked at ").and_then(|(_, after_marker)| {
+        let mut parts = after_marker.split(':');
         Some((Path::new(parts.next()?), parts.next()?.parse().ok()?))
     });
     location.is_some_and(|(path, line)| !source.is_production_line(path, line))

@@ -15,29 +15,29 @@ pub(crate) fn run_campaign(
     mut on_report: impl FnMut(&SeedReport) -> bool,
 ) -> Summary {
     // The remaining seeds, or `None` once the campaign is stopped.
-    let remaining = Mutex::new(Some(seeds));
-    let remaining = || remaining.lock().expect("no thread panics while it takes a seed");
-    let next_seed = || remaining().as_mut()?.next();
-    let (reports, incoming) = mpsc::channel();
+    let remaining_seeds = Mutex::new(Some(seeds));
+    let remaining_seeds = || remaining_seeds.lock().expect("no thread panics while it takes a seed");
+    let next_seed = || remaining_seeds().as_mut()?.next();
+    let (report_sender, report_receiver) = mpsc::channel();
     let mut summary = Summary::default();
     std::thread::scope(|scope| {
         for _ in 0..threads.max(1) {
-            let reports = reports.clone();
+            let report_sender = report_sender.clone();
             scope.spawn(move || {
                 while let Some(seed) = next_seed() {
-                    if reports.send(run_seed(&SimOptions { seed, ..options.clone() })).is_err() {
+                    if report_sender.send(run_seed(&SimOptions { seed, ..options.clone() })).is_err() {
                         break;
                     }
                 }
             });
         }
-        drop(reports);
+        drop(report_sender);
         let mut stopped = false;
-        for report in incoming {
+        for report in report_receiver {
             summary.add(&report);
             if !stopped && !on_report(&report) {
                 stopped = true;
-                *remaining() = None;
+                *remaining_seeds() = None;
             }
         }
     });
@@ -96,6 +96,7 @@ mod tests {
             let mut report = report.clone();
             report.faults.values_mut().for_each(|count| *count += 1);
             report.faults.insert(unfired_fault.into(), 0);
+            // This fault is exempt from the rule that every fault must fire.
             report.faults.insert("misdirected write".into(), 0);
             report.marks = [("often".into(), 2), ("never".into(), 0)].into();
             summary.add(&report);
@@ -118,6 +119,7 @@ mod tests {
 
     #[test]
     fn campaign_fails_if_no_seed_is_conclusive() {
+        // A seed is `ok` if it passed with enough activity to count. A campaign of ten or more seeds needs one.
         let passed = |seeds, ok| Summary { seeds, ok, ..Summary::default() }.passed();
         assert_eq!([passed(1, 0), passed(10, 1), passed(10, 0)], [true, true, false]);
     }

@@ -27,7 +27,8 @@ pub(crate) fn security(node: NodeId) -> Security {
     Security { tls: Some(tls), loopback_only: false }
 }
 
-/// All data directories of a node have the same key, so only their incarnations distinguish them.
+/// Returns the public key with which a node proves which data directory it runs on. Here all data directories of a node
+/// have the same key, so only their incarnations (the random ids of data directories) distinguish them.
 fn directory_key(node: NodeId) -> DirectoryKey {
     DirectoryKey([node.get() as u8; 32])
 }
@@ -42,6 +43,7 @@ impl LayerFactory for FakeCertificate {
 
     fn client_layer(&self) -> Box<dyn ByteLayer> {
         let mut unsent = vec![0; HANDSHAKE_BYTES];
+        // A real TLS handshake record begins with these two bytes, by which the receiver recognizes TLS.
         unsent[..2].copy_from_slice(&[0x16, 0x03]);
         unsent[NODE_ID_OFFSET..][..8].copy_from_slice(&self.0.get().to_le_bytes());
         Box::new(FakeTlsLayer { unsent, peer_handshake: Vec::new(), peer_identity: None })
@@ -65,7 +67,7 @@ struct FakeTlsLayer {
 
 impl ByteLayer for FakeTlsLayer {
     fn decode(&mut self, received: &[u8], frames: &mut dyn FnMut(&[u8])) -> Result<(), String> {
-        let (handshake, rest) =
+        let (handshake, after_handshake) =
             received.split_at(received.len().min(HANDSHAKE_BYTES - self.peer_handshake.len()));
         self.peer_handshake.extend_from_slice(handshake);
         if self.peer_handshake.len() == HANDSHAKE_BYTES {
@@ -75,7 +77,7 @@ impl ByteLayer for FakeTlsLayer {
             self.peer_identity = Some(
                 is_tls_handshake(&self.peer_handshake).then_some(identity).ok_or("the greeting was lost")?,
             );
-            frames(rest);
+            frames(after_handshake);
         }
         Ok(())
     }

@@ -84,6 +84,7 @@ fn parse_seeds(text: &str) -> Result<Range<u64>, String> {
     }
 }
 
+/// The last line of the JSON output.
 #[derive(Serialize)]
 struct EndEvent<'a> {
     event: &'static str,
@@ -107,7 +108,7 @@ pub(crate) fn main() -> ExitCode {
     }
 }
 
-/// Returns whether the campaign has passed.
+/// Runs the campaign (all requested seeds), prints its reports, and returns whether it has passed.
 fn run(args: Args) -> std::io::Result<bool> {
     #[expect(clippy::disallowed_methods, reason = "real time only ends the campaign, and no seed sees it")]
     let start = Instant::now();
@@ -119,11 +120,11 @@ fn run(args: Args) -> std::io::Result<bool> {
             .with_writer(std::io::stderr)
             .init();
     }
-    let limit = args.minutes.map(|m| Duration::from_secs(m.saturating_mul(60)));
+    let time_limit = args.minutes.map(|minutes| Duration::from_secs(minutes.saturating_mul(60)));
     let seeds = match (args.seed, args.seeds) {
         (Some(seed), _) => seed..=seed,
         (None, Some(range)) => range.start..=range.end - 1,
-        (None, None) if limit.is_some() => 0..=u64::MAX - 1,
+        (None, None) if time_limit.is_some() => 0..=u64::MAX - 1,
         (None, None) => 0..=0,
     };
     let trace_lines = args.trace_lines.unwrap_or(if args.seed.is_some() { TRACE_LINES } else { 0 });
@@ -136,7 +137,7 @@ fn run(args: Args) -> std::io::Result<bool> {
     let summary = run_campaign(&options, seeds, threads, |report| {
         let printed = if json { print_json(report) } else { print_report(report) };
         write_error = printed.err();
-        write_error.is_none() && limit.is_none_or(|limit| start.elapsed() < limit)
+        write_error.is_none() && time_limit.is_none_or(|time_limit| start.elapsed() < time_limit)
     });
     if let Some(error) = write_error {
         return Err(error);
@@ -237,6 +238,7 @@ mod tests {
 
     #[test]
     fn seed_is_deterministic_within_and_across_processes() {
+        // The test runs itself again as a child process, and compares the trace hash that the child prints.
         const IS_CHILD: &str = "TIDELOG_TEST_CHILD";
         if std::env::var_os(IS_CHILD).is_some() {
             return assert!(run(Args::parse_from(["", "--seed=2", "--seconds=8"])).unwrap());

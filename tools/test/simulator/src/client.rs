@@ -24,6 +24,13 @@ use tidelog_types::{Monotonic, NodeId, PartitionId};
 /// The number of a session's acknowledged appends that are retained so that they can be sent again as duplicates.
 const ACKED_APPENDS_RETAINED: usize = 64;
 
+// The indexes into the array that counts rejected appends by cause.
+const SESSION_EXPIRED: usize = 0;
+const SEQUENCE_REUSED: usize = 1;
+const SEQUENCE_GAP: usize = 2;
+const UNEXPECTED_END: usize = 3;
+const STALE_TOKEN: usize = 4;
+
 /// A request that awaits its response.
 #[derive(Clone, Debug)]
 enum SentRequest {
@@ -75,12 +82,14 @@ pub(crate) struct Client {
     pub(crate) uses_lease_reads: bool,
     timeout: Duration,
     next_request_at: Monotonic,
-    /// The earliest time at which parked session appends, which have no definite outcome yet, are retried.
-    parked_until: Monotonic,
+    /// The earliest time at which session appends without a definite outcome are retried.
+    next_retry_at: Monotonic,
     append_count: u64,
+    /// The tag of the last request. A tag is the number that matches a response to its request.
     last_tag: u64,
     /// The requests in flight, by tag.
     pending: BTreeMap<u64, SentRequest>,
+    /// The sessions for idempotent appends, by partition.
     sessions: BTreeMap<u64, Session>,
 }
 
@@ -101,7 +110,7 @@ impl Client {
             uses_lease_reads: false,
             timeout: Duration::ZERO,
             next_request_at: Monotonic(0),
-            parked_until: Monotonic(0),
+            next_retry_at: Monotonic(0),
             append_count: 0,
             last_tag: 0,
             pending: BTreeMap::new(),
@@ -196,7 +205,7 @@ impl Client {
     /// Processes the responses that have arrived. Returns the partition of each acknowledged append.
     ///
     /// `rejections` counts the rejected appends by cause: expired session, reused sequence, sequence gap, unexpected
-    /// log end, and stale fencing token.
+    /// log end, and stale fencing token. `expiry_ms` is the idle time after which a session expires.
     pub(crate) fn process_responses(
         &mut self,
         checkers: &mut Checkers,
@@ -210,7 +219,7 @@ impl Client {
         }
 
         let now = self.net.io.clock().now;
-        if now >= self.parked_until {
+        if now >= self.next_retry_at {
             self.retry_session_appends(now);
         }
         Ok(acknowledged)
@@ -232,11 +241,15 @@ impl Client {
     pub(crate) fn end_tick(&mut self, is_active: bool) -> Option<Monotonic> {
         let deadline = self.net.flush();
         let next_request = is_active.then_some(self.next_request_at);
-        let next_retry =
-            self.sessions.values().any(|s| !s.awaiting_retry.is_empty()).then_some(self.parked_until);
+        let next_retry = self
+            .sessions
+            .values()
+            .any(|session| !session.awaiting_retry.is_empty())
+            .then_some(self.next_retry_at);
         [next_request, next_retry, deadline].into_iter().flatten().min()
     }
 
+    /// Submits a request and remembers it as `sent`. Returns whether the client library accepted it.
     fn submit(&mut self, request: ClientRequest, sent: SentRequest) -> bool {
         self.last_tag += 1;
         let accepted = self.net.submit(request.within(self.timeout), self.last_tag);
@@ -251,6 +264,7 @@ impl Client {
         AppendId { client: self.id, number: self.append_count, random: self.random.bits() }
     }
 
+    /// Draws a payload length in bytes. Most payloads are small, and a few are as large as `payload_max`.
     fn payload_len(&mut self, payload_max: usize) -> usize {
         let max_len = match self.random.below(200) {
             0 => payload_max as u64,
@@ -308,9 +322,9 @@ impl Client {
             return;
         }
 
-        // A partition that is in an idle period gets only reads.
-        let kinds = if idle_partition == Some(partition) { (85, 99) } else { (0, 99) };
-        match self.random.between(kinds) {
+        // A partition that is in an idle period gets only reads, which are the last arm below.
+        let choice_range = if idle_partition == Some(partition) { (85, 99) } else { (0, 99) };
+        match self.random.between(choice_range) {
             0..=49 => {
                 let append_id = self.new_append_id();
                 let len = self.payload_len(payload_max);
@@ -470,11 +484,11 @@ impl Client {
     }
 
     fn on_append_acked(&mut self, append: &AwaitedAppend) {
-        let Some((id, sequence)) = append.session else { return };
+        let Some((session_id, sequence)) = append.session else { return };
         let Some(session) = self.sessions.get_mut(&append.partition) else { return };
         let is_own_append =
             session.unacked.get(&sequence).is_some_and(|entry| entry.append.append_id == append.append_id);
-        if !session.has_log_id(id) || !is_own_append {
+        if !session.has_log_id(session_id) || !is_own_append {
             return; // The append was in another client's session, or in one that has expired since.
         }
         session.awaiting_retry.remove(&sequence);
@@ -495,24 +509,24 @@ impl Client {
         expiry_ms: u64,
         rejections: &mut [u64; 5],
     ) -> CheckResult {
-        let Some((id, sequence)) = append.session else {
+        let Some((session_id, sequence)) = append.session else {
             // Any outcome other than "unknown" means that nothing was appended.
             if let Error::Rejected(error) = error {
-                rejections[3] += u64::from(matches!(error, RequestError::Mismatch { .. }));
-                rejections[4] += u64::from(matches!(error, RequestError::TokenTooOld { .. }));
+                rejections[UNEXPECTED_END] += u64::from(matches!(error, RequestError::Mismatch { .. }));
+                rejections[STALE_TOKEN] += u64::from(matches!(error, RequestError::TokenTooOld { .. }));
             }
             return checkers.check_append_error(append, error);
         };
         let partition = append.partition;
-        let own_session = self.sessions.get_mut(&partition).filter(|session| session.has_log_id(id));
+        let own_session = self.sessions.get_mut(&partition).filter(|session| session.has_log_id(session_id));
         let pending_entry = own_session.as_ref().and_then(|session| session.unacked.get(&sequence));
         let pending_entry = pending_entry.filter(|entry| entry.append.append_id == append.append_id);
         let is_pending = pending_entry.is_some();
         let mut count_rejection = |cause: usize| rejections[cause] += 1;
         match error {
             Error::Rejected(RequestError::SessionExpired) => {
-                count_rejection(0);
-                checkers.commits_mut().check_session_expired(partition, id, expiry_ms)?;
+                count_rejection(SESSION_EXPIRED);
+                checkers.commits_mut().check_session_expired(partition, session_id, expiry_ms)?;
                 if earlier_attempts_definite {
                     checkers.record_not_appended(append, &error.to_string())?;
                 }
@@ -521,10 +535,10 @@ impl Client {
                 }
             }
             Error::Rejected(RequestError::SequenceReused { offset }) => {
-                count_rejection(1);
+                count_rejection(SEQUENCE_REUSED);
                 checkers.commits_mut().check_sequence_reused(
                     partition,
-                    (id, sequence),
+                    (session_id, sequence),
                     append.append_id,
                     offset.0,
                 )?;
@@ -536,14 +550,14 @@ impl Client {
             }
             _ => {
                 if let Error::Rejected(RequestError::SequenceGap { expected }) = error {
-                    count_rejection(2);
-                    checkers.commits_mut().check_sequence_gap(partition, id, expected.0)?;
+                    count_rejection(SEQUENCE_GAP);
+                    checkers.commits_mut().check_sequence_gap(partition, session_id, expected.0)?;
                 }
                 if let Some(session) = own_session.filter(|_| is_pending) {
                     let is_too_old = matches!(error, Error::Rejected(RequestError::SequenceTooOld));
                     ensure(12, !is_too_old, || {
                         format!(
-                            "partition {partition}: session {id}: unacknowledged sequence {sequence} is too old"
+                            "partition {partition}: session {session_id}: unacknowledged sequence {sequence} is too old"
                         )
                     })?;
                     if let Some(entry) = session.unacked.get_mut(&sequence) {

@@ -104,14 +104,15 @@ impl Cluster {
         let transport = |options: &Options| {
             Box::new(node.tap_transport(Box::new(NetTransport::new(net_options_for(options)))))
         };
-        let shared = SharedIo::new(self.world.boot(id));
-        let mut io = TapIo::new(shared.for_shard(0));
+        let shared_io = SharedIo::new(self.world.boot(id));
+        let mut io = TapIo::new(shared_io.for_shard(0));
         let (has_state_machines, journal) = (self.profile.has_state_machines(id), node.journal.clone());
         let new_factory = || -> tidelog::embedded::MachineFactory {
             let journal = journal.clone();
             Box::new(move |partition| has_state_machines.then(|| journal.new_state_machine(partition.id)))
         };
-        // Get the inspection tools' prediction before the WAL is opened, because opening it also writes to the disk.
+        // The inspection tools predict whether the WAL will open. Get their prediction first, because opening the WAL
+        // also writes to the disk.
         // The prediction is only checked if no disk error occurs meanwhile, because intermittent faults can give two
         // readers different results.
         let disk_error_count = |world: &World| -> u64 {
@@ -128,10 +129,14 @@ impl Cluster {
         if let Some((operation, moment)) = crash {
             self.world.crash_at(id, operation, moment);
         }
-        let page = |bytes: Vec<u8>| bytes.chunks(PAGE_BYTES).find_map(|page| Identity::decode(page).ok());
-        let identity = self.world.read_raw(id, options.data_dir.file("identity", ShardId(0))).and_then(page);
+        let decode_identity =
+            |bytes: Vec<u8>| bytes.chunks(PAGE_BYTES).find_map(|page| Identity::decode(page).ok());
+        let identity =
+            self.world.read_raw(id, options.data_dir.file("identity", ShardId(0))).and_then(decode_identity);
+        // After the bootstrap, the retention in a node's configuration must have no effect. A very short one makes any
+        // effect visible.
         if self.node_configs.short_retention.contains(&id)
-            && identity.as_ref().is_some_and(|it| it.bootstrapped.is_some())
+            && identity.as_ref().is_some_and(|identity| identity.bootstrapped.is_some())
         {
             (options.retention_age, options.retention_bytes) =
                 (Some(Duration::from_millis(100)), Some(4 << 10));
@@ -156,28 +161,33 @@ impl Cluster {
         let (sender, commands) = channels
             .next()
             .map_or((None, InboxReceiver::detached()), |(sender, commands)| (Some(sender), commands));
-        let mut inner = SimProcess::default();
-        let opened =
-            inner.open_shard(Box::new(io), options.clone(), transport(&options), commands, new_factory());
-        let opened = opened.map(|()| inner.node());
+        let mut sim_process = SimProcess::default();
+        let opened = sim_process.open_shard(
+            Box::new(io),
+            options.clone(),
+            transport(&options),
+            commands,
+            new_factory(),
+        );
+        let opened = opened.map(|()| sim_process.node());
         let mismatch =
             if disk_error_count(&self.world) == errors_before { prediction.mismatch(&opened) } else { None };
-        if let Some(description) = mismatch.filter(|_| shared.is_alive()) {
+        if let Some(description) = mismatch.filter(|_| shared_io.is_alive()) {
             return Some(ProcessExit::Mispredicted(description));
         }
         if let Err(error) = opened {
-            return Some(if shared.is_alive() {
+            return Some(if shared_io.is_alive() {
                 ProcessExit::Failed(error.to_string())
             } else {
                 ProcessExit::Crashed
             });
         }
-        self.world.sleep_until(id, Some(inner.now()));
+        self.world.sleep_until(id, Some(sim_process.now()));
         let (boots, partitions, mut other_senders) = (node.boots, self.profile.partitions, Vec::new());
         for (shard, (sender, commands)) in (1..).zip(channels) {
             let options = options.for_shard(ShardId(shard), node.shards);
-            let (io, transport) = (Box::new(TapIo::new(shared.for_shard(shard))), transport(&options));
-            inner
+            let (io, transport) = (Box::new(TapIo::new(shared_io.for_shard(shard))), transport(&options));
+            sim_process
                 .open_shard(io, options, transport, commands, new_factory())
                 .expect("shards other than 0 open nothing at this point");
             other_senders.push(sender);
@@ -194,7 +204,7 @@ impl Cluster {
                 random,
             )
         });
-        node.process = Some(Process::new(inner));
+        node.process = Some(Process::new(sim_process));
         self.apps.extend(app.map(|app| (id, app)));
         None
     }
@@ -223,7 +233,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the hello that a node's process sends to its peers.
+    /// Returns the hello (the handshake message) that a node's process sends to its peers.
     pub(crate) fn hello(&self, id: u64) -> Option<Hello> {
         self.nodes.get(&id)?.process.as_ref()?.node().hello()
     }
@@ -272,7 +282,7 @@ impl Cluster {
 
     /// Begins a clean stop.
     pub(crate) fn stop(&mut self, id: u64) {
-        if let Some(process) = self.nodes.get_mut(&id).and_then(|n| n.process.as_mut()) {
+        if let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) {
             process.stop();
             self.world.wake(id);
         }
@@ -280,7 +290,7 @@ impl Cluster {
 
     /// Returns the nodes whose process is running.
     pub(crate) fn running_nodes(&self) -> Vec<u64> {
-        self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect()
+        self.nodes.values().filter(|node| node.process.is_some()).map(|node| node.id).collect()
     }
 
     /// Returns (node, partition, count) for each replica that knows of corrupt entries which can be repaired.
@@ -363,12 +373,15 @@ impl Cluster {
     fn is_removable(&self, id: u64, partition: PartitionId, index: Index) -> bool {
         let Some(replica) = self.replica(id, partition) else { return false };
         // A state machine needs its unapplied entries even below the log start. Only its snapshot covers them.
-        let start = if self.profile.has_state_machines(id) { Index(1) } else { replica.log_start() };
+        let first_needed_index =
+            if self.profile.has_state_machines(id) { Index(1) } else { replica.log_start() };
         let after_snapshot = replica.log().snapshot().index.next();
         // A log that has settings retains its records from its log start on, even if a snapshot covers them.
         let retained_from =
             if replica.state().settings_version().is_some() { replica.log_start() } else { after_snapshot };
-        if after_snapshot.min(retained_from).max(start) <= index || !replica.log().is_known(index) {
+        if after_snapshot.min(retained_from).max(first_needed_index) <= index
+            || !replica.log().is_known(index)
+        {
             return false;
         }
         let mut from = Index(1);
@@ -403,13 +416,14 @@ impl Cluster {
         any_blocked
     }
 
-    /// Describes a node's scrub statistics and the watermarks of one of its replicas, for failure reports.
+    /// Describes the statistics of a node's scrubber (its background check of stored data) and the watermarks of one of
+    /// its replicas, for failure reports.
     pub(crate) fn describe_scrub(&self, id: u64, partition: u64) -> String {
         let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
         let shard = process.map(|process| process.shard_at(process.shard_of(PartitionId(partition))));
         let watermarks = shard
             .and_then(|shard| shard.replica(PartitionId(partition)))
-            .map(|r| (r.watermarks(), r.log().snapshot()));
+            .map(|replica| (replica.watermarks(), replica.log().snapshot()));
         format!("{:?}, {watermarks:?}", shard.and_then(|shard| shard.wal()).map(|wal| wal.scrub_stats()))
     }
 
@@ -447,29 +461,29 @@ impl Cluster {
                 status.stalled_ms,
                 process.shard().wal().map(|wal| wal.stats())
             ));
-            for p in process.status() {
+            for replica_status in process.status() {
                 lines.push(format!(
                     "  partition {}: {} of {:?} in generation {}, high-water {}, applied {:?}, offsets {}..{}, durable {}, last {}, low-water {}, snapshot {}, corrupt {} from {:?}, unknown {:?}, needs_snapshot {:?}, lost {:?}, contradicted {}, excluded {:?}, peers {:?}",
-                    p.partition,
-                    p.role,
-                    p.leader,
-                    p.generation,
-                    p.high_water,
-                    p.applied,
-p.start,
-p.end,
-p.durable,
-                    p.last,
-                    p.low_water,
-                    p.snapshot,
-                    p.corrupt_entries,
-                    process.replica(p.partition).and_then(|r| r.log().corrupt_from(Index(1))),
-                    process.replica(p.partition).and_then(|r| r.log().unknown_from(Index(1))),
-                    p.needs_snapshot,
-                    p.lost,
-                    p.contradicted,
-                    process.replica(p.partition).map(|r| r.status().excluded),
-                    process.replica(p.partition).map(|r| r.followers().collect::<Vec<_>>()),
+                    replica_status.partition,
+                    replica_status.role,
+                    replica_status.leader,
+                    replica_status.generation,
+                    replica_status.high_water,
+                    replica_status.applied,
+                    replica_status.start,
+                    replica_status.end,
+                    replica_status.durable,
+                    replica_status.last,
+                    replica_status.low_water,
+                    replica_status.snapshot,
+                    replica_status.corrupt_entries,
+                    process.replica(replica_status.partition).and_then(|replica| replica.log().corrupt_from(Index(1))),
+                    process.replica(replica_status.partition).and_then(|replica| replica.log().unknown_from(Index(1))),
+                    replica_status.needs_snapshot,
+                    replica_status.lost,
+                    replica_status.contradicted,
+                    process.replica(replica_status.partition).map(|replica| replica.status().excluded),
+                    process.replica(replica_status.partition).map(|replica| replica.followers().collect::<Vec<_>>()),
                 ));
             }
         }

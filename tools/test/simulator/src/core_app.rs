@@ -1,5 +1,5 @@
-//! A simulated application of the consistent core. It is a member of a task group, owns keys that are attached to its
-//! lease, and watches the key space.
+//! A simulated application of the consistent core. It is a member of a task group (a set of tasks that the core divides
+//! among its members), owns keys that are attached to its lease, and watches the key space.
 //!
 //! Each application has its own production client and consists of several components, each with at most one request in
 //! flight. The client library's `Membership` and `Watch` are not used here; the components send the same requests with
@@ -27,6 +27,7 @@ use watcher::Watcher;
 
 /// The id of the first of these applications in the simulated world.
 const FIRST_APP_ID: u64 = 151;
+/// One millisecond in nanoseconds.
 const MILLI: u64 = 1_000_000;
 /// The range of the pause between two rounds of requests.
 const PAUSE_NS: (u64, u64) = (20 * MILLI, 200 * MILLI);
@@ -229,5 +230,6 @@ impl CoreApp {
 /// generation. In that case the lease is rejected, although it has not expired yet (`docs/guarantees.md`, "A log that
 /// loses its end").
 const fn is_from_before_recovery(lease: u64, generation: Generation) -> bool {
+    // Compare the recovery epochs, which are the high 16 bits of a lease ID and the generation divided by 2^16.
     lease >> 48 < generation.0 >> 16
 }

@@ -5,14 +5,16 @@
 //! each batch's spans, the footer metadata that lists the entries in the batch. The simulator can therefore require
 //! that corrupt data is never mistaken for correct or missing data, and that all of it is repaired.
 //!
-//! A checkpoint is corrupted only under two conditions. First, WAL recovery cannot use any other corrupt checkpoint,
-//! which it can until the WAL refers to two newer ones. Second, no entry is corrupt in the part of the log that
-//! recovery would read without the checkpoint. The reverse holds for entries. Two such faults on one node would destroy
-//! both copies of what its replicas know about entries that were removed everywhere.
+//! A checkpoint records the WAL's state, so that WAL recovery need not read the batches before it. A checkpoint is
+//! corrupted only under two conditions. First, no other checkpoint that recovery may still use is corrupt; recovery may
+//! use a checkpoint until the WAL refers to two newer ones. Second, no entry is corrupt in the part of the log that
+//! recovery would read without the checkpoint. Conversely, entries in that part are not corrupted while the checkpoint
+//! is corrupt. Two such faults on one node would destroy both copies of what its replicas know about entries that were
+//! removed everywhere.
 //!
-//! After a segment rewrite, an entry has several copies on one disk, and the atlas does not know which of them the WAL
-//! uses. So a peer's entry counts as good only if none of its copies is corrupt, and an entry awaits repair only if all
-//! of them are.
+//! A segment rewrite copies live entries into *sorted segments*. An entry then has several copies on one disk, and the
+//! atlas does not know which of them the WAL uses. So a peer's entry counts as good only if none of its copies is
+//! corrupt, and an entry awaits repair only if all of them are.
 //!
 //! Only batches that are known durable (a later batch records that they were fsynced) are corrupted, because a single
 //! disk cannot distinguish a corrupt tail from a torn write. The exception is a log tail that only some nodes have
@@ -33,6 +35,9 @@ use tidelog_sim::{Random, World};
 
 const PAGE_BYTES: u64 = 4096;
 const BATCH_HEADER_BYTES: u64 = 128;
+/// The bytes at the start of a segment header within which a bit is flipped. They hold its fields up to
+/// `prev_epoch_end_lsn` (see `docs/formats/segment.md`).
+const SEGMENT_HEADER_FIELD_BYTES: u64 = 72;
 /// The number of batches at the end of a WAL that are not corrupted, because they prove that the earlier ones are
 /// durable.
 const PROTECTED_TAIL_BATCHES: usize = 4;
@@ -104,9 +109,9 @@ const SEGMENT_MISSING: &str = "damage: old segment missing";
 
 /// Returns the names in reports of all kinds and targets of corruption.
 pub(crate) fn names() -> impl Iterator<Item = &'static str> {
-    let of_batches =
+    let batch_fault_names =
         KIND_NAMES.iter().map(|(_, name)| *name).chain(CONTENTS_NAMES.iter().map(|(_, name)| *name));
-    of_batches
+    batch_fault_names
         .chain([TAIL_CORRUPTED, SEGMENT_MISSING])
         .chain(files::SORTED_FAULT_NAMES)
         .chain(files::SUMMARY_FAULT_NAMES)
@@ -154,29 +159,31 @@ impl FaultAtlas {
         // Half of the time, aim at a batch with special contents.
         let target = if random.coin() { random.pick(&CONTENTS_NAMES).copied() } else { None };
         let mut candidates: Vec<usize> = (0..locations.len())
-            .filter(|at| target.is_some_and(|(contents, _)| contents.is_in(&locations[*at])))
+            .filter(|batch_index| {
+                target.is_some_and(|(contents, _)| contents.is_in(&locations[*batch_index]))
+            })
             .collect();
         if candidates.is_empty() {
             candidates = (0..locations.len()).collect();
         }
         for _ in 0..ATTEMPTS_MAX {
-            let Some(at) = random.pick(&candidates).copied() else { break };
-            if self.may_corrupt(checkers, disk, shard, at)
-                && self.corrupt_batch(world, disk, shard, kind, at, random).is_some()
+            let Some(batch_index) = random.pick(&candidates).copied() else { break };
+            if self.may_corrupt(checkers, disk, shard, batch_index)
+                && self.corrupt_batch(world, disk, shard, kind, batch_index, random).is_some()
             {
                 self.has_injected = true;
                 let affects_records = !matches!(kind, CorruptionKind::SegmentHeader | CorruptionKind::Footer);
                 let affected = CONTENTS_NAMES
                     .iter()
-                    .filter(|(contents, _)| affects_records && contents.is_in(&locations[at]));
+                    .filter(|(contents, _)| affects_records && contents.is_in(&locations[batch_index]));
                 return std::iter::once(name).chain(affected.map(|(_, name)| *name)).collect();
             }
         }
         Vec::new()
     }
 
-    /// Removes an old segment, a sorted segment or a summary from a disk whose node is down, if the atlas permits.
-    /// Returns the fault's name in reports if a file was removed.
+    /// Removes an old segment, a sorted segment or a summary (a segment's index file) from a disk whose node is down,
+    /// if the atlas permits. Returns the fault's name in reports if a file was removed.
     pub(crate) fn remove_file(
         &mut self,
         world: &World,
@@ -249,12 +256,13 @@ impl FaultAtlas {
         shard: NodeShard,
     ) -> bool {
         self.prune(checkers);
-        let Some((disk, at)) = checkers.disk(shard).and_then(|disk| Some((disk, disk.last_batch_index()?)))
+        let Some((disk, batch_index)) =
+            checkers.disk(shard).and_then(|disk| Some((disk, disk.last_batch_index()?)))
         else {
             return false;
         };
-        let Some(location) = disk.batches().get(at).copied() else { return false };
-        let previous = at.checked_sub(1).and_then(|at| disk.batches().get(at));
+        let Some(location) = disk.batches().get(batch_index).copied() else { return false };
+        let previous = batch_index.checked_sub(1).and_then(|batch_index| disk.batches().get(batch_index));
         let is_permitted = location.only_entries
             && self.may_lose(disk, shard, &location)
             && !self.is_batch_or_footer_corrupt(shard, &location)
@@ -289,9 +297,9 @@ impl FaultAtlas {
         for (shard, disk) in checkers.disks() {
             let log = disk.log(partition);
             let Some(entry) = log.entry(index).filter(|_| index >= log.low_water) else { continue };
-            let at = disk.batches().iter().position(|location| location.lsn == entry.batch)?;
+            let batch_index = disk.batches().iter().position(|location| location.lsn == entry.batch)?;
             let is_sorted = disk.sorted.containing((partition, index, entry.hash)).next().is_some();
-            if is_sorted || !self.may_corrupt_batch(disk, shard, at) {
+            if is_sorted || !self.may_corrupt_batch(disk, shard, batch_index) {
                 return None;
             }
             targets.push((
@@ -321,9 +329,9 @@ impl FaultAtlas {
 
     /// Returns the live entries whose copies on one disk are all corrupt, as (node, partition, index).
     pub(crate) fn unrepaired_entries(&self, checkers: &Checkers) -> Vec<(u64, u64, u64)> {
-        let mut out = Vec::new();
+        let mut entries = Vec::new();
         if self.corrupt_batches.is_empty() && self.files.is_empty() {
-            return out;
+            return entries;
         }
         for (shard, disk) in checkers.disks() {
             let corrupt = disk.live_entries().filter(|(key, entry)| {
@@ -331,9 +339,9 @@ impl FaultAtlas {
                     && disk.sorted.containing(*key).all(|file| self.files.is_corrupt(shard, file))
                     && (self.is_batch_corrupt(shard, entry.batch) || !disk.has_batch(entry.batch))
             });
-            out.extend(corrupt.map(|((partition, index, _), _)| (shard.0, partition, index)));
+            entries.extend(corrupt.map(|((partition, index, _), _)| (shard.0, partition, index)));
         }
-        out
+        entries
     }
 
     /// Returns the LSNs of the corrupt batches of a WAL.
@@ -354,21 +362,21 @@ impl FaultAtlas {
 
     /// Returns the corrupt checkpoints that a WAL still refers to, as (shard, position).
     pub(crate) fn corrupt_checkpoints(&self, checkers: &Checkers) -> Vec<(NodeShard, u64)> {
-        let mut out = BTreeSet::new();
+        let mut checkpoints = BTreeSet::new();
         for (shard, disk) in checkers.disks() {
             let (newer, older) = disk.referenced_checkpoints();
             for location in
                 disk.batches().iter().filter(|location| self.is_batch_corrupt(shard, location.lsn))
             {
-                out.extend(
+                checkpoints.extend(
                     location
                         .checkpoint
-                        .filter(|at| [newer, older].contains(&Some(*at)))
-                        .map(|at| (shard, at)),
+                        .filter(|position| [newer, older].contains(&Some(*position)))
+                        .map(|position| (shard, position)),
                 );
             }
         }
-        out.into_iter().collect()
+        checkpoints.into_iter().collect()
     }
 
     /// Returns the segments with a corrupt copy of their header, as (shard, base LSN).
@@ -392,7 +400,7 @@ impl FaultAtlas {
 
     fn is_batch_or_footer_corrupt(&self, shard: NodeShard, location: &BatchLocation) -> bool {
         self.is_batch_corrupt(shard, location.lsn)
-            || self.corrupt_footers.get(&shard).is_some_and(|f| f.contains(&location.lsn))
+            || self.corrupt_footers.get(&shard).is_some_and(|lsns| lsns.contains(&location.lsn))
     }
 
     /// Stops tracking corruption in files that the WALs have released.
@@ -426,8 +434,10 @@ impl FaultAtlas {
     fn may_lose(&self, disk: &DiskChecker, shard: NodeShard, location: &BatchLocation) -> bool {
         let recovery_start = FaultAtlas::recovery_start(disk);
         let mut corrupt = disk.batches().iter().filter(|location| self.is_batch_corrupt(shard, location.lsn));
-        let is_other_checkpoint =
-            |at: Option<u64>| at.is_some_and(|at| at >= recovery_start && Some(at) != location.checkpoint);
+        let is_other_checkpoint = |position: Option<u64>| {
+            position
+                .is_some_and(|position| position >= recovery_start && Some(position) != location.checkpoint)
+        };
         let is_replayed = location.lsn >= recovery_start;
         corrupt.all(|corrupt| {
             let no_second_checkpoint_lost =
@@ -441,20 +451,29 @@ impl FaultAtlas {
     }
 
     /// Whether the batch may be lost, and other nodes have its entries.
-    fn may_corrupt(&self, checkers: &Checkers, disk: &DiskChecker, shard: NodeShard, at: usize) -> bool {
-        let is_affected = |_, entry: &StoredEntry| entry.batch == disk.batches()[at].lsn;
-        self.may_corrupt_batch(disk, shard, at)
+    fn may_corrupt(
+        &self,
+        checkers: &Checkers,
+        disk: &DiskChecker,
+        shard: NodeShard,
+        batch_index: usize,
+    ) -> bool {
+        let is_affected = |_, entry: &StoredEntry| entry.batch == disk.batches()[batch_index].lsn;
+        self.may_corrupt_batch(disk, shard, batch_index)
             && self.is_repairable_from_peers(checkers, shard, is_affected, false)
     }
 
     /// Whether the WAL can be opened without the batch: it is known durable, and its intact neighbours retain a copy of
     /// its spans.
-    fn may_corrupt_batch(&self, disk: &DiskChecker, shard: NodeShard, at: usize) -> bool {
+    fn may_corrupt_batch(&self, disk: &DiskChecker, shard: NodeShard, batch_index: usize) -> bool {
         let locations = disk.batches();
-        let (Some(location), Some(next)) = (locations.get(at), locations.get(at + 1)) else { return false };
-        let previous = at.checked_sub(1).and_then(|at| locations.get(at));
+        let (Some(location), Some(next)) = (locations.get(batch_index), locations.get(batch_index + 1))
+        else {
+            return false;
+        };
+        let previous = batch_index.checked_sub(1).and_then(|batch_index| locations.get(batch_index));
         let is_corrupt = |location: &BatchLocation| self.is_batch_or_footer_corrupt(shard, location);
-        at + PROTECTED_TAIL_BATCHES < locations.len()
+        batch_index + PROTECTED_TAIL_BATCHES < locations.len()
             && self.may_lose(disk, shard, location)
             && disk.is_known_durable(location)
             && next.epoch == location.epoch
@@ -482,7 +501,7 @@ impl FaultAtlas {
             // Seed 8000027: a peer without the state machine's state may remove its copy, and then has no snapshot to
             // offer instead.
             let needs_state = checkers.has_state(shard.0, partition);
-            let has_good = copies.iter().any(|(other, copy)| {
+            let has_good_copy = copies.iter().any(|(other, copy)| {
                 copy.hash == entry.hash
                     && !copy.lost
                     && !self.has_corrupt_copy(*other, key, copy)
@@ -491,20 +510,22 @@ impl FaultAtlas {
             // A partition with fewer than three replicas may commit an entry on one disk, and a replica move could then
             // leave only the corrupt copy.
             !checkers.catalog.had_few_replicas(partition)
-                && (has_good || allow_sole_copy && copies.is_empty())
+                && (has_good_copy || allow_sole_copy && copies.is_empty())
         })
     }
 
+    /// Applies `kind` to the batch at `batch_index` in the disk's list of batches. Returns `None` if nothing was
+    /// corrupted.
     fn corrupt_batch(
         &mut self,
         world: &World,
         disk: &DiskChecker,
         shard: NodeShard,
         kind: CorruptionKind,
-        at: usize,
+        batch_index: usize,
         random: &mut Random,
     ) -> Option<()> {
-        let location = *disk.batches().get(at)?;
+        let location = *disk.batches().get(batch_index)?;
         let (path, base) = segment_file(world, shard, location.lsn)?;
         let offset = location.lsn - base;
         let len = location.end - location.lsn;
@@ -514,8 +535,10 @@ impl FaultAtlas {
                 if !self.corrupt_headers.insert((shard, base)) {
                     return None;
                 }
-                let copy = random.below(2) * PAGE_BYTES;
-                return world.flip_bit(shard.0, &path, copy + random.below(72)).then_some(());
+                let copy_offset = random.below(2) * PAGE_BYTES;
+                return world
+                    .flip_bit(shard.0, &path, copy_offset + random.below(SEGMENT_HEADER_FIELD_BYTES))
+                    .then_some(());
             }
             CorruptionKind::Footer => {
                 self.corrupt_footers.entry(shard).or_default().insert(location.lsn);
@@ -547,9 +570,10 @@ impl FaultAtlas {
                 if other.lsn == location.lsn {
                     return None;
                 }
-                let (from, from_base) = segment_file(world, shard, other.lsn)?;
+                let (source_path, source_base) = segment_file(world, shard, other.lsn)?;
                 let bytes = usize::try_from((other.end - other.lsn).min(len)).ok()?;
-                let misdirected = world.durable_range(shard.0, from, other.lsn - from_base, bytes)?;
+                let misdirected =
+                    world.durable_range(shard.0, source_path, other.lsn - source_base, bytes)?;
                 world.write_raw(shard.0, &path, offset, &misdirected)
             }
         };
@@ -573,12 +597,13 @@ fn locate_entry_byte(
         wal_reader::Item::Batch(found) if found.lsn == batch => Some(found.records),
         _ => None,
     })?;
-    let is_entry = |it: &wal_reader::Record| {
-        it.kind < wal_reader::kind::FIRST_CONTROL && (it.partition, it.index) == entry
+    let is_entry = |record: &wal_reader::Record| {
+        record.kind < wal_reader::kind::FIRST_CONTROL && (record.partition, record.index) == entry
     };
     let preceding = &records[..records.iter().position(is_entry)?];
     let start = batch - base + BATCH_HEADER_BYTES + preceding.iter().map(|record| record.bytes).sum::<u64>();
-    // A record header has the payload length at offset 8. Any flag at offset 14 means that an extension follows.
+    // A record header has the payload length at offset 8. Any flag at offset 14 means that a 64-byte extension
+    // follows the 64-byte header. Byte 40 is in the header's `offset` field.
     let header = bytes.get(usize::try_from(start).ok()?..)?.first_chunk::<64>()?;
     match part {
         #[cfg(test)]
@@ -595,7 +620,8 @@ fn is_header_corrupt(world: &World, shard: NodeShard, base: u64) -> bool {
     else {
         return false;
     };
-    let copy = |at: u64| world.durable_range(shard.0, &path, at, 4096);
+    let read_header_copy = |offset: u64| world.durable_range(shard.0, &path, offset, 4096);
     let is_intact = |bytes: &Vec<u8>| matches!(wal_reader::items(bytes).first(), Some(wal_reader::Item::Segment(segment)) if segment.base == file_base);
-    !copy(0).is_some_and(|bytes| is_intact(&bytes)) || copy(0) != copy(PAGE_BYTES)
+    !read_header_copy(0).is_some_and(|bytes| is_intact(&bytes))
+        || read_header_copy(0) != read_header_copy(PAGE_BYTES)
 }

@@ -30,11 +30,14 @@ const CLIENT_ID_FACTOR: u64 = 1_000;
 const PENDING_MAX: usize = 16;
 /// The capacity of the request queue.
 const QUEUED_MAX: usize = 32;
-/// The longest expiry of a cursor, in milliseconds.
+/// The longest expiry of a cursor (a named offset that holds back retention), in milliseconds.
 const CURSOR_MAX_MS: u64 = 2_000;
 /// The mean time between two operations.
 const INTERVAL_NS: u64 = 20_000_000;
+/// The maximum length of an ordinary payload, in bytes.
 const PAYLOAD_MAX: u64 = 4096;
+/// The longest staleness that a read allows.
+const STALENESS_MAX_NS: u64 = 3_000_000_000;
 
 /// Copies a batch into a pooled buffer, from which the node may write it without copying it again.
 fn in_place_copy(batch: &Batch) -> Batch {
@@ -43,14 +46,15 @@ fn in_place_copy(batch: &Batch) -> Batch {
     buffer.copy_from_slice(batch.payload());
     Batch::from_parts(batch.head(), buffer.freeze()).in_place()
 }
-/// The longest staleness that a read allows.
-const STALENESS_MAX_NS: u64 = 3_000_000_000;
 
 /// Counts the operations of an embedding application.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AppCounters {
+    /// The number of responses to appends.
     pub(crate) responses: u64,
+    /// The number of those responses that arrived through the request queue.
     pub(crate) queue_responses: u64,
+    /// The number of appends that were abandoned before their response arrived.
     pub(crate) dropped: u64,
     pub(crate) reads: u64,
     pub(crate) barriers: u64,
@@ -72,8 +76,11 @@ pub(crate) struct EmbeddedApp {
     /// Pending read barriers. Each resolves once the state machine has applied every entry that a read at its
     /// consistency level must reflect.
     barriers: VecDeque<(AwaitedRead, Pending<Offset>)>,
+    /// Submits appends and reports their completions by tag, without a future for each append.
     queue: RequestQueue,
+    /// The appends in `queue`, by tag.
     queued: BTreeMap<u64, AwaitedAppend>,
+    /// A reusable buffer for the completions of `queue`.
     completions: Vec<Completed>,
 
     /// The partitions whose local replica had corrupt entries at the end of the last tick.
@@ -156,8 +163,9 @@ impl EmbeddedApp {
         let now = process.now();
         self.handles.set_time(now);
         self.poll_responses(process, checkers)?;
-        let is_corrupt =
-            |id: &u64| process.replica(PartitionId(*id)).is_some_and(|r| r.log().corrupt_entries() > 0);
+        let is_corrupt = |id: &u64| {
+            process.replica(PartitionId(*id)).is_some_and(|replica| replica.log().corrupt_entries() > 0)
+        };
         self.corrupt_partitions = (0..self.partitions).filter(is_corrupt).collect();
 
         if !may_send {
@@ -212,6 +220,7 @@ impl EmbeddedApp {
                 }
             }
             75..=76 => {
+                // Drop the whole queue while its appends are in flight.
                 let abandoned = std::mem::replace(&mut self.queue, self.handles.request_queue(QUEUED_MAX));
                 self.counters.dropped += abandoned.in_flight() as u64;
                 self.queued.clear();
@@ -299,12 +308,12 @@ impl EmbeddedApp {
         }
         for (awaited, mut barrier) in std::mem::take(&mut self.barriers) {
             match Pin::new(&mut barrier).poll(&mut cx) {
-                Poll::Ready(Ok(applied)) => {
+                Poll::Ready(Ok(applied_offset)) => {
                     self.counters.barriers += 1;
                     let (history, commits) = checkers.history_and_commits();
                     history.check_freshness(
                         &awaited,
-                        commits.last_below(awaited.partition, applied.0),
+                        commits.last_below(awaited.partition, applied_offset.0),
                         None,
                     )?;
                 }
@@ -314,10 +323,10 @@ impl EmbeddedApp {
         }
         for (awaited, mut read) in std::mem::take(&mut self.reads) {
             match Pin::new(&mut read).poll(&mut cx) {
-                Poll::Ready(Ok(read)) => {
+                Poll::Ready(Ok(page)) => {
                     self.counters.reads += 1;
                     let (history, commits) = checkers.history_and_commits();
-                    history.check_page(&awaited, &read, commits)?;
+                    history.check_page(&awaited, &page, commits)?;
                 }
                 Poll::Ready(Err(_)) => {}
                 Poll::Pending => self.reads.push_back((awaited, read)),

@@ -6,6 +6,7 @@ use crate::{SimOptions, corruption};
 use std::time::Duration;
 use tidelog_sim::{CrashPoint, FaultPlan, Random, Rate, World};
 
+/// One second in nanoseconds.
 const SECOND: u64 = 1_000_000_000;
 
 /// The range of the duration of a disk stall that the driver injects.
@@ -37,7 +38,8 @@ pub(crate) enum InjectedFault {
     HangDisk,
     /// A leader's disk hangs.
     HangLeaderDisk,
-    /// For a long time, a disk is so slow that each write takes about one stall timeout.
+    /// For a long time, a disk is so slow that each write takes about one stall timeout, which is the time after which
+    /// a node considers its disk stalled.
     SlowDisk,
     /// One process is stopped cleanly.
     Stop,
@@ -143,7 +145,7 @@ impl Schedule {
         let SimOptions { seed, seconds, corruption, .. } = *options;
         let mut faults = Vec::new();
         // The first three faults end processes. Two more are added, so that other kinds also occur in short runs.
-        let count = random.between((3, 3 + seconds / 10)) + 2;
+        let fault_count = random.between((3, 3 + seconds / 10)) + 2;
         // Use a random subset of the kinds, because the absence of some faults lets others reach deeper states.
         let mut kinds: Vec<InjectedFault> =
             FAULT_NAMES.iter().map(|(fault, _)| *fault).filter(|_| random.coin()).collect();
@@ -152,13 +154,14 @@ impl Schedule {
         if corruption && !kinds.contains(&InjectedFault::Corruption) {
             kinds.push(InjectedFault::Corruption);
         }
-        for n in 0..count {
-            let at = random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND)));
+        for fault_number in 0..fault_count {
+            let at_ns = random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND)));
             let drawn = random.pick(&kinds).copied();
-            // The first three faults end processes, whichever kinds are enabled.
+            // The first three faults end processes, whichever kinds are enabled. If one of the kinds listed here is
+            // drawn for them, a crash or a kill replaces it.
             let fault = match drawn {
                 Some(fault)
-                    if n >= 3
+                    if fault_number >= 3
                         || !matches!(
                             fault,
                             InjectedFault::PauseLeader
@@ -183,7 +186,7 @@ impl Schedule {
                     .pick(&[InjectedFault::Crash, InjectedFault::Kill])
                     .unwrap_or(&InjectedFault::Crash),
             };
-            faults.push((at, fault));
+            faults.push((at_ns, fault));
         }
         if kinds.contains(&InjectedFault::Corruption) {
             for _ in 0..random.between((1, 4)) {
@@ -226,8 +229,8 @@ impl Schedule {
         }
         if kinds.contains(&InjectedFault::RestartWhileFull) {
             for _ in 0..random.between((1, 3)) {
-                let at = random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND)));
-                faults.push((at, InjectedFault::RestartWhileFull));
+                let at_ns = random.between((2 * SECOND, (seconds * SECOND).max(3 * SECOND)));
+                faults.push((at_ns, InjectedFault::RestartWhileFull));
             }
         }
         if nodes.len() >= 5 {
@@ -251,8 +254,8 @@ impl Schedule {
     /// Adds faults to the first half of a run, so that their consequences overlap with later faults.
     pub(crate) fn add_early(&mut self, faults: &[InjectedFault], seconds: u64, random: &mut Random) {
         for fault in faults {
-            let at = random.between((2 * SECOND, (seconds * SECOND / 2).max(3 * SECOND)));
-            self.faults.push((at, *fault));
+            let at_ns = random.between((2 * SECOND, (seconds * SECOND / 2).max(3 * SECOND)));
+            self.faults.push((at_ns, *fault));
         }
         self.faults.sort_unstable();
     }
@@ -262,7 +265,7 @@ impl Schedule {
     pub(crate) fn begin_with_lone_tail(&mut self) {
         const TAIL_AT_NS: u64 = 3 * SECOND / 2;
         const OTHERS_FROM_NS: u64 = 6 * SECOND;
-        self.faults.iter_mut().for_each(|(at, _)| *at = (*at).max(OTHERS_FROM_NS + *at / 3));
+        self.faults.iter_mut().for_each(|(at_ns, _)| *at_ns = (*at_ns).max(OTHERS_FROM_NS + *at_ns / 3));
         self.faults.insert(0, (TAIL_AT_NS, InjectedFault::LoneTail));
         self.plan_from_ns = OTHERS_FROM_NS;
     }
@@ -286,8 +289,8 @@ impl Schedule {
 
     /// Sets an alarm in the world for each fault. Fault `n` gets the tag `n`.
     pub(crate) fn set_alarms(&self, world: &World) {
-        for (n, (at, _)) in (0u64..).zip(&self.faults) {
-            world.set_alarm(*at, n);
+        for (n, (at_ns, _)) in (0u64..).zip(&self.faults) {
+            world.set_alarm(*at_ns, n);
         }
     }
 
@@ -313,8 +316,8 @@ impl Schedule {
 
     /// Draws how long a disk hangs or is slow: usually seconds, and occasionally minutes.
     pub(crate) fn draw_hang(random: &mut Random) -> Duration {
-        let max = if random.below(8) == 0 { 120 * SECOND } else { 20 * SECOND };
-        Duration::from_nanos(random.between((5 * SECOND, max)))
+        let max_ns = if random.below(8) == 0 { 120 * SECOND } else { 20 * SECOND };
+        Duration::from_nanos(random.between((5 * SECOND, max_ns)))
     }
 
     /// Draws a slowdown factor with which a write takes about one stall timeout.
@@ -325,8 +328,8 @@ impl Schedule {
     /// Draws how long a leader is unreachable. Sometimes this is long enough for clients to switch to a new leader and
     /// commit there.
     pub(crate) fn draw_pause(random: &mut Random, election_timeout: Duration) -> Duration {
-        let timeout = u64::try_from(election_timeout.as_nanos()).unwrap_or(SECOND);
-        let max = if random.coin() { 6 } else { 24 };
-        Duration::from_nanos(random.between((timeout, max * timeout)))
+        let timeout_ns = u64::try_from(election_timeout.as_nanos()).unwrap_or(SECOND);
+        let max_timeouts = if random.coin() { 6 } else { 24 };
+        Duration::from_nanos(random.between((timeout_ns, max_timeouts * timeout_ns)))
     }
 }

@@ -1,6 +1,8 @@
-//! Idle periods, which test session expiry. From time to time, clients append nothing to a partition for longer than
-//! the session expiry, and the first append afterwards uses one of the partition's old sessions. At that point no other
-//! entry in the log proves that the session has expired.
+//! Idle periods, which test the expiry of sessions. A *session* deduplicates the retried appends of a producer.
+//!
+//! From time to time, clients append nothing to a partition for longer than the session expiry, and the first append
+//! afterwards uses one of the partition's old sessions. That case is special, because no other entry in the log proves
+//! yet that the session has expired.
 
 use tidelog_sim::Random;
 
@@ -14,6 +16,8 @@ const START_ONE_IN: u64 = 50;
 #[derive(Debug)]
 struct IdlePeriod {
     partition: u64,
+    /// The time at which a session may first be used or, once `is_session_used` is set, the time at which it was used.
+    /// Other appends resume `FIRST_USE_NS` later.
     until_ns: u64,
     is_session_used: bool,
 }
@@ -24,7 +28,7 @@ pub(crate) struct IdlePeriods {
     expiry_ns: u64,
     current: Option<IdlePeriod>,
     /// The earliest start of the next idle period.
-    next_ns: u64,
+    next_start_ns: u64,
     /// The number of times that a session was the first to append after an idle period.
     first_uses: u64,
 }
@@ -32,13 +36,13 @@ pub(crate) struct IdlePeriods {
 impl IdlePeriods {
     /// Creates the schedule for sessions that expire after `expiry_ns`.
     pub(crate) fn new(expiry_ns: u64) -> IdlePeriods {
-        let next_ns = if expiry_ns <= EXPIRY_MAX_NS { 0 } else { u64::MAX };
-        IdlePeriods { expiry_ns, current: None, next_ns, first_uses: 0 }
+        let next_start_ns = if expiry_ns <= EXPIRY_MAX_NS { 0 } else { u64::MAX };
+        IdlePeriods { expiry_ns, current: None, next_start_ns, first_uses: 0 }
     }
 
     /// Ends the current idle period and prevents further ones.
     pub(crate) fn disable(&mut self) {
-        (self.current, self.next_ns) = (None, u64::MAX);
+        (self.current, self.next_start_ns) = (None, u64::MAX);
     }
 
     /// Returns how often a session was the first to append after an idle period.
@@ -70,12 +74,12 @@ impl IdlePeriods {
 
     /// Randomly starts an idle period. Called before each request of a client that has sessions in `partitions`.
     pub(crate) fn maybe_start(&mut self, now_ns: u64, partitions: &[u64], random: &mut Random) {
-        if self.current.is_some() || now_ns < self.next_ns || random.below(START_ONE_IN) != 0 {
+        if self.current.is_some() || now_ns < self.next_start_ns || random.below(START_ONE_IN) != 0 {
             return;
         }
         let Some(partition) = random.pick(partitions).copied() else { return };
         let duration_ns = self.expiry_ns + random.between((0, self.expiry_ns / 4));
         self.current = Some(IdlePeriod { partition, until_ns: now_ns + duration_ns, is_session_used: false });
-        self.next_ns = now_ns + 3 * duration_ns;
+        self.next_start_ns = now_ns + 3 * duration_ns;
     }
 }

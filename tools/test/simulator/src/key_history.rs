@@ -12,7 +12,7 @@ use todc_utils::specifications::Specification;
 /// The maximum number of operations in a history.
 const OPERATIONS_MAX: usize = 60;
 /// The maximum number of changes of unknown outcome in a history. Each overlaps all later operations.
-const UNKNOWN_MAX: usize = 5;
+const UNKNOWN_OUTCOMES_MAX: usize = 5;
 
 /// A value, as a number that no other change writes. 0 means that the key is absent.
 pub(crate) type Value = u64;
@@ -63,8 +63,8 @@ impl KeyHistories {
         if self.0.last().is_none_or(KeyHistory::is_full) {
             self.0.push(KeyHistory::default());
         }
-        let newest = self.0.last().and_then(|history| history.versions.last_key_value());
-        (self.0.len() - 1, newest.map(|(version, _)| *version))
+        let newest_version = self.0.last().and_then(|history| history.versions.last_key_value());
+        (self.0.len() - 1, newest_version.map(|(version, _)| *version))
     }
 
     /// Records the call of an operation on a key.
@@ -125,8 +125,9 @@ impl KeyHistory {
 
     /// Whether this history has reached its limits, so that clients must use another key from now on.
     fn is_full(&self) -> bool {
-        let unknown = self.outcomes.values().filter(|outcome| **outcome == KeyOutcome::Unknown).count();
-        self.requests.len() >= OPERATIONS_MAX || unknown >= UNKNOWN_MAX
+        let unknown_outcomes =
+            self.outcomes.values().filter(|outcome| **outcome == KeyOutcome::Unknown).count();
+        self.requests.len() >= OPERATIONS_MAX || unknown_outcomes >= UNKNOWN_OUTCOMES_MAX
     }
 
     fn is_linearizable(&self) -> bool {
@@ -156,13 +157,13 @@ impl KeyHistory {
         let operations: Vec<Option<Operation>> = (0..self.requests.len()).map(operation).collect();
         let has_outcome =
             |index: usize| !matches!(self.outcomes.get(&index), None | Some(KeyOutcome::Unknown));
-        let observed =
+        let observed_events =
             self.events.iter().filter(|(index, is_response)| !is_response || has_outcome(*index)).copied();
         // An operation that may take effect at any later time gets its response after all others.
-        let deferred =
+        let deferred_responses =
             (0..self.requests.len()).filter(|index| !has_outcome(*index)).map(|index| (index, true));
-        let actions: Vec<_> = observed
-            .chain(deferred)
+        let actions: Vec<_> = observed_events
+            .chain(deferred_responses)
             .filter_map(|(index, is_response)| {
                 let operation = operations[index]?;
                 Some((index, if is_response { Action::Response(operation) } else { Action::Call(operation) }))
@@ -175,10 +176,15 @@ impl KeyHistory {
 /// An operation with its outcome.
 #[derive(Clone, Copy, Debug)]
 enum Operation {
+    /// A read that returned this value.
     Got(Value),
+    /// A change that was applied. Every value is unique, so `expected` names the expected version by its value.
     Changed { to: Value, expected: Option<Value> },
+    /// A change that was rejected. `current` is `None` if no client has seen the value of the key's current version.
     Conflicted { expected: Option<Value>, current: Option<Value> },
+    /// A change whose outcome is unknown.
     MayHaveChanged { to: Value, expected: Option<Value> },
+    /// A read that got the response of a change, which no order of operations can explain.
     Impossible,
 }
 
@@ -213,14 +219,15 @@ impl Specification for KeyModel {
 mod tests {
     use super::*;
 
+    /// Builds an unconditional change to the given value. The value 0 deletes the key.
     const PUT: fn(Value) -> KeyRequest = |to| KeyRequest::Change { to, expected: None };
 
     /// Builds a history of operations that do not overlap.
     fn sequential_history(steps: &[(KeyRequest, KeyOutcome)]) -> KeyHistory {
         let mut history = KeyHistory::default();
         for (request, outcome) in steps {
-            let at = history.call(*request);
-            history.respond(at, *outcome);
+            let call_index = history.call(*request);
+            history.respond(call_index, *outcome);
         }
         history
     }
@@ -233,17 +240,20 @@ mod tests {
         };
         assert!(is_linearizable_with(&[(KeyRequest::Get, KeyOutcome::Found(1, 10))]));
         assert!(!is_linearizable_with(&[(KeyRequest::Get, KeyOutcome::Found(0, 0))]), "a stale read");
-        let second = KeyRequest::Change { to: 2, expected: Some(10) };
+        let replace_version_10 = KeyRequest::Change { to: 2, expected: Some(10) };
         assert!(is_linearizable_with(&[
-            (second, KeyOutcome::Changed(Some(11))),
+            (replace_version_10, KeyOutcome::Changed(Some(11))),
             (KeyRequest::Get, KeyOutcome::Found(2, 11))
         ]));
         assert!(
-            !is_linearizable_with(&[(second, KeyOutcome::Conflict(10))]),
+            !is_linearizable_with(&[(replace_version_10, KeyOutcome::Conflict(10))]),
             "conflict although the key has the expected version"
         );
-        let twice = [(second, KeyOutcome::Changed(Some(11))), (second, KeyOutcome::Changed(Some(12)))];
-        assert!(!is_linearizable_with(&twice), "two changes replace the same version");
+        let replaced_twice = [
+            (replace_version_10, KeyOutcome::Changed(Some(11))),
+            (replace_version_10, KeyOutcome::Changed(Some(12))),
+        ];
+        assert!(!is_linearizable_with(&replaced_twice), "two changes replace the same version");
         assert!(is_linearizable_with(&[
             (PUT(0), KeyOutcome::Changed(None)),
             (KeyRequest::Get, KeyOutcome::Found(0, 0))
@@ -256,12 +266,12 @@ mod tests {
 
     #[test]
     fn change_with_unknown_outcome_takes_effect_later_or_never() {
-        let unknown = (PUT(7), KeyOutcome::Unknown);
+        let unknown_put = (PUT(7), KeyOutcome::Unknown);
         let got = |value, version| (KeyRequest::Get, KeyOutcome::Found(value, version));
-        assert!(sequential_history(&[unknown, got(0, 0), got(7, 5), got(7, 5)]).is_linearizable());
-        assert!(sequential_history(&[unknown, got(0, 0), got(0, 0)]).is_linearizable());
+        assert!(sequential_history(&[unknown_put, got(0, 0), got(7, 5), got(7, 5)]).is_linearizable());
+        assert!(sequential_history(&[unknown_put, got(0, 0), got(0, 0)]).is_linearizable());
         assert!(
-            !sequential_history(&[unknown, got(7, 5), got(0, 0)]).is_linearizable(),
+            !sequential_history(&[unknown_put, got(7, 5), got(0, 0)]).is_linearizable(),
             "a change cannot be undone"
         );
         assert!(!sequential_history(&[(PUT(7), KeyOutcome::Failed), got(7, 5)]).is_linearizable());
@@ -271,12 +281,15 @@ mod tests {
     fn overlapping_changes_may_apply_in_either_order() {
         let mut history = KeyHistory::default();
         let calls = [history.call(PUT(1)), history.call(PUT(2))];
-        calls.iter().zip([20, 10]).for_each(|(at, v)| history.respond(*at, KeyOutcome::Changed(Some(v))));
+        calls
+            .iter()
+            .zip([20, 10])
+            .for_each(|(call, version)| history.respond(*call, KeyOutcome::Changed(Some(version))));
         let read = history.call(KeyRequest::Get);
         history.respond(read, KeyOutcome::Found(1, 20));
         assert!(history.is_linearizable());
-        let again = history.call(KeyRequest::Get);
-        history.respond(again, KeyOutcome::Found(2, 10));
+        let second_read = history.call(KeyRequest::Get);
+        history.respond(second_read, KeyOutcome::Found(2, 10));
         assert!(!history.is_linearizable());
     }
 }

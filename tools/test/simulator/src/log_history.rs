@@ -10,9 +10,9 @@ use todc_utils::linearizability::history::{Action, History};
 use todc_utils::specifications::Specification;
 
 /// The number of operations in a window. Each window shares half of them with the next one.
-const WINDOW: usize = 128;
+const WINDOW_OPERATIONS: usize = 128;
 /// The maximum number of overlapping reads in a window. The search may try every subset of them.
-const READS_MAX: usize = 5;
+const OVERLAPPING_READS_MAX: usize = 5;
 
 /// An operation with the times of its call and its response. All operations use the same clock.
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +35,7 @@ enum Operation {
 pub(crate) struct LogHistory {
     operations: Vec<TimedOperation>,
     /// The entries into which the leader packed several appends, by index.
-    packed: BTreeMap<u64, TimedOperation>,
+    packed_entries: BTreeMap<u64, TimedOperation>,
 }
 
 impl LogHistory {
@@ -52,7 +52,8 @@ impl LogHistory {
     /// moment, which must lie between the call and the response of each.
     pub(crate) fn record_packed_append(&mut self, called_at: u64, responded_at: u64, index: u64) {
         let operation = Operation::Appended(index);
-        let entry = self.packed.entry(index).or_insert(TimedOperation { operation, called_at, responded_at });
+        let entry =
+            self.packed_entries.entry(index).or_insert(TimedOperation { operation, called_at, responded_at });
         (entry.called_at, entry.responded_at) =
             (entry.called_at.max(called_at), entry.responded_at.min(responded_at));
     }
@@ -68,19 +69,20 @@ impl LogHistory {
     /// # Errors
     /// Describes the first window that is not linearizable.
     pub(crate) fn check_linearizable(&self) -> Result<(), String> {
-        if let Some(entry) = self.packed.values().find(|entry| entry.called_at > entry.responded_at) {
+        if let Some(entry) = self.packed_entries.values().find(|entry| entry.called_at > entry.responded_at) {
             return Err(format!("an entry was acknowledged before one of its appends was called: {entry:?}"));
         }
-        let mut operations = Vec::from_iter(self.operations.iter().chain(self.packed.values()).copied());
+        let mut operations =
+            Vec::from_iter(self.operations.iter().chain(self.packed_entries.values()).copied());
         // Sort each read next to the appends that completed just before it was called, so that a stale read shares a
         // window with the appends that expose it.
         operations.sort_by_key(|timed| match timed.operation {
             Operation::Appended(_) => timed.responded_at,
             Operation::Read(_) => timed.called_at,
         });
-        let mut windows = (0..operations.len())
-            .step_by(WINDOW / 2)
-            .map(|at| &operations[at..operations.len().min(at + WINDOW)]);
+        let mut windows = (0..operations.len()).step_by(WINDOW_OPERATIONS / 2).map(|window_start| {
+            &operations[window_start..operations.len().min(window_start + WINDOW_OPERATIONS)]
+        });
         match windows.find(|window| !is_linearizable(window)) {
             Some(window) => Err(format!("these appends and reads are not linearizable: {window:?}")),
             None => Ok(()),
@@ -88,34 +90,38 @@ impl LogHistory {
     }
 }
 
+/// Whether one window is linearizable. Reads that would exceed `OVERLAPPING_READS_MAX` are left out.
 fn is_linearizable(window: &[TimedOperation]) -> bool {
-    let (mut included, mut open_read_ends, mut acknowledged) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let (mut included_operations, mut open_read_response_times, mut is_acked_by_index) =
+        (Vec::new(), Vec::new(), BTreeMap::new());
     for timed in window {
         match timed.operation {
-            Operation::Appended(index) => drop(acknowledged.insert(index, true)),
+            Operation::Appended(index) => drop(is_acked_by_index.insert(index, true)),
             Operation::Read(end) => {
-                open_read_ends.retain(|responded_at| *responded_at >= timed.called_at);
-                if open_read_ends.len() == READS_MAX {
+                open_read_response_times.retain(|responded_at| *responded_at >= timed.called_at);
+                if open_read_response_times.len() == OVERLAPPING_READS_MAX {
                     continue;
                 }
-                open_read_ends.push(timed.responded_at);
-                acknowledged.entry(end).or_insert(false);
+                open_read_response_times.push(timed.responded_at);
+                is_acked_by_index.entry(end).or_insert(false);
             }
         }
-        included.push(*timed);
+        included_operations.push(*timed);
     }
     // An entry that was only seen by reads may have been appended at any time.
-    let unknown =
-        acknowledged.iter().filter(|(_, is_acked)| !**is_acked).map(|(index, _)| Operation::Appended(*index));
-    included.extend(unknown.map(|operation| TimedOperation {
+    let unacked_appends = is_acked_by_index
+        .iter()
+        .filter(|(_, is_acked)| !**is_acked)
+        .map(|(index, _)| Operation::Appended(*index));
+    included_operations.extend(unacked_appends.map(|operation| TimedOperation {
         operation,
         called_at: 0,
         responded_at: u64::MAX,
     }));
     // The model's log contains only the entries that occur in the window, so renumber them from 1.
-    let model_indexes: BTreeMap<u64, u64> = acknowledged.into_keys().zip(1..).collect();
+    let model_indexes: BTreeMap<u64, u64> = is_acked_by_index.into_keys().zip(1..).collect();
     let mut events = Vec::new();
-    for (number, timed) in included.iter().enumerate() {
+    for (number, timed) in included_operations.iter().enumerate() {
         let operation = match timed.operation {
             Operation::Appended(index) => Operation::Appended(model_indexes[&index]),
             Operation::Read(end) => Operation::Read(model_indexes[&end]),
@@ -123,7 +129,8 @@ fn is_linearizable(window: &[TimedOperation]) -> bool {
         events.push(((timed.called_at, false), (number, Action::Call(operation))));
         events.push(((timed.responded_at, true), (number, Action::Response(operation))));
     }
-    events.sort_by_key(|(at, _)| *at);
+    // The key is (time, is a response), so a call sorts before a response at the same time and the two overlap.
+    events.sort_by_key(|(sort_key, _)| *sort_key);
     WGLChecker::<LogModel>::is_linearizable(History::from_actions(
         events.into_iter().map(|(_, event)| event).collect(),
     ))
@@ -163,6 +170,7 @@ mod tests {
 
     #[test]
     fn read_may_see_or_miss_concurrent_append() {
+        // Entry 300 is appended between the times 3000 and 3008, so a read in that interval may end at 299 or 300.
         assert!(is_linearizable_with(|history| (0..40).for_each(|n| history.record_read(
             3001,
             3007,
@@ -176,12 +184,16 @@ mod tests {
 
     #[test]
     fn impossible_responses_are_not_linearizable() {
-        assert!(!is_linearizable_with(|history| history.record_read(3009, 9000, 299)), "stale");
+        // Entry 300 is acknowledged at time 3008, and the append of entry 301 is called at time 3010.
+        assert!(!is_linearizable_with(|history| history.record_read(3009, 9000, 299)), "a stale read");
         assert!(
             !is_linearizable_with(|history| history.record_read(3001, 3009, 301)),
             "read of an entry before its append was called"
         );
-        assert!(!is_linearizable_with(|history| history.record_append(3001, 3009, 300)), "one index twice");
+        assert!(
+            !is_linearizable_with(|history| history.record_append(3001, 3009, 300)),
+            "two appends got the same index"
+        );
         let can_share_entry = |second_called_at| {
             is_linearizable_with(|history| {
                 [6000, second_called_at]

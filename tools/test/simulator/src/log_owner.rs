@@ -86,6 +86,7 @@ impl OwnerEvent {
 }
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
+/// A closure that a task has queued, because only `LogOwner::tick` has access to the invariant checkers.
 type Check = Box<dyn FnOnce(&mut Checkers) -> CheckResult>;
 
 /// The state that the tasks of one owner share.
@@ -99,8 +100,9 @@ struct OwnerState {
     delete_one_in: u64,
     /// The handles, oldest first.
     logs: RefCell<VecDeque<Log>>,
-    /// Whether clients in general may send new requests, and whether owners may start new operations.
+    /// Whether clients in general may send new requests.
     may_send: Cell<bool>,
+    /// Whether owners may start new operations.
     may_operate: Cell<bool>,
     /// The number of tasks that are in the middle of their work.
     busy_tasks: Cell<u32>,
@@ -108,6 +110,7 @@ struct OwnerState {
     last_number: Cell<u64>,
     /// The earliest time at which a sleeping task must be polled again.
     wake_at: Cell<Option<Monotonic>>,
+    /// The checks that the tasks have queued, and that the current tick has yet to run.
     checks: RefCell<Vec<Check>>,
     event_counts: RefCell<BTreeMap<OwnerEvent, u64>>,
 }
@@ -122,6 +125,7 @@ pub(crate) struct LogOwner {
 impl LogOwner {
     /// Creates the application that tails the log `default` and the log owners, keyed by their ids.
     pub(crate) fn draw_all(world: &World, profile: &Profile, random: &mut Random) -> BTreeMap<u64, LogOwner> {
+        // Use a separate random stream, so that the other draws of the run do not depend on the owners.
         let mut random = Random::new(random.clone().bits() ^ 0x0_1065);
         let delete_one_in = 1 << (2 * random.below(3));
         let mut owners = BTreeMap::new();
@@ -216,11 +220,12 @@ impl LogOwner {
             }
             result = checks.into_iter().map(|check| check(checkers)).fold(result, Result::and);
         }
-        let now = driver.has_work().then(|| state.now());
+        let immediate_tick_at = driver.has_work().then(|| state.now());
         let timer = state.client.cluster().backend().clock().next_timer();
-        state
-            .world
-            .sleep_until(state.id, [deadline, state.wake_at.get(), timer, now].into_iter().flatten().min());
+        state.world.sleep_until(
+            state.id,
+            [deadline, state.wake_at.get(), timer, immediate_tick_at].into_iter().flatten().min(),
+        );
         result
     }
 }
@@ -262,8 +267,8 @@ impl OwnerState {
     /// Picks a random partition of a log, usually through one of the two newest handles.
     fn pick_partition(&self) -> Option<Partition> {
         let logs = self.logs.borrow();
-        let candidates = if self.one_in(6) { logs.len() } else { logs.len().min(LOG_NAMES.len()) };
-        let log = logs.iter().nth_back(self.below(candidates.max(1) as u64) as usize)?;
+        let candidate_count = if self.one_in(6) { logs.len() } else { logs.len().min(LOG_NAMES.len()) };
+        let log = logs.iter().nth_back(self.below(candidate_count.max(1) as u64) as usize)?;
         Some(log.partition(self.below(log.partition_count().into()) as u32))
     }
 
@@ -298,7 +303,7 @@ impl OwnerState {
         let (start, end) = self
             .check(move |checkers| {
                 Ok((
-                    checkers.commits_mut().state(id).map_or(0, |it| it.start),
+                    checkers.commits_mut().state(id).map_or(0, |state| state.start),
                     checkers.history.acked_end(id),
                 ))
             })
@@ -335,12 +340,12 @@ impl OwnerState {
     }
 
     /// Draws a time within this range of milliseconds from now.
-    fn draw_deadline(&self, ms: (u64, u64)) -> Monotonic {
-        self.now().after(Duration::from_millis(self.between(ms)))
+    fn draw_deadline(&self, range_ms: (u64, u64)) -> Monotonic {
+        self.now().after(Duration::from_millis(self.between(range_ms)))
     }
 
-    async fn sleep(&self, ms: (u64, u64)) {
-        let end = self.draw_deadline(ms);
+    async fn sleep(&self, range_ms: (u64, u64)) {
+        let end = self.draw_deadline(range_ms);
         self.wait_for(|state| state.is_due(end)).await;
     }
 

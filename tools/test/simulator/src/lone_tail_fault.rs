@@ -10,13 +10,13 @@
 use std::time::Duration;
 use tidelog_sim::Random;
 
-const MILLI: u64 = 1_000_000;
+const MILLISECOND: u64 = 1_000_000;
 /// Disconnected nodes try to reconnect within about this time.
-const RECONNECT_NS: u64 = 2_000 * MILLI;
+const RECONNECT_NS: u64 = 2_000 * MILLISECOND;
 /// The interval between checks of whether the leader's WAL ends with a batch that is suitable for corruption.
-pub(crate) const POLL_INTERVAL_NS: u64 = MILLI / 2;
+pub(crate) const POLL_INTERVAL_NS: u64 = MILLISECOND / 2;
 
-/// A stage of the fault.
+/// A stage of the fault, after the network partition with which the fault begins.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum TailStage {
     /// The leader loses power.
@@ -50,7 +50,7 @@ pub(crate) struct LoneTailFault {
     /// at once, and its last batch is corrupted.
     pub(crate) torn_after_ops: Option<u64>,
     /// The time of each stage.
-    at_ns: [u64; 4],
+    stage_times_ns: [u64; 4],
     leader_crash_deadline_ns: u64,
     leader_restart_ns: u64,
     followers_restart_ns: u64,
@@ -65,34 +65,38 @@ impl LoneTailFault {
         leader: u64,
         election_timeout: Duration,
     ) -> LoneTailFault {
-        let timeout = u64::try_from(election_timeout.as_nanos()).unwrap_or(1000 * MILLI);
+        let timeout_ns = u64::try_from(election_timeout.as_nanos()).unwrap_or(1000 * MILLISECOND);
         let mut others: Vec<u64> = voters.iter().copied().filter(|id| *id != leader).collect();
         // In half of the cases, enough followers stay with the leader to commit.
-        let committed = random.coin();
-        let count = if committed { voters.len() / 2 } else { 0 };
-        let first = usize::try_from(random.below(others.len().max(1) as u64)).unwrap_or(0);
-        others.rotate_left(first);
-        let connected_followers = others.split_off(others.len().saturating_sub(count));
+        let is_tail_committed = random.coin();
+        let connected_count = if is_tail_committed { voters.len() / 2 } else { 0 };
+        let rotation = usize::try_from(random.below(others.len().max(1) as u64)).unwrap_or(0);
+        others.rotate_left(rotation);
+        let connected_followers = others.split_off(others.len().saturating_sub(connected_count));
         // A committed entry is never torn here, because it would then be in two unfinished writes and its fate might be
         // undecidable.
-        let torn_after_ops = (!committed && random.coin()).then(|| 1 + random.below(4));
-        // Early enough that the followers have not timed out and the leader has not stepped down.
-        let leader_crash_ns = now_ns + random.between((timeout / 8, timeout / 2));
-        let followers_crash_ns = leader_crash_ns + timeout / 4 + 20 * MILLI;
-        let leader_restart_ns = followers_crash_ns + random.between((10 * MILLI, 200 * MILLI));
+        let torn_after_ops = (!is_tail_committed && random.coin()).then(|| 1 + random.below(4));
+        // The leader crashes early enough that the followers have not timed out and it has not stepped down.
+        let leader_crash_ns = now_ns + random.between((timeout_ns / 8, timeout_ns / 2));
+        let followers_crash_ns = leader_crash_ns + timeout_ns / 4 + 20 * MILLISECOND;
+        let leader_restart_ns = followers_crash_ns + random.between((10 * MILLISECOND, 200 * MILLISECOND));
         let reconnect_ns = leader_restart_ns;
         // A candidate with corrupt entries waits up to three election timeouts before it stands for election.
-        let followers_restart_ns = reconnect_ns + RECONNECT_NS + random.between((4 * timeout, 8 * timeout));
-        let extra_ns = random.between((timeout, 4 * timeout));
-        let end =
-            if committed { followers_restart_ns + RECONNECT_NS / 2 + extra_ns } else { followers_restart_ns };
+        let followers_restart_ns =
+            reconnect_ns + RECONNECT_NS + random.between((4 * timeout_ns, 8 * timeout_ns));
+        let extra_ns = random.between((timeout_ns, 4 * timeout_ns));
+        let heal_network_ns = if is_tail_committed {
+            followers_restart_ns + RECONNECT_NS / 2 + extra_ns
+        } else {
+            followers_restart_ns
+        };
         LoneTailFault {
             leader,
             connected_followers,
             others,
             torn_after_ops,
-            at_ns: [leader_crash_ns, followers_crash_ns, reconnect_ns, end],
-            leader_crash_deadline_ns: leader_crash_ns + timeout / 4,
+            stage_times_ns: [leader_crash_ns, followers_crash_ns, reconnect_ns, heal_network_ns],
+            leader_crash_deadline_ns: leader_crash_ns + timeout_ns / 4,
             leader_restart_ns,
             followers_restart_ns,
         }
@@ -105,7 +109,7 @@ impl LoneTailFault {
 
     /// Returns the stages with their times.
     pub(crate) fn stages(&self) -> impl Iterator<Item = (TailStage, u64)> {
-        TailStage::ALL.into_iter().zip(self.at_ns)
+        TailStage::ALL.into_iter().zip(self.stage_times_ns)
     }
 
     /// Returns the pairs of voters that are partitioned from the beginning.
@@ -114,7 +118,7 @@ impl LoneTailFault {
         for (n, other) in self.others.iter().enumerate() {
             let unreachable =
                 self.connected_followers.iter().chain([&self.leader]).chain(self.others.iter().skip(n + 1));
-            pairs.extend(unreachable.map(|one| (*one, *other)));
+            pairs.extend(unreachable.map(|node| (*node, *other)));
         }
         pairs
     }

@@ -28,8 +28,12 @@ pub(crate) struct Members {
     pub(crate) is_forced: bool,
 }
 
+/// An upper bound on the length of any list in an encoded configuration.
+const LIST_LEN_MAX: u64 = 128;
+
+/// Decodes a list of node ids that is preceded by its length.
 fn decode_list(numbers: &mut impl Iterator<Item = u64>) -> Option<Vec<u64>> {
-    let count = usize::try_from(numbers.next()?).ok().filter(|count| *count <= 128)?;
+    let count = usize::try_from(numbers.next()?).ok().filter(|count| *count as u64 <= LIST_LEN_MAX)?;
     let list: Vec<u64> = numbers.by_ref().take(count).collect();
     (list.len() == count).then_some(list)
 }
@@ -41,31 +45,40 @@ fn is_majority_of(members: &[Member], predicate: &dyn Fn(&Member) -> bool) -> bo
 impl Members {
     /// Decodes the payload of a membership change.
     pub(crate) fn decode(payload: &[u8]) -> Option<Members> {
-        let (numbers, rest) = payload.as_chunks::<8>();
+        let (numbers, trailing_bytes) = payload.as_chunks::<8>();
         let mut numbers = numbers.iter().map(|number| u64::from_le_bytes(*number));
-        let head: Vec<u64> = numbers.by_ref().take(4).collect();
+        // The header holds the format version, the forced flag, and the position of the previous configuration.
+        let header: Vec<u64> = numbers.by_ref().take(4).collect();
         let [voters, outgoing, learners] =
             [decode_list(&mut numbers)?, decode_list(&mut numbers)?, decode_list(&mut numbers)?];
-        let count = numbers.next()?;
-        let added: Vec<u64> = numbers.by_ref().take(usize::try_from(3 * count.min(128)).ok()?).collect();
-        let joined_nodes = numbers.next()?;
-        let remaining = numbers.count() as u64;
-        if !rest.is_empty()
-            || added.len() as u64 != 3 * count
-            || remaining != 2 * joined_nodes
-            || head[0] != 1
+        // Each member that an entry added takes three numbers: its node, and that entry's index and generation.
+        let added_count = numbers.next()?;
+        let added_members: Vec<u64> =
+            numbers.by_ref().take(usize::try_from(3 * added_count.min(LIST_LEN_MAX)).ok()?).collect();
+        // Each node that joined after the bootstrap takes two numbers: its id, and the id of its data directory.
+        let joined_node_count = numbers.next()?;
+        let remaining_numbers = numbers.count() as u64;
+        if !trailing_bytes.is_empty()
+            || added_members.len() as u64 != 3 * added_count
+            || remaining_numbers != 2 * joined_node_count
+            || header[0] != 1
         {
             return None;
         }
         let to_members = |nodes: Vec<u64>| {
-            let number = |node| added.chunks(3).find(|a| a[0] == node).map_or((0, 0), |a| (a[1], a[2]));
+            let number = |node| {
+                added_members
+                    .chunks(3)
+                    .find(|triple| triple[0] == node)
+                    .map_or((0, 0), |triple| (triple[1], triple[2]))
+            };
             nodes.into_iter().map(|node| (node, number(node))).collect()
         };
         Some(Members {
             voters: to_members(voters),
             outgoing: to_members(outgoing),
             learners: to_members(learners),
-            is_forced: head[1] == 1,
+            is_forced: header[1] == 1,
         })
     }
 

@@ -1,5 +1,8 @@
 //! One machine of a simulated cluster ([`Node`]), and the process that runs on it ([`Process`]). The cluster drives
 //! them, and the checkers and the embedding application observe them.
+//!
+//! The checkers observe a process through *taps* ([`crate::tap`]), which wrap its I/O interface and its transport. The
+//! *WAL epoch* of a shard is a number that rises each time the shard's WAL is opened.
 
 use crate::profile::Profile;
 use crate::state_machine::{Journal, MachineStep};
@@ -25,12 +28,14 @@ pub(crate) struct Node {
     pub(crate) shards: u32,
     /// The run id (see `run_id_of`) of each shard's WAL at the last call of `take_released`.
     last_run_ids: BTreeMap<u32, (u64, u64)>,
+    /// The messages sent to peers since the last call of `take_sent`.
     sent: SentMessages,
     /// The number of responses from earlier generations that were redelivered to this node after it became leader
     /// again.
     late_responses: Rc<Cell<u64>>,
     /// The partition whose messages this node drops.
     dropped_partition: Rc<Cell<Option<PartitionId>>>,
+    /// The steps and the simulated on-disk states of the node's state machines.
     pub(crate) journal: Journal,
 }
 
@@ -95,8 +100,8 @@ impl Node {
         let run_id = self.run_id_of(shard);
         let Some(process) = &mut self.process else { return Vec::new() };
         let previous_run_id = self.last_run_ids.insert(shard, run_id);
-        let running = process.shard_at(shard).wal().is_some() && previous_run_id == Some(run_id);
-        let phase = if running { RemovalPhase::Running } else { RemovalPhase::Recovering };
+        let wal_stayed_open = process.shard_at(shard).wal().is_some() && previous_run_id == Some(run_id);
+        let phase = if wal_stayed_open { RemovalPhase::Running } else { RemovalPhase::Recovering };
         process.io_of(shard).take_released().into_iter().map(|position| (position, phase)).collect()
     }
 
@@ -108,8 +113,11 @@ impl Node {
     /// Returns the boot count and the WAL epoch of a shard. The pair changes whenever the process restarts or the WAL
     /// is reopened.
     pub(crate) fn run_id_of(&self, shard: u32) -> (u64, u64) {
-        let epoch =
-            self.process.as_ref().and_then(|p| p.shard_at(shard).recovery()).map_or(0, |report| report.epoch);
+        let epoch = self
+            .process
+            .as_ref()
+            .and_then(|process| process.shard_at(shard).recovery())
+            .map_or(0, |report| report.epoch);
         (self.boots, epoch)
     }
 }
@@ -152,7 +160,7 @@ impl Process {
 
     /// Begins a clean stop.
     pub(crate) fn stop(&mut self) {
-        self.inner.shards.iter_mut().for_each(|hosted| hosted.node.stop());
+        self.inner.shards.iter_mut().for_each(|sim_shard| sim_shard.node.stop());
     }
 
     /// The time of the last tick, on the node's own clock.
@@ -177,7 +185,7 @@ impl Process {
 
     /// All shards, in order of shard number.
     pub(crate) fn shards(&self) -> impl Iterator<Item = &Shard> {
-        self.inner.shards.iter().map(|hosted| hosted.node.shard())
+        self.inner.shards.iter().map(|sim_shard| sim_shard.node.shard())
     }
 
     /// A shard by its number.
@@ -206,25 +214,26 @@ impl Process {
         partitions.filter_map(|id| Some((id, self.replica(PartitionId(id))?)))
     }
 
+    /// The I/O of a shard.
     pub(crate) fn io_of(&mut self, shard: u32) -> &mut TapIo {
         <dyn Any>::downcast_mut(&mut *self.inner.shards[shard as usize].io).expect("each shard has a tap")
     }
 
     /// Returns the number of operations and bytes in flight.
     pub(crate) fn in_flight_load(&self) -> (usize, u64) {
-        let loads = self.inner.shards.iter().map(|hosted| tap(hosted).in_flight_load());
+        let loads = self.inner.shards.iter().map(|sim_shard| tap(sim_shard).in_flight_load());
         loads.fold((0, 0), |total, shard| (total.0 + shard.0, total.1 + shard.1))
     }
 
     /// Whether `message` quotes an error that the simulated device returned to one of this process's shards.
     pub(crate) fn quotes_device_error(&self, message: &str) -> bool {
-        self.inner.shards.iter().any(|hosted| tap(hosted).quotes_device_error(message))
+        self.inner.shards.iter().any(|sim_shard| tap(sim_shard).quotes_device_error(message))
     }
 
     /// Returns the status of the node, merged over all shards.
     pub(crate) fn node_status(&self) -> NodeStatus {
         let mut merged = self.node().status();
-        for shard_status in self.inner.shards[1..].iter().map(|hosted| hosted.node.status()) {
+        for shard_status in self.inner.shards[1..].iter().map(|sim_shard| sim_shard.node.status()) {
             merged.partitions.extend(shard_status.partitions);
             merged.scrub.extend(shard_status.scrub);
             merged.waits.extend(shard_status.waits);
@@ -235,7 +244,7 @@ impl Process {
 
     /// Returns the status of the replicas of all shards.
     pub(crate) fn status(&self) -> Vec<PartitionStatus> {
-        self.inner.shards.iter().flat_map(|hosted| hosted.node.status().partitions).collect()
+        self.inner.shards.iter().flat_map(|sim_shard| sim_shard.node.status().partitions).collect()
     }
 }
 

@@ -10,7 +10,7 @@ use tidelog::internal::Options;
 use tidelog_sim::World;
 use tidelog_types::Address;
 
-/// The configured addresses, zones and seeds of all nodes.
+/// The configured addresses, zones and seed addresses of all nodes.
 #[derive(Debug, Default)]
 pub(crate) struct NodeConfigs {
     /// Whether nodes have host names. It is set before the first start.
@@ -23,7 +23,7 @@ pub(crate) struct NodeConfigs {
     listed_renames: BTreeMap<u64, u64>,
     /// The zones of the nodes that have one.
     pub(crate) zones: BTreeMap<u64, String>,
-    /// The seeds that each node is started with.
+    /// The seed addresses with which each node is started, through which it finds the rest of the cluster.
     pub(crate) seeds: BTreeMap<u64, Vec<Address>>,
     /// The nodes whose configuration file sets a very short retention. After the bootstrap, this setting must have no
     /// effect.
@@ -40,9 +40,12 @@ impl NodeConfigs {
         self.address_after(world, node, &self.renames)
     }
 
+    /// Returns the address that a node has after as many changes of its host name as `renames` counts for it.
     fn address_after(&self, world: &World, node: u64, renames: &BTreeMap<u64, u64>) -> Address {
         match self.use_host_names {
-            true => format!("{}:{PORT}", host_name(node, renames)).parse().expect("a name and a port"),
+            true => format!("{}:{PORT}", host_name(node, renames))
+                .parse()
+                .expect("a host name with a port is a valid address"),
             false => world.address(node, PORT).into(),
         }
     }

@@ -23,7 +23,8 @@ pub(crate) enum OpenPrediction {
 }
 
 impl OpenPrediction {
-    /// Inspects the WAL of shard 0. `epoch_min` is the WAL epoch recorded in the directory's identity file.
+    /// Inspects the WAL of shard 0. `epoch_min` is the WAL epoch (a number that rises each time the WAL is opened) that
+    /// is recorded in the directory's identity file.
     pub(crate) fn predict(
         io: &mut dyn Io,
         options: &Options,
@@ -52,8 +53,8 @@ impl OpenPrediction {
 
     /// Describes how the actual start differed from the prediction. Returns `None` if they agree, or if the start never
     /// reached the WAL.
-    pub(crate) fn mismatch(&self, opened: &Result<&Node, EngineError>) -> Option<String> {
-        match (self, opened) {
+    pub(crate) fn mismatch(&self, start_result: &Result<&Node, EngineError>) -> Option<String> {
+        match (self, start_result) {
             (OpenPrediction::Rejected(message), Ok(node)) if node.shard().wal().is_some() => {
                 Some(format!("the WAL was opened, but the inspection tools reject it: {message}"))
             }

@@ -8,13 +8,16 @@ use tidelog_sim::Random;
 pub(crate) const LABEL_BYTES: usize = 32;
 /// Client ids from this value on belong to `Writer`s. Each writer numbers its batches from 1, without gaps.
 pub(crate) const FIRST_WRITER_ID: u64 = 1 << 32;
+/// Marks a record as the simulator's own. It fills the upper half of the header's first word.
 const MAGIC: u64 = 0x7369_6d32;
 
 /// The append that a payload belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct AppendId {
     pub(crate) client: u64,
+    /// Numbers the appends of one client.
     pub(crate) number: u64,
+    /// Random bits that determine the number of records in the batch and the bytes after their headers.
     pub(crate) random: u64,
 }
 
@@ -31,9 +34,9 @@ impl Label {
     /// Decodes the header of a record.
     pub(crate) fn decode(record: &[u8]) -> Option<Label> {
         let word = |at: usize| record.get(at..)?.first_chunk().map(|b| u64::from_le_bytes(*b));
-        let first = word(0).filter(|first| first >> 32 == MAGIC)?;
+        let first_word = word(0).filter(|first_word| first_word >> 32 == MAGIC)?;
         let append_id = AppendId { client: word(8)?, number: word(16)?, random: word(24)? };
-        Some(Label { append_id, part: first as u16, parts: (first >> 16) as u16 })
+        Some(Label { append_id, part: first_word as u16, parts: (first_word >> 16) as u16 })
     }
 }
 
@@ -61,15 +64,15 @@ impl AppendId {
 
     fn record(&self, part: u16, parts: u16, len: usize) -> Bytes {
         let mut out = Vec::with_capacity(len.max(LABEL_BYTES));
-        let first = MAGIC << 32 | u64::from(parts) << 16 | u64::from(part);
-        for word in [first, self.client, self.number, self.random] {
+        let first_word = MAGIC << 32 | u64::from(parts) << 16 | u64::from(part);
+        for word in [first_word, self.client, self.number, self.random] {
             out.extend_from_slice(&word.to_le_bytes());
         }
         let mut filler = Random::new(self.random);
         while out.len() < len {
             let word = filler.bits().to_le_bytes();
-            let take = word.len().min(len - out.len());
-            out.extend_from_slice(&word[..take]);
+            let chunk_len = word.len().min(len - out.len());
+            out.extend_from_slice(&word[..chunk_len]);
         }
         Bytes::from(out)
     }
@@ -93,6 +96,7 @@ mod tests {
 
     #[test]
     fn batch_records_identify_their_position() {
+        // These random bits allow up to eight records, and select three.
         let append_id = AppendId { client: 101, number: 7, random: 8 << 60 | 2 << 32 };
         let batch = append_id.batch(4096);
         assert!(batch.payload().len() <= 4096);

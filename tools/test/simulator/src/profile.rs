@@ -1,5 +1,8 @@
 //! The configuration of a run's cluster and clients, drawn from the seed. Limits are deliberately small, so that rare
 //! code paths become common.
+//!
+//! A *log-only* node runs no state machines. A *scenario* is a test that takes a cluster through a fixed sequence of
+//! events. `default` is the name of the log that the cluster creates when it bootstraps.
 
 use crate::state_machine::MachineProfile;
 use std::net::SocketAddr;
@@ -53,7 +56,8 @@ struct Retention {
     bytes: Option<u64>,
 }
 
-/// The values of the settings that affect the timing of writes.
+/// The values of the settings that affect the timing of writes. `Profile::options` shows which setting each field
+/// controls, and `docs/configuration.md` explains the settings.
 #[derive(Clone, Copy, Debug)]
 struct Tuning {
     leader_first: bool,
@@ -78,8 +82,11 @@ impl Tuning {
 /// The configuration of a seed's cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Profile {
+    /// The ids of the nodes.
     pub(crate) nodes: Vec<u64>,
+    /// The number of partitions of the log `default`.
     pub(crate) partitions: u64,
+    /// The number of replicas of each of those partitions.
     pub(crate) replication: usize,
     pub(crate) election_timeout: Duration,
     pub(crate) heartbeat: Duration,
@@ -88,6 +95,7 @@ pub(crate) struct Profile {
     /// Whether replicas have state machines.
     pub(crate) state_machines: bool,
     pub(crate) machine_profile: MachineProfile,
+    /// The maximum payload length in bytes.
     pub(crate) payload_max: usize,
     /// The minimum payload length. It is 0 unless a script needs to fill disks.
     pub(crate) payload_min: usize,
@@ -99,9 +107,11 @@ pub(crate) struct Profile {
     half_size_batches: bool,
     cache_bytes: usize,
     checkpoint_every: u64,
-    spares: usize,
+    /// The number of empty segments that a WAL prepares in advance.
+    spare_segments: usize,
     pub(crate) in_flight_bytes: u64,
     pub(crate) uncommitted_entries: u64,
+    /// The number of clients that generate random load.
     pub(crate) clients: u64,
     /// The applications that use the consistent core's tasks, leased keys and watches. Set by the seed's `Focus`.
     pub(crate) core_apps: CoreAppProfile,
@@ -118,11 +128,12 @@ pub(crate) struct Profile {
     pub(crate) session_expiry: Duration,
     /// The number of resources whose fencing tokens a partition remembers.
     fences_retained: usize,
-    /// Whether clients write into each other's sessions.
+    /// Whether clients write into each other's sessions, which deduplicate the retried appends of a producer.
     pub(crate) shared_sessions: bool,
     /// The maximum number of sessions that a connection may open.
     pub(crate) sessions_per_connection: usize,
-    /// The WAL's budget in bytes for unsorted segments, above which it starts a segment rewrite.
+    /// The WAL's budget in bytes for unsorted segments, in which the entries of all partitions are interleaved. Above
+    /// it, the WAL starts a segment rewrite, which copies their live entries into segments sorted by partition.
     pub(crate) wal_budget_bytes: u64,
     /// Whether a cluster with state machines and membership changes accepts new nodes, although snapshots compact its
     /// logs.
@@ -179,17 +190,17 @@ pub(crate) fn with_core(partitions: &[u64]) -> impl Iterator<Item = u64> {
 impl Profile {
     /// Draws a random profile.
     pub(crate) fn draw(random: &mut Random) -> Profile {
-        let count = Profile::draw_nodes(random);
-        let nodes: Vec<u64> = (1..=count).collect();
+        let node_count = Profile::draw_nodes(random);
+        let nodes: Vec<u64> = (1..=node_count).collect();
         // Sometimes use fewer replicas per partition than there are nodes.
-        let replication = if count > 3 && random.coin() { 3 } else { nodes.len() };
+        let replication = if node_count > 3 && random.coin() { 3 } else { nodes.len() };
         let large_batches = random.below(8) == 0;
-        let election_ms = random.between((150, 500));
+        let election_timeout_ms = random.between((150, 500));
         let mut profile = Profile {
             partitions: random.between((1, 4)),
             replication,
-            election_timeout: Duration::from_millis(election_ms),
-            heartbeat: Duration::from_millis(election_ms / random.between((5, 10))),
+            election_timeout: Duration::from_millis(election_timeout_ms),
+            heartbeat: Duration::from_millis(election_timeout_ms / random.between((5, 10))),
             election_extra_percent: Profile::draw_election_extra_percent(random, nodes.len()),
             state_machines: random.below(4) != 0,
             machine_profile: MachineProfile::default(),
@@ -200,7 +211,7 @@ impl Profile {
             large_batches,
             half_size_batches: false,
             cache_bytes: usize::try_from(random.between((64 << 10, 2 << 20))).unwrap_or(1 << 20),
-            spares: usize::try_from(random.between((1, 2))).unwrap_or(1),
+            spare_segments: usize::try_from(random.between((1, 2))).unwrap_or(1),
             in_flight_bytes: random.between((32 << 10, 256 << 10)),
             uncommitted_entries: random.between((64, 1024)),
             clients: random.between((2, 4)),
@@ -248,7 +259,8 @@ impl Profile {
             has_hostile_member: replication >= 3 && random.below(5) == 0,
             nodes,
         };
-        // One replica that has fallen behind retention and one hostile member would together be a majority of three.
+        // With a lag limit, a replica may be missing entries that the others have removed. That replica and a hostile
+        // member would together be a majority of three, so the two features are never combined.
         profile.has_hostile_member &= profile.follower_lag_limit.is_none();
         if profile.retention.bytes.is_some() && random.coin() {
             profile.disk_bytes =
@@ -256,11 +268,11 @@ impl Profile {
         }
         profile.membership_changes = !profile.has_hostile_member && replication >= 2 && random.coin();
         profile.leader_transfers = random.coin();
-        profile.joined_node = (profile.can_add_nodes() && random.coin()).then_some(count + 1);
+        profile.joined_node = (profile.can_add_nodes() && random.coin()).then_some(node_count + 1);
         // Use a separate random stream, so that the other draws do not depend on these.
         let mut random = Random::new(random.clone().bits() ^ 0x5AAD);
         if !profile.has_hostile_member && random.below(4) == 0 {
-            profile.shards = (0..=count).map(|_| [1, 2, 3, 4][random.below(4) as usize]).collect();
+            profile.shards = (0..=node_count).map(|_| [1, 2, 3, 4][random.below(4) as usize]).collect();
             let shards_max = profile.shards.iter().copied().max().unwrap_or(1);
             profile.disk_bytes = profile.disk_bytes.map(|bytes| bytes * u64::from(shards_max));
         }
@@ -355,8 +367,8 @@ impl Profile {
 
     /// Returns the number of shards of a node.
     pub(crate) fn shards_of(&self, node: u64) -> u32 {
-        let at = usize::try_from(node).ok().and_then(|node| node.checked_sub(1));
-        at.and_then(|at| self.shards.get(at)).copied().unwrap_or(1)
+        let node_index = usize::try_from(node).ok().and_then(|node| node.checked_sub(1));
+        node_index.and_then(|node_index| self.shards.get(node_index)).copied().unwrap_or(1)
     }
 
     /// Whether leaders stop retaining entries for a replica that lags too far or for too long.
@@ -386,9 +398,9 @@ impl Profile {
     /// Returns the maximum number of bytes that a replica retains, by its retention policy or for lagging replicas, or
     /// `None` if there is no limit.
     pub(crate) fn retained_bytes_max(&self) -> Option<u64> {
-        let for_followers =
+        let bytes_for_followers =
             Some(self.retention_options().follower_bytes).filter(|bytes| *bytes < u64::MAX)?;
-        self.retention.bytes.map(|bytes| bytes.max(for_followers))
+        self.retention.bytes.map(|bytes| bytes.max(bytes_for_followers))
     }
 
     /// Returns the disk space that a node reports as required, with room for snapshots and for entries retained for
@@ -401,7 +413,7 @@ impl Profile {
         8 * self.segment_bytes() + 2 * retained_bytes
     }
 
-    /// A basic test profile: three log-only nodes with one partition, unlimited retention and a few clients.
+    /// Draws a basic test profile: three log-only nodes with one partition, unlimited retention and a few clients.
     #[cfg(test)]
     pub(crate) fn basic(random: &mut Random) -> Profile {
         Profile {
@@ -438,7 +450,7 @@ impl Profile {
             heartbeat: Duration::from_millis(50),
             election_extra_percent: Vec::new(),
             cache_bytes: 2 << 20,
-            spares: 1,
+            spare_segments: 1,
             in_flight_bytes: 256 << 10,
             uncommitted_entries: 1024,
             clients: 0,
@@ -512,16 +524,16 @@ impl Profile {
     }
 
     fn draw_election_extra_percent(random: &mut Random, nodes: usize) -> Vec<u32> {
-        let differ = random.below(3) == 0;
-        let draw = |random: &mut Random| if differ { random.below(100) as u32 } else { 0 };
+        let timeouts_differ = random.below(3) == 0;
+        let draw = |random: &mut Random| if timeouts_differ { random.below(100) as u32 } else { 0 };
         (0..nodes).map(|_| draw(random)).collect()
     }
 
     /// Draws a limit on follower lag for every third cluster that can tolerate the loss of a replica.
     fn draw_follower_lag_limit(random: &mut Random, replication: usize) -> Option<(u64, Duration)> {
-        let drawn =
+        let limit =
             (random.between((16 << 10, 256 << 10)), Duration::from_millis(random.between((100, 1_500))));
-        (replication >= 3 && random.below(3) == 0).then_some(drawn)
+        (replication >= 3 && random.below(3) == 0).then_some(limit)
     }
 
     /// Draws a retention policy. Every third seed removes entries by age or size, regardless of snapshots.
@@ -536,8 +548,8 @@ impl Profile {
 
     /// Returns all nodes of the run, including those that join later.
     pub(crate) fn all_nodes(&self) -> impl Iterator<Item = u64> {
-        let later = self.later_nodes.iter().copied().filter(|node| !self.nodes.contains(node));
-        self.nodes.iter().copied().chain(self.joined_node).chain(later)
+        let joining_nodes = self.later_nodes.iter().copied().filter(|node| !self.nodes.contains(node));
+        self.nodes.iter().copied().chain(self.joined_node).chain(joining_nodes)
     }
 
     /// Returns the listen address of each node of the cluster.
@@ -573,12 +585,12 @@ impl Profile {
     /// Returns the buffer memory that a node's limits add up to. See `docs/guarantees.md`, "Queues".
     pub(crate) fn memory_max(&self) -> usize {
         let peers = self.all_nodes().count() - 1;
-        let batch = self.batch_bytes_max().next_power_of_two();
+        let batch_bytes = self.batch_bytes_max().next_power_of_two();
         // Two extra clients are counted: one follows tails, and an append-only one joins while a disk stalls.
         let clients = usize::try_from(self.clients + self.core_apps.count + self.owners + 2).unwrap_or(5);
         self.cache_bytes
             + self.peer_bytes()
-            + (self.batches_in_flight + 2) * batch
+            + (self.batches_in_flight + 2) * batch_bytes
             + peers * (self.peer_queue_bytes() + 2 * CONNECTION_BYTES)
             + clients * 2 * CONNECTION_BYTES
             + CLIENT_BYTES
@@ -622,9 +634,9 @@ impl Profile {
 
     /// Returns the election timeout of a node. In a third of all clusters it differs between nodes.
     fn election_timeout_of(&self, node: u64) -> Duration {
-        let at = self.nodes.iter().position(|other| *other == node).unwrap_or(0);
+        let node_index = self.nodes.iter().position(|other| *other == node).unwrap_or(0);
         self.election_timeout
-            + self.election_timeout * self.election_extra_percent.get(at).copied().unwrap_or(0) / 100
+            + self.election_timeout * self.election_extra_percent.get(node_index).copied().unwrap_or(0) / 100
     }
 
     /// Returns the longest election timeout of any node.
@@ -654,7 +666,7 @@ impl Profile {
         wal.in_flight = self.batches_in_flight;
         wal.checkpoint_every = self.checkpoint_every;
         wal.budget = self.wal_budget_bytes;
-        wal.spare_segments = self.spares;
+        wal.spare_segments = self.spare_segments;
         wal.marker_after = Duration::from_millis(5);
         wal.cache = self.cache_bytes;
         replication.catch_up_rate = self.catch_up_rate;

@@ -148,9 +148,12 @@ impl Summary {
     pub(crate) const FAULTS_EXPECTED_FROM: u64 = 200;
     /// At most one in this many seeds may end undecided. With more, a campaign would prove too little.
     pub(crate) const UNDECIDED_ONE_IN: u64 = 50;
-    /// Faults that need not fire in a campaign. The world's misdirected writes are not drawn, because the driver
-    /// injects its own where the fault atlas allows. Corruption below the start of every other replica's log is rare
-    /// here, so the consensus crate's transcript `corruption_below_peer_log_start` covers it.
+    /// Faults that need not fire in a campaign.
+    ///
+    /// The first is never drawn, because the simulator injects its own misdirected writes, and only where the cluster
+    /// can repair them (see [`crate::corruption`]). The second counts repairs of corruption below the start of every
+    /// other replica's log. That is rare here, so the consensus crate's test `corruption_below_peer_log_start` covers
+    /// it.
     pub(crate) const OPTIONAL_FAULTS: &'static [&'static str] =
         &["misdirected write", "retention: a base makes a log whole"];
 
@@ -173,9 +176,9 @@ impl Summary {
             *self.faults.entry(fault.clone()).or_insert(0) += count;
         }
         for (mark, times) in &report.marks {
-            let reached = self.marks.entry(mark.clone()).or_default();
-            reached.times += times;
-            reached.seeds += u64::from(*times > 0);
+            let coverage = self.marks.entry(mark.clone()).or_default();
+            coverage.times += times;
+            coverage.seeds += u64::from(*times > 0);
         }
     }
 
@@ -184,14 +187,14 @@ impl Summary {
         self.thin.sort_unstable();
         self.undecided.sort_unstable();
         self.failed.sort_unstable();
-        let never = self.marks.iter().filter(|(_, reached)| reached.times == 0);
-        self.marks_never_reached = never.map(|(name, _)| name.clone()).collect();
+        let unreached_marks = self.marks.iter().filter(|(_, coverage)| coverage.times == 0);
+        self.marks_never_reached = unreached_marks.map(|(name, _)| name.clone()).collect();
         if self.seeds >= Summary::FAULTS_EXPECTED_FROM {
-            let never = self
+            let unfired_faults = self
                 .faults
                 .iter()
                 .filter(|(name, count)| **count == 0 && !Summary::OPTIONAL_FAULTS.contains(&name.as_str()));
-            self.faults_never_fired = never.map(|(name, _)| name.clone()).collect();
+            self.faults_never_fired = unfired_faults.map(|(name, _)| name.clone()).collect();
         }
     }
 

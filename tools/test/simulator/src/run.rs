@@ -1,5 +1,8 @@
 //! The driver, which runs one seed. First a cluster and its clients run under faults. Then comes the *fault-free
-//! phase*, in which the cluster must recover completely and pass further tests.
+//! phase*, in which the cluster must recover completely and pass further tests, called *trials*.
+//!
+//! Here and in the submodules, the first argument of `ensure` and `violated` is the number of an invariant in
+//! `docs/INVARIANTS.md`. An *alarm* is a timer of the simulated world, and *the core* is the consistent core.
 
 mod addresses;
 mod consistent_core;
@@ -45,7 +48,10 @@ use tidelog_sim::{DiskFault, Random, SimEvent, World};
 use tidelog_types::Branch;
 use triggered_faults::TriggeredFaults;
 
+/// One second in nanoseconds, the unit of simulated time.
 const SECOND: u64 = 1_000_000_000;
+/// The invariant that a panic of the product violates.
+const PANIC_INVARIANT: u8 = 17;
 /// Tags of the alarms that the driver sets in the simulated world. Most are a base to which a node id is added. A tag
 /// below `ALARM_BOOT` is the index of a scheduled fault.
 const ALARM_BOOT: u64 = 1 << 20;
@@ -59,7 +65,7 @@ const ALARM_RESTORE_SPACE: u64 = 7 << 20;
 const ALARM_RESTORE_DISK_SPEED: u64 = 8 << 20;
 const ALARM_WIPE: u64 = 9 << 20;
 const ALARM_CHANGE_MEMBERS: u64 = 10 << 20;
-/// How often a lone-tail fault may be postponed, because it needs a healthy cluster.
+/// How often a [lone-tail fault](crate::lone_tail_fault) may be postponed, because it needs a healthy cluster.
 const LONE_TAIL_RETRIES_MAX: u64 = 40;
 /// A run with at least this many seconds under faults includes every optional trial of the fault-free phase.
 const ALL_TRIALS_FROM_SECONDS: u64 = 60;
@@ -73,8 +79,10 @@ struct Run {
     cluster: Cluster,
     workload: Workload,
     checkers: Checkers,
+    /// Tracks all injected corruption, so that no more is injected than the cluster can repair.
     atlas: FaultAtlas,
-    ambush: TriggeredFaults,
+    /// The faults that are injected when a node reaches a certain state, and not at a scheduled time.
+    fault_triggers: TriggeredFaults,
     /// The corrupt entries that no other replica retains any more, as (node, partition, index).
     lost_entries: Vec<(u64, u64, u64)>,
     /// The fault in progress, if any, in which a disk loses a log tail that only some nodes have.
@@ -105,7 +113,8 @@ struct Run {
     /// Fixed behaviours for the hostile member, to use instead of random ones.
     hostile_behaviours: Option<Behaviours>,
     hostile_counters: hostile::HostilePhaseCounters,
-    /// Whether a partition cannot elect a leader until an operator recovers it. See [`crate::undecided`].
+    /// Whether a partition cannot elect a leader until an operator recovers it, because no replica can tell whether an
+    /// entry was committed. See [`crate::undecided`].
     undecided: bool,
     /// The number of disk stalls that the cluster survived in the fault-free phase.
     stalls_survived: u64,
@@ -130,11 +139,11 @@ pub(crate) fn run_seed(options: &SimOptions) -> SeedReport {
     }
     focus.add_faults(&mut schedule, options.seconds, &mut random);
     let mut run = Run::new(world, profile, schedule, random);
-    run.ambush = TriggeredFaults::draw(focus.required_trigger(), options.seconds, &mut run.random);
+    run.fault_triggers = TriggeredFaults::draw(focus.required_trigger(), options.seconds, &mut run.random);
     let failure = match panics::catch(|| run.run_all_phases(options.seconds)) {
         Ok(Ok(())) => None,
         Ok(Err(violation)) => Some((violation.invariant, NoticedBy::Checker, violation.message)),
-        Err(panic) => Some((17, NoticedBy::Panic, panic)),
+        Err(panic) => Some((PANIC_INVARIANT, NoticedBy::Panic, panic)),
     };
     let failure = failure.map(|(invariant, noticed_by, message)| Failure {
         invariant,
@@ -176,7 +185,7 @@ impl Run {
             schedule,
             random,
             atlas: FaultAtlas::default(),
-            ambush: TriggeredFaults::default(),
+            fault_triggers: TriggeredFaults::default(),
             lost_entries: Vec::new(),
             lone_tail: None,
             lone_tail_retries: 0,
@@ -225,10 +234,10 @@ impl Run {
             None if commits < COMMITS_MIN || recoveries < RECOVERIES_MIN => Outcome::Thin,
             None => Outcome::Ok,
         };
-        let (app, outcomes) = (self.cluster.app_counters(), self.checkers.history.outcomes);
+        let (app_counts, outcomes) = (self.cluster.app_counters(), self.checkers.history.outcomes);
         let multi_shard_nodes =
             self.profile.nodes.iter().filter(|node| self.profile.shards_of(**node) > 1).count();
-        let (truncated, repaired) = self.checkers.corruption_resolutions();
+        let (truncated_logs, repaired_logs) = self.checkers.corruption_resolutions();
         let rejection_names = [
             "session: expired",
             "session: sequence of another payload",
@@ -239,13 +248,13 @@ impl Run {
         let mut faults = self.world.fault_counts();
         faults.extend(&self.fault_counts);
         faults.extend([
-            ("embedder: answers", app.responses),
-            ("embedder: answers of a queue", app.queue_responses),
-            ("embedder: askers dropped", app.dropped),
-            ("embedder: reads", app.reads),
-            ("embedder: state machines waited for", app.barriers),
-            ("embedder: records of tails", app.tail_records),
-            ("embedder: cursors", app.cursors),
+            ("embedder: answers", app_counts.responses),
+            ("embedder: answers of a queue", app_counts.queue_responses),
+            ("embedder: askers dropped", app_counts.dropped),
+            ("embedder: reads", app_counts.reads),
+            ("embedder: state machines waited for", app_counts.barriers),
+            ("embedder: records of tails", app_counts.tail_records),
+            ("embedder: cursors", app_counts.cursors),
             ("shards: a node with several", multi_shard_nodes as u64),
             ("retention: a later log start", self.checkers.log_start_advances()),
             ("retention: a log begins behind a base", self.checkers.snapshot_point_restarts()),
@@ -257,14 +266,14 @@ impl Run {
             ("core: leases granted", self.checkers.holders.grants),
             ("core: leases of another client before", self.checkers.holders.holder_changes),
             ("core: operations on keys", self.checkers.keys.operations() as u64),
-            ("core: versions that watches covered", self.checkers.watches.covered),
+            ("core: versions that watches covered", self.checkers.watches.versions_covered),
             ("transfers: a voter is asked to stand", self.checkers.transfers()),
             ("shard heartbeats: a follower hears its leader by them", self.checkers.quiesced_observations()),
             ("late answers to a leader", self.cluster.late_responses()),
             ("calm: a disk stalls", self.stalls_survived),
             ("session: used first after a lull", self.workload.first_uses_after_idle()),
-            ("deciding: a log truncated by denials", truncated),
-            ("deciding: entries came back", repaired),
+            ("deciding: a log truncated by denials", truncated_logs),
+            ("deciding: entries came back", repaired_logs),
             ("results: told", outcomes.results),
             ("results: missing", outcomes.without_result),
         ]);
@@ -276,7 +285,7 @@ impl Run {
                 .counts()
                 .into_iter()
                 .chain(self.segments.counts())
-                .chain(self.ambush.counts()),
+                .chain(self.fault_triggers.counts()),
         );
         for (name, count) in self.cluster.nodes.values().flat_map(|node| node.journal.counts()) {
             *faults.entry(name).or_default() += count;
@@ -361,24 +370,25 @@ impl Run {
         if self.random.below(ALL_TRIALS_FROM_SECONDS) < seconds { trial(self) } else { Ok(()) }
     }
 
-    /// Runs the simulation until the time `deadline_ns`, or until `done` returns true. Returns whether `done` ended it.
+    /// Runs the simulation until the time `deadline_ns`, or until `is_done` returns true. Returns whether `is_done`
+    /// ended it.
     fn run_until(
         &mut self,
         deadline_ns: u64,
-        mut done: impl FnMut(&mut Run) -> bool,
+        mut is_done: impl FnMut(&mut Run) -> bool,
     ) -> Result<bool, Violation> {
         while let Some(event) = self.world.step_until(deadline_ns) {
             self.handle_event(event)?;
-            if done(self) {
+            if is_done(self) {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    fn handle_event(&mut self, step: SimEvent) -> CheckResult {
+    fn handle_event(&mut self, event: SimEvent) -> CheckResult {
         self.checkers.history.now = self.world.now();
-        match step {
+        match event {
             SimEvent::Tick(id) if self.workload.is_client(id) => {
                 let result = self.workload.tick(id, &mut self.checkers);
                 if self.hostile_counters.runs == 0 {
@@ -401,7 +411,7 @@ impl Run {
                 let exit = self.cluster.tick(id);
                 self.check_node(id)?;
                 if !self.fault_free {
-                    self.ambush.inspect(id, &self.cluster, &self.world, &mut self.random);
+                    self.fault_triggers.inspect(id, &self.cluster, &self.world, &mut self.random);
                 }
                 let may_send = self.workload.may_send();
                 let app_result = self.cluster.tick_app(id, may_send, !self.fault_free, &mut self.checkers);
@@ -449,27 +459,27 @@ impl Run {
                 Ok(())
             }
             SimEvent::Alarm(tag) if tag >= ALARM_SOME_SPACE => {
-                let (id, segment) = (tag - ALARM_SOME_SPACE, self.profile.segment_bytes());
+                let (id, segment_bytes) = (tag - ALARM_SOME_SPACE, self.profile.segment_bytes());
                 if !self.fault_free {
-                    // Sometimes less than the next segment needs.
-                    let capacity = self.world.disk_used(id) + self.random.between((0, 2 * segment));
+                    // The added space is sometimes less than the next segment needs.
+                    let capacity = self.world.disk_used(id) + self.random.between((0, 2 * segment_bytes));
                     self.world.set_capacity(id, Some(capacity));
                 }
                 Ok(())
             }
             SimEvent::Alarm(tag) if tag >= ALARM_LONE_TAIL && !self.fault_free => {
-                let step = usize::try_from(tag - ALARM_LONE_TAIL)
+                let stage = usize::try_from(tag - ALARM_LONE_TAIL)
                     .ok()
                     .and_then(|n| lone_tail_fault::TailStage::ALL.get(n))
                     .copied();
-                step.map_or(Ok(()), |step| self.advance_lone_tail(step))
+                stage.map_or(Ok(()), |stage| self.advance_lone_tail(stage))
             }
             SimEvent::Alarm(tag) if (ALARM_BOOT..ALARM_HEAL_NETWORK).contains(&tag) => match tag - ALARM_BOOT
             {
                 id if self.diskless.contains(&id) => Ok(()),
                 id => self.boot(id),
             },
-            SimEvent::Alarm(n) if !self.fault_free => self.inject_fault(n),
+            SimEvent::Alarm(fault_index) if !self.fault_free => self.inject_fault(fault_index),
             SimEvent::Alarm(_) => Ok(()),
         }
     }
@@ -481,12 +491,12 @@ impl Run {
         }
         self.check_bootstrap(id)?;
         self.cluster.nodes.get_mut(&id).map_or(Ok(()), |node| self.checkers.after_tick(node))?;
-        let Some((partition, first)) = self.cluster.confirmed_corruption(id) else {
+        let Some((partition, first_index)) = self.cluster.confirmed_corruption(id) else {
             return Ok(());
         };
         ensure(8, !self.atlas.is_untouched() || self.read_errors() > 0, || {
             format!(
-                "node {id} partition {partition}: entry {first} is considered corrupt, although no corruption was injected and no read failed"
+                "node {id} partition {partition}: entry {first_index} is considered corrupt, although no corruption was injected and no read failed"
             )
         })
     }
@@ -575,6 +585,8 @@ impl Run {
         Ok(())
     }
 
+    /// Ends a node's process abruptly: by a power loss, which may lose writes that were not fsynced, if `power_lost` is
+    /// true, and otherwise as SIGKILL does.
     fn terminate(&mut self, id: u64, power_lost: bool) {
         if power_lost {
             self.world.crash(id)
@@ -595,12 +607,15 @@ impl Run {
         else {
             return Ok(());
         };
-        let running = self.cluster.running_nodes();
-        let Some(random_node) = self.random.pick(&running).copied() else { return Ok(()) };
+        let running_ids = self.cluster.running_nodes();
+        let Some(random_node) = self.random.pick(&running_ids).copied() else { return Ok(()) };
         let partition = self.random.below(self.profile.partitions);
         let any_log_partition = self.random.pick(self.checkers.partitions()).copied().unwrap_or(partition);
-        let leader =
-            self.checkers.leader(any_log_partition).filter(|id| running.contains(id)).unwrap_or(random_node);
+        let leader = self
+            .checkers
+            .leader(any_log_partition)
+            .filter(|id| running_ids.contains(id))
+            .unwrap_or(random_node);
         if fault == InjectedFault::LoneTail {
             if !self.begin_lone_tail(partition) && self.lone_tail_retries < LONE_TAIL_RETRIES_MAX {
                 self.lone_tail_retries += 1;
@@ -626,8 +641,8 @@ impl Run {
             InjectedFault::Crash => self.terminate(random_node, true),
             InjectedFault::Kill => self.terminate(random_node, false),
             InjectedFault::CrashLeader => self.terminate(leader, true),
-            InjectedFault::CrashAll => running.iter().for_each(|id| self.terminate(*id, true)),
-            InjectedFault::KillAll => running.iter().for_each(|id| self.terminate(*id, false)),
+            InjectedFault::CrashAll => running_ids.iter().for_each(|id| self.terminate(*id, true)),
+            InjectedFault::KillAll => running_ids.iter().for_each(|id| self.terminate(*id, false)),
             InjectedFault::PauseLeader => {
                 let pause = Schedule::draw_pause(&mut self.random, self.profile.election_timeout);
                 self.world.pause(leader, pause);
@@ -638,20 +653,20 @@ impl Run {
                     self.world.partition(leader, *other);
                 }
                 let pause = Schedule::draw_pause(&mut self.random, self.profile.election_timeout);
-                let until = self.world.now() + u64::try_from(pause.as_nanos()).unwrap_or(SECOND);
-                self.world.set_alarm(until, ALARM_HEAL_NETWORK + leader);
+                let heal_at_ns = self.world.now() + u64::try_from(pause.as_nanos()).unwrap_or(SECOND);
+                self.world.set_alarm(heal_at_ns, ALARM_HEAL_NETWORK + leader);
                 self.target_stale_leader(leader, pause);
             }
             InjectedFault::IsolateFollower => {
-                let followers: Vec<u64> = running.iter().copied().filter(|id| *id != leader).collect();
+                let followers: Vec<u64> = running_ids.iter().copied().filter(|id| *id != leader).collect();
                 let Some(follower) = self.random.pick(&followers).copied() else { return Ok(()) };
                 for other in self.profile.nodes.iter().filter(|other| **other != follower) {
                     self.world.partition(follower, *other);
                 }
-                let until = self.world.now() + Schedule::draw_isolation_ns(&mut self.random);
-                self.world.set_alarm(until, ALARM_HEAL_NETWORK + follower);
+                let heal_at_ns = self.world.now() + Schedule::draw_isolation_ns(&mut self.random);
+                self.world.set_alarm(heal_at_ns, ALARM_HEAL_NETWORK + follower);
             }
-            InjectedFault::StallAndDepose => self.stall_and_depose(leader, &running),
+            InjectedFault::StallAndDepose => self.stall_and_depose(leader, &running_ids),
             InjectedFault::HangDisk => {
                 self.world.hang_disk(random_node, Schedule::draw_hang(&mut self.random))
             }
@@ -667,7 +682,7 @@ impl Run {
             InjectedFault::Stop => self.cluster.stop(random_node),
             InjectedFault::RestartWhileFull => {
                 let all_nodes = self.random.below(4) == 0;
-                for id in if all_nodes { running } else { vec![random_node] } {
+                for id in if all_nodes { running_ids } else { vec![random_node] } {
                     self.world.set_capacity(id, Some(self.world.disk_used(id)));
                     let power_lost = self.random.coin();
                     self.terminate(id, power_lost);
@@ -680,8 +695,8 @@ impl Run {
                 }
             }
             InjectedFault::CrashAtOperation => {
-                let (ops_ahead, moment) = Schedule::draw_crash_point(&mut self.random, 12);
-                self.world.crash_at(random_node, self.world.disk_ops(random_node) + ops_ahead, moment);
+                let (ops_ahead, crash_point) = Schedule::draw_crash_point(&mut self.random, 12);
+                self.world.crash_at(random_node, self.world.disk_ops(random_node) + ops_ahead, crash_point);
             }
             InjectedFault::Corruption => self.inject_corruption(),
             _ => {}
@@ -721,11 +736,11 @@ impl Run {
     }
 
     /// Partitions `leader` and one stalled follower from the rest, until the rest has another leader.
-    fn stall_and_depose(&mut self, leader: u64, running: &[u64]) {
-        let followers: Vec<u64> = running.iter().copied().filter(|id| *id != leader).collect();
+    fn stall_and_depose(&mut self, leader: u64, running_ids: &[u64]) {
+        let followers: Vec<u64> = running_ids.iter().copied().filter(|id| *id != leader).collect();
         let Some(follower) = self.random.pick(&followers).copied() else { return };
-        let stall = self.random.between(STALL_NS);
-        self.world.fail_next(follower, DiskFault::Stall(stall));
+        let stall_ns = self.random.between(STALL_NS);
+        self.world.fail_next(follower, DiskFault::Stall(stall_ns));
         if self.profile.nodes.len() < 5 {
             // With fewer than five nodes, the rest would not form a quorum. The leader crashes instead, and returns
             // without the entries that only the follower received.
@@ -738,8 +753,8 @@ impl Run {
                 self.world.partition(isolated, *other);
             }
             let duration = Schedule::draw_pause(&mut self.random, self.profile.election_timeout);
-            let until = self.world.now() + u64::try_from(duration.as_nanos()).unwrap_or(SECOND);
-            self.world.set_alarm(until, ALARM_HEAL_NETWORK + isolated);
+            let heal_at_ns = self.world.now() + u64::try_from(duration.as_nanos()).unwrap_or(SECOND);
+            self.world.set_alarm(heal_at_ns, ALARM_HEAL_NETWORK + isolated);
         }
     }
 }

@@ -11,16 +11,19 @@ use tidelog_io::{BufferPool, Completion, ConnId, Io, IoClass, IoTag, Op, Wait, W
 use tidelog_sim::SimIo;
 use tidelog_types::{Clock, Monotonic};
 
+/// The process's single I/O ring, with the state that routes its completions to the shards.
 #[derive(Debug)]
 struct Multiplexer {
     io: SimIo,
     /// For each operation in flight from a shard other than 0: its shard and original tag, keyed by the tag under which
     /// it was submitted.
     original_tags: BTreeMap<IoTag, (u32, IoTag)>,
+    /// The value of the most recent substitute tag. Tags are substituted because two shards may use the same tag.
     last_tag: u64,
     /// Completions that a shard has not polled yet.
     ready: BTreeMap<u32, VecDeque<Completion>>,
-    out: Vec<Completion>,
+    /// A reusable buffer for the completions of one poll.
+    poll_buffer: Vec<Completion>,
 }
 
 /// One shard's view of the process's I/O.
@@ -34,7 +37,7 @@ impl SharedIo {
     /// Creates the I/O of shard 0.
     pub(crate) fn new(io: SimIo) -> SharedIo {
         let (original_tags, ready) = (BTreeMap::new(), BTreeMap::new());
-        let mux = Multiplexer { io, original_tags, last_tag: 0, ready, out: Vec::new() };
+        let mux = Multiplexer { io, original_tags, last_tag: 0, ready, poll_buffer: Vec::new() };
         SharedIo { mux: Rc::new(RefCell::new(mux)), shard: 0 }
     }
 
@@ -57,8 +60,8 @@ impl SharedIo {
 impl Multiplexer {
     /// Polls the simulated I/O, and queues each completion for the shard that submitted the operation.
     fn poll(&mut self, wait: Wait) {
-        self.io.poll(wait, &mut self.out);
-        for mut completion in self.out.drain(..) {
+        self.io.poll(wait, &mut self.poll_buffer);
+        for mut completion in self.poll_buffer.drain(..) {
             let (shard, tag) = self.original_tags.remove(&completion.tag).unwrap_or((0, completion.tag));
             completion.tag = tag;
             self.ready.entry(shard).or_default().push_back(completion);

@@ -17,8 +17,9 @@ use tidelog_types::limits::RESULT_BYTES_MAX;
 /// The kinds of state machines in a cluster, and the faults that they suffer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct MachineProfile {
-    /// Out of four replicas, how many on average keep their state on disk, and how many run on the shard's thread.
+    /// Out of four replicas, how many on average keep their state on disk.
     pub(crate) on_disk: u64,
+    /// Out of four replicas, how many on average run on the shard's thread.
     pub(crate) on_shard: u64,
     /// The longest time that a call on an apply thread takes.
     pub(crate) delay_max: Duration,
@@ -51,6 +52,7 @@ pub(crate) struct MachineStep {
     pub(crate) index: u64,
     pub(crate) generation: u64,
     pub(crate) offset: u64,
+    /// Whether this is the last record of its entry.
     pub(crate) ends_batch: bool,
     /// The CRC32C of the payload. For an opened or installed state, this is the hash over all payloads so far.
     pub(crate) payload_crc: u32,
@@ -82,6 +84,7 @@ pub(crate) struct Journal(Arc<Mutex<JournalState>>);
 #[derive(Debug)]
 struct JournalState {
     profile: MachineProfile,
+    /// Whether this node is the profile's `state_loss_node`.
     loses_state: bool,
     /// Decides the kind of each partition's state machine, which never changes.
     seed: u64,
@@ -94,11 +97,13 @@ struct JournalState {
     failing_snapshots: Vec<PartitionId>,
     /// Whether state machines fail with `StopPartition` instead of opening or applying.
     stops_partition: bool,
+    /// How often each fault has occurred, by its name in reports.
     counts: BTreeMap<&'static str, u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct MachineState {
+    /// The position of the last applied entry, or `None` for an empty state.
     at: Option<Applied>,
     hash: u32,
 }
@@ -161,11 +166,11 @@ impl Journal {
     pub(crate) fn restart(&self) {
         let mut journal = self.lock();
         journal.steps.clear();
-        for (partition, (visible, flushed)) in std::mem::take(&mut journal.disk) {
+        for (partition, (current, flushed)) in std::mem::take(&mut journal.disk) {
             if !(journal.loses_state && journal.draw_fault("states: lost", 3)) {
-                let visible =
-                    if journal.draw_fault("states: back at their flush", 2) { flushed } else { visible };
-                journal.disk.insert(partition, (visible, flushed));
+                let current =
+                    if journal.draw_fault("states: back at their flush", 2) { flushed } else { current };
+                journal.disk.insert(partition, (current, flushed));
             }
         }
     }
@@ -243,7 +248,7 @@ impl StateMachine for RecordingStateMachine {
         self.check_not_stopped()?;
         self.maybe_request_retry(8)?;
         self.state =
-            self.journal.lock().disk.get(&self.partition).map(|(visible, _)| *visible).unwrap_or_default();
+            self.journal.lock().disk.get(&self.partition).map(|(current, _)| *current).unwrap_or_default();
         self.report_state(MachineStepKind::Opened);
         Ok(if self.on_disk { self.state.at.map_or(Stored::Empty, Stored::At) } else { Stored::InMemory })
     }

@@ -26,7 +26,8 @@ pub(crate) struct TailChecker {
     /// The offset after the last record that was acknowledged when the tail began.
     acked_end: u64,
     caught_up: bool,
-    /// Whether the tail began at an offset without a recovery epoch, and has not delivered a record yet.
+    /// Whether the tail began at an offset without a recovery epoch, and has not delivered a record yet. The recovery
+    /// epoch rises when a partition is recovered after losing its majority, which may reuse the offsets of lost records.
     is_recovery_epoch_unknown: bool,
 }
 
@@ -78,6 +79,7 @@ impl TailChecker {
                 self.caught_up = true;
             }
             Ok(TailEvent::Sealed { end }) => {
+                // Invariant 43: a reader is told that a log has ended only at the offset where it was sealed.
                 let delivered_all = next.is_none_or(|next| next == end.0);
                 ensure(43, delivered_all && commits.is_sealed_at(partition, end.0), || {
                     format!(

@@ -34,14 +34,18 @@ pub(crate) struct TapIo {
     wal_failure: Option<String>,
     /// The errors that the device returned for operations other than reads.
     device_errors: BTreeSet<String>,
-    /// The positions of segments and sorted segments that were renamed or removed, until they are taken.
+    /// The positions (from the file names) of segments and sorted segments that were renamed or removed, until
+    /// `take_released` returns them.
     released: Vec<u64>,
-    out: Vec<Completion>,
+    /// A reusable buffer for the completions of one poll.
+    poll_buffer: Vec<Completion>,
 }
 
+/// What the tap remembers about an operation until it completes.
 #[derive(Clone, Copy, Debug)]
 struct InFlight {
     bytes: u64,
+    /// Whether the operation writes a WAL batch, or fsyncs a segment that contains batches.
     is_batch: bool,
     is_wal_dir_sync: bool,
     is_read: bool,
@@ -57,7 +61,7 @@ impl TapIo {
             wal_failure: None,
             device_errors: BTreeSet::new(),
             released: Vec::new(),
-            out: Vec::new(),
+            poll_buffer: Vec::new(),
         }
     }
 
@@ -95,6 +99,7 @@ impl TapIo {
         let (bytes, is_batch) = match op {
             Op::Write { file, data, .. } | Op::WriteDurable { file, data, .. } => {
                 let has_magic = |magic| is_wal && data.first().is_some_and(|chunk| chunk.starts_with(magic));
+                // `TLba` begins a WAL batch, and `TLsg` a segment header.
                 let is_batch = has_magic(b"TLba");
                 if is_batch {
                     self.segment_files.insert(*file);
@@ -114,9 +119,10 @@ impl TapIo {
         self.bytes_in_flight += bytes;
         let is_read = matches!(op, Op::Read { .. });
         let is_wal_dir_sync = is_wal && matches!(op, Op::SyncDir { .. });
-        if let Some(old) = self.in_flight.insert(tag, InFlight { bytes, is_batch, is_wal_dir_sync, is_read })
+        if let Some(replaced_op) =
+            self.in_flight.insert(tag, InFlight { bytes, is_batch, is_wal_dir_sync, is_read })
         {
-            self.bytes_in_flight -= old.bytes;
+            self.bytes_in_flight -= replaced_op.bytes;
         }
     }
 }
@@ -138,8 +144,8 @@ impl Io for TapIo {
     }
 
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize {
-        let count = self.inner.poll(wait, &mut self.out);
-        for completion in &self.out {
+        let count = self.inner.poll(wait, &mut self.poll_buffer);
+        for completion in &self.poll_buffer {
             if let Some(op) = self.in_flight.remove(&completion.tag) {
                 self.bytes_in_flight -= op.bytes;
                 let Err(error) = &completion.result else { continue };
@@ -151,7 +157,7 @@ impl Io for TapIo {
                 }
             }
         }
-        out.append(&mut self.out);
+        out.append(&mut self.poll_buffer);
         count
     }
 
@@ -184,8 +190,8 @@ const LATE_RESPONSES_MAX: usize = 64;
 struct LateResponses {
     responses: Vec<(PeerShard, PeerMessage)>,
     /// The number of responses seen so far. Every 16th is retained.
-    seen: u64,
-    /// The generation in the node's own heartbeats, by partition.
+    responses_seen: u64,
+    /// The latest generation in which the node has led each partition, taken from the heartbeats that it sends.
     led_generations: BTreeMap<PartitionId, Generation>,
     redelivered: Rc<Cell<u64>>,
     /// The partition whose incoming messages are all dropped.
@@ -218,8 +224,8 @@ impl LateResponses {
             else {
                 continue;
             };
-            self.seen += 1;
-            if self.seen.is_multiple_of(16) {
+            self.responses_seen += 1;
+            if self.responses_seen.is_multiple_of(16) {
                 if self.responses.len() == LATE_RESPONSES_MAX {
                     self.responses.remove(0);
                 }
@@ -227,11 +233,11 @@ impl LateResponses {
             }
         }
         let led_generations = &self.led_generations;
-        let late = self.responses.extract_if(.., |(_, message)| {
+        let stale_responses = self.responses.extract_if(.., |(_, message)| {
             let PeerBody::Raft(response) = &message.message else { return false };
             led_generations.get(&message.partition).is_some_and(|current| response.generation() < *current)
         });
-        for (from, message) in late {
+        for (from, message) in stale_responses {
             self.redelivered.set(self.redelivered.get() + 1);
             events.push(TransportEvent::Peer { from, message });
         }
@@ -319,8 +325,8 @@ impl ClientTransport for TapTransport {
 }
 
 impl MembershipTransport for TapTransport {
-    fn restore_peer_epochs(&mut self, known: PeerEpochs) {
-        self.inner.restore_peer_epochs(known);
+    fn restore_peer_epochs(&mut self, peer_epochs: PeerEpochs) {
+        self.inner.restore_peer_epochs(peer_epochs);
     }
     fn update_hello(&mut self, io: &mut dyn Io, hello: Hello) {
         self.inner.update_hello(io, hello);

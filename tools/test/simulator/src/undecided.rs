@@ -17,13 +17,14 @@ use tidelog_types::{Index, Position};
 /// Returns an undecidable entry if every electable replica is blocked from leading by one, or `None` if that is not the
 /// obstacle.
 pub(crate) fn undecidable_entry(replicas: &[&Replica]) -> Option<Position> {
-    let electable = |candidate: &&&Replica| {
+    // A candidate is electable if the replicas whose logs are no newer than its own form a quorum.
+    let is_electable = |candidate: &&&Replica| {
         let votes = replicas.iter().filter(|voter| voter.log().last() <= candidate.log().last());
         let votes: Vec<Member> = votes.map(|voter| member(voter)).collect();
         Members::of(candidate.configuration()).is_quorum(&|member| votes.contains(member))
     };
     let mut blocking_entry = None;
-    for candidate in replicas.iter().filter(electable) {
+    for candidate in replicas.iter().filter(is_electable) {
         blocking_entry = Some(first_entry_in_doubt(candidate, replicas)?);
     }
     blocking_entry
@@ -34,7 +35,8 @@ fn member(replica: &Replica) -> Member {
 }
 
 /// Returns the first corrupt entry of `candidate` that no replica can supply or knows to be committed, and that too few
-/// replicas deny having.
+/// replicas deny having. Enough denials would form a blocking set, which overlaps every quorum, and so prove that the
+/// entry was never committed.
 fn first_entry_in_doubt(candidate: &Replica, replicas: &[&Replica]) -> Option<Position> {
     let mut from = candidate.watermarks().high_water.next();
     while let Some(index) = candidate.log().corrupt_from(from) {

@@ -4,6 +4,9 @@
 //! Given bytes that became durable, it reports the batches and segment headers in them and skips everything else. An
 //! incomplete batch is reported as invalid, because only complete batches should ever become durable. It also reads the
 //! records of sorted segments (the output of segment rewrites) and of segment summaries.
+//!
+//! An LSN is a byte position in the WAL, and a WAL epoch begins each time that the WAL is opened. The numeric offsets
+//! below are those of the field tables in `docs/formats/batch.md`, `segment.md`, `record.md` and `summary.md`.
 
 use crate::members::Members;
 use crate::payload::Label;
@@ -16,13 +19,16 @@ use tidelog_types::{Fence, ResourceId};
 pub(crate) type NodeShard = (u64, u32);
 
 const PAGE_BYTES: usize = 4096;
-const RECORD_HEADER_BYTES: usize = 64;
-const BATCH_HEADER_BYTES: usize = 128;
+pub(crate) const RECORD_HEADER_BYTES: usize = 64;
+pub(crate) const BATCH_HEADER_BYTES: usize = 128;
 /// The position of the first sorted segment. Lower positions are the LSNs of ordinary segments.
 pub(crate) const FIRST_SORTED_POSITION: u64 = 1 << 62;
 /// Record flags. If either is set, a 64-byte extension follows the record header.
 const FLAG_EXTENDED: u8 = 1;
 const FLAG_PREV_GENERATION: u8 = 2;
+/// Batch flags: the batch was written by WAL recovery, and it is the last batch that the recovery wrote.
+const BATCH_FLAG_OPEN: u32 = 1;
+const BATCH_FLAG_DONE: u32 = 2;
 
 /// The record kinds that the checkers distinguish (see `docs/formats/record.md`).
 pub(crate) mod kind {
@@ -107,7 +113,7 @@ pub(crate) struct Record {
     pub(crate) timestamp: u64,
     /// (session, sequence) of a data entry.
     pub(crate) session: Option<(u64, u64)>,
-    /// The fence of a data entry.
+    /// The resource and the fencing token with which a data entry was appended.
     pub(crate) fence: Option<Fence>,
     /// The offset of the entry's first record, and the number of offsets that it takes.
     pub(crate) offset: u64,
@@ -131,7 +137,9 @@ pub(crate) struct Record {
 pub(crate) struct Batch {
     pub(crate) epoch: u64,
     pub(crate) lsn: u64,
+    /// The LSN of the preceding batch, or 0 for none.
     pub(crate) prev: u64,
+    /// The LSN just after this batch.
     pub(crate) end: u64,
     /// The durable LSN of the epoch when the batch was submitted.
     pub(crate) durable: u64,
@@ -150,6 +158,7 @@ pub(crate) struct Batch {
 /// A segment's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Segment {
+    /// The LSN of the segment's first byte.
     pub(crate) base: u64,
     pub(crate) bytes: u64,
     pub(crate) epoch: u64,
@@ -269,12 +278,14 @@ fn decode_batch(bytes: &[u8]) -> Result<Batch, String> {
         return Err("batch header checksum".into());
     }
     let (flags, lsn) = (u32_at(bytes, 12), u64_at(bytes, 40));
-    let (total, footer, count) = (u32_at(bytes, 80) as usize, u32_at(bytes, 84) as usize, u32_at(bytes, 88));
-    let body = bytes.get(..total).ok_or_else(|| format!("batch at LSN {lsn} is truncated"))?;
+    let (total_len, footer_offset, record_count) =
+        (u32_at(bytes, 80) as usize, u32_at(bytes, 84) as usize, u32_at(bytes, 88));
+    let body = bytes.get(..total_len).ok_or_else(|| format!("batch at LSN {lsn} is truncated"))?;
     let mut records = Vec::new();
     let mut at = BATCH_HEADER_BYTES;
-    for _ in 0..count {
-        let rest = body.get(at..footer).ok_or_else(|| format!("batch at LSN {lsn} overruns its footer"))?;
+    for _ in 0..record_count {
+        let rest =
+            body.get(at..footer_offset).ok_or_else(|| format!("batch at LSN {lsn} overruns its footer"))?;
         let (record, len) =
             decode_record(rest).map_err(|reason| format!("batch at LSN {lsn}, byte {at}: {reason}"))?;
         records.push(record);
@@ -284,13 +295,13 @@ fn decode_batch(bytes: &[u8]) -> Result<Batch, String> {
         epoch: u64_at(bytes, 32),
         lsn,
         prev: u64_at(bytes, 56),
-        end: lsn + total as u64,
+        end: lsn + total_len as u64,
         durable: u64_at(bytes, 64),
         checkpoint_lsns: (u64_at(bytes, 72), u64_at(bytes, 112)),
-        footer: footer as u64,
+        footer: footer_offset as u64,
         records_end: at as u64,
-        ends_recovery: flags & 2 != 0,
-        in_use: flags & 2 != 0 || flags & 1 == 0,
+        ends_recovery: flags & BATCH_FLAG_DONE != 0,
+        in_use: flags & BATCH_FLAG_DONE != 0 || flags & BATCH_FLAG_OPEN == 0,
         records,
     })
 }
@@ -319,6 +330,7 @@ pub(crate) fn decode_record(bytes: &[u8]) -> Result<(Record, usize), String> {
         .and_then(ResourceId::new)
         .map(|resource| Fence { resource, token: u64_at(header, 96) });
     let default_prev_generation = if kind < kind::FIRST_CONTROL { u64_at(header, 32) } else { 0 };
+    // Byte 15 is the payload's format: 0 for a single user record, and 1 for length-prefixed records.
     let user_records = match (kind, header[15]) {
         (kind::DATA, 0) => Arc::from([UserRecord {
             label: Label::decode(payload),
@@ -358,9 +370,9 @@ pub(crate) fn decode_record(bytes: &[u8]) -> Result<(Record, usize), String> {
 fn split_framed(mut payload: &[u8]) -> Option<Vec<UserRecord>> {
     let mut user_records = Vec::new();
     while !payload.is_empty() {
-        let last = payload.iter().take(4).position(|byte| byte & 0x80 == 0)?;
-        let (length, rest) = payload.split_at(last + 1);
-        let len = length.iter().rev().fold(0, |len, byte| len << 7 | usize::from(byte & 0x7f));
+        let last_varint_byte = payload.iter().take(4).position(|byte| byte & 0x80 == 0)?;
+        let (varint, rest) = payload.split_at(last_varint_byte + 1);
+        let len = varint.iter().rev().fold(0, |len, byte| len << 7 | usize::from(byte & 0x7f));
         let (record, rest) = rest.split_at_checked(len)?;
         user_records.push(UserRecord::of(record));
         payload = rest;
@@ -381,7 +393,7 @@ pub(crate) fn decode_records(bytes: &[u8]) -> Result<Vec<Record>, String> {
 }
 
 /// Returns the records of the sorted segment at `position` with their offsets: first the entries, then the chunks of
-/// its summary. Stale bytes of a recycled spare segment may follow and are ignored. The list ends early at any
+/// its summary. If the file was recycled, stale bytes may follow, and are ignored. The list ends early at any
 /// corruption.
 pub(crate) fn sorted_records(bytes: &[u8], position: u64) -> Vec<(u64, Record)> {
     let (mut out, mut at) = (Vec::new(), 0);
@@ -418,7 +430,7 @@ pub(crate) fn summary_records(bytes: &[u8]) -> Option<Vec<Range<u64>>> {
 /// partitions, indexes and generations, and have valid checksums.
 pub(crate) fn make_foreign(bytes: &mut [u8]) {
     let mut at = 0;
-    while let Ok((found, len)) = decode_record(&bytes[at..]) {
+    while let Ok((record, len)) = decode_record(&bytes[at..]) {
         let header_len = if bytes[at + 14] & (FLAG_EXTENDED | FLAG_PREV_GENERATION) != 0 {
             2 * RECORD_HEADER_BYTES
         } else {
@@ -427,8 +439,10 @@ pub(crate) fn make_foreign(bytes: &mut [u8]) {
         let (header, rest) = bytes[at..].split_at_mut(header_len);
         let payload = &mut rest[..u32_at(header, 8) as usize];
         // Change the id of the data directory in a summary, and the last byte of an entry.
-        let changed = if found.kind == kind::SUMMARY { payload.get_mut(16) } else { payload.last_mut() };
-        for byte in changed.into_iter().chain([&mut header[56]]) {
+        let payload_byte =
+            if record.kind == kind::SUMMARY { payload.get_mut(16) } else { payload.last_mut() };
+        // Also change byte 56 of the header, which is part of the cluster's id.
+        for byte in payload_byte.into_iter().chain([&mut header[56]]) {
             *byte = byte.wrapping_add(1);
         }
         header[4..8].copy_from_slice(&crc32c::crc32c(payload).to_le_bytes());
@@ -440,6 +454,7 @@ pub(crate) fn make_foreign(bytes: &mut [u8]) {
 
 /// Whether the record at the start of `bytes` is the last chunk of its summary.
 fn is_last_summary_chunk(bytes: &[u8]) -> bool {
+    // Compare the chunk's number, which counts from 0, with the number of chunks.
     u32_at(bytes, RECORD_HEADER_BYTES + 4).checked_add(1) == Some(u32_at(bytes, RECORD_HEADER_BYTES + 8))
 }
 
@@ -521,6 +536,7 @@ mod tests {
             )
         };
         assert_eq!(found(&file), [(0, 7), (128, 8), (256, FIRST_SORTED_POSITION)]);
+        // Corrupt the payload of the second entry.
         file[200 - 4] ^= 1;
         assert_eq!(found(&file), [(0, 7)]);
         assert_eq!(summary_records(&summary).map(|records| records.len()), Some(1));

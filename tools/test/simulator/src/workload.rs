@@ -19,12 +19,16 @@ pub(crate) struct Workload {
     nodes: Vec<u64>,
     payload_max: usize,
     clients: BTreeMap<u64, Client>,
+    /// The applications that use the consistent core's task groups, keys and watches.
     core_apps: BTreeMap<u64, CoreApp>,
-    /// The log owners, and the application that tails the log `default`.
+    /// The log owners, which are applications that create, write, trim and delete logs, and the application that tails
+    /// the log `default`.
     owners: BTreeMap<u64, LogOwner>,
     /// Whether log owners may start new operations.
     owners_may_operate: bool,
+    /// The number of acknowledged appends, by partition.
     acked: Vec<u64>,
+    /// Like `acked`, but only for the append-only clients that `add_appender` creates.
     acked_to_appenders: Vec<u64>,
     stopping: bool,
     /// Whether clients are paused.
@@ -39,6 +43,7 @@ pub(crate) struct Workload {
     /// An unreachable former leader, and the time until which clients prefer it for reads. Meanwhile a new leader
     /// commits entries that the former leader does not know, which provokes stale reads.
     stale_leader: Option<(u64, u64)>,
+    /// Schedules periods in which no client appends to a partition, so that its sessions expire.
     idle_periods: IdlePeriods,
 }
 
@@ -167,6 +172,7 @@ impl Workload {
         self.idle_periods.first_uses()
     }
 
+    /// Returns the rejection counts, in the order that the field `rejections` describes.
     pub(crate) fn rejections(&self) -> [u64; 5] {
         self.rejections
     }
@@ -229,7 +235,7 @@ impl Workload {
         self.send_as_operator(|client| client.send_core_command(command));
     }
 
-    /// Makes a client request a forced trim.
+    /// Makes a client request a forced trim of the records below the offset `before`.
     pub(crate) fn trim(&mut self, partition: u64, before: u64) {
         self.send_as_operator(|client| client.trim(partition, before));
     }
@@ -269,10 +275,10 @@ impl Workload {
         let expiry_ms = u64::try_from(self.session_expiry.as_millis()).unwrap_or(u64::MAX);
         let Some(client) = self.clients.get_mut(&id) else { return Ok(()) };
         for partition in client.process_responses(checkers, expiry_ms, &mut self.rejections)? {
-            let Ok(at) = usize::try_from(partition) else { continue };
-            self.acked.get_mut(at).into_iter().for_each(|count| *count += 1);
+            let Ok(partition_index) = usize::try_from(partition) else { continue };
+            self.acked.get_mut(partition_index).into_iter().for_each(|count| *count += 1);
             if client.only_appends() {
-                self.acked_to_appenders.get_mut(at).into_iter().for_each(|count| *count += 1);
+                self.acked_to_appenders.get_mut(partition_index).into_iter().for_each(|count| *count += 1);
             }
         }
         while self.may_send() && self.clients.get_mut(&id).is_some_and(Client::is_due) {
@@ -306,12 +312,13 @@ impl Workload {
         }
         idle_periods.maybe_start(world.now(), &client.usable_sessions(), client.random());
         let stale_leader = stale_leader.filter(|(_, until)| world.now() < *until && client.random().coin());
+        // While there is a stale leader, mix reads from it with appends through other nodes, so that it falls behind.
         match stale_leader {
             Some((node, _)) if client.random().coin() => client.submit_read_at(*partitions, node, checkers),
             Some((node, _)) if idle_partition.is_none() => {
                 client.append_to_other_node(*partitions, nodes, node, checkers)
             }
-            None if other_session.is_some_and(|(p, ..)| Some(p) != idle_partition)
+            None if other_session.is_some_and(|(partition, ..)| Some(partition) != idle_partition)
                 && client.random().below(20) == 0 =>
             {
                 client.append_in_foreign_session(other_session, checkers);

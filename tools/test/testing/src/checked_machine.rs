@@ -39,7 +39,8 @@ impl<S: Subject> CheckedMachine<S> {
         }
     }
 
-    /// Calls the state machine. The node may be made to crash during the call.
+    /// Calls the state machine, and tells the file tracker which method is running, so that it can simulate a crash at
+    /// one of the method's system calls.
     fn call<T>(&self, name: &'static str, call: impl FnOnce(&mut S::Machine) -> T) -> T {
         lock(&self.shared.files).current_call = Some((self.node, name));
         let outcome = call(&mut lock(&self.machine));
@@ -47,6 +48,8 @@ impl<S: Subject> CheckedMachine<S> {
         outcome
     }
 
+    /// Reports the current state, which reflects `end` records, to the checker. `explanation` is for the error message:
+    /// how the state was reached, and advice on the likely cause of a mismatch.
     fn check_state(&self, end: u64, explanation: (&str, &str)) {
         let state = self.shared.subject.describe(&lock(&self.machine));
         lock(&self.shared.checker).check_state(self.node, end, state, explanation);
@@ -110,6 +113,7 @@ impl<S: Subject> StateMachine for CheckedMachine<S> {
         // Once it installs a snapshot, the node no longer relies on what the old state had flushed.
         lock(&self.shared.checker).machine_status(self.node).flushed = 0;
         self.call("install", |machine| machine.install(at, snapshot))?;
+        // Count only the installs in the cluster, and not those that the shadow replicas force.
         lock(&self.shared.checker).installs += u64::from(self.node != COPY_NODE);
         let advice = "`snapshot` must return the whole state as it is at the call, and `install` must replace the whole state";
         self.check_state(at.end.0, ("has installed a snapshot", advice));

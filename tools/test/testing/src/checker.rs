@@ -9,7 +9,8 @@ use std::collections::btree_map::Entry as MapEntry;
 use tidelog::NodeId;
 use tidelog::state_machine::Entry;
 
-/// The node ids under which the two shadow replicas, which run outside the cluster, report their states.
+/// The node ids under which the two shadow replicas report their states. They run outside the cluster: the *twin*
+/// applies one entry at a time, and the *copy* installs snapshots and opens crash images (see the module `shadows`).
 pub(crate) const TWIN_NODE: NodeId = NodeId(101);
 pub(crate) const COPY_NODE: NodeId = NodeId(102);
 
@@ -28,6 +29,7 @@ pub(crate) struct Checker {
     pub(crate) nodes: BTreeMap<NodeId, MachineStatus>,
     /// The first violation that was found.
     pub(crate) violation: Option<String>,
+    /// The number of snapshots that replicas in the cluster have installed.
     pub(crate) installs: u64,
     pub(crate) states_compared: u64,
 }
@@ -98,6 +100,8 @@ impl Checker {
         }
     }
 
+    /// Stores the records of an entry and its result if no replica has applied it yet, and otherwise compares them with
+    /// the stored ones.
     pub(crate) fn check_entry(&mut self, node: NodeId, entry: &Entry<'_>, result: Option<&[u8]>) {
         let replica = ReplicaName(node);
         for (offset, record) in entry.offsets.into_iter().zip(entry.records()) {

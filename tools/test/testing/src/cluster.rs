@@ -71,9 +71,9 @@ impl TestCluster {
                 Config::builder("test").node(id, "/data/node").set("node.create", true).set("node.shards", 1);
             let builder = builder.set("cluster.partitions", 1).set("cluster.replication", nodes.min(3));
             let builder = builder.set("wal.segment_size", "16MiB");
-            let builder =
-                (1..=nodes).fold(builder, |it, other| it.initial_member(other, world.address(other, PORT)));
-            let builder = settings.iter().fold(builder, |it, (key, value)| it.set(key, value));
+            let builder = (1..=nodes)
+                .fold(builder, |builder, member| builder.initial_member(member, world.address(member, PORT)));
+            let builder = settings.iter().fold(builder, |builder, (key, value)| builder.set(key, value));
             (id, builder.build().unwrap_or_else(|error| panic!("{error}")))
         };
         let configs = (1..=nodes).map(config).collect();
@@ -126,7 +126,10 @@ impl TestCluster {
                 .running
                 .keys()
                 .filter_map(|id| cluster.replica(NodeId(*id), partition).leadership());
-            leaderships.filter(|it| it.role == Role::Leader).max_by_key(|it| it.generation)?.leader
+            leaderships
+                .filter(|leadership| leadership.role == Role::Leader)
+                .max_by_key(|leadership| leadership.generation)?
+                .leader
         })
     }
 

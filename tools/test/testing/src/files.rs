@@ -54,11 +54,13 @@ impl FileTracker {
         let paths = match call {
             FileCall::Change => return,
             FileCall::Sync(Some(fd)) => vec![format!("/proc/self/fd/{fd}").into()],
+            // The call may sync any file, so treat all of the node's files as fsynced.
             FileCall::Sync(None) => {
                 list_files(&self.current_call.map_or(self.root.clone(), |(node, _)| self.dir(node)))
             }
         };
-        self.synced.retain(|_, (file, _)| file.metadata().is_ok_and(|it| it.nlink() > 0));
+        // Forget the files that have been deleted.
+        self.synced.retain(|_, (file, _)| file.metadata().is_ok_and(|metadata| metadata.nlink() > 0));
         // Errors are ignored, because the path may be a directory, which has no content to read.
         paths
             .iter()
@@ -71,6 +73,7 @@ impl FileTracker {
         Ok(())
     }
 
+    /// Returns the node's files as they are now. A file that was never fsynced has empty fsynced content.
     pub(crate) fn image(&self, node: NodeId) -> DiskImage {
         let read_versions = |path: PathBuf| {
             let synced = self.synced.get(&path.metadata().ok()?.ino()).map(|(_, bytes)| bytes.clone());

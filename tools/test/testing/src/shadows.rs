@@ -14,7 +14,8 @@ use std::sync::{Arc, Mutex};
 use tidelog::NodeId;
 use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
 
-/// The snapshot check and the flush check each run once per this many entries.
+/// The snapshot check and the flush check each run once per this many entries. Within each interval, the twin takes a
+/// snapshot after entry 8, the copy installs it after entry 16, and the twin flushes after entry 24.
 const CHECK_INTERVAL_ENTRIES: u64 = 128;
 /// How many times a node's files are copied and opened after it has applied a batch of several entries.
 const BATCH_CHECKS_MAX: u32 = 8;
@@ -42,11 +43,14 @@ pub(crate) fn feed<S: Subject>(
 
 pub(crate) struct ShadowReplicas<S: Subject> {
     twin: CheckedMachine<S>,
-    /// `None` until the twin is open.
+    /// Whether the state machine keeps its state on disk. `None` until the twin is open.
     is_on_disk: Option<bool>,
+    /// The numbers of entries and of records that the twin has applied.
     entries: u64,
     records: u64,
+    /// The twin's snapshot that the copy has not installed yet.
     snapshot: Option<(Applied, Snapshot)>,
+    /// The number of checks so far that count against [`BATCH_CHECKS_MAX`].
     batch_checks: u32,
 }
 
@@ -126,6 +130,8 @@ impl<S: Subject> ShadowReplicas<S> {
         relocated.collect()
     }
 
+    /// Opens a new copy on the files of `image`. The checker requires its state to reflect at least `flushed` records.
+    /// `last_exit` describes the simulated crash in error messages.
     fn open_copy(
         &self,
         image: DiskImage,

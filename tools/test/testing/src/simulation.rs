@@ -21,7 +21,9 @@ use tidelog_sim::Random;
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 const PARTITION: PartitionId = PartitionId(0);
+/// The number of faults in a run.
 const ROUNDS: usize = 16;
+/// The maximum number of appends in flight.
 const IN_FLIGHT_MAX: usize = 8;
 /// The maximum simulated time between two appends.
 const APPEND_INTERVAL_MAX_MS: u64 = 60;
@@ -149,7 +151,9 @@ struct Run<'a, S: Subject> {
     random: Random,
     /// The time of the next append, or `None` while the load is paused.
     next_append_at: Option<u64>,
+    /// The records of each unanswered append, with its pending response.
     in_flight: Vec<(Vec<Vec<u8>>, Pending<Appended>)>,
+    /// The records of each acknowledged append, with its response.
     acknowledged: Vec<(Vec<Vec<u8>>, Appended)>,
     /// The only node whose WAL gets corrupted. It may detect the corruption much later, and then fail to start.
     corrupt_node: NodeId,
@@ -214,6 +218,7 @@ impl<'a, S: Subject> Run<'a, S> {
     /// fault.
     fn run_round(&mut self, remaining_faults: &mut Vec<u8>) -> CheckResult {
         if remaining_faults.is_empty() {
+            // Each number selects an arm of the `match` below, so a fault with more numbers occurs more often.
             remaining_faults.extend(0..12);
         }
         let node = NODES[self.random.below(3) as usize];
@@ -230,6 +235,7 @@ impl<'a, S: Subject> Run<'a, S> {
             }
             8 => {
                 self.count_fault("clocks that drift and jump");
+                // The clock drifts by up to 1% (in parts per million), and jumps by up to 10 s (in milliseconds).
                 self.cluster.world.set_drift(node.0, self.random.below(20_000) as i64 - 10_000);
                 self.cluster.world.jump_wall_clock(node.0, self.random.below(20_000) as i64 - 10_000);
                 Ok(())
@@ -250,20 +256,23 @@ impl<'a, S: Subject> Run<'a, S> {
     /// Crashes a node, if possible just before one of its state machine's next system calls.
     fn crash(&mut self, node: NodeId, loses_power: bool) -> CheckResult {
         let shared = self.shared;
+        // The crash comes after up to 23 further system calls.
         lock(&shared.files).scheduled_crash = Some((node, self.random.below(24)));
         self.run_until(Duration::from_millis(200), |_| lock(&shared.files).crash_image.is_some())?;
         let mut files = lock(&shared.files);
-        let (mut image, call) = files.crash_image.take().unwrap_or_else(|| (files.image(node), ""));
+        let (mut image, interrupted_call) =
+            files.crash_image.take().unwrap_or_else(|| (files.image(node), ""));
         files.scheduled_crash = None;
         drop(files);
         self.count_fault(if loses_power { "power cuts" } else { "kills" });
         let mut last_exit = format!("after {}", if loses_power { "a power cut" } else { "a kill" });
-        if !call.is_empty() {
+        if !interrupted_call.is_empty() {
             self.count_fault("crashes within a call");
-            last_exit += &format!(" within `{call}`");
+            last_exit += &format!(" within `{interrupted_call}`");
         }
         if loses_power {
             self.cluster.cut_power(node);
+            // One file in four keeps its current content. The others revert to their last fsync.
             for (current, synced) in image.values_mut() {
                 if self.random.below(4) == 0 {
                     synced.clone_from(current)
@@ -311,6 +320,7 @@ impl<'a, S: Subject> Run<'a, S> {
         let mut files = self.cluster.world.files(node.0);
         let is_data_file =
             |path: &str| [".snap", ".wal", ".sorted"].iter().any(|extension| path.ends_with(extension));
+        // Skip the `free-` files, which are spare segments that hold no live data.
         files.retain(|(path, _)| is_data_file(path) && !path.contains("free-"));
         if let Some((path, bytes)) = self.random.pick(&files) {
             self.cluster.world.flip_bit(node.0, path, self.random.below((*bytes).min(256 << 10)));
@@ -405,6 +415,7 @@ impl<'a, S: Subject> Run<'a, S> {
                     self.cluster
                         .deadline_after(Duration::from_millis(self.random.below(APPEND_INTERVAL_MAX_MS))),
                 );
+                // Send a burst of four appends one time in four, and a single append otherwise.
                 (0..=self.random.below(4) / 3 * 3).for_each(|_| self.append());
             }
             self.cluster.step(self.next_append_at.map_or(deadline, |at| at.min(deadline)));
@@ -447,12 +458,16 @@ impl<'a, S: Subject> Run<'a, S> {
     fn check_final_state(self) -> CheckResult {
         let checker = std::mem::take(&mut *lock(&self.shared.checker));
         let acknowledged = self.acknowledged.iter().flat_map(|(records, appended)| {
-            records.iter().zip(appended.offsets).map(move |it| (it, appended))
+            records.iter().zip(appended.offsets).map(move |record_and_offset| (record_and_offset, appended))
         });
         for ((record, offset), appended) in acknowledged {
             let logged = checker.records.get(offset.0 as usize);
             let result_matches = |result: &Option<Vec<u8>>| {
-                appended.result.as_deref().ok().is_none_or(|it| Some(it) == result.as_deref())
+                appended
+                    .result
+                    .as_deref()
+                    .ok()
+                    .is_none_or(|acked_result| Some(acked_result) == result.as_deref())
             };
             if !logged
                 .is_some_and(|(logged_record, result, _)| logged_record == record && result_matches(result))

@@ -19,8 +19,8 @@ const COMMITTED_SPANS_MAX: usize = if cfg!(test) { 8 } else { 1024 };
 const IDLE_COMMITTED_SPANS_MAX: usize = 4;
 const INVALID: DecodeError = DecodeError::Contradiction("offsets");
 
-/// The end offset `end` of the entry `anchor`, and thereby the end offsets of the next `entries` entries, which have
-/// `records_per_entry` records each.
+/// A run of entries with the same record count. The entry `anchor` ends at the offset `end`, and each of the `entries`
+/// entries after it ends `records_per_entry` offsets later than its predecessor.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct OffsetSpan {
     anchor: Index,
@@ -52,22 +52,24 @@ impl OffsetSpan {
 pub(crate) struct EndOffsets {
     /// In ascending order. Two adjacent spans share at most the entry at which they meet.
     spans: VecDeque<OffsetSpan>,
-    /// A committed entry that a snapshot point has named and the log does not have yet, with its end offset.
+    /// A committed entry that the log does not have yet, with its end offset. It comes from a snapshot point: the state
+    /// that a leader sends to a replica whose log must restart at a later entry.
     expected: Option<Box<(Position, Offset)>>,
 }
 
 impl EndOffsets {
     /// Returns the number of spans that begin at or before `index`.
     #[inline]
-    fn spans_to(&self, index: Index) -> usize {
+    fn span_count_up_to(&self, index: Index) -> usize {
         match self.spans.back() {
             Some(newest) if newest.anchor > index => self.spans.partition_point(|span| span.anchor <= index),
             _ => self.spans.len(),
         }
     }
 
+    /// Returns the last span that begins at or before `index`.
     fn span_at(&self, index: Index) -> Option<&OffsetSpan> {
-        self.spans.get(self.spans_to(index).checked_sub(1)?)
+        self.spans.get(self.span_count_up_to(index).checked_sub(1)?)
     }
 
     /// Returns the last entry up to `index` whose end offset is known, and that offset.
@@ -85,8 +87,8 @@ impl EndOffsets {
     /// Returns the end offset of the entry `index`, if it is known.
     #[inline]
     pub(crate) fn end_of(&self, index: Index) -> Option<Offset> {
-        let (known, end) = self.known_up_to(index);
-        (known == index).then_some(end)
+        let (known_index, end) = self.known_up_to(index);
+        (known_index == index).then_some(end)
     }
 
     /// Returns the last entry that is known to have no record at or after `offset`.
@@ -102,23 +104,33 @@ impl EndOffsets {
     /// Checks that a new entry begins where the log before it ends.
     ///
     /// # Errors
-    /// The offset at which the entry has to begin, or its lower bound.
+    /// The offset at which the entry has to begin. After an unknown entry, that offset is only a lower bound.
     #[inline]
     pub(crate) fn check_next(&self, entry: &EntryMeta) -> Result<(), Offset> {
-        let previous = entry.position.index.prev();
-        let (known, end) = self.known_up_to(previous);
-        if entry.offset == end || known < previous && entry.offset > end { Ok(()) } else { Err(end) }
+        let previous_index = entry.position.index.prev();
+        let (known_index, end) = self.known_up_to(previous_index);
+        if entry.offset == end || known_index < previous_index && entry.offset > end {
+            Ok(())
+        } else {
+            Err(end)
+        }
     }
 
     /// Like `check_next`, for a repaired entry, which must also end where the next entry begins.
     pub(crate) fn check_repaired(&self, entry: &EntryMeta) -> Result<(), Offset> {
         self.check_next(entry)?;
         let (index, end) = (entry.position.index, entry.offsets().end);
-        let bound = match self.end_of(index) {
-            Some(known) => Some(known).filter(|known| *known != end),
-            None => self.spans.get(self.spans_to(index)).map(|later| later.end).filter(|later| *later < end),
+        let violated_bound = match self.end_of(index) {
+            Some(known_end) => Some(known_end).filter(|known_end| *known_end != end),
+            None => self
+                .spans
+                .get(self.span_count_up_to(index))
+                .map(|later_span| later_span.end)
+                .filter(|later_end| *later_end < end),
         };
-        bound.map_or(Ok(()), |bound| Err(Offset(bound.0.saturating_sub(entry.batch.count.into()))))
+        violated_bound.map_or(Ok(()), |violated_bound| {
+            Err(Offset(violated_bound.0.saturating_sub(entry.batch.count.into())))
+        })
     }
 
     /// Records a new or repaired entry that has passed the check.
@@ -132,11 +144,12 @@ impl EndOffsets {
         }
     }
 
+    /// Like `insert`, for an entry that does not simply extend the last span.
     fn insert_slow(&mut self, entry: &EntryMeta, high_water: Index) {
         let (previous, count) = (entry.position.index.prev(), entry.batch.count);
-        let slot = self.spans_to(previous);
-        match slot.checked_sub(1).and_then(|before| self.spans.get_mut(before)) {
-            Some(span) if span.last() > previous => {}
+        let slot = self.span_count_up_to(previous);
+        match slot.checked_sub(1).and_then(|previous_slot| self.spans.get_mut(previous_slot)) {
+            Some(span) if span.last() > previous => {} // the span already includes the entry
             Some(span)
                 if span.last() == previous && (span.records_per_entry == count || span.entries == 0) =>
             {
@@ -158,7 +171,7 @@ impl EndOffsets {
     pub(crate) fn set_end(&mut self, index: Index, end: Offset) {
         if self.end_of(index).is_none() {
             self.spans.insert(
-                self.spans_to(index),
+                self.span_count_up_to(index),
                 OffsetSpan { anchor: index, end, entries: 0, records_per_entry: 0 },
             );
         }
@@ -172,8 +185,9 @@ impl EndOffsets {
 
     /// Accounts for the unknown entries from `first` to `last`, which all have the same generation.
     pub(crate) fn append_unknown(&mut self, first: Position, last: Index) {
-        let is_in_range =
-            |at: Position| at.generation == first.generation && (first.index..=last).contains(&at.index);
+        let is_in_range = |position: Position| {
+            position.generation == first.generation && (first.index..=last).contains(&position.index)
+        };
         if let Some(expected) = self.expected.take_if(|expected| is_in_range(expected.0)) {
             self.set_end(expected.0.index, expected.1);
         }
@@ -181,16 +195,16 @@ impl EndOffsets {
 
     /// Removes everything above `keep`.
     pub(crate) fn truncate(&mut self, keep: Index) {
-        self.spans.truncate(self.spans_to(keep));
+        self.spans.truncate(self.span_count_up_to(keep));
         if let Some(span) = self.spans.back_mut() {
             span.entries = span.entries.min(keep.0 - span.anchor.0);
         }
     }
 
-    /// Returns the number of spans that can be dropped if `retained` spans are to stay before the span of the
+    /// Returns the number of spans that can be dropped if `retained_spans` spans are to stay before the span of the
     /// high-water mark.
-    fn droppable_spans(&self, high_water: Index, retained: usize) -> usize {
-        self.spans_to(high_water).saturating_sub(retained + 1)
+    fn droppable_spans(&self, high_water: Index, retained_spans: usize) -> usize {
+        self.span_count_up_to(high_water).saturating_sub(retained_spans + 1)
     }
 
     /// Forgets old end offsets, and frees unused memory.
@@ -200,9 +214,9 @@ impl EndOffsets {
     }
 
     pub(crate) fn encode(&self, high_water: Index, out: &mut Vec<u8>) {
-        let saved = self.spans.iter().skip(self.droppable_spans(high_water, IDLE_COMMITTED_SPANS_MAX));
-        put_u64(out, saved.len() as u64);
-        for span in saved {
+        let saved_spans = self.spans.iter().skip(self.droppable_spans(high_water, IDLE_COMMITTED_SPANS_MAX));
+        put_u64(out, saved_spans.len() as u64);
+        for span in saved_spans {
             [span.anchor.0, span.end.0, span.entries, span.records_per_entry.into()]
                 .into_iter()
                 .for_each(|n| put_u64(out, n));
@@ -219,7 +233,8 @@ impl EndOffsets {
     /// If the bytes are not valid.
     pub(crate) fn decode(input: &mut NumberReader<'_>, last: Index) -> Result<EndOffsets, DecodeError> {
         let mut ends = EndOffsets::default();
-        for _ in 0..input.count(32)? {
+        const SPAN_BYTES: usize = 32;
+        for _ in 0..input.count(SPAN_BYTES)? {
             let (anchor, end, entries) = (Index(input.number()?), Offset(input.number()?), input.number()?);
             let count = u32::try_from(input.number()?).map_err(|_| INVALID)?;
             let is_in_order = ends
@@ -303,7 +318,11 @@ mod tests {
         let mut ends = EndOffsets::default();
         ends.set_expected(position(7, 2), Offset(40));
         ends.append_unknown(position(6, 1), Index(7));
-        assert_eq!(ends.end_of(Index(7)), None, "that is another entry");
+        assert_eq!(
+            ends.end_of(Index(7)),
+            None,
+            "the unknown entry 7 has another generation than the expected one"
+        );
         ends.truncate(Index(5));
         ends.append_unknown(position(6, 2), Index(7));
         assert_eq!(ends.end_of(Index(7)), Some(Offset(40)));
@@ -316,6 +335,8 @@ mod tests {
         fn end_offsets_match_model_log(steps in proptest::collection::vec((0u8..10, 0u64..40), 1..90)) {
             let (mut ends, mut high_water) = (EndOffsets::default(), 0);
             let mut log: Vec<(EntryMeta, bool)> = Vec::new();
+            // Action 0 truncates, 1 commits, 2 saves and loads, 3 repairs, 4 appends an unknown entry, and the others
+            // append a known entry.
             for (action, number) in steps {
                 let last = log.len() as u64;
                 match action {
@@ -331,10 +352,10 @@ mod tests {
                         ends = EndOffsets::decode(&mut NumberReader::new(&bytes), Index(last)).unwrap();
                     }
                     3 => {
-                        if let Some((entry, known)) = log.get_mut((number % last.max(1)) as usize) {
+                        if let Some((entry, is_known)) = log.get_mut((number % last.max(1)) as usize) {
                             prop_assert_eq!(ends.check_repaired(entry), Ok(()));
                             ends.insert(entry, Index(high_water));
-                            *known = true;
+                            *is_known = true;
                         }
                     }
                     _ => {
@@ -347,9 +368,9 @@ mod tests {
                         log.push((next, action != 4));
                     }
                 }
-                for (entry, known) in &log {
+                for (entry, is_known) in &log {
                     let (index, end) = (entry.position.index, entry.offsets().end);
-                    let may_be_missing = !known || index.0 < high_water;
+                    let may_be_missing = !is_known || index.0 < high_water;
                     prop_assert!(ends.end_of(index).map_or(may_be_missing, |found| found == end), "{index}: {ends:?}");
                     prop_assert!(end <= Offset(number) || ends.last_below(Offset(number)) < index);
                 }

@@ -39,7 +39,7 @@ impl RecentChanges {
     }
 
     /// Returns the number of changes up to the entry `index`.
-    fn count_to(&self, index: Index) -> usize {
+    fn count_up_to(&self, index: Index) -> usize {
         self.changes.partition_point(|change| change.index <= index)
     }
 }
@@ -48,8 +48,8 @@ impl RecentChanges {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StateHistory {
     committed: LazyBox<PartitionState>,
-    /// The baseline includes the entries up to this index. After a snapshot point is installed, the log may not have
-    /// them yet.
+    /// The baseline includes the entries up to this index. After the leader has restarted this log from a snapshot,
+    /// the log may not have those entries yet.
     baseline_index: Index,
     recent: Option<Box<RecentChanges>>,
 }
@@ -73,16 +73,16 @@ impl StateHistory {
     /// Returns the state as of the entry `index`, or `None` if a later change is already folded into the baseline.
     pub(crate) fn as_of(&self, index: Index) -> Option<PartitionState> {
         (index >= self.baseline_index).then(|| match &self.recent {
-            Some(recent) => recent.state_after(recent.count_to(index)),
+            Some(recent) => recent.state_after(recent.count_up_to(index)),
             None => self.committed().clone(),
         })
     }
 
     /// Whether a committed trim follows the unknown entry `index`.
     pub(crate) fn is_trimmed_after(&self, index: Index) -> bool {
-        let mut committed =
+        let mut committed_changes =
             self.recent.iter().flat_map(|recent| recent.changes.range(..recent.committed_count));
-        committed.any(|change| change.index > index && change.is_trim())
+        committed_changes.any(|change| change.index > index && change.is_trim())
     }
 
     /// Records the change of a new or repaired entry, unless it is already recorded.
@@ -101,13 +101,14 @@ impl StateHistory {
             let (baseline, newest) = ((*self.committed).clone(), (*self.committed).clone());
             Box::new(RecentChanges { baseline, changes: VecDeque::new(), committed_count: 0, newest })
         });
-        let slot = recent.count_to(change.index.prev());
+        let slot = recent.count_up_to(change.index.prev());
         match recent.changes.get(slot).map(|later| later.index) {
             None => {
                 recent.changes.push_back(change);
                 recent.newest.apply(&change);
             }
-            Some(later) if later == change.index => {}
+            Some(recorded_index) if recorded_index == change.index => {}
+            // The change belongs to a repaired entry, so the later changes must be applied again on top of it.
             Some(_) => {
                 recent.changes.insert(slot, change);
                 recent.committed_count += usize::from(slot < recent.committed_count);
@@ -140,34 +141,34 @@ impl StateHistory {
         }
     }
 
-    /// Folds the committed changes before the entry `first_unknown` into the baseline, except for the newest `retained`
-    /// changes.
-    pub(crate) fn fold_committed(&mut self, retained: usize, first_unknown: Option<Index>) {
+    /// Folds the committed changes before the entry `first_unknown` into the baseline, except for the newest
+    /// `retained_count` changes.
+    pub(crate) fn fold_committed(&mut self, retained_count: usize, first_unknown: Option<Index>) {
         let Some(recent) = &mut self.recent else { return };
-        let known_count = first_unknown.map_or(usize::MAX, |first_unknown| recent.count_to(first_unknown));
-        let count = recent.committed_count.saturating_sub(retained).min(known_count);
-        for change in recent.changes.drain(..count) {
+        let known_count = first_unknown.map_or(usize::MAX, |first_unknown| recent.count_up_to(first_unknown));
+        let fold_count = recent.committed_count.saturating_sub(retained_count).min(known_count);
+        for change in recent.changes.drain(..fold_count) {
             recent.baseline.apply(&change);
             self.baseline_index = change.index;
         }
-        recent.committed_count -= count;
+        recent.committed_count -= fold_count;
         self.recent.take_if(|recent| recent.changes.is_empty());
     }
 
     /// Removes everything above `keep`, which is at or above the high-water mark.
     pub(crate) fn truncate(&mut self, keep: Index) {
         if let Some(recent) =
-            self.recent.as_mut().filter(|recent| recent.count_to(keep) < recent.changes.len())
+            self.recent.as_mut().filter(|recent| recent.count_up_to(keep) < recent.changes.len())
         {
-            recent.changes.truncate(recent.count_to(keep));
+            recent.changes.truncate(recent.count_up_to(keep));
             self.rebuild();
         }
     }
 
     /// Resolves the unknown entries up to the committed entry `index` from `state`, the state as of that entry.
     pub(crate) fn resolve_prefix(&mut self, state: &PartitionState, index: Index, high_water: Index) {
-        let previous = core::mem::replace(self, StateHistory::starting_at(state, index));
-        previous
+        let old_history = core::mem::replace(self, StateHistory::starting_at(state, index));
+        old_history
             .recent
             .into_iter()
             .flat_map(|recent| recent.changes)
@@ -184,15 +185,19 @@ impl StateHistory {
             let last = self.recent.as_ref().and_then(|recent| recent.changes.back());
             put_u64(out, last.map_or(self.baseline_index, |change| change.index).0);
             self.committed().encode(out);
-            return put_u64(out, 0);
+            return put_u64(out, 0); // no change follows the baseline
         }
-        let mut saved = self.clone();
-        saved.commit(high_water, || first_unknown);
-        saved.fold_committed(0, first_unknown);
-        put_u64(out, saved.baseline_index.0);
-        saved.recent.as_ref().map_or(saved.committed(), |recent| &recent.baseline).encode(out);
-        put_u64(out, saved.recent.as_ref().map_or(0, |recent| recent.changes.len() as u64));
-        saved.recent.iter().flat_map(|recent| &recent.changes).for_each(|change| change.encode(out));
+        let mut folded_history = self.clone();
+        folded_history.commit(high_water, || first_unknown);
+        folded_history.fold_committed(0, first_unknown);
+        put_u64(out, folded_history.baseline_index.0);
+        folded_history
+            .recent
+            .as_ref()
+            .map_or(folded_history.committed(), |recent| &recent.baseline)
+            .encode(out);
+        put_u64(out, folded_history.recent.as_ref().map_or(0, |recent| recent.changes.len() as u64));
+        folded_history.recent.iter().flat_map(|recent| &recent.changes).for_each(|change| change.encode(out));
     }
 
     /// Decodes the history of a log whose last entry is `last`. The caller commits it up to the high-water mark.
@@ -203,7 +208,8 @@ impl StateHistory {
         let mut previous_index = Index(input.number()?);
         let mut history = StateHistory::starting_at(&PartitionState::decode(input)?, previous_index);
         history.committed.shrink_if(|state| *state == PartitionState::default());
-        for _ in 0..input.count(96)? {
+        const CHANGE_BYTES: usize = 96;
+        for _ in 0..input.count(CHANGE_BYTES)? {
             let change = StateChange::decode(input)?;
             if change.index <= previous_index || change.index > last {
                 return Err(DecodeError::Contradiction("changes"));
@@ -221,6 +227,8 @@ mod tests {
     use proptest::prelude::*;
     use tidelog_types::{Control, Offset, SessionKey};
 
+    /// Returns an entry whose state change is selected by `number`. With 1, the entry acquires the writer, and its
+    /// fencing token is `index`.
     fn entry(index: u64, number: u64) -> EntryMeta {
         let name = ["a", "b"][number as usize % 2].parse::<tidelog_types::CursorName>().unwrap().pack();
         let control = match number % 7 {
@@ -267,6 +275,8 @@ mod tests {
         fn states_match_model_log(steps in proptest::collection::vec((0u8..12, 0u64..40), 1..70)) {
             let (mut history, mut high_water) = (StateHistory::default(), 0);
             let (mut log, mut unknown) = (Vec::<EntryMeta>::new(), Vec::<Index>::new());
+            // Action 0 truncates, 1 and 2 commit, 3 saves and loads, 4 repairs, 5 resolves a prefix from a snapshot, 6
+            // appends an unknown entry, and the others append a known entry.
             for (action, number) in steps {
                 let (last, first_unknown) = (log.len() as u64, unknown.first().copied());
                 match action {
@@ -298,8 +308,8 @@ mod tests {
                     }
                 }
                 history.commit(Index(high_water), || unknown.first().copied());
-                let known = unknown.first().map_or(log.len(), |first| first.0 as usize - 1);
-                for end in 0..=known {
+                let known_count = unknown.first().map_or(log.len(), |first| first.0 as usize - 1);
+                for end in 0..=known_count {
                     let state = state_of(&log[..end]);
                     prop_assert!(end != log.len() || *history.newest() == state);
                     prop_assert!(end as u64 != high_water || *history.committed() == state);

@@ -23,8 +23,8 @@ const SAMPLES_MAX: usize = 256;
 const EXACT_ENTRIES: usize = 16;
 /// The maximum number of samples in a checkpoint. It is small, because checkpoints are written regularly and contain
 /// the samples of all partitions.
-const SAVED_MAX: usize = EXACT_ENTRIES;
-/// The minimum distance in bytes between further samples, unless they are `SPACING_MS_MIN` apart in time.
+const SAVED_SAMPLES_MAX: usize = EXACT_ENTRIES;
+/// The minimum distance in bytes between later samples, unless they are `SPACING_MS_MIN` apart in time.
 const SPACING_BYTES_MIN: u64 = 4 << 10;
 const SPACING_MS_MIN: u64 = 100;
 
@@ -38,17 +38,18 @@ struct SizeSample {
     bytes_before: u64,
     /// The data bytes of all earlier entries.
     data_bytes_before: u64,
-    /// No earlier entry is younger than this. On a log with few writes, that is long before this entry's own timestamp.
+    /// An upper bound on the timestamps of all earlier entries. In a log with few writes, it is long before this
+    /// entry's own timestamp.
     previous_time: ReplicatedMs,
 }
 
 impl SizeSample {
     /// The bytes, the data bytes and the milliseconds from this sample to a later one.
-    fn distance_to(&self, to: &SizeSample) -> [u64; 3] {
+    fn distance_to(&self, later: &SizeSample) -> [u64; 3] {
         [
-            to.bytes_before - self.bytes_before,
-            to.data_bytes_before - self.data_bytes_before,
-            to.timestamp.0.saturating_sub(self.timestamp.0),
+            later.bytes_before - self.bytes_before,
+            later.data_bytes_before - self.data_bytes_before,
+            later.timestamp.0.saturating_sub(self.timestamp.0),
         ]
     }
 }
@@ -58,21 +59,23 @@ impl SizeSample {
 pub(crate) struct LogSize {
     /// Ascending in every field. Most appends do not touch the samples.
     samples: LazyBox<VecDeque<SizeSample>>,
-    /// The last entry. The next fields are the newest timestamp, and the bytes and data bytes up to the end of that
-    /// entry.
+    /// The last entry.
     last: Index,
     newest_timestamp: ReplicatedMs,
+    /// The bytes up to the end of the last entry.
     total_bytes: u64,
+    /// The data bytes up to the end of the last entry.
     total_data_bytes: u64,
     /// The byte count and the time at which the next sample is due. They are cached so that most appends touch no
     /// sample.
     next_sample_due: (u64, ReplicatedMs),
-    /// The last entry with records, and the last client entry without records. After a truncation, both are upper
-    /// bounds.
+    /// The last entry with records. After a truncation, it is an upper bound.
     last_data: Index,
+    /// The last entry without records that a client requested: a session, a writer acquisition or a cursor. After a
+    /// truncation, it is an upper bound.
     last_client_control: Index,
-    /// The entry that the last log start names. Samples are spaced for the log from there on, but no result relies on
-    /// this field.
+    /// The entry at which the log begins after the last trim. Samples are spaced for the log from there on, but no
+    /// result relies on this field.
     log_start: Index,
 }
 
@@ -84,8 +87,8 @@ impl LogSize {
 
     /// Appends the encoding, with the samples thinned out evenly.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        let saved = self.thinned(SAVED_MAX);
-        let count = saved.clone().count() as u64;
+        let saved_samples = self.thinned(SAVED_SAMPLES_MAX);
+        let count = saved_samples.clone().count() as u64;
         for number in [
             self.last.0,
             self.newest_timestamp.0,
@@ -98,7 +101,7 @@ impl LogSize {
         ] {
             put_u64(out, number);
         }
-        for sample in saved {
+        for sample in saved_samples {
             [
                 sample.index.0,
                 sample.timestamp.0,
@@ -116,6 +119,8 @@ impl LogSize {
     /// log's bytes plus its share of the log's time, so that neither a burst nor a long period of slow writes loses all
     /// its samples. Only narrow gaps are merged, so repeated thinning does not widen a wide gap.
     fn thinned(&self, count_max: usize) -> impl Iterator<Item = &SizeSample> + Clone {
+        // The shares of all gaps add up to about 2. Start with an even split, and widen it until few enough samples
+        // remain.
         let mut gap_max = (self.samples.len() > count_max).then_some(2.0 / count_max as f64);
         while self.spaced(gap_max).count() > count_max {
             gap_max = gap_max.map(|gap| gap * 1.25);
@@ -135,14 +140,15 @@ impl LogSize {
                 let (extent, weight) =
                     if next.index > self.log_start { (retained_extent, 1.0) } else { (full_extent, 0.5) };
                 let gap = SizeSample::distance_to(previous, next);
-                let [bytes, data, ms] = core::array::from_fn(|i| gap[i] as f64 / extent[i].max(1) as f64);
-                weight * (bytes.max(data) + ms) <= gap_max
+                let [bytes_share, data_share, time_share] =
+                    core::array::from_fn(|i| gap[i] as f64 / extent[i].max(1) as f64);
+                weight * (bytes_share.max(data_share) + time_share) <= gap_max
             });
             (!is_redundant).then(|| *previous.insert(sample))
         })
     }
 
-    /// The distance between the first and the last sample from the entry `first` on.
+    /// The bytes, the data bytes and the milliseconds between the first and the last sample from the entry `first` on.
     fn extent(&self, first: Index) -> [u64; 3] {
         let search = || self.samples.get(self.samples.partition_point(|sample| sample.index < first));
         let first = self.samples.front().filter(|oldest| oldest.index >= first).or_else(search);
@@ -161,7 +167,8 @@ impl LogSize {
             log_start: Index(input.number()?),
             samples: LazyBox::default(),
         };
-        for _ in 0..input.count(48)? {
+        const SAMPLE_BYTES: usize = 48;
+        for _ in 0..input.count(SAMPLE_BYTES)? {
             let [index, timestamp, bytes_before, offset, data_bytes_before, previous_time] =
                 input.numbers()?;
             let (index, offset) = (Index(index), Offset(offset));
@@ -216,13 +223,13 @@ impl LogSize {
 
     fn add_sample(&mut self, entry: &EntryMeta) {
         let (index, offset, timestamp) = (entry.position.index, entry.offset, entry.timestamp);
-        // The first entries of a newly created partition have no timestamp. They count as no older than the first entry
-        // that has one.
+        // The first entries of a newly created partition have no timestamp. They take the first timestamp that
+        // follows, because retention would otherwise consider them decades old.
         if !self.has_client_entries_from(Index::ZERO) {
             let without_timestamp = self.samples.iter_mut().take_while(|sample| sample.timestamp.0 == 0);
             without_timestamp.for_each(|sample| sample.timestamp = timestamp);
         }
-        // Entries that were skipped as unknown may be as young as this one.
+        // Entries that were corrupt before they were read are not accounted for, and may be as young as this entry.
         let previous_time =
             if self.last.next() == index { self.newest_timestamp.min(timestamp) } else { timestamp };
         self.samples.push_back(SizeSample {
@@ -241,11 +248,14 @@ impl LogSize {
 
     /// Computes when the next sample is due, so that the samples divide the retained data or the time evenly.
     fn schedule_next_sample(&mut self) {
-        const PARTS: u64 = SAMPLES_MAX as u64 / 2;
+        const INTERVAL_COUNT: u64 = SAMPLES_MAX as u64 / 2;
         self.next_sample_due = match self.samples.back() {
             Some(last) if self.samples.len() >= EXACT_ENTRIES => {
-                let [_, data, ms] = self.extent(self.log_start);
-                let (bytes, ms) = ((data / PARTS).max(SPACING_BYTES_MIN), (ms / PARTS).max(SPACING_MS_MIN));
+                let [_, data_bytes, ms] = self.extent(self.log_start);
+                let (bytes, ms) = (
+                    (data_bytes / INTERVAL_COUNT).max(SPACING_BYTES_MIN),
+                    (ms / INTERVAL_COUNT).max(SPACING_MS_MIN),
+                );
                 (last.bytes_before + bytes, ReplicatedMs(last.timestamp.0.saturating_add(ms)))
             }
             _ => (0, ReplicatedMs(0)),
@@ -259,11 +269,12 @@ impl LogSize {
             (self.last, self.total_bytes, self.total_data_bytes) =
                 (sample.index.prev(), sample.bytes_before, sample.data_bytes_before);
         }
-        let truncated_max = self.last.0.saturating_sub(keep.0).saturating_mul(BATCH_BYTES_MAX as u64);
-        let (bytes, data) =
+        let truncated_bytes_max = self.last.0.saturating_sub(keep.0).saturating_mul(BATCH_BYTES_MAX as u64);
+        let (sampled_bytes, sampled_data_bytes) =
             self.samples.back().map_or((0, 0), |last| (last.bytes_before, last.data_bytes_before));
-        self.total_bytes = self.total_bytes.saturating_sub(truncated_max).max(bytes);
-        self.total_data_bytes = self.total_data_bytes.saturating_sub(truncated_max).max(data);
+        self.total_bytes = self.total_bytes.saturating_sub(truncated_bytes_max).max(sampled_bytes);
+        self.total_data_bytes =
+            self.total_data_bytes.saturating_sub(truncated_bytes_max).max(sampled_data_bytes);
         self.log_start = self.log_start.min(keep);
         self.schedule_next_sample();
         self.last = self.last.min(keep);
@@ -305,12 +316,17 @@ impl LogSize {
             .samples
             .get(slot)
             .map_or((end, self.total_data_bytes), |next| (next.offset, next.data_bytes_before));
-        let records = |from: Offset| u128::from(next_offset.0.saturating_sub(from.0));
-        let interpolated = slot.checked_sub(1).and_then(|slot| self.samples.get(slot)).and_then(|previous| {
-            let gap_bytes = u128::from(next_data_bytes - previous.data_bytes_before);
-            u64::try_from((gap_bytes * records(offset)).checked_div(records(previous.offset))?).ok()
-        });
-        self.total_data_bytes - next_data_bytes + interpolated.unwrap_or(0)
+        let records_until_next = |from: Offset| u128::from(next_offset.0.saturating_sub(from.0));
+        let interpolated_bytes =
+            slot.checked_sub(1).and_then(|slot| self.samples.get(slot)).and_then(|previous| {
+                let gap_bytes = u128::from(next_data_bytes - previous.data_bytes_before);
+                u64::try_from(
+                    (gap_bytes * records_until_next(offset))
+                        .checked_div(records_until_next(previous.offset))?,
+                )
+                .ok()
+            });
+        self.total_data_bytes - next_data_bytes + interpolated_bytes.unwrap_or(0)
     }
 
     /// A counter that grows by the size of each appended entry, and decreases with a truncation.
@@ -363,9 +379,9 @@ impl LogSize {
 
     /// Returns the highest known index from which the log has at least `bytes` data bytes, or zero.
     pub(crate) fn first_to_retain(&self, bytes: u64) -> Index {
-        let excess_count =
+        let large_enough_count =
             self.samples.partition_point(|sample| self.total_data_bytes - sample.data_bytes_before >= bytes);
-        excess_count.checked_sub(1).map_or(Index::ZERO, |last| self.samples[last].index)
+        large_enough_count.checked_sub(1).map_or(Index::ZERO, |last| self.samples[last].index)
     }
 
     /// The highest known index below which every entry was written at or before `time`.
@@ -398,6 +414,7 @@ mod tests {
         }
     }
 
+    /// Returns the samples of a log whose entries have `bytes` bytes each, and are 10 ms apart.
     fn log_size(entries: u64, bytes: u32) -> LogSize {
         let mut log_size = LogSize::default();
         (1..=entries).for_each(|i| log_size.push(&entry(i, bytes, 10 * i)));
@@ -405,7 +422,7 @@ mod tests {
     }
 
     /// The size of an entry that is large enough to get its own sample while there are few samples.
-    const LARGE: u32 = SPACING_BYTES_MIN as u32;
+    const LARGE_ENTRY_BYTES: u32 = SPACING_BYTES_MIN as u32;
 
     #[test]
     fn ms_from_measures_time_to_last_entry() {
@@ -438,16 +455,19 @@ mod tests {
             let (found, exact) = (log_size.bytes_from(Index(first)), (1001 - first) * 100);
             assert!((exact..=exact + SPACING_BYTES_MIN + 100).contains(&found), "{first}: {found}, {exact}");
         }
-        const HOUR: u64 = 3_600_000;
+        const HOUR_MS: u64 = 3_600_000;
         let mut log_size = LogSize::default();
-        (1..=100).for_each(|i| log_size.push(&entry(i, 100, HOUR * i)));
-        assert_eq!(log_size.first_newer_than(ReplicatedMs(HOUR * 76)), Index(77));
+        (1..=100).for_each(|i| log_size.push(&entry(i, 100, HOUR_MS * i)));
+        assert_eq!(log_size.first_newer_than(ReplicatedMs(HOUR_MS * 76)), Index(77));
         // With more entries than samples, the result is off by a fraction of the time span.
-        (101..=10_000).for_each(|i| log_size.push(&entry(i, 100, HOUR * i)));
+        (101..=10_000).for_each(|i| log_size.push(&entry(i, 100, HOUR_MS * i)));
         assert!(log_size.samples.len() <= SAMPLES_MAX);
-        for old in [1000, 5000, 9900] {
-            let first = log_size.first_newer_than(ReplicatedMs(HOUR * old)).0;
-            assert!((old - 10_000 * 4 / SAMPLES_MAX as u64..=old + 1).contains(&first), "{old}: {first}");
+        for expired_index in [1000, 5000, 9900] {
+            let first = log_size.first_newer_than(ReplicatedMs(HOUR_MS * expired_index)).0;
+            assert!(
+                (expired_index - 10_000 * 4 / SAMPLES_MAX as u64..=expired_index + 1).contains(&first),
+                "{expired_index}: {first}"
+            );
         }
     }
 
@@ -457,14 +477,15 @@ mod tests {
             let log_size = log_size(entries, 100);
             let mut bytes = Vec::new();
             log_size.encode(&mut bytes);
-            assert!(bytes.len() <= 8 * (8 + 6 * SAVED_MAX));
+            // Eight numbers for the log, and six for each sample.
+            assert!(bytes.len() <= 8 * (8 + 6 * SAVED_SAMPLES_MAX));
             let mut decoded = LogSize::decode(&mut NumberReader::new(&bytes)).unwrap();
             assert_eq!(decoded.samples.front().map(|s| s.index), log_size.samples.front().map(|s| s.index));
-            let distance = entries * 100 / (SAVED_MAX as u64 / 2) + SPACING_BYTES_MIN;
+            let error_bytes_max = entries * 100 / (SAVED_SAMPLES_MAX as u64 / 2) + SPACING_BYTES_MIN;
             for first in [1, entries / 3, entries].into_iter().filter(|first| *first > 0) {
                 let (found, exact) = (decoded.bytes_from(Index(first)), (entries + 1 - first) * 100);
                 assert!(
-                    (exact..=exact + distance).contains(&found),
+                    (exact..=exact + error_bytes_max).contains(&found),
                     "{first} of {entries}: {found}, {exact}"
                 );
             }
@@ -477,15 +498,15 @@ mod tests {
     fn long_log_is_overestimated_by_at_most_one_spacing() {
         let log_size = log_size(1_000_000, 100);
         assert!(log_size.samples.len() <= SAMPLES_MAX);
-        let distance = 1_000_000 * 100 / (SAMPLES_MAX as u64 / 4);
+        let error_bytes_max = 1_000_000 * 100 / (SAMPLES_MAX as u64 / 4);
         for first in [1, 77, 5_000, 400_001, 999_999] {
             let (found, exact) = (log_size.bytes_from(Index(first)), (1_000_001 - first) * 100);
-            assert!((exact..=exact + distance).contains(&found), "{first}: {found}, {exact}");
+            assert!((exact..=exact + error_bytes_max).contains(&found), "{first}: {found}, {exact}");
         }
         let first = log_size.first_within_bytes(50_000_000);
-        assert!((500_001..=500_001 + distance / 100).contains(&first.0), "{first}");
+        assert!((500_001..=500_001 + error_bytes_max / 100).contains(&first.0), "{first}");
         let first = log_size.first_newer_than(ReplicatedMs(4_000_000));
-        assert!((400_000 - distance / 100..=400_001).contains(&first.0), "{first}");
+        assert!((400_000 - error_bytes_max / 100..=400_001).contains(&first.0), "{first}");
     }
 
     /// Regression (seed 411722046): the log was within its limit, but the sample that covered its start was not.
@@ -494,8 +515,9 @@ mod tests {
         let mut log_size = log_size(10_000, 100);
         assert_eq!(log_size.first_to_retain(1_000_000), Index(1));
         log_size.drop_below(Index(5001));
-        for retained in (1..=5000).step_by(7) {
-            let (first, exact) = (log_size.first_to_retain(100 * retained).0, 10_001 - retained);
+        for retained_entries in (1..=5000).step_by(7) {
+            let (first, exact) =
+                (log_size.first_to_retain(100 * retained_entries).0, 10_001 - retained_entries);
             assert!((exact - 10_000 / 64..=exact).contains(&first), "{first}, {exact}");
         }
     }
@@ -534,19 +556,21 @@ mod tests {
         LogSize::decode(&mut NumberReader::new(&bytes)).unwrap()
     }
 
+    /// Forty old entries are followed by a young entry. If that has index 42, entry 41 is unknown and may be young too,
+    /// so only the entries that have a sample of their own are known to be old.
     #[test]
     fn old_burst_expires_although_recent_record_follows() {
-        for (young, first) in [(41, 41), (42, 17)] {
+        for (young_index, first_retained) in [(41, 41), (42, 17)] {
             let mut log_size = LogSize::default();
             (1..=40).for_each(|i| log_size.push(&entry(i, 128, 1000)));
-            log_size.push(&entry(young, 128, 18_000));
+            log_size.push(&entry(young_index, 128, 18_000));
             assert_eq!(log_size.first_newer_than(ReplicatedMs(999)), Index::ZERO);
             assert_eq!(
                 log_size.first_newer_than(ReplicatedMs(1000)),
-                Index(first),
+                Index(first_retained),
                 "an unknown entry may be young"
             );
-            assert_eq!(restarted(&log_size).first_newer_than(ReplicatedMs(1000)), Index(first));
+            assert_eq!(restarted(&log_size).first_newer_than(ReplicatedMs(1000)), Index(first_retained));
         }
     }
 
@@ -558,10 +582,11 @@ mod tests {
             entry(100_001, 128, 1_000_000),
         ));
         (100_002..=102_000).for_each(|i| log_size.push(&entry(i, 100, 10 * i)));
-        for old in (100_100..102_000).step_by(100) {
+        for expired_index in (100_100..102_000).step_by(100) {
             assert!(
-                (old - 60..=old + 1).contains(&log_size.first_newer_than(ReplicatedMs(10 * old)).0),
-                "{old}"
+                (expired_index - 60..=expired_index + 1)
+                    .contains(&log_size.first_newer_than(ReplicatedMs(10 * expired_index)).0),
+                "{expired_index}"
             );
         }
     }
@@ -569,8 +594,8 @@ mod tests {
     #[test]
     fn trimmed_records_are_never_counted_with_few_samples() {
         let log_size = restarted(&log_size(9600, 16 << 10));
-        for retained in (0..=9600).step_by(64) {
-            let (start, exact) = (Offset(9600 - retained), retained << 14);
+        for retained_entries in (0..=9600).step_by(64) {
+            let (start, exact) = (Offset(9600 - retained_entries), retained_entries << 14);
             assert!(
                 (exact.saturating_sub(1200 << 14)..=exact).contains(&log_size.data_bytes_at_least(start))
             );
@@ -589,7 +614,7 @@ mod tests {
 
     #[test]
     fn samples_track_truncation_and_trimming() {
-        let mut log_size = log_size(100, LARGE);
+        let mut log_size = log_size(100, LARGE_ENTRY_BYTES);
         log_size.truncate(Index(50));
         assert_eq!(
             (log_size.bytes_from(Index(41)), log_size.first_newer_than(ReplicatedMs(9999))),

@@ -5,6 +5,9 @@
 //! this state, and has the queries that need both.
 //!
 //! An entry is *unknown* if it was corrupt before this replica read it, so that its offsets and effects are not known.
+//! A *fence* is a resource with its holder's fencing token, and a *cursor* is a named offset that protects the records
+//! at and after it from removal. A *log start* is an entry that moves the beginning of the log, and the *snapshot
+//! point* is the last entry before the retained log.
 //!
 //! | File | Holds |
 //! |---|---|
@@ -82,9 +85,9 @@ impl PartitionLog {
         self.options.expects_settings && state().settings_version().is_none() && !state().is_deleted()
     }
 
-    /// Whether replicated time is frozen for an entry without records that carries `control`. Timestamps never decrease
-    /// within a log, so time must not advance in a log that may still receive old records from a backup. It is not
-    /// frozen for a cursor, because a cursor expires in real time and is imported after all records.
+    /// Whether an entry without records that carries `control` must repeat the previous entry's timestamp. Timestamps
+    /// never decrease within a log, so time must not advance in a log that may still receive old records from a backup.
+    /// Time is not frozen for a cursor, because a cursor expires in real time and is imported after all records.
     fn is_time_frozen(&self, control: &Control) -> bool {
         match control {
             Control::Settings { settings, .. } => settings.is_restoring(),
@@ -106,8 +109,8 @@ impl PartitionLog {
         self.size.sampled_up_to(first).unwrap_or_default().max((previous.next(), end))
     }
 
-    /// Returns the end offsets that survive a restart of the log: only the committed end, so that the end that readers
-    /// see never decreases.
+    /// Returns the end offsets that remain when the log drops all entries and restarts after a snapshot point. Only the
+    /// committed end remains, so that the end that readers see never decreases.
     fn committed_end(&self, high_water: Index) -> EndOffsets {
         let (first, offset) = self.boundary_up_to(high_water.next());
         let mut end_offsets = EndOffsets::default();
@@ -241,14 +244,15 @@ impl DerivedState for PartitionLog {
     fn skip_unknown(&mut self, last: Index, high_water: Index) {
         // If the log ends with unknown entries, their records may have had any offsets. Skip the most that they can
         // have taken, so that no offset is reused.
-        let (known, end) = self.end_offsets.known_up_to(last);
-        self.end_offsets.set_end(last, end.plus((last.0 - known.0).saturating_mul(KAFKA_RECORDS_MAX.into())));
+        let (known_index, end) = self.end_offsets.known_up_to(last);
+        self.end_offsets
+            .set_end(last, end.plus((last.0 - known_index.0).saturating_mul(KAFKA_RECORDS_MAX.into())));
         self.sessions.skip_unknown(high_water);
     }
 
-    /// Returns an entry that sets a cursor at the start of the log, which the operator deletes later. A skipped entry
-    /// may have set a cursor, and without a replacement, retention would immediately remove the records that this
-    /// cursor protected.
+    /// Returns an entry that sets a cursor at the start of the log, which the operator deletes later. An unknown
+    /// entry that a recovery has skipped may have set a cursor, and without a replacement, retention would immediately
+    /// remove the records that this cursor protected.
     fn entry_after_skip(&self, now: ReplicatedMs) -> Result<EntryMeta, &'static str> {
         const _: () = assert!(CURSORS_MAX == 64, "the error message states this limit");
         let name: CursorName = "tidelog-recovery".parse().expect("the name is valid");
@@ -351,7 +355,7 @@ impl Log {
     }
 
     /// Appends the log's part of a checkpoint, without the configurations. `snapshot` and `snapshot_point` replace the
-    /// log's own values, which lag while their marks are not durable.
+    /// log's own values, which lag until the WAL records that change them are durable.
     pub(super) fn encode(&self, snapshot: Position, snapshot_point: Index, out: &mut Vec<u8>) {
         let (PartitionLog { end_offsets, history, sessions, size, .. }, high_water) =
             (self.derived(), self.high_water());

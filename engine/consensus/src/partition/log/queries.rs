@@ -1,4 +1,8 @@
 //! The queries about a partition's log that concern its records, sessions and fences, rather than Raft.
+//!
+//! A *fence* is a resource with its holder's fencing token. An entry is *unknown* if it was corrupt before this replica
+//! read it, and the *snapshot point* is the last entry before the retained log. Sizes and ages are estimated from
+//! samples, because the log keeps no metadata for each entry in memory.
 
 use super::Log;
 use super::log_size::LogSize;
@@ -25,8 +29,8 @@ impl Log {
         self.derived().end_offsets.end_of(self.last().index)
     }
 
-    /// Returns the offset after the entry `index`, if it is remembered. It always is from the high-water mark on,
-    /// unless the entry is unknown or is a snapshot point.
+    /// Returns the offset after the entry `index`, if it is remembered. From the high-water mark on, the offset is
+    /// always remembered, unless the entry is unknown or is a snapshot point.
     pub fn end_after(&self, index: Index) -> Option<Offset> {
         self.derived().end_after(index)
     }
@@ -90,9 +94,10 @@ impl Log {
         self.derived().sessions.application_tokens()
     }
 
-    /// Returns the highest evicted fencing token of any resource of the consistent core, or 0 if there is none. If a
-    /// resource has no [newest token](Self::newest_token) here, a token up to this value may be proposed only after the
-    /// core has confirmed that it is the resource's newest.
+    /// Returns the highest fencing token that this replica has evicted to bound its memory, or 0 if there is none. Only
+    /// tokens granted by the consistent core (the cluster's metadata service) are evicted. If a resource has no
+    /// [newest token](Self::newest_token) here, a token up to this value may be proposed only after the core has
+    /// confirmed that it is the resource's newest.
     pub fn token_floor(&self) -> u64 {
         self.derived().sessions.token_floor()
     }
@@ -108,7 +113,7 @@ impl Log {
         self.derived().size.appended_bytes()
     }
 
-    /// The replicated time in milliseconds from the entry `first` to the last entry. The result may be slightly too
+    /// The milliseconds between the timestamps of the entry `first` and the last entry. The result may be slightly too
     /// high.
     pub fn ms_from(&self, first: Index) -> u64 {
         self.derived().size.ms_from(first)
@@ -131,11 +136,11 @@ impl Log {
     /// before itself, and a later trim supersedes it.
     pub fn unknown_trim_from(&self, mut from: Index) -> Option<Index> {
         loop {
-            let trim = self.corruption().trim_from(self.unknown_from(from)?, self.high_water())?;
-            if !self.is_known(trim) && !self.derived().history.is_trimmed_after(trim) {
-                return Some(trim);
+            let trim_index = self.corruption().trim_from(self.unknown_from(from)?, self.high_water())?;
+            if !self.is_known(trim_index) && !self.derived().history.is_trimmed_after(trim_index) {
+                return Some(trim_index);
             }
-            from = trim.next();
+            from = trim_index.next();
         }
     }
 

@@ -44,11 +44,11 @@ impl SnapshotData for PartitionSnapshot {
 }
 
 impl PartitionSnapshot {
-    /// Decodes the state as of the entry `covered`.
-    fn decode(input: &mut NumberReader<'_>, covered: Index) -> Result<PartitionSnapshot, DecodeError> {
-        let sessions = Sessions::decode(input, covered, IndexSet::default())?;
+    /// Decodes the state as of the entry `covered_index`.
+    fn decode(input: &mut NumberReader<'_>, covered_index: Index) -> Result<PartitionSnapshot, DecodeError> {
+        let sessions = Sessions::decode(input, covered_index, IndexSet::default())?;
         let (end_offset, state) = (Offset(input.number()?), PartitionState::decode(input)?);
-        if sessions.covered_to() > covered {
+        if sessions.covered_to() > covered_index {
             return Err(DecodeError::Contradiction("sessions"));
         }
         if state.start() > end_offset || end_offset.0 > NUMBER_MAX {
@@ -181,7 +181,7 @@ mod tests {
         let mut bytes = sample().encode();
         bytes.push(0);
         assert_eq!(SnapshotMeta::decode(&bytes), Err(DecodeError::Length));
-        bytes[0] = 3;
+        bytes[0] = 3; // the format version
         assert_eq!(SnapshotMeta::decode(&bytes), Err(DecodeError::Version(3)));
     }
 
@@ -196,6 +196,8 @@ mod tests {
         }
     }
 
+    /// Each of the 9000 entries has a generation of its own, so the snapshot point lists as many generations as it can.
+    /// Apart from the configurations, the sessions and the state, its encoding then has exactly the maximum size.
     #[test]
     fn snapshot_point_lists_bounded_number_of_correct_generations() {
         let mut log = Log::default();
@@ -206,15 +208,17 @@ mod tests {
         let meta = log.snapshot_meta_at(Index(9000), &Arc::new(Configuration::new(vec![NodeId(1)]))).unwrap();
         let start = Position::new(Index(4000), Generation(4000));
         let bytes = SnapshotPoint::new(start, Index(1), meta.configuration.clone(), meta.clone()).encode();
-        let mut parts = Vec::new();
-        (0..2).for_each(|_| meta.configuration().encode(&mut parts));
-        meta.data.sessions.encode(&mut parts);
-        meta.data.state.encode(&mut parts);
-        let bound_of_parts = 2 * Configuration::BYTES_MAX + Sessions::BYTES_MAX + PartitionState::BYTES_MAX;
-        assert_eq!(bytes.len() - parts.len(), SnapshotPoint::BYTES_MAX - bound_of_parts);
+        let mut variable_parts = Vec::new();
+        (0..2).for_each(|_| meta.configuration().encode(&mut variable_parts));
+        meta.data.sessions.encode(&mut variable_parts);
+        meta.data.state.encode(&mut variable_parts);
+        let variable_parts_bytes_max =
+            2 * Configuration::BYTES_MAX + Sessions::BYTES_MAX + PartitionState::BYTES_MAX;
+        assert_eq!(bytes.len() - variable_parts.len(), SnapshotPoint::BYTES_MAX - variable_parts_bytes_max);
         let point = SnapshotPoint::decode(&bytes).unwrap();
-        let listed = (1..=9000)
-            .filter_map(|index| point.generation_at(Index(index)).map(|it| assert_eq!(it.0, index)));
-        assert_eq!(listed.count(), RUNS_BELOW_MAX + 1 + RUNS_ABOVE_MAX);
+        let listed_generations = (1..=9000).filter_map(|index| {
+            point.generation_at(Index(index)).map(|generation| assert_eq!(generation.0, index))
+        });
+        assert_eq!(listed_generations.count(), RUNS_BELOW_MAX + 1 + RUNS_ABOVE_MAX);
     }
 }

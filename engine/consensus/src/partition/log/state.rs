@@ -5,6 +5,8 @@
 //! committed.
 //!
 //! A new *recovery epoch* begins when a recovery may have lost committed records, so that their offsets may be reused.
+//! A client *acquires the writer* to get exclusive write access, which fences all earlier writers. A *seal* closes the
+//! log to further records. Times are *replicated time*: the timestamps that leaders assign to entries.
 
 use crate::codec::{DecodeError, NumberReader, put_u64};
 use tidelog_types::limits::{CURSORS_MAX, HOLDS_MAX};
@@ -101,8 +103,12 @@ impl StateChange {
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let kind = self.control.kind().unwrap_or(RecordKind::Noop).code();
-        let head = [self.index.0, self.recovery_epoch.0, self.timestamp.0, self.offset.0, kind.into()];
-        head.into_iter().chain(self.control.extension().unwrap_or_default().0).for_each(|n| put_u64(out, n));
+        let header_words =
+            [self.index.0, self.recovery_epoch.0, self.timestamp.0, self.offset.0, kind.into()];
+        header_words
+            .into_iter()
+            .chain(self.control.extension().unwrap_or_default().0)
+            .for_each(|n| put_u64(out, n));
     }
 
     pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<StateChange, DecodeError> {
@@ -211,8 +217,9 @@ impl PartitionState {
         self.settings_version
     }
 
-    /// Whether only the log start removes entries. Otherwise a snapshot also releases the entries that it covers.
-    /// Deletion counts too, because a log may be deleted before it has received its settings.
+    /// Whether entries are removed only by trims and retention, which holds for every log that has settings. Otherwise
+    /// a snapshot also releases the entries that it covers. Deletion counts too, because a log may be deleted before it
+    /// has received its settings.
     pub fn retains_entries(&self) -> bool {
         self.settings_version().is_some() || self.is_deleted()
     }
@@ -234,8 +241,9 @@ impl PartitionState {
 
     /// Whether a cursor of this name can be set at `now`. Holds (the cursors of running backups) have a separate limit.
     pub(crate) fn has_room_for(&self, name: CursorName, now: ReplicatedMs) -> bool {
-        let others = self.cursors(now).filter(|it| it.name != name && it.name.is_hold() == name.is_hold());
-        others.count() < if name.is_hold() { HOLDS_MAX } else { CURSORS_MAX }
+        let other_cursors =
+            self.cursors(now).filter(|cursor| cursor.name != name && cursor.name.is_hold() == name.is_hold());
+        other_cursors.count() < if name.is_hold() { HOLDS_MAX } else { CURSORS_MAX }
     }
 
     /// Returns the unexpired cursor with the lowest offset at `now`.
@@ -249,13 +257,14 @@ impl PartitionState {
         if recovery_epoch > self.recovery_epoch() {
             return Lineage::LaterEpoch;
         }
-        let next_slot = self.recovery_epochs.partition_point(|(known, _)| *known <= recovery_epoch);
-        let is_known = match next_slot.checked_sub(1).and_then(|slot| self.recovery_epochs.get(slot)) {
-            Some((known, _)) => *known == recovery_epoch,
+        let next_slot = self.recovery_epochs.partition_point(|(epoch, _)| *epoch <= recovery_epoch);
+        let is_epoch_known = match next_slot.checked_sub(1).and_then(|slot| self.recovery_epochs.get(slot)) {
+            Some((epoch, _)) => *epoch == recovery_epoch,
+            // Epoch 0 is never listed. It counts as known unless the list is full, and so may have dropped epochs.
             None => recovery_epoch == RecoveryEpoch(0) && self.recovery_epochs.len() < RECOVERY_EPOCHS_MAX,
         };
         // A second recovery can lose an entire epoch, and nothing records where that epoch diverged from this log.
-        let end = if is_known {
+        let end = if is_epoch_known {
             self.recovery_epochs.get(next_slot).map(|(_, first)| *first)
         } else {
             Some(Offset::ZERO)
@@ -278,8 +287,11 @@ impl PartitionState {
             }
             Control::LogStart { offset, .. } => {
                 self.start = self.start.max(offset);
-                let backup_cursors =
-                    self.cursors.iter_mut().filter(|it| it.offset < offset && it.name.is_for_backup());
+                // An admin may trim past the cursors of backups, which then move to the new start.
+                let backup_cursors = self
+                    .cursors
+                    .iter_mut()
+                    .filter(|cursor| cursor.offset < offset && cursor.name.is_for_backup());
                 backup_cursors.for_each(|cursor| cursor.offset = offset);
             }
             Control::Seal => self.sealed = self.sealed.or(Some(change.offset)),
@@ -341,8 +353,8 @@ impl PartitionState {
         }
         put_u64(out, self.cursors.len() as u64);
         for cursor in &self.cursors {
-            let rest = [cursor.token, cursor.offset.0, cursor.expires.map_or(0, |time| time.0)];
-            cursor.name.pack().to_words().into_iter().chain(rest).for_each(|n| put_u64(out, n));
+            let cursor_words = [cursor.token, cursor.offset.0, cursor.expires.map_or(0, |time| time.0)];
+            cursor.name.pack().to_words().into_iter().chain(cursor_words).for_each(|n| put_u64(out, n));
         }
         put_u64(out, self.recovery_epochs.len() as u64);
         self.recovery_epochs
@@ -356,6 +368,7 @@ impl PartitionState {
     /// # Errors
     /// If the bytes are not valid.
     pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<PartitionState, DecodeError> {
+        // Bit 0 of the flags means deleted, bit 1 that an imported state follows, and bit 2 `awaits_new_writer`.
         let [start, writer, flags @ 0..8] = input.numbers()? else { return Err(INVALID) };
         let (start, deleted) = (Offset(start), flags & 1 == 1);
         let mut state = PartitionState { start, writer, deleted, ..PartitionState::default() };
@@ -371,13 +384,15 @@ impl PartitionState {
             state.settings_version = Some(input.number()?);
             state.settings = LogSettings::from_words(input.numbers()?).ok_or(INVALID)?;
         }
-        for _ in 0..input.count(56)? {
+        const CURSOR_BYTES_MIN: usize = 56;
+        const RECOVERY_EPOCH_BYTES: usize = 16;
+        for _ in 0..input.count(CURSOR_BYTES_MIN)? {
             let name = PackedName::from_words(input.numbers()?).ok_or(INVALID)?.unpack();
             let [token, offset, expires] = input.numbers()?;
             let expires = (expires > 0).then_some(ReplicatedMs(expires));
             state.cursors.push(Cursor { name, offset: Offset(offset), expires, token });
         }
-        for _ in 0..input.count(16)? {
+        for _ in 0..input.count(RECOVERY_EPOCH_BYTES)? {
             state.recovery_epochs.push((RecoveryEpoch(input.number()?), Offset(input.number()?)));
         }
         let cursors_valid = state.cursors.len() <= CURSORS_MAX + HOLDS_MAX
@@ -454,7 +469,8 @@ mod tests {
         for control in [cursor("b", Some(9), 0), cursor("a", Some(7), 0), cursor("a", Some(3), 50)] {
             state.apply(&change(0, 100, 9, control));
         }
-        let lowest = |state: &PartitionState, ms| state.lowest_cursor(ReplicatedMs(ms)).map(|c| c.offset.0);
+        let lowest =
+            |state: &PartitionState, ms| state.lowest_cursor(ReplicatedMs(ms)).map(|cursor| cursor.offset.0);
         assert_eq!((lowest(&state, 149), lowest(&state, 150)), (Some(3), Some(9)));
         state.apply(&change(0, 150, 9, cursor("b", None, 0)));
         assert_eq!(state, PartitionState::default());
@@ -477,14 +493,14 @@ mod tests {
             Control::Seal,
             Control::Delete,
         ] {
-            let (change, before, mut bytes) = (change(1, 7, 8, control), state.clone(), Vec::new());
+            let (change, state_before, mut bytes) = (change(1, 7, 8, control), state.clone(), Vec::new());
             state.apply(&change);
-            assert_ne!(state, before);
+            assert_ne!(state, state_before);
             state.encode(&mut bytes);
-            let unused = 8
+            let unused_bytes = 8
                 * (10 * (CURSORS_MAX + HOLDS_MAX - state.cursors.len())
                     + 2 * (RECOVERY_EPOCHS_MAX - state.recovery_epochs.len()));
-            assert!(bytes.len() + unused <= PartitionState::BYTES_MAX);
+            assert!(bytes.len() + unused_bytes <= PartitionState::BYTES_MAX);
             change.encode(&mut bytes);
             let mut input = NumberReader::new(&bytes);
             assert_eq!(PartitionState::decode(&mut input).as_ref(), Ok(&state));

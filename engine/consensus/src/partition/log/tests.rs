@@ -1,3 +1,5 @@
+//! Tests of Raft's log together with the state that the partition derives from it.
+
 use super::*;
 use crate::partition::fixtures::{log_start, session, with_control};
 use crate::raft::Configuration;
@@ -17,7 +19,7 @@ fn request(sequence: u64) -> SessionRef {
     SessionRef { session: SessionId(1), sequence: Sequence(sequence) }
 }
 
-fn initial() -> Configuration {
+fn initial_configuration() -> Configuration {
     Configuration::new(vec![NodeId(1)])
 }
 
@@ -34,7 +36,7 @@ fn truncation_undoes_all_effects_except_timestamp() {
     log.append(&EntryMeta { session: Some(request(1)), ..entry(2) }).unwrap();
     log.append(&with_control(log_start(2), entry(3))).unwrap();
     log.append(&EntryMeta { kind: RecordKind::Configuration, ..entry(4) }).unwrap();
-    log.configure(position(4), initial());
+    log.configure(position(4), initial_configuration());
     log.mark_corrupt(Index(2), Index(3));
     log.truncate(Index(1));
     assert_eq!((log.last(), log.configured_at()), (position(1), Position::ZERO));
@@ -50,23 +52,29 @@ fn entries_of_one_append_are_accepted_all_or_none() {
     let after_a_gap = EntryMeta { session: Some(request(3)), ..entry(3) };
     let without_content = EntryMeta { kind: RecordKind::Configuration, ..entry(3) };
     let at_another_offset = EntryMeta { offset: Offset(3), ..entry(3) };
-    assert!(!log.append_all(&[EntryMeta { offset: Offset(0), ..first }], |_| None, &initial()));
+    assert!(!log.append_all(&[EntryMeta { offset: Offset(0), ..first }], |_| None, &initial_configuration()));
     for second in [after_a_gap, without_content, at_another_offset] {
-        assert!(!log.append_all(&[first, second], |_| None, &initial()));
+        assert!(!log.append_all(&[first, second], |_| None, &initial_configuration()));
         assert!(log.last() == position(1) && log.is_next_in_session(request(1)));
     }
-    assert!(log.append_all(&[first, entry(3)], |_| None, &initial()));
+    assert!(log.append_all(&[first, entry(3)], |_| None, &initial_configuration()));
     assert!(log.last() == position(3) && log.is_next_in_session(request(2)));
 }
 
+/// A recovery from a lost quorum keeps the log up to `recoverable_end`. It is impossible (`None`) while a committed
+/// entry is *unknown*, that is, was corrupt before this replica read it.
 #[test]
 fn recovery_drops_corrupt_entries_only_if_uncommitted() {
     let mut log = log_with_session();
-    assert!(log.append_all(&[entry(2), entry(3)], |_| None, &initial()));
+    assert!(log.append_all(&[entry(2), entry(3)], |_| None, &initial_configuration()));
     log.mark_corrupt(Index(3), Index(3));
     assert_eq!(log.recoverable_end(), Some(position(2)));
     log.commit(Index(3));
-    assert_eq!(log.recoverable_end(), Some(position(3)), "its effect is known, so it stays in the log");
+    assert_eq!(
+        log.recoverable_end(),
+        Some(position(3)),
+        "the effect of the committed entry 3 is known, so it stays"
+    );
     log.append_unknown(position(4), Index(4));
     log.mark_corrupt(Index(4), Index(4));
     assert_eq!(log.recoverable_end(), Some(position(3)));
@@ -86,8 +94,9 @@ fn entry_is_valid_only_with_the_fields_of_its_kind() {
         PartitionLog::is_valid_entry(&changed)
     };
     assert!(valid_with(&|_| {}));
-    assert!(!valid_with(&|e| e.kind = RecordKind::Truncate));
-    let valid_without_records = |kind| valid_with(&|e| (e.kind, e.batch) = (kind, BatchHead::NONE));
+    assert!(!valid_with(&|entry| entry.kind = RecordKind::Truncate));
+    let valid_without_records =
+        |kind| valid_with(&|entry| (entry.kind, entry.batch) = (kind, BatchHead::NONE));
     assert!(
         valid_without_records(RecordKind::Noop)
             && !valid_without_records(RecordKind::Truncate)
@@ -98,13 +107,18 @@ fn entry_is_valid_only_with_the_fields_of_its_kind() {
             && !valid_without_records(RecordKind::LogStart)
             && !valid_without_records(RecordKind::Seal)
     );
-    assert!(!valid_with(&|e| e.control = session(1)) && !valid_with(&|e| e.control = log_start(1)));
-    assert!(!valid_with(&|e| *e = with_control(Control::Seal, *e)), "only data has records");
     assert!(
-        !valid_with(&|e| e.batch.count = RECORDS_MAX + 1) && !valid_with(&|e| e.offset = Offset(u64::MAX))
+        !valid_with(&|entry| entry.control = session(1))
+            && !valid_with(&|entry| entry.control = log_start(1))
     );
-    let valid_control =
-        |control| valid_with(&|e| *e = EntryMeta { batch: BatchHead::NONE, ..with_control(control, *e) });
+    assert!(!valid_with(&|entry| *entry = with_control(Control::Seal, *entry)), "only data has records");
+    assert!(
+        !valid_with(&|entry| entry.batch.count = RECORDS_MAX + 1)
+            && !valid_with(&|entry| entry.offset = Offset(u64::MAX))
+    );
+    let valid_control = |control| {
+        valid_with(&|entry| *entry = EntryMeta { batch: BatchHead::NONE, ..with_control(control, *entry) })
+    };
     assert!(valid_control(log_start(1)) && valid_control(log_start(6)) && valid_control(Control::Seal));
     assert!(
         !valid_control(log_start(0)) && !valid_control(log_start(7)),
@@ -112,5 +126,7 @@ fn entry_is_valid_only_with_the_fields_of_its_kind() {
     );
     assert!(!valid_control(Control::LogStart { index: Index(6), offset: Offset(6) }));
     let session = Some(SessionRef { session: SessionId(1), sequence: Sequence(1) });
-    assert!(!valid_with(&|e| (e.kind, e.batch, e.session) = (RecordKind::Noop, BatchHead::NONE, session)));
+    assert!(!valid_with(
+        &|entry| (entry.kind, entry.batch, entry.session) = (RecordKind::Noop, BatchHead::NONE, session)
+    ));
 }

@@ -1,3 +1,6 @@
+//! Tests of the WAL replay. `entry(index, generation, previous_generation)` builds an entry, and a *log start* is an
+//! entry that lets replicas remove the entries below an index.
+
 use super::*;
 use crate::partition::fixtures::{entry, log_start, position, two_entries, with_control};
 use tidelog_types::{RecordKind, ReplicatedMs, Sequence, SessionId, SessionRef};
@@ -25,7 +28,8 @@ fn high_water_mark_may_precede_entries_but_requires_them() {
     assert_eq!((state.check(), state.log.high_water()), (Ok(()), Index(3)));
 }
 
-/// The entry that was committed at the same index is a different one, which sets no log start.
+/// Entry 3 sets a log start. If it is truncated, another entry is committed at index 3, and the log start must not
+/// take effect.
 #[test]
 fn truncated_log_start_entry_has_no_effect() {
     for truncated in [false, true] {
@@ -66,16 +70,17 @@ fn corrupt_entries_keep_indexes_until_truncated_or_repaired() {
     assert_eq!(state.log.corrupt_from(Index(1)), Some(Index(3)));
     state.rewritten_entry(&entry(3, 1, 1), &[]);
     assert!(state.check().is_ok() && !state.log.is_corrupt());
-    let mut intact = two_entries();
-    (3..=5).for_each(|i| intact.entry(&entry(i, 1, 1)));
+    let mut intact_state = two_entries();
+    (3..=5).for_each(|i| intact_state.entry(&entry(i, 1, 1)));
     assert_eq!(
         (state.log.sessions(), state.log.newest_timestamp()),
-        (intact.log.sessions(), intact.log.newest_timestamp())
+        (intact_state.log.sessions(), intact_state.log.newest_timestamp())
     );
 }
 
 #[test]
 fn corrupt_range_inconsistent_with_log_is_rejected() {
+    // A gap after the log's end, an empty range, generation 0, and a generation above the hard state.
     for invalid_range in [range(4, 5, 1), range(3, 2, 1), range(3, 3, 0), range(3, 3, 2)] {
         let mut state = two_entries();
         state.corrupt_range(invalid_range);
@@ -104,8 +109,11 @@ fn each_inconsistency_reports_its_fault() {
         RestoreFault::AboveHardState { .. }
     ));
     let session = SessionRef { session: SessionId(1), sequence: Sequence(1) };
-    let orphaned = EntryMeta { session: Some(session), ..entry(3, 1, 1) };
-    assert!(matches!(fault_after(&|state| state.entry(&orphaned)), RestoreFault::Session { .. }));
+    let entry_without_open_session = EntryMeta { session: Some(session), ..entry(3, 1, 1) };
+    assert!(matches!(
+        fault_after(&|state| state.entry(&entry_without_open_session)),
+        RestoreFault::Session { .. }
+    ));
     assert!(matches!(
         fault_after(&|state| state.hard_state(Generation(0), None)),
         RestoreFault::HardState { .. }

@@ -1,3 +1,7 @@
+//! Tests of the admission rules. A *fence* is a resource with its holder's fencing token, a *cursor* is a named offset
+//! that protects records from trims, and a *seal* closes the log to further records. In each log, entry 1 is the
+//! leader's no-op and entry 2 holds the settings.
+
 use crate::partition::admission::tests::leader;
 use crate::partition::fixtures::clock;
 use crate::partition::overhead::{ALLOWANCE_MIN, RELEASE_THRESHOLD};
@@ -12,6 +16,7 @@ use tidelog_types::{
 /// A single voter that commits each entry immediately.
 struct Partition {
     replica: Replica,
+    /// The sequence number of the newest write to the WAL.
     ticket: Ticket,
     clock: Clock,
 }
@@ -57,13 +62,13 @@ fn append(
     count: u32,
     session: Option<SessionRef>,
     fence: Option<Fence>,
-    expect: Option<OffsetAndEpoch>,
+    expected_end: Option<OffsetAndEpoch>,
 ) -> Proposal {
     Proposal::Append {
         batch: BatchHead::framed(count),
         session,
         fence,
-        expected_end: expect,
+        expected_end,
         record_bytes: 256,
         payload_crc: 0,
     }
@@ -107,8 +112,8 @@ fn retry_returns_original_offsets_after_trim_fencing_and_seal() {
     let request = append(3, session, None, Some(Offset(2).into()));
     let first = log.request_receipt(request).unwrap();
     assert_eq!((first.offset, first.count), (Offset(2), 3), "control entries take no offset");
-    for later in [trim(5), acquire_writer(2, None), Proposal::Seal { authority: Authority::Force }] {
-        log.request_receipt(later).unwrap();
+    for later_proposal in [trim(5), acquire_writer(2, None), Proposal::Seal { authority: Authority::Force }] {
+        log.request_receipt(later_proposal).unwrap();
         assert_eq!(log.propose(request), Ok(Admitted::Existing(first)));
     }
     assert_eq!(
@@ -117,13 +122,13 @@ fn retry_returns_original_offsets_after_trim_fencing_and_seal() {
     );
     assert_eq!(log.expect_rejection(simple_append(1)), Rejection::Sealed { end: Offset(5) });
     assert_eq!(
-        log.request_receipt(Proposal::Seal { authority: Authority::Force }).map(|again| again.offset),
+        log.request_receipt(Proposal::Seal { authority: Authority::Force }).map(|receipt| receipt.offset),
         Ok(Offset(5))
     );
     let deletion = log.request_receipt(Proposal::Delete).unwrap().position.index;
     assert_eq!(log.replica.log_start(), deletion, "a deletion releases every entry");
     assert_eq!(
-        [request, trim(5), acquire_writer(3, None)].map(|late| log.expect_rejection(late)),
+        [request, trim(5), acquire_writer(3, None)].map(|late_proposal| log.expect_rejection(late_proposal)),
         [Rejection::Deleted; 3]
     );
     assert!(matches!(log.propose(Proposal::Delete), Ok(Admitted::Existing(_))));
@@ -132,11 +137,11 @@ fn retry_returns_original_offsets_after_trim_fencing_and_seal() {
 #[test]
 fn acquired_writer_admits_only_its_own_token() {
     let mut log = Partition::new(LogSettings::default());
-    let fenced = |token| append(1, None, Some(Fence::writer(token)), None);
-    assert_eq!(log.expect_rejection(fenced(1)), Rejection::FenceRequired);
+    let fenced_append = |token| append(1, None, Some(Fence::writer(token)), None);
+    assert_eq!(log.expect_rejection(fenced_append(1)), Rejection::FenceRequired);
     let first = log.request_receipt(acquire_writer(1, Some(6))).unwrap();
     assert_eq!(log.expect_rejection(acquire_writer(2, Some(6))), Rejection::TokenTooOld { newest: 6 });
-    log.request_receipt(fenced(6)).unwrap();
+    log.request_receipt(fenced_append(6)).unwrap();
     let second = log.request_receipt(acquire_writer(2, None)).unwrap();
     assert_eq!(
         [(first.token, first.offset), (second.token, second.offset)],
@@ -147,19 +152,21 @@ fn acquired_writer_admits_only_its_own_token() {
         Ok(Admitted::Existing(first)),
         "a retry fences nobody"
     );
-    let (other, old) = (Some(Fence { resource: ResourceId::numbered(1), token: 7 }), Some(Fence::writer(6)));
-    let old_trim = Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, authority: old.into() };
+    let (other_resource_fence, stale_fence) =
+        (Some(Fence { resource: ResourceId::numbered(1), token: 7 }), Some(Fence::writer(6)));
+    let old_trim =
+        Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, authority: stale_fence.into() };
     for proposal in [
         simple_append(1),
-        fenced(6),
-        fenced(8),
-        append(1, None, other, None),
+        fenced_append(6),
+        fenced_append(8),
+        append(1, None, other_resource_fence, None),
         old_trim,
-        Proposal::Seal { authority: old.into() },
+        Proposal::Seal { authority: stale_fence.into() },
     ] {
         assert_eq!(log.expect_rejection(proposal), Rejection::TokenTooOld { newest: 7 }, "{proposal:?}");
     }
-    assert!(log.request_receipt(fenced(7)).is_ok() && log.request_receipt(trim(1)).is_ok());
+    assert!(log.request_receipt(fenced_append(7)).is_ok() && log.request_receipt(trim(1)).is_ok());
     log.request_receipt(Proposal::OpenSession { key: SessionKey(3), terms: Default::default() }).unwrap();
     assert_eq!(log.expect_rejection(acquire_writer(3, None)), Rejection::KeyInUse);
 }
@@ -174,7 +181,7 @@ fn trim_is_exact_and_blocked_by_earlier_cursor() {
         Rejection::HeldByCursor { name: "a".parse().unwrap(), offset: Offset(15) }
     );
     assert_eq!(
-        [trim(31), cursor("b", Some(31), 0)].map(|it| log.expect_rejection(it)),
+        [trim(31), cursor("b", Some(31), 0)].map(|proposal| log.expect_rejection(proposal)),
         [Rejection::BeyondEnd { end: Offset(30) }; 2]
     );
     let wrong_hint = Proposal::Trim { below: Offset(15).into(), hint: Index(5), authority: Authority::Force };
@@ -206,7 +213,7 @@ fn retention_follows_settings_and_stops_at_cursor() {
     assert!(log.apply_retention().is_none() && !log.replica.may_expire(), "the default removes nothing");
     let settings = LogSettings { retention_age_ms: NonZeroU64::new(10), ..LogSettings::default() };
     log.request_receipt(Proposal::Settings { version: 1, settings }).unwrap();
-    assert_eq!(log.apply_retention(), None, "that version is not new");
+    assert_eq!(log.apply_retention(), None, "the log already has version 1, so the settings are ignored");
     log.request_receipt(Proposal::Settings { version: 2, settings }).unwrap();
     assert_eq!([log.apply_retention(), log.apply_retention()], [Some(log_start(4, 15)), None]);
     log.clock = clock(5000);
@@ -227,6 +234,7 @@ fn quota_and_required_fence_reject_appends_without_dropping_records() {
         .unwrap();
 }
 
+/// Recovery epoch 1 begins at offset 9, so a caller who saw offset 10 in epoch 0 has seen a record that was lost.
 #[test]
 fn position_lost_in_recovery_is_rejected() {
     let mut log = Partition::new(LogSettings::default());
@@ -235,28 +243,32 @@ fn position_lost_in_recovery_is_rejected() {
     let first = crate::partition::fixtures::entry(last.index.0 + 1, recovery_epoch, last.generation.0);
     log.replica.log_mut().append(&EntryMeta { offset: Offset(9), ..first }).unwrap();
     let (rules, now) = (super::AdmissionRules(log.replica.log()), log.replica.log().newest_timestamp());
-    let (lost, diverged) =
+    let (lost_position, diverged) =
         (OffsetAndEpoch::new(Offset(10), RecoveryEpoch(0)), Some(Rejection::Diverged { end: Offset(9) }));
-    assert_eq!(rules.check_append(None, Some(lost)).err(), diverged);
-    assert_eq!(rules.check_trim(lost, Index::ZERO, Authority::None, now).err(), diverged);
-    assert_eq!(rules.check_cursor_position("a".parse().unwrap(), Some(lost), now).err(), diverged);
+    assert_eq!(rules.check_append(None, Some(lost_position)).err(), diverged);
+    assert_eq!(rules.check_trim(lost_position, Index::ZERO, Authority::None, now).err(), diverged);
+    assert_eq!(rules.check_cursor_position("a".parse().unwrap(), Some(lost_position), now).err(), diverged);
     assert_eq!(rules.check_append(None, Some(OffsetAndEpoch::new(Offset(10), RecoveryEpoch(1)))), Ok(()));
-    assert_eq!(rules.writer_token(None), Ok(1 << 48));
+    assert_eq!(
+        rules.writer_token(None),
+        Ok(1 << 48),
+        "a generated token has the recovery epoch in its top 16 bits"
+    );
 }
 
 #[test]
 fn retention_equal_to_quota_always_makes_room() {
     let bytes = NonZeroU64::new(100_000);
     let settings = LogSettings { retention_bytes: bytes, quota_bytes: bytes, ..LogSettings::default() };
-    let (mut log, mut rejected) = (Partition::new(settings), 0);
+    let (mut log, mut rejected_count) = (Partition::new(settings), 0);
     for count in 0..2000 {
         if log.request_receipt(simple_append(1 + count % 3)).is_err() {
-            rejected += 1;
+            rejected_count += 1;
             assert!(log.apply_retention().is_some());
             log.request_receipt(simple_append(1)).unwrap();
         }
     }
-    assert!(rejected > 50, "the quota rejects appends until retention has run: {rejected}");
+    assert!(rejected_count > 50, "the quota rejects appends until retention has run: {rejected_count}");
 }
 
 fn numbered_fence(resource: u64, token: u64) -> Fence {
@@ -265,10 +277,10 @@ fn numbered_fence(resource: u64, token: u64) -> Fence {
 
 #[test]
 fn fenced_log_needs_current_token_or_force_to_trim_or_seal() {
-    let trim_and_seal = |by| {
+    let trim_and_seal = |authority| {
         [
-            Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, authority: by },
-            Proposal::Seal { authority: by },
+            Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, authority },
+            Proposal::Seal { authority },
         ]
     };
     for (require_fence, is_forced) in [(true, true), (true, false), (false, true), (false, false)] {
@@ -280,11 +292,14 @@ fn fenced_log_needs_current_token_or_force_to_trim_or_seal() {
         };
         log.request_receipt(append(2, None, Some(fence), None)).unwrap();
         assert_eq!(
-            trim_and_seal(Authority::None).map(|it| log.expect_rejection(it)),
+            trim_and_seal(Authority::None).map(|proposal| log.expect_rejection(proposal)),
             [Rejection::FenceRequired; 2]
         );
-        let old = trim_and_seal(Fence { token: 6, ..fence }.into());
-        assert_eq!(old.map(|it| log.expect_rejection(it)), [Rejection::TokenTooOld { newest: 7 }; 2]);
+        let stale_proposals = trim_and_seal(Fence { token: 6, ..fence }.into());
+        assert_eq!(
+            stale_proposals.map(|proposal| log.expect_rejection(proposal)),
+            [Rejection::TokenTooOld { newest: 7 }; 2]
+        );
         for allowed in trim_and_seal(if is_forced { Authority::Force } else { fence.into() }) {
             assert!(matches!(log.propose(allowed), Ok(Admitted::New(_))));
         }
@@ -294,18 +309,18 @@ fn fenced_log_needs_current_token_or_force_to_trim_or_seal() {
 /// Regression: the token of any resource could trim, and a trim by a new writer left the previous writer unfenced.
 #[test]
 fn token_absent_from_log_cannot_trim_or_seal() {
-    let trim_and_seal = |by| {
+    let trim_and_seal = |authority| {
         [
-            Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, authority: by },
-            Proposal::Seal { authority: by },
+            Proposal::Trim { below: Offset(1).into(), hint: Index::ZERO, authority },
+            Proposal::Seal { authority },
         ]
     };
-    let fenced = || Partition::new(LogSettings { require_fence: true, ..LogSettings::default() });
-    let mut log = fenced();
+    let new_fenced_log = || Partition::new(LogSettings { require_fence: true, ..LogSettings::default() });
+    let mut log = new_fenced_log();
     log.request_receipt(append(2, None, Some(numbered_fence(1, 7)), None)).unwrap();
     for fence in [numbered_fence(2, 1), numbered_fence(2, 7), numbered_fence(1, 8)] {
         assert_eq!(
-            trim_and_seal(fence.into()).map(|it| log.expect_rejection(it)),
+            trim_and_seal(fence.into()).map(|proposal| log.expect_rejection(proposal)),
             [Rejection::FenceRequired; 2]
         );
     }
@@ -321,7 +336,7 @@ fn token_absent_from_log_cannot_trim_or_seal() {
         Rejection::FenceRequired
     );
     log.request_receipt(Proposal::Seal { authority: numbered_fence(1, 8).into() }).unwrap();
-    fenced()
+    new_fenced_log()
         .request_receipt(Proposal::Seal { authority: numbered_fence(1, 8).into() })
         .expect("an empty partition has no token");
 }
@@ -329,19 +344,19 @@ fn token_absent_from_log_cannot_trim_or_seal() {
 #[test]
 fn fenced_cursor_requires_same_or_higher_token() {
     let mut log = Partition::new(LogSettings::default());
-    let change = |offset: Option<u64>, by| {
+    let change = |offset: Option<u64>, authority| {
         let at = offset.map(|offset| Offset(offset).into());
-        Proposal::Cursor { name: "a".parse().unwrap(), at, expiry_ms: 0, authority: by }
+        Proposal::Cursor { name: "a".parse().unwrap(), at, expiry_ms: 0, authority }
     };
     log.request_receipt(append(9, None, Some(numbered_fence(1, 99)), None)).unwrap();
     log.request_receipt(acquire_writer(1, Some(50))).unwrap();
-    for (offset, by) in [
+    for (offset, authority) in [
         (1, Authority::None),
         (1, numbered_fence(2, 6).into()),
         (1, numbered_fence(2, 7).into()),
         (2, Authority::Force),
     ] {
-        log.request_receipt(change(Some(offset), by)).unwrap();
+        log.request_receipt(change(Some(offset), authority)).unwrap();
     }
     for offset in [Some(2), Some(9), None] {
         assert_eq!(log.expect_rejection(change(offset, Authority::None)), Rejection::FenceRequired);
@@ -349,9 +364,9 @@ fn fenced_cursor_requires_same_or_higher_token() {
             log.expect_rejection(change(offset, numbered_fence(2, 6).into())),
             Rejection::TokenTooOld { newest: 7 }
         );
-        for fenced in [Fence::writer(49), numbered_fence(1, 99)] {
+        for superseded_fence in [Fence::writer(49), numbered_fence(1, 99)] {
             assert_eq!(
-                log.expect_rejection(change(offset, fenced.into())),
+                log.expect_rejection(change(offset, superseded_fence.into())),
                 Rejection::TokenTooOld { newest: 50 }
             );
         }
@@ -363,16 +378,18 @@ fn fenced_cursor_requires_same_or_higher_token() {
 #[test]
 fn unchanged_cursor_writes_no_entry_and_renewals_write_few() {
     let mut log = Partition::new(LogSettings::default());
-    let before = log.replica.log().last().index.0;
+    let last_index_before = log.replica.log().last().index.0;
     for ms in 0..1000 {
         log.clock = clock(ms);
         for proposal in [cursor("a", Some(0), 0), cursor("b", Some(0), 800), cursor("c", None, 0)] {
             log.request_receipt(proposal).unwrap();
         }
-        let expiries = Vec::from_iter(log.replica.state().cursors(Default::default()).map(|it| it.expires));
+        let expiries =
+            Vec::from_iter(log.replica.state().cursors(Default::default()).map(|cursor| cursor.expires));
         assert!(matches!(expiries[..], [None, Some(at)] if (ms + 800..=ms + 900).contains(&at.0)));
     }
-    assert_eq!(log.replica.log().last().index.0 - before, 12);
+    // One entry for "a", none for "c", and for "b" its creation and a renewal about every 100 ms.
+    assert_eq!(log.replica.log().last().index.0 - last_index_before, 12);
 }
 
 #[test]
@@ -405,11 +422,11 @@ fn control_entries_are_bounded_and_exempt_from_retention_and_quota() {
 fn log_without_records_releases_control_entries() {
     let mut log = Partition::new(LogSettings::default());
     assert!(log.request_receipt(simple_append(9)).is_ok() && log.request_receipt(trim(9)).is_ok());
-    let mut starts = 0;
+    let mut log_start_count = 0;
     for n in 0..4 * RELEASE_THRESHOLD {
         log.request_receipt(cursor("a", (n % 2 == 0).then_some(9), 0)).unwrap();
-        starts += u32::from(log.apply_retention().is_some());
+        log_start_count += u32::from(log.apply_retention().is_some());
         assert!(log.replica.log().last().index.0 - log.replica.log_start().0 <= RELEASE_THRESHOLD);
     }
-    assert_eq!((starts, log.replica.state().start()), (4, Offset(9)));
+    assert_eq!((log_start_count, log.replica.state().start()), (4, Offset(9)));
 }

@@ -33,7 +33,8 @@ pub(crate) struct Configurations {
 }
 
 impl Configurations {
-    /// Creates the configurations of a log that begins after an entry at which `entry` is in force.
+    /// Creates the configurations of a log whose earlier entries were removed. `entry` is the configuration in force at
+    /// the last removed entry.
     pub(crate) fn from(entry: ConfigurationEntry) -> Configurations {
         let is_initial = entry.0 == Position::ZERO;
         let entries = if is_initial { Vec::new() } else { vec![entry] };
@@ -54,7 +55,7 @@ impl Configurations {
     /// The position of the newest known configuration.
     #[inline]
     pub(crate) fn newest_at(&self) -> Position {
-        self.newest().map_or(Position::ZERO, |(at, _)| *at)
+        self.newest().map_or(Position::ZERO, |(position, _)| *position)
     }
 
     /// Whether the log has an unknown configuration entry after the newest known one.
@@ -72,8 +73,8 @@ impl Configurations {
             None if self.is_pruned => return None,
             None => (Position::ZERO, Arc::clone(initial)),
         };
-        let unknown = self.unknown.first_from(entry.0.index.next());
-        unknown.is_none_or(|(unknown, _)| unknown > index).then_some(entry)
+        let next_unknown_range = self.unknown.first_from(entry.0.index.next());
+        next_unknown_range.is_none_or(|(first_unknown, _)| first_unknown > index).then_some(entry)
     }
 
     /// Returns all known configurations, oldest first, without the initial one.
@@ -93,14 +94,14 @@ impl Configurations {
     }
 
     /// Appends a configuration entry.
-    pub(crate) fn push(&mut self, at: Position, configuration: Configuration) {
-        assert!(at.index > self.newest_at().index, "configurations must be appended in log order");
-        self.entries.push((at, Arc::new(configuration)));
+    pub(crate) fn push(&mut self, position: Position, configuration: Configuration) {
+        assert!(position.index > self.newest_at().index, "configurations must be appended in log order");
+        self.entries.push((position, Arc::new(configuration)));
     }
 
     /// Records a configuration entry that was corrupt before it was read.
     pub(crate) fn mark_unknown(&mut self, index: Index) {
-        if !self.entries.iter().any(|(at, _)| at.index == index) {
+        if !self.entries.iter().any(|(position, _)| position.index == index) {
             self.unknown.insert(index, index);
         }
     }
@@ -139,16 +140,17 @@ impl Configurations {
     /// Removes everything above `keep`.
     pub(crate) fn truncate(&mut self, keep: Index) {
         self.unknown.truncate(keep);
-        while self.entries.last().is_some_and(|(at, _)| at.index > keep) {
+        while self.entries.last().is_some_and(|(position, _)| position.index > keep) {
             self.entries.pop();
         }
     }
 
-    /// Forgets old configurations of a log that begins after `snapshot_point` and is committed up to `committed`.
-    pub(crate) fn prune(&mut self, snapshot_point: Index, committed: Index) {
-        let superseded = self.entries.partition_point(|(at, _)| at.index <= snapshot_point).saturating_sub(1);
-        let committed_count = self.entries.partition_point(|(at, _)| at.index <= committed);
-        let prune_count = superseded.max(committed_count.saturating_sub(RETAINED_MAX));
+    /// Forgets old configurations of a log that begins after `snapshot_point` and is committed up to `high_water`.
+    pub(crate) fn prune(&mut self, snapshot_point: Index, high_water: Index) {
+        let superseded_count =
+            self.entries.partition_point(|(position, _)| position.index <= snapshot_point).saturating_sub(1);
+        let committed_count = self.entries.partition_point(|(position, _)| position.index <= high_water);
+        let prune_count = superseded_count.max(committed_count.saturating_sub(RETAINED_MAX));
         if prune_count > 0 {
             self.entries.drain(..prune_count);
             self.is_pruned = true;
@@ -158,9 +160,9 @@ impl Configurations {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put_u64(out, u64::from(self.is_pruned));
         put_u64(out, self.entries.len() as u64);
-        for (at, configuration) in &self.entries {
-            put_u64(out, at.index.0);
-            put_u64(out, at.generation.0);
+        for (position, configuration) in &self.entries {
+            put_u64(out, position.index.0);
+            put_u64(out, position.generation.0);
             configuration.encode(out);
         }
         self.unknown.encode(out);
@@ -177,13 +179,17 @@ impl Configurations {
             _ => return Err(DecodeError::Contradiction("configurations")),
         };
         let mut entries: Vec<ConfigurationEntry> = Vec::new();
-        for _ in 0..input.count(16)? {
-            let at = Position::new(Index(input.number()?), Generation(input.number()?));
-            let previous = entries.last().map_or(Position::ZERO, |(at, _)| *at);
-            if at.index <= previous.index || at.generation < previous.generation || at.index > last {
+        let entry_bytes_min = 16; // the index and the generation
+        for _ in 0..input.count(entry_bytes_min)? {
+            let position = Position::new(Index(input.number()?), Generation(input.number()?));
+            let previous = entries.last().map_or(Position::ZERO, |(position, _)| *position);
+            if position.index <= previous.index
+                || position.generation < previous.generation
+                || position.index > last
+            {
                 return Err(DecodeError::Contradiction("configurations"));
             }
-            entries.push((at, Arc::new(Configuration::decode(input)?)));
+            entries.push((position, Arc::new(Configuration::decode(input)?)));
         }
         if is_pruned && entries.is_empty() {
             return Err(DecodeError::Contradiction("configurations"));
@@ -224,19 +230,25 @@ mod tests {
         configurations
     }
 
-    fn learners_at(configurations: &Configurations, index: u64) -> Option<usize> {
+    fn learner_count_at(configurations: &Configurations, index: u64) -> Option<usize> {
         configurations.at(Index(index), &initial()).map(|(_, configuration)| configuration.learners().len())
     }
 
     #[test]
     fn configuration_applies_from_its_entry_until_truncated() {
         let mut configurations = two_configurations();
-        let found = [1, 4, 5, 7, 8, 99].map(|index| learners_at(&configurations, index));
-        assert_eq!(found, [0, 0, 1, 1, 2, 2].map(Some));
+        let learner_counts = [1, 4, 5, 7, 8, 99].map(|index| learner_count_at(&configurations, index));
+        assert_eq!(learner_counts, [0, 0, 1, 1, 2, 2].map(Some));
         configurations.truncate(Index(7));
-        assert_eq!((configurations.newest_at(), learners_at(&configurations, 99)), (position(5), Some(1)));
+        assert_eq!(
+            (configurations.newest_at(), learner_count_at(&configurations, 99)),
+            (position(5), Some(1))
+        );
         configurations.truncate(Index(4));
-        assert_eq!((configurations.newest_at(), learners_at(&configurations, 99)), (Position::ZERO, Some(0)));
+        assert_eq!(
+            (configurations.newest_at(), learner_count_at(&configurations, 99)),
+            (Position::ZERO, Some(0))
+        );
     }
 
     #[test]
@@ -245,25 +257,25 @@ mod tests {
         configurations.truncate(Index(5));
         configurations.mark_unknown(Index(8));
         assert!(configurations.is_newest_unknown());
-        assert_eq!([7, 8, 20].map(|index| learners_at(&configurations, index)), [Some(1), None, None]);
+        assert_eq!([7, 8, 20].map(|index| learner_count_at(&configurations, index)), [Some(1), None, None]);
         configurations.resolve(position(8), Configuration::clone(&two_configurations().newest().unwrap().1));
         assert!(!configurations.is_newest_unknown());
-        assert_eq!(learners_at(&configurations, 20), Some(2));
+        assert_eq!(learner_count_at(&configurations, 20), Some(2));
         configurations.mark_unknown(Index(5)); // this entry was already read, so it stays known
-        assert_eq!(learners_at(&configurations, 6), Some(1));
+        assert_eq!(learner_count_at(&configurations, 6), Some(1));
     }
 
     #[test]
     fn configurations_before_log_start_are_pruned() {
         let mut configurations = two_configurations();
         configurations.prune(Index(4), Index(9));
-        assert_eq!(learners_at(&configurations, 4), Some(0));
+        assert_eq!(learner_count_at(&configurations, 4), Some(0));
         configurations.prune(Index(8), Index(9));
-        assert_eq!([7, 8].map(|index| learners_at(&configurations, index)), [None, Some(2)]);
+        assert_eq!([7, 8].map(|index| learner_count_at(&configurations, index)), [None, Some(2)]);
         let mut bytes = Vec::new();
         configurations.encode(&mut bytes);
         let decoded = Configurations::decode(&mut NumberReader::new(&bytes), Index(9)).unwrap();
-        assert_eq!([7, 8].map(|index| learners_at(&decoded, index)), [None, Some(2)]);
+        assert_eq!([7, 8].map(|index| learner_count_at(&decoded, index)), [None, Some(2)]);
         assert!(Configurations::decode(&mut NumberReader::new(&bytes), Index(7)).is_err());
     }
 }

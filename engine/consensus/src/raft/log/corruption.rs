@@ -1,10 +1,11 @@
 //! Corrupt entries: entries of this replica's log whose bytes cannot be read.
 //!
-//! A corrupt entry is identified by its index and generation, which determine its bytes (invariant 3), so any peer that
-//! has the entry can supply it. Until then it counts as **present** where logs are compared (votes, log matching),
-//! because it may have counted towards a commit. It counts as **absent** where this replica needs the bytes: nothing at
-//! or after it is applied, and above the high-water mark it holds back the replica's confirmations, including a
-//! leader's own. `raft/repair.rs` describes which corruption prevents a replica from leading.
+//! A corrupt entry is identified by its index and generation, which determine its bytes (invariant 3 in
+//! `docs/INVARIANTS.md`), so any peer that has the entry can supply it. Until then it counts as **present** where logs
+//! are compared (votes, log matching), because it may have counted towards a commit. It counts as **absent** where this
+//! replica needs the bytes: nothing at or after it is applied, and above the high-water mark it holds back the
+//! replica's acknowledgements, including a leader's own. `raft/repair.rs` describes which corruption prevents a replica
+//! from leading.
 //!
 //! A *suspect* entry is a corrupt entry that may never have been durable, because it may be part of a torn write. This
 //! module does not know where the repaired bytes come from; `raft/repair.rs` does.
@@ -26,8 +27,10 @@ pub struct CorruptRange {
     pub generation: Generation,
 }
 
+/// A rewrite of the corrupt entries `first ..= last` that is not durable yet.
 #[derive(Clone, Copy, Debug)]
 struct PendingRepair {
+    /// The sequence number of the WAL write.
     ticket: Ticket,
     first: Index,
     last: Index,
@@ -39,7 +42,7 @@ pub(crate) struct Corruption {
     corrupt: IndexSet,
     /// The suspect entries among `corrupt`.
     suspect: IndexSet,
-    /// The entries among `corrupt` that are known to remove records.
+    /// The entries among `corrupt` that are known to be *trims*: entries that remove records from the start of the log.
     trims: IndexSet,
     /// The repairs that are not durable yet, in ticket order.
     repairs: VecDeque<PendingRepair>,
@@ -130,7 +133,7 @@ impl Corruption {
         self.corrupt.truncate(keep);
         self.suspect.truncate(keep);
         self.trims.truncate(keep);
-        self.torn_write_start = self.torn_write_start.filter(|torn| *torn <= keep);
+        self.torn_write_start = self.torn_write_start.filter(|torn_start| *torn_start <= keep);
         self.repairs.retain(|repair| repair.first <= keep);
         for repair in &mut self.repairs {
             repair.last = repair.last.min(keep);
@@ -208,9 +211,10 @@ impl Corruption {
             match self.pending_repair_of(first) {
                 Some(repair) => from = repair.last.next(),
                 None => {
-                    let until = self.repairs.iter().filter(|repair| repair.first > first);
-                    let until = until.map(|repair| repair.first.prev()).min().unwrap_or(last);
-                    return Some((first, last.min(until)));
+                    let later_repairs = self.repairs.iter().filter(|repair| repair.first > first);
+                    let last_unrepaired =
+                        later_repairs.map(|repair| repair.first.prev()).min().unwrap_or(last);
+                    return Some((first, last.min(last_unrepaired)));
                 }
             }
         }
@@ -220,13 +224,13 @@ impl Corruption {
     /// Returns the ticket that completes the repair of `from ..= to`. Every corrupt entry in that range must have a
     /// pending repair.
     pub(crate) fn repair_ticket(&self, from: Index, to: Index) -> Ticket {
-        let overlapping = self.repairs.iter().filter(|r| r.last >= from && r.first <= to);
-        overlapping.map(|r| r.ticket).max().unwrap_or(Ticket(0))
+        let overlapping = self.repairs.iter().filter(|repair| repair.last >= from && repair.first <= to);
+        overlapping.map(|repair| repair.ticket).max().unwrap_or(Ticket(0))
     }
 
     /// Completes the repairs up to `ticket`, which is durable.
     pub(crate) fn finish_repairs(&mut self, ticket: Ticket) {
-        while let Some(repair) = self.repairs.front().filter(|r| r.ticket <= ticket).copied() {
+        while let Some(repair) = self.repairs.front().filter(|repair| repair.ticket <= ticket).copied() {
             self.remove(repair.first, repair.last);
             self.repairs.pop_front();
         }

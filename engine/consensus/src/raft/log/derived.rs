@@ -73,7 +73,8 @@ pub trait DerivedState: Clone + Debug + Default {
     /// Returns the entry that a leader must append after [`Self::skip_unknown`], to limit the harm of the lost effects.
     ///
     /// # Errors
-    /// The reason why the log cannot take that entry at the time `now`. Raft then rejects the operator's request.
+    /// Returns the reason why the log cannot accept that entry at the time `now`. Raft then rejects the operator's
+    /// request.
     fn entry_after_skip(&self, now: ReplicatedMs) -> Result<EntryMeta, &'static str>;
 
     /// Returns the state as of the committed entry `covered`, or `None` if it is no longer known.
@@ -116,7 +117,8 @@ pub trait SnapshotData: Clone + Debug + Eq {
 }
 
 /// Returns an entry of `kind` whose other fields are empty. Its size is that of a record with `payload_len` bytes of
-/// payload, and with the longer header if `is_extended` is set. The first entry of a generation always has that header.
+/// payload, and with the extended record header if `is_extended` is set. The first entry of a generation always has
+/// that header.
 pub(crate) fn blank_entry(kind: RecordKind, payload_len: usize, is_extended: bool) -> EntryMeta {
     let record_bytes = tidelog_types::record::record_bytes(payload_len, is_extended);
     EntryMeta {

@@ -3,8 +3,8 @@
 //! The generations are run-length encoded, so a log of any length costs sixteen bytes for each leadership that wrote to
 //! it. Entries that are not durable yet are included. The log begins after its *snapshot point*, the last entry before
 //! the retained entries (index 0 for a log that was never trimmed). Log matching can use the snapshot point, but no
-//! entry below it. Some generations from below the snapshot point are remembered because the layer above needs them to respond to retries
-//! ([`RUNS_BELOW_MAX`]).
+//! entry below it. Some generations from below the snapshot point are remembered ([`RUNS_BELOW_MAX`]), because the
+//! layer above Raft needs them to tell a client that retries a request where the original was committed.
 //!
 //! Indexes have no gaps and generations never decrease; assertions check both. This module does not know which entries
 //! are committed, so the caller must never move the snapshot point above the high-water mark.
@@ -120,14 +120,14 @@ impl Generations {
     pub(crate) fn last_within(&self, bound: Position) -> Option<Position> {
         let next_run =
             self.runs.partition_point(|run| run.first <= bound.index && run.generation <= bound.generation);
-        let found = match next_run.checked_sub(1).and_then(|slot| self.runs.get(slot)) {
+        let position = match next_run.checked_sub(1).and_then(|slot| self.runs.get(slot)) {
             None => Position::ZERO,
             Some(run) => {
                 let end = self.runs.get(next_run).map_or(self.last, |next| next.first.prev());
                 Position::new(end.min(bound.index), run.generation)
             }
         };
-        (found.index >= self.snapshot_point.index).then_some(found)
+        (position.index >= self.snapshot_point.index).then_some(position)
     }
 
     /// Appends one entry.
@@ -142,9 +142,14 @@ impl Generations {
 
     fn begin_run(&mut self, entry: Position) {
         let last = self.last();
-        assert!(entry.index == last.index.next(), "a log is dense: {:?} after {:?}", entry, last);
-        assert!(entry.generation >= last.generation, "generations never fall: {:?} after {:?}", entry, last);
-        assert!(entry.generation > Generation::ZERO, "every entry has a leader");
+        assert!(entry.index == last.index.next(), "a log must have no gaps: {:?} after {:?}", entry, last);
+        assert!(
+            entry.generation >= last.generation,
+            "generations must not decrease: {:?} after {:?}",
+            entry,
+            last
+        );
+        assert!(entry.generation > Generation::ZERO, "generation 0 has no leader, so it has no entries");
         self.newest = GenerationStart { first: entry.index, generation: entry.generation };
         self.runs.push(self.newest);
     }
@@ -161,11 +166,11 @@ impl Generations {
         assert!(keep <= self.last, "a truncation must not pass the end of the log: {keep} of {}", self.last);
         assert!(
             keep >= self.snapshot_point.index,
-            "a truncation to {keep}, below the base {:?}",
+            "cannot truncate to {keep}, below the snapshot point {:?}",
             self.snapshot_point
         );
-        let runs = self.runs.partition_point(|run| run.first <= keep);
-        self.runs.truncate(runs);
+        let retained_run_count = self.runs.partition_point(|run| run.first <= keep);
+        self.runs.truncate(retained_run_count);
         (self.newest, self.last) = (last_run(&self.runs), keep);
     }
 
@@ -173,17 +178,17 @@ impl Generations {
     pub(crate) fn advance_snapshot_point(&mut self, index: Index) {
         let generation = self.generation_at(index).expect("the snapshot point is an entry of the log");
         self.snapshot_point = Position::new(index, generation);
-        let below = self.runs.partition_point(|run| run.first <= index).saturating_sub(1);
-        self.runs.drain(..below.saturating_sub(RUNS_BELOW_MAX));
+        let runs_below = self.runs.partition_point(|run| run.first <= index).saturating_sub(1);
+        self.runs.drain(..runs_below.saturating_sub(RUNS_BELOW_MAX));
     }
 
     /// Restores the generations before the oldest remembered one. `known_runs` are the runs of the same log from a
     /// snapshot point or a snapshot, up to an entry at or after this log's snapshot point.
     pub(crate) fn restore_earlier(&mut self, known_runs: &[GenerationStart]) {
-        let Some(&oldest) = self.runs.first() else { return };
-        let earlier = &known_runs[..known_runs.partition_point(|run| run.first <= oldest.first)];
-        if earlier.last().is_some_and(|run| run.generation == oldest.generation) {
-            self.runs.splice(..1, earlier.iter().copied());
+        let Some(&oldest_run) = self.runs.first() else { return };
+        let earlier_runs = &known_runs[..known_runs.partition_point(|run| run.first <= oldest_run.first)];
+        if earlier_runs.last().is_some_and(|run| run.generation == oldest_run.generation) {
+            self.runs.splice(..1, earlier_runs.iter().copied());
             self.newest = last_run(&self.runs);
             self.advance_snapshot_point(self.snapshot_point.index);
         }
@@ -205,10 +210,11 @@ mod tests {
     use crate::raft::fixtures::position;
     use proptest::prelude::*;
 
+    /// Returns a log whose entries, from index 1 on, have the given generations.
     fn log(generations: &[u64]) -> Generations {
         let mut log = Generations::default();
-        for (i, g) in generations.iter().enumerate() {
-            log.push(position(i as u64 + 1, *g));
+        for (i, generation) in generations.iter().enumerate() {
+            log.push(position(i as u64 + 1, *generation));
         }
         log
     }
@@ -258,7 +264,11 @@ mod tests {
         assert_eq!(log.last_within(position(6, 5)), Some(position(5, 4)));
         assert_eq!(log.last_within(position(4, 9)), Some(position(4, 4)));
         assert_eq!(log.last_within(position(3, 9)), None);
-        assert_eq!(log.last_within(position(6, 3)), None, "that would be entry 2");
+        assert_eq!(
+            log.last_within(position(6, 3)),
+            None,
+            "the result would be entry 2, below the snapshot point"
+        );
         log.truncate(Index(4));
         assert_eq!((log.last(), log.generation_at(Index(4))), (position(4, 4), Some(Generation(4))));
         log.push(position(5, 7));
@@ -277,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "below the base")]
+    #[should_panic(expected = "below the snapshot point")]
     fn truncation_below_snapshot_point_panics() {
         let mut log = log(&[1, 1, 1]);
         log.advance_snapshot_point(Index(2));
@@ -285,18 +295,20 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "dense")]
+    #[should_panic(expected = "no gaps")]
     fn index_gap_panics() {
         log(&[1, 1]).push(position(4, 1));
     }
 
     #[test]
-    #[should_panic(expected = "never fall")]
+    #[should_panic(expected = "must not decrease")]
     fn decreasing_generation_panics() {
         log(&[1, 2]).push(position(3, 1));
     }
 
     proptest! {
+        /// Each step truncates the log (action 0), begins a new generation (1, 2), sometimes advances the snapshot
+        /// point (7), or appends an entry. The model is the plain list of the entries' generations.
         #[test]
         fn generations_match_model_list(steps in proptest::collection::vec((0u8..8, 0u64..30), 1..80)) {
             let (mut log, mut model, mut generation, mut snapshot_point) = (Generations::default(), Vec::<u64>::new(), 1, 0u64);

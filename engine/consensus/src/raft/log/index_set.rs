@@ -38,14 +38,15 @@ impl IndexSet {
     /// If the bytes are not such a set.
     pub(crate) fn decode(input: &mut NumberReader<'_>, end: Index) -> Result<IndexSet, DecodeError> {
         let mut set = IndexSet::default();
-        let mut next_min = Index(1);
-        for _ in 0..input.count(16)? {
+        let mut next_first_min = Index(1);
+        let range_bytes = 16; // the first and the last index
+        for _ in 0..input.count(range_bytes)? {
             let (first, last) = (Index(input.number()?), Index(input.number()?));
-            if first < next_min || last < first || last > end {
+            if first < next_first_min || last < first || last > end {
                 return Err(DecodeError::Contradiction("ranges"));
             }
             set.ranges.push((first, last));
-            next_min = last.next().next();
+            next_first_min = last.next().next(); // ranges are never adjacent
         }
         Ok(set)
     }
@@ -65,7 +66,8 @@ impl IndexSet {
         if self.is_empty() { None } else { self.search(from) }
     }
 
-    /// This is out of line, because the sets of a healthy log are empty and are queried many times for each entry.
+    /// The binary search of [`Self::first_from`]. It is a separate function so that only the check for an empty set is
+    /// inlined, because the sets of a healthy log are empty and are queried many times for each entry.
     fn search(&self, from: Index) -> Option<(Index, Index)> {
         let slot = self.ranges.partition_point(|(_, last)| *last < from);
         self.ranges.get(slot).map(|(first, last)| (from.max(*first), *last))
@@ -73,30 +75,35 @@ impl IndexSet {
 
     /// Returns how many indexes of `first ..= last` are in the set.
     pub(crate) fn count_within(&self, first: Index, last: Index) -> u64 {
-        let from = self.ranges.partition_point(|(_, end)| *end < first);
-        let ranges = self.ranges.get(from..).unwrap_or_default();
+        let start_slot = self.ranges.partition_point(|(_, end)| *end < first);
+        let ranges = self.ranges.get(start_slot..).unwrap_or_default();
         let overlapping = ranges.iter().take_while(|(start, _)| *start <= last);
         overlapping.map(|(start, end)| (*end).min(last).0 - (*start).max(first).0 + 1).sum()
     }
 
     pub(crate) fn insert(&mut self, first: Index, last: Index) {
         assert!(Index::ZERO < first && first <= last, "a range must be non-empty and exclude index 0");
-        let from = self.ranges.partition_point(|(_, end)| end.next() < first);
-        let to = self.ranges.partition_point(|(start, _)| *start <= last.next());
-        let merged = self.ranges.get(from..to).unwrap_or_default();
-        let first = merged.first().map_or(first, |range| range.0.min(first));
-        let last = merged.last().map_or(last, |range| range.1.max(last));
-        self.ranges.splice(from..to, [(first, last)]);
+        let start_slot = self.ranges.partition_point(|(_, end)| end.next() < first);
+        let end_slot = self.ranges.partition_point(|(start, _)| *start <= last.next());
+        let ranges_to_merge = self.ranges.get(start_slot..end_slot).unwrap_or_default();
+        let first = ranges_to_merge.first().map_or(first, |range| range.0.min(first));
+        let last = ranges_to_merge.last().map_or(last, |range| range.1.max(last));
+        self.ranges.splice(start_slot..end_slot, [(first, last)]);
     }
 
     pub(crate) fn remove(&mut self, first: Index, last: Index) {
-        let from = self.ranges.partition_point(|(_, end)| *end < first);
-        let to = self.ranges.partition_point(|(start, _)| *start <= last);
-        let overlapping = self.ranges.get(from..to).unwrap_or_default();
-        let before = overlapping.first().filter(|range| range.0 < first).map(|range| (range.0, first.prev()));
-        let after = overlapping.last().filter(|range| last < range.1).map(|range| (last.next(), range.1));
+        let start_slot = self.ranges.partition_point(|(_, end)| *end < first);
+        let end_slot = self.ranges.partition_point(|(start, _)| *start <= last);
+        let overlapping = self.ranges.get(start_slot..end_slot).unwrap_or_default();
+        let remainder_below =
+            overlapping.first().filter(|range| range.0 < first).map(|range| (range.0, first.prev()));
+        let remainder_above =
+            overlapping.last().filter(|range| last < range.1).map(|range| (last.next(), range.1));
         if let Some(ranges) = self.ranges.allocated_mut() {
-            ranges.splice(from..to.max(from), before.into_iter().chain(after));
+            ranges.splice(
+                start_slot..end_slot.max(start_slot),
+                remainder_below.into_iter().chain(remainder_above),
+            );
         }
     }
 

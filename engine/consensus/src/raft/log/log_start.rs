@@ -48,7 +48,8 @@ impl LogStarts {
 
     pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<LogStarts, DecodeError> {
         let mut starts = LogStarts::new(Index(input.number()?));
-        for _ in 0..input.count(16)? {
+        let pair_bytes = 16; // the entry's index and its log start
+        for _ in 0..input.count(pair_bytes)? {
             let (index, first) = (Index(input.number()?), Index(input.number()?));
             if first > index || starts.pending.back().is_some_and(|(previous, _)| *previous >= index) {
                 return Err(DecodeError::Contradiction("log starts"));
@@ -64,7 +65,8 @@ impl LogStarts {
         let index = entry.position.index;
         let first = match entry.control {
             Control::LogStart { index: first, .. } => first,
-            // A node with a full disk needs this space before it can learn that the partition was deleted.
+            // The entry that deletes the partition acts as a log start, because a node with a full disk needs the space
+            // of the earlier entries before it can learn that the partition was deleted.
             Control::Delete => index,
             _ => return,
         };
@@ -85,11 +87,11 @@ impl LogStarts {
         }
     }
 
-    /// Commits the log starts of the entries up to `mark`.
+    /// Commits the log starts of the entries up to `high_water`.
     #[inline]
-    pub(crate) fn commit(&mut self, mark: Index) {
+    pub(crate) fn commit(&mut self, high_water: Index) {
         let Some(pending) = self.pending.allocated_mut() else { return };
-        while let Some((index, first)) = pending.pop_front_if(|(index, _)| *index <= mark) {
+        while let Some((index, first)) = pending.pop_front_if(|(index, _)| *index <= high_water) {
             assert!(first <= index, "a log start must be at or below its own entry");
             self.committed = self.committed.max(first);
         }

@@ -8,7 +8,9 @@
 //! role either, so the caller decides whether an entry may be appended, committed or truncated.
 //!
 //! The *snapshot point* is the last entry before the retained log. An entry is *unknown* if it was corrupt before this
-//! replica read it, so that its effects on the derived state are not known.
+//! replica read it, so that its effects on the derived state are not known. A corrupt entry is *suspect* if it may be
+//! part of a torn write, and so may never have been durable. A *log start* is set by an entry, and is the first entry
+//! that the partition must retain. A *ticket* is the sequence number of a WAL write.
 //!
 //! | File | Holds |
 //! |---|---|
@@ -126,7 +128,7 @@ impl<S: DerivedState> RaftLog<S> {
         self.corruption.allocated().is_some_and(|corruption| !corruption.is_empty())
     }
 
-    /// Whether an entry is corrupt, or a repair may be pending.
+    /// Whether the log has had corrupt entries. If not, no entry is corrupt and no repair is pending.
     #[inline]
     pub(crate) fn has_had_corruption(&self) -> bool {
         self.corruption.allocated().is_some()
@@ -172,12 +174,12 @@ impl<S: DerivedState> RaftLog<S> {
     /// and may still have to be replicated in order to commit. A committed entry with a known effect is needed only by
     /// its readers.
     pub fn first_unusable(&self) -> Option<Index> {
-        let configuration = self.configurations.unknown_from(self.configured_at().index.next());
+        let unknown_configuration = self.configurations.unknown_from(self.configured_at().index.next());
         // A leader also needs its last entry if it cannot append without reading that entry.
         let last = self.last().index;
         let end = if self.derived.can_append_after(last) { last.next() } else { last };
         let needed_from = self.high_water.next().min(end);
-        [self.corrupt_from(needed_from), self.unknown_from(Index(1)), configuration]
+        [self.corrupt_from(needed_from), self.unknown_from(Index(1)), unknown_configuration]
             .into_iter()
             .flatten()
             .min()
@@ -196,11 +198,11 @@ impl<S: DerivedState> RaftLog<S> {
     /// Returns the first index at which an append, including its `prev`, differs from the committed entries.
     pub(crate) fn contradicted_by_append(&self, prev: Position, entries: &[EntryMeta]) -> Option<Index> {
         let positions = core::iter::once(prev).chain(entries.iter().map(|entry| entry.position));
-        let mut committed = positions.take_while(|position| position.index <= self.high_water);
+        let mut committed_positions = positions.take_while(|position| position.index <= self.high_water);
         let differs = |position: &Position| {
             self.generation_at(position.index).is_some_and(|generation| generation != position.generation)
         };
-        committed.find(differs).map(|position| position.index)
+        committed_positions.find(differs).map(|position| position.index)
     }
 
     /// Returns the first committed entry that is found to contradict `point`.
@@ -215,10 +217,11 @@ impl<S: DerivedState> RaftLog<S> {
             .find(differs)
     }
 
-    /// Returns the last entry named by `point` that this log also has. Everything up to that entry is committed.
+    /// Returns the later of the two positions in `point` that this log contains, or 0 if it contains neither.
+    /// Everything up to that entry is committed.
     pub(crate) fn committed_by(&self, point: &SnapshotPoint<S::Snapshot>) -> Index {
-        let named = [point.snapshot_meta.position, point.start];
-        named
+        let committed_positions = [point.snapshot_meta.position, point.start];
+        committed_positions
             .into_iter()
             .find(|position| self.contains(*position))
             .map_or(Index::ZERO, |position| position.index)
@@ -278,7 +281,8 @@ impl<S: DerivedState> RaftLog<S> {
         }
     }
 
-    /// Creates a log with no entries after `start`, which is committed. The last of `runs` is the run of that entry.
+    /// Creates a log with no entries after `start`, which is committed. `runs` lists the first index of each known
+    /// generation, and ends with the generation of `start`.
     fn starting_after(start: Position, runs: Vec<GenerationStart>) -> Self {
         let mut generations = Generations::starting_after(start, runs);
         generations.advance_snapshot_point(start.index);
@@ -369,7 +373,7 @@ impl<S: DerivedState> RaftLog<S> {
 
     /// Appends an entry that the derived state has accepted.
     #[inline]
-    fn push(&mut self, entry: &EntryMeta) {
+    pub(crate) fn push(&mut self, entry: &EntryMeta) {
         self.generations.push(entry.position);
         self.log_starts.push(entry);
         self.timestamp = self.timestamp.max(entry.timestamp);
@@ -435,11 +439,12 @@ impl<S: DerivedState> RaftLog<S> {
         self.corruption.insert_suspect(first, last);
     }
 
-    /// Marks the first uncommitted suspect entry as the start of a torn write, if `was_written` holds for it.
-    pub(crate) fn mark_torn(&mut self, was_written: impl Fn(Index) -> bool) {
+    /// Marks the first uncommitted suspect entry as the start of a torn write, if `is_in_torn_write` holds for it.
+    /// Otherwise the entry was found suspect at an earlier restart, and later writes may depend on it.
+    pub(crate) fn mark_torn(&mut self, is_in_torn_write: impl Fn(Index) -> bool) {
         if let Some(corruption) = self.corruption.allocated_mut() {
             corruption.torn_write_start =
-                corruption.suspect_from(self.high_water.next()).filter(|first| was_written(*first));
+                corruption.suspect_from(self.high_water.next()).filter(|first| is_in_torn_write(*first));
         }
     }
 
@@ -466,7 +471,7 @@ impl<S: DerivedState> RaftLog<S> {
         self.derived.patch(entry, self.high_water)?;
         self.timestamp = self.timestamp.max(entry.timestamp);
         self.log_starts.push(entry);
-        self.commit(self.high_water);
+        self.commit(self.high_water); // if the entry is already committed, its effects apply now
         Ok(())
     }
 
@@ -491,7 +496,8 @@ impl<S: DerivedState> RaftLog<S> {
         self.corruption.remove(index, index);
     }
 
-    /// Clears the corrupt flag of the committed entries whose effects are known.
+    /// Clears the corrupt flag of the committed entries whose effects are known, so that their bytes are read again.
+    /// Suspect entries stay corrupt.
     pub(crate) fn clear_known_corruption(&mut self) {
         let mut from = Index(1);
         while let Some((first, last)) =
@@ -503,11 +509,11 @@ impl<S: DerivedState> RaftLog<S> {
                 self.configurations.unknown_from(first),
                 self.corruption.suspect_from(first),
             ];
-            let end = still_corrupt.into_iter().flatten().fold(last.next(), Index::min);
-            if end > first {
-                self.corruption.remove(first, end.prev());
+            let first_still_corrupt = still_corrupt.into_iter().flatten().fold(last.next(), Index::min);
+            if first_still_corrupt > first {
+                self.corruption.remove(first, first_still_corrupt.prev());
             }
-            from = end.max(first.next());
+            from = first_still_corrupt.max(first.next());
         }
     }
 
@@ -533,14 +539,16 @@ impl<S: DerivedState> RaftLog<S> {
     /// Restores the effects of unknown entries from this node's durable snapshot. Returns false, and changes nothing,
     /// if the snapshot belongs to another log.
     pub(crate) fn resolve_from_snapshot(&mut self, meta: &SnapshotMeta<S::Snapshot>) -> bool {
-        let end = meta.position();
-        if end != self.snapshot || !self.derived.resolve_prefix(end.index, &meta.data, self.high_water) {
+        let last_covered = meta.position();
+        if last_covered != self.snapshot
+            || !self.derived.resolve_prefix(last_covered.index, &meta.data, self.high_water)
+        {
             return false;
         }
         self.generations.restore_earlier(&meta.generation_starts);
         self.timestamp = self.timestamp.max(meta.timestamp);
         self.log_starts.raise(meta.log_start);
-        self.configurations.resolve_from_snapshot(&meta.configuration, end.index);
+        self.configurations.resolve_from_snapshot(&meta.configuration, last_covered.index);
         true
     }
 
@@ -548,17 +556,17 @@ impl<S: DerivedState> RaftLog<S> {
     /// changes nothing, if the snapshot point contradicts the log.
     pub(crate) fn resolve_from_snapshot_point(&mut self, point: &SnapshotPoint<S::Snapshot>) -> bool {
         let (start, meta) = (point.start.index, &point.snapshot_meta);
-        let end = meta.position;
+        let last_covered = meta.position;
         if self.unknown_from(Index(1)).is_some_and(|first| first <= start) {
             let high_water = self.high_water.max(self.committed_by(point));
-            if !self.contains(end) {
+            if !self.contains(last_covered) {
                 // The log ends before that entry, or will be truncated before it receives it.
-                self.derived.advance_to(end, &meta.data);
-            } else if !self.derived.resolve_prefix(end.index, &meta.data, high_water) {
+                self.derived.advance_to(last_covered, &meta.data);
+            } else if !self.derived.resolve_prefix(last_covered.index, &meta.data, high_water) {
                 return false;
             } else {
                 self.configurations.resolve_from_snapshot(&point.configuration, start);
-                self.configurations.resolve_from_snapshot(&meta.configuration, end.index);
+                self.configurations.resolve_from_snapshot(&meta.configuration, last_covered.index);
                 self.log_starts.raise(meta.log_start);
             }
         }
@@ -610,7 +618,8 @@ impl<S: DerivedState> RaftLog<S> {
         let snapshot = Position::new(Index(input.number()?), Generation(input.number()?));
         let (snapshot_point, last) = (Index(input.number()?), Index(input.number()?));
         let mut runs = Vec::new();
-        for _ in 0..input.count(16)? {
+        let run_bytes = 16; // the first index and the generation
+        for _ in 0..input.count(run_bytes)? {
             runs.push(GenerationStart {
                 first: Index(input.number()?),
                 generation: Generation(input.number()?),

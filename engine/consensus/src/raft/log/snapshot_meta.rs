@@ -1,10 +1,10 @@
 //! The metadata that the replication protocol stores in a snapshot: everything that a replica must know about a prefix
 //! of the log in order to continue after it.
 //!
-//! The metadata holds the last covered entry, the membership, replicated time and the generations of older entries,
-//! followed by the state that the layer above has derived from those entries. `docs/formats/snapshot.md` specifies the
-//! encoding. Bytes that no correct replica could have written are rejected with a [`DecodeError`]. Files and
-//! checksums are handled elsewhere.
+//! The metadata holds the last covered entry, the membership, replicated time (the newest entry timestamp) and the
+//! generations (Raft's terms) of older entries, followed by the state that the layer above has derived from those
+//! entries. `docs/formats/snapshot.md` specifies the encoding. Bytes that no correct replica could have written are
+//! rejected with a [`DecodeError`]. Files and checksums are handled elsewhere.
 
 use crate::codec::{DecodeError, NUMBER_MAX, NumberReader, put_u64};
 use crate::raft::log::configurations::ConfigurationEntry;
@@ -20,7 +20,9 @@ const VERSION: u64 = 4;
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotMeta<D> {
     pub(crate) position: Position,
+    /// An upper bound on the timestamps of the covered entries.
     pub(crate) timestamp: ReplicatedMs,
+    /// The first entry that the partition must retain.
     pub(crate) log_start: Index,
     /// The configuration as of `position`, with the position of its entry.
     pub(crate) configuration: ConfigurationEntry,
@@ -95,12 +97,13 @@ impl<D: SnapshotData> SnapshotMeta<D> {
         let (timestamp, log_start) = (ReplicatedMs(input.number()?), Index(input.number()?));
         let configured_at = Position::new(Index(input.number()?), Generation(input.number()?));
         let configuration = (configured_at, Arc::new(Configuration::decode(&mut input)?));
-        let generation_starts = input.count(16)?;
-        let start = |input: &mut NumberReader<'_>| {
+        let generation_start_bytes = 16; // the first index and the generation
+        let generation_count = input.count(generation_start_bytes)?;
+        let decode_start = |input: &mut NumberReader<'_>| {
             Ok(GenerationStart { first: Index(input.number()?), generation: Generation(input.number()?) })
         };
         let generation_starts: Vec<GenerationStart> =
-            (0..generation_starts).map(|_| start(&mut input)).collect::<Result<_, DecodeError>>()?;
+            (0..generation_count).map(|_| decode_start(&mut input)).collect::<Result<_, DecodeError>>()?;
         let data = decode_data(&mut input, position.index)?;
         if !input.is_empty() {
             return Err(DecodeError::Length);

@@ -5,9 +5,10 @@
 //! state machine data, and has two parts:
 //!
 //! - the position of the last removed entry, and the membership as of that entry. The log begins after it.
-//! - the snapshot metadata of a *later* committed entry ([`SnapshotMeta`]): the derived state, replicated time and the
-//!   generations. A later entry is used because the derived state can be reconstructed only for recent entries. The
-//!   replica accepts the entries in between without applying their effects again.
+//! - the snapshot metadata of a *later* committed entry ([`SnapshotMeta`]): the state that the layer above Raft derives
+//!   from the entries, the newest timestamp, and the first index of each generation (a *run* of entries). A later entry
+//!   is used because the derived state can be reconstructed only for recent entries. The replica accepts the entries in
+//!   between without applying their effects again.
 //!
 //! Everything in a snapshot point is committed, so it is the same whichever replica sends it. `docs/formats/record.md`
 //! has the encoding. This module does not know which replica needs a snapshot point, or when one may be installed.
@@ -42,7 +43,8 @@ pub struct SnapshotPoint<D> {
 }
 
 impl<D: SnapshotData> SnapshotPoint<D> {
-    /// The maximum encoded size of a snapshot point: its 14 scalar fields, plus the bound of each part.
+    /// The maximum encoded size of a snapshot point: 14 scalar fields of 8 bytes, two configurations, 16 bytes for each
+    /// generation, and the derived state.
     pub(crate) const BYTES_MAX: usize =
         8 * 14 + 2 * Configuration::BYTES_MAX + 16 * (RUNS_BELOW_MAX + 1 + RUNS_ABOVE_MAX) + D::BYTES_MAX;
 
@@ -86,6 +88,7 @@ impl<D: SnapshotData> SnapshotPoint<D> {
     pub(crate) fn generation_at(&self, index: Index) -> Option<Generation> {
         let next_run = self.snapshot_meta.generation_starts.partition_point(|run| run.first <= index);
         let run = next_run.checked_sub(1).and_then(|slot| self.snapshot_meta.generation_starts.get(slot))?;
+        // `Self::new` may have dropped generations between that of `start` and the newest `RUNS_ABOVE_MAX`.
         let may_be_missing = index > self.start.index
             && self.snapshot_meta.generation_starts.len() - next_run >= RUNS_ABOVE_MAX;
         (index <= self.snapshot_meta.position.index && !may_be_missing).then_some(run.generation)

@@ -6,9 +6,9 @@
 //! | Question | Answered by |
 //! |---|---|
 //! | Up to which entry is the log durable on a majority? | [`Configuration::majority_value`] over acknowledged indexes |
-//! | Which heartbeat round has a majority acknowledged, and when was it sent (check-quorum)? | the same over rounds, and over send times |
-//! | What time have the clocks of a majority reached? | the same over clocks |
-//! | Is a candidate elected? Would it be (pre-vote)? Are there enough steady disks to transfer leadership? | [`Configuration::has_majority`] |
+//! | Which heartbeat round has a majority acknowledged, and when was it sent (check-quorum)? | `majority_value` over rounds, and over send times |
+//! | What time have the clocks of a majority reached? | `majority_value` over clocks |
+//! | Is a candidate elected? Would it be (pre-vote)? Are there enough healthy disks to transfer leadership? | [`Configuration::has_majority`] |
 //! | Can a candidate still be elected? | [`Configuration::blocks_majority`] |
 //! | Is it certain that a corrupt entry was never committed? | [`Configuration::is_denied`] |
 //!
@@ -70,8 +70,12 @@ impl Configuration {
     /// # Panics
     /// If there are not 1 to 9 voters in ascending order. The caller must have checked this.
     pub fn new(voters: Vec<NodeId>) -> Configuration {
-        assert!((1..=VOTERS_MAX).contains(&voters.len()), "1..={VOTERS_MAX} voters, not {}", voters.len());
-        assert!(voters.is_sorted_by(|a, b| a < b), "voters are sorted and distinct");
+        assert!(
+            (1..=VOTERS_MAX).contains(&voters.len()),
+            "a configuration must have 1 to {VOTERS_MAX} voters, not {}",
+            voters.len()
+        );
+        assert!(voters.is_sorted_by(|a, b| a < b), "voters must be sorted and distinct");
         let joined_nodes = Vec::new();
         Configuration { voters, outgoing: Vec::new(), learners: Vec::new(), added: Vec::new(), joined_nodes }
     }
@@ -112,18 +116,22 @@ impl Configuration {
         let (voters, learners) = (voters.to_vec(), learners.to_vec());
         let mut next = Configuration { voters, outgoing, learners, added, joined_nodes: next_joined };
         for node in next.members() {
-            let (existing, current) = (self.member(node), self.joined_node(node));
-            let requested = joined_nodes.iter().find(|joined_node| joined_node.node == node).copied();
-            let is_same_directory = requested.is_none_or(|requested| {
-                current.is_some_and(|current| current.incarnation == requested.incarnation)
+            let (existing_member, current_directory) = (self.member(node), self.joined_node(node));
+            let requested_directory =
+                joined_nodes.iter().find(|joined_node| joined_node.node == node).copied();
+            // An incarnation is the random ID of a data directory.
+            let is_same_directory = requested_directory.is_none_or(|requested_directory| {
+                current_directory.is_some_and(|current_directory| {
+                    current_directory.incarnation == requested_directory.incarnation
+                })
             });
             let is_replaced = !is_same_directory && self.is_learner(node) && next.is_learner(node);
-            let (added, joined_node) = match existing {
-                Some(member) if !is_replaced => (member.added_at, current),
-                _ => (at, requested),
+            let (added_at, joined_node) = match existing_member {
+                Some(member) if !is_replaced => (member.added_at, current_directory),
+                _ => (at, requested_directory),
             };
-            if added != Position::ZERO {
-                next.added.push((node, added));
+            if added_at != Position::ZERO {
+                next.added.push((node, added_at));
             }
             next.joined_nodes.extend(joined_node);
         }
@@ -268,9 +276,10 @@ impl Configuration {
         self.voter_sets().any(|set| quorum::blocks_majority(count(set, &rejected), set.len()))
     }
 
-    /// Whether an entry that is missing from the voters for which `denies` holds was never committed and never will be.
-    /// Call this on the configuration in force *at that entry*. In a joint configuration only the denials of incoming
-    /// voters count, because once the outgoing voters have left, the others can commit the entry without them.
+    /// Whether so many voters *deny* an entry (report that their log does not have it) that it was never committed and
+    /// never will be. `denies` tells whether a voter has denied the entry. Call this on the configuration in force *at
+    /// that entry*. In a joint configuration only the denials of incoming voters count, because once the outgoing
+    /// voters have left, the others can commit the entry without them.
     pub fn is_denied(&self, denies: impl Fn(NodeId) -> bool) -> bool {
         quorum::blocks_majority(count(&self.voters, &denies), self.voters.len())
     }
@@ -291,8 +300,8 @@ impl Configuration {
         self.joined_nodes.iter().for_each(|joined_node| joined_node.encode(out));
     }
 
-    /// The maximum number of bytes that [`Self::encode`] appends: five list lengths, and for each member its ID, the
-    /// entry that added it and its directory.
+    /// The maximum number of bytes that [`Self::encode`] appends: five list lengths, and six numbers for each member:
+    /// its ID, the entry that added it (three numbers) and its directory (two). Each number takes 8 bytes.
     pub(crate) const BYTES_MAX: usize = 8 * (5 + 6 * (2 * VOTERS_MAX + LEARNERS_MAX));
 
     /// Decodes a configuration.
@@ -300,8 +309,10 @@ impl Configuration {
     /// # Errors
     /// If the bytes are not a valid configuration.
     pub(crate) fn decode(input: &mut NumberReader<'_>) -> Result<Configuration, DecodeError> {
+        // A node ID is one number. An item of `added` is a node ID, an index and a generation.
+        let (node_id_bytes, added_item_bytes) = (8, 24);
         let mut read_list = |max: usize| {
-            let count = input.count(8)?;
+            let count = input.count(node_id_bytes)?;
             let nodes = (0..count.min(max + 1)).map(|_| input.number().map(NodeId));
             let nodes: Vec<NodeId> = nodes.collect::<Result<_, _>>()?;
             let is_valid = count <= max && nodes.is_sorted_by(|a, b| a < b) && !nodes.contains(&NodeId(0));
@@ -310,7 +321,7 @@ impl Configuration {
         let (voters, outgoing, learners) =
             (read_list(VOTERS_MAX)?, read_list(VOTERS_MAX)?, read_list(LEARNERS_MAX)?);
         let mut added = Vec::new();
-        for _ in 0..input.count(24)? {
+        for _ in 0..input.count(added_item_bytes)? {
             let node = NodeId(input.number()?);
             added.push((node, Position::new(Index(input.number()?), Generation(input.number()?))));
         }
@@ -325,12 +336,12 @@ impl Configuration {
                 .iter()
                 .all(|(node, added)| *added != Position::ZERO && decoded.member(*node).is_some());
         let roles_disjoint = !decoded.learners.iter().any(|node| decoded.voters.contains(node));
-        let valid = added_valid
+        let is_valid = added_valid
             && joined_nodes_valid
             && roles_disjoint
             && !decoded.voters.is_empty()
             && decoded.outgoing != decoded.voters;
-        if valid { Ok(decoded) } else { Err(DecodeError::Contradiction("members")) }
+        if is_valid { Ok(decoded) } else { Err(DecodeError::Contradiction("members")) }
     }
 
     /// Whether [`Self::decode`] accepts the encoding of this configuration.
@@ -366,8 +377,8 @@ mod tests {
 
     /// Generates voters, outgoing voters (none unless joint) and learners from the nodes 0..12.
     fn configuration() -> impl Strategy<Value = Configuration> {
-        let all: Vec<u64> = (0..12).collect();
-        let subset = |from, to| proptest::sample::subsequence(all.clone(), from..=to).prop_map(nodes);
+        let node_ids: Vec<u64> = (0..12).collect();
+        let subset = |from, to| proptest::sample::subsequence(node_ids.clone(), from..=to).prop_map(nodes);
         (subset(1, VOTERS_MAX), subset(1, VOTERS_MAX), subset(0, 3), any::<bool>()).prop_map(
             |(voters, outgoing, learners, joint)| {
                 let outgoing = if joint { outgoing } else { Vec::new() };
@@ -390,9 +401,9 @@ mod tests {
         #[test]
         fn majority_value_matches_reference_definition(config in configuration(), values in proptest::array::uniform12(0u64..6)) {
             let value = |node: NodeId| values[node.0 as usize];
-            let agreed = config.majority_value(value);
-            prop_assert!(is_majority(&config, |node| value(node) >= agreed));
-            prop_assert!(!is_majority(&config, |node| value(node) > agreed));
+            let majority_value = config.majority_value(value);
+            prop_assert!(is_majority(&config, |node| value(node) >= majority_value));
+            prop_assert!(!is_majority(&config, |node| value(node) > majority_value));
         }
 
         /// Covers votes, pre-votes and leadership transfers.
@@ -408,10 +419,10 @@ mod tests {
         fn entry_is_denied_when_incoming_majority_cannot_have_it(
             config in configuration(), denied in proptest::array::uniform12(any::<bool>()),
         ) {
-            let has = |node: NodeId| !denied[node.0 as usize];
+            let has_entry = |node: NodeId| !denied[node.0 as usize];
             let incoming = Configuration::new(config.voters.clone());
-            prop_assert_eq!(config.is_denied(|node| !has(node)), !is_majority(&incoming, has));
-            prop_assert!(!config.is_denied(|node| !has(node)) || !is_majority(&config, has));
+            prop_assert_eq!(config.is_denied(|node| !has_entry(node)), !is_majority(&incoming, has_entry));
+            prop_assert!(!config.is_denied(|node| !has_entry(node)) || !is_majority(&config, has_entry));
         }
 
         #[test]
@@ -443,26 +454,29 @@ mod tests {
 
     #[test]
     fn joint_majorities_intersect_majorities_of_both_voter_sets() {
-        // Voters 0..n are outgoing, k..k+m are incoming, for all overlaps.
+        // The nodes 0..n are the outgoing voters and k..k+m the incoming ones, with various overlaps. A set of nodes is
+        // a bit mask.
         for (n, m, k) in [(1, 2, 0), (3, 3, 2), (3, 4, 1), (2, 4, 1), (4, 3, 4), (3, 3, 0)] {
             let (outgoing, voters) = (nodes(0..n), nodes(k..k + m));
-            let halves = [Configuration::new(outgoing.clone()), Configuration::new(voters.clone())];
+            let simple_configs = [Configuration::new(outgoing.clone()), Configuration::new(voters.clone())];
             let joint = Configuration { outgoing, ..Configuration::new(voters) };
             let sets = || 0..1u64 << n.max(k + m);
             let in_set = |set: u64| move |node: NodeId| set >> node.0 & 1 == 1;
             for joint_set in sets().filter(|set| joint.has_majority(in_set(*set))) {
-                for half in &halves {
-                    for half_set in sets().filter(|set| half.has_majority(in_set(*set))) {
-                        assert!(half.voters.iter().any(|node| in_set(joint_set & half_set)(*node)));
+                for simple_config in &simple_configs {
+                    for simple_set in sets().filter(|set| simple_config.has_majority(in_set(*set))) {
+                        assert!(
+                            simple_config.voters.iter().any(|node| in_set(joint_set & simple_set)(*node))
+                        );
                     }
                 }
             }
         }
     }
 
-    /// {1,2,3} acknowledged an entry on nodes 1 and 3, and changes to {3,4,5}. Then 1 is down, 3 finds the entry
-    /// corrupt, and 4 and 5, which never had it, deny it. Their denials do not count under the configuration at that
-    /// entry.
+    /// The voters {1,2,3} commit an entry that is on nodes 1 and 3, and then change to {3,4,5}. Node 1 goes down, node
+    /// 3 finds the entry corrupt, and nodes 4 and 5, which never had it, deny it. Their denials do not count under the
+    /// configuration at that entry.
     #[test]
     fn new_members_cannot_deny_earlier_committed_entries() {
         let is_new_member = |node: NodeId| node.0 >= 4;
@@ -497,14 +511,15 @@ mod tests {
 
     #[test]
     fn readded_node_is_a_different_member() {
-        let all = Configuration::new(nodes(1..=3));
-        let without = all.with_members(position_at(5), &nodes(1..=2), &[]).leave_joint();
-        let readded = without.with_members(position_at(9), &nodes(1..=2), &nodes([3]));
+        let three_voters = Configuration::new(nodes(1..=3));
+        let without_node_3 = three_voters.with_members(position_at(5), &nodes(1..=2), &[]).leave_joint();
+        let readded = without_node_3.with_members(position_at(9), &nodes(1..=2), &nodes([3]));
         assert!(
-            !without.contains(Member::initial(NodeId(3))) && !readded.contains(Member::initial(NodeId(3)))
+            !without_node_3.contains(Member::initial(NodeId(3)))
+                && !readded.contains(Member::initial(NodeId(3)))
         );
         assert!(readded.contains(Member { node: NodeId(3), added_at: position_at(9) }));
-        assert!(!all.may_precede(&readded), "the earlier replica has to leave first");
+        assert!(!three_voters.may_precede(&readded), "the earlier replica has to leave first");
     }
 
     fn joined_node(node: u64, incarnation: u64) -> JoinedNode {
@@ -513,29 +528,32 @@ mod tests {
 
     #[test]
     fn lost_directory_is_replaceable_only_as_learner() {
-        let (all, two, three) = (nodes(1..=3), nodes(1..=2), nodes([3]));
-        let start = Configuration::new(all.clone());
+        let (all_nodes, nodes_1_and_2, node_3) = (nodes(1..=3), nodes(1..=2), nodes([3]));
+        let start = Configuration::new(all_nodes.clone());
         let new_directory = [joined_node(3, 77)];
         assert_eq!(
-            start.with_joined_members(position_at(5), &all, &[], &new_directory),
+            start.with_joined_members(position_at(5), &all_nodes, &[], &new_directory),
             start,
             "a voter keeps its directory"
         );
-        let demoted = start.with_members(position_at(5), &two, &three).leave_joint();
+        let demoted = start.with_members(position_at(5), &nodes_1_and_2, &node_3).leave_joint();
         assert!(demoted.contains(Member::initial(NodeId(3))));
-        let replaced = demoted.with_joined_members(position_at(7), &two, &three, &new_directory);
+        let replaced = demoted.with_joined_members(position_at(7), &nodes_1_and_2, &node_3, &new_directory);
         assert!(demoted.may_precede(&replaced) && !replaced.contains(Member::initial(NodeId(3))));
         assert_eq!(replaced.member(NodeId(3)), Some(Member { node: NodeId(3), added_at: position_at(7) }));
         assert_eq!(replaced.joined_nodes, new_directory);
         // The node keeps its directory when it becomes a voter again. The directory is dropped when it leaves.
-        let voting = replaced.with_members(position_at(9), &all, &[]).leave_joint();
-        assert_eq!((&voting.joined_nodes[..], voting.voters()), (&new_directory[..], &all[..]));
-        assert_eq!(voting.with_members(position_at(12), &two, &[]).leave_joint().joined_nodes, []);
+        let promoted = replaced.with_members(position_at(9), &all_nodes, &[]).leave_joint();
+        assert_eq!((&promoted.joined_nodes[..], promoted.voters()), (&new_directory[..], &all_nodes[..]));
+        assert_eq!(
+            promoted.with_members(position_at(12), &nodes_1_and_2, &[]).leave_joint().joined_nodes,
+            []
+        );
         // Neither a different directory under the same member identity nor a replaced voter is a valid successor.
         let same_member = Configuration { joined_nodes: vec![joined_node(3, 78)], ..replaced.clone() };
         assert!(!replaced.may_precede(&same_member));
-        let voter = Configuration { added: vec![(NodeId(3), position_at(12))], ..voting.clone() };
-        assert!(!voting.may_precede(&voter));
+        let replaced_voter = Configuration { added: vec![(NodeId(3), position_at(12))], ..promoted.clone() };
+        assert!(!promoted.may_precede(&replaced_voter));
     }
 
     proptest! {
@@ -556,12 +574,12 @@ mod tests {
         }
 
         #[test]
-        fn configuration_round_trips(config in configuration(), index in 1u64..9, learners: bool) {
+        fn configuration_round_trips(config in configuration(), index in 1u64..9, has_learners: bool) {
             // Build the configuration through a change, so that no node is both voter and learner, and only members
             // have an `added` position.
-            let (voters, others) = (nodes(1..=config.voters.len() as u64), nodes(20..20 + config.learners.len() as u64));
+            let (voters, learners) = (nodes(1..=config.voters.len() as u64), nodes(20..20 + config.learners.len() as u64));
             let start = Configuration::new(voters);
-            let config = start.with_members(position_at(index), &nodes(2..=config.outgoing.len().min(8) as u64 + 2), if learners { &others } else { &[] });
+            let config = start.with_members(position_at(index), &nodes(2..=config.outgoing.len().min(8) as u64 + 2), if has_learners { &learners } else { &[] });
             let mut bytes = Vec::new();
             config.encode(&mut bytes);
             let mut input = NumberReader::new(&bytes);

@@ -129,12 +129,20 @@ mod tests {
     #[test]
     fn non_member_has_peers_but_no_vote() {
         let configuration = Configuration::new(vec![NodeId(2), NodeId(5), NodeId(7)]);
-        let inside = membership(5, configuration.clone());
-        assert_eq!((inside.peers(), inside.is_voting()), (&[NodeId(2), NodeId(7)][..], true));
-        assert_eq!(inside.majority_value(9, |node| node.0), 7);
-        let outside = membership(6, configuration);
-        assert_eq!((outside.peers().len(), outside.is_voting(), outside.is_sole_member()), (3, false, false));
-        assert_eq!(outside.majority_value(9, |node| node.0), 5, "a non-member's own value does not count");
+        let member_view = membership(5, configuration.clone());
+        assert_eq!((member_view.peers(), member_view.is_voting()), (&[NodeId(2), NodeId(7)][..], true));
+        // The local value is 9 and each peer's value is its node ID, so a majority of {2, 9, 7} has reached 7.
+        assert_eq!(member_view.majority_value(9, |node| node.0), 7);
+        let non_member_view = membership(6, configuration);
+        assert_eq!(
+            (non_member_view.peers().len(), non_member_view.is_voting(), non_member_view.is_sole_member()),
+            (3, false, false)
+        );
+        assert_eq!(
+            non_member_view.majority_value(9, |node| node.0),
+            5,
+            "a non-member's own value does not count"
+        );
         assert!(membership(1, Configuration::new(vec![NodeId(1)])).is_sole_member());
     }
 
@@ -144,8 +152,9 @@ mod tests {
         let readded = two_voters
             .with_members(Position::new(Index(7), Generation(1)), &[NodeId(1), NodeId(2), NodeId(3)], &[])
             .leave_joint();
-        let earlier = membership(3, readded.clone());
-        assert!(!earlier.is_voting() && earlier.majority_value(9, |node| node.0) == 1);
+        let earlier_replica = membership(3, readded.clone());
+        // The local value 9 does not count, which leaves the values {1, 2, 0}.
+        assert!(!earlier_replica.is_voting() && earlier_replica.majority_value(9, |node| node.0) == 1);
         let member = readded.member(NodeId(3)).expect("node 3 was added");
         assert!(Membership::new(member, Arc::new(readded)).is_voting());
     }

@@ -27,10 +27,10 @@ impl<T> PerNode<T> {
         members: impl Iterator<Item = Member>,
         mut value: impl FnMut(Member) -> T,
     ) {
-        let mut previous = core::mem::take(&mut self.values);
+        let mut previous_values = core::mem::take(&mut self.values);
         self.values.extend(members.map(|member| {
-            let existing = previous.iter().position(|(key, _)| *key == member);
-            existing.map_or_else(|| (member, value(member)), |i| previous.swap_remove(i))
+            let existing_slot = previous_values.iter().position(|(key, _)| *key == member);
+            existing_slot.map_or_else(|| (member, value(member)), |slot| previous_values.swap_remove(slot))
         }));
     }
 
@@ -70,6 +70,7 @@ mod tests {
             PerNode::new([member_at(1, 0), member_at(2, 0), member_at(3, 0)].into_iter(), |member| {
                 member.node.0
             });
+        // Node 1 stays, node 2 leaves, node 3 rejoins as a new member at entry 8, and node 4 joins.
         values.set_members([member_at(1, 0), member_at(3, 8), member_at(4, 8)].into_iter(), |_| 0);
         assert_eq!(values.as_slice(), [(member_at(1, 0), 1), (member_at(3, 8), 0), (member_at(4, 8), 0)]);
         assert_eq!((values.get(NodeId(1)), values.get(NodeId(2))), (Some(&1), None));

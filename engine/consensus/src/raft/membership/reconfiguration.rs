@@ -70,7 +70,8 @@ pub struct MembershipChange {
     pub voters: Vec<NodeId>,
     /// The desired learners.
     pub learners: Vec<NodeId>,
-    /// The data directories of members on joined nodes, as [`Configuration::with_joined_members`] needs them.
+    /// The data directories of members on nodes that joined after bootstrap, as [`Configuration::with_joined_members`]
+    /// needs them.
     pub joined_nodes: Vec<JoinedNode>,
     /// Whether to append a new configuration even if the members stay the same, so that no other change that expects
     /// the old configuration can succeed.
@@ -188,9 +189,9 @@ mod tests {
         let with_joined_node = Reconfiguration { configuration, ..sample() };
         let mut bytes = with_joined_node.encode();
         assert_eq!(Reconfiguration::decode(&bytes), Ok(with_joined_node));
-        bytes[8] = 2;
+        bytes[8] = 2; // the `is_recovery` flag, which must be 0 or 1
         assert_eq!(Reconfiguration::decode(&bytes), Err(DecodeError::Contradiction("members")));
-        bytes[0] = 4;
+        bytes[0] = 4; // the format version
         assert_eq!(Reconfiguration::decode(&bytes), Err(DecodeError::Version(4)));
     }
 
@@ -202,12 +203,22 @@ mod tests {
         assert_eq!(Reconfiguration::decode(&recovery.encode()), Ok(recovery.clone()));
         let member = recovery.configuration.member(NodeId(3)).unwrap();
         assert_eq!((recovery.configuration.members(), member.added_at), (vec![NodeId(3)], at));
-        let before = sample().configuration;
-        let configuration =
-            before.after_recovery(at, NodeId(3), &[&before.members()[..], &[NodeId(99)]].concat());
-        assert_eq!((configuration.voters(), configuration.members()), (&[NodeId(3)][..], before.members()));
+        // Retained members become learners and keep their identity. Node 99 is not a member, so it is ignored.
+        let old_configuration = sample().configuration;
+        let configuration = old_configuration.after_recovery(
+            at,
+            NodeId(3),
+            &[&old_configuration.members()[..], &[NodeId(99)]].concat(),
+        );
+        assert_eq!(
+            (configuration.voters(), configuration.members()),
+            (&[NodeId(3)][..], old_configuration.members())
+        );
         assert!(
-            configuration.learners().iter().all(|node| configuration.member(*node) == before.member(*node))
+            configuration
+                .learners()
+                .iter()
+                .all(|node| configuration.member(*node) == old_configuration.member(*node))
         );
         let with_learners = Reconfiguration { configuration, is_recovery: true, ..sample() };
         assert_eq!(Reconfiguration::decode(&with_learners.encode()), Ok(with_learners));

@@ -1,5 +1,8 @@
 //! Checks the protocol's invariants from the disks and the packets. A replica is trusted only for its role and its
 //! watermarks.
+//!
+//! The failure messages cite the invariants of `docs/INVARIANTS.md` by their numbers, and the requirements of
+//! `docs/requirements.md` as R10, R12 and so on.
 
 use super::disk::{Disk, StoredEntry};
 use super::last_applicable;
@@ -13,15 +16,16 @@ use tidelog_types::{
     Control, Generation, Index, NodeId, Position, RecordKind, Sequence, SessionId, SessionRef,
 };
 
+/// What the checker last saw of one node.
 #[derive(Clone, Debug, Default)]
 struct ObservedNode {
     high_water: Index,
     generation: Generation,
     durable_hard_state: (Generation, Option<NodeId>),
-    /// The entries of the node's durable log that are already recorded in `durable_on`. `counted_for` is the entry that
-    /// added the replica for which they were recorded.
-    counted: Vec<Position>,
-    counted_for: Position,
+    /// The entries of the node's durable log that are already recorded in `durable_on`.
+    recorded_entries: Vec<Position>,
+    /// The entry that added the replica for which `recorded_entries` was recorded.
+    recorded_added_at: Position,
     /// The last generation in which the node was leader.
     last_led_generation: Generation,
 }
@@ -31,20 +35,26 @@ struct ObservedNode {
 pub struct Checker {
     /// The initial configuration.
     initial: Configuration,
+    /// The node that led each generation.
     leaders: BTreeMap<Generation, u64>,
     leader_logs: BTreeMap<Generation, Vec<Position>>,
+    /// The durable vote of each node in each generation.
     votes: BTreeMap<(u64, Generation), NodeId>,
+    /// Every entry that any log has contained.
     entries: BTreeMap<(Index, Generation), StoredEntry>,
     /// The replicas on which each entry was durable. Successive replicas on one node count as different.
     durable_on: BTreeMap<(Index, Generation), BTreeSet<Member>>,
     /// The committed entries, each with the lowest generation in which a replica knew that it is committed.
     committed: BTreeMap<Index, (StoredEntry, Generation)>,
+    /// The partition's expected state after each committed entry.
     pub models: ModelHistory,
+    /// The index at which each idempotent request (a session and a sequence number) was committed.
     sessions: BTreeMap<SessionRef, Index>,
     /// The committed fencing tokens, by resource and entry.
     fences: BTreeMap<(u128, Index), u64>,
     /// The sessions that were reported to a client as expired, each with the last entry committed at that time.
-    expired: BTreeMap<SessionId, Index>,
+    expired_sessions: BTreeMap<SessionId, Index>,
+    /// The entries that were acknowledged to clients.
     acked: BTreeMap<Index, StoredEntry>,
     observed: BTreeMap<u64, ObservedNode>,
     /// New configuration entries that are not checked yet.
@@ -54,6 +64,7 @@ pub struct Checker {
 }
 
 impl Checker {
+    /// Creates the checker for `voters` initial voters, and `spares` further nodes that have no replica yet.
     pub fn new(voters: u64, spares: u64) -> Checker {
         Checker {
             initial: Configuration::new((1..=voters).map(NodeId).collect()),
@@ -66,7 +77,7 @@ impl Checker {
             models: ModelHistory::default(),
             sessions: BTreeMap::new(),
             fences: BTreeMap::new(),
-            expired: BTreeMap::new(),
+            expired_sessions: BTreeMap::new(),
             acked: BTreeMap::new(),
             observed: (1..=voters + spares).map(|id| (id, ObservedNode::default())).collect(),
             unchecked_changes: Vec::new(),
@@ -123,7 +134,7 @@ impl Checker {
         while configurations.len() > 1 && configurations[configurations.len() - 2].0 > committed {
             configurations.pop();
         }
-        configurations.pop().expect("there is an initial one").1
+        configurations.pop().expect("the list starts with the initial configuration").1
     }
 
     /// Checks that a new configuration's majorities intersect those of its predecessor, and that the predecessor is
@@ -133,22 +144,27 @@ impl Checker {
         if change.is_recovery {
             return; // an operator has declared the majority lost
         }
-        let at = entry.meta.position.index;
-        let all = self.configurations(disk);
-        let next = all.iter().position(|(index, _)| *index == at).expect("it is in the log");
-        let (previous_index, previous) = &all[next - 1];
+        let entry_index = entry.meta.position.index;
+        let configurations = self.configurations(disk);
+        let slot = configurations
+            .iter()
+            .position(|(index, _)| *index == entry_index)
+            .expect("the new configuration is in the log");
+        let (previous_index, previous) = &configurations[slot - 1];
         let is_previous_committed =
             *previous_index == Index::ZERO || self.committed.contains_key(previous_index);
         assert!(
             is_previous_committed,
             "invariant 15, {event}: {entry:?} comes before the change at {previous_index} is committed"
         );
-        let mut all: Vec<NodeId> = [previous.members(), change.configuration.members()].concat();
-        all.sort_unstable();
-        all.dedup();
-        for subset in 0u64..1 << all.len() {
-            let inside =
-                |node: &NodeId| all.iter().position(|n| n == node).is_some_and(|at| subset >> at & 1 == 1);
+        let mut nodes: Vec<NodeId> = [previous.members(), change.configuration.members()].concat();
+        nodes.sort_unstable();
+        nodes.dedup();
+        // Try every way to split the nodes in two. `subset` is a bit mask over `nodes`.
+        for subset in 0u64..1 << nodes.len() {
+            let inside = |node: &NodeId| {
+                nodes.iter().position(|n| n == node).is_some_and(|bit| subset >> bit & 1 == 1)
+            };
             let outside = |node: &NodeId| !inside(node);
             let are_disjoint = is_majority(previous, inside) && is_majority(&change.configuration, outside);
             assert!(
@@ -158,10 +174,11 @@ impl Checker {
         }
     }
 
-    /// Checks a node's disk after it has made a log step durable.
+    /// Checks a node's disk after it has made a log step (one write of the replica) durable.
     pub fn on_durable(&mut self, id: u64, disk: &Disk) {
-        let member = Member { node: NodeId(id), added_at: disk.added };
+        let member = Member { node: NodeId(id), added_at: disk.added_at };
         let observed = self.observed.get_mut(&id).unwrap();
+        // A hard state is the pair of a generation and a vote.
         let (previous, current) = (observed.durable_hard_state, disk.hard_state);
         assert!(
             current.0 >= previous.0,
@@ -181,30 +198,34 @@ impl Checker {
                 "invariant 1: node {id} voted for {vote} and {candidate} in {generation}"
             );
         }
-        // Invariant 10: removed entries are covered by the durable snapshot or a committed log start.
-        let starts = self.committed.values().filter_map(|(entry, _)| match entry.meta.control {
+        // Invariant 10: removed entries are covered by the durable snapshot, or by a committed log start (a trim).
+        let log_starts = self.committed.values().filter_map(|(entry, _)| match entry.meta.control {
             Control::LogStart { index, .. } => Some(index),
             _ => None,
         });
-        let covered = starts.fold(disk.snapshot.index.next(), Index::max);
+        let low_water_max = log_starts.fold(disk.snapshot.index.next(), Index::max);
         let low_water = disk.low_water;
         assert!(
-            low_water <= covered,
-            "invariant 10: node {id} retains entries from {low_water}, covered below {covered}"
+            low_water <= low_water_max,
+            "invariant 10: node {id} retains entries from {low_water}, covered below {low_water_max}"
         );
-        if core::mem::replace(&mut observed.counted_for, disk.added) != disk.added {
-            observed.counted.clear(); // after a recovery, the same log belongs to a different member
+        if core::mem::replace(&mut observed.recorded_added_at, disk.added_at) != disk.added_at {
+            observed.recorded_entries.clear(); // after a recovery, the same log belongs to a different member
         }
-        let common_prefix =
-            observed.counted.iter().zip(&disk.durable).take_while(|(a, b)| **a == b.meta.position).count();
-        observed.counted.truncate(common_prefix);
+        let common_prefix = observed
+            .recorded_entries
+            .iter()
+            .zip(&disk.durable)
+            .take_while(|(a, b)| **a == b.meta.position)
+            .count();
+        observed.recorded_entries.truncate(common_prefix);
         for entry in &disk.durable[common_prefix..] {
             let position = entry.meta.position;
             assert!(
                 position.generation <= current.0,
                 "R10: node {id} holds {position:?} under hard state {current:?}"
             );
-            observed.counted.push(position);
+            observed.recorded_entries.push(position);
             if !disk.is_corrupt(position.index) {
                 self.durable_on.entry((position.index, position.generation)).or_default().insert(member);
             }
@@ -217,40 +238,47 @@ impl Checker {
     /// Checks a node's log after it emitted a log step.
     pub fn on_log_step(&mut self, id: u64, disk: &Disk, event: &str) {
         let Some(entry) = disk.log().last() else { return };
-        let p = entry.meta.position;
+        let position = entry.meta.position;
         for entry in disk.log().iter().rev() {
-            let p = entry.meta.position;
-            match self.entries.get(&(p.index, p.generation)) {
-                Some(known) => {
-                    assert!(known == entry, "invariant 3, {event}: node {id} has {entry:?}, not {known:?}");
-                    break; // the chain of generations verified its prefix when it was first seen
+            let position = entry.meta.position;
+            match self.entries.get(&(position.index, position.generation)) {
+                Some(recorded_entry) => {
+                    assert!(
+                        recorded_entry == entry,
+                        "invariant 3, {event}: node {id} has {entry:?}, not {recorded_entry:?}"
+                    );
+                    break; // the entries before this one were checked when it was first recorded
                 }
                 None => {
-                    let previous = disk.entry(p.index.prev()).map_or(Position::ZERO, |e| e.meta.position);
-                    let chained = entry.meta.prev_generation == previous.generation;
-                    assert!(chained, "invariant 3, {event}: {entry:?} on node {id} follows {previous:?}");
-                    self.entries.insert((p.index, p.generation), entry.clone());
+                    let previous =
+                        disk.entry(position.index.prev()).map_or(Position::ZERO, |e| e.meta.position);
+                    let follows_previous = entry.meta.prev_generation == previous.generation;
+                    assert!(
+                        follows_previous,
+                        "invariant 3, {event}: {entry:?} on node {id} follows {previous:?}"
+                    );
+                    self.entries.insert((position.index, position.generation), entry.clone());
                     // Checked later, when the same step's commits are known.
                     self.unchecked_changes
                         .extend((entry.meta.kind == RecordKind::Configuration).then(|| entry.clone()));
                 }
             }
         }
-        if self.leaders.get(&p.generation) == Some(&id) {
-            let log = self.leader_logs.get_mut(&p.generation).unwrap();
-            let known = log.len().min(disk.log().len());
-            log.extend(disk.log()[known..].iter().map(|e| e.meta.position));
+        if self.leaders.get(&position.generation) == Some(&id) {
+            let log = self.leader_logs.get_mut(&position.generation).unwrap();
+            let recorded_len = log.len().min(disk.log().len());
+            log.extend(disk.log()[recorded_len..].iter().map(|e| e.meta.position));
         }
     }
 
     /// Checks a truncation that a node is about to make.
-    pub fn check_truncation(&mut self, id: u64, keep: Position, disk: &Disk, event: &str) {
-        let mark = self.observed[&id].high_water;
+    pub fn check_truncation(&mut self, id: u64, last_kept: Position, disk: &Disk, event: &str) {
+        let high_water = self.observed[&id].high_water;
         assert!(
-            keep.index >= mark,
-            "invariant 8, {event}: node {id} truncates to {keep:?}, its mark is {mark}"
+            last_kept.index >= high_water,
+            "invariant 8, {event}: node {id} truncates to {last_kept:?}, its high-water mark is {high_water}"
         );
-        for entry in &disk.log()[usize::try_from(keep.index.0).unwrap()..] {
+        for entry in &disk.log()[usize::try_from(last_kept.index.0).unwrap()..] {
             let committed = self.committed.get(&entry.meta.position.index).map(|(e, _)| e);
             assert!(
                 committed != Some(entry),
@@ -275,8 +303,8 @@ impl Checker {
     pub fn check_log_replacement(&mut self, id: u64, prefix: &[StoredEntry], disk: &Disk, event: &str) {
         let common_prefix = disk.log().iter().zip(prefix).take_while(|(a, b)| a == b).count();
         if common_prefix < disk.log().len() {
-            let keep = common_prefix.checked_sub(1).map_or(Position::ZERO, |i| prefix[i].meta.position);
-            self.check_truncation(id, keep, disk, event);
+            let last_kept = common_prefix.checked_sub(1).map_or(Position::ZERO, |i| prefix[i].meta.position);
+            self.check_truncation(id, last_kept, disk, event);
         }
     }
 
@@ -296,19 +324,19 @@ impl Checker {
     /// Checks the invariants after an event on a node.
     pub fn check_node(&mut self, id: u64, replica: &Replica, disk: &Disk, event: &str) {
         let (marks, generation) = (replica.watermarks(), replica.generation());
-        let lost = replica.followers().find(|peer| peer.lost_entries);
+        let peer_with_loss = replica.followers().find(|peer| peer.lost_entries);
         assert!(
             self.had_rollback
-                || lost.is_none() && !replica.status().excluded && !replica.status().contradicted,
-            "invariant 20, {event}: node {id} wrongly reports data loss on {lost:?} or on itself"
+                || peer_with_loss.is_none() && !replica.status().excluded && !replica.status().contradicted,
+            "invariant 20, {event}: node {id} wrongly reports data loss on {peer_with_loss:?} or on itself"
         );
-        let committed = self.committed_index();
+        let committed_index = self.committed_index();
         let configuration =
-            (marks.high_water > committed).then(|| self.effective_configuration(disk, committed));
+            (marks.high_water > committed_index).then(|| self.effective_configuration(disk, committed_index));
         let observed = self.observed.get_mut(&id).unwrap();
         assert!(
             generation >= observed.durable_hard_state.0,
-            "invariant 2, {event}: node {id} is at {generation}"
+            "invariant 2, {event}: node {id} is at generation {generation}, below its durable hard state"
         );
         observed.generation = generation;
         assert!(
@@ -321,11 +349,11 @@ impl Checker {
         // A replica that was restored from snapshot metadata alone has no entries below the snapshot.
         assert!(
             low_water <= disk.low_water.max(disk.snapshot.index.next()),
-            "invariant 10, {event}: node {id} low-water {low_water}"
+            "invariant 10, {event}: node {id} has the low-water mark {low_water}, which is not durable"
         );
         assert!(
             low_water.prev() <= last_applicable(marks),
-            "invariant 10, {event}: node {id} low-water {low_water}"
+            "invariant 10, {event}: node {id} has the low-water mark {low_water}, above its applicable entries"
         );
         assert_eq!(
             marks.last.0,
@@ -343,11 +371,11 @@ impl Checker {
             let index = Index(i);
             let entry =
                 disk.entry(index).unwrap_or_else(|| panic!("{event}: node {id} is missing entry {i}"));
-            let p = entry.meta.position;
+            let position = entry.meta.position;
             if let Some(configuration) =
                 configuration.as_ref().filter(|_| !self.committed.contains_key(&index))
             {
-                let durable_members = self.durable_on.get(&(p.index, p.generation));
+                let durable_members = self.durable_on.get(&(position.index, position.generation));
                 let has_entry = |node: &NodeId| {
                     let member = configuration.member(*node);
                     durable_members.is_some_and(|durable_members| {
@@ -357,12 +385,15 @@ impl Checker {
                 let has_quorum = is_majority(configuration, has_entry);
                 assert!(
                     has_quorum,
-                    "invariant 6, {event}: node {id} commits {p:?}, durable on {durable_members:?} of {configuration:?}"
+                    "invariant 6, {event}: node {id} commits {position:?}, durable on {durable_members:?} of {configuration:?}"
                 );
             }
-            let (known, known_in_generation) =
+            let (recorded_entry, known_in_generation) =
                 self.committed.entry(index).or_insert_with(|| (entry.clone(), generation));
-            assert!(known == entry, "invariant 5, {event}: node {id} commits {entry:?}, not {known:?}");
+            assert!(
+                recorded_entry == entry,
+                "invariant 5, {event}: node {id} commits {entry:?}, not {recorded_entry:?}"
+            );
             *known_in_generation = generation.min(*known_in_generation);
             self.models.commit(&entry.meta, event);
             if let Some(request) = entry.meta.session {
@@ -371,7 +402,8 @@ impl Checker {
                     first_index == index,
                     "invariant 12, {event}: {request:?} at {first_index} and {index}"
                 );
-                let was_reported_expired = self.expired.get(&request.session).is_some_and(|end| *end < index);
+                let was_reported_expired =
+                    self.expired_sessions.get(&request.session).is_some_and(|end| *end < index);
                 assert!(
                     !was_reported_expired,
                     "invariant 21, {event}: {request:?} at {index}, its session had expired"
@@ -392,8 +424,11 @@ impl Checker {
                 self.fences.insert((fence.resource.get(), index), fence.token);
             }
             for (later_generation, log) in self.leader_logs.range(generation.next()..) {
-                let has_entry = log.get(usize::try_from(i - 1).unwrap()) == Some(&p);
-                assert!(has_entry, "invariant 4, {event}: the leader of {later_generation} is missing {p:?}");
+                let has_entry = log.get(usize::try_from(i - 1).unwrap()) == Some(&position);
+                assert!(
+                    has_entry,
+                    "invariant 4, {event}: the leader of {later_generation} is missing {position:?}"
+                );
             }
         }
         if has_new_commits {
@@ -408,10 +443,10 @@ impl Checker {
                 >= disk.corrupt_indexes().filter(|i| *i >= low_water).count() as u64,
             "{event}: node {id} is unaware of some corrupt entries"
         );
-        let lost = disk.corrupt_indexes().find(|i| *i >= low_water);
+        let first_corrupt = disk.corrupt_indexes().find(|i| *i >= low_water);
         assert!(
-            lost.is_none_or(|i| last_applicable(marks) < i),
-            "{event}: node {id} may apply {lost:?}, which is lost"
+            first_corrupt.is_none_or(|i| last_applicable(marks) < i),
+            "{event}: node {id} may apply {first_corrupt:?}, which is corrupt"
         );
         let observed = self.observed.get_mut(&id).unwrap();
         if replica.is_leader() && observed.last_led_generation < generation {
@@ -449,6 +484,7 @@ impl Checker {
             self.models.justifies(rejection.reason, rejection.last_index),
             "invariant 21, {event}: {rejection:?} is not justified"
         );
+        // The newest fencing token must be that of the log's exclusive writer, or of the request's own resource.
         match rejection.reason {
             Rejection::TokenTooOld { newest }
                 if self.models.writer(rejection.last_index).unwrap_or(0) == newest => {}
@@ -467,8 +503,8 @@ impl Checker {
         let index = |sequence: Sequence| self.sessions.get(&SessionRef { sequence, ..request }).copied();
         match rejection.reason {
             Rejection::SessionExpired => {
-                let end = self.committed_index();
-                self.expired.entry(request.session).or_insert(end);
+                let committed_index = self.committed_index();
+                self.expired_sessions.entry(request.session).or_insert(committed_index);
             }
             Rejection::SequenceGap { expected } => {
                 let has_previous = expected.0 == 1 || index(Sequence(expected.0 - 1)).is_some();
@@ -499,10 +535,10 @@ impl Checker {
                 "the leader's own vote is durable",
             );
         };
-        let mark = self.observed[&from].high_water;
+        let high_water = self.observed[&from].high_water;
         let check_matched = |generation: Generation, matched: Index| {
-            let lost = disk.corrupt_indexes().find(|i| mark < *i && *i <= matched);
-            require(lost.is_none(), "no matched entry is corrupt");
+            let first_corrupt = disk.corrupt_indexes().find(|i| high_water < *i && *i <= matched);
+            require(first_corrupt.is_none(), "no matched entry is corrupt");
             require(disk.durable.len() as u64 >= matched.0, "the entries are durable");
             let sender_entry = disk.durable.get(usize::try_from(matched.0).unwrap().wrapping_sub(1));
             let log = &self.leader_logs[&generation];
@@ -543,7 +579,7 @@ impl Checker {
                     packet
                         .snapshot_point
                         .as_ref()
-                        .is_none_or(|snapshot_point| snapshot_point.covered_to().index <= mark),
+                        .is_none_or(|snapshot_point| snapshot_point.covered_to().index <= high_water),
                     "invariant 8, {event}: {from} sends an uncommitted snapshot point"
                 );
             }
@@ -554,13 +590,13 @@ impl Checker {
             ) => {
                 check_leader_vote(*generation);
             }
-            Message::Immediate(ImmediateMessage::Removed { entry: by }) => {
+            Message::Immediate(ImmediateMessage::Removed { entry: removed_by }) => {
                 assert!(
-                    self.committed[&by.index].0.meta.position == *by,
-                    "invariant 15, {event}: {by:?} is not committed"
+                    self.committed[&removed_by.index].0.meta.position == *removed_by,
+                    "invariant 15, {event}: {removed_by:?} is not committed"
                 );
-                let removed = Member { node: NodeId(to), added_at: packet.added.1 };
-                let changes = self.committed.range(..=by.index).rev();
+                let removed = Member { node: NodeId(to), added_at: packet.added_at.1 };
+                let changes = self.committed.range(..=removed_by.index).rev();
                 let current = changes.filter_map(|(_, (entry, _))| entry.reconfiguration()).next();
                 let current = current.map_or(self.initial.clone(), |change| change.configuration);
                 let is_member = current.member(removed.node) == Some(removed);
@@ -569,17 +605,20 @@ impl Checker {
                     "invariant 15, {event}: {from} reports {removed:?} as removed, but it is in {current:?}"
                 );
             }
-            Message::Asserting(m) => {
-                require(durable_generation == m.generation(), "the sender's generation is durable");
-                match m {
+            Message::Asserting(asserting_message) => {
+                require(
+                    durable_generation == asserting_message.generation(),
+                    "the sender's generation is durable",
+                );
+                match asserting_message {
                     AssertingMessage::Vote { last, .. } => {
                         require(vote == Some(NodeId(from)), "the candidate's vote is durable");
                         let last_durable = disk.durable.last().map_or(Position::ZERO, |e| e.meta.position);
                         // A candidate may have installed a committed snapshot point since it requested votes. It then
                         // has more than it claims, which only makes voters stricter than necessary.
-                        let up_to_date = |position: &Position| (position.generation, position.index);
+                        let recency = |position: &Position| (position.generation, position.index);
                         require(
-                            up_to_date(&last_durable) >= up_to_date(last),
+                            recency(&last_durable) >= recency(last),
                             "the log that the candidate claims is durable",
                         );
                     }

@@ -1,5 +1,9 @@
 //! A simulated disk that holds one replica's log. It makes *log steps* (the writes that a replica emits) durable on
-//! request, and loses the pending steps in a crash.
+//! request, and loses the pending steps in a crash. Each step has a *ticket*, the sequence number by which its
+//! completion is reported.
+//!
+//! The disk retains all entries from index 1, even below the low-water mark, so that the checker can compare whole
+//! logs.
 
 use std::collections::{BTreeSet, VecDeque};
 use tidelog_consensus::{Configuration, CorruptRange, Reconfiguration, RestoredState, SnapshotMeta};
@@ -18,10 +22,10 @@ pub struct StoredEntry {
 /// some CPUs that call is very slow for a dangling pointer.
 impl PartialEq for StoredEntry {
     fn eq(&self, other: &StoredEntry) -> bool {
-        let same = |a: &[u8], b: &[u8]| a.is_empty() && b.is_empty() || a == b;
+        let same_bytes = |a: &[u8], b: &[u8]| a.is_empty() && b.is_empty() || a == b;
         self.meta == other.meta
-            && same(self.payload.as_bytes(), other.payload.as_bytes())
-            && same(&self.change, &other.change)
+            && same_bytes(self.payload.as_bytes(), other.payload.as_bytes())
+            && same_bytes(&self.change, &other.change)
     }
 }
 
@@ -41,15 +45,18 @@ impl StoredEntry {
     }
 }
 
+/// A log step.
 #[derive(Clone, Debug)]
 pub enum DiskOp {
     Append(Vec<StoredEntry>),
     HardState(Generation, Option<NodeId>),
+    /// Removes the entries after this position.
     Truncate(Position),
     /// Rewrites the bytes of corrupt entries.
     Repair(Vec<StoredEntry>),
+    /// A *hint*: a high-water mark from which a restart can begin. It may be lower than the true mark.
     HighWater(Index),
-    /// A snapshot mark, with the encoded snapshot metadata.
+    /// Records that a snapshot covers the log up to this entry. Carries the encoded snapshot metadata.
     SnapshotMark(Position, Vec<u8>),
     LowWater(Index),
     /// A snapshot point: the log begins after the entry `start`. The step carries the encoded snapshot point, and the
@@ -68,7 +75,7 @@ pub enum DiskOp {
 }
 
 /// Formats a configuration: the voters, then `<` and the outgoing voters, then `+` and the learners.
-pub fn name(configuration: &Configuration) -> String {
+pub fn show_configuration(configuration: &Configuration) -> String {
     let list = |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
     let mut text = list(configuration.voters());
     for (sign, nodes) in [('<', configuration.outgoing()), ('+', configuration.learners())] {
@@ -85,31 +92,34 @@ pub struct Disk {
     node: u64,
     /// All steps that ever became durable, in order. A restart replays them.
     journal: Vec<DiskOp>,
-    /// The locations (step, entry within the step) whose bytes are corrupt. `suspect` holds the subset that stems from
-    /// torn writes.
+    /// The locations (step in `journal`, entry within the step) whose bytes are corrupt.
     corrupt_locations: BTreeSet<(usize, usize)>,
-    suspect: BTreeSet<(usize, usize)>,
+    /// The corrupt locations that stem from torn writes.
+    suspect_locations: BTreeSet<(usize, usize)>,
     /// The indexes of the durable log whose newest copy is corrupt.
     corrupt: BTreeSet<u64>,
     /// The entries that were repaired since the last check.
     pub repaired: Vec<Position>,
     /// The steps that are not durable yet.
     pending: VecDeque<(Ticket, DiskOp)>,
-    /// The log including pending steps. `durable` is the log without them.
+    /// The log including the pending steps.
     appended: Vec<StoredEntry>,
+    /// The log without the pending steps.
     pub durable: Vec<StoredEntry>,
+    /// The durable generation and vote.
     pub hard_state: (Generation, Option<NodeId>),
     /// The highest durable ticket since the last start.
     pub durable_ticket: Ticket,
     /// The high-water mark that the shard knows. It is written as a hint with the next durable step.
     pub high_water: Index,
-    /// The last entry that the durable snapshot covers. `low_water` is the durable low-water mark.
+    /// The last entry that the durable snapshot covers.
     pub snapshot: Position,
+    /// The durable low-water mark.
     pub low_water: Index,
     /// The entry that added the disk's current or most recent replica.
-    pub added: Position,
-    /// The durable value of `added`, while a recovery's entry is not durable yet.
-    durable_added: Option<Position>,
+    pub added_at: Position,
+    /// The durable value of `added_at`, while this node's recovery entry is not durable yet.
+    durable_added_at: Option<Position>,
     /// Whether the replica was removed.
     pub removed: bool,
     /// Whether the disk stores no high-water hints.
@@ -124,11 +134,11 @@ fn apply(log: &mut Vec<StoredEntry>, op: &DiskOp) {
                 log.push(entry.clone());
             }
         }
-        DiskOp::Truncate(keep) => {
-            log.truncate(usize::try_from(keep.index.0).unwrap());
+        DiskOp::Truncate(last_kept) => {
+            log.truncate(usize::try_from(last_kept.index.0).unwrap());
             assert_eq!(
                 log.last().map_or(Position::ZERO, |e| e.meta.position),
-                *keep,
+                *last_kept,
                 "a truncation names the new last entry"
             );
         }
@@ -143,15 +153,16 @@ fn apply(log: &mut Vec<StoredEntry>, op: &DiskOp) {
     }
 }
 
-/// Returns the position of this node's recovery entry, if the step appends it.
+/// Returns the position of this node's *recovery entry*, if the step appends it. That is the configuration with which
+/// the node recovers from a lost quorum, and which adds it as a new member.
 fn recovery_entry(op: &DiskOp, node: u64) -> Option<Position> {
     let DiskOp::Append(entries) = op else { return None };
-    let recovers = |entry: &&StoredEntry| {
+    let is_recovery_entry = |entry: &&StoredEntry| {
         entry
             .reconfiguration()
             .is_some_and(|change| change.is_recovery && change.configuration.is_voter(NodeId(node)))
     };
-    entries.iter().find(recovers).map(|entry| entry.meta.position)
+    entries.iter().find(is_recovery_entry).map(|entry| entry.meta.position)
 }
 
 impl Disk {
@@ -162,24 +173,25 @@ impl Disk {
     pub fn submit(&mut self, ticket: Ticket, op: DiskOp) {
         assert!(self.pending.back().is_none_or(|(last, _)| *last < ticket) && ticket > self.durable_ticket);
         apply(&mut self.appended, &op);
-        if let Some(position) = recovery_entry(&op, self.node).filter(|position| *position > self.added) {
-            self.durable_added = Some(core::mem::replace(&mut self.added, position));
+        if let Some(position) = recovery_entry(&op, self.node).filter(|position| *position > self.added_at) {
+            self.durable_added_at = Some(core::mem::replace(&mut self.added_at, position));
         }
         self.pending.push_back((ticket, op));
     }
 
-    /// Replaces the replica by the one that the entry `added` added, or removes it. The change is durable immediately.
-    pub fn reset(&mut self, added: Option<Position>) {
-        let op = added.map_or(DiskOp::Remove, DiskOp::Begin);
+    /// Replaces the replica by the one that was added by the entry `added_at`, or removes it if that is `None`. The
+    /// change is durable immediately.
+    pub fn reset(&mut self, added_at: Option<Position>) {
+        let op = added_at.map_or(DiskOp::Remove, DiskOp::Begin);
         self.journal.push(op);
         *self = Disk {
             journal: core::mem::take(&mut self.journal),
             corrupt_locations: core::mem::take(&mut self.corrupt_locations),
-            suspect: core::mem::take(&mut self.suspect),
+            suspect_locations: core::mem::take(&mut self.suspect_locations),
             hard_state: self.hard_state,
             omits_hints: self.omits_hints,
-            added: added.unwrap_or(self.added),
-            removed: added.is_none(),
+            added_at: added_at.unwrap_or(self.added_at),
+            removed: added_at.is_none(),
             ..Disk::new(self.node)
         };
     }
@@ -208,16 +220,16 @@ impl Disk {
         let Some((ticket, op)) = self.pending.pop_front() else { return false };
         apply(&mut self.durable, &op);
         if recovery_entry(&op, self.node).is_some() {
-            self.durable_added = None;
+            self.durable_added_at = None;
         }
         match &op {
             DiskOp::HardState(generation, vote) => self.hard_state = (*generation, *vote),
-            DiskOp::SnapshotMark(covered, _) => self.snapshot = *covered,
+            DiskOp::SnapshotMark(last_covered, _) => self.snapshot = *last_covered,
             DiskOp::LowWater(first) => {
                 assert!(*first >= self.low_water, "invariant 2: low-water {first} after {}", self.low_water);
                 self.low_water = *first;
             }
-            DiskOp::Truncate(keep) => self.corrupt.retain(|i| *i <= keep.index.0),
+            DiskOp::Truncate(last_kept) => self.corrupt.retain(|i| *i <= last_kept.index.0),
             DiskOp::SnapshotPoint { start, retains_entries, is_snapshot, .. } => {
                 self.corrupt.retain(|i| *retains_entries && *i > start.index.0);
                 self.low_water = self.low_water.max(start.index.next());
@@ -303,7 +315,7 @@ impl Disk {
             if let DiskOp::Append(entries) = &op {
                 for (slot, entry) in entries.iter().enumerate() {
                     self.corrupt_locations.insert((step, slot));
-                    self.suspect.insert((step, slot));
+                    self.suspect_locations.insert((step, slot));
                     self.corrupt.insert(entry.meta.position.index.0);
                 }
             }
@@ -322,7 +334,7 @@ impl Disk {
             on_durable(self);
         }
         self.pending.clear();
-        self.added = self.durable_added.take().unwrap_or(self.added);
+        self.added_at = self.durable_added_at.take().unwrap_or(self.added_at);
         self.appended = self.durable.clone();
         self.durable_ticket = Ticket(0);
         self.high_water = Index::ZERO;
@@ -337,7 +349,7 @@ impl Disk {
                     let is_configuration = entry.meta.kind == RecordKind::Configuration;
                     match (
                         self.corrupt_locations.contains(&(step, slot)),
-                        self.suspect.contains(&(step, slot)),
+                        self.suspect_locations.contains(&(step, slot)),
                     ) {
                         (false, _) if is_configuration => {
                             restored.configuration(NodeId(self.node), &entry.meta, &entry.change)
@@ -352,16 +364,16 @@ impl Disk {
                 }
             }
             DiskOp::Repair(entries) => {
-                let intact = entries
+                let intact_entries = entries
                     .iter()
                     .enumerate()
                     .filter(|(slot, _)| !self.corrupt_locations.contains(&(step, *slot)));
-                intact.for_each(|(_, entry)| restored.rewritten_entry(&entry.meta, &entry.change));
+                intact_entries.for_each(|(_, entry)| restored.rewritten_entry(&entry.meta, &entry.change));
             }
             DiskOp::HardState(generation, vote) => restored.hard_state(*generation, *vote),
-            DiskOp::Truncate(keep) => restored.truncate(*keep),
+            DiskOp::Truncate(last_kept) => restored.truncate(*last_kept),
             DiskOp::HighWater(mark) => restored.high_water(*mark),
-            DiskOp::SnapshotMark(covered, _) => restored.snapshot_mark(*covered),
+            DiskOp::SnapshotMark(last_covered, _) => restored.snapshot_mark(*last_covered),
             DiskOp::LowWater(first) => restored.low_water(*first),
             DiskOp::SnapshotPoint { start, retains_entries, is_snapshot, encoded, .. } => {
                 let is_corrupt = self.corrupt_locations.contains(&(step, 0));
@@ -374,7 +386,7 @@ impl Disk {
                     restored.snapshot_mark(*start);
                 }
             }
-            DiskOp::Begin(added) => restored.begin_replica(*added),
+            DiskOp::Begin(added_at) => restored.begin_replica(*added_at),
             DiskOp::Remove => restored.remove(),
         }
     }
@@ -382,7 +394,7 @@ impl Disk {
     /// Returns the metadata of the newest snapshot that this node took itself.
     pub fn own_snapshot_meta(&self) -> Option<SnapshotMeta> {
         let newest = self.journal.iter().rev().find_map(|op| match op {
-            DiskOp::SnapshotMark(covered, encoded) if *covered == self.snapshot => Some(encoded),
+            DiskOp::SnapshotMark(last_covered, encoded) if *last_covered == self.snapshot => Some(encoded),
             _ => None,
         });
         newest.map(|encoded| SnapshotMeta::decode(encoded).expect("the snapshot metadata is valid"))
@@ -402,12 +414,14 @@ impl Disk {
             self.journal.iter().enumerate().for_each(|(step, op)| self.replay(&mut restored, step, op));
             return restored;
         };
-        let (before, after) = self.journal.split_at(mark_step);
-        let DiskOp::SnapshotMark(covered, meta) = &after[0] else { panic!("the step is a snapshot mark") };
+        let (earlier_ops, ops_from_mark) = self.journal.split_at(mark_step);
+        let DiskOp::SnapshotMark(last_covered, meta) = &ops_from_mark[0] else {
+            panic!("the step is a snapshot mark")
+        };
         let meta = SnapshotMeta::decode(meta).expect("the snapshot metadata is valid");
-        assert_eq!(meta.position(), *covered);
+        assert_eq!(meta.position(), *last_covered);
         let (mut log, mut hard_state, mut low_water) = (Vec::new(), None, Index::ZERO);
-        for op in before {
+        for op in earlier_ops {
             apply(&mut log, op);
             match op {
                 DiskOp::HardState(generation, vote) => hard_state = Some((*generation, *vote)),
@@ -415,12 +429,12 @@ impl Disk {
                 _ => {}
             }
         }
-        assert!(low_water.prev() <= covered.index, "a snapshot is not below the retained log");
-        let mut restored = RestoredState::after_snapshot(meta, self.added);
+        assert!(low_water.prev() <= last_covered.index, "no gap between the snapshot and the retained log");
+        let mut restored = RestoredState::after_snapshot(meta, self.added_at);
         if let Some((generation, vote)) = hard_state {
             restored.hard_state(generation, vote);
         }
-        for entry in &log[usize::try_from(covered.index.0).unwrap()..] {
+        for entry in &log[usize::try_from(last_covered.index.0).unwrap()..] {
             match entry.meta.kind {
                 RecordKind::Configuration => {
                     restored.configuration(NodeId(self.node), &entry.meta, &entry.change)
@@ -430,8 +444,8 @@ impl Disk {
         }
         // Skip later low-water marks that the snapshot already covers.
         let later_steps = (mark_step..)
-            .zip(after)
-            .filter(|(_, op)| !matches!(op, DiskOp::LowWater(first) if first.prev() <= covered.index));
+            .zip(ops_from_mark)
+            .filter(|(_, op)| !matches!(op, DiskOp::LowWater(first) if first.prev() <= last_covered.index));
         later_steps.for_each(|(step, op)| self.replay(&mut restored, step, op));
         restored
     }

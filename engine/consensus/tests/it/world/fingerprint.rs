@@ -13,28 +13,30 @@ const RELEVANT_TIME_FIELDS: [&str; 3] = ["last_heard", "no_votes_until", "grace_
 /// output.
 const RANDOM_FIELDS: [&str; 3] = [" random:", " wait_ns:", " run_id:"];
 
-/// Appends the `Debug` output `text` to `out`, without its irrelevant parts.
+/// Appends the `Debug` output `text` to `out`, without its irrelevant parts. Random values and most times are dropped,
+/// the relevant times are reduced to whether they are before `now`, and tickets (the sequence numbers of writes) become
+/// relative to `durable_ticket`.
 fn append_canonical(out: &mut String, text: &str, now: u64, durable_ticket: u64) {
-    let (mut rest, mut field) = (text, "");
-    while let Some(position) = rest.find(['(', ':']) {
-        let (head, tail) = rest.split_at(position + 1);
+    let (mut remaining_text, mut field) = (text, "");
+    while let Some(position) = remaining_text.find(['(', ':']) {
+        let (head, tail) = remaining_text.split_at(position + 1);
         out.push_str(head);
         let name = head.trim_end_matches(['(', ':']);
         let name = &name[name.rfind([' ', '(', '[']).map_or(0, |position| position + 1)..];
-        rest = tail;
+        remaining_text = tail;
         if head.ends_with(':') {
             field = name;
             if RANDOM_FIELDS.iter().any(|random_field| out.ends_with(random_field)) {
-                rest = rest.trim_start_matches(|c| !matches!(c, ',' | '}'));
+                remaining_text = remaining_text.trim_start_matches(|c| !matches!(c, ',' | '}'));
             }
             continue;
         }
         if !matches!(name, "Monotonic" | "Ticket" | "WallMs" | "ReplicatedMs") {
             continue;
         }
-        let end = rest.find(')').expect("a closing parenthesis follows the number");
-        let number: u64 = rest[..end].parse().expect("the newtype wraps a number");
-        rest = &rest[end..];
+        let end = remaining_text.find(')').expect("a closing parenthesis follows the number");
+        let number: u64 = remaining_text[..end].parse().expect("the newtype wraps a number");
+        remaining_text = &remaining_text[end..];
         match name {
             "Monotonic" if RELEVANT_TIME_FIELDS.contains(&field) => {
                 out.push(if number < now { '<' } else { '=' })
@@ -45,7 +47,7 @@ fn append_canonical(out: &mut String, text: &str, now: u64, durable_ticket: u64)
             _ => {}
         }
     }
-    out.push_str(rest);
+    out.push_str(remaining_text);
 }
 
 fn hash(text: &str) -> u64 {

@@ -3,6 +3,10 @@
 //! Each node's disk makes *log steps* (the writes that a replica emits) durable only on request, and loses the others
 //! in a crash. The network holds packets until they are delivered or dropped. After every event, the
 //! [`checker::Checker`] verifies the invariants, trusting only the disks and the packets.
+//!
+//! Each log step has a *ticket*, the sequence number by which its completion is reported to the replica. A node that is
+//! removed and added again gets a new replica, so a replica is identified by its node together with `added_at`, the
+//! position of the entry that added it.
 #![allow(dead_code)] // each test uses only a part of this module
 #![allow(unreachable_pub)]
 
@@ -25,7 +29,7 @@ pub use show::show;
 use checker::Checker;
 use core::time::Duration;
 use disk::{Disk, DiskOp, StoredEntry};
-use show::show_no_transfer;
+use show::show_transfer_error;
 use std::collections::BTreeMap;
 use tidelog_consensus::{
     AssertingMessage, Config, Configuration, Effects, Entries, ImmediateMessage, Input, LogOp, LogOpKind,
@@ -74,7 +78,7 @@ impl Node {
 
     /// Whether the node has a replica of the partition, running or not.
     pub fn has_replica(&self) -> bool {
-        !self.disk.removed && (self.initial_member || self.disk.added != Position::ZERO)
+        !self.disk.removed && (self.initial_member || self.disk.added_at != Position::ZERO)
     }
 }
 
@@ -92,14 +96,14 @@ pub struct World {
     pub wire: Vec<Packet>,
     pub now: Monotonic,
     pub checker: Checker,
-    /// Outcomes of proposals, by payload.
+    /// The outcomes of proposals, by request name. The name is usually the payload.
     pub outcomes: BTreeMap<String, Outcome>,
     /// Maps each read request's id to the lowest index that it must reflect, and its outcome.
     pub reads: BTreeMap<u64, (Index, Option<ReadOutcome>)>,
     /// Rejections that wait for the leader to confirm that they are final, by node and request id.
     pending_rejections: BTreeMap<(u64, u64), PendingRejection>,
     last_rejection_id: u64,
-    /// The fence and the expected log end for the next proposed append.
+    /// The fence (a resource and its fencing token) and the expected log end for the next proposed append.
     pub next_conditions: (Option<Fence>, Option<OffsetAndEpoch>),
     /// The session expiry for nodes that start from now on.
     pub session_expiry: Duration,
@@ -118,12 +122,25 @@ pub struct World {
     pub lease_promises: bool,
 }
 
-fn packet(from: u64, sender_added: Position, to: Member, message: Body, entries: Vec<StoredEntry>) -> Packet {
-    Packet { from, to: to.node.0, added: (sender_added, to.added_at), message, entries, snapshot_point: None }
+fn packet(
+    from: u64,
+    sender_added_at: Position,
+    to: Member,
+    message: Body,
+    entries: Vec<StoredEntry>,
+) -> Packet {
+    Packet {
+        from,
+        to: to.node.0,
+        added_at: (sender_added_at, to.added_at),
+        message,
+        entries,
+        snapshot_point: None,
+    }
 }
 
-fn millis(d: Duration) -> u64 {
-    u64::try_from(d.as_millis()).unwrap()
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap()
 }
 
 impl World {
@@ -141,7 +158,7 @@ impl World {
             outcomes: BTreeMap::new(),
             reads: BTreeMap::new(),
             pending_rejections: BTreeMap::new(),
-            last_rejection_id: 1 << 32,
+            last_rejection_id: 1 << 32, // above the ids of reads, because both are reported as read outcomes
             next_conditions: (None, None),
             session_expiry: Duration::from_secs(3600),
             append_entries_max: u64::MAX,
@@ -194,15 +211,17 @@ impl World {
         Clock { now: self.now, wall: WallMs(true_time_ms.saturating_add_signed(self.node(id).skew_ms)) }
     }
 
-    pub fn advance_time(&mut self, d: Duration) {
-        self.now = self.now.after(d);
+    pub fn advance_time(&mut self, duration: Duration) {
+        self.now = self.now.after(duration);
     }
 
     /// The leader of the highest generation, if any.
     pub fn leader(&self) -> Option<u64> {
-        let leaders =
-            self.nodes.iter().filter(|(_, n)| n.replica.as_ref().is_some_and(|replica| replica.is_leader()));
-        leaders.max_by_key(|(_, n)| n.replica().generation()).map(|(id, _)| *id)
+        let leaders = self
+            .nodes
+            .iter()
+            .filter(|(_, node)| node.replica.as_ref().is_some_and(|replica| replica.is_leader()));
+        leaders.max_by_key(|(_, node)| node.replica().generation()).map(|(id, _)| *id)
     }
 
     /// Crashes a node. `surviving_steps` is the number of pending log steps that reach its disk anyway, without being
@@ -212,7 +231,7 @@ impl World {
         node.is_running = false;
         node.replica = None;
         node.deferred_messages.clear();
-        let lost_requests = node.waiters.drain(..).map(|w| w.request).collect::<Vec<_>>();
+        let lost_requests = node.waiters.drain(..).map(|waiter| waiter.request).collect::<Vec<_>>();
         node.disk.crash(surviving_steps, &mut |disk| self.checker.on_durable(id, disk));
         for request in lost_requests {
             self.outcomes.insert(request, Outcome::Unknown);
@@ -250,8 +269,10 @@ impl World {
         if !node.has_replica() {
             return;
         }
-        // A log that starts at a snapshot has no entries to send to a new member.
-        let restored = node.disk.restored(node.start_count % 2 == 1 && !has_spares);
+        // Every second start restores from the snapshot, to test both ways of restoring. Worlds with spare nodes never
+        // do so, because a log that starts at a snapshot lacks the earlier entries that a new member needs.
+        let from_snapshot = node.start_count % 2 == 1 && !has_spares;
+        let restored = node.disk.restored(from_snapshot);
         restored.check().expect("the written steps form a consistent log");
         node.start_count += 1;
         let config = Config {
@@ -276,12 +297,13 @@ impl World {
         self.checker.check_node(id, self.nodes[&id].replica(), &self.nodes[&id].disk, &self.event);
     }
 
-    /// Passes an input to a node's replica, and applies the resulting effects.
+    /// Passes an input to a node's replica, and applies the resulting effects. `entries` has the payloads of the
+    /// entries that the replica may write in response. Returns `None` if the node has no running replica.
     fn input<T>(
         &mut self,
         id: u64,
         entries: &[StoredEntry],
-        f: impl FnOnce(&mut Replica, Clock, &mut Effects) -> T,
+        handle_input: impl FnOnce(&mut Replica, Clock, &mut Effects) -> T,
     ) -> Option<T> {
         let clock = self.clock(id);
         let mut effects = Effects::default();
@@ -289,7 +311,7 @@ impl World {
             let node = self.nodes.get_mut(&id)?;
             let replica = node.replica.as_mut()?;
             replica.environment_mut().disk = node.health;
-            f(replica, clock, &mut effects)
+            handle_input(replica, clock, &mut effects)
         };
         self.apply_effects(id, entries, effects);
         self.check_leases(id);
@@ -312,18 +334,19 @@ impl World {
             self.event
         );
         for op in effects.log_ops {
-            let op_kind = match op.kind {
+            let disk_op = match op.kind {
                 LogOpKind::Append { first, last } | LogOpKind::Repair { first, last } => {
-                    let selected = entries.iter().filter(|e| (first..=last).contains(&e.meta.position.index));
-                    let selected: Vec<StoredEntry> = selected.cloned().collect();
+                    let entries_to_write =
+                        entries.iter().filter(|e| (first..=last).contains(&e.meta.position.index));
+                    let entries_to_write: Vec<StoredEntry> = entries_to_write.cloned().collect();
                     assert_eq!(
-                        selected.len() as u64,
+                        entries_to_write.len() as u64,
                         last.0 - first.0 + 1,
                         "the entries to write were supplied"
                     );
                     match op.kind {
-                        LogOpKind::Append { .. } => DiskOp::Append(selected),
-                        _ => DiskOp::Repair(selected),
+                        LogOpKind::Append { .. } => DiskOp::Append(entries_to_write),
+                        _ => DiskOp::Repair(entries_to_write),
                     }
                 }
                 LogOpKind::AppendControl(meta) => {
@@ -337,7 +360,7 @@ impl World {
                     let entry = *entry;
                     let content =
                         Reconfiguration::decode(&payload).expect("the payload is a valid configuration");
-                    let name = disk::name(&content.configuration);
+                    let name = disk::show_configuration(&content.configuration);
                     DiskOp::Append(vec![StoredEntry { meta: entry, payload: name, change: payload }])
                 }
                 LogOpKind::SnapshotMark { covered } => {
@@ -348,20 +371,15 @@ impl World {
                     DiskOp::SnapshotMark(covered, encoded.encode())
                 }
                 LogOpKind::LowWater { first } => DiskOp::LowWater(first),
-                LogOpKind::SnapshotPoint {
-                    start,
-                    retains_suffix: keeps,
-                    has_snapshot: snapshot,
-                    encoded,
-                } => {
+                LogOpKind::SnapshotPoint { start, retains_suffix, has_snapshot, encoded } => {
                     let prefix = self.checker.prefix(start);
-                    if !keeps {
+                    if !retains_suffix {
                         self.checker.check_log_replacement(id, &prefix, &node.disk, &self.event);
                     }
                     DiskOp::SnapshotPoint {
                         start,
-                        retains_entries: keeps,
-                        is_snapshot: snapshot,
+                        retains_entries: retains_suffix,
+                        is_snapshot: has_snapshot,
                         encoded,
                         prefix,
                     }
@@ -372,18 +390,18 @@ impl World {
                     DiskOp::Truncate(keep)
                 }
             };
-            node.disk.submit(op.ticket, op_kind);
+            node.disk.submit(op.ticket, disk_op);
             self.checker.on_log_step(id, &node.disk, &self.event);
         }
         self.checker.check_node(id, node.replica(), &node.disk, &self.event);
-        let sender_added = node.replica().member().added_at;
+        let sender_added_at = node.replica().member().added_at;
         let mut transfer_targets = Vec::new();
         for Outgoing { to, message } in effects.send_now {
             if matches!(message, ImmediateMessage::TransferLeadership { transfer: 1.., .. }) {
                 transfer_targets.push(to.node.0);
             }
             let message = Message::Immediate(message).into();
-            let packet = packet(id, sender_added, to, message, Vec::new());
+            let packet = packet(id, sender_added_at, to, message, Vec::new());
             self.checker.check_packet(&packet, &node.disk, &self.event);
             self.wire.push(packet);
         }
@@ -393,14 +411,15 @@ impl World {
                 continue;
             }
             let message = Message::Asserting(message).into();
-            let packet = packet(id, sender_added, to, message, Vec::new());
+            let packet = packet(id, sender_added_at, to, message, Vec::new());
             self.checker.check_packet(&packet, &node.disk, &self.event);
             self.wire.push(packet);
         }
-        if let Some(mark) = effects.committed {
-            node.disk.high_water = node.disk.high_water.max(mark);
-            let committed: Vec<Waiter> = node.waiters.extract_if(.., |w| w.index <= mark).collect();
-            for waiter in committed {
+        if let Some(high_water) = effects.committed {
+            node.disk.high_water = node.disk.high_water.max(high_water);
+            let committed_waiters: Vec<Waiter> =
+                node.waiters.extract_if(.., |waiter| waiter.index <= high_water).collect();
+            for waiter in committed_waiters {
                 let entry = node.disk.entry(waiter.index).expect("committed entries are in the log");
                 let is_same_entry = entry.meta.position.generation == waiter.generation;
                 assert!(is_same_entry, "{}: the entry of a waiting request was replaced", self.event);
@@ -424,8 +443,12 @@ impl World {
                 self.reads.get_mut(&request).expect("every read outcome has a request");
             assert!(recorded_outcome.is_none(), "{}: read {request} answered twice", self.event);
             if let ReadOutcome::At(index) = read_outcome {
-                let mark = node.replica().watermarks().high_water;
-                assert!(index <= mark, "{}: read {request} at {index}, mark {mark}", self.event);
+                let high_water = node.replica().watermarks().high_water;
+                assert!(
+                    index <= high_water,
+                    "{}: read {request} at {index}, above the high-water mark {high_water}",
+                    self.event
+                );
                 assert!(
                     index >= *min_index,
                     "invariant 14, {}: read {request} at {index}, below {min_index}",
@@ -435,7 +458,7 @@ impl World {
             *recorded_outcome = Some(read_outcome);
         }
         if let Some(reason) = effects.transfer_aborted {
-            self.transfer_outcome = format!("aborted {}", show_no_transfer(&reason));
+            self.transfer_outcome = format!("aborted {}", show_transfer_error(&reason));
         }
         if effects.deposed.is_some() {
             for waiter in node.waiters.drain(..) {
@@ -457,8 +480,8 @@ impl World {
         self.send_pending(id);
     }
 
-    /// Replaces a node's replica by a new one, or removes it.
-    fn reset_replica(&mut self, id: u64, added: Option<Position>) {
+    /// Replaces a node's replica by the one that was added at `added_at`, or removes the replica if that is `None`.
+    fn reset_replica(&mut self, id: u64, added_at: Option<Position>) {
         let node = self.nodes.get_mut(&id).unwrap();
         node.replica = None;
         node.deferred_messages.clear();
@@ -468,9 +491,9 @@ impl World {
         for (_, rejection) in self.pending_rejections.extract_if((id, 0)..=(id, u64::MAX), |_, _| true) {
             self.outcomes.insert(rejection.name, Outcome::Unknown);
         }
-        node.disk.reset(added);
+        node.disk.reset(added_at);
         self.checker.on_replica_reset(id, &node.disk);
-        if added.is_some() {
+        if added_at.is_some() {
             self.start(id);
         }
     }
@@ -481,14 +504,16 @@ impl World {
         let append_entries_max = self.append_entries_max;
         let node = self.nodes.get_mut(&id).unwrap();
         let Some(replica) = &mut node.replica else { return };
-        let sender_added = replica.member().added_at;
+        let sender_added_at = replica.member().added_at;
         if let Some(Outgoing { to, message }) = replica.take_read_index_request(clock) {
-            let packet = packet(id, sender_added, to, Message::Immediate(message).into(), Vec::new());
+            let packet = packet(id, sender_added_at, to, Message::Immediate(message).into(), Vec::new());
             self.checker.check_packet(&packet, &node.disk, &self.event);
             self.wire.push(packet);
         }
         for peer in replica.peers().to_vec() {
-            let mut fit = |first: Index, last: Index, budget: u64| {
+            // Returns the last entry from `first` on that fits into one append, and the bytes of these entries. The
+            // first entry always fits, unless it is corrupt.
+            let mut fit_entries = |first: Index, last: Index, bytes_max: u64| {
                 let end = Index(last.0.min(first.0.saturating_add(append_entries_max - 1)));
                 let mut bytes = 0;
                 let mut last_fitting = first;
@@ -500,7 +525,7 @@ impl World {
                         break;
                     }
                     let size = u64::from(node.disk.entry(Index(i)).unwrap().meta.record_bytes);
-                    if i > first.0 && bytes + size > budget {
+                    if i > first.0 && bytes + size > bytes_max {
                         break;
                     }
                     bytes += size;
@@ -510,19 +535,20 @@ impl World {
             };
             if let Some((message, snapshot_point)) = replica.take_snapshot_point(clock, peer, || true) {
                 let to = replica.configuration().member(peer).expect("a peer is a member");
-                let mut packet = packet(id, sender_added, to, Message::Immediate(message).into(), Vec::new());
+                let mut packet =
+                    packet(id, sender_added_at, to, Message::Immediate(message).into(), Vec::new());
                 packet.snapshot_point = snapshot_point;
                 self.checker.check_packet(&packet, &node.disk, &self.event);
                 self.wire.push(packet);
             }
-            while let Some(append) = replica.take_append(clock, peer, &mut fit) {
+            while let Some(append) = replica.take_append(clock, peer, &mut fit_entries) {
                 let first = append.prev.index.next().0;
                 let entries = (first..first + append.count)
                     .map(|i| node.disk.entry(Index(i)).unwrap().clone())
                     .collect();
                 let message = Message::Immediate(ImmediateMessage::Append(append)).into();
                 let to = replica.configuration().member(peer).expect("a peer is a member");
-                let packet = packet(id, sender_added, to, message, entries);
+                let packet = packet(id, sender_added_at, to, message, entries);
                 self.checker.check_packet(&packet, &node.disk, &self.event);
                 self.wire.push(packet);
             }
@@ -534,7 +560,7 @@ impl World {
                 still_deferred.push((ticket, outgoing));
             } else if replica.release(&outgoing.message) {
                 let message = Message::Asserting(outgoing.message).into();
-                let packet = packet(id, sender_added, outgoing.to, message, Vec::new());
+                let packet = packet(id, sender_added_at, outgoing.to, message, Vec::new());
                 self.checker.check_packet(&packet, &node.disk, &self.event);
                 self.wire.push(packet);
             }
@@ -544,20 +570,21 @@ impl World {
 
     pub fn deliver(&mut self, packet: Packet) {
         let metas: Vec<EntryMeta> = packet.entries.iter().map(|e| e.meta).collect();
-        let Packet { from, to, added, message, entries, snapshot_point } = packet;
+        let Packet { from, to, added_at, message, entries, snapshot_point } = packet;
         let node = self.node(to);
         let is_from_leader = matches!(
             &message,
             Body::Raft(Message::Immediate(ImmediateMessage::Append(_) | ImmediateMessage::Heartbeat { .. }))
         );
-        if node.is_running && is_from_leader && added.1 > node.disk.added {
-            self.reset_replica(to, Some(added.1));
+        // A leader's message to a newer replica than the node has makes the node create that replica.
+        if node.is_running && is_from_leader && added_at.1 > node.disk.added_at {
+            self.reset_replica(to, Some(added_at.1));
         }
         let node = self.node(to);
-        if !node.has_replica() || node.disk.added != added.1 {
+        if !node.has_replica() || node.disk.added_at != added_at.1 {
             // The packet is addressed to another replica on that node.
-            if node.has_replica() && added.1 < node.disk.added {
-                let from = Member { node: NodeId(from), added_at: added.0 };
+            if node.has_replica() && added_at.1 < node.disk.added_at {
+                let from = Member { node: NodeId(from), added_at: added_at.0 };
                 self.input(to, &[], |replica, clock, effects| {
                     replica.handle(clock, Input::Misaddressed(from), effects)
                 });
@@ -567,13 +594,14 @@ impl World {
         let message = match message {
             Body::Raft(message) => message,
             Body::Repair(repair) => {
-                return self.deliver_repair(from, to, added, repair, (&entries, snapshot_point.as_ref()));
+                return self.deliver_repair(from, to, added_at, repair, (&entries, snapshot_point.as_ref()));
             }
         };
         let changes = reconfigurations(&entries);
         let received = Entries { metas: &metas, changes: &changes, snapshot_point: snapshot_point.as_ref() };
-        let from = Member { node: NodeId(from), added_at: added.0 };
+        let from = Member { node: NodeId(from), added_at: added_at.0 };
         self.input(to, &entries, |replica, clock, effects| {
+            // In this simulation, a shard heartbeat's number is the time at which it is sent.
             replica.environment_mut().next_shard_heartbeat = clock.now.0 + 1;
             replica.step(clock, from, message, received, effects);
         });
@@ -590,10 +618,12 @@ impl World {
         self.input(id, &[], |replica, clock, effects| replica.tick(clock, effects));
     }
 
+    /// Tells a node's replica that its process was paused.
     pub fn report_pause(&mut self, id: u64) {
         self.input(id, &[], |replica, clock, _| replica.observe(clock.now, Observation::Paused));
     }
 
+    /// Tells the replica of node `id` that its connection to `peer` has come up, or has broken.
     pub fn set_channel(&mut self, id: u64, peer: u64, up: bool) {
         self.input(id, &[], |replica, clock, _| {
             if up {

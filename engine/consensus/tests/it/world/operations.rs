@@ -1,8 +1,10 @@
 //! The operations that clients and operators request from a replica.
+//!
+//! `id` is always the node that gets the request. A result of `None` means that this node has no running replica.
 
 use super::disk::StoredEntry;
 use super::request::{Outcome, PendingRejection, Waiter};
-use super::show::show_no_transfer;
+use super::show::show_transfer_error;
 use super::{ELECTION_TIMEOUT, World};
 use core::num::NonZeroU64;
 use tidelog_consensus::{
@@ -13,18 +15,19 @@ use tidelog_types::{BatchHead, Index, LogSettings, NodeId, Position, SessionKey,
 
 impl World {
     /// Asks a leader to change the membership. The change is based on the leader's current configuration, unless
-    /// `expect` names another one.
+    /// `expected_index` names the entry of another configuration.
     pub fn change_membership(
         &mut self,
         id: u64,
-        expect: Option<Index>,
+        expected_index: Option<Index>,
         voters: &[u64],
         learners: &[u64],
     ) -> Option<Result<Position, ChangeRejected>> {
         let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect();
-        let expect = expect.unwrap_or(self.node(id).replica.as_ref()?.log().configured_at().index);
+        let expected_index =
+            expected_index.unwrap_or(self.node(id).replica.as_ref()?.log().configured_at().index);
         let change = MembershipChange {
-            expected_index: expect,
+            expected_index,
             voters: nodes(voters),
             learners: nodes(learners),
             joined_nodes: Vec::new(),
@@ -43,24 +46,24 @@ impl World {
         retained_nodes: &[u64],
     ) -> Option<Result<Position, RecoveryRejected>> {
         let replica = self.node(id).replica.as_ref()?;
-        let end = replica.recoverable_end().unwrap_or(replica.log().last());
+        let last_retained = replica.recoverable_end().unwrap_or(replica.log().last());
         let prepared_generation = tidelog_types::Generation(prepared_generation);
         let retained_nodes: Vec<NodeId> = retained_nodes.iter().copied().map(NodeId).collect();
         self.input(id, &[], |replica, clock, effects| {
-            replica.recover_as_sole_voter(clock, end, prepared_generation, &retained_nodes, effects)
+            replica.recover_as_sole_voter(clock, last_retained, prepared_generation, &retained_nodes, effects)
         })
     }
 
-    /// Prepares node `id` for a recovery on node `chosen`.
+    /// Prepares node `id` for a recovery on node `recovering_node`.
     pub fn prepare_recovery(
         &mut self,
         id: u64,
         generation: u64,
-        chosen: u64,
+        recovering_node: u64,
     ) -> Option<Result<bool, RecoveryRejected>> {
-        let (generation, chosen) = (tidelog_types::Generation(generation), NodeId(chosen));
+        let (generation, recovering_node) = (tidelog_types::Generation(generation), NodeId(recovering_node));
         self.input(id, &[], |replica, clock, effects| {
-            replica.prepare_recovery(clock, generation, chosen, effects)
+            replica.prepare_recovery(clock, generation, recovering_node, effects)
         })
     }
 
@@ -69,6 +72,8 @@ impl World {
         self.input(id, &[], |replica, clock, effects| replica.confirm_removal(clock, effects))
     }
 
+    /// Proposes an append of `payload`, or the opening of a client session if `key` is set. The payload also serves as
+    /// the request's name in `outcomes`.
     pub fn propose(
         &mut self,
         id: u64,
@@ -89,18 +94,11 @@ impl World {
         key: Option<SessionKey>,
     ) -> Option<Result<Admitted, Rejection>> {
         let payload_crc = payload.bytes().fold(7, |sum: u32, byte| sum.wrapping_mul(31) ^ u32::from(byte));
-        let (fence, expect) = std::mem::take(&mut self.next_conditions);
+        let (fence, expected_end) = std::mem::take(&mut self.next_conditions);
         let batch = BatchHead::framed(1);
         let proposal = match key {
             Some(key) => Proposal::OpenSession { key, terms: Default::default() },
-            None => Proposal::Append {
-                batch,
-                session,
-                fence,
-                expected_end: expect,
-                record_bytes: 128,
-                payload_crc,
-            },
+            None => Proposal::Append { batch, session, fence, expected_end, record_bytes: 128, payload_crc },
         };
         self.submit(id, name, payload, proposal)
     }
@@ -114,8 +112,8 @@ impl World {
         payload: &str,
         proposal: Proposal,
     ) -> Option<Result<Admitted, Rejection>> {
-        let (session, fence, expect) = match proposal {
-            Proposal::Append { session, fence, expected_end: expect, .. } => (session, fence, expect),
+        let (session, fence, expected_end) = match proposal {
+            Proposal::Append { session, fence, expected_end, .. } => (session, fence, expected_end),
             _ => (None, None, None),
         };
         let clock = self.clock(id);
@@ -128,8 +126,8 @@ impl World {
                 let Receipt { position, offset, count, .. } = admitted.receipt();
                 if let Admitted::New(meta) = admitted {
                     assert!(
-                        expect.is_none_or(|expect| expect.offset == offset),
-                        "expected {expect:?}, but appended {meta:?}"
+                        expected_end.is_none_or(|expected_end| expected_end.offset == offset),
+                        "expected {expected_end:?}, but appended {meta:?}"
                     );
                     new_entries.push(StoredEntry::new(meta, payload));
                 } else if session.is_some() {
@@ -141,11 +139,11 @@ impl World {
                         self.event
                     );
                 }
-                let committed = replica.watermarks().high_water >= position.index;
+                let is_committed = replica.watermarks().high_water >= position.index;
                 let (index, generation) = (position.index, position.generation);
                 let is_retained = index >= replica.watermarks().low_water;
                 let node = self.nodes.get_mut(&id).unwrap();
-                if committed {
+                if is_committed {
                     assert!(generation.0 > 0, "node {id} has forgotten the generation of entry {index}");
                     if is_retained {
                         let entry = node.disk.entry(index).unwrap().clone();
@@ -160,7 +158,7 @@ impl World {
             Err(rejected) if rejected.needs_confirmation() => {
                 // A rejection that is based on the log is reported only once that part of the log can no longer change.
                 self.last_rejection_id += 1;
-                let (request_id, end) = (self.last_rejection_id, replica.watermarks().last);
+                let (request_id, last_index) = (self.last_rejection_id, replica.watermarks().last);
                 let outcome = match replica.request_round(clock, RoundKind::LogEnd, request_id, &mut effects)
                 {
                     Ok(()) => Outcome::Waiting,
@@ -169,7 +167,7 @@ impl World {
                 if outcome == Outcome::Waiting {
                     let (name, payload) = (name.into(), payload.into());
                     let rejection =
-                        PendingRejection { name, payload, session, fence, reason: rejected, last_index: end };
+                        PendingRejection { name, payload, session, fence, reason: rejected, last_index };
                     self.pending_rejections.insert((id, request_id), rejection);
                 }
                 self.outcomes.insert(name.into(), outcome);
@@ -192,11 +190,11 @@ impl World {
         Some(result)
     }
 
-    /// Takes a snapshot on node `id` up to `covered`. Returns false if the sessions as of that index are no longer
-    /// known.
-    pub fn snapshot(&mut self, id: u64, covered: Index) -> bool {
+    /// Takes a snapshot on node `id` up to `covered_index`. Returns false if the state as of that index is no longer
+    /// known, or if the replica rejects the snapshot.
+    pub fn snapshot(&mut self, id: u64, covered_index: Index) -> bool {
         let replica = self.replica(id);
-        let Some(meta) = replica.snapshot_meta_at(covered) else { return false };
+        let Some(meta) = replica.snapshot_meta_at(covered_index) else { return false };
         if !replica.accepts_snapshot(meta.position()) {
             return false;
         }
@@ -234,16 +232,18 @@ impl World {
             self.input(id, &[], |replica, clock, effects| replica.transfer(clock, to.map(NodeId), effects))?;
         self.transfer_outcome = match &result {
             Ok(to) => format!("to {to}"),
-            Err(reason) => format!("refused {}", show_no_transfer(reason)),
+            Err(reason) => format!("refused {}", show_transfer_error(reason)),
         };
         Some(result)
     }
 
+    /// Starts a linearizable read that only a leader serves. It must reflect every entry acknowledged so far.
     pub fn read(&mut self, id: u64, request: u64) -> Option<Result<(), Rejection>> {
         let min_index = self.checker.acked_index();
         self.reads.insert(request, (min_index, None));
         let result = self
             .input(id, &[], |replica, clock, effects| {
+                // In this simulation, a shard heartbeat's number is the time at which it is sent.
                 replica.environment_mut().next_shard_heartbeat = clock.now.0 + 1;
                 replica.request_round(clock, RoundKind::LeaderRead, request, effects).map_err(Rejection::from)
             })

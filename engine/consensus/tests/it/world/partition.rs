@@ -12,10 +12,13 @@ struct Model {
     time: ReplicatedMs,
     start: Offset,
     end: Offset,
+    /// The fencing token of the log's exclusive writer.
     writer: Option<u64>,
+    /// The final end offset, if the log is sealed and so accepts no more records.
     sealed: Option<Offset>,
+    /// The log's settings, with their version.
     settings: Option<(u64, LogSettings)>,
-    /// The offset and the expiry of each live cursor.
+    /// The offset and the expiry time of each live cursor. A cursor is a named offset from which no record is trimmed.
     cursors: BTreeMap<CursorName, (Offset, u64)>,
 }
 
@@ -40,6 +43,7 @@ impl Default for ModelHistory {
 }
 
 impl ModelHistory {
+    /// Returns the state after the entry `index`, followed by all later states.
     fn states_from(&self, index: Index) -> &[Model] {
         &self.0[usize::try_from(index.0).unwrap()..]
     }
@@ -50,57 +54,65 @@ impl ModelHistory {
         if entry.position.index.0 < self.0.len() as u64 {
             return;
         }
-        let mut next = self.0.last().unwrap().clone();
-        next.time = entry.timestamp;
-        next.cursors.retain(|_, (_, expires)| entry.timestamp.0 < *expires);
+        let mut next_state = self.0.last().unwrap().clone();
+        next_state.time = entry.timestamp;
+        next_state.cursors.retain(|_, (_, expires_at_ms)| entry.timestamp.0 < *expires_at_ms);
         let is_allowed = match entry.control {
             _ if entry.kind == RecordKind::Data => {
-                next.sealed.is_none()
-                    && next.writer.is_none_or(|token| entry.fence == Some(Fence::writer(token)))
+                next_state.sealed.is_none()
+                    && next_state.writer.is_none_or(|token| entry.fence == Some(Fence::writer(token)))
             }
-            Control::AcquireWriter { token, .. } => next.writer.replace(token) < Some(token),
+            Control::AcquireWriter { token, .. } => next_state.writer.replace(token) < Some(token),
             Control::LogStart { index, offset } => {
-                let is_not_held = next.cursors.values().all(|(cursor_offset, _)| offset <= *cursor_offset);
+                let respects_cursors =
+                    next_state.cursors.values().all(|(cursor_offset, _)| offset <= *cursor_offset);
                 let retains_records = self.states_from(index.prev())[0].end <= offset;
-                let previous = std::mem::replace(&mut next.start, offset);
-                is_not_held && retains_records && (previous..=next.end).contains(&offset)
+                let previous = std::mem::replace(&mut next_state.start, offset);
+                respects_cursors && retains_records && (previous..=next_state.end).contains(&offset)
             }
-            Control::Seal => next.sealed.replace(next.end).is_none(),
-            Control::Settings { version, settings } => {
-                next.settings.replace((version, settings)).is_none_or(|(previous, _)| previous < version)
-            }
+            Control::Seal => next_state.sealed.replace(next_state.end).is_none(),
+            Control::Settings { version, settings } => next_state
+                .settings
+                .replace((version, settings))
+                .is_none_or(|(previous, _)| previous < version),
             Control::Cursor { name, offset, expiry_ms, .. } => {
                 let name = name.unpack();
-                let expires = if expiry_ms == 0 { u64::MAX } else { entry.timestamp.0 + expiry_ms };
-                next.cursors.remove(&name);
-                next.cursors.extend(offset.map(|offset| (name, (offset, expires))));
-                offset.is_none_or(|offset| (next.start..=next.end).contains(&offset))
+                let expires_at_ms = if expiry_ms == 0 { u64::MAX } else { entry.timestamp.0 + expiry_ms };
+                next_state.cursors.remove(&name);
+                next_state.cursors.extend(offset.map(|offset| (name, (offset, expires_at_ms))));
+                offset.is_none_or(|offset| (next_state.start..=next_state.end).contains(&offset))
             }
             Control::None | Control::Session { .. } | Control::SessionClose(_) | Control::Delete => true,
             Control::Import(_) => false,
         };
-        assert!(is_allowed && entry.offset == next.end, "{event}: {entry:?} follows {:?}", self.0.last());
-        next.end = entry.offsets().end;
-        self.0.push(next);
+        assert!(
+            is_allowed && entry.offset == next_state.end,
+            "{event}: {entry:?} follows {:?}",
+            self.0.last()
+        );
+        next_state.end = entry.offsets().end;
+        self.0.push(next_state);
     }
 
     /// Checks the committed end offset and state of a replica. After installing a snapshot point, the replica's state
-    /// may be that of a later entry.
+    /// may be that of a later entry (`may_be_ahead`). If corruption hides the contents of a committed entry, the state
+    /// is not compared, and the end offset may be too low.
     pub fn check(&self, replica: &Replica, may_be_ahead: bool, event: &str) {
         let (models, log, marks) =
             (self.states_from(replica.watermarks().high_water), replica.log(), replica.watermarks());
-        let is_known = log.unknown_from(Index(1)).is_none_or(|first| first > marks.high_water);
+        let are_entries_known = log.unknown_from(Index(1)).is_none_or(|first| first > marks.high_water);
         let end = replica.end_offset();
-        let is_exact = end == models[0].end || end < models[0].end && (may_be_ahead || !is_known);
-        assert!(is_exact, "{event}: a replica ends at {end}, but the model is {:?}", models[0]);
+        let is_end_valid =
+            end == models[0].end || end < models[0].end && (may_be_ahead || !are_entries_known);
+        assert!(is_end_valid, "{event}: a replica ends at {end}, but the model is {:?}", models[0]);
         let candidates = if may_be_ahead { models } else { &models[..1] };
-        let is_match = !is_known || candidates.iter().any(|model| model.matches_replica(replica));
+        let is_match = !are_entries_known || candidates.iter().any(|model| model.matches_replica(replica));
         assert!(is_match, "{event}: a replica has {:?}, not {:?}", replica.state(), models[0]);
     }
 
-    /// Whether a confirmed rejection is justified by the log up to `last`.
-    pub fn justifies(&self, rejection: Rejection, last: Index) -> bool {
-        let model = &self.states_from(last)[0];
+    /// Whether a confirmed rejection is justified by the log up to `last_index`.
+    pub fn justifies(&self, rejection: Rejection, last_index: Index) -> bool {
+        let model = &self.states_from(last_index)[0];
         match rejection {
             Rejection::Mismatch { end } | Rejection::BeyondEnd { end } => model.end == end,
             Rejection::Sealed { end } => model.sealed == Some(end),
@@ -112,8 +124,8 @@ impl ModelHistory {
         }
     }
 
-    /// The writer's token after the entry `last`.
-    pub fn writer(&self, last: Index) -> Option<u64> {
-        self.states_from(last)[0].writer
+    /// The fencing token of the exclusive writer after the entry at `last_index`.
+    pub fn writer(&self, last_index: Index) -> Option<u64> {
+        self.states_from(last_index)[0].writer
     }
 }

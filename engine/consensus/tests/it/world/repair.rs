@@ -1,4 +1,8 @@
 //! Simulates the shard's part in repairing corrupt entries from peers.
+//!
+//! A peer responds with the requested entries, or reports them as missing. Unless the entries are merely corrupt there,
+//! that report is a *denial*: it says that they are not in the peer's log. A replica can also request a *snapshot
+//! point*, the metadata that replaces the removed start of a log.
 
 use super::disk::StoredEntry;
 use super::{Body, Packet, World, reconfigurations};
@@ -11,21 +15,21 @@ impl World {
         &mut self,
         from: u64,
         to: u64,
-        added: (Position, Position),
+        added_at: (Position, Position),
         repair: RepairMessage,
         (entries, snapshot_point): (&[StoredEntry], Option<&SnapshotPoint>),
     ) {
-        let reply_added = (added.1, added.0);
+        let reply_added_at = (added_at.1, added_at.0);
         match repair {
-            RepairMessage::FetchSnapshotPoint { removed } => {
+            RepairMessage::FetchSnapshotPoint { removed: last_removed } => {
                 let snapshot_point =
-                    self.node(to).replica.as_ref().and_then(|replica| replica.snapshot_point(removed));
+                    self.node(to).replica.as_ref().and_then(|replica| replica.snapshot_point(last_removed));
                 let message = Body::Repair(RepairMessage::SnapshotPoint);
                 if snapshot_point.is_some() {
                     let packet = Packet {
                         from: to,
                         to: from,
-                        added: reply_added,
+                        added_at: reply_added_at,
                         message,
                         entries: Vec::new(),
                         snapshot_point,
@@ -41,10 +45,10 @@ impl World {
             }
             RepairMessage::Fetch { generation, first, last } => {
                 let Some(replica) = &self.node(to).replica else { return };
-                let mut start = first;
+                let mut first_sent = first;
                 let message = match replica.intact_range(first, last, generation) {
                     Some((first, last)) => {
-                        start = first;
+                        first_sent = first;
                         RepairMessage::Fetched { generation, first, count: last.0 - first.0 + 1 }
                     }
                     None => {
@@ -59,11 +63,18 @@ impl World {
                 };
                 let count = if let RepairMessage::Fetched { count, .. } = message { count } else { 0 };
                 let disk = &self.node(to).disk;
-                let entries =
-                    (start.0..start.0 + count).map(|i| disk.entry(Index(i)).unwrap().clone()).collect();
+                let entries = (first_sent.0..first_sent.0 + count)
+                    .map(|i| disk.entry(Index(i)).unwrap().clone())
+                    .collect();
                 let message = Body::Repair(message);
-                let packet =
-                    Packet { from: to, to: from, added: reply_added, message, entries, snapshot_point: None };
+                let packet = Packet {
+                    from: to,
+                    to: from,
+                    added_at: reply_added_at,
+                    message,
+                    entries,
+                    snapshot_point: None,
+                };
                 self.checker.check_packet(&packet, &self.nodes[&to].disk, &self.event);
                 self.wire.push(packet);
             }
@@ -85,7 +96,7 @@ impl World {
                         replica.handle(
                             clock,
                             Input::Denied(
-                                Member { node: NodeId(from), added_at: added.0 },
+                                Member { node: NodeId(from), added_at: added_at.0 },
                                 entry,
                                 durable_generation,
                             ),
@@ -122,16 +133,16 @@ impl World {
     /// Like `fetch`, but for corrupt entries at or after `from`.
     pub fn fetch_from(&mut self, id: u64, peer: u64, from: Index) -> bool {
         let replica = self.node(id).replica.as_ref();
-        let source =
-            replica.and_then(|r| r.repair_sources().into_iter().find(|source| source.node.0 == peer));
+        let source = replica
+            .and_then(|replica| replica.repair_sources().into_iter().find(|source| source.node.0 == peer));
         let range = replica.and_then(|replica| replica.next_range_to_repair(from));
         let Some(CorruptRange { first, last, generation }) = range else { return false };
         let message = Body::Repair(RepairMessage::Fetch { generation, first, last });
-        let added = (self.node(id).disk.added, source.map_or(Position::ZERO, |source| source.added_at));
+        let added_at = (self.node(id).disk.added_at, source.map_or(Position::ZERO, |source| source.added_at));
         self.wire.push(Packet {
             from: id,
             to: peer,
-            added,
+            added_at,
             message,
             entries: Vec::new(),
             snapshot_point: None,
@@ -142,17 +153,19 @@ impl World {
     /// Requests a snapshot point from a peer, if that would recover lost state.
     pub fn fetch_snapshot_point(&mut self, id: u64, peer: u64) -> bool {
         let replica = self.node(id).replica.as_ref();
-        let source =
-            replica.and_then(|r| r.repair_sources().into_iter().find(|source| source.node.0 == peer));
-        let (Some(removed), Some(source)) = (replica.and_then(|r| r.needed_snapshot_point()), source) else {
+        let source = replica
+            .and_then(|replica| replica.repair_sources().into_iter().find(|source| source.node.0 == peer));
+        let (Some(last_removed), Some(source)) =
+            (replica.and_then(|replica| replica.needed_snapshot_point()), source)
+        else {
             return false;
         };
-        let message = Body::Repair(RepairMessage::FetchSnapshotPoint { removed });
-        let added = (self.node(id).disk.added, source.added_at);
+        let message = Body::Repair(RepairMessage::FetchSnapshotPoint { removed: last_removed });
+        let added_at = (self.node(id).disk.added_at, source.added_at);
         self.wire.push(Packet {
             from: id,
             to: peer,
-            added,
+            added_at,
             message,
             entries: Vec::new(),
             snapshot_point: None,
@@ -160,7 +173,7 @@ impl World {
         true
     }
 
-    /// Installs on node `id` the last snapshot that `peer` took. Returns false if there is none, or if it is of no use.
+    /// Installs on node `id` the last snapshot that `peer` took. Returns false if there is none, or if it is rejected.
     pub fn install(&mut self, id: u64, peer: u64) -> bool {
         let Some(meta) = self.node(peer).disk.own_snapshot_meta() else { return false };
         let installed = self.input(id, &[], |replica, clock, effects| {

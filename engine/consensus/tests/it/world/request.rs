@@ -19,13 +19,14 @@ impl From<Message> for Body {
     }
 }
 
-/// A message in flight.
+/// A message in flight from node `from` to node `to`.
 #[derive(Clone, Debug)]
 pub struct Packet {
     pub from: u64,
     pub to: u64,
-    /// The entries that added the sending and the receiving replica ([`tidelog_consensus::Member::added_at`]).
-    pub added: (Position, Position),
+    /// The entries that added the sending replica (`.0`) and the receiving replica (`.1`). They tell apart successive
+    /// replicas on one node ([`tidelog_consensus::Member::added_at`]).
+    pub added_at: (Position, Position),
     pub message: Body,
     pub entries: Vec<StoredEntry>,
     pub snapshot_point: Option<SnapshotPoint>,
@@ -36,13 +37,16 @@ pub struct Packet {
 pub enum Outcome {
     Waiting,
     Acked(Index),
+    /// The leader crashed or was deposed before it responded, so the request may or may not be committed.
     Unknown,
     Rejected(Rejection),
 }
 
-/// The rejection of a request, which the leader must confirm before it reaches the client.
+/// A rejection that is based on the contents of the log. It reaches the client only after the leader has confirmed that
+/// this part of the log is committed, because a later leader could otherwise decide differently.
 #[derive(Clone, Debug)]
 pub struct PendingRejection {
+    /// The name of the request.
     pub name: String,
     pub payload: String,
     pub session: Option<SessionRef>,

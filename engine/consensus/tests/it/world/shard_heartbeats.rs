@@ -12,7 +12,7 @@ impl World {
         self.promise_lease(id, peer, Duration::ZERO);
     }
 
-    /// Like `shard_heartbeat`, but the response promises a lease for `duration`.
+    /// Like `shard_heartbeat`, but the response promises that `peer` votes for no other leader for `duration`.
     pub fn promise_lease(&mut self, id: u64, peer: u64, duration: Duration) {
         self.lease_promises |= !duration.is_zero();
         self.input(peer, &[], |replica, clock, _| {
@@ -39,31 +39,34 @@ impl World {
 
     /// Checks that no earlier leader still has a lease while `id` is the leader (invariant 13).
     pub fn check_leases(&self, id: u64) {
+        // Returns a leader's generation, and its read index if it has a valid lease.
         let leadership = |node: &Node| {
             let replica = node.replica.as_ref().filter(|replica| replica.is_leader());
             replica.map(|replica| {
                 (replica.generation(), replica.lease().and_then(|lease| lease.read_index(self.now)))
             })
         };
-        let Some((newest, _)) = self.nodes.get(&id).and_then(leadership).filter(|_| self.lease_promises)
+        let Some((newest_generation, _)) =
+            self.nodes.get(&id).and_then(leadership).filter(|_| self.lease_promises)
         else {
             return;
         };
         for (other, node) in &self.nodes {
-            let leased =
-                leadership(node).is_some_and(|(generation, leased)| generation < newest && leased.is_some());
-            assert!(!leased, "invariant 13, {}: {id} leads, and {other} has a lease", self.event);
+            let has_stale_lease = leadership(node).is_some_and(|(generation, read_index)| {
+                generation < newest_generation && read_index.is_some()
+            });
+            assert!(!has_stale_lease, "invariant 13, {}: {id} leads, and {other} has a lease", self.event);
         }
     }
 
     /// Like `shard_heartbeat`, with the high-water mark of `id` attached.
     pub fn shard_heartbeat_with_mark(&mut self, id: u64, peer: u64) {
         self.shard_heartbeat(id, peer);
-        let mut pending_mark = None;
-        self.input(id, &[], |replica, _, _| pending_mark = replica.take_high_water(NodeId(peer)));
-        if let Some((generation, mark)) = pending_mark {
+        let mut pending_high_water = None;
+        self.input(id, &[], |replica, _, _| pending_high_water = replica.take_high_water(NodeId(peer)));
+        if let Some((generation, high_water)) = pending_high_water {
             self.input(peer, &[], |replica, clock, effects| {
-                replica.handle(clock, Input::HighWater(NodeId(id), generation, mark), effects);
+                replica.handle(clock, Input::HighWater(NodeId(id), generation, high_water), effects);
             });
         }
     }

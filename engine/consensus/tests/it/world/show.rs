@@ -1,6 +1,9 @@
-//! Formats messages as text, in the form that transcripts expect.
+//! Formats messages as text, in the form that the transcripts (the scripted scenarios in `tests/testdata`) expect.
+//!
+//! `g3` is generation 3, `7@3` is the entry at index 7 of generation 3, and `high` is the high-water mark. `base A told
+//! B` is a snapshot point at which the log starts after the entry A, and whose metadata covers the entries up to B.
 
-use super::disk::{StoredEntry, name};
+use super::disk::{StoredEntry, show_configuration};
 use super::{Body, Packet};
 use tidelog_consensus::{
     Append, AssertingMessage, DiskHealth, ImmediateMessage, Message, RepairMessage, TransferError,
@@ -8,7 +11,7 @@ use tidelog_consensus::{
 use tidelog_types::Index;
 
 /// Returns a short form of the reason why leadership was not transferred.
-pub fn show_no_transfer(reason: &TransferError) -> String {
+pub fn show_transfer_error(reason: &TransferError) -> String {
     match reason {
         TransferError::NotLeader { hint } => {
             format!("not-leader {}", hint.map_or("none".into(), |node| node.to_string()))
@@ -31,7 +34,7 @@ pub fn show_no_transfer(reason: &TransferError) -> String {
 pub fn show(packet: &Packet) -> String {
     let position = |p: tidelog_types::Position| format!("{}@{}", p.index, p.generation);
     match &packet.message {
-        Body::Raft(Message::Immediate(m)) => match m {
+        Body::Raft(Message::Immediate(message)) => match message {
             ImmediateMessage::PreVote { generation, last } => {
                 format!("pre-vote g{generation} last {}", position(*last))
             }
@@ -53,7 +56,7 @@ pub fn show(packet: &Packet) -> String {
                 let Some(snapshot_point) = &packet.snapshot_point else {
                     return format!("needs-snapshot g{generation}");
                 };
-                let members = name(snapshot_point.configuration());
+                let members = show_configuration(snapshot_point.configuration());
                 format!(
                     "base g{generation} {} told {} of {members}",
                     position(snapshot_point.start()),
@@ -63,7 +66,7 @@ pub fn show(packet: &Packet) -> String {
             ImmediateMessage::EntriesLost { generation, confirmed } => {
                 format!("lost g{generation} {}", position(*confirmed))
             }
-            ImmediateMessage::Removed { entry: by } => format!("removed by {}", position(*by)),
+            ImmediateMessage::Removed { entry } => format!("removed by {}", position(*entry)),
             ImmediateMessage::ReadIndex { number, .. } => format!("read-index {number}"),
             ImmediateMessage::ReadIndexReply { number, index: Index::ZERO, .. } => {
                 format!("read-index-reply {number} not-leader")
@@ -81,7 +84,7 @@ pub fn show(packet: &Packet) -> String {
                 format!("hand-over-refused g{generation} transfer {transfer}")
             }
         },
-        Body::Repair(m) => match m {
+        Body::Repair(message) => match message {
             RepairMessage::FetchSnapshotPoint { removed } => format!("fetch-base {removed}"),
             RepairMessage::SnapshotPoint => {
                 let snapshot_point =
@@ -104,7 +107,7 @@ pub fn show(packet: &Packet) -> String {
                 format!("missing {first}@{generation}{suffix} g{durable_generation}")
             }
         },
-        Body::Raft(Message::Asserting(m)) => match m {
+        Body::Raft(Message::Asserting(message)) => match message {
             AssertingMessage::Vote { generation, last, by_transfer } => {
                 let transfer_suffix = if *by_transfer { " handed-over" } else { "" };
                 format!("vote g{generation} last {}{transfer_suffix}", position(*last))

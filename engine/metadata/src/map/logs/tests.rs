@@ -37,11 +37,11 @@ impl Cluster {
 
     /// Applies a command for a log, and checks that a rejection changes nothing.
     fn submit(&mut self, command: Command) -> Result<LogInfo, LogRejection> {
-        let before = self.map().clone();
+        let map_before = self.map().clone();
         match self.apply(command) {
             Outcome::Log(view) => Ok(view.info),
             Outcome::LogRejected(rejection) => {
-                assert!(*self.map() == before, "{rejection}");
+                assert!(*self.map() == map_before, "{rejection}");
                 Err(rejection)
             }
             other => panic!("{other:?}"),
@@ -63,11 +63,14 @@ impl Cluster {
     }
 
     fn describe(&self, name: &str) -> Option<LogView> {
-        let Some(QueryResponse::Log(view)) = self.core.query(&Query::Log(name.into())) else { panic!() };
+        let Some(QueryResponse::Log(view)) = self.core.query(&Query::Log(name.into())) else {
+            panic!("expected a log response")
+        };
         view
     }
 
-    /// Continues in the next recovery epoch, as after a recovery.
+    /// Continues in the next recovery epoch, as after a recovery in which the core may have lost the tail of its log.
+    /// Tests model the lost entries by applying them only to a clone of the cluster.
     fn recover(&mut self) {
         self.position.generation = self.position.generation.plus_recovery_epochs(1);
         self.apply(Command::SeedPartitionIds(0));
@@ -101,6 +104,7 @@ impl Cluster {
     }
 }
 
+/// Returns settings that expire records after `ms` milliseconds, or never if `ms` is 0.
 fn with_retention_age(ms: u64) -> LogSettings {
     LogSettings { retention_age_ms: NonZeroU64::new(ms), ..LogSettings::default() }
 }
@@ -130,7 +134,7 @@ fn bad_input_is_rejected_and_changes_nothing() {
         assert!(matches!(cluster.create(1, name, 1), Err(LogRejection::BadName(_))), "{name:?}");
     }
     let mut create = |spec| cluster.submit(Command::create_log(LogId(1), "a", spec)).unwrap_err();
-    let (default_spec, huge) =
+    let (default_spec, oversized_record_settings) =
         (LogSpec::default(), LogSettings { record_bytes_max: u32::MAX, ..with_retention_age(0) });
     assert_eq!(
         create(LogSpec { replicas: Some(4), ..default_spec }),
@@ -142,7 +146,7 @@ fn bad_input_is_rejected_and_changes_nothing() {
         LogSpec { partitions: 0, ..default_spec },
         LogSpec { replicas: Some(0), ..default_spec },
         LogSpec { replicas: Some(10), ..default_spec },
-        LogSpec { settings: huge, ..default_spec },
+        LogSpec { settings: oversized_record_settings, ..default_spec },
     ] {
         assert!(matches!(create(spec), LogRejection::Invalid(_)), "{spec:?}");
     }
@@ -159,10 +163,10 @@ fn log_is_removed_only_after_all_partitions_commit_deletion() {
     let mut cluster = Cluster::new(3);
     let log = cluster.create(1, "a", 2).unwrap();
     let [first, second] = [0, 1].map(|number| log.partitions.get(number).unwrap());
-    let settings = cluster.map().desired_state(second).unwrap();
+    let state_before_deletion = cluster.map().desired_state(second).unwrap();
     assert_eq!(cluster.delete(log.id), cluster.delete(log.id));
     cluster.report_committed([first]);
-    cluster.apply(Command::ReportCommittedState(vec![(second, settings)]));
+    cluster.apply(Command::ReportCommittedState(vec![(second, state_before_deletion)]));
     assert_eq!(
         [first, second].map(|id| cluster.map().lifecycle(id)),
         [PartitionLifecycle::Deleted, PartitionLifecycle::Live]
@@ -176,9 +180,9 @@ fn log_is_removed_only_after_all_partitions_commit_deletion() {
         Err(LogRejection::NotFound),
         "a delayed duplicate of the create command"
     );
-    let next = cluster.create(2, "a", 1).unwrap();
-    assert!(next.partitions.get(0) > Some(second));
-    assert_eq!(cluster.submit(Command::DeleteLog { log: next.id, force: true }).unwrap().pending, 0);
+    let recreated_log = cluster.create(2, "a", 1).unwrap();
+    assert!(recreated_log.partitions.get(0) > Some(second));
+    assert_eq!(cluster.submit(Command::DeleteLog { log: recreated_log.id, force: true }).unwrap().pending, 0);
     assert_eq!((cluster.describe("a"), cluster.map().partition_count()), (None, 2));
 }
 
@@ -187,17 +191,18 @@ fn retried_alteration_does_not_undo_later_one() {
     let mut cluster = Cluster::new(3);
     let log = cluster.create(1, "a", 1).unwrap();
     cluster.create(2, "b", 1).unwrap();
-    let old = (log.partitions.get(0).unwrap(), cluster.map().log(log.id).unwrap().desired_state());
+    let stale_report = (log.partitions.get(0).unwrap(), cluster.map().log(log.id).unwrap().desired_state());
     let alter = Command::alter_log(log.id, Some(log.version), LogSpec { partitions: 3, ..log.spec() });
-    let grown = cluster.submit(alter.clone()).unwrap();
-    assert_eq!(cluster.submit(alter.clone()), Ok(grown.clone()));
-    assert!(grown.partitions.iter().map(|id| id.get() - PARTITIONS_MAX).eq([0, 2, 3]));
-    cluster.apply(Command::ReportCommittedState(vec![old]));
+    let grown_log = cluster.submit(alter.clone()).unwrap();
+    assert_eq!(cluster.submit(alter.clone()), Ok(grown_log.clone()));
+    // Log b has taken the id in between.
+    assert!(grown_log.partitions.iter().map(|id| id.get() - PARTITIONS_MAX).eq([0, 2, 3]));
+    cluster.apply(Command::ReportCommittedState(vec![stale_report]));
     assert_eq!(cluster.describe("a").unwrap().info.pending, 3, "a report of earlier settings");
     let later = cluster.submit(Command::alter_log(
         log.id,
         None,
-        LogSpec { settings: with_retention_age(5), ..grown.spec() },
+        LogSpec { settings: with_retention_age(5), ..grown_log.spec() },
     ));
     assert_eq!(cluster.submit(alter), Err(LogRejection::VersionConflict { version: later.unwrap().version }));
 }
@@ -228,24 +233,27 @@ fn default_log_is_created_once_and_before_all_others() {
 #[test]
 fn partition_with_lost_creation_is_orphan_not_deleted() {
     let mut cluster = Cluster::new(3);
-    let deleted = cluster.create(1, "a", 1).unwrap().partitions.get(0).unwrap();
+    let deleted_id = cluster.create(1, "a", 1).unwrap().partitions.get(0).unwrap();
     cluster.submit(Command::DeleteLog { log: LogId(1), force: true }).unwrap();
-    let lost = cluster.clone().create(2, "b", 1).unwrap().partitions.get(0).unwrap();
+    let lost_id = cluster.clone().create(2, "b", 1).unwrap().partitions.get(0).unwrap();
     assert_eq!(
-        [deleted, lost].map(|id| cluster.map().lifecycle(id)),
+        [deleted_id, lost_id].map(|id| cluster.map().lifecycle(id)),
         [PartitionLifecycle::Deleted, PartitionLifecycle::Unknown]
     );
-    let mut skipped = cluster.clone();
-    skipped.apply(Command::Skip(Index(3)));
+    let mut cluster_after_skip = cluster.clone();
+    cluster_after_skip.apply(Command::Skip(Index(3)));
     cluster.recover();
-    for mut cluster in [cluster, skipped] {
-        let later = cluster.create(3, "b", 1).unwrap().partitions.get(0).unwrap();
+    for mut cluster in [cluster, cluster_after_skip] {
+        let later_id = cluster.create(3, "b", 1).unwrap().partitions.get(0).unwrap();
         let lifecycles = QueryResponse::Lifecycles(vec![
             PartitionLifecycle::Deleted,
             PartitionLifecycle::Orphan,
             PartitionLifecycle::Live,
         ]);
-        assert_eq!(cluster.core.query(&Query::Lifecycles(vec![deleted, lost, later])), Some(lifecycles));
+        assert_eq!(
+            cluster.core.query(&Query::Lifecycles(vec![deleted_id, lost_id, later_id])),
+            Some(lifecycles)
+        );
     }
 }
 
@@ -255,20 +263,19 @@ fn recovered_core_relearns_settings_and_deletion_from_partitions() {
     let spec = LogSpec { partitions: 2, settings: with_retention_age(5), ..LogSpec::default() };
     let log = cluster.submit(Command::create_log(LogId(1), "a", spec)).unwrap();
     cluster.report_committed(log.partitions.iter());
-    let (mut lost, first) = (cluster.clone(), log.partitions.get(0).unwrap());
-    lost.submit(Command::alter_log(log.id, None, LogSpec { settings: with_retention_age(0), ..spec }))
+    let (mut lost_history, first) = (cluster.clone(), log.partitions.get(0).unwrap());
+    lost_history
+        .submit(Command::alter_log(log.id, None, LogSpec { settings: with_retention_age(0), ..spec }))
         .unwrap();
-    let newer = lost.map().desired_state(first).unwrap();
+    let newer_state = lost_history.map().desired_state(first).unwrap();
     cluster.recover();
-    cluster.apply(Command::ReportCommittedState(vec![(first, newer)]));
-    let found = cluster.describe("a").unwrap();
-    assert_eq!((found.info.settings, found.pending_numbers), (with_retention_age(0), vec![1]));
-    cluster.apply(Command::ReportCommittedState(vec![(first, DesiredState { deleted: true, ..newer })]));
-    let found = cluster.describe("a").unwrap();
-    assert_eq!(
-        (found.info.state, found.info.pending, found.pending_numbers),
-        (LogState::Deleting, 1, vec![1])
-    );
+    cluster.apply(Command::ReportCommittedState(vec![(first, newer_state)]));
+    let view = cluster.describe("a").unwrap();
+    assert_eq!((view.info.settings, view.pending_numbers), (with_retention_age(0), vec![1]));
+    cluster
+        .apply(Command::ReportCommittedState(vec![(first, DesiredState { deleted: true, ..newer_state })]));
+    let view = cluster.describe("a").unwrap();
+    assert_eq!((view.info.state, view.info.pending, view.pending_numbers), (LogState::Deleting, 1, vec![1]));
 }
 
 /// Regression: the suspension of the retention had the highest version, so it replaced the settings that had survived.
@@ -277,12 +284,13 @@ fn retention_suspension_yields_to_surviving_newer_settings() {
     let mut cluster = Cluster::new(3);
     let spec = LogSpec { partitions: 2, settings: with_retention_age(5), ..LogSpec::default() };
     let log = cluster.submit(Command::create_log(LogId(1), "a", spec)).unwrap();
-    let (mut lost, [first, second]) = (cluster.clone(), [0, 1].map(|n| log.partitions.get(n).unwrap()));
-    let newer = lost
+    let (mut lost_history, [first, second]) =
+        (cluster.clone(), [0, 1].map(|n| log.partitions.get(n).unwrap()));
+    let altered_log = lost_history
         .submit(Command::alter_log(log.id, None, LogSpec { settings: with_retention_age(9), ..spec }))
         .unwrap();
     (0..3).for_each(|_| cluster.recover());
-    for (partition, state) in [(first, log.desired_state()), (second, newer.desired_state())] {
+    for (partition, state) in [(first, log.desired_state()), (second, altered_log.desired_state())] {
         cluster.apply(Command::ReportCommittedState(vec![(
             partition,
             DesiredState { recovery_epoch: RecoveryEpoch(3), ..state },
@@ -310,17 +318,22 @@ fn new_partitions_are_placed_by_health_zone_and_load() {
     assert_eq!(cluster.initial_replicas(&log.unwrap()), [[2, 3, 5, 1]]);
 }
 
+/// Node 2 replaces its data directory from bootstrap (incarnation 0) with directory 77, between two creations.
 #[test]
 fn replica_starts_only_on_directory_named_at_creation() {
     let mut cluster = Cluster::new(3);
-    let before = cluster.create(1, "a", 1).unwrap().partitions.get(0).unwrap();
+    let created_before_admission = cluster.create(1, "a", 1).unwrap().partitions.get(0).unwrap();
     cluster.apply(admission(cluster.map(), NodeId(2), Some(77)));
-    let after = cluster.create(2, "b", 1).unwrap().partitions.get(0).unwrap();
-    let starts =
-        |id| [0, 77].map(|it| cluster.map().entry(id).unwrap().starts_on(NodeId(2), Incarnation(it)));
-    assert_eq!([before, after].map(starts), [[true, false], [false, true]]);
+    let created_after_admission = cluster.create(2, "b", 1).unwrap().partitions.get(0).unwrap();
+    let starts = |id| {
+        [0, 77].map(|directory| cluster.map().entry(id).unwrap().starts_on(NodeId(2), Incarnation(directory)))
+    };
+    assert_eq!(
+        [created_before_admission, created_after_admission].map(starts),
+        [[true, false], [false, true]]
+    );
     let is_lost = |id| cluster.map().is_lost(&cluster.map().entry(id).unwrap().members, NodeId(2));
-    assert_eq!([before, after].map(is_lost), [true, false]);
+    assert_eq!([created_before_admission, created_after_admission].map(is_lost), [true, false]);
 }
 
 #[test]
@@ -339,6 +352,7 @@ fn planner_follows_replica_count_of_each_log() {
         cluster
             .submit(Command::alter_log(log.id, None, LogSpec { replicas: Some(replicas), ..spec }))
             .unwrap();
+        // Each of the six partitions gains or loses two replicas. The two partitions of `default` keep their three.
         assert_eq!(cluster.settle(), [reason; 12]);
         let voters =
             cluster.map().entries().map(|(_, entry)| u32::try_from(entry.members.voters.len()).unwrap());
@@ -366,7 +380,7 @@ fn lowering_replica_count_drops_disconnected_node_first() {
         let reasons = cluster.settle();
         assert_eq!(reasons.contains(&MoveReason::Cancelled), is_planned_before);
         assert!(
-            reasons.iter().all(|it| matches!(it, MoveReason::SurplusReplica | MoveReason::Cancelled)),
+            reasons.iter().all(|reason| matches!(reason, MoveReason::SurplusReplica | MoveReason::Cancelled)),
             "{reasons:?}"
         );
         for (_, entry) in cluster.map().entries().filter(|(_, entry)| entry.log == LogId(1)) {
@@ -387,15 +401,15 @@ fn raising_replica_count_again_cancels_removals() {
 fn log_list_is_paginated_and_create_changes_only_new_partitions() {
     let mut cluster = Cluster::new(3);
     for number in 1..=400 {
-        let before = cluster.map().clone();
+        let map_before = cluster.map().clone();
         let log = cluster.create(number, &format!("{number:0>128}"), 1).unwrap();
-        assert_eq!(cluster.map().changes_since(Some(&before)), Vec::from_iter(log.partitions.iter()));
+        assert_eq!(cluster.map().changes_since(Some(&map_before)), Vec::from_iter(log.partitions.iter()));
     }
     let (mut names, mut pages) = (Vec::<String>::new(), 0);
     loop {
         let response = cluster.core.query(&Query::Logs { after: names.last().cloned() }).unwrap();
         assert!(response.encode().len() <= RESPONSE_BYTES_MAX);
-        let QueryResponse::Logs { logs, more } = response else { panic!() };
+        let QueryResponse::Logs { logs, more } = response else { panic!("expected a list of logs") };
         names.extend(logs.into_iter().map(|log| log.info.name));
         pages += 1;
         if !more {
@@ -405,6 +419,7 @@ fn log_list_is_paginated_and_create_changes_only_new_partitions() {
     assert!(pages > 1 && names.len() == 401 && names.is_sorted());
 }
 
+/// Each round creates and deletes 1100 logs, which is more than the 1024 deleted logs that the catalog remembers.
 #[test]
 fn state_size_does_not_grow_with_deleted_logs() {
     let mut cluster = Cluster::new(3);
@@ -428,6 +443,7 @@ fn new_recovery_epoch_allocates_no_id_before_seeding() {
     assert!(matches!(cluster.apply(create.clone()), Outcome::NotYet(_)));
     cluster.apply(Command::SeedPartitionIds(5));
     cluster.apply(Command::SeedPartitionIds(9));
-    let Outcome::Log(view) = cluster.apply(create) else { panic!() };
+    let Outcome::Log(view) = cluster.apply(create) else { panic!("the log was not created") };
+    // The id consists of recovery epoch 1 (bit 48), the bit that marks a seeded counter (bit 47), and the first seed.
     assert_eq!(view.info.partitions.get(0), Some(PartitionId((3 << 47) + 5)));
 }

@@ -1,4 +1,9 @@
 //! Planner tests for hosts with several nodes, nodes with several shards, disks of different sizes, and re-replication.
+//!
+//! Most tests compare `settle()`, the number of replicas that moved, with an expected count. A *stall* is a required
+//! change that the planner cannot make. Disks have 1000 GiB unless a test reports another size, and the default
+//! watermarks apply: balancing fills a disk to 70 %, drains and re-replication fill it to 80 %, and a disk above 85 %
+//! sheds replicas until it is at 75 %.
 
 use super::*;
 use crate::registry::tests::set_topology;
@@ -31,25 +36,31 @@ impl Cluster {
         self.map.apply(command)
     }
 
+    /// Creates a log with three replicas per partition, and reports that each partition holds `bytes` bytes.
     fn create(&mut self, name: &str, partitions: u32, bytes: u64) {
         assert!(matches!(self.try_create(name, partitions), Outcome::Log(_)));
-        for id in Vec::from_iter(self.map.log_named(name).unwrap().partitions.iter()) {
-            self.map.apply(Command::ReportCommittedState(vec![(id, self.map.desired_state(id).unwrap())]));
-            self.map.apply(Command::ReportSizes(vec![(id, bytes)]));
+        for partition in Vec::from_iter(self.map.log_named(name).unwrap().partitions.iter()) {
+            self.map.apply(Command::ReportCommittedState(vec![(
+                partition,
+                self.map.desired_state(partition).unwrap(),
+            )]));
+            self.map.apply(Command::ReportSizes(vec![(partition, bytes)]));
         }
     }
 
     /// Reports a disk of `size` bytes that holds the node's replicas plus `other_bytes`. Returns its usage in percent.
     fn report_usage(&mut self, node: u64, size: u64, other_bytes: u64) -> u8 {
         let node = NodeId(node);
-        let used: u64 = self
+        let replica_bytes: u64 = self
             .map
             .entries()
             .filter(|(_, entry)| entry.members.contains(node))
             .map(|(_, entry)| entry.bytes)
             .sum();
-        let (usage, included_moves) =
-            (DiskUsage::new(size, size, used + other_bytes), self.map.nodes().disk(node).unwrap().moved);
+        let (usage, included_moves) = (
+            DiskUsage::new(size, size, replica_bytes + other_bytes),
+            self.map.nodes().disk(node).unwrap().moved,
+        );
         self.map.apply(Command::ReportDisk { node, report: DiskReport { usage, included_moves } });
         usage.used_percent
     }
@@ -73,6 +84,7 @@ impl Cluster {
                 (0..self.map.nodes().shard_count(*node)).map(|shard| (*node, u64::from(shard)))
             })
         };
+        // For each node and shard: `[replicas, preferred leaders_per_weight]`.
         let mut counts = BTreeMap::from_iter(shards().map(|shard| (shard, [0.0; 2])));
         for (id, entry) in self.map.entries() {
             assert!(
@@ -86,19 +98,22 @@ impl Cluster {
                 *count = [count[0] + 1.0, count[1] + f64::from(node == entry.preferred_leader)];
             }
         }
-        let leaders = self.map.partition_count() as f64 / shards().map(|(node, _)| weight(node)).sum::<f64>();
+        let leaders_per_weight =
+            self.map.partition_count() as f64 / shards().map(|(node, _)| weight(node)).sum::<f64>();
         for ((node, shard), count) in counts {
-            for (count, mean) in
-                count.into_iter().zip([3.0 * leaders, leaders].map(|mean| mean * weight(node)))
+            for (count, mean) in count
+                .into_iter()
+                .zip([3.0 * leaders_per_weight, leaders_per_weight].map(|mean| mean * weight(node)))
             {
                 assert!(
                     (count - mean).abs() <= 0.2 * mean,
-                    "shard {shard} of node {node}: {count} of {mean}"
+                    "shard {shard} of node {node} has {count} replicas or leaders, but its share is {mean}"
                 );
             }
         }
     }
 
+    /// Takes nodes offline for the 15 intervals after which their replicas are re-replicated.
     fn fail_nodes(&mut self, nodes: &[u64]) {
         nodes
             .iter()
@@ -125,6 +140,7 @@ fn shards_of_twelve_large_hosts_are_balanced() {
     assert_shards_balance(&[(96, 8, 8)]);
 }
 
+/// Checks the balance before and after one more host joins. Each layout is `(nodes, nodes per host, shards per node)`.
 fn assert_shards_balance(layouts: &[(u64, u64, u32)]) {
     for &(nodes, per_host, shards) in layouts {
         let mut cluster = fleet(nodes, per_host, shards);
@@ -145,6 +161,7 @@ fn assert_shards_balance(layouts: &[(u64, u64, u32)]) {
 fn nodes_get_replicas_in_proportion_to_shard_count() {
     let mut cluster = fleet(6, 1, 2);
     cluster.create("a", 400, 0);
+    // Each new node's disk grows with its number of shards, so that all shards have the same weight.
     [(7, 3), (8, 8), (9, 5), (10, 4)].into_iter().for_each(|(node, shards)| {
         cluster.add_node(node, node, shards);
         cluster.report_usage(node, 500 * GIB * u64::from(shards), 0);
@@ -165,6 +182,8 @@ fn small_disk_gets_fewer_replicas_from_creation() {
     cluster.assert_balanced(|node| if node.0 <= 2 { 0.5 } else { 1.0 });
 }
 
+/// A partition's shard is its id modulo the number of shards. Every second log is deleted, so consecutive ids would put
+/// all remaining logs on the same shard.
 #[test]
 fn new_log_starts_on_emptiest_shard() {
     let mut cluster = fleet(3, 1, 2);
@@ -179,6 +198,8 @@ fn new_log_starts_on_emptiest_shard() {
     assert_eq!(cluster.map.entries().filter(|(id, _)| id.get() % 2 == 0).count(), 4);
 }
 
+/// Nodes 1 and 2 share a host, as do nodes 3 and 4. Creation, a plan, a move and a drain each try to put two voters on
+/// one host.
 #[test]
 fn no_command_puts_two_voters_on_one_host() {
     let mut cluster = fleet(4, 2, 1);
@@ -214,6 +235,7 @@ fn no_command_puts_two_voters_on_one_host() {
 fn voters_found_to_share_host_are_separated() {
     let mut cluster = fleet(3, 1, 1);
     cluster.create("a", 9, 0);
+    // Node 2 registers again, now on the host of node 1.
     cluster.add_node(2, 0, 1);
     assert_eq!((cluster.settle(), cluster.stalls()), (0, vec![Stall::SharedHost]));
     cluster.add_node(4, 4, 1);
@@ -246,6 +268,8 @@ fn balancing_stops_at_seventy_percent_and_drain_at_eighty() {
     );
 }
 
+/// Node 1 starts with 30 replicas of 10 GiB, and other data pushes its disk past 85 %. The second time, the other disks
+/// are too full to take any replicas.
 #[test]
 fn replicas_leave_disk_above_watermark_and_do_not_return() {
     let mut cluster = fleet(4, 1, 1);
@@ -259,7 +283,8 @@ fn replicas_leave_disk_above_watermark_and_do_not_return() {
     assert_eq!((cluster.settle(), cluster.stalls()), (0, vec![Stall::DiskPressure(NodeId(1))]));
 }
 
-/// Regression: too many replicas moved off the disk because their sizes were stale, and balancing moved them back.
+/// Regression: too many replicas moved off the disk because their sizes were stale, and balancing moved them back. Now
+/// replicas return only once the usage has fallen to two thirds of the high watermark, which is 56 %.
 #[test]
 fn relieved_disk_regains_replicas_only_when_much_emptier() {
     let mut cluster = fleet(4, 1, 1);
@@ -277,11 +302,12 @@ fn move_with_stale_size_is_cancelled_when_target_fills() {
     cluster.add_node(4, 4, 1);
     cluster.map.apply(Command::Plan(cluster.plan()));
     cluster.report_usage(4, 1000 * GIB, 810 * GIB);
-    assert_eq!(Vec::from_iter(cluster.plan().iter().map(|it| it.reason)), [MoveReason::Cancelled; 3]);
+    assert_eq!(Vec::from_iter(cluster.plan().iter().map(|change| change.reason)), [MoveReason::Cancelled; 3]);
 }
 
 #[test]
 fn each_receiving_shard_gets_one_large_copy_at_a_time() {
+    // The new node has four shards. Each receives one large partition at a time, or three that fit the limit together.
     for (bytes, copies) in [(GIB, 4), (COPY_BYTES_MAX / 3, 12)] {
         let mut cluster = fleet(12, 1, 4);
         cluster.create("a", 320, bytes);
@@ -298,6 +324,7 @@ fn failed_drive_is_rereplicated_on_same_host_and_refilled_later() {
     cluster.fail_nodes(&[1]);
     assert_eq!((cluster.settle(), cluster.loads()[&NodeId(2)]), (20, 40));
     cluster.join(1);
+    // The node gets no replicas until its absence counter has fallen from 15 to 0.
     for _ in 0..15 {
         assert_eq!(cluster.settle(), 0);
         cluster.map.apply(Command::CountAbsences(Vec::new()));
@@ -329,9 +356,11 @@ fn rereplication_preserves_zone_spread_but_drain_does_not() {
 #[test]
 fn rereplication_drops_no_voter_and_needs_majority() {
     let mut cluster = Cluster::new(4, 1, 3);
+    // The partition has four voters and needs only three, but the failed voter is not dropped.
     cluster.report(9, &[1, 2, 3, 4].map(NodeId), &[]);
     cluster.fail_nodes(&[1]);
     assert_eq!(cluster.plan(), []);
+    // The failed node is the only voter, so no majority could commit a membership change.
     cluster.report(10, &[1].map(NodeId), &[]);
     cluster.map.apply(Command::AlterLog {
         log: LogId::default(),
@@ -342,6 +371,7 @@ fn rereplication_drops_no_voter_and_needs_majority() {
     assert_eq!(cluster.plan(), []);
 }
 
+/// Two of six hosts fail. That counts as an outage, which puts re-replication on hold.
 #[test]
 fn rereplication_hold_is_reported_as_stall() {
     let mut cluster = fleet(6, 1, 1);

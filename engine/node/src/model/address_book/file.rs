@@ -17,7 +17,9 @@ impl AddressBook {
     pub fn with_file(&self, file: &[u8]) -> Option<AddressBook> {
         let (registrations, allowlist): (Vec<DirectoryRegistration>, PeerAllowlist) =
             FORMAT.decode(file).ok()?;
-        if !allowlist.is_valid() || registrations.iter().any(|it| !it.registration.topology.is_valid()) {
+        if !allowlist.is_valid()
+            || registrations.iter().any(|directory| !directory.registration.topology.is_valid())
+        {
             return None;
         }
         let mut addresses = AddressBook { allowlist, ..self.clone() };
@@ -45,21 +47,22 @@ mod tests {
             file("z")[12..38],
             *b"\x04\0\0\0\x12\0\0\0\x01\x02\x07\0\x01\x03a:1\x01z\x01h\x08\0\0\0\0"
         );
+        // A zone name may have at most 64 bytes.
         assert_eq!(
-            [64, 65].map(|n| address_book().with_file(&file(&"z".repeat(n))).is_some()),
+            [64, 65].map(|zone_bytes| address_book().with_file(&file(&"z".repeat(zone_bytes))).is_some()),
             [true, false]
         );
     }
 
     #[test]
     fn registrations_are_restored_only_from_intact_file() {
-        let mut known = address_book();
+        let mut original = address_book();
         assert!(
-            known.accept_registration(&registration_of(2, 7, 5, 50))
-                && known.accept_registration(&registration_of(4, 8, 1, 40))
+            original.accept_registration(&registration_of(2, 7, 5, 50))
+                && original.accept_registration(&registration_of(4, 8, 1, 40))
         );
-        let file = known.encode();
-        assert_eq!(address_book().with_file(&file), Some(known));
+        let file = original.encode();
+        assert_eq!(address_book().with_file(&file), Some(original));
         for offset in (0..file.len()).step_by(13) {
             let mut corrupt = file.clone();
             corrupt[offset] ^= 1 << (offset % 8);

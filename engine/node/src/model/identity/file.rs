@@ -1,4 +1,5 @@
-//! The file `identity`, which holds two copies of the identity page.
+//! The file `identity`, which holds two copies of the identity page: the node's id, the data directory's random id
+//! (its incarnation), and the latest epochs of its WAL, each of which began with an open of the WAL.
 //!
 //! Both copies are written to `identity.tmp` and fsynced. The file is then renamed to `identity`, and the directory is
 //! fsynced, so a reader sees either the old file or the new one. Like the lock and the snapshots, the file is not in
@@ -178,8 +179,8 @@ impl Identity {
         let path = directory.file(STEM, shard);
         let (file, bytes) = match fg.run(Op::Open { path: path.clone(), mode: OpenMode::Read }) {
             Ok(Output::Opened { file, bytes }) => (file, bytes),
-            Err(e) if e.kind == IoErrorKind::NotFound => return Ok(None),
-            Err(e) => return Err(e.into()),
+            Err(error) if error.kind == IoErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(error.into()),
             Ok(_) => return Err(unexpected("open", &path)),
         };
         // Read the pages separately, so that one unreadable page does not fail the other.
@@ -195,11 +196,11 @@ impl Identity {
         let file_identity = identify(fg, file, &path);
         fg.run(Op::CloseFile { file })?;
         let file_identity = file_identity?;
-        let found = IdentityFile::from_copies(bytes, first, second).map_err(|reason| {
+        let content = IdentityFile::from_copies(bytes, first, second).map_err(|reason| {
             let advice = match reason {
-                FileError::Unsupported { reason: IdentityError::Version(found @ ..VERSION), .. } => {
+                FileError::Unsupported { reason: IdentityError::Version(found_version @ ..VERSION), .. } => {
                     let reason = format!(
-                        "it has the format {found} of an earlier version of tidelog, and this version reads only format {VERSION}. Nothing was changed. Run `tidelog backup create` with the version that wrote it, and `tidelog restore` into a new cluster of this version"
+                        "it has the format {found_version} of an earlier version of tidelog, and this version reads only format {VERSION}. Nothing was changed. Run `tidelog backup create` with the version that wrote it, and `tidelog restore` into a new cluster of this version"
                     );
                     return directory.rejection(reason);
                 }
@@ -211,7 +212,7 @@ impl Identity {
             let reason = format!("the file `{name}` is not valid: {reason}. {advice}");
             directory.rejection(reason)
         })?;
-        Ok(Some(LoadedIdentity { content: found, file_identity }))
+        Ok(Some(LoadedIdentity { content, file_identity }))
     }
 
     /// Durably stores both copies of this identity in `directory`, and records the file's inode and creation time.
@@ -224,7 +225,7 @@ impl Identity {
     }
 
     /// Stores the identity file of a shard. If `update_file_identity` is false, the file retains the inode and creation
-    /// time that it recorded before, because those were not checked.
+    /// time that it recorded before. They were not checked, so updating them would hide that the directory is a copy.
     ///
     /// # Errors
     /// As [`Self::store`].
@@ -255,9 +256,9 @@ impl Identity {
                 FileStep::Done => return Ok(()),
             }
         };
-        let stored = store();
+        let store_result = store();
         atomic_file.close().map(|op| fg.run(op)).transpose()?;
-        stored
+        store_result
     }
 }
 
@@ -277,6 +278,7 @@ fn no_space(mut error: IoError) -> IoError {
     error
 }
 
+/// Returns the inode and creation time of an open file.
 fn identify(fg: &mut Foreground<'_>, file: FileId, path: &Path) -> Result<FileIdentity, Error> {
     match fg.run(Op::Identify { file })? {
         Output::Identity(file_identity) => Ok(file_identity),
@@ -311,6 +313,7 @@ mod tests {
     /// An intact page of a later version.
     fn later_version_page() -> [u8; PAGE_BYTES] {
         let mut page = sample().encode();
+        // The version is at byte 12. The checksum at bytes 8..12 covers everything after it.
         page[12] = VERSION as u8 + 1;
         let crc = crc32c::crc32c(&page[12..]);
         page[8..12].copy_from_slice(&crc.to_le_bytes());
@@ -319,12 +322,13 @@ mod tests {
 
     #[test]
     fn flipped_byte_corrupts_only_one_copy() {
-        let good = sample().encode_file();
-        assert_eq!(IdentityFile::decode(&good), Ok(IdentityFile { identity: sample(), corruption: None }));
-        for offset in 0..good.len() {
-            let mut bad = good.clone();
-            bad[offset] ^= 1 << (offset % 8);
-            let content = IdentityFile::decode(&bad).unwrap_or_else(|e| panic!("byte {offset}: {e}"));
+        let intact = sample().encode_file();
+        assert_eq!(IdentityFile::decode(&intact), Ok(IdentityFile { identity: sample(), corruption: None }));
+        for offset in 0..intact.len() {
+            let mut corrupt = intact.clone();
+            corrupt[offset] ^= 1 << (offset % 8);
+            let content =
+                IdentityFile::decode(&corrupt).unwrap_or_else(|error| panic!("byte {offset}: {error}"));
             assert_eq!(content.identity, sample(), "byte {offset}");
             let corrupt_copy = if offset < PAGE_BYTES { IdentityCopy::First } else { IdentityCopy::Second };
             assert!(
@@ -333,9 +337,9 @@ mod tests {
                 content.corruption
             );
             // The same byte of the other copy, too.
-            bad[(offset + PAGE_BYTES) % FILE_BYTES] ^= 1 << (offset % 8);
+            corrupt[(offset + PAGE_BYTES) % FILE_BYTES] ^= 1 << (offset % 8);
             assert!(
-                matches!(IdentityFile::decode(&bad), Err(FileError::BothCorrupt { .. })),
+                matches!(IdentityFile::decode(&corrupt), Err(FileError::BothCorrupt { .. })),
                 "byte {offset}, twice"
             );
         }
@@ -343,9 +347,9 @@ mod tests {
 
     #[test]
     fn truncated_or_oversized_file_is_detected() {
-        let mut good = sample().encode_file();
+        let mut intact = sample().encode_file();
         for bytes in 0..FILE_BYTES {
-            let content = IdentityFile::decode(&good[..bytes]);
+            let content = IdentityFile::decode(&intact[..bytes]);
             match bytes {
                 0..PAGE_BYTES => assert!(matches!(content, Err(FileError::BothCorrupt { .. })), "{bytes}"),
                 _ => {
@@ -355,8 +359,8 @@ mod tests {
                 }
             }
         }
-        good.push(0);
-        assert_eq!(IdentityFile::decode(&good), Err(FileError::Size(8193)));
+        intact.push(0);
+        assert_eq!(IdentityFile::decode(&intact), Err(FileError::Size(8193)));
     }
 
     #[test]
@@ -366,14 +370,14 @@ mod tests {
             IdentityFile::decode(&file(sample().encode(), other_identity().encode())),
             Err(FileError::CopiesDiffer)
         );
-        let mut bad = sample().encode();
-        bad[100] ^= 1;
+        let mut corrupt = sample().encode();
+        corrupt[100] ^= 1;
         for (first, second, copy) in [
             (later_version_page(), later_version_page(), IdentityCopy::First),
             (later_version_page(), sample().encode(), IdentityCopy::First),
             (sample().encode(), later_version_page(), IdentityCopy::Second),
-            (later_version_page(), bad, IdentityCopy::First),
-            (bad, later_version_page(), IdentityCopy::Second),
+            (later_version_page(), corrupt, IdentityCopy::First),
+            (corrupt, later_version_page(), IdentityCopy::Second),
         ] {
             let reason = IdentityError::Version(VERSION + 1);
             assert_eq!(
@@ -411,9 +415,9 @@ mod tests {
             assert!(world.make_unreadable(NODE, FILE, page * PAGE_BYTES as u64, 10));
             let content = load(&world).unwrap().unwrap();
             assert_eq!(content.identity, sample());
-            let reason = |reason: &IdentityError| matches!(reason, IdentityError::Unreadable(_));
+            let is_unreadable = |reason: &IdentityError| matches!(reason, IdentityError::Unreadable(_));
             assert!(
-                matches!(&content.corruption, Some(CopyCorruption { copy, reason: w }) if *copy == corrupt_copy && reason(w)),
+                matches!(&content.corruption, Some(CopyCorruption { copy, reason }) if *copy == corrupt_copy && is_unreadable(reason)),
                 "{:?}",
                 content.corruption
             );
@@ -431,20 +435,20 @@ mod tests {
     #[test]
     fn store_on_full_disk_reports_it_and_keeps_old_file() {
         for fault in [DiskFault::ShortWrite, DiskFault::NoSpace] {
-            let mut reported = 0;
+            let mut no_space_reports = 0;
             for op_index in 0..8 {
                 let world = world_with(1, &sample());
                 world.fail_at(NODE, op_index, fault);
-                let stored =
+                let store_result =
                     other_identity().store(&mut Foreground::new(&mut world.boot(NODE)), &DataDir::new(DIR));
-                let Err(Error::Io(error)) = stored else { continue };
+                let Err(Error::Io(error)) = store_result else { continue };
                 if error.to_string().contains("Make room on that file system") {
                     assert_eq!(error.kind, IoErrorKind::NoSpace);
                     assert_eq!(load(&world).unwrap().unwrap().identity, sample());
-                    reported += 1;
+                    no_space_reports += 1;
                 }
             }
-            assert_eq!(reported, 1, "exactly one operation, the write, reports it");
+            assert_eq!(no_space_reports, 1, "exactly one operation, the write, reports the full disk");
         }
     }
 
@@ -461,16 +465,16 @@ mod tests {
             world.disk_ops(NODE)
         };
         assert!(operations >= 4, "a write, an fsync, a rename and a directory fsync");
-        let (mut old, mut new) = (0, 0);
-        let mut check = |world: &World, done: bool| {
+        let (mut old_file_count, mut new_file_count) = (0, 0);
+        let mut check = |world: &World, store_succeeded: bool| {
             let content = load(world).unwrap().expect("an identity file exists");
             assert_eq!(content.corruption, None);
             if content.identity == sample() {
-                assert!(!done, "a completed store must survive a crash");
-                old += 1;
+                assert!(!store_succeeded, "a completed store must survive a crash");
+                old_file_count += 1;
             } else {
                 assert_eq!(content.identity, other_identity());
-                new += 1;
+                new_file_count += 1;
             }
         };
         for op_index in 0..operations {
@@ -478,9 +482,9 @@ mod tests {
                 for crash_point in [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After] {
                     let world = world_with(seed, &sample());
                     world.crash_at(NODE, op_index, crash_point);
-                    let done = rewrite(&world).is_ok();
+                    let store_succeeded = rewrite(&world).is_ok();
                     world.crash(NODE);
-                    check(&world, done);
+                    check(&world, store_succeeded);
                 }
                 for fault in [
                     DiskFault::WriteError,
@@ -491,12 +495,12 @@ mod tests {
                 ] {
                     let world = world_with(seed, &sample());
                     world.fail_at(NODE, op_index, fault);
-                    let done = rewrite(&world).is_ok();
+                    let store_succeeded = rewrite(&world).is_ok();
                     world.crash(NODE);
-                    check(&world, done);
+                    check(&world, store_succeeded);
                 }
             }
         }
-        assert!(old > 0 && new > 0, "{old} old, {new} new");
+        assert!(old_file_count > 0 && new_file_count > 0, "{old_file_count} old, {new_file_count} new");
     }
 }

@@ -6,6 +6,10 @@
 //! If an entry is committed but will not be applied while the client waits, the append is acknowledged without a
 //! result. That happens if the entry was applied before a retry arrived, if it or an earlier entry is corrupt on this
 //! node, if the state machine has stopped or is being rebuilt, or if this node loses leadership first.
+//!
+//! A state machine runs either *on the shard* (the event loop's thread) or on the *apply threads* (a thread pool). The
+//! *snapshot mark* is the WAL's record of the last entry that this node's snapshot covers. The *snapshot point* is the
+//! position after which the log begins.
 
 use super::core_machine::CoreMachine;
 use super::machine::Machine;
@@ -89,7 +93,7 @@ impl Applier {
     }
 
     pub(crate) fn machine(&self) -> Option<&Machine> {
-        self.machine.as_ref().map(|it| &it.machine)
+        self.machine.as_ref().map(|hosted| &hosted.machine)
     }
 
     /// The state machine of the consistent core, if this replica has it and it can be read.
@@ -99,12 +103,12 @@ impl Applier {
     }
 
     pub(crate) fn machine_mut(&mut self) -> Option<&mut Machine> {
-        self.machine.as_mut().map(|it| &mut it.machine)
+        self.machine.as_mut().map(|hosted| &mut hosted.machine)
     }
 
     /// Returns the state machine, for reuse when the shard reopens its WAL.
     pub(crate) fn into_machine(self) -> Option<Machine> {
-        self.machine.map(|it| it.machine)
+        self.machine.map(|hosted| hosted.machine)
     }
 
     /// See [`Machine::is_unavailable`].
@@ -150,8 +154,8 @@ impl Applier {
         if self.machine.is_none() {
             return self.log_floor;
         }
-        let marks = replica.watermarks();
-        self.applied_or_floor().min(marks.high_water.min(marks.durable))
+        let log_marks = replica.watermarks();
+        self.applied_or_floor().min(log_marks.high_water.min(log_marks.durable))
     }
 
     /// The last entry that the state machine does not need after a restart.
@@ -242,34 +246,37 @@ impl Applier {
         if self.waiting.is_empty() {
             return;
         }
-        let committed = self.waiting.committed_index();
-        let last = match self.machine() {
+        let committed_index = self.waiting.committed_index();
+        let last_to_acknowledge = match self.machine() {
             // The waiters get an *unknown outcome* error when the node stops.
             Some(machine) if machine.has_failed() => return,
             Some(machine) => {
-                let next = self.applied_or_floor().next();
-                let is_corrupt = !self.is_restoring() && replica.log().corrupt_from(next) == Some(next);
+                let next_index = self.applied_or_floor().next();
+                let is_corrupt =
+                    !self.is_restoring() && replica.log().corrupt_from(next_index) == Some(next_index);
                 let is_stuck = is_corrupt || self.blocked_reason(replica).is_some();
-                if is_stuck { committed } else { machine.applied().min(committed) }
+                if is_stuck { committed_index } else { machine.applied().min(committed_index) }
             }
-            None => committed,
+            None => committed_index,
         };
         if self.machine.is_none() && !replica.environment().is_log_only {
-            self.waiting.take_up_to(last, |position, waiter| {
+            self.waiting.take_up_to(last_to_acknowledge, |position, waiter| {
                 host.acknowledge(position, waiter, Err(NoResult::NoStateMachine))
             });
         } else {
-            self.acknowledge_from_cache(last, NoResult::NotApplied, host);
+            self.acknowledge_from_cache(last_to_acknowledge, NoResult::NotApplied, host);
         }
     }
 
     /// Acknowledges the requests up to `last` with their cached results. Without a state machine, the result is
     /// `fallback`.
     fn acknowledge_from_cache(&mut self, last: Index, fallback: NoResult, host: &mut impl ApplierHost) {
-        let result =
-            |position| self.machine.as_ref().map_or(Err(fallback), |it| it.machine.cached_result(position));
+        let result = |position| {
+            self.machine.as_ref().map_or(Err(fallback), |hosted| hosted.machine.cached_result(position))
+        };
         self.waiting.take_up_to(last, |position, waiter| {
-            // Appends are packed into one entry only if the leader knew of no state machine.
+            // The leader packs several appends into one entry only if it knows of no state machine, so they have no
+            // individual results.
             let result = if waiter.reply_to.request_count() > 1 {
                 Err(NoResult::NoStateMachine)
             } else {
@@ -306,7 +313,7 @@ impl Applier {
 
     // --- applying -------------------------------------------------------------------------------------------
 
-    /// The last entry that was applied or, during a stall, scanned.
+    /// The last entry that was applied or, during a [`CoreStall`], scanned for the skip command.
     pub(super) fn processed_to(&self) -> Index {
         self.machine().map_or(self.log_floor, |machine| machine.processed_to().max(self.log_floor))
     }
@@ -320,12 +327,12 @@ impl Applier {
     /// See [`Machine::advance`]. Also acknowledges the appends of a batch that has completed.
     pub(super) fn advance(&mut self, replica: &Replica, now: Monotonic, host: &mut impl ApplierHost) {
         let log_floor = self.log_floor;
-        let Some(HostedMachine { machine, batch_started_at: batch_began, .. }) = self.machine.as_deref_mut()
+        let Some(HostedMachine { machine, batch_started_at: started_at, .. }) = self.machine.as_deref_mut()
         else {
             return;
         };
         if let Some(results) = machine.advance(replica, log_floor, now) {
-            host.record_apply_time(now.since(*batch_began));
+            host.record_apply_time(now.since(*started_at));
             let last = machine.applied();
             self.acknowledge_applied(last, &results, host);
         }
@@ -333,12 +340,12 @@ impl Applier {
 
     /// See [`Machine::next_range`].
     pub(super) fn next_range(&self, limit: Index) -> Option<(Index, Index, usize)> {
-        self.machine.as_ref().filter(|it| !it.is_reading)?.machine.next_range(self.log_floor, limit)
+        self.machine.as_ref().filter(|hosted| !hosted.is_reading)?.machine.next_range(self.log_floor, limit)
     }
 
     /// Records whether a disk read for the next range of entries is in flight.
     pub(super) fn set_reading(&mut self, reading: bool) {
-        self.machine.iter_mut().for_each(|it| it.is_reading = reading);
+        self.machine.iter_mut().for_each(|hosted| hosted.is_reading = reading);
     }
 
     /// Whether a range that was read from disk is still the next one to apply.
@@ -348,7 +355,7 @@ impl Applier {
 
     /// Passes a range of entries to the state machine. If the state machine runs on the shard, this applies the entries
     /// and acknowledges their appends, and stops after the first entry that completes at or after `deadline`. Returns
-    /// the record bytes that were applied on the shard.
+    /// the number of record bytes that were applied on the shard.
     pub(super) fn apply_range(
         &mut self,
         (replica, range): (&Replica, RecordRange),
@@ -356,7 +363,7 @@ impl Applier {
         results: &mut Results,
         host: &mut impl ApplierHost,
     ) -> usize {
-        let (mut bytes, started_at) = (0, host.precise_now());
+        let (mut applied_bytes, started_at) = (0, host.precise_now());
         if let Some(machine) = self.machine_mut()
             && let Some(import) = machine.pending_import(replica)
         {
@@ -377,7 +384,7 @@ impl Applier {
             if self.waiting.has_waiter_up_to(header.index) {
                 self.acknowledge_applied(header.index, results, host);
             }
-            bytes += header.record_bytes();
+            applied_bytes += header.record_bytes();
             if host.precise_now() >= deadline {
                 break;
             }
@@ -385,21 +392,22 @@ impl Applier {
         let elapsed = host.precise_now().since(started_at);
         host.record_apply_time(elapsed);
         self.machine_mut().into_iter().for_each(|machine| machine.adapt_range_size(elapsed));
-        bytes
+        applied_bytes
     }
 
-    /// Records that the entries up to `limit` could have been applied by now.
+    /// Advances the applied index of a replica without a state machine to `limit`, the last entry that a state machine
+    /// could have applied by now.
     pub(super) fn record_applicable(&mut self, limit: Index) {
         if self.machine.is_none() {
             self.log_floor = self.log_floor.max(limit);
         }
     }
 
-    /// Records that a peer's snapshot or snapshot point has replaced the entries up to `covered`.
-    pub(crate) fn skip_to(&mut self, covered: Index) {
+    /// Records that a peer's snapshot or snapshot point has replaced the entries up to `covered_index`.
+    pub(crate) fn skip_to(&mut self, covered_index: Index) {
         if let Some(machine) = self.machine_mut() {
-            machine.skip_to(covered);
-            self.log_floor = self.log_floor.max(covered);
+            machine.skip_to(covered_index);
+            self.log_floor = self.log_floor.max(covered_index);
         }
     }
 
@@ -428,7 +436,7 @@ impl Applier {
 
     /// Whether [`Self::submit_queries`] may be called now.
     pub(crate) fn can_submit_queries(&self) -> bool {
-        self.machine.as_ref().is_some_and(|it| it.running_queries.is_none()) && !self.is_unavailable()
+        self.machine.as_ref().is_some_and(|hosted| hosted.running_queries.is_none()) && !self.is_unavailable()
     }
 
     /// Submits queries, each with an ID. [`Self::take_query_responses`] returns their responses.
@@ -525,15 +533,22 @@ mod tests {
         }
     }
 
+    /// The time at which the clock of [`FakeHost`] stands still.
+    const HOST_TIME: u64 = 5;
+    /// No entry has the index 0.
+    const NEVER_FAILS: FailsAt = FailsAt(0);
+
     #[derive(Default)]
     struct FakeHost {
+        /// The index of each acknowledged entry, and its one-byte result if it has a result.
         results: Vec<(u64, Option<u8>)>,
-        unknown: usize,
+        /// The number of *unknown outcome* responses.
+        unknown_count: usize,
     }
 
     impl ApplierHost for FakeHost {
         fn precise_now(&self) -> Monotonic {
-            Monotonic(5)
+            Monotonic(HOST_TIME)
         }
 
         fn acknowledge(
@@ -548,7 +563,7 @@ mod tests {
         fn record_apply_time(&mut self, _: Duration) {}
 
         fn respond_unknown(&mut self, _: Waiter) {
-            self.unknown += 1;
+            self.unknown_count += 1;
         }
     }
 
@@ -570,28 +585,33 @@ mod tests {
             applier.await_new(Position::new(Index(index), Generation(1)), waiter);
         }
         applier.on_committed(Index(3));
-        let times = (Monotonic(0), Monotonic(deadline));
-        applier.apply_range((&replica, entry_range(1, 3)), times, &mut Results::default(), &mut host);
+        let now_and_deadline = (Monotonic(0), Monotonic(deadline));
+        applier.apply_range(
+            (&replica, entry_range(1, 3)),
+            now_and_deadline,
+            &mut Results::default(),
+            &mut host,
+        );
         applier.acknowledge_unapplied(&replica, &mut host);
         (applier, host)
     }
 
     #[test]
     fn append_waits_for_result_until_leadership_is_lost() {
-        let (mut applier, mut host) = applier_after_apply(FailsAt(0), 5);
+        let (mut applier, mut host) = applier_after_apply(NEVER_FAILS, HOST_TIME);
         assert_eq!(host.results, [(1, Some(1))], "the deadline passed after one entry");
         assert_eq!(applier.next_range(Index(3)).map(|(first, ..)| first), Some(Index(2)));
         applier.abandon_waiters(&mut host);
-        assert_eq!((host.results, host.unknown), (vec![(1, Some(1)), (2, None), (3, None)], 1));
+        assert_eq!((host.results, host.unknown_count), (vec![(1, Some(1)), (2, None), (3, None)], 1));
     }
 
     #[test]
     fn nothing_is_applied_or_acknowledged_after_failure() {
-        let (mut applier, mut host) = applier_after_apply(FailsAt(2), 9);
+        let (mut applier, mut host) = applier_after_apply(FailsAt(2), HOST_TIME + 4);
         assert!(
             applier.machine_mut().unwrap().take_failure().is_some() && applier.next_range(Index(3)).is_none()
         );
         applier.abandon_waiters(&mut host);
-        assert_eq!((host.results, host.unknown), (vec![(1, Some(1))], 3));
+        assert_eq!((host.results, host.unknown_count), (vec![(1, Some(1))], 3));
     }
 }

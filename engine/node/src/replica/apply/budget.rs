@@ -18,8 +18,11 @@ const ITERATION_TIME_MAX: Duration = Duration::from_millis(10);
 const RANGE_TIME_MIN: Duration = Duration::from_millis(1);
 /// The budget of record bytes per event-loop iteration.
 const ITERATION_BYTES_MAX: usize = 4 << 20;
-/// The lower and upper limit on the record bytes in one range of entries. Slow state machines get shorter ranges.
-const RANGE_BYTES: (usize, usize) = (4 << 10, 1 << 20);
+/// The record bytes in a state machine's first range of entries. A slow state machine then gets shorter ranges, down to
+/// a single record, and a fast state machine gets longer ranges.
+const RANGE_BYTES_INITIAL: usize = 4 << 10;
+/// The maximum number of record bytes in one range of entries.
+const RANGE_BYTES_MAX: usize = 1 << 20;
 
 /// The remaining budget of this event-loop iteration, and the partitions that wait for the next iteration.
 #[derive(Debug, Default)]
@@ -36,7 +39,7 @@ impl ApplyBudget {
         self.remaining_bytes = ITERATION_BYTES_MAX;
     }
 
-    /// Takes the waiting partitions. The first one exhausted the previous budget, so it moves to the back.
+    /// Takes the waiting partitions. The first partition exhausted the previous budget, so it moves to the back.
     pub(crate) fn take_waiting(&mut self) -> VecDeque<PartitionId> {
         self.waiting.rotate_left(self.waiting.len().min(1));
         std::mem::take(&mut self.waiting)
@@ -54,11 +57,11 @@ impl ApplyBudget {
 
     /// Whether a partition may apply entries in this iteration. If not, it is queued for the next one.
     pub(super) fn may_apply(&mut self, id: PartitionId, now: Monotonic) -> bool {
-        let allowed = self.remaining_bytes > 0 && now < self.deadline;
-        if !allowed && !self.waiting.contains(&id) {
+        let has_budget = self.remaining_bytes > 0 && now < self.deadline;
+        if !has_budget && !self.waiting.contains(&id) {
             self.waiting.push_back(id);
         }
-        allowed
+        has_budget
     }
 
     pub(super) fn consume(&mut self, bytes: usize) {
@@ -72,7 +75,7 @@ pub(super) struct ApplyRangeSize(usize);
 
 impl Default for ApplyRangeSize {
     fn default() -> Self {
-        ApplyRangeSize(RANGE_BYTES.0)
+        ApplyRangeSize(RANGE_BYTES_INITIAL)
     }
 }
 
@@ -86,7 +89,7 @@ impl ApplyRangeSize {
         if elapsed > ITERATION_TIME_MAX / 2 {
             self.0 = (self.0 / 2).max(1);
         } else if elapsed < ITERATION_TIME_MAX / 8 {
-            self.0 = (self.0.max(RANGE_BYTES.0 / 2) * 2).min(RANGE_BYTES.1);
+            self.0 = (self.0.max(RANGE_BYTES_INITIAL / 2) * 2).min(RANGE_BYTES_MAX);
         }
     }
 }
@@ -101,17 +104,22 @@ mod tests {
     #[test]
     fn exhausted_budget_queues_partitions_round_robin() {
         let mut budget = ApplyBudget::default();
-        let at = |ms: u64| Monotonic(ms * 1_000_000);
-        budget.reset(at(1));
+        let at_ms = |ms: u64| Monotonic(ms * 1_000_000);
+        // The time budget is 10 ms, so it runs out at 11 ms.
+        budget.reset(at_ms(1));
         assert!(budget.take_waiting().is_empty());
-        assert!(budget.may_apply(A, at(1)) && budget.may_apply(A, at(10)) && !budget.has_waiting());
-        assert!(!budget.may_apply(A, at(11)) && !budget.may_apply(B, at(11)) && !budget.may_apply(A, at(11)));
-        budget.reset(at(20));
+        assert!(budget.may_apply(A, at_ms(1)) && budget.may_apply(A, at_ms(10)) && !budget.has_waiting());
+        assert!(
+            !budget.may_apply(A, at_ms(11))
+                && !budget.may_apply(B, at_ms(11))
+                && !budget.may_apply(A, at_ms(11))
+        );
+        budget.reset(at_ms(20));
         assert_eq!(budget.take_waiting(), [B, A]);
         assert!(!budget.has_waiting());
         budget.consume(ITERATION_BYTES_MAX);
-        assert!(!budget.may_apply(B, at(20)));
-        budget.reset(at(20));
+        assert!(!budget.may_apply(B, at_ms(20)));
+        budget.reset(at_ms(20));
         assert_eq!(budget.take_waiting(), [B]);
     }
 
@@ -121,14 +129,14 @@ mod tests {
         for _ in 0..20 {
             size.adapt(Duration::from_micros(100));
         }
-        assert_eq!(size.bytes(), RANGE_BYTES.1);
+        assert_eq!(size.bytes(), RANGE_BYTES_MAX);
         size.adapt(Duration::from_millis(3));
-        assert_eq!(size.bytes(), RANGE_BYTES.1);
+        assert_eq!(size.bytes(), RANGE_BYTES_MAX);
         for _ in 0..30 {
             size.adapt(Duration::from_millis(200));
         }
         assert_eq!(size.bytes(), 1, "one record");
         size.adapt(Duration::ZERO);
-        assert_eq!(size.bytes(), RANGE_BYTES.0);
+        assert_eq!(size.bytes(), RANGE_BYTES_INITIAL);
     }
 }

@@ -11,7 +11,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use tidelog_metadata::{ClaimHistory, Command, Core, Query};
 use tidelog_types::{Index, Position};
 
-/// The maximum number and total size of the commands between two checkpoints.
+/// The maximum number and total size of the commands between two in-memory checkpoints. They bound the work of a
+/// rollback, which replays these commands.
 const REDO_MAX: usize = 1024;
 const REDO_BYTES_MAX: usize = 4 << 20;
 
@@ -22,9 +23,12 @@ pub(crate) struct CoreMachine {
     checkpoint: Core,
     redo: Vec<(Position, Vec<u8>)>,
     redo_bytes: usize,
+    /// The encoded outcome of the last command.
     result: Vec<u8>,
+    /// See [`Self::claims`].
     claims: ClaimHistory,
-    /// The last entry that frees space, or that may do so because it came in a snapshot.
+    /// The last applied entry whose command frees disk space. After a snapshot is installed, it is the snapshot's last
+    /// entry, because any entry in the snapshot may have been such a command.
     last_deletion: Index,
     /// See [`crate::model::options::Options::core_fault`].
     fault: Option<fn(&[u8])>,
@@ -87,12 +91,12 @@ impl CoreMachine {
                 "it skips entry {first}, which this node has applied"
             )));
         }
-        let applied = catch_unwind(AssertUnwindSafe(|| {
+        let outcome = catch_unwind(AssertUnwindSafe(|| {
             self.claims.record(&self.core, position.index, command);
             self.core.apply(position, command).encode(&mut self.result);
             self.fault.inspect(|fault| fault(command));
         }));
-        if let Err(panic) = applied {
+        if let Err(panic) = outcome {
             self.roll_back();
             return Err(MachineError::StopPartition(format!(
                 "the state machine panicked: {}",
@@ -163,22 +167,25 @@ mod tests {
     fn panicking_command_is_rolled_back() {
         let fault: fn(&[u8]) = |command| assert!(!command.contains(&b'!'), "a bug");
         let mut machine = CoreMachine::new(Core::bootstrap([], 1), Some(fault));
+        // Seven commands follow the last checkpoint, so the rollback has to replay them.
         for index in 1..=REDO_MAX as u64 + 7 {
             apply(&mut machine, index, &put(&index.to_string())).unwrap();
         }
-        let before = machine.core.clone();
+        let core_before = machine.core.clone();
         assert_eq!(
             apply(&mut machine, 2000, &put("!")),
             Err(MachineError::StopPartition("the state machine panicked: a bug".into()))
         );
-        assert_eq!((&machine.core, machine.redo.len()), (&before, 7));
+        assert_eq!((&machine.core, machine.redo.len()), (&core_before, 7));
     }
 
     #[test]
     fn skip_fails_on_node_that_applied_the_entry() {
         let mut machine = CoreMachine::new(Core::bootstrap([], 1), None);
+        // The node has applied entry 1, so it cannot agree to skip that entry.
         apply(&mut machine, 1, &put("a")).unwrap();
         assert!(apply(&mut machine, 2, &Command::Skip(Index(1))).is_err());
+        // A snapshot remembers that entry 2 was skipped, so a restored node accepts a repeated skip command.
         machine.skip(Index(2));
         let mut restored = CoreMachine::new(Core::bootstrap([], 1), None);
         let at =

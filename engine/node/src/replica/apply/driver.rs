@@ -1,7 +1,8 @@
 //! [`MachineDriver`]: delivers committed entries from the WAL to the [`Applier`], and reports the state machine's
 //! status to the protocol.
 //!
-//! The protocol decides which entries may be applied. A failure of the state machine goes to the shard's outbox.
+//! The Raft protocol decides which entries may be applied. A failure of the state machine is reported to the shard
+//! through its [`Outbox`].
 
 use super::applier::{Applier, ApplierHost};
 use super::budget::ApplyBudget;
@@ -68,20 +69,21 @@ impl MachineDriver<'_> {
     }
 
     fn apply_range(&mut self, ports: &mut ApplyPorts<'_>, range: RecordRange) {
-        let times = (ports.now, ports.budget.range_deadline(ports.precise_now()));
+        let now_and_deadline = (ports.now, ports.budget.range_deadline(ports.precise_now()));
         let mut results = take(ports.results);
-        let bytes = self.applier.apply_range((self.replica, range), times, &mut results, ports);
+        let applied_bytes =
+            self.applier.apply_range((self.replica, range), now_and_deadline, &mut results, ports);
         *ports.results = results;
-        ports.budget.consume(bytes);
+        ports.budget.consume(applied_bytes);
         self.advance(ports);
     }
 
     /// Advances the applied index past corrupt entries. Without a state machine, nothing needs the bytes of a committed
     /// entry whose effect is known, so such an entry does not hold back the low-water mark.
     fn skip_corrupt_entries(&mut self) {
-        let last_known =
+        let last_usable_index =
             self.replica.log().first_unusable().map_or(self.replica.watermarks().high_water, Index::prev);
-        let applied = self.applier.processed_to().max(last_known);
+        let applied = self.applier.processed_to().max(last_usable_index);
         self.applier.record_applicable(self.replica.applicable_after(applied));
     }
 
@@ -96,10 +98,11 @@ impl MachineDriver<'_> {
         }
     }
 
-    /// Handles a snapshot point that replaces the entries up to `covered` without a snapshot. A state machine that has
-    /// not applied them then needs the snapshot of a peer.
-    pub(crate) fn on_entries_lost(&mut self, covered: Index) {
-        self.applier.skip_to(covered);
+    /// Handles a snapshot point (the position after which the log begins) that replaces the entries up to
+    /// `covered_index` without a snapshot. A state machine that has not applied these entries then needs the snapshot
+    /// of a peer.
+    pub(crate) fn on_entries_lost(&mut self, covered_index: Index) {
+        self.applier.skip_to(covered_index);
         self.replica.environment_mut().missing_state = self.applier.needs_peer_snapshot(self.replica);
     }
 
@@ -171,6 +174,7 @@ mod tests {
         }
         applier.on_committed(Index(10));
         let (mut wal, mut clients) = (TestWal::default(), TestClients::default());
+        let may_read = true;
         let ports = &mut ApplyPorts {
             now: CLOCK.now,
             log: wal.reader(),
@@ -179,7 +183,7 @@ mod tests {
             results: &mut Default::default(),
             outbox: &mut Default::default(),
         };
-        MachineDriver { replica: &mut replica, applier: &mut applier }.apply_committed(ports, true);
+        MachineDriver { replica: &mut replica, applier: &mut applier }.apply_committed(ports, may_read);
         assert!(
             matches!(clients.responses(), [Ok(Reply::Appended { position, .. })] if position.index == Index(10))
         );

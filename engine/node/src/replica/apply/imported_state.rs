@@ -54,7 +54,7 @@ pub(super) fn process_range(
         if number + 1 == import.chunks {
             with_file(fg, &path, OpenMode::Read, |fg, file| {
                 let mut reader =
-                    ChunkReader { fg, file, remaining: 0..import.chunks, chunk: Bytes::new(), stopping };
+                    ChunkReader { fg, file, unread_chunks: 0..import.chunks, chunk: Bytes::new(), stopping };
                 Ok(guarded.machine.install(Entry::new(&header, payload).applied(), &mut reader))
             })??;
             drop(fg.run(Op::Remove { path }));
@@ -64,17 +64,18 @@ pub(super) fn process_range(
     Ok((range.last, Offset::ZERO))
 }
 
-fn write_chunk(fg: &mut Foreground<'_>, path: &Path, number: u64, entry: &[u8]) -> io::Result<()> {
-    if number == 0 {
-        for dir in [2, 1].into_iter().filter_map(|up| path.ancestors().nth(up)) {
+fn write_chunk(fg: &mut Foreground<'_>, path: &Path, chunk_number: u64, entry: &[u8]) -> io::Result<()> {
+    if chunk_number == 0 {
+        // Create the root directory of the snapshots, and then the partition's directory in it.
+        for dir in [2, 1].into_iter().filter_map(|levels_up| path.ancestors().nth(levels_up)) {
             run_op(fg, Op::CreateDir { path: dir.to_owned() })?;
         }
         drop(fg.run(Op::Remove { path: path.to_owned() }));
     }
     let mut buffer = fg.io().buffers().take_zeroed(entry.len());
     buffer[..entry.len()].copy_from_slice(entry);
-    with_file(fg, path, if number == 0 { OpenMode::Create } else { OpenMode::ReadWrite }, |fg, file| {
-        run_op(fg, Op::Write { file, offset: number * SLOT_BYTES as u64, data: vec![buffer.freeze()] })
+    with_file(fg, path, if chunk_number == 0 { OpenMode::Create } else { OpenMode::ReadWrite }, |fg, file| {
+        run_op(fg, Op::Write { file, offset: chunk_number * SLOT_BYTES as u64, data: vec![buffer.freeze()] })
             .map(drop)
     })
 }
@@ -105,29 +106,31 @@ struct ChunkReader<'f, 'io> {
     fg: &'f mut Foreground<'io>,
     file: FileId,
     /// The numbers of the chunks that have not been read yet.
-    remaining: Range<u64>,
+    unread_chunks: Range<u64>,
+    /// The bytes of the current chunk that have not been consumed yet.
     chunk: Bytes,
     stopping: &'f AtomicBool,
 }
 
 impl Read for ChunkReader<'_, '_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        while self.chunk.is_empty() && !self.remaining.is_empty() {
+        while self.chunk.is_empty() && !self.unread_chunks.is_empty() {
             if self.stopping.load(Ordering::Acquire) {
                 return Err(io::Error::other("the node is stopping"));
             }
             let (file, number, buffer) =
-                (self.file, self.remaining.start, self.fg.io().buffers().take(SLOT_BYTES));
-            let corrupt = || {
+                (self.file, self.unread_chunks.start, self.fg.io().buffers().take(SLOT_BYTES));
+            let corruption_error = || {
                 io::Error::other(format!("the copy of piece {number} of the restored snapshot is damaged"))
             };
             let read = run_op(self.fg, Op::Read { file, offset: number * SLOT_BYTES as u64, buffer })?;
-            let Output::Read { buffer, bytes } = read else { return Err(corrupt()) };
+            let Output::Read { buffer, bytes } = read else { return Err(corruption_error()) };
             let slot = buffer.freeze().slice(..bytes);
             let entry = RecordHeader::decode_record(&slot).ok();
             let entry = entry
                 .filter(|(header, _)| header.control() == Control::Import(Import::SnapshotChunk { number }));
-            (self.chunk, self.remaining.start) = (slot.slice_ref(entry.ok_or_else(corrupt)?.1), number + 1);
+            (self.chunk, self.unread_chunks.start) =
+                (slot.slice_ref(entry.ok_or_else(corruption_error)?.1), number + 1);
         }
         (&mut self.chunk).reader().read(out)
     }

@@ -9,8 +9,12 @@
 //!    enough, the state needs a peer's snapshot.
 //! 4. Entries are **applied**, one batch at a time.
 //!
-//! Two positions recur below. The *log floor* is the last entry that the replica's log can no longer supply to the
-//! state machine. The *snapshot mark* is the WAL's record of the last entry that this node's snapshot covers.
+//! Three positions recur below. The *log floor* is the last entry that the replica's log can no longer supply to the
+//! state machine. The *snapshot mark* is the WAL's record of the last entry that this node's snapshot covers. The
+//! *snapshot point* is the position after which the log begins.
+//!
+//! A state machine is called either *on the shard* (the event loop's thread) or on the *apply threads* (a thread pool),
+//! where its *lane* is the queue that runs its calls one at a time.
 
 use super::budget::ApplyRangeSize;
 use super::core_machine::CoreMachine;
@@ -37,9 +41,10 @@ use tidelog_wal::RecordRange;
 /// The limits of a batch on an apply thread.
 const BATCH_ENTRIES_MAX: u64 = 1024;
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// The minimum and maximum interval between two leadership transfers. Transfers back off in case the state machine
-/// fails on all replicas.
-const TRANSFER_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The minimum and maximum interval between two leadership transfers. Transfers back off because the leadership would
+/// otherwise circulate constantly if the state machine fails on all replicas.
+const TRANSFER_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const TRANSFER_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of snapshots that wait for the state machine to reach their entries.
 const SCHEDULED_SNAPSHOTS_MAX: usize = 16;
 /// A count of applied bytes so large that a snapshot is due immediately.
@@ -71,7 +76,7 @@ pub(crate) struct Machine {
     /// The offset after the last applied record.
     end_offset: Offset,
     /// The last entry of an opened state, until it has been verified against the log.
-    unverified: Option<Applied>,
+    unverified_entry: Option<Applied>,
     /// Whether the log does not have the unverified entry yet.
     is_ahead_of_log: bool,
     /// The snapshot mark of a local snapshot that cannot restore the state, and the reason.
@@ -145,7 +150,7 @@ impl Machine {
             is_on_disk: None,
             applied: Index::ZERO,
             end_offset: Offset::ZERO,
-            unverified: None,
+            unverified_entry: None,
             is_ahead_of_log: false,
             unusable_snapshot: Default::default(),
             unmarked_snapshot: None,
@@ -173,7 +178,7 @@ impl Machine {
         self.end_offset
     }
 
-    /// The last entry that was applied or, during a stall, scanned.
+    /// The last entry that was applied or, during a [`CoreStall`], scanned for the skip command.
     pub(super) fn processed_to(&self) -> Index {
         self.stall.as_ref().map_or(self.applied, |stall| stall.last_scanned())
     }
@@ -196,6 +201,7 @@ impl Machine {
         }
     }
 
+    /// Whether the state machine keeps returning `RetryAfter`, or is still opening although its replica leads.
     pub(super) fn is_deferring(&self) -> bool {
         self.deferred_since.is_some()
     }
@@ -246,6 +252,7 @@ impl Machine {
         matches!(self.health, MachineHealth::Stopped(_))
     }
 
+    /// Whether the state machine gets no further calls, because it has stopped or failed.
     fn is_halted(&self) -> bool {
         matches!(self.health, MachineHealth::Stopped(_) | MachineHealth::Failed(_))
     }
@@ -307,7 +314,8 @@ impl Machine {
         }
     }
 
-    /// How long the state machine has been stuck at its next entries, if that is long enough to count as a stall.
+    /// How long the state machine has been stuck at its next entries, if that is long enough to count as hung.
+    /// This is unrelated to [`Self::stall`], which is a failure of the consistent core.
     pub(crate) fn stalled_for(&self, now: Monotonic) -> Option<Duration> {
         let apply_started_at = if let Some(MachineCall::Apply { started_at: since, .. }) = self.call {
             Some(since)
@@ -339,10 +347,11 @@ impl Machine {
             self.transfer_backoff = None;
             return false;
         }
-        let (since, transfer_at) = self.transfer_backoff.get_or_insert((now, now));
+        let (blocked_since, transfer_at) = self.transfer_backoff.get_or_insert((now, now));
         let is_due = now >= *transfer_at;
         if is_due {
-            *transfer_at = now.after(now.since(*since).clamp(TRANSFER_BACKOFF.0, TRANSFER_BACKOFF.1));
+            *transfer_at =
+                now.after(now.since(*blocked_since).clamp(TRANSFER_BACKOFF_MIN, TRANSFER_BACKOFF_MAX));
         }
         is_due
     }
@@ -371,10 +380,10 @@ impl Machine {
     }
 
     fn poll_call(&mut self, replica: &Replica, now: Monotonic) -> Option<Results> {
-        let (name, error) = match self.call.as_ref()? {
+        let (call_name, error) = match self.call.as_ref()? {
             MachineCall::Open(task) => ("open", task.take()?.map(|stored| self.on_opened(stored)).err()),
             &MachineCall::Install(snapshot_mark, ref task) => {
-                ("install", task.take().map(|it| self.on_installed(snapshot_mark, it))?.err())
+                ("install", task.take().map(|outcome| self.on_installed(snapshot_mark, outcome))?.err())
             }
             MachineCall::Flush(task) => ("flush", task.take()?.map(|()| self.unmarked_snapshot = None).err()),
             MachineCall::Import(task) => {
@@ -393,7 +402,7 @@ impl Machine {
         };
         self.call = None;
         self.deferred_since.take_if(|_| error.is_none());
-        error.into_iter().for_each(|error| self.handle_machine_error(name, error, replica, now));
+        error.into_iter().for_each(|error| self.handle_machine_error(call_name, error, replica, now));
         None
     }
 
@@ -412,7 +421,7 @@ impl Machine {
                     (replica.log().snapshot().index, format!("`{call}` reports damage: {reason}"));
                 self.unmarked_snapshot = None;
                 self.is_on_disk.get_or_insert(true);
-                (self.health, self.unverified, self.is_ahead_of_log) =
+                (self.health, self.unverified_entry, self.is_ahead_of_log) =
                     (MachineHealth::Corrupt(reason), None, false);
             }
             MachineError::StopPartition(reason) => {
@@ -437,7 +446,8 @@ impl Machine {
         let Stored::At(state) = stored else { return };
         if (state.cluster, state.partition) == (self.cluster, self.partition) {
             // The state may be ahead of a log that has lost its tail, because the peers can still supply those entries.
-            (self.applied, self.end_offset, self.unverified) = (state.position.index, state.end, Some(state));
+            (self.applied, self.end_offset, self.unverified_entry) =
+                (state.position.index, state.end, Some(state));
             return;
         }
         let reason = format!(
@@ -447,9 +457,11 @@ impl Machine {
         self.fail_recovery(RecoveryReason::StateMachine, reason);
     }
 
-    /// Verifies the last entry of an opened state against the log, once the log is committed that far. A missing entry
-    /// is also conclusive on a leader, which has every committed entry, and after a later generation has committed,
-    /// because no entry of an earlier generation follows a committed one.
+    /// Verifies the last entry of an opened state against the log, once the log is committed that far.
+    ///
+    /// If the log does not have the entry, there are two cases in which the entry can never arrive, so the check need
+    /// not wait: this replica leads, and so has every committed entry; or an entry of a later generation is committed,
+    /// and no entry of an earlier generation can follow that entry.
     fn verify_against_log(&mut self, state: Applied, replica: &Replica) {
         let (log, position) = (replica.log(), state.position);
         self.is_ahead_of_log = log.denies(position);
@@ -483,7 +495,7 @@ impl Machine {
                 "the log no longer tells whether it had the entries of the state".into(),
             );
         }
-        (self.unverified, self.is_ahead_of_log) = (None, false);
+        (self.unverified_entry, self.is_ahead_of_log) = (None, false);
     }
 
     /// Opens, verifies or restores the state, whichever is due.
@@ -492,16 +504,17 @@ impl Machine {
             self.call = Some(MachineCall::Open(self.slot.call("open", GuardedMachine::open)));
             return;
         }
-        if let Some(state) = self.unverified {
+        if let Some(state) = self.unverified_entry {
             self.verify_against_log(state, replica);
         }
         let (snapshot_mark, is_healthy) =
             (replica.log().snapshot(), matches!(self.health, MachineHealth::Healthy));
-        // A snapshot point may have moved past the snapshot.
+        // If the snapshot point has moved past the peer's snapshot, the log cannot continue from it, so it is dropped.
         self.unmarked_snapshot.take_if(|covered| covered.index < log_floor);
         match self.unmarked_snapshot.filter(|_| !self.is_halted()) {
             Some(covered) if self.needs_snapshot(log_floor) => {
-                return self.begin_install(covered, None, false);
+                let (state_end, verify_first) = (None, false);
+                return self.begin_install(covered, state_end, verify_first);
             }
             Some(_) => {
                 return self.call = Some(MachineCall::Flush(self.slot.call("flush", GuardedMachine::flush)));
@@ -510,7 +523,7 @@ impl Machine {
         }
         let is_behind = self.applied < log_floor.max(snapshot_mark.index) || !is_healthy;
         if !is_behind
-            || self.unverified.is_some()
+            || self.unverified_entry.is_some()
             || self.is_halted()
             || replica.status().snapshot_mark_pending
         {
@@ -519,9 +532,12 @@ impl Machine {
         // An on-disk state may skip ahead to the log floor or the snapshot mark if the entries in between contain no
         // records.
         let state_end = Some(self.end_offset).filter(|_| is_healthy && self.is_on_disk());
-        let is_current = |index: &Index| state_end.is_some() && replica.log().end_after(*index) == state_end;
-        self.applied =
-            [log_floor, snapshot_mark.index].into_iter().filter(is_current).fold(self.applied, Index::max);
+        let has_all_records_up_to =
+            |index: &Index| state_end.is_some() && replica.log().end_after(*index) == state_end;
+        self.applied = [log_floor, snapshot_mark.index]
+            .into_iter()
+            .filter(has_all_records_up_to)
+            .fold(self.applied, Index::max);
         if (self.applied < snapshot_mark.index || !is_healthy)
             && self.can_use_snapshot(snapshot_mark.index, log_floor)
         {
@@ -531,7 +547,7 @@ impl Machine {
         }
     }
 
-    /// See [`InstallRequest`].
+    /// Starts installing the snapshot that ends at `covered`. See [`InstallRequest`] for the other parameters.
     fn begin_install(&mut self, covered: Position, state_end: Option<Offset>, verify_first: bool) {
         let header = SnapshotHeader { partition: self.partition, covered, cluster: self.cluster };
         let request = InstallRequest { dir: self.dir.clone(), header, state_end, verify_first };
@@ -567,15 +583,16 @@ impl Machine {
         self.fail_recovery(reason, format!("{message}. No other replica can help. {advice}"));
     }
 
-    fn on_installed(&mut self, covered: Index, outcome: InstallOutcome) -> Result<()> {
+    fn on_installed(&mut self, covered_index: Index, outcome: InstallOutcome) -> Result<()> {
         self.slot.return_to_shard();
         match outcome {
             _ if self.is_halted() => {}
-            InstallOutcome::Unneeded => self.applied = covered,
+            InstallOutcome::Unneeded => self.applied = covered_index,
             InstallOutcome::Done(end) => {
                 (self.applied, self.end_offset, self.health, self.stall) =
-                    (covered, end, MachineHealth::Healthy, None);
-                // A flush replaces the copy of a state on disk.
+                    (covered_index, end, MachineHealth::Healthy, None);
+                // An on-disk state takes a snapshot immediately. That snapshot is only a flush, and it replaces the
+                // installed file, which is a second copy of the state.
                 self.bytes_since_snapshot = if self.is_on_disk() { SNAPSHOT_DUE } else { 0 };
             }
             InstallOutcome::Unusable { reason, has_begun } => {
@@ -583,7 +600,7 @@ impl Machine {
                 if has_begun {
                     self.health = MachineHealth::Corrupt(reason.clone());
                 }
-                self.unusable_snapshot = (covered.max(self.unusable_snapshot.0), reason);
+                self.unusable_snapshot = (covered_index.max(self.unusable_snapshot.0), reason);
                 (self.unmarked_snapshot, self.bytes_since_snapshot) = (None, SNAPSHOT_DUE);
             }
             InstallOutcome::Rejected(error) => return Err(error),
@@ -592,7 +609,7 @@ impl Machine {
     }
 
     /// Records a peer's snapshot that does not go past the node's `snapshot_mark`. A snapshot exactly at the mark has
-    /// replaced the local file.
+    /// replaced the local file, so the local snapshot is usable again.
     pub(crate) fn on_snapshot_fetched(&mut self, covered: Position, snapshot_mark: Position) {
         if covered == snapshot_mark {
             self.unusable_snapshot = Default::default();
@@ -606,8 +623,8 @@ impl Machine {
         self.stall.take_if(|_| self.applied < log_floor);
     }
 
-    /// The state that a restore has written into the log, if it is not installed yet. The state machine is empty until
-    /// then.
+    /// The state that a restore from backup has written into the log, if it is not installed yet. The state machine is
+    /// empty until then.
     pub(crate) fn pending_import(&self, replica: &Replica) -> Option<ImportedState> {
         replica.state().imported().filter(|imported| self.end_offset < imported.end)
     }
@@ -625,6 +642,7 @@ impl Machine {
 
     fn on_import_progress(&mut self, (last, end): (Index, Offset)) {
         (self.applied, self.end_offset) = (last, end);
+        // The end offset is zero until the imported state is installed.
         if end > Offset::ZERO {
             self.bytes_since_snapshot = SNAPSHOT_DUE;
         }
@@ -636,8 +654,11 @@ impl Machine {
     /// entries up to `limit` now.
     pub(super) fn next_range(&self, log_floor: Index, limit: Index) -> Option<(Index, Index, usize)> {
         let first = self.processed_to().next();
-        let limit = self.scheduled_snapshots.iter().fold(limit, |limit, (covered, ..)| limit.min(*covered));
-        let is_idle = self.call.is_none() && self.retry_at.is_none() && self.unverified.is_none();
+        let limit = self
+            .scheduled_snapshots
+            .iter()
+            .fold(limit, |limit, (covered_index, ..)| limit.min(*covered_index));
+        let is_idle = self.call.is_none() && self.retry_at.is_none() && self.unverified_entry.is_none();
         (first <= limit && is_idle && !self.is_unavailable(log_floor)).then(|| {
             match self.slot.runs_on_shard() {
                 true => (first, limit, self.range_size.bytes()),
@@ -684,6 +705,7 @@ impl Machine {
     ) -> bool {
         let index = header.index;
         if self.stall.is_some() && !self.resumes_at(header, payload) {
+            // The range of indexes is empty, so the entry has no result.
             results.reset(index, index.prev());
             return true;
         }
@@ -742,18 +764,18 @@ impl Machine {
         }
     }
 
-    /// Requests a snapshot up to `covered`, which is [`Self::next_snapshot_index`] or a later entry. Returns `None` if
-    /// the snapshot cannot wait for that entry.
+    /// Requests a snapshot up to `covered_index`, which is [`Self::next_snapshot_index`] or a later entry. Returns
+    /// `None` if the snapshot cannot wait for that entry, because too many snapshots wait or the core is stalled.
     pub(crate) fn request_snapshot(
         &mut self,
-        covered: Index,
+        covered_index: Index,
         purpose: SnapshotPurpose,
     ) -> Option<CallHandle<CapturedState>> {
         let captured = CallHandle::default();
-        if covered == self.next_snapshot_index(purpose) {
+        if covered_index == self.next_snapshot_index(purpose) {
             self.capture(purpose, captured.clone());
         } else if self.scheduled_snapshots.len() < SCHEDULED_SNAPSHOTS_MAX && self.stall.is_none() {
-            self.scheduled_snapshots.push((covered, purpose, captured.clone()));
+            self.scheduled_snapshots.push((covered_index, purpose, captured.clone()));
         } else {
             return None;
         }
@@ -763,16 +785,17 @@ impl Machine {
         Some(captured)
     }
 
+    /// Captures the scheduled snapshots whose entries the state has reached, and fails those that it cannot reach.
     fn capture_scheduled(&mut self) {
         let can_progress = matches!(self.health, MachineHealth::Healthy) && self.stall.is_none();
-        for (covered, purpose, captured) in std::mem::take(&mut self.scheduled_snapshots) {
-            if can_progress && (self.applied < covered || self.call.is_some()) {
-                self.scheduled_snapshots.push((covered, purpose, captured));
+        for (covered_index, purpose, captured) in std::mem::take(&mut self.scheduled_snapshots) {
+            if can_progress && (self.applied < covered_index || self.call.is_some()) {
+                self.scheduled_snapshots.push((covered_index, purpose, captured));
                 continue;
-            } else if can_progress && self.applied == covered {
+            } else if can_progress && self.applied == covered_index {
                 self.capture(purpose, captured);
             } else {
-                captured.set(Err(format!("the state machine has not stopped at entry {covered}")));
+                captured.set(Err(format!("the state machine has not stopped at entry {covered_index}")));
             }
             // The waiting snapshot is woken when a call completes, so spawn an empty call in case the result was
             // produced on the shard.
@@ -794,6 +817,7 @@ impl Machine {
     }
 }
 
+/// Caches the result of an entry, so that a retry of its append can get the same result.
 fn cache_result(lane: &Lane, entry: &Entry<'_>, results: &Results) {
     let Applied { partition, position, .. } = entry.applied();
     lane.results().insert(partition, position, results.get(position.index));

@@ -26,7 +26,8 @@ impl GuardedMachine {
     }
 
     /// Opens the state, and flushes whatever a killed process may have left only in the page cache. The node's snapshot
-    /// mark is no proof of a flush, because it may belong to an earlier state that was lost.
+    /// mark (the WAL's record of its last snapshot) is no proof of a flush, because it may belong to an earlier state
+    /// that was lost.
     pub(super) fn open(&mut self) -> Result<Stored> {
         let stored = self.stored.map_or_else(|| self.machine.open(), Ok)?;
         self.stored = Some(stored);
@@ -38,9 +39,9 @@ impl GuardedMachine {
 
     pub(super) fn apply(&mut self, batch: &[Entry<'_>], results: &mut Results) -> Result<()> {
         self.check()?;
-        let applied = if batch.is_empty() { Ok(()) } else { self.machine.apply(batch, results) };
-        self.failure = applied.clone().err();
-        applied
+        let result = if batch.is_empty() { Ok(()) } else { self.machine.apply(batch, results) };
+        self.failure = result.clone().err();
+        result
     }
 
     /// Flushes the state. A failed flush is not retried, because the kernel may have dropped the pages that it could
@@ -130,12 +131,14 @@ impl MachineSlot {
         name: &'static str,
         work: impl FnOnce(&mut GuardedMachine, &mut CallingThread<'_, '_>) -> T + Send + 'static,
     ) -> CallHandle<T> {
-        let (on_apply_thread, incoming) = (Arc::clone(&self.on_apply_thread), self.on_shard_thread.take());
+        let (on_apply_thread, moved_from_shard) =
+            (Arc::clone(&self.on_apply_thread), self.on_shard_thread.take());
         self.lane.spawn(name, move |caller| {
-            // The node is already stopping because of the panic that poisoned the lock.
+            // If the lock is poisoned, the node is already stopping because of that panic, so this call unwinds without
+            // reporting a second panic.
             let mut on_apply_thread =
                 on_apply_thread.lock().unwrap_or_else(|_| std::panic::resume_unwind(Box::new(())));
-            *on_apply_thread = on_apply_thread.take().or(incoming);
+            *on_apply_thread = on_apply_thread.take().or(moved_from_shard);
             work(
                 on_apply_thread
                     .as_mut()
@@ -169,10 +172,10 @@ impl Drop for MachineSlot {
         if on_shard_thread.is_some() && self.runs_on_shard {
             finish(on_shard_thread);
         } else {
-            let guarded = move || {
+            let take_machine = move || {
                 on_apply_thread.lock().unwrap_or_else(PoisonError::into_inner).take().or(on_shard_thread)
             };
-            self.lane.spawn(if is_removed { "removed" } else { "drop" }, move |_| finish(guarded()));
+            self.lane.spawn(if is_removed { "removed" } else { "drop" }, move |_| finish(take_machine()));
         }
     }
 }

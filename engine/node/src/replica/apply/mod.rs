@@ -6,10 +6,13 @@
 //! | `waiters` | the requests that wait for an entry |
 //! | `driver` | the [`MachineDriver`], which feeds entries from the WAL to the applier, and its [`ApplyPorts`] |
 //! | `view` | the [`MachineView`]: the condition of the state machine, for the other parts and the shard |
-//! | `machine`, `machine_slot` | the progress of a state machine; the thread on which it is called |
+//! | `machine` | the progress of a state machine through the log |
+//! | `machine_slot` | the thread on which a state machine is called |
 //! | `budget` | the time that state machines may use on the shard |
-//! | `core_machine`, `stall` | the state machine of the consistent core; its failure at an entry |
-//! | `snapshot_files`, `imported_state` | the sources of a restored state: a snapshot file; chunks in the log |
+//! | `core_machine` | the state machine of the consistent core |
+//! | `stall` | what happens when the consistent core fails to apply an entry |
+//! | `snapshot_files` | restoring a state from a snapshot file |
+//! | `imported_state` | restoring a state from the chunks that a restore from backup has written into the log |
 //!
 //! Nothing here writes to the WAL, sends a message to a peer or takes a protocol step.
 

@@ -1,10 +1,12 @@
 //! Naming and reading of snapshot files.
 //!
 //! A snapshot is stored as `snap/<partition>/<index>-<generation>.snap`, with the suffix `.tmp` while it is written, or
-//! `.recv.<node>` while it is received from a peer. Only the *marked* file, which the snapshot mark in the WAL names,
-//! is valid. Opening the WAL deletes the unmarked files, and reads the metadata of the marked one. The state in it is
-//! read only for a state machine that needs it. A later snapshot that was being received is kept, so that its transfer
-//! can resume.
+//! `.recv.<node>` while it is received from a peer.
+//!
+//! The *snapshot mark* is a WAL record that names the partition's current snapshot, and only this *marked* file is
+//! valid. Opening the WAL deletes the unmarked files, and reads the metadata of the marked file. The state in that file
+//! is read only for a state machine that needs it. A later snapshot that was being received is kept, so that its
+//! transfer can resume.
 
 use crate::model::snapshot_format::{CHUNK_BYTES, ChunkKind, FormatError, SnapshotHeader, SnapshotVerifier};
 use crate::model::state_machine::{Applied, MachineError, StateMachine};
@@ -43,7 +45,7 @@ pub(crate) enum SnapshotFileError {
     Stopping,
 }
 
-/// The file name of the snapshot that covers `covered`.
+/// The file name of the snapshot whose last entry is `covered`.
 pub(crate) fn file_name(covered: Position) -> String {
     format!("{}-{}.snap", covered.index, covered.generation)
 }
@@ -61,8 +63,8 @@ pub(crate) fn parse_receiving_name(name: &str) -> Option<(Position, NodeId)> {
 
 /// Parses the name of a finished or unfinished snapshot. Returns `None` for any other name.
 pub(crate) fn position_of(name: &str) -> Option<Position> {
-    let is_known_suffix = |rest: &str| matches!(rest, "" | ".tmp") || rest.starts_with(".recv");
-    let stem = name.split_once(".snap").filter(|(_, rest)| is_known_suffix(rest))?.0;
+    let is_known_suffix = |suffix: &str| matches!(suffix, "" | ".tmp") || suffix.starts_with(".recv");
+    let stem = name.split_once(".snap").filter(|(_, suffix)| is_known_suffix(suffix))?.0;
     let (index, generation) = stem.split_once('-')?;
     Some(Position::new(Index(index.parse().ok()?), Generation(generation.parse().ok()?)))
 }
@@ -74,7 +76,7 @@ pub(crate) fn open(
     dir: &Path,
     expected: SnapshotHeader,
 ) -> Result<Option<SnapshotMeta>, SnapshotFileError> {
-    let marked = (expected.covered.index > Index::ZERO).then(|| file_name(expected.covered));
+    let marked_name = (expected.covered.index > Index::ZERO).then(|| file_name(expected.covered));
     let names = match fg.run(Op::List { path: dir.to_owned() }) {
         Ok(Output::Names(names)) => names,
         Ok(_) => return Err(SnapshotFileError::UnexpectedOutput("list")),
@@ -83,15 +85,15 @@ pub(crate) fn open(
     };
     let is_resumable =
         |name: &str| parse_receiving_name(name).is_some_and(|(covered, _)| covered > expected.covered);
-    for found in names.iter().filter(|found| Some(*found) != marked.as_ref() && !is_resumable(found)) {
-        if position_of(found).is_none() {
-            tracing::warn!(file = %dir.join(found).display(), "ignoring a file that is not named like a snapshot");
-        } else if let Err(error) = fg.run(Op::Remove { path: dir.join(found) }) {
+    for name in names.iter().filter(|name| Some(*name) != marked_name.as_ref() && !is_resumable(name)) {
+        if position_of(name).is_none() {
+            tracing::warn!(file = %dir.join(name).display(), "ignoring a file that is not named like a snapshot");
+        } else if let Err(error) = fg.run(Op::Remove { path: dir.join(name) }) {
             tracing::warn!(%error, "cannot remove an obsolete snapshot");
         }
     }
-    let Some(marked) = marked else { return Ok(None) };
-    if !names.contains(&marked) {
+    let Some(marked_name) = marked_name else { return Ok(None) };
+    if !names.contains(&marked_name) {
         return Err(SnapshotFileError::Missing);
     }
     read_meta(fg, dir, expected).map(Some)
@@ -125,7 +127,7 @@ pub(super) struct InstallRequest {
     /// The offset after the last record of a healthy on-disk state.
     pub(super) state_end: Option<Offset>,
     /// Whether to verify the file before the state is touched. It is set if the current state could continue from the
-    /// log instead.
+    /// log instead, so that a corrupt file does not destroy a usable state.
     pub(super) verify_first: bool,
 }
 
@@ -136,10 +138,8 @@ pub(super) enum InstallOutcome {
     /// The state was replaced. Its records end at this offset.
     Done(Offset),
     /// The file cannot be used. If the installation `has_begun`, the state may be incomplete.
-    Unusable {
-        reason: String,
-        has_begun: bool,
-    },
+    Unusable { reason: String, has_begun: bool },
+    /// The state machine returned this error, or could not be called.
     Rejected(MachineError),
 }
 
@@ -163,6 +163,7 @@ pub(super) fn install(
         }
         has_begun = true;
         let installed = machine.install(Applied { cluster, partition, position: covered, end }, &mut reader);
+        // A read error takes precedence, because the state machine's error is then only its consequence.
         reader
             .error
             .take()
@@ -228,8 +229,8 @@ impl<'f, 'io> SnapshotReader<'f, 'io> {
         } else if offset >= self.file_bytes {
             return Err(FormatError::Truncated { offset }.into());
         }
-        let remaining = usize::try_from(self.file_bytes - offset).unwrap_or(usize::MAX);
-        let length = remaining.min(bytes_max).next_multiple_of(CHUNK_BYTES);
+        let remaining_bytes = usize::try_from(self.file_bytes - offset).unwrap_or(usize::MAX);
+        let length = remaining_bytes.min(bytes_max).next_multiple_of(CHUNK_BYTES);
         let read =
             with_retries(self.fg, |fg| Op::Read { file, offset, buffer: fg.io().buffers().take(length) })?;
         let Output::Read { mut buffer, bytes } = read else {
@@ -272,12 +273,12 @@ impl<'f, 'io> SnapshotReader<'f, 'io> {
 
     /// Verifies the file to its end, and then returns to the current position.
     fn verify_rest(&mut self) -> Result<(), SnapshotFileError> {
-        let saved = (self.verifier.clone(), std::mem::take(&mut self.state), self.is_at_end);
+        let saved_position = (self.verifier.clone(), std::mem::take(&mut self.state), self.is_at_end);
         while !self.is_at_end {
             self.read_more(READ_BYTES)?;
             self.state.clear();
         }
-        (self.verifier, self.state, self.is_at_end) = saved;
+        (self.verifier, self.state, self.is_at_end) = saved_position;
         Ok(())
     }
 }
@@ -323,15 +324,18 @@ mod tests {
 
     #[test]
     fn file_names_round_trip_the_covered_position() {
-        let at = Position::new(Index(17), Generation(3));
-        assert_eq!(file_name(at), "17-3.snap");
-        assert_eq!(parse_receiving_name(&receiving_file_name(at, NodeId(5))), Some((at, NodeId(5))));
+        let position = Position::new(Index(17), Generation(3));
+        assert_eq!(file_name(position), "17-3.snap");
+        assert_eq!(
+            parse_receiving_name(&receiving_file_name(position, NodeId(5))),
+            Some((position, NodeId(5)))
+        );
         assert_eq!(
             (parse_receiving_name("17-3.snap"), parse_receiving_name("17-3.snap.recv.x")),
             (None, None)
         );
-        for unfinished in ["", ".tmp", ".recv", ".recv.5"] {
-            assert_eq!(position_of(&format!("17-3.snap{unfinished}")), Some(at));
+        for suffix in ["", ".tmp", ".recv", ".recv.5"] {
+            assert_eq!(position_of(&format!("17-3.snap{suffix}")), Some(position));
         }
         for other in ["17.snap", "17-3", "17-3.snapshot", "17-3.snap.old", "a-b.snap", "notes.txt"] {
             assert_eq!(position_of(other), None, "{other}");

@@ -15,7 +15,8 @@ pub(crate) struct MachineView<'a> {
 }
 
 impl<'a> MachineView<'a> {
-    /// Whether a state machine produces a result for each entry, on this node or on another.
+    /// Whether a state machine produces a result for each entry, on this node or on another. A replica is *log-only* if
+    /// the partition has a state machine, but this node does not run it.
     #[inline]
     pub(crate) fn runs_on_any_node(self) -> bool {
         self.applier.machine().is_some() || self.replica.environment().is_log_only
@@ -41,7 +42,7 @@ impl<'a> MachineView<'a> {
         self.applier.blocked_reason(self.replica).is_some()
     }
 
-    /// Describes why the state machine makes no progress, if it does not.
+    /// Describes why the state machine makes no progress. Returns `None` if nothing holds it up.
     pub(crate) fn no_progress_reason(self) -> Option<String> {
         let is_deferring = self.applier.machine()?.is_deferring();
         self.applier
@@ -61,9 +62,10 @@ impl<'a> MachineView<'a> {
     /// Whether the partition has a state machine, but this replica could not provide its state even after a restart.
     pub(crate) fn cannot_provide_state(self) -> bool {
         let log = self.replica.log();
-        let needs_peer = self.is_missing_state()
+        let needs_peer_snapshot = self.is_missing_state()
             || self.applier.is_stopped() && log.snapshot().index < log.snapshot_point().index;
-        self.replica.environment().is_log_only || self.replica.partition() != PartitionId::CORE && needs_peer
+        self.replica.environment().is_log_only
+            || self.replica.partition() != PartitionId::CORE && needs_peer_snapshot
     }
 
     /// See [`Applier::stall`].
@@ -71,8 +73,8 @@ impl<'a> MachineView<'a> {
         self.applier.stall()
     }
 
-    /// Returns the error for a command of the consistent core that must be rejected. A stalled leader accepts only the
-    /// command that skips its failed entry, and no other leader accepts a skip.
+    /// Returns the error for a command of the consistent core that must be rejected. A leader that has failed to apply
+    /// an entry ([`CoreStall`]) accepts only the command that skips this entry, and no other leader accepts a skip.
     pub(crate) fn command_rejection(self, command: &Command) -> Option<RequestError> {
         match (self.stall(), command) {
             _ if !self.replica.is_leader() => None,

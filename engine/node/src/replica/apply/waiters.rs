@@ -1,4 +1,5 @@
-//! The requests of a partition that wait for their entry to be committed and then applied (R20).
+//! The requests of a partition that wait for their entry to be committed and then applied. Each gets exactly one
+//! response (R20 in `docs/requirements.md`).
 
 use crate::mailbox::reply_to::ReplyTo;
 use crate::replica::ports::Clients;
@@ -18,8 +19,10 @@ pub(crate) trait RequestCount {
 pub(crate) struct Waiter {
     pub(crate) reply_to: ReplyTo,
     pub(crate) kind: AwaitedEntry,
-    /// The number of appends that this waiter stands for, because they were packed here or coalesced by the client.
+    /// The number of appends that this waiter stands for, because the leader packed them into one entry or the client
+    /// sent them as one request.
     pub(crate) request_count: u32,
+    /// The time at which the request began to wait.
     pub(crate) since: Monotonic,
 }
 
@@ -61,6 +64,7 @@ impl RequestCount for Waiter {
 pub(crate) enum AwaitedEntry {
     Append(Offsets),
     Session(SessionId),
+    /// A membership change.
     Members,
 }
 
@@ -77,7 +81,7 @@ pub(crate) struct WaitingList<W: 'static> {
     /// Waiters of retried requests whose entries were already in the log.
     retries: LazyBox<BTreeMap<Index, Vec<(Position, W)>>>,
     /// All entries up to this index are committed.
-    committed: Index,
+    committed_index: Index,
     /// The total number of requests that the waiters represent.
     request_count: usize,
 }
@@ -88,7 +92,7 @@ impl<W: RequestCount> WaitingList<W> {
             generation: Generation::ZERO,
             proposed: VecDeque::new(),
             retries: LazyBox::default(),
-            committed: Index::ZERO,
+            committed_index: Index::ZERO,
             request_count: 0,
         }
     }
@@ -131,13 +135,13 @@ impl<W: RequestCount> WaitingList<W> {
 
     /// Marks the entries up to `high_water` as committed, in the log that these requests wait for.
     pub(crate) fn mark_committed(&mut self, high_water: Index) {
-        self.committed = self.committed.max(high_water);
+        self.committed_index = self.committed_index.max(high_water);
     }
 
     /// Returns the first waiter for a proposed entry up to `up_to` that is not marked as committed.
     #[inline]
     pub(crate) fn first_uncommitted(&self, up_to: Index) -> Option<&W> {
-        let is_committed = |(position, _): &(Position, W)| position.index <= self.committed;
+        let is_committed = |(position, _): &(Position, W)| position.index <= self.committed_index;
         // Waiters for committed entries remain only while they wait for a state machine.
         let (position, waiter) = match self.proposed.front()? {
             first if is_committed(first) => self.proposed.get(self.proposed.partition_point(is_committed))?,
@@ -148,7 +152,7 @@ impl<W: RequestCount> WaitingList<W> {
 
     /// The last entry that is known to be committed.
     pub(crate) fn committed_index(&self) -> Index {
-        self.committed
+        self.committed_index
     }
 
     /// Whether any request waits for an entry up to `index`.
@@ -159,8 +163,8 @@ impl<W: RequestCount> WaitingList<W> {
 
     /// Removes each waiter for an entry up to `up_to`, which must be committed, and passes it to `complete`.
     pub(crate) fn take_up_to(&mut self, up_to: Index, mut complete: impl FnMut(Position, W)) {
-        assert!(up_to <= self.committed, "an entry must not be acknowledged before it is committed");
-        while self.proposed.front().is_some_and(|(p, _)| p.index <= up_to) {
+        assert!(up_to <= self.committed_index, "an entry must not be acknowledged before it is committed");
+        while self.proposed.front().is_some_and(|(position, _)| position.index <= up_to) {
             if let Some((position, waiter)) = self.proposed.pop_front() {
                 self.request_count -= waiter.request_count();
                 complete(position, waiter);
@@ -209,25 +213,26 @@ mod tests {
 
     #[test]
     fn each_waiter_is_removed_exactly_once() {
+        // Each waiter is a number: the index of its entry, plus 100 if it is a retry.
         let mut list = WaitingList::new();
-        for i in 5..9 {
-            list.push(position(i, 2), i);
+        for index in 5..9 {
+            list.push(position(index, 2), index);
         }
         list.push_retry(Generation(2), position(3, 1), 103);
         list.push_retry(Generation(2), position(6, 2), 106);
         let mut completed = Vec::new();
         assert!(!list.has_waiter_up_to(Index(2)) && list.has_waiter_up_to(Index(3)));
         list.mark_committed(Index(6));
-        list.take_up_to(Index(6), |p, w| completed.push((p.index.0, w)));
+        list.take_up_to(Index(6), |position, waiter| completed.push((position.index.0, waiter)));
         assert_eq!(completed, [(5, 5), (6, 6), (3, 103), (6, 106)]);
         let mut abandoned = Vec::new();
-        list.abandon(|w| abandoned.push(w));
+        list.abandon(|waiter| abandoned.push(waiter));
         assert_eq!((abandoned, list.len()), (vec![7, 8], 0));
         // A retry finds an older generation's entry before the new leader proposes anything.
         list.push_retry(Generation(3), position(5, 2), 105);
         list.push(position(7, 3), 7);
         list.mark_committed(Index(100));
-        list.take_up_to(Index(100), |_, w| completed.push((0, w)));
+        list.take_up_to(Index(100), |_, waiter| completed.push((0, waiter)));
         assert_eq!(completed.len(), 6);
     }
 

@@ -9,7 +9,7 @@ use tidelog_consensus::{ChangeRejected, MembershipChange, Replica};
 use tidelog_metadata::PartitionMap;
 use tidelog_types::{Index, NodeId};
 
-/// Returns the change to these voters and learners. All of them must be on known nodes.
+/// Builds the membership change that leads to these voters and learners. All of them must be on known nodes.
 pub(crate) fn requested_change(
     replica: &Replica,
     addresses: &AddressBook,
@@ -17,8 +17,8 @@ pub(crate) fn requested_change(
     voters: Vec<NodeId>,
     learners: Vec<NodeId>,
 ) -> MembershipChange {
-    let current = replica.configuration();
-    let new_nodes = voters.iter().chain(&learners).filter(|node| current.member(**node).is_none());
+    let current_members = replica.configuration();
+    let new_nodes = voters.iter().chain(&learners).filter(|node| current_members.member(**node).is_none());
     let joined_nodes = new_nodes.filter_map(|node| addresses.joined_node(*node)).collect();
     MembershipChange { expected_index, voters, learners, joined_nodes, always_append: false }
 }
@@ -43,7 +43,7 @@ pub(crate) fn change_error(
 /// reported the removal, it asks all nodes. Otherwise it asks the voters in the partition map, if these are newer than
 /// its own. If it cannot reach a quorum, it also asks every connected node, because the partition may have continued
 /// on a node that this node has never heard of.
-pub(crate) fn removal_witnesses(
+pub(crate) fn nodes_to_ask_about_removal(
     replica: &Replica,
     liveness: &Liveness,
     addresses: &AddressBook,

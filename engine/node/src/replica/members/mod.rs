@@ -1,4 +1,4 @@
-//! Changes to who holds and who leads a partition.
+//! Changes to the membership and the leadership of a partition.
 //!
 //! | File | Subject |
 //! |---|---|
@@ -7,15 +7,15 @@
 //! | `transfer` | the [`Transfers`]: leadership transfers, and the requests that wait for them |
 //! | `recovery` | the [`RecoveryHandler`]: an operator's requests after a lost quorum |
 //!
-//! The protocol performs all of these changes. This part checks the rules that the protocol does not know, and builds
-//! the responses. It has no access to the WAL.
+//! The Raft protocol performs all of these changes. This module checks the rules that the protocol does not know, and
+//! builds the responses. It has no access to the WAL.
 
 mod changes;
 mod recovery;
 mod state_copies;
 mod transfer;
 
-pub(crate) use changes::{change_error, removal_witnesses, requested_change};
+pub(crate) use changes::{change_error, nodes_to_ask_about_removal, requested_change};
 pub(crate) use recovery::{RecoveryHandler, has_skipped_entries};
 pub(crate) use state_copies::{StateCopies, is_last_copy, local_copy};
 pub(crate) use transfer::{TRANSFERS_WAITING_MAX, Transfers, client_reason};

@@ -1,7 +1,7 @@
 //! [`RecoveryHandler`]: admin requests to a replica that has lost its quorum or its membership.
 //!
-//! The protocol makes the decisions. Each request gets its response immediately, and the caller executes the resulting
-//! effects.
+//! The Raft protocol makes the decisions. Each request gets its response immediately, and the caller executes the
+//! resulting [`Effects`].
 
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::request::{AdminReply, InvalidReason, Reply, RequestError, Response};
@@ -21,7 +21,8 @@ impl<'a> RecoveryHandler<'a> {
         RecoveryHandler { id: replica.partition(), replica, clock, effects }
     }
 
-    /// Handles an operator's confirmation that this replica no longer belongs to the partition.
+    /// Handles an operator's confirmation that this replica no longer belongs to the partition. The request is rejected
+    /// if `is_last_copy` says that the replica may have the only copy of the state machine's state.
     pub(crate) fn forget(&mut self, is_last_copy: bool) -> Response {
         if is_last_copy {
             let (node, id) = (self.replica.member().node, self.id);
@@ -49,6 +50,7 @@ impl<'a> RecoveryHandler<'a> {
                 tracing::info!(partition = %self.id, %generation, %chosen, "replica prepared for recovery");
                 Ok(Reply::Admin(AdminReply::Prepared))
             }
+            // The replica has not durably reached `generation` yet, so the request must be repeated.
             Ok(false) => Err(RequestError::busy(RETRY_AFTER)),
             Err(reason) => {
                 let node = self.replica.member().node;
@@ -59,18 +61,26 @@ impl<'a> RecoveryHandler<'a> {
         }
     }
 
-    /// Handles an operator's request to continue with this replica as the only voter.
+    /// Handles an operator's request to continue with this replica as the only voter. `log_end` is the end of the log
+    /// for which the operator chose this replica, `prepared_generation` is the generation that all surviving replicas
+    /// have persisted, and `retained_nodes` stay as learners.
     pub(crate) fn recover_as_sole_voter(
         &mut self,
-        end: Position,
-        prepared: Generation,
+        log_end: Position,
+        prepared_generation: Generation,
         retained_nodes: &[NodeId],
     ) -> Response {
         let node = self.replica.member().node;
-        let skipped = self.replica.first_blocking_entry().filter(|first| *first <= end.index);
-        match self.replica.recover_as_sole_voter(self.clock, end, prepared, retained_nodes, self.effects) {
+        let first_skipped = self.replica.first_blocking_entry().filter(|first| *first <= log_end.index);
+        match self.replica.recover_as_sole_voter(
+            self.clock,
+            log_end,
+            prepared_generation,
+            retained_nodes,
+            self.effects,
+        ) {
             Ok(position) => {
-                if let Some(first) = skipped {
+                if let Some(first) = first_skipped {
                     tracing::warn!(partition = %self.id, %first, "corrupt entries are skipped at an operator's request");
                 }
                 tracing::warn!(partition = %self.id, entry = %position.index, "an operator has declared the quorum lost: the partition continues with this node as its only voter");

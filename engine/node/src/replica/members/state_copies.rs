@@ -1,5 +1,5 @@
 //! Tracks which replicas have a copy of a state machine's state, and enforces the rule that preserves these copies
-//! (invariant 48).
+//! (invariant 48 in `docs/INVARIANTS.md`).
 //!
 //! The log cannot rebuild the state once its first entries are removed, so having the log does not make a replica a
 //! copy. Only the replica itself knows whether it is one ([`local_copy`]), so the others probe it when a decision
@@ -34,7 +34,7 @@ pub(crate) struct StateCopies {
     /// The last response of each member, with the time at which its probe was sent.
     responses: Vec<(Member, Monotonic, StateCopy)>,
     /// The last entry that any usable copy is known to have reached.
-    last_covered: Index,
+    last_usable_index: Index,
     next_probe_at: Monotonic,
     next_transfer_at: Monotonic,
 }
@@ -42,7 +42,7 @@ pub(crate) struct StateCopies {
 impl ConstDefault for StateCopies {
     const DEFAULT: &'static StateCopies = &StateCopies {
         responses: Vec::new(),
-        last_covered: Index::ZERO,
+        last_usable_index: Index::ZERO,
         next_probe_at: Monotonic(0),
         next_transfer_at: Monotonic(0),
     };
@@ -51,7 +51,7 @@ impl ConstDefault for StateCopies {
 impl StateCopies {
     /// The first entry that a log-only replica must retain.
     pub(crate) fn first_needed(&self) -> Index {
-        self.last_covered.next()
+        self.last_usable_index.next()
     }
 
     /// Whether a member has recently reported that its state machine has stopped.
@@ -73,8 +73,11 @@ impl StateCopies {
         }
         self.next_probe_at = now.after(PROBE_INTERVAL);
         let (members, local_node) = (replica.configuration(), replica.member().node);
-        for to in
-            members.members().into_iter().filter(|it| *it != local_node).filter_map(|it| members.member(it))
+        for to in members
+            .members()
+            .into_iter()
+            .filter(|node| *node != local_node)
+            .filter_map(|node| members.member(node))
         {
             peers.send(replica, to, PeerBody::Copy { requested_at: now, copy: None }, Default::default());
         }
@@ -134,7 +137,7 @@ impl StateCopies {
         }
         let members = replica.configuration();
         // An older entry of the partition map may describe an earlier replica on the same node.
-        let current =
+        let current_map_entry =
             map.zip(entry).filter(|(_, entry)| entry.members.position == replica.log().configured_at());
         let transition_of = |node: NodeId| {
             let copy = match node == replica.member().node {
@@ -144,10 +147,10 @@ impl StateCopies {
             let is_offline = copy.is_none() && !is_connected(node);
             let leaving_node =
                 map.and_then(|map| map.nodes().get(node)).filter(|leaving_node| leaving_node.leaving);
-            let was_log_only =
-                is_offline && current.is_some_and(|(_, entry)| entry.state_machines.is_log_only(node));
-            let is_lost =
-                copy.is_none() && current.is_some_and(|(map, entry)| map.is_lost(&entry.members, node));
+            let was_log_only = is_offline
+                && current_map_entry.is_some_and(|(_, entry)| entry.state_machines.is_log_only(node));
+            let is_lost = copy.is_none()
+                && current_map_entry.is_some_and(|(map, entry)| map.is_lost(&entry.members, node));
             (!is_lost).then(|| MemberTransition {
                 node,
                 copy: copy.or(was_log_only.then_some(StateCopy::LogOnly)),
@@ -157,11 +160,12 @@ impl StateCopies {
                 will_be_member: voters.contains(&node) || learners.contains(&node),
             })
         };
-        let replicas = entry.map_or(members.voters().len(), |entry| entry.replicas as usize);
-        // Having fewer voters than the replication factor requires an operator to force the change.
+        let replication_factor = entry.map_or(members.voters().len(), |entry| entry.replicas as usize);
+        // Only an operator can force a change to fewer voters than the replication factor, and such a change needs only
+        // as many copies as it has voters.
         validate_transitions(
             &Vec::from_iter(members.members().into_iter().filter_map(transition_of)),
-            replicas.min(voters.len()),
+            replication_factor.min(voters.len()),
         )
     }
 
@@ -173,13 +177,14 @@ impl StateCopies {
     /// Records a response. `snapshot_point` is the last entry that the local log has removed.
     fn record(&mut self, (from, probed_at, mut copy): (Member, Monotonic, StateCopy), snapshot_point: Index) {
         match copy {
-            // The next snapshot point will replace that member's log, and its state must then come from a peer.
+            // The member needs entries that the local log has removed. Its log will therefore be replaced, and its
+            // state must then come from a peer.
             StateCopy::Usable(last) if last < snapshot_point => copy = StateCopy::Incomplete,
-            StateCopy::Usable(last) => self.last_covered = self.last_covered.max(last),
+            StateCopy::Usable(last) => self.last_usable_index = self.last_usable_index.max(last),
             _ => {}
         }
-        self.responses.retain(|(responder, earlier, _)| {
-            responder.node != from.node && probed_at.since(*earlier) <= RESPONSE_TTL
+        self.responses.retain(|(responder, earlier_probed_at, _)| {
+            responder.node != from.node && probed_at.since(*earlier_probed_at) <= RESPONSE_TTL
         });
         self.responses.push((from, probed_at, copy));
     }
@@ -229,26 +234,38 @@ impl MemberTransition {
 
 /// Rejects a change that would leave too few usable copies. When in doubt, a departing voter counts as a copy, and a
 /// remaining voter does not.
-fn validate_transitions(members: &[MemberTransition], replicas: usize) -> Result<(), ChangeRejected> {
+fn validate_transitions(
+    members: &[MemberTransition],
+    replication_factor: usize,
+) -> Result<(), ChangeRejected> {
     let count =
         |predicate: fn(&MemberTransition) -> bool| members.iter().filter(|member| predicate(member)).count();
-    let copies_before = count(|it| {
-        it.was_voter
-            && if it.will_be_voter { it.is_usable() } else { !it.is_log_only() && !it.is_written_off }
+    let copies_before = count(|member| {
+        member.was_voter
+            && if member.will_be_voter {
+                member.is_usable()
+            } else {
+                !member.is_log_only() && !member.is_written_off
+            }
     });
     // Even a log-only voter may hold the last copy, left by an application that ran on its data directory before.
-    let may_lose_last =
-        count(|it| if it.was_voter { !it.will_be_voter } else { !it.will_be_member && it.is_usable() }) > 0;
-    let has_too_few = count(|it| it.will_be_voter && it.is_usable())
-        < copies_before.min(replicas).max(may_lose_last.into());
+    let may_lose_last_copy = count(|member| {
+        if member.was_voter { !member.will_be_voter } else { !member.will_be_member && member.is_usable() }
+    }) > 0;
+    let has_too_few_copies = count(|member| member.will_be_voter && member.is_usable())
+        < copies_before.min(replication_factor).max(may_lose_last_copy.into());
     // A new voter that is still waiting for its state would not acknowledge any entry.
-    let is_blocker = |it: &&MemberTransition| {
-        it.will_be_voter && !it.is_usable() && (has_too_few || !it.was_voter && !it.is_log_only())
+    let is_blocker = |member: &&MemberTransition| {
+        member.will_be_voter
+            && !member.is_usable()
+            && (has_too_few_copies || !member.was_voter && !member.is_log_only())
     };
-    let Some(member) = members.iter().filter(is_blocker).min_by_key(|it| (it.was_voter, it.is_log_only()))
+    // The rejection names one blocker, preferably a new voter that runs the state machine.
+    let Some(member) =
+        members.iter().filter(is_blocker).min_by_key(|member| (member.was_voter, member.is_log_only()))
     else {
         let reason = "the data directories of the new voters are lost".into();
-        return if has_too_few {
+        return if has_too_few_copies {
             Err(ChangeRejected::TooFewStateCopies { reason, is_retryable: false })
         } else {
             Ok(())
@@ -261,11 +278,11 @@ fn validate_transitions(members: &[MemberTransition], replicas: usize) -> Result
         Some(StateCopy::Stopped) => format!("the state machine on node {node} has stopped or hangs"),
         Some(_) => format!("node {node} does not have the whole state yet"),
     };
-    let is_retryable = members.iter().any(|it| matches!(it.copy, None | Some(StateCopy::Incomplete)));
+    let is_retryable = members.iter().any(|member| matches!(member.copy, None | Some(StateCopy::Incomplete)));
     Err(ChangeRejected::TooFewStateCopies { reason, is_retryable })
 }
 
-/// Whether this replica may have the last copy of the state, because the catalog lists all other members as log-only.
+/// Whether this replica may have the last copy of the state, because the partition map lists all members as log-only.
 pub(crate) fn is_last_copy(local: MachineView<'_>, map: Option<&PartitionMap>) -> bool {
     let Some(entry) = map.and_then(|map| map.entry(local.replica.partition())) else { return false };
     !local.cannot_provide_state() && entry.members.all().all(|node| entry.state_machines.is_log_only(node))
@@ -280,7 +297,7 @@ mod tests {
     /// Each word of `change` is a member. Its copy is `u`sable, `s`topped or `i`ncomplete, or the member is log-only
     /// (`p`), written off (`g`) or unreachable (`?`). It stays a voter (`=`), becomes one (`+`), stops being one (`-`),
     /// or is a learner that is removed (`x`).
-    fn allows(change: &str, replicas: usize) -> bool {
+    fn allows(change: &str, replication_factor: usize) -> bool {
         let parse_member = |word: &str| {
             let (kind, action) = word.split_at(1);
             let copy = match kind {
@@ -300,7 +317,7 @@ mod tests {
                 will_be_member: will_be_voter,
             }
         };
-        validate_transitions(&Vec::from_iter(change.split(' ').map(parse_member)), replicas).is_ok()
+        validate_transitions(&Vec::from_iter(change.split(' ').map(parse_member)), replication_factor).is_ok()
     }
 
     #[test]
@@ -324,6 +341,7 @@ mod tests {
         let (mut copies, probed_at) = (StateCopies::default(), Monotonic(5));
         let (member, usable) =
             (Member { node: NodeId(2), added_at: Position::ZERO }, StateCopy::Usable(Index(7)));
+        // The copy reaches entry 7. It counts if the local log has removed entries up to 7, but not if up to 8.
         copies.record((member, probed_at, usable), Index(8));
         assert_eq!(
             (copies.response_of(member, probed_at), copies.first_needed()),
@@ -345,10 +363,11 @@ mod tests {
     fn members_are_probed_at_most_once_per_interval() {
         let (mut copies, mut peers, replica) =
             (StateCopies::default(), TestPeers::default(), follower(|_| {}));
-        let sent = [Duration::ZERO, PROBE_INTERVAL / 2, PROBE_INTERVAL].map(|delay| {
+        // Each round of probes sends one message to each of the two other members.
+        let sent_totals = [Duration::ZERO, PROBE_INTERVAL / 2, PROBE_INTERVAL].map(|delay| {
             copies.probe(&replica, &mut peers.port(), CLOCK.now.after(delay));
             peers.sent.len()
         });
-        assert_eq!(sent, [2, 2, 4]);
+        assert_eq!(sent_totals, [2, 2, 4]);
     }
 }

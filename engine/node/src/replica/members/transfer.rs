@@ -41,7 +41,7 @@ impl Transfers {
     ) {
         self.fail(clients, TransferReason::ChangeInProgress, "another transfer has begun");
         tracing::info!(partition = %replica.partition(), %target, "leadership transfer started");
-        // Allows for both stages of the transfer, plus an election if the target fails.
+        // Five election timeouts allow for the target to catch up and to campaign, plus another election if it fails.
         let deadline = now.after(replica.status().election_timeout * 5);
         self.0 = Some(Box::new(PendingTransfer {
             target,
@@ -180,7 +180,9 @@ mod tests {
                 .outcome(Some(NodeId(leader)), Generation(generation), Monotonic(now))
                 .map(|response| response.is_ok())
         };
+        // The old leader still leads generation 4, so the request waits until the deadline and then fails.
         assert_eq!([outcome(1, 4, 8), outcome(1, 4, 9)], [None, Some(false)]);
+        // Generation 5 has a leader, so the request succeeds if that is the target, and fails otherwise.
         assert_eq!([outcome(2, 5, 9), outcome(3, 5, 8)], [Some(true), Some(false)]);
     }
 }

@@ -34,10 +34,10 @@ impl<'a> Clients<'a> {
         }
     }
 
-    /// Responds to all readers that were merged into this read.
+    /// Responds to a read, and to the reads of the same range that were merged into it.
     pub(crate) fn respond_to_readers(&mut self, read: PendingRead, response: Response) {
-        for other in read.merged_readers {
-            self.respond(other, response.clone());
+        for merged_reader in read.merged_readers {
+            self.respond(merged_reader, response.clone());
         }
         self.respond(read.reply_to, response);
     }
@@ -81,8 +81,8 @@ impl<'a> Clients<'a> {
         RequestError::NotLeader {
             hint,
             address: hint
-                .and_then(|n| self.addresses.partition_address(n, partition))
-                .map(|at| at.to_string()),
+                .and_then(|node| self.addresses.partition_address(node, partition))
+                .map(|address| address.to_string()),
         }
     }
 }

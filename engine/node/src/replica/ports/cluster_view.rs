@@ -7,7 +7,7 @@ use tidelog_metadata::{GrantedTokens, PartitionMap};
 pub(crate) struct ClusterView<'a> {
     /// The short form of the cluster's ID, which every record and read token carries.
     pub(crate) tag: u32,
-    /// This node's copy of the catalog.
+    /// This node's copy of the catalog: the consistent core's map of all logs and their partitions.
     pub(crate) catalog: Option<&'a PartitionMap>,
     /// The fencing tokens that the consistent core has granted.
     pub(crate) granted_tokens: &'a GrantedTokens,

@@ -25,7 +25,7 @@ impl<'a> LogReader<'a> {
         LogReader { io, wal, load, scheduler }
     }
 
-    /// The WAL, for its state and its tail cache.
+    /// The WAL, for its state and its cache of the most recent entries.
     #[inline]
     pub(crate) fn wal(&self) -> &Wal {
         self.wal
@@ -44,8 +44,8 @@ impl<'a> LogReader<'a> {
         bytes_max: usize,
     ) -> bool {
         let id = purpose.partition();
-        let Some(read) = self.scheduler.start(purpose) else { return false };
-        self.wal.read(self.io, read, id, first, last, bytes_max);
+        let Some(read_id) = self.scheduler.start(purpose) else { return false };
+        self.wal.read(self.io, read_id, id, first, last, bytes_max);
         true
     }
 
@@ -58,13 +58,13 @@ impl<'a> LogReader<'a> {
         (seek, last): (Seek, Index),
         bytes_max: usize,
     ) -> Result<(), PendingRead> {
-        let read = self.scheduler.start_for_client(id, request)?;
-        self.wal.read_at(self.io, read, id, seek, last, bytes_max);
+        let read_id = self.scheduler.start_for_client(id, request)?;
+        self.wal.read_at(self.io, read_id, id, seek, last, bytes_max);
         Ok(())
     }
 
-    /// Starts a disk read for a lagging peer. Returns `false` if the partition was queued instead. An `urgent` read
-    /// bypasses the rate limit.
+    /// Starts a disk read for a lagging peer. Returns `false` if the scheduler has queued the partition for a later
+    /// read instead. An `urgent` read bypasses the rate limit for catch-up reads.
     pub(crate) fn read_for_peer(
         &mut self,
         now: Monotonic,
@@ -73,10 +73,11 @@ impl<'a> LogReader<'a> {
         bytes_max: usize,
         urgent: bool,
     ) -> bool {
-        let position = || self.wal.position_of(id, first).unwrap_or(Lsn(0));
-        let started = self.scheduler.start_for_peer(self.load, now, (id, peer), bytes_max, urgent, position);
-        let Some((read, bytes, locality)) = started else { return false };
-        self.wal.read_with_locality(self.io, read, id, first, last, bytes, locality);
+        let wal_position = || self.wal.position_of(id, first).unwrap_or(Lsn(0));
+        let started =
+            self.scheduler.start_for_peer(self.load, now, (id, peer), bytes_max, urgent, wal_position);
+        let Some((read_id, bytes, locality)) = started else { return false };
+        self.wal.read_with_locality(self.io, read_id, id, first, last, bytes, locality);
         true
     }
 }

@@ -1,7 +1,8 @@
 //! The notifications that replicas leave for their shard, because a replica never calls its shard directly.
 //!
 //! The shard takes each kind of notification in the phase of its event loop that can act on it. For example, it closes
-//! removed replicas before it accepts requests, and closes the channels of an excluded node before it sends anything.
+//! removed replicas before it accepts requests, and closes the channels to its peers before it sends anything if this
+//! node is *excluded*: if it may no longer vote or acknowledge entries, because it has lost acknowledged data.
 
 use crate::model::error::Error;
 use crate::model::identity::ExclusionReason;
@@ -16,14 +17,20 @@ use tidelog_types::{NodeId, PartitionId, Position};
 /// The notifications of all replicas on one open WAL.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
+    /// The partitions whose writes wait for room in the WAL.
     blocked: Vec<PartitionId>,
+    /// The partitions that have corrupt entries.
     corrupt: BTreeSet<PartitionId>,
     /// The partitions in `corrupt` whose corruption was found when the WAL was opened.
     corrupt_at_open: BTreeSet<PartitionId>,
+    /// The partitions that may have *parked* reads, which wait for an entry or for the state machine.
     parked: BTreeSet<PartitionId>,
+    /// Protocol violations: the peer, the partition and the reason.
     violations: Vec<(NodeId, PartitionId, &'static str)>,
     exclusion: Option<ExclusionReason>,
+    /// The partitions whose replica on this node was removed.
     removed: Vec<PartitionId>,
+    /// The replicas that this node must create, each with the entry that added it.
     added: Vec<(PartitionId, Position)>,
     snapshot_messages: Vec<ReceivedSnapshotMessage>,
     failure: Option<Error>,
@@ -69,7 +76,7 @@ impl Outbox {
             || failure.is_some()
     }
 
-    /// Reports that a partition has writes for which the WAL's growing batch had no room.
+    /// Reports that a partition has writes for which the WAL's next batch had no room.
     pub(crate) fn report_blocked(&mut self, id: PartitionId) {
         self.blocked.push(id);
     }
@@ -93,7 +100,7 @@ impl Outbox {
         self.corrupt_at_open.insert(id);
     }
 
-    /// Reports that no repair is expected any more, so that the corruption no longer delays checkpoints.
+    /// Reports that no repair is expected any more, so that the corruption no longer delays WAL checkpoints.
     pub(crate) fn accept_corruption(&mut self, id: PartitionId) {
         self.corrupt_at_open.remove(&id);
     }
@@ -142,8 +149,8 @@ impl Outbox {
             Anomaly::Excluded { confirmed } => {
                 self.exclude(ExclusionReason::MissingEntry { partition, confirmed });
             }
-            Anomaly::Removed { entry: by } => {
-                tracing::info!(%partition, by = %by.index, "the partition has no replica on this node any more");
+            Anomaly::Removed { entry } => {
+                tracing::info!(%partition, by = %entry.index, "the partition has no replica on this node any more");
                 self.report_removed(partition);
             }
             Anomaly::GenerationJump { from, generation } => tracing::debug!(

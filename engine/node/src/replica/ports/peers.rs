@@ -32,7 +32,8 @@ impl<'a> Peers<'a> {
         message: PeerBody,
         records: BufferList,
     ) -> bool {
-        // A partition's initial replicas are on the original data directories (incarnation 0) of the initial members.
+        // The message names the receiver's data directory by its incarnation (random ID) only if that node joined after
+        // the bootstrap. A partition's initial replicas need no lookup, and are addressed with incarnation 0.
         let joined_node = || replica.configuration().joined_node(to.node);
         let joined_node = if to.added_at == Position::ZERO { None } else { joined_node() };
         let directory = joined_node.map_or(Incarnation(0), |joined_node| joined_node.incarnation);
@@ -42,14 +43,25 @@ impl<'a> Peers<'a> {
     }
 
     /// Sends a Raft message that has no records and does not depend on durable state.
-    pub(crate) fn send_immediate(&mut self, replica: &Replica, out: Outgoing<ImmediateMessage>) {
-        self.send(replica, out.to, PeerBody::Raft(Message::Immediate(out.message)), BufferList::new());
+    pub(crate) fn send_immediate(&mut self, replica: &Replica, outgoing: Outgoing<ImmediateMessage>) {
+        self.send(
+            replica,
+            outgoing.to,
+            PeerBody::Raft(Message::Immediate(outgoing.message)),
+            BufferList::new(),
+        );
     }
 
-    /// Sends a message that asserts durable state, such as a vote or an acknowledgement. Its ticket must be durable.
+    /// Sends a message that asserts durable state, such as a vote or an acknowledgement. The WAL write that stores this
+    /// state must already be durable.
     #[inline]
-    pub(crate) fn send_asserting(&mut self, replica: &Replica, out: Outgoing<AssertingMessage>) {
-        self.send(replica, out.to, PeerBody::Raft(Message::Asserting(out.message)), BufferList::new());
+    pub(crate) fn send_asserting(&mut self, replica: &Replica, outgoing: Outgoing<AssertingMessage>) {
+        self.send(
+            replica,
+            outgoing.to,
+            PeerBody::Raft(Message::Asserting(outgoing.message)),
+            BufferList::new(),
+        );
     }
 
     /// Forwards a command of the consistent core from this node to the leader. The command may be lost, so the caller

@@ -3,6 +3,10 @@
 //! Every decision here is based on committed entries. A lagging replica may report that an offset is past its end, but
 //! it never reports a position as diverged: a recovery epoch that it does not know yields
 //! [`ReadLocation::LaterRecoveryEpoch`].
+//!
+//! A new *recovery epoch* begins whenever a log may have lost committed records, for example in a recovery from a lost
+//! quorum. A reader's position has *diverged* if the log has lost records that the reader saw before that position. A
+//! *sealed* log accepts no further records.
 
 use crate::request::{Bounds, RequestError, Start};
 use tidelog_consensus::{Lineage, Replica};
@@ -26,9 +30,9 @@ pub(super) enum ReadLocation {
 
 /// Returns the bounds of the committed records that readers see at a replica.
 ///
-/// After a snapshot point is installed, the committed state can be ahead of the entries, so the log counts as sealed
-/// only once they have arrived. If a snapshot has removed entries above the log start, `start` is only a lower bound,
-/// and the WAL has the exact value.
+/// After a snapshot point from a peer has replaced the beginning of the log, the committed state can be ahead of the
+/// local entries, so the log counts as sealed only once these entries have arrived. If a snapshot has removed entries
+/// above the log start, `start` is only a lower bound, and the WAL has the exact value.
 pub(crate) fn committed_bounds(replica: &Replica) -> Bounds {
     let (state, low_water) = (replica.state(), replica.watermarks().low_water);
     let first_retained = if low_water > replica.log_start() {
@@ -80,18 +84,18 @@ pub(super) fn locate(
 /// Truncates a sequence of entries after the entry at `last`, or after the entry that holds the record before `to` if
 /// that comes first. Returns the offsets of the remaining entries, or `None` if there are none.
 pub(super) fn truncate_entries(buffers: &mut BufferList, last: Index, to: Option<Offset>) -> Option<Offsets> {
-    let (mut offsets, mut bytes) = (None::<Offsets>, 0);
+    let (mut offsets, mut retained_bytes) = (None::<Offsets>, 0);
     for record in record::records_in_buffers(buffers) {
         let (header, ..) = record.expect("the WAL returns only verified records");
         if header.index > last || offsets.zip(to).is_some_and(|(offsets, to)| offsets.end >= to) {
             break;
         }
         offsets.get_or_insert(header.offsets()).end = header.offsets().end;
-        bytes += header.record_bytes();
+        retained_bytes += header.record_bytes();
     }
     buffers.retain(|buffer| {
-        buffer.truncate(bytes);
-        bytes -= buffer.len();
+        buffer.truncate(retained_bytes);
+        retained_bytes -= buffer.len();
         !buffer.is_empty()
     });
     offsets
@@ -146,13 +150,16 @@ mod tests {
     fn entries_are_truncated_at_range_end_or_last_index() {
         let all_entries: BufferList =
             [entry_range(2, 4), entry_range(5, 7)].into_iter().flat_map(|range| range.buffers).collect();
-        for (last, to, entries) in
+        // The entries 2 to 7 hold the offsets 1 to 6. Each case has the last index, the end offset, and the number of
+        // entries that remain.
+        const ENTRY_BYTES: usize = 64;
+        for (last, to, entry_count) in
             [(9, None, 6), (9, Some(4), 3), (5, Some(9), 4), (9, Some(0), 1), (1, None, 0)]
         {
             let mut buffers = all_entries.clone();
             let offsets = truncate_entries(&mut buffers, Index(last), to.map(Offset));
-            assert_eq!(offsets, (entries > 0).then_some(Offsets::new(Offset(1), entries)));
-            assert_eq!(buffers.concat(), all_entries.concat()[..64 * entries as usize]);
+            assert_eq!(offsets, (entry_count > 0).then_some(Offsets::new(Offset(1), entry_count)));
+            assert_eq!(buffers.concat(), all_entries.concat()[..ENTRY_BYTES * entry_count as usize]);
             assert!(buffers.iter().all(|buffer| !buffer.is_empty()));
         }
     }

@@ -1,13 +1,14 @@
 //! How a replica serves reads and queries.
 //!
-//! Nothing above the high-water mark is read (R18). A read is served once this log is as fresh as its consistency level
-//! requires. Until then it is in the [`ReadQueue`], if it may wait. A linearizable read needs a *read round* (Raft's
-//! ReadIndex): a leader confirms that it is still the leader, and any other replica asks the leader how far its log
-//! must be committed.
+//! Nothing above the high-water mark is read (R18 in `docs/requirements.md`). A read is served once this log is as
+//! fresh as its consistency level requires. Until then it is *parked* in the [`ReadQueue`], if it may wait. A
+//! linearizable read needs a *read round* (Raft's ReadIndex): a leader confirms that it is still the leader, and any
+//! other replica asks the leader how far its log must be committed.
 //!
 //! The read is then [located](locate) in the committed records, and again whenever it has waited. The WAL
 //! finds the entry that holds the first record. Entries are always sent in full, and the response names the offsets
-//! that belong to the read.
+//! that belong to the read. A read's position includes a *recovery epoch*, which changes whenever the log may have lost
+//! committed records, so that a reader learns if its history has diverged from the log.
 //!
 //! The [`ReadHandler`] writes nothing, applies nothing and sends nothing to peers. The only protocol step that it takes
 //! is to begin a read round.
@@ -123,6 +124,7 @@ impl ReadHandler<'_> {
 
     /// Responds to a read whose required entries the state machine has applied.
     fn respond_applied(&mut self, mut read: PendingRead) {
+        // If the client is over its quota, the transport takes the query back and delivers it again later.
         if read.query.is_some() && !self.clients.charge(&mut read, Work::Query) {
             return;
         }
@@ -142,8 +144,8 @@ impl ReadHandler<'_> {
         if self.applier.is_unavailable() {
             return self.park(Condition::Applied, 0, read);
         }
-        let applied = self.applier.applied_end().unwrap_or_else(|| committed_bounds(self.replica).end);
-        self.respond_with_records(read, Offsets::new(applied, 0), Vec::new());
+        let applied_end = self.applier.applied_end().unwrap_or_else(|| committed_bounds(self.replica).end);
+        self.respond_with_records(read, Offsets::new(applied_end, 0), Vec::new());
     }
 
     /// Sends the response to a query. If the result is empty and the query waits for a non-empty one, it is parked
@@ -161,6 +163,8 @@ impl ReadHandler<'_> {
     fn poll_queries(&mut self) {
         loop {
             if let Some((applied, responses)) = self.applier.take_query_responses() {
+                // At least one query is executed unless the state machine has failed, in which case submitting the
+                // queries again would loop forever.
                 let has_failed = responses.is_empty();
                 for (query_id, response) in responses {
                     if let Some(read) = self.queue.remove((Condition::QueryExecuted, 0, query_id)) {
@@ -191,8 +195,8 @@ impl ReadHandler<'_> {
 
     /// Returns an upper bound on the age of the state that a response would reflect now.
     fn staleness_of(&self, read: &PendingRead) -> Option<Duration> {
-        let fresh = self.replica.fresh_since(self.clock).max(read.fresh_as_of)?;
-        Some(self.clock.now.since(fresh))
+        let fresh_at = self.replica.fresh_since(self.clock).max(read.fresh_as_of)?;
+        Some(self.clock.now.since(fresh_at))
     }
 
     /// Continues a read whose read index is confirmed. The entries up to `index` are all that it must reflect.
@@ -303,18 +307,19 @@ impl ReadHandler<'_> {
         None
     }
 
-    /// Parks a read until the entry or record with this number meets the condition. If the read may not wait, or the
-    /// condition can never be met, it gets its response now.
-    fn park(&mut self, condition: Condition, number: u64, read: PendingRead) {
+    /// Parks a read until the condition is met for the entry or record at `index_or_offset`, which is 0 if the read
+    /// waits for no particular position. If the read may not wait, or the condition can never be met, it gets its
+    /// response now.
+    fn park(&mut self, condition: Condition, index_or_offset: u64, read: PendingRead) {
         if !read.may_wait(self.clock.now)
             || self.applier.is_stopped() && Condition::NEEDS_STATE_MACHINE.contains(&condition)
         {
-            self.respond_timed_out(condition, number, read);
+            self.respond_timed_out(condition, index_or_offset, read);
         } else if self.queue.make_room(self.clock.now) {
             self.outbox.report_parked(self.id);
             match (condition == Condition::Reevaluate).then(|| self.applier.core_machine()).flatten() {
-                Some(core) => self.queue.park_watch(core, number, read),
-                None => self.queue.park(condition, number, read),
+                Some(core) => self.queue.park_watch(core, index_or_offset, read),
+                None => self.queue.park(condition, index_or_offset, read),
             }
         } else {
             self.clients.respond_to_readers(read, Err(RequestError::busy(RETRY_AFTER)));
@@ -358,23 +363,23 @@ impl ReadHandler<'_> {
             }
         }
         if self.queue.may_reevaluate(self.clock.now, marks.applied) {
-            let mut queries = 0;
+            let mut query_count = 0;
             while let Some(read) = self.queue.pop(Condition::Reevaluate, marks.applied.0) {
                 let parked_before = self.queue.parked_count();
                 self.respond_applied(read);
-                // A query that was handed back to the transport because of its client's quota must not delay the
-                // queries of other clients.
-                queries += u32::from(self.queue.parked_count() > parked_before);
+                // Only queries that are parked again count towards the delay before the next re-evaluation. A query
+                // that the transport took back because of its client's quota must not delay other clients' queries.
+                query_count += u32::from(self.queue.parked_count() > parked_before);
             }
-            self.queue.record_reevaluated(self.clock.now, queries);
+            self.queue.record_reevaluated(self.clock.now, query_count);
         }
         while let Some(read) = self.queue.pop(Condition::Durable, marks.durable.0) {
             self.schedule(read);
         }
         let Bounds { end, sealed, .. } = committed_bounds(self.replica);
         // No further record arrives in a sealed log, so wake all its readers.
-        let reached = if sealed { Some(u64::MAX) } else { end.0.checked_sub(1) };
-        while let Some(read) = reached.and_then(|last| self.queue.pop_merged(Offset(last))) {
+        let last_ready_offset = if sealed { Some(u64::MAX) } else { end.0.checked_sub(1) };
+        while let Some(read) = last_ready_offset.and_then(|last| self.queue.pop_merged(Offset(last))) {
             self.schedule(read);
         }
         false
@@ -388,16 +393,16 @@ impl ReadHandler<'_> {
     }
 
     /// Responds to a read that has [expired](ReadQueue::pop_expired) under the given key.
-    fn expire(&mut self, (condition, number, round): WaitKey, read: PendingRead) {
+    fn expire(&mut self, (condition, index_or_offset, round): WaitKey, read: PendingRead) {
         if condition == Condition::Round {
             self.replica.observe(self.clock.now, Observation::ReadCancelled(round));
         }
-        self.respond_timed_out(condition, number, read);
+        self.respond_timed_out(condition, index_or_offset, read);
     }
 
     /// Responds to a read whose condition was not met in time.
-    fn respond_timed_out(&mut self, condition: Condition, number: u64, read: PendingRead) {
-        let (marks, index) = (self.applier.watermarks(self.replica), Index(number));
+    fn respond_timed_out(&mut self, condition: Condition, index_or_offset: u64, read: PendingRead) {
+        let (marks, index) = (self.applier.watermarks(self.replica), Index(index_or_offset));
         let timeout_error =
             |reason: String| Err(RequestError::unavailable(UnavailableReason::TimedOut, reason));
         let response = match condition {
@@ -514,28 +519,33 @@ impl ReadHandler<'_> {
         if !self.clients.charge(&mut read, Work::Read(from)) {
             return Ok(0);
         }
-        let (high_water, sequenced) =
+        // The WAL can read only entries that it has already submitted to the disk.
+        let (high_water, last_submitted) =
             (self.replica.watermarks().high_water, self.log.wal().sequenced(self.id));
-        let (seek, needed) = match read.from {
+        let (seek, needed_index) = match read.from {
             Start::Time(time) => (Seek::Time(time), high_water),
             _ => (Seek::Offset(first), self.replica.log().index_at_or_before(first).min(high_water)),
         };
-        if needed > sequenced {
-            self.park(Condition::Durable, needed.0, read);
+        if needed_index > last_submitted {
+            self.park(Condition::Durable, needed_index.0, read);
             return Ok(0);
         }
-        let (last, bytes_max) = (high_water.min(sequenced), read.bytes_max.clamp(1, APPEND_BYTES_MAX));
+        let (last, bytes_max) = (high_water.min(last_submitted), read.bytes_max.clamp(1, APPEND_BYTES_MAX));
         read.min_offset = first;
-        let found @ (Ok(from) | Err(from)) = self.log.wal().find_cached(self.id, seek);
-        if from > last && matches!(seek, Seek::Time(_)) {
+        // `Ok` has the entry that the read begins with, and `Err` the first entry that the cache does not rule out.
+        let cached_index @ (Ok(first_candidate) | Err(first_candidate)) =
+            self.log.wal().find_cached(self.id, seek);
+        if first_candidate > last && matches!(seek, Seek::Time(_)) {
             // Every committed entry is older than the requested time, so the read gets its response now or is parked.
             read.min_offset = committed_bounds(self.replica).end;
             let located = self.locate(read);
             assert!(located.is_none(), "there are no records past the end");
             return Ok(0);
         }
-        let found = found.ok().filter(|found| *found <= last);
-        if let Some(range) = found.and_then(|found| self.log.wal().cached(self.id, found, last, bytes_max)) {
+        let cached_index = cached_index.ok().filter(|cached_index| *cached_index <= last);
+        if let Some(range) = cached_index
+            .and_then(|cached_index| self.log.wal().cached(self.id, cached_index, last, bytes_max))
+        {
             let bytes = range.bytes;
             self.respond_with_range(read, range);
             return Ok(bytes);
@@ -555,8 +565,9 @@ impl ReadHandler<'_> {
             range.last <= self.replica.watermarks().high_water,
             "nothing above the high-water mark reaches a reader"
         );
-        if let Some(trim) = self.replica.log().unknown_trim_from(range.first) {
-            let error = self.repairer.corruption_error(self.id, self.replica, trim);
+        // A corrupt entry may have been a trim that removed these records, so they must not be served.
+        if let Some(trim_index) = self.replica.log().unknown_trim_from(range.first) {
+            let error = self.repairer.corruption_error(self.id, self.replica, trim_index);
             return self.clients.respond_to_readers(read, Err(error));
         }
         let last = self.replica.log().corrupt_from(range.first).map_or(range.last, Index::prev);
@@ -588,7 +599,7 @@ impl ReadHandler<'_> {
             Ok(range) if range.last <= self.replica.watermarks().high_water => {
                 return self.respond_with_range(read, range);
             }
-            // The range was read from the log of an earlier replica.
+            // A range above the high-water mark was read from the log of an earlier replica of this partition.
             Ok(_) | Err(ReadError::Busy) => RequestError::busy(RETRY_AFTER),
             // Every entry was older than the requested time. Entries that were committed in the meantime may be older
             // too.
@@ -596,11 +607,11 @@ impl ReadHandler<'_> {
                 read.min_offset = read.search.end;
                 return self.schedule(read);
             }
-            // The records were removed meanwhile.
+            // The records were removed during the disk read, so the read is located again.
             Err(_) if read.min_offset < committed_bounds(self.replica).start => {
                 return self.schedule(read);
             }
-            // The removal or the entry is not durable here yet.
+            // The entry, or the removal of the records, is not durable here yet, so the client should retry.
             Err(ReadError::NotInLog { .. }) => RequestError::busy(RETRY_AFTER),
             Err(ReadError::Corrupt { index, .. })
                 if self.replica.log().corrupt_from(index) == Some(index) =>
@@ -676,6 +687,7 @@ mod tests {
         fixture.read(ConsistencyLevel::Local, Start::End, LONG_POLL);
         fixture.read(session_at(12), Start::First, LONG_POLL);
         fixture.read(session_at(12), Start::First, WaitPolicy::NONE);
+        // As the high-water mark advances, entry 11 wakes the tail read, and entry 12 wakes the read with the token.
         for (last, parked, ready) in [(10, 2, 0), (11, 1, 1), (12, 0, 2)] {
             assert!(!fixture.wake(last));
             assert_eq!((fixture.queue.parked_count(), fixture.wal.reads.queued_count()), (parked, ready));
@@ -689,11 +701,13 @@ mod tests {
     #[test]
     fn follower_serves_linearizable_read_only_after_round() {
         let mut fixture = Fixture::default();
+        // The first read may not wait, so it is redirected. The second sees a change of leader and is then confirmed.
+        // The third expires.
         for policy in [WaitPolicy::NONE, LONG_POLL, LONG_POLL] {
             fixture.read(ConsistencyLevel::Linearizable, Start::First, policy);
         }
         let Some(RoundWaiter::Read(read)) = fixture.queue.end_round(2) else {
-            panic!("the second read waits")
+            panic!("the second read must be waiting for round 2")
         };
         let read = fixture
             .with_handler(10, |reader| reader.resume_after_round(read, ReadOutcome::NotLeader))
@@ -712,6 +726,8 @@ mod tests {
     #[test]
     fn waking_stops_after_each_read_that_begins_a_round() {
         let mut fixture = Fixture::default();
+        // Both reads wait for entry 11, and name a recovery epoch that the follower does not know, so each needs a read
+        // round once it wakes.
         (0..2).for_each(|_| {
             fixture.read(session_at(11), OffsetAndEpoch::new(Offset(5), RecoveryEpoch(1)).into(), LONG_POLL)
         });

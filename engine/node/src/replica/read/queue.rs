@@ -1,6 +1,7 @@
 //! The reads that wait at a replica: for a read round, for an entry, or for the state machine. A *read round* is Raft's
 //! ReadIndex exchange, which confirms how much of the log a linearizable read must reflect. The other waiting reads are
-//! *parked*.
+//! *parked*. A *query* is a read that the state machine answers instead of the log. A *watch* is a query to the
+//! consistent core that waits until its *subject*, such as a metadata key, changes.
 //!
 //! A waiting read has a deadline, at which it gets a response in any case, and the number of reads is bounded. Reads
 //! cost nothing while they wait, because a committed entry finds the reads to wake by index or offset, and a change in
@@ -25,7 +26,8 @@ use tidelog_types::{Index, Monotonic, Offset};
 pub(crate) const READS_WAITING_MAX: usize = 4096;
 /// The maximum number of a partition's reads that wait for an entry or for the state machine.
 pub(crate) const PARKED_MAX: usize = 16 << 10;
-/// Below this number of parked reads, the queue is not swept for abandoned reads.
+/// Below this number of parked reads, the queue is not *swept*, that is, scanned for reads whose readers have stopped
+/// waiting.
 const SWEEP_THRESHOLD: usize = 8;
 /// The maximum number of queries that an apply thread executes between two batches.
 const QUERIES_MAX: usize = 256;
@@ -38,8 +40,8 @@ const REEVALUATE_DELAY: Duration = Duration::from_micros(40);
 /// at once, and none has reserved memory for its response.
 const WOKEN_BYTES_MAX: usize = 64 << 10;
 
-/// The condition that a read waits for. `FirstRecord` refers to a record offset, and the others after `Round` to an
-/// entry index.
+/// The condition that a read waits for. In a [`WaitKey`], `FirstRecord` comes with a record offset, and the conditions
+/// on an entry come with its index. `Round`, `WatchFired` and `QueryExecuted` need neither, so they come with 0.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Condition {
     /// A read round completes.
@@ -50,7 +52,7 @@ pub(super) enum Condition {
     FirstRecord,
     /// The entry is applied here.
     Applied,
-    /// The entry is applied here. The query had an empty result before it, and is then re-evaluated.
+    /// The entry is applied here, so that a query whose result was empty before that entry can be evaluated again.
     Reevaluate,
     /// The consistent core has changed the subject of the query.
     WatchFired,
@@ -86,7 +88,7 @@ struct ParkedReads {
     /// The reads that wait for [`Condition::WatchFired`].
     watches: WatchIndex,
     /// The arrival number of the last parked read.
-    last_id: u64,
+    last_arrival_number: u64,
     /// No query is re-evaluated before this time.
     reevaluate_at: Monotonic,
     /// Whether queries that could now have a result are delayed until `reevaluate_at`.
@@ -94,7 +96,7 @@ struct ParkedReads {
     /// The time of the last event-loop iteration in which the queue was swept for abandoned reads.
     last_sweep_at: Monotonic,
     /// The lowest number of parked reads since that sweep.
-    min_since_sweep: usize,
+    min_count_since_sweep: usize,
 }
 
 impl ConstDefault for ParkedReads {
@@ -102,11 +104,11 @@ impl ConstDefault for ParkedReads {
         reads: BTreeMap::new(),
         deadlines: BTreeSet::new(),
         watches: WatchIndex::EMPTY,
-        last_id: 0,
+        last_arrival_number: 0,
         reevaluate_at: Monotonic(0),
         is_throttled: false,
         last_sweep_at: Monotonic(0),
-        min_since_sweep: 0,
+        min_count_since_sweep: 0,
     };
 }
 
@@ -153,48 +155,53 @@ impl ReadQueue {
     }
 
     /// Returns whether another read may be parked. If the queue has doubled or is full, this first removes the reads
-    /// that the application has dropped. These accumulate because an application that waits for the first of many
-    /// partitions drops a read at each of the others.
+    /// that the application has dropped, at most once per event-loop iteration. Such reads accumulate because an
+    /// application that waits for the first of many partitions drops a read at each of the others.
     pub(super) fn make_room(&mut self, now: Monotonic) -> bool {
-        self.parked.min_since_sweep = self.parked.min_since_sweep.min(self.parked_count());
-        let limit = PARKED_MAX.min(2 * self.parked.min_since_sweep + SWEEP_THRESHOLD);
-        if self.parked_count() >= limit && std::mem::replace(&mut self.parked.last_sweep_at, now) != now {
+        self.parked.min_count_since_sweep = self.parked.min_count_since_sweep.min(self.parked_count());
+        let sweep_at_count = PARKED_MAX.min(2 * self.parked.min_count_since_sweep + SWEEP_THRESHOLD);
+        if self.parked_count() >= sweep_at_count
+            && std::mem::replace(&mut self.parked.last_sweep_at, now) != now
+        {
             self.drop_readers(&|reply_to| !reply_to.is_awaited());
-            self.parked.min_since_sweep = self.parked_count();
+            self.parked.min_count_since_sweep = self.parked_count();
         }
         self.parked_count() < PARKED_MAX
     }
 
-    /// Parks a read, which must have a deadline, until the entry or record with this number meets the condition.
-    pub(super) fn park(&mut self, condition: Condition, number: u64, read: PendingRead) {
+    /// Parks a read, which must have a deadline, until the entry or record at `index_or_offset` meets the condition.
+    pub(super) fn park(&mut self, condition: Condition, index_or_offset: u64, read: PendingRead) {
         let parked = &mut *self.parked;
-        parked.last_id += 1;
-        let key = (condition, number, parked.last_id);
-        parked.deadlines.insert((read.deadline.expect("only a read with a deadline waits"), key));
+        parked.last_arrival_number += 1;
+        let key = (condition, index_or_offset, parked.last_arrival_number);
+        parked.deadlines.insert((read.deadline.expect("a parked read must have a deadline"), key));
         parked.reads.insert(key, read);
     }
 
     /// Parks a query for which the consistent core has just returned an empty result, until its subject changes. A
-    /// query without a subject waits for the entry `next`.
-    pub(super) fn park_watch(&mut self, core: &CoreMachine, next: u64, read: PendingRead) {
-        let (number, query) = (self.parked.last_id + 1, read.query.as_deref().unwrap_or_default());
-        if self.parked.watches.insert(core.core(), core.claims(), number, query) {
+    /// query without a subject waits for the entry at `next_index`.
+    pub(super) fn park_watch(&mut self, core: &CoreMachine, next_index: u64, read: PendingRead) {
+        let (arrival_number, query) =
+            (self.parked.last_arrival_number + 1, read.query.as_deref().unwrap_or_default());
+        if self.parked.watches.insert(core.core(), core.claims(), arrival_number, query) {
             self.park(Condition::WatchFired, 0, read);
         } else {
-            self.park(Condition::Reevaluate, next, read);
+            self.park(Condition::Reevaluate, next_index, read);
         }
     }
 
     /// Removes the watches that match the latest changes in the consistent core. Each query is advanced past the
     /// changes that occurred while it was parked and did not match it.
     pub(super) fn take_matching(&mut self, core: &CoreMachine) -> Vec<PendingRead> {
-        let (numbers, progress) = self.parked.watches.matches(core.core(), core.claims());
+        let (arrival_numbers, progress) = self.parked.watches.matches(core.core(), core.claims());
         let mut reads = Vec::from_iter(
-            numbers.into_iter().filter_map(|number| self.remove((Condition::WatchFired, 0, number))),
+            arrival_numbers
+                .into_iter()
+                .filter_map(|arrival_number| self.remove((Condition::WatchFired, 0, arrival_number))),
         );
         for query in reads.iter_mut().filter_map(|read| read.query.as_mut()) {
-            if let Some((next, _)) = progress.advance(query) {
-                *query = next.encode().into();
+            if let Some((advanced_query, _)) = progress.advance(query) {
+                *query = advanced_query.encode().into();
             }
         }
         reads
@@ -205,9 +212,9 @@ impl ReadQueue {
         self.parked.watches.progress()
     }
 
-    /// Removes the first read that waits for the condition at an index or offset up to `reached`.
-    pub(super) fn pop(&mut self, condition: Condition, reached: u64) -> Option<PendingRead> {
-        self.remove(*self.first(condition, reached)?.0)
+    /// Removes the first read that waits for the condition at an index or offset up to `up_to`.
+    pub(super) fn pop(&mut self, condition: Condition, up_to: u64) -> Option<PendingRead> {
+        self.remove(*self.first(condition, up_to)?.0)
     }
 
     /// Returns the first queries that wait for an apply thread, each with its arrival number. Abandoned queries at the
@@ -218,23 +225,27 @@ impl ReadQueue {
         {
             self.remove(key);
         }
-        let waiting =
+        let waiting_queries =
             self.parked.reads.range((Condition::QueryExecuted, 0, 0)..(Condition::QueryExecuted, 1, 0));
-        waiting.take(QUERIES_MAX).filter_map(|(key, read)| Some((key.2, read.query.clone()?))).collect()
+        waiting_queries
+            .take(QUERIES_MAX)
+            .filter_map(|(key, read)| Some((key.2, read.query.clone()?)))
+            .collect()
     }
 
     /// Removes a read, if it still waits.
     pub(super) fn remove(&mut self, key: WaitKey) -> Option<PendingRead> {
         let read = self.parked.reads.remove(&key)?;
         read.deadline.into_iter().for_each(|deadline| _ = self.parked.deadlines.remove(&(deadline, key)));
-        if let ((Condition::WatchFired, _, number), Some(query)) = (key, &read.query) {
-            self.parked.watches.remove(number, query);
+        if let ((Condition::WatchFired, _, arrival_number), Some(query)) = (key, &read.query) {
+            self.parked.watches.remove(arrival_number, query);
         }
         Some(read)
     }
 
-    fn first(&self, condition: Condition, reached: u64) -> Option<(&WaitKey, &PendingRead)> {
-        self.parked.reads.range((condition, 0, 0)..=(condition, reached, u64::MAX)).next()
+    /// Returns the first read that waits for the condition at an index or offset up to `up_to`.
+    fn first(&self, condition: Condition, up_to: u64) -> Option<(&WaitKey, &PendingRead)> {
+        self.parked.reads.range((condition, 0, 0)..=(condition, up_to, u64::MAX)).next()
     }
 
     /// Removes the first read whose first record is at most `last`, merged with the next reads of the same range.
@@ -256,9 +267,9 @@ impl ReadQueue {
     }
 
     /// Returns whether waiting queries may be re-evaluated now. If not, [`Self::deadline`] returns when.
-    pub(super) fn may_reevaluate(&mut self, now: Monotonic, applied: Index) -> bool {
+    pub(super) fn may_reevaluate(&mut self, now: Monotonic, applied_index: Index) -> bool {
         self.parked.is_throttled =
-            now < self.parked.reevaluate_at && self.first(Condition::Reevaluate, applied.0).is_some();
+            now < self.parked.reevaluate_at && self.first(Condition::Reevaluate, applied_index.0).is_some();
         !self.parked.is_throttled
     }
 
@@ -287,9 +298,9 @@ impl ReadQueue {
     /// Drops the readers for which `is_gone` returns `true`. A parked read stays as long as one of its readers does.
     pub(crate) fn drop_readers(&mut self, is_gone: &impl Fn(&ReplyTo) -> bool) {
         let Some(parked) = self.parked.allocated_mut() else { return };
-        let abandoned =
+        let abandoned_keys =
             parked.reads.iter_mut().filter_map(|(key, read)| (!read.remove_readers(is_gone)).then_some(*key));
-        for key in Vec::from_iter(abandoned) {
+        for key in Vec::from_iter(abandoned_keys) {
             self.remove(key);
         }
     }
@@ -328,6 +339,7 @@ mod tests {
         move |reply_to| matches!(reply_to, ReplyTo::Client(client) if client.connection == connection)
     }
 
+    /// A read by the client on `connection`, which begins at the offset `from` and expires at the time `deadline`.
     fn read(connection: u64, from: u64, deadline: u64) -> PendingRead {
         PendingRead {
             from: Offset(from).into(),
@@ -372,6 +384,8 @@ mod tests {
         );
     }
 
+    /// Two reads wait for offset 5, one for offset 6 and one for offset 7. When offset 6 is committed, the first two
+    /// are merged, and only the read of offset 7 keeps waiting.
     #[test]
     fn readers_of_the_same_record_are_woken_as_one_read() {
         let mut queue = ReadQueue::default();
@@ -389,13 +403,13 @@ mod tests {
     #[test]
     fn read_is_removed_once_by_round_or_deadline() {
         let mut queue = ReadQueue::default();
-        let (first, second) = (queue.next_round(), queue.next_round());
-        queue.await_round(first, RoundWaiter::Read(read(1, 1, 10)));
-        queue.await_round(second, RoundWaiter::Read(read(2, 1, 20)));
-        assert!(queue.end_round(first).is_some() && queue.pop_expired(Monotonic(19)).is_none());
+        let (first_round, second_round) = (queue.next_round(), queue.next_round());
+        queue.await_round(first_round, RoundWaiter::Read(read(1, 1, 10)));
+        queue.await_round(second_round, RoundWaiter::Read(read(2, 1, 20)));
+        assert!(queue.end_round(first_round).is_some() && queue.pop_expired(Monotonic(19)).is_none());
         let (key, _) = queue.pop_expired(Monotonic(20)).expect("its deadline has passed");
-        assert_eq!(key, (Condition::Round, 0, second));
-        assert!(queue.end_round(second).is_none() && queue.deadline().is_none());
+        assert_eq!(key, (Condition::Round, 0, second_round));
+        assert!(queue.end_round(second_round).is_none() && queue.deadline().is_none());
     }
 
     #[test]

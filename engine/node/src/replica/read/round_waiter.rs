@@ -1,7 +1,8 @@
 //! The requests that wait for a read round (Raft's ReadIndex), in which a majority confirms the leader.
 //!
-//! Besides linearizable reads, these are the operations and the rejections whose responses describe the log. Such a
-//! response is valid only if that part of the log is committed and no newer leader exists.
+//! Besides linearizable reads, these are the *operations* (requests such as trim, seal and describe) and the rejections
+//! whose responses describe the log. They wait because such a response is valid only if the described part of the log
+//! is committed and no newer leader exists.
 
 use super::bounds::committed_bounds;
 use crate::mailbox::reply_to::ReplyTo;
@@ -42,8 +43,11 @@ impl RoundWaiter {
 /// The kind of response that an operation waits for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum AwaitedReply {
+    /// The start and the end of the committed records.
     Bounds,
+    /// The session and the fencing token of the log's new writer.
     WriterAcquired(WriterAcquired),
+    /// The log's bounds, settings and cursors. This request writes no entry.
     Description,
 }
 

@@ -1,7 +1,10 @@
 //! [`RepairHandler`]: exchanges repair messages with peers.
 //!
-//! The requests of peers are served like lagging followers: from the tail cache or by a disk read, as far as the
-//! channel has room.
+//! A peer that requests entries is served like a lagging follower: from the tail cache (the newest entries, which the
+//! WAL keeps in memory) or by a disk read, as far as the channel to that peer has room.
+//!
+//! If no replica has the entries any more, the peer requests a *snapshot point* instead: the last entry before the
+//! retained log, with the log's state at that entry.
 
 use super::repairer::{RepairStep, Repairer};
 use crate::model::transport::PeerBody;
@@ -31,12 +34,13 @@ pub(crate) struct RepairHandler<'a> {
 /// What remains to be done after a repair message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RepairOutcome {
+    /// Nothing remains to be done.
     Done,
     /// The protocol has taken a step, so its effects must be executed.
     Stepped,
     /// Like `Stepped`, and the effects may write the entries of the message that fit into the WAL.
     Repaired,
-    /// No entry fits into the WAL's growing batch, so the message must be handled again later.
+    /// No entry fits into the WAL batch that is being filled, so the message must be handled again later.
     NoRoom,
 }
 
@@ -73,12 +77,13 @@ impl RepairHandler<'_> {
             return;
         };
         let CorruptRange { first, last, generation } = range;
-        let mut sent = false;
+        let mut any_request_sent = false;
         for source in sources {
-            sent |= self.send(source, RepairMessage::Fetch { generation, first, last });
+            any_request_sent |= self.send(source, RepairMessage::Fetch { generation, first, last });
         }
-        if !sent {
-            self.repairer.end_fetch(self.log.scheduler, now, false);
+        if !any_request_sent {
+            let made_progress = false;
+            self.repairer.end_fetch(self.log.scheduler, now, made_progress);
         }
     }
 
@@ -90,14 +95,14 @@ impl RepairHandler<'_> {
         }
     }
 
-    /// Handles a peer's request or response. `entries` describes the verified records of the message, and `fitting` has
-    /// the leading ones for which the WAL has room.
+    /// Handles a peer's request or response. `entries` describes the verified records of the message, and
+    /// `fitting_metas` describes the leading entries for which the WAL has room.
     pub(crate) fn on_message(
         &mut self,
         from: Member,
         message: &RepairMessage,
         entries: Entries<'_>,
-        fitting: &[EntryMeta],
+        fitting_metas: &[EntryMeta],
     ) -> RepairOutcome {
         match *message {
             RepairMessage::Fetch { generation, first, last } => {
@@ -115,8 +120,8 @@ impl RepairHandler<'_> {
             }
             RepairMessage::Missing { generation, first, corrupt, durable_generation } => {
                 let (repairer, step) = self.step();
-                let denial = (!corrupt).then_some(durable_generation);
-                repairer.on_missing(step, from, Position::new(first, generation), denial);
+                let denied_in_generation = (!corrupt).then_some(durable_generation);
+                repairer.on_missing(step, from, Position::new(first, generation), denied_in_generation);
                 if corrupt { RepairOutcome::Done } else { RepairOutcome::Stepped }
             }
             RepairMessage::Fetched { generation, first, count } => {
@@ -125,7 +130,7 @@ impl RepairHandler<'_> {
                     return RepairOutcome::Done;
                 }
                 // Entries that do not fit are requested again.
-                if fitting.is_empty() {
+                if fitting_metas.is_empty() {
                     return if self.log.wal().is_full() {
                         RepairOutcome::Done
                     } else {
@@ -133,7 +138,7 @@ impl RepairHandler<'_> {
                     };
                 }
                 let (repairer, step) = self.step();
-                repairer.on_fetched(step, from, first, Entries { metas: fitting, ..entries });
+                repairer.on_fetched(step, from, first, Entries { metas: fitting_metas, ..entries });
                 RepairOutcome::Repaired
             }
         }
@@ -151,10 +156,16 @@ impl RepairHandler<'_> {
 
     /// Sends a peer the entries that it has lost, as far as they are intact here.
     fn serve_entries(&mut self, to: Member, CorruptRange { first, last, generation }: CorruptRange) {
-        let intact = self.replica.intact_range(first, last, generation);
+        let intact_range = self.replica.intact_range(first, last, generation);
         // Retain the entries, because the peer may not accept all of them at once, or may need more.
-        self.repairer.peer_requests.record_fetch(to.node, intact.map(|(from, _)| from), self.clock.now);
-        let Some((from, last)) = intact else {
+        self.repairer.peer_requests.record_fetch(
+            to.node,
+            intact_range.map(|(first_intact, _)| first_intact),
+            self.clock.now,
+        );
+        let Some((first_intact, last)) = intact_range else {
+            // The peer may conclude from a denial that the entry was never committed. So unless this log certainly
+            // does not contain the entry, report it as corrupt.
             let corrupt = !self.replica.log().denies(Position::new(first, generation));
             let durable_generation = self.replica.status().durable_generation;
             self.send(to, RepairMessage::Missing { generation, first, corrupt, durable_generation });
@@ -165,23 +176,23 @@ impl RepairHandler<'_> {
         if bytes_max == 0 {
             return;
         }
-        match self.log.wal().cached(self.id, from, last, bytes_max) {
+        match self.log.wal().cached(self.id, first_intact, last, bytes_max) {
             Some(range) => send_repair_range(&mut self.peers, self.replica, to, range),
             None => {
                 _ = self.log.read(
                     ReadPurpose::Repair { partition: self.id, peer: to },
-                    (from, last),
+                    (first_intact, last),
                     bytes_max,
                 )
             }
         }
     }
 
-    /// Responds to a peer's request for a snapshot point. A peer that gets none asks again.
-    fn serve_snapshot_point(&mut self, to: Member, removed: Index) {
+    /// Responds to a peer's request for a snapshot point. A peer that gets no response asks again.
+    fn serve_snapshot_point(&mut self, to: Member, requester_last_removed: Index) {
         if self.peers.send_capacity(to.node, self.id) > 0
             && self.repairer.peer_requests.allow_snapshot_point(to.node, self.clock.now)
-            && let Some(snapshot_point) = self.replica.snapshot_point(removed)
+            && let Some(snapshot_point) = self.replica.snapshot_point(requester_last_removed)
         {
             let record = snapshot_point_record(self.cluster_tag, self.id, &snapshot_point);
             self.peers.send(

@@ -7,8 +7,8 @@
 //! | `handler` | the [`RepairHandler`], which sends the requests and handles the messages of peers |
 //!
 //! - **Guarantees.** No corrupt entry is sent to anyone. Only the verified records of a peer's response are used.
-//! - **Out of scope.** The leader, because repair does not need one; and writing the repaired entries, which the
-//!   protocol orders through its effects.
+//! - **Out of scope.** Repair works without a leader, so nothing here depends on leadership. The repaired entries are
+//!   not written here, because the consensus protocol requests that write through its effects.
 
 mod handler;
 mod peer_requests;

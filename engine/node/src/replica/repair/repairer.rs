@@ -6,6 +6,9 @@
 //! before it can lead asks all peers at once for the first range. Incoming records are verified one by one and
 //! rewritten at the end of the WAL. The range is repaired when that write is durable.
 //!
+//! The replicas that can be asked are the *sources*, and a *round* asks each source once. A *torn* write is the last
+//! write before a power loss, which reached the disk only in part.
+//!
 //! **Snapshot points.** A replica that has lost entries which no replica retains requests a peer's snapshot point
 //! instead: the last entry before that peer's retained log, with the log's state at that entry.
 
@@ -27,7 +30,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// the operator.
 const ROUND_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The interval between two requests for a snapshot point, each to a different peer.
-const POINT_FETCH_INTERVAL: Duration = Duration::from_millis(200);
+const SNAPSHOT_POINT_FETCH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What a repair needs in order to change the log. The caller executes the protocol's effects afterwards.
 pub(super) struct RepairStep<'a> {
@@ -42,45 +45,48 @@ pub(super) struct RepairStep<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct Repairer {
     /// The range of the outstanding request, and the deadline for its response.
-    outstanding: Option<(CorruptRange, Monotonic)>,
+    outstanding_fetch: Option<(CorruptRange, Monotonic)>,
     /// The current range begins at or after this index.
-    current_from: Index,
+    current_range_from: Index,
     /// The number of peers that were asked for the current range.
     attempts: usize,
     /// Selects the next peer to ask, round-robin.
     next_peer: usize,
     /// The earliest time of the next request for entries.
-    not_before: Monotonic,
+    next_fetch_at: Monotonic,
     /// Whether [`ROUND_RETRY_DELAY`] applies if the outstanding request fails.
     ends_round: bool,
     /// The last generation in which all peers were asked at once.
-    broadcast_in: Generation,
+    broadcast_generation: Generation,
     /// Where the first corruption was found, for error messages.
     location: String,
     /// The number of corrupt entries at the last check.
     corrupt_count: u64,
-    /// The first index of the most urgent range, and the peers that have reported that they cannot supply it.
+    /// The first index of the [most urgent](Replica::most_urgent_repair) range, and the peers that have reported that
+    /// they cannot supply that entry.
     missing_on: (Index, BTreeSet<NodeId>),
-    /// The earliest time of the next request for a snapshot point. `next_point_peer` selects the peer to ask.
-    next_point_fetch_at: Monotonic,
-    next_point_peer: usize,
+    /// The earliest time of the next request for a snapshot point.
+    next_snapshot_point_fetch_at: Monotonic,
+    /// Selects the next peer to ask for a snapshot point, round-robin.
+    next_snapshot_point_peer: usize,
+    /// What the peers have recently requested from this replica.
     pub(crate) peer_requests: PeerRequests,
 }
 
 impl ConstDefault for Repairer {
     const DEFAULT: &Repairer = &Repairer {
-        outstanding: None,
-        current_from: Index::ZERO,
+        outstanding_fetch: None,
+        current_range_from: Index::ZERO,
         attempts: 0,
         next_peer: 0,
-        not_before: Monotonic(0),
+        next_fetch_at: Monotonic(0),
         ends_round: false,
-        broadcast_in: Generation::ZERO,
+        broadcast_generation: Generation::ZERO,
         location: String::new(),
         corrupt_count: 0,
         missing_on: (Index::ZERO, BTreeSet::new()),
-        next_point_fetch_at: Monotonic(0),
-        next_point_peer: 0,
+        next_snapshot_point_fetch_at: Monotonic(0),
+        next_snapshot_point_peer: 0,
         peer_requests: PeerRequests::NONE,
     };
 }
@@ -116,7 +122,7 @@ impl Repairer {
     /// Logs the corruption that was found when the WAL was opened, and lets its repair start immediately.
     pub(crate) fn start(&mut self, replica: &Replica, now: Monotonic, location: &str) {
         self.record_location(location);
-        self.not_before = now;
+        self.next_fetch_at = now;
         tracing::error!(
             partition = %replica.partition(),
             corrupt = replica.log().corrupt_entries(),
@@ -129,20 +135,20 @@ impl Repairer {
 
     /// Returns the error for a request that needs the corrupt entry at `index`.
     pub(crate) fn corruption_error(&self, id: PartitionId, replica: &Replica, index: Index) -> RequestError {
-        let more = match replica.log().corrupt_entries() {
+        let more_suffix = match replica.log().corrupt_entries() {
             0 | 1 => String::new(),
             n => format!(" (and {} more)", n - 1),
         };
         let location = &self.location;
-        let is_lost =
-            replica.is_sole_member() || self.unrepairable(replica).is_some_and(|lost| lost.first == index);
+        let is_lost = replica.is_sole_member()
+            || self.unrepairable(replica).is_some_and(|lost_range| lost_range.first == index);
         let advice = if is_lost && replica.first_blocking_entry().is_none() {
             let last = replica.next_range_to_repair(index).map_or(index, |range| range.last);
-            let next = replica
+            let resume_position = replica
                 .log()
                 .end_after(last)
-                .map_or("after this record".into(), |it| format!("at offset {it}"));
-            &format!("no replica has an intact copy; continue {next}, or trim the log up to there")
+                .map_or("after this record".into(), |offset| format!("at offset {offset}"));
+            &format!("no replica has an intact copy; continue {resume_position}, or trim the log up to there")
         } else if replica.is_sole_member() {
             "there is no other replica to fetch it from; `tidelog recover plan` shows what can be done"
         } else {
@@ -150,7 +156,10 @@ impl Repairer {
         };
         RequestError::unavailable(
             UnavailableReason::Unreadable,
-            format!("partition {} index {index}{more} is damaged on this node: {advice}. {location}", id),
+            format!(
+                "partition {} index {index}{more_suffix} is damaged on this node: {advice}. {location}",
+                id
+            ),
         )
     }
 
@@ -164,23 +173,24 @@ impl Repairer {
 
     /// The first entry that keeps this replica from leading, for the status.
     pub(crate) fn corruption_status(&self, replica: &Replica) -> Option<CorruptionStatus> {
-        let (first, (missing, peers)) = (replica.first_blocking_entry()?, &self.missing_on);
+        let (first, (missing_index, peers)) = (replica.first_blocking_entry()?, &self.missing_on);
         Some(filled!(CorruptionStatus {
             index: first,
             generation: replica.log().generation_at(first).unwrap_or_default(),
             generation_before: replica.recoverable_end().map(|end| end.generation),
-            missing_on: peers.iter().filter(|_| *missing == first).copied().collect(),
+            missing_on: peers.iter().filter(|_| *missing_index == first).copied().collect(),
         }))
     }
 
     /// The time of the next request for entries or for a snapshot point, if one is needed.
     pub(crate) fn deadline(&self, replica: &Replica) -> Option<Monotonic> {
-        let point_at = self.needs_snapshot_point(replica).then_some(self.next_point_fetch_at);
+        let snapshot_point_at =
+            self.needs_snapshot_point(replica).then_some(self.next_snapshot_point_fetch_at);
         if !replica.log().is_corrupt() || replica.is_sole_member() {
-            return point_at;
+            return snapshot_point_at;
         }
-        let entries_at = self.outstanding.map_or(self.not_before, |(_, deadline)| deadline);
-        Some(point_at.map_or(entries_at, |point_at| point_at.min(entries_at)))
+        let entries_at = self.outstanding_fetch.map_or(self.next_fetch_at, |(_, deadline)| deadline);
+        Some(snapshot_point_at.map_or(entries_at, |snapshot_point_at| snapshot_point_at.min(entries_at)))
     }
 
     /// Whether the log is intact, and already was at the last call to [`Self::next_fetch`].
@@ -213,41 +223,41 @@ impl Repairer {
         now: Monotonic,
         reads: &mut ReadScheduler,
     ) -> Option<(CorruptRange, Vec<Member>)> {
-        let corrupt = replica.log().corrupt_entries();
-        if corrupt != self.corrupt_count {
-            if corrupt == 0 {
+        let corrupt_count = replica.log().corrupt_entries();
+        if corrupt_count != self.corrupt_count {
+            if corrupt_count == 0 {
                 tracing::info!(partition = %id, "the log is whole again");
                 self.location.clear();
                 self.clear_outstanding(reads, now);
             }
-            self.corrupt_count = corrupt;
+            self.corrupt_count = corrupt_count;
         }
-        if corrupt == 0 || replica.is_sole_member() {
+        if corrupt_count == 0 || replica.is_sole_member() {
             return None;
         }
         let is_resolving = replica.status().resolving_corruption;
-        if is_resolving && self.broadcast_in < replica.generation() {
+        if is_resolving && self.broadcast_generation < replica.generation() {
             // A response to a request from before the election cannot resolve the corruption.
-            self.broadcast_in = replica.generation();
+            self.broadcast_generation = replica.generation();
             self.clear_outstanding(reads, now);
         }
-        match self.outstanding {
+        match self.outstanding_fetch {
             Some((_, deadline)) if now < deadline => return None,
             Some(_) => self.clear_outstanding(reads, now),
             None => {}
         }
-        if now < self.not_before {
+        if now < self.next_fetch_at {
             return None;
         }
         let Some(range) = self.next_range(replica, is_resolving) else {
-            self.not_before = now.after(RETRY_DELAY); // the repairs are being written
+            self.next_fetch_at = now.after(RETRY_DELAY); // the repairs are being written
             return None;
         };
         if !reads.begin_fetch() {
-            self.not_before = now.after(RETRY_DELAY);
+            self.next_fetch_at = now.after(RETRY_DELAY);
             return None;
         }
-        self.outstanding = Some((range, now.after(FETCH_TIMEOUT)));
+        self.outstanding_fetch = Some((range, now.after(FETCH_TIMEOUT)));
         let mut sources = replica.repair_sources();
         let first_source = self.next_peer % sources.len().max(1);
         sources.rotate_left(first_source);
@@ -272,39 +282,41 @@ impl Repairer {
         if is_resolving {
             return replica.most_urgent_repair();
         }
-        let first = replica.next_range_to_repair(Index(1))?;
-        let range_from = |index| replica.next_range_to_repair(index).unwrap_or(first);
-        let mut range = range_from(self.current_from);
-        let is_exhausted =
-            range.first == self.current_from && self.attempts >= replica.repair_sources().len();
-        if is_exhausted {
+        let first_range = replica.next_range_to_repair(Index(1))?;
+        let range_from = |index| replica.next_range_to_repair(index).unwrap_or(first_range);
+        let mut range = range_from(self.current_range_from);
+        let all_sources_asked =
+            range.first == self.current_range_from && self.attempts >= replica.repair_sources().len();
+        if all_sources_asked {
             range = range_from(range.last.next());
         }
-        if is_exhausted || range.first != self.current_from {
-            (self.current_from, self.attempts) = (range.first, 0);
+        if all_sources_asked || range.first != self.current_range_from {
+            (self.current_range_from, self.attempts) = (range.first, 0);
         }
         Some(range)
     }
 
     /// Handles the response that `from` cannot supply `entry`. If the peer's log does not have the entry at all,
-    /// `denial` is the peer's durable generation. If its copy is corrupt too, `denial` is `None`.
+    /// the response is a *denial*, and `denied_in_generation` is the peer's durable generation. If the peer's copy is
+    /// corrupt too, `denied_in_generation` is `None`.
     pub(super) fn on_missing(
         &mut self,
         repair: RepairStep<'_>,
         from: Member,
         entry: Position,
-        denial: Option<Generation>,
+        denied_in_generation: Option<Generation>,
     ) {
         let RepairStep { id, replica, clock, effects, reads } = repair;
         let Position { index: first, generation } = entry;
-        tracing::debug!(partition = %id, %from, %first, corrupt = denial.is_none(), "a peer cannot supply a corrupt entry");
+        tracing::debug!(partition = %id, %from, %first, corrupt = denied_in_generation.is_none(), "a peer cannot supply a corrupt entry");
         self.record_missing_on(replica, from.node, first);
         let corrupt_before = replica.log().corrupt_entries();
-        if let Some(durable_generation) = denial {
+        if let Some(durable_generation) = denied_in_generation {
             if replica.status().resolving_corruption && durable_generation < replica.generation() {
-                // The peer's hard state is still being written, so ask again soon, when its denial will count.
-                self.outstanding = self
-                    .outstanding
+                // The denial counts only once the peer has made this replica's generation durable. That write is still
+                // in progress, so ask again soon.
+                self.outstanding_fetch = self
+                    .outstanding_fetch
                     .map(|(requested, deadline)| (requested, deadline.min(clock.now.after(RETRY_DELAY))));
             }
             replica.handle(clock, Input::Denied(from, entry, durable_generation), effects);
@@ -314,11 +326,13 @@ impl Repairer {
                 partition = %id, %first, %generation,
                 "no quorum can ever have had this corrupt entry, so it was never committed: the log is truncated before it"
             );
-            self.end_fetch(reads, clock.now, true);
-        } else if self.outstanding.is_some_and(|(requested, _)| requested.first == first)
+            let made_progress = true;
+            self.end_fetch(reads, clock.now, made_progress);
+        } else if self.outstanding_fetch.is_some_and(|(requested, _)| requested.first == first)
             && !replica.status().resolving_corruption
         {
-            self.end_fetch(reads, clock.now, false);
+            let made_progress = false;
+            self.end_fetch(reads, clock.now, made_progress);
         }
     }
 
@@ -361,30 +375,30 @@ impl Repairer {
 
     /// The range of the outstanding request, if it contains this entry.
     fn requested_range(&self, entry: Position) -> Option<CorruptRange> {
-        let (requested, _) = self.outstanding?;
+        let (requested, _) = self.outstanding_fetch?;
         (requested.generation == entry.generation
             && (requested.first..=requested.last).contains(&entry.index))
         .then_some(requested)
     }
 
-    /// Ends the outstanding request. The next one follows immediately if this one made `progress`, and otherwise after
-    /// a delay.
-    pub(super) fn end_fetch(&mut self, reads: &mut ReadScheduler, now: Monotonic, progress: bool) {
+    /// Ends the outstanding request. The next request follows immediately if `made_progress` is set, and otherwise
+    /// after a delay.
+    pub(super) fn end_fetch(&mut self, reads: &mut ReadScheduler, now: Monotonic, made_progress: bool) {
         let delay = if self.ends_round { ROUND_RETRY_DELAY } else { RETRY_DELAY };
-        self.clear_outstanding(reads, if progress { now } else { now.after(delay) });
+        self.clear_outstanding(reads, if made_progress { now } else { now.after(delay) });
     }
 
-    fn clear_outstanding(&mut self, reads: &mut ReadScheduler, not_before: Monotonic) {
-        if self.outstanding.take().is_some() {
+    fn clear_outstanding(&mut self, reads: &mut ReadScheduler, next_fetch_at: Monotonic) {
+        if self.outstanding_fetch.take().is_some() {
             reads.end_fetch();
         }
-        self.not_before = not_before;
+        self.next_fetch_at = next_fetch_at;
     }
 
     /// Records that a peer cannot supply the entry at `first`, if that is the most urgent one. Other corrupt ranges are
     /// requested again when they become the most urgent.
     pub(crate) fn record_missing_on(&mut self, replica: &Replica, peer: NodeId, first: Index) {
-        if replica.most_urgent_repair().is_none_or(|lost| lost.first != first) {
+        if replica.most_urgent_repair().is_none_or(|lost_range| lost_range.first != first) {
             return;
         }
         if self.missing_on.0 != first {
@@ -397,8 +411,9 @@ impl Repairer {
     /// unrecoverable, unless a response with it is still in flight.
     pub(crate) fn unrepairable(&self, replica: &Replica) -> Option<CorruptRange> {
         let (first, peers) = &self.missing_on;
-        let lost = replica.most_urgent_repair()?;
-        (lost.first == *first && replica.peers().iter().all(|peer| peers.contains(peer))).then_some(lost)
+        let lost_range = replica.most_urgent_repair()?;
+        (lost_range.first == *first && replica.peers().iter().all(|peer| peers.contains(peer)))
+            .then_some(lost_range)
     }
 
     /// Whether only a snapshot point can repair this replica, because it no longer knows the effect of removed entries,
@@ -411,17 +426,17 @@ impl Repairer {
 
     /// Whether it is time to request a snapshot point.
     pub(crate) fn is_snapshot_point_fetch_due(&self, replica: &Replica, now: Monotonic) -> bool {
-        now >= self.next_point_fetch_at && self.needs_snapshot_point(replica)
+        now >= self.next_snapshot_point_fetch_at && self.needs_snapshot_point(replica)
     }
 
     /// Returns the next peer to ask for a snapshot point, and schedules the request after that.
     pub(super) fn next_snapshot_point_source(&mut self, replica: &Replica, now: Monotonic) -> Option<Member> {
         let sources = replica.repair_sources();
-        let slot = self.next_point_peer.checked_rem(sources.len()).unwrap_or(0);
+        let slot = self.next_snapshot_point_peer.checked_rem(sources.len()).unwrap_or(0);
         let ends_round = slot + 1 == sources.len() && likely_needs_operator(replica, now);
-        self.next_point_fetch_at =
-            now.after(if ends_round { ROUND_RETRY_DELAY } else { POINT_FETCH_INTERVAL });
-        self.next_point_peer = self.next_point_peer.wrapping_add(1);
+        self.next_snapshot_point_fetch_at =
+            now.after(if ends_round { ROUND_RETRY_DELAY } else { SNAPSHOT_POINT_FETCH_INTERVAL });
+        self.next_snapshot_point_peer = self.next_snapshot_point_peer.wrapping_add(1);
         sources.get(slot).copied()
     }
 }
@@ -464,16 +479,19 @@ mod tests {
     fn next_fetch_is_delayed_after_miss_but_not_after_repair() {
         let (mut replica, mut repairer, mut reads) =
             (corrupt_follower(&[3, 7]), Repairer::default(), ReadScheduler::new(0));
-        let (lost, later) = (header(3).position(), CLOCK.now.after(RETRY_DELAY));
+        let (lost_entry, retry_at) = (header(3).position(), CLOCK.now.after(RETRY_DELAY));
         let (_, sources) = repairer.next_fetch(ID, &replica, CLOCK.now, &mut reads).unwrap();
-        step(&mut replica, &mut reads, |step| repairer.on_missing(step, sources[0], lost, None));
-        assert_eq!(repairer.deadline(&replica), Some(later));
+        step(&mut replica, &mut reads, |step| repairer.on_missing(step, sources[0], lost_entry, None));
+        assert_eq!(repairer.deadline(&replica), Some(retry_at));
 
-        let (_, sources) = repairer.next_fetch(ID, &replica, later, &mut reads).unwrap();
+        let (_, sources) = repairer.next_fetch(ID, &replica, retry_at, &mut reads).unwrap();
         let entries = Entries { metas: &[header(3).meta()], changes: &[], snapshot_point: None };
-        assert_eq!([1, 2].map(|count| repairer.accepts(&replica, lost, count, entries.metas)), [true, false]);
+        assert_eq!(
+            [1, 2].map(|count| repairer.accepts(&replica, lost_entry, count, entries.metas)),
+            [true, false]
+        );
         let written =
-            step(&mut replica, &mut reads, |step| repairer.on_fetched(step, sources[0], lost, entries));
+            step(&mut replica, &mut reads, |step| repairer.on_fetched(step, sources[0], lost_entry, entries));
         assert!(matches!(written[..], [LogOpKind::Repair { first: Index(3), last: Index(3) }]));
         assert_eq!(repairer.next_fetch(ID, &replica, CLOCK.now, &mut reads).unwrap().0.first, Index(7));
     }
@@ -490,22 +508,26 @@ mod tests {
             assert!(repairer.next_fetch(ID, &replica, now, &mut reads).is_none(), "one request at a time");
             now = now.after(FETCH_TIMEOUT);
         }
+        // Each request is shown as the first index of its range and the node that was asked.
         assert_eq!(requests, [(3, 2), (3, 3), (7, 2), (7, 3), (3, 2)]);
     }
 
     /// Regression: a thousand torn partitions kept their nodes too busy to respond to `tidelog recover plan`.
     #[test]
     fn torn_tail_that_no_peer_supplies_is_requested_less_often() {
-        let torn = CorruptRange { first: Index(11), last: Index(11), generation: Generation(1) };
+        let torn_range = CorruptRange { first: Index(11), last: Index(11), generation: Generation(1) };
         let (mut replica, mut repairer, mut reads) =
-            (follower(|log| log.suspect_range(torn)), Repairer::default(), ReadScheduler::new(0));
+            (follower(|log| log.suspect_range(torn_range)), Repairer::default(), ReadScheduler::new(0));
+        // Asks both peers in turn, and returns the delay after each of the two failed requests.
         let mut delays = |now: Monotonic| {
             [(); 2].map(|()| {
-                repairer.not_before = now;
+                repairer.next_fetch_at = now;
                 let (_, sources) = repairer.next_fetch(ID, &replica, now, &mut reads).unwrap();
-                let lost = header(11).position();
-                step(&mut replica, &mut reads, |step| repairer.on_missing(step, sources[0], lost, None));
-                repairer.not_before.since(CLOCK.now)
+                let lost_entry = header(11).position();
+                step(&mut replica, &mut reads, |step| {
+                    repairer.on_missing(step, sources[0], lost_entry, None)
+                });
+                repairer.next_fetch_at.since(CLOCK.now)
             })
         };
         assert_eq!(delays(CLOCK.now), [RETRY_DELAY, RETRY_DELAY]);
@@ -520,8 +542,8 @@ mod tests {
         assert!(repairer.unrepairable(&replica).is_none());
         repairer.record_missing_on(&replica, NodeId(3), Index(3));
         assert_eq!(repairer.unrepairable(&replica).map(|lost| lost.first), Some(Index(3)));
-        let further = CorruptRange { first: Index(9), last: Index(9), generation: Generation(1) };
-        step(&mut replica, &mut ReadScheduler::new(0), |step| repairer.mark_corrupt(step, further));
+        let new_corruption = CorruptRange { first: Index(9), last: Index(9), generation: Generation(1) };
+        step(&mut replica, &mut ReadScheduler::new(0), |step| repairer.mark_corrupt(step, new_corruption));
         assert!(repairer.unrepairable(&replica).is_none());
     }
 }

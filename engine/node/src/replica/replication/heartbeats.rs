@@ -1,6 +1,9 @@
 //! Connects a replica to the shard heartbeats. Each pair of shards exchanges one heartbeat for all its partitions,
 //! which replaces Raft's per-partition heartbeats.
 //!
+//! A replica is *quiesced* while it relies on the shard heartbeats alone. A *lease promise* is a follower's promise not
+//! to help elect another leader before a given time, which lets the leader serve reads without a round trip.
+//!
 //! - **Guarantees.** A peer that relies on this replica as its leader or follower is notified when that role ends.
 //! - **Out of scope.** The heartbeats themselves and their timing, which belong to [`Liveness`].
 
@@ -15,7 +18,7 @@ pub(super) struct HeartbeatState {
     /// The leader and generation after the replica's last step.
     leadership: (Option<NodeId>, Generation),
     /// [`Liveness::version`] at the last check.
-    seen_version: u64,
+    seen_liveness_version: u64,
 }
 
 impl HeartbeatState {
@@ -23,6 +26,7 @@ impl HeartbeatState {
         Heartbeats { id, replica, state: self }
     }
 
+    /// Notifies the peers that the role recorded in `leadership`, leader or follower, has ended.
     fn end_role(&self, id: PartitionId, replica: &Replica, liveness: &mut Liveness) {
         match self.leadership {
             (Some(leader), generation) if leader == replica.member().node => {
@@ -48,16 +52,16 @@ impl Heartbeats<'_> {
     #[inline]
     pub(crate) fn refresh(&mut self, liveness: &Liveness, clock: Clock) {
         if !self.replica.is_leader() {
-            self.state.seen_version = 0;
+            self.state.seen_liveness_version = 0;
             return self.record_lease_promise(liveness, clock);
         }
-        if self.state.seen_version != liveness.version() {
+        if self.state.seen_liveness_version != liveness.version() {
             self.record_acks(liveness, clock);
         }
     }
 
     fn record_acks(&mut self, liveness: &Liveness, clock: Clock) {
-        self.state.seen_version = liveness.version();
+        self.state.seen_liveness_version = liveness.version();
         for i in 0..self.replica.peers().len() {
             let Some(&node) = self.replica.peers().get(i) else { break };
             match liveness.last_acked(node, self.id) {
@@ -101,7 +105,8 @@ impl Heartbeats<'_> {
         self.replica.is_leader() && !self.replica.peers().is_empty()
     }
 
-    /// See [`Replica::take_high_water`] and [`Replica::take_replicated`].
+    /// Calls `emit` for each peer that has yet to learn the high-water mark, or the index that all replicas have
+    /// confirmed. See [`Replica::take_high_water`] and [`Replica::take_replicated`].
     pub(crate) fn take_watermarks(&mut self, mut emit: impl FnMut(NodeId, LeaderWatermarks)) {
         for i in 0..self.replica.peers().len() {
             let Some(&node) = self.replica.peers().get(i) else { break };
@@ -140,6 +145,7 @@ mod tests {
     use tidelog_consensus::{Entries, ImmediateMessage, Message};
     use tidelog_types::ShardId;
 
+    /// The replica follows node 2 in generation 1, and then node 3 in generation 2. Each leader sends two heartbeats.
     #[test]
     fn leader_is_notified_once_when_follower_leaves() {
         let (mut replica, mut state, mut notified) =
@@ -161,8 +167,9 @@ mod tests {
                 &mut Default::default(),
             );
             state.of(ID, &mut replica).report_role_change(&mut liveness);
-            liveness.send(CLOCK, 1, Default::default(), |to, sent| {
-                notified.extend(sent.ended.iter().map(|ended| (to.node, *ended)))
+            let wal_epoch = 1;
+            liveness.send(CLOCK, wal_epoch, Default::default(), |to, heartbeat| {
+                notified.extend(heartbeat.ended.iter().map(|ended_role| (to.node, *ended_role)))
             });
         }
         assert_eq!(notified, [(NodeId(2), (ID, Generation(1)))]);

@@ -2,6 +2,9 @@
 //!
 //! An append is split to fit the WAL's growing batch (the one being filled). On a full disk, only two kinds of entries
 //! are accepted: those with reserved space, and those that lead to a new log start or a deletion, which frees space.
+//!
+//! Instead of entries, a message may carry a *snapshot point*: the last entry before the sender's retained log, with
+//! the log's state at that entry.
 
 use crate::model::transport::PeerBody;
 use crate::replica::apply::MachineView;
@@ -26,7 +29,8 @@ pub(crate) struct Headers {
 
 impl Headers {
     /// Verifies the records of a message from `from`, and returns what the protocol may see of them. Returns `None` if
-    /// the message must be dropped. If the replica is missing its state, the message is truncated first.
+    /// the message must be dropped. If the replica's state machine is waiting for a peer's snapshot, an append is first
+    /// truncated to its committed entries, because no commit may depend on a replica that cannot rebuild the state.
     #[inline]
     pub(crate) fn verify(
         &mut self,
@@ -41,6 +45,8 @@ impl Headers {
             return None;
         }
         if machine.is_missing_state() {
+            // A snapshot mark is the WAL record that names the last entry of a local snapshot. If it covers the removed
+            // entries, this replica once had the state.
             let state_was_lost = replica.log().snapshot().index >= replica.log().snapshot_point().index;
             truncate_to_committed(body, records, &mut self.metas, state_was_lost);
         } else if self.snapshot_point.is_some()
@@ -118,10 +124,11 @@ fn truncate_to_committed(
     if let PeerBody::Raft(Message::Immediate(ImmediateMessage::Append(append))) = message
         && append.count == metas.len() as u64
     {
-        let up_to_leaders_first =
+        let is_up_to_leaders_first_entry =
             |meta: &EntryMeta| state_was_lost && meta.prev_generation < append.generation;
-        let is_accepted =
-            |meta: &&EntryMeta| meta.position.index <= append.high_water || up_to_leaders_first(meta);
+        let is_accepted = |meta: &&EntryMeta| {
+            meta.position.index <= append.high_water || is_up_to_leaders_first_entry(meta)
+        };
         metas.truncate(metas.iter().take_while(is_accepted).count());
         records.truncate(metas.iter().map(|meta| meta.record_bytes as usize).sum());
         append.count = metas.len() as u64;
@@ -129,7 +136,7 @@ fn truncate_to_committed(
 }
 
 /// Splits the leading entries `metas`, which take `bytes`, off an append. Returns them as an append of their own, or
-/// `None` if there are none. `append` and `records` become the remainder.
+/// `None` if `metas` is empty. `append` and `records` become the remainder.
 pub(crate) fn split_append(
     append: &mut Append,
     records: &mut Bytes,
@@ -144,23 +151,24 @@ pub(crate) fn split_append(
 }
 
 /// Returns how many leading entries of an append a full disk accepts. The leader resends the others when there is room.
-/// `room` is the number of record bytes that the WAL has reserved for entries that free space.
+/// `room_bytes` is the number of record bytes that the WAL has reserved for entries that free space.
 pub(crate) fn count_for_full_disk(
     (retainer, view): (&Retainer, RetentionView<'_>),
     append: &Append,
     records: &[u8],
     metas: &[EntryMeta],
-    room: usize,
+    room_bytes: usize,
 ) -> usize {
     // A message whose count differs from the entries that it carries is malformed, so no part of it is accepted.
     if append.count != metas.len() as u64 {
         return 0;
     }
-    let reserved = metas.iter().take(RESERVED_ENTRIES_MAX).take_while(|meta| meta.kind.has_reserved_space());
-    let to_log_start = retainer.count_up_to_log_start(view, metas, append.frees_space, room);
-    let to_deletion =
-        count_up_to_deletion(view.replica.partition(), records, metas, append.frees_space, room);
-    reserved.count().max(to_log_start).max(to_deletion)
+    let reserved_entries =
+        metas.iter().take(RESERVED_ENTRIES_MAX).take_while(|meta| meta.kind.has_reserved_space());
+    let count_to_log_start = retainer.count_up_to_log_start(view, metas, append.frees_space, room_bytes);
+    let count_to_deletion =
+        count_up_to_deletion(view.replica.partition(), records, metas, append.frees_space, room_bytes);
+    reserved_entries.count().max(count_to_log_start).max(count_to_deletion)
 }
 
 #[cfg(test)]
@@ -179,7 +187,9 @@ mod tests {
         };
         let (mut message, mut records) = (append(4), entry_range(5, 8).buffers.remove(0));
         let mut metas = (5..=8).map(|index| header(index).meta()).collect();
-        truncate_to_committed(&mut message, &mut records, &mut metas, false);
+        // The message carries the entries 5 to 8, of which 5 and 6 are committed.
+        let state_was_lost = false;
+        truncate_to_committed(&mut message, &mut records, &mut metas, state_was_lost);
         assert_eq!((message, records, metas.len()), (append(2), entry_range(5, 6).buffers.remove(0), 2));
     }
 

@@ -1,7 +1,8 @@
 //! A leader's state for sending entries: the disk reads for peers that lag beyond the tail cache, and how long entries
 //! have waited for a quorum.
 //!
-//! The protocol decides which entries a peer gets. At most one read per peer is in flight.
+//! The *tail cache* holds the newest entries of the WAL in memory. The consensus protocol decides which entries a peer
+//! gets. At most one read per peer is in flight.
 
 use super::heartbeats::{HeartbeatState, Heartbeats};
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ const COMMIT_STALL_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// A disk read for a peer that lags beyond the tail cache.
 #[derive(Debug)]
-enum Fetch {
+enum PeerRead {
     Reading,
     Ready(RecordRange),
 }
@@ -24,9 +25,9 @@ enum Fetch {
 /// What a replica remembers about its peers outside the protocol.
 #[derive(Debug, Default)]
 pub(crate) struct Replicator {
-    fetches: LazyBox<BTreeMap<NodeId, Fetch>>,
+    peer_reads: LazyBox<BTreeMap<NodeId, PeerRead>>,
     /// The leader's high-water mark while it has entries above it, and the time since which it has not moved.
-    uncommitted: Option<(Index, Monotonic)>,
+    commit_wait: Option<(Index, Monotonic)>,
     heartbeats: HeartbeatState,
 }
 
@@ -44,26 +45,26 @@ impl Replicator {
         (first, last): (Index, Index),
         begin_read: impl FnOnce() -> bool,
     ) -> Option<RecordRange> {
-        let is_reading = match self.fetches.remove(&peer) {
-            Some(Fetch::Ready(range)) if range.first == first && range.last <= last => return Some(range),
-            Some(Fetch::Reading) => true,
+        let is_reading = match self.peer_reads.remove(&peer) {
+            Some(PeerRead::Ready(range)) if range.first == first && range.last <= last => return Some(range),
+            Some(PeerRead::Reading) => true,
             _ => begin_read(),
         };
         if is_reading {
-            self.fetches.insert(peer, Fetch::Reading);
+            self.peer_reads.insert(peer, PeerRead::Reading);
         }
         None
     }
 
-    /// Handles a completed disk read for a peer.
+    /// Handles a completed disk read for a peer. `range` is `None` if the read has returned no records.
     pub(crate) fn on_read(&mut self, peer: NodeId, range: Option<RecordRange>) {
-        if let Some(fetch) = self.fetches.get_mut(&peer)
-            && matches!(fetch, Fetch::Reading)
+        if let Some(peer_read) = self.peer_reads.get_mut(&peer)
+            && matches!(peer_read, PeerRead::Reading)
         {
             match range {
-                Some(range) => *fetch = Fetch::Ready(range),
+                Some(range) => *peer_read = PeerRead::Ready(range),
                 None => {
-                    self.fetches.remove(&peer);
+                    self.peer_reads.remove(&peer);
                 }
             }
         }
@@ -73,48 +74,49 @@ impl Replicator {
     /// cost memory for each partition and peer.
     #[inline]
     pub(super) fn drop_unsent(&mut self) {
-        if let Some(fetches) = self.fetches.allocated_mut().filter(|fetches| !fetches.is_empty()) {
-            fetches.retain(|_, fetch| matches!(fetch, Fetch::Reading));
+        if let Some(peer_reads) = self.peer_reads.allocated_mut().filter(|peer_reads| !peer_reads.is_empty())
+        {
+            peer_reads.retain(|_, peer_read| matches!(peer_read, PeerRead::Reading));
         }
     }
 
-    /// Discards the read for a peer whose channel has changed.
+    /// Discards the read for a peer whose channel (its connection) has opened or closed.
     pub(crate) fn discard_read(&mut self, peer: NodeId) {
-        if let Some(fetches) = self.fetches.allocated_mut() {
-            fetches.remove(&peer);
+        if let Some(peer_reads) = self.peer_reads.allocated_mut() {
+            peer_reads.remove(&peer);
         }
     }
 
     /// Discards all reads, because the log or the leadership has changed.
     pub(crate) fn discard_all_reads(&mut self) {
-        self.fetches = LazyBox::NONE;
+        self.peer_reads = LazyBox::NONE;
     }
 
     /// Tracks since when the high-water mark has not moved although the log continues up to `last`.
     pub(super) fn observe_commits(&mut self, now: Monotonic, high_water: Index, last: Index) {
-        let unchanged = self.uncommitted.filter(|(mark, _)| *mark == high_water);
-        self.uncommitted = (last > high_water).then(|| unchanged.unwrap_or((high_water, now)));
+        let ongoing_wait = self.commit_wait.filter(|(mark, _)| *mark == high_water);
+        self.commit_wait = (last > high_water).then(|| ongoing_wait.unwrap_or((high_water, now)));
     }
 
     /// Records that this replica has no followers, so no entry waits for one.
     pub(super) fn clear_uncommitted(&mut self) {
-        self.uncommitted = None;
+        self.commit_wait = None;
     }
 
     /// The time since which entries have waited for a quorum without any progress.
     pub(crate) fn uncommitted_since(&self) -> Option<Monotonic> {
-        self.uncommitted.map(|(_, since)| since)
+        self.commit_wait.map(|(_, since)| since)
     }
 
     /// Whether entries have waited for a quorum for a long time. A lagging peer may be the one that the quorum needs,
     /// so disk reads for it then do not yield to log writes.
     pub(super) fn is_commit_stalled(&self, now: Monotonic) -> bool {
-        self.uncommitted.is_some_and(|(_, since)| now.since(since) >= COMMIT_STALL_THRESHOLD)
+        self.commit_wait.is_some_and(|(_, since)| now.since(since) >= COMMIT_STALL_THRESHOLD)
     }
 
     /// Frees unused memory.
     pub(crate) fn shrink(&mut self) {
-        self.fetches.shrink_if(BTreeMap::is_empty);
+        self.peer_reads.shrink_if(BTreeMap::is_empty);
     }
 }
 
@@ -130,7 +132,8 @@ mod tests {
     fn peer_has_one_read_and_gets_only_requested_range() {
         let mut replicator = Replicator::default();
         assert!(replicator.take_or_read(PEER, RANGE, || true).is_none());
-        assert!(replicator.take_or_read(PEER, RANGE, || panic!("a second read")).is_none());
+        assert!(replicator.take_or_read(PEER, RANGE, || panic!("a read is already in flight")).is_none());
+        // These records begin at the wrong index, so they are discarded and another read begins.
         replicator.on_read(PEER, Some(entry_range(4, 9)));
         assert!(replicator.take_or_read(PEER, RANGE, || true).is_none());
         replicator.on_read(PEER, Some(entry_range(5, 7)));
@@ -148,11 +151,12 @@ mod tests {
 
     #[test]
     fn commit_is_stalled_only_while_high_water_is_stuck() {
-        let (mut replicator, late) = (Replicator::default(), Monotonic(0).after(COMMIT_STALL_THRESHOLD));
+        let (mut replicator, stalled_at) =
+            (Replicator::default(), Monotonic(0).after(COMMIT_STALL_THRESHOLD));
         replicator.observe_commits(Monotonic(0), Index(3), Index(5));
-        replicator.observe_commits(late, Index(3), Index(6));
-        assert!(replicator.is_commit_stalled(late));
-        replicator.observe_commits(late, Index(4), Index(6));
-        assert!(!replicator.is_commit_stalled(late));
+        replicator.observe_commits(stalled_at, Index(3), Index(6));
+        assert!(replicator.is_commit_stalled(stalled_at));
+        replicator.observe_commits(stalled_at, Index(4), Index(6));
+        assert!(!replicator.is_commit_stalled(stalled_at));
     }
 }

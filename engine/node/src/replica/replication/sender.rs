@@ -1,6 +1,6 @@
 //! [`EntrySender`]: sends a leader's entries and snapshot points to its followers.
 //!
-//! - **Entries** are sent from the tail cache, or from disk for lagging peers.
+//! - **Entries** are sent from the tail cache (the WAL's newest entries, in memory), or from disk for lagging peers.
 //! - **Snapshot points** (the last entry before the retained log, with the log's state at it) are sent to a follower
 //!   whose next entries this log has removed. A snapshot point is one record, so it is verified like an entry, and it
 //!   counts as bulk data in flight.
@@ -52,28 +52,30 @@ impl EntrySender<'_> {
         if id == PartitionId::CORE {
             // The other nodes start the replicas of a new log only once they know that its creation is committed, so
             // send the high-water mark right away.
-            self.replicator.heartbeats(id, self.replica).take_watermarks(|node, marks| {
-                liveness.queue_leader_marks(node, marks);
+            self.replicator.heartbeats(id, self.replica).take_watermarks(|node, watermarks| {
+                liveness.queue_leader_marks(node, watermarks);
                 liveness.request_heartbeat(id);
             });
         }
-        let sequenced = self.log.wal().sequenced(id);
-        let marks = self.replica.watermarks();
-        self.replicator.observe_commits(self.clock.now, marks.high_water, marks.last);
-        let sendable =
-            if leader_first { sequenced.min(self.replica.watermarks().durable) } else { sequenced };
-        if self.replica.next_recipient(0, sendable).is_some() {
-            self.send_to_peers(sendable);
+        let last_sequenced = self.log.wal().sequenced(id);
+        let watermarks = self.replica.watermarks();
+        self.replicator.observe_commits(self.clock.now, watermarks.high_water, watermarks.last);
+        let last_sendable =
+            if leader_first { last_sequenced.min(self.replica.watermarks().durable) } else { last_sequenced };
+        if self.replica.next_recipient(0, last_sendable).is_some() {
+            self.send_to_peers(last_sendable);
         }
         self.replicator.drop_unsent();
-        (marks.last > sequenced).then_some(sequenced)
+        (watermarks.last > last_sequenced).then_some(last_sequenced)
     }
 
-    /// Sends the peers their snapshot points, their probes, and the entries up to `limit`.
-    fn send_to_peers(&mut self, limit: Index) {
+    /// Sends the peers their snapshot points, their probes (appends that find out where a peer's log matches this
+    /// log), and the entries up to `last_sendable`.
+    fn send_to_peers(&mut self, last_sendable: Index) {
+        // A slot is a peer's position in `Replica::peers`.
         let (id, mut next_slot) = (self.id, 0);
-        let mut shared = SharedRange::default();
-        while let Some((slot, to, next)) = self.replica.next_recipient(next_slot, limit) {
+        let mut shared_range = SharedRange::default();
+        while let Some((slot, to, next_index)) = self.replica.next_recipient(next_slot, last_sendable) {
             let peer = to.node;
             next_slot = slot + 1;
             if let Some(offer) =
@@ -82,26 +84,29 @@ impl EntrySender<'_> {
                 self.send_snapshot_point(peer, offer);
             }
             // Corrupt entries are sent only after they are repaired.
-            let sendable =
-                self.replica.log().corrupt_from(next).map_or(limit, |corrupt| limit.min(corrupt.prev()));
+            let last_sendable_intact = self
+                .replica
+                .log()
+                .corrupt_from(next_index)
+                .map_or(last_sendable, |corrupt| last_sendable.min(corrupt.prev()));
             let has_more_peers = next_slot < self.replica.peers().len();
             let mut payload = None;
-            let append = self.replica.take_append(self.clock, peer, &mut |first, last, budget| {
-                let last = last.min(sendable);
+            let append = self.replica.take_append(self.clock, peer, &mut |first, last, budget_bytes| {
+                let last = last.min(last_sendable_intact);
                 let bytes_max = APPEND_BYTES_MAX
                     .min(self.peers.send_capacity(peer, id))
-                    .min(usize::try_from(budget).unwrap_or(usize::MAX));
+                    .min(usize::try_from(budget_bytes).unwrap_or(usize::MAX));
                 if first > last || bytes_max == 0 {
                     return None;
                 }
-                payload = shared
+                payload = shared_range
                     .take((first, last), bytes_max)
                     .or_else(|| self.log.wal().cached(id, first, last, bytes_max));
                 match &payload {
-                    Some(range) if has_more_peers => shared.offer(range),
+                    Some(range) if has_more_peers => shared_range.offer(range),
                     Some(_) => {}
                     None => {
-                        let urgent = self.replicator.is_commit_stalled(self.clock.now);
+                        let is_urgent = self.replicator.is_commit_stalled(self.clock.now);
                         let start_read = || {
                             self.may_read
                                 && self.log.read_for_peer(
@@ -109,7 +114,7 @@ impl EntrySender<'_> {
                                     (id, peer),
                                     (first, last),
                                     bytes_max,
-                                    urgent,
+                                    is_urgent,
                                 )
                         };
                         payload = self.replicator.take_or_read(peer, (first, last), start_read);
@@ -136,7 +141,7 @@ impl EntrySender<'_> {
                     BufferList::new()
                 }
             };
-            if self.send(to, ImmediateMessage::Append(append), records) && last < limit {
+            if self.send(to, ImmediateMessage::Append(append), records) && last < last_sendable {
                 next_slot = slot; // this peer may accept more
             }
         }
@@ -164,8 +169,8 @@ impl EntrySender<'_> {
         self.send(to, message, records);
     }
 
-    /// Sends a message, and returns whether it was queued. If it was dropped, the channel is reset, so that the protocol
-    /// does not wait for the response and restarts with a probe.
+    /// Sends a message, and returns whether it was queued. If it was dropped, the channel is reset, so that the
+    /// protocol does not wait for the response and restarts with a probe.
     #[inline]
     fn send(&mut self, to: Member, message: ImmediateMessage, records: BufferList) -> bool {
         let is_queued =
@@ -183,6 +188,7 @@ impl EntrySender<'_> {
 struct SharedRange(Option<RecordRange>);
 
 impl SharedRange {
+    /// Keeps the records for the next peer. This shares their buffers and copies no bytes.
     #[inline]
     fn offer(&mut self, range: &RecordRange) {
         let buffers = match &range.buffers[..] {
@@ -206,10 +212,10 @@ mod tests {
 
     #[test]
     fn range_is_shared_only_on_exact_match() {
-        let (mut shared, offered) = (SharedRange::default(), entry_range(3, 5));
-        shared.offer(&offered);
+        let (mut shared_range, offered) = (SharedRange::default(), entry_range(3, 5));
+        shared_range.offer(&offered);
         let mut take = |first, last, bytes_max| {
-            shared.take((Index(first), Index(last)), bytes_max).map(|range| range.buffers)
+            shared_range.take((Index(first), Index(last)), bytes_max).map(|range| range.buffers)
         };
         for (first, last) in [(2, 5), (4, 5), (3, 4), (3, 6)] {
             assert_eq!(take(first, last, usize::MAX), None);

@@ -1,8 +1,10 @@
 //! Log retention: decides when a snapshot is due, and how far the low-water mark may advance to remove old entries.
 //!
-//! The low-water mark may advance over entries below the committed log start, so only the log's own retention settings
-//! and its trims remove records. The log of the consistent core has no settings and belongs to its state machine, so
-//! there a durable snapshot also makes entries removable.
+//! The *log start* is the first entry that readers may need, and the low-water mark is the first entry that this
+//! replica still stores. The low-water mark may advance over entries below the committed log start, so only the log's
+//! own retention settings and its trims remove records. The log of the consistent core has no settings and belongs to
+//! its state machine, so there a durable snapshot also makes entries removable. The *snapshot mark* is the last entry
+//! that the local snapshot covers.
 //!
 //! Removable entries are still retained for a while: for the state machine, for reads in progress, and for lagging
 //! replicas. Entries are retained for a replica only up to a limit in bytes and time, so a replica that never returns
@@ -11,11 +13,12 @@
 //!
 //! When disk space is short, the WAL lowers that limit to a share of the free space, so that the entries are removed
 //! before the disk is full. A follower does not know how far behind a peer is, so it then gives up its entire
-//! [`FollowerMargin`]. A peer that keeps acknowledging entries may always lag by one batch, until the disk has been
-//! full for [`FULL_DISK_LAG_TIMEOUT`].
+//! [`FollowerMargin`], the entries that it retains in case a peer needs them. A peer that keeps acknowledging entries
+//! may always lag by one batch, until the disk has been full for [`FULL_DISK_LAG_TIMEOUT`].
 //!
-//! The log is also retained for a peer that has requested a snapshot: while the snapshot is taken, while it is sent,
-//! and until the peer has nearly caught up. This takes a long time for a large state, so a higher limit applies.
+//! The log is also retained for a *fetcher*, a peer that has requested a snapshot: while the snapshot is taken, while
+//! it is sent, and until the peer has nearly caught up. This takes a long time for a large state, so a higher limit
+//! applies.
 
 use super::follower_margin::FollowerMargin;
 use super::view::RetentionView;
@@ -42,13 +45,13 @@ const BUSY_BYTES: u64 = 4 << 20;
 /// for reuse.
 const VERY_BUSY_BYTES: u64 = 64 << 20;
 /// The minimum interval between two advances of the low-water mark that stop short of all removable entries.
-const RAISE_INTERVAL: Duration = Duration::from_secs(1);
+const LOW_WATER_ADVANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a log on a full disk waits for a lagging replica that makes no progress.
 const FULL_DISK_LAG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A peer counts as active for this long after it has acknowledged an entry.
-const ACTIVE_FOR: Duration = Duration::from_secs(2);
+const PEER_ACTIVE_PERIOD: Duration = Duration::from_secs(2);
 
 /// The interval between two checks while there are removable entries.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(100);
@@ -68,7 +71,7 @@ pub(crate) struct Retainer {
     last_check_at: Monotonic,
     bytes_at_last_check: u64,
     /// The time at which the low-water mark last advanced.
-    last_raise_at: Monotonic,
+    last_low_water_advance_at: Monotonic,
     shortage: SpaceShortage,
     margin: LazyBox<FollowerMargin>,
     /// The peers that have requested a snapshot and have not caught up since.
@@ -83,7 +86,7 @@ impl Retainer {
             last_snapshot_at: now,
             last_check_at: Monotonic(0),
             bytes_at_last_check: 0,
-            last_raise_at: Monotonic(0),
+            last_low_water_advance_at: Monotonic(0),
             shortage: SpaceShortage::default(),
             margin: LazyBox::default(),
             fetchers: LazyBox::default(),
@@ -100,7 +103,7 @@ impl Retainer {
     #[inline]
     pub(crate) fn may_be_due_before(&self, view: RetentionView<'_>, bound: Monotonic) -> bool {
         self.last_maintenance_at.after(MAINTENANCE_INTERVAL) < bound
-            || view.machine().is_some_and(|it| it.retry_at().is_some())
+            || view.machine().is_some_and(|machine| machine.retry_at().is_some())
     }
 
     /// The time of the next check for retention or for the state machine, even if nothing else happens. Most replicas
@@ -130,8 +133,9 @@ impl Retainer {
         machine: &Machine,
         next_maintenance: Monotonic,
     ) -> Option<Monotonic> {
-        let (applied, low_water) = (view.applier.applied_or_floor(), view.replica.watermarks().low_water);
-        if applied < view.replica.applicable_after(applied) || view.applier.is_unavailable() {
+        let (applied_index, low_water) =
+            (view.applier.applied_or_floor(), view.replica.watermarks().low_water);
+        if applied_index < view.replica.applicable_after(applied_index) || view.applier.is_unavailable() {
             return Some(machine.retry_at().map_or(next_maintenance, |at| at.min(next_maintenance)));
         }
         // An on-disk state must be flushed before entries below a new log start are removed, and a periodic snapshot is
@@ -142,8 +146,8 @@ impl Retainer {
             .snapshot_interval
             .filter(|_| machine.applied() > view.replica.log().snapshot().index);
         [
-            may_remove_entries.then(|| self.last_maintenance_at.after(RAISE_INTERVAL)),
-            interval.map(|max| self.last_snapshot_at.after(max)),
+            may_remove_entries.then(|| self.last_maintenance_at.after(LOW_WATER_ADVANCE_INTERVAL)),
+            interval.map(|interval| self.last_snapshot_at.after(interval)),
         ]
         .into_iter()
         .flatten()
@@ -166,11 +170,13 @@ impl Retainer {
         if has_applied_corrupt && (view.replica.is_sole_member() || view.unrepairable().is_some()) {
             return has_new_entries;
         }
-        let is_overdue =
-            self.options.snapshot_interval.is_some_and(|max| now.since(self.last_snapshot_at) >= max);
+        let is_overdue = self
+            .options
+            .snapshot_interval
+            .is_some_and(|interval| now.since(self.last_snapshot_at) >= interval);
         let blocks_removal = machine.is_on_disk()
             && view.replica.log_start() > snapshot_mark.next()
-            && now.since(self.last_snapshot_at) >= RAISE_INTERVAL;
+            && now.since(self.last_snapshot_at) >= LOW_WATER_ADVANCE_INTERVAL;
         has_new_entries
             && (machine.bytes_since_snapshot() >= self.options.snapshot_every
                 || is_overdue
@@ -257,14 +263,17 @@ impl Retainer {
             self.margin.observe(view.replica.log(), now);
         }
         let first_being_read = first_being_read();
-        let (needed, _) = self.first_needed(view, now, first_being_read);
-        let first = needed.max(view.first_after_unrepairable(removable_below, first_being_read));
-        let removes_all = first == removable_below;
-        if first <= low_water || !removes_all && now.since(self.last_raise_at) < RAISE_INTERVAL {
+        let (first_needed_index, _) = self.first_needed(view, now, first_being_read);
+        let new_low_water =
+            first_needed_index.max(view.first_after_unrepairable(removable_below, first_being_read));
+        let removes_all = new_low_water == removable_below;
+        if new_low_water <= low_water
+            || !removes_all && now.since(self.last_low_water_advance_at) < LOW_WATER_ADVANCE_INTERVAL
+        {
             return None;
         }
-        self.last_raise_at = now;
-        Some(first)
+        self.last_low_water_advance_at = now;
+        Some(new_low_water)
     }
 
     /// Returns the first index that is still needed here, and what needs it. `first_being_read` is the first index of
@@ -276,28 +285,33 @@ impl Retainer {
         first_being_read: Option<Index>,
     ) -> (Index, RetentionBlocker) {
         let removable_below = view.removable_below();
-        let mut first = match view.snapshot_index().next() {
+        let mut lowest_needed = match view.snapshot_index().next() {
             _ if removable_below <= Index(1) => (removable_below, RetentionBlocker::Nothing),
-            covered if covered == removable_below => (removable_below, RetentionBlocker::Snapshot),
+            after_snapshot if after_snapshot == removable_below => {
+                (removable_below, RetentionBlocker::Snapshot)
+            }
             _ => (removable_below, RetentionBlocker::LogStart),
         };
-        let mut hold = |index: Index, holder: RetentionBlocker| {
-            if index < first.0 {
-                first = (index, holder);
+        // Retains the entries from `index` on, and remembers what needs the lowest index.
+        let mut hold = |index: Index, blocker: RetentionBlocker| {
+            if index < lowest_needed.0 {
+                lowest_needed = (index, blocker);
             }
         };
         hold(view.applier.applied(view.replica).next(), RetentionBlocker::Apply);
         if let Some(index) = first_being_read {
             hold(index, RetentionBlocker::Reader);
         }
+        // A log-only replica runs no state machine, but the state machines on other nodes may need its entries.
         if view.replica.environment().is_log_only {
             hold(view.copies.first_needed(), RetentionBlocker::State);
         }
         if view.replica.is_sole_member() {
-            return first;
+            return lowest_needed;
         }
-        // If an entry with an unknown effect were removed, its effect could never be learned, and this replica could
-        // not lead again, even after a restart.
+        // An entry is *unknown* if it became corrupt before this replica had read it. If such an entry were removed,
+        // its effect on the log's state could never be learned, and this replica could not lead again, even after a
+        // restart.
         let search_from = view.replica.watermarks().low_water.max(Index(1));
         // Entries that no replica has are skipped, but later ones may still be repaired.
         let unrepairable = view
@@ -308,7 +322,7 @@ impl Retainer {
             hold(index, RetentionBlocker::Repair);
         }
         self.hold_for_peers(view, now, &mut hold);
-        first
+        lowest_needed
     }
 
     /// Calls `hold` with the first entry that each peer needs or may need, as far as the settings and the disk allow.
@@ -333,16 +347,17 @@ impl Retainer {
             |bytes| self.margin.first_retained(view.replica.log(), bytes, options.follower_age, now);
         if !view.replica.is_leader() {
             if !shortage.is_short {
+                // A follower sees no acknowledgements, so it counts no peer as active.
                 hold(margin_start(self.lag_bytes_max(false)), RetentionBlocker::Followers);
             }
             return;
         }
         for peer in view.replica.followers().filter(|peer| !peer.needs_snapshot) {
             let next = peer.matched.next();
-            let bytes_max = self.lag_bytes_max(now.since(peer.last_progress_at) < ACTIVE_FOR);
+            let bytes_max = self.lag_bytes_max(now.since(peer.last_progress_at) < PEER_ACTIVE_PERIOD);
             if peer.stuck && next < view.replica.log_start() {
-                // A peer with a full disk cannot accept the entries up to the log start. Sending it a snapshot point
-                // frees its space instead.
+                // A peer with a full disk cannot accept the entries up to the log start. Once they are removed here,
+                // the peer is sent a snapshot point (the log's state at its new start), which frees its space instead.
                 hold(view.replica.log_start(), RetentionBlocker::Follower(peer.node));
             } else if peer.matched == Index::ZERO {
                 // The peer has not acknowledged anything yet.
@@ -367,32 +382,35 @@ impl Retainer {
         to: NodeId,
         min_index: Index,
     ) -> Option<Position> {
-        let covered = view.replica.log().snapshot();
-        let log_continues = covered.index.next() >= view.replica.watermarks().low_water;
-        if view.snapshot_index() == Index::ZERO || covered.index < min_index || !log_continues {
+        let snapshot_mark = view.replica.log().snapshot();
+        let log_continues = snapshot_mark.index.next() >= view.replica.watermarks().low_water;
+        if view.snapshot_index() == Index::ZERO || snapshot_mark.index < min_index || !log_continues {
             // Retain the log for the next snapshot, which is usable only if the log continues right after it.
-            let awaited = self.fetchers.remove(&to).map(|fetcher| fetcher.covered);
-            let next = awaited
-                .filter(|at| *at > covered.index)
+            let awaited_index = self.fetchers.remove(&to).map(|fetcher| fetcher.covered_index);
+            let next_snapshot_index = awaited_index
+                .filter(|index| *index > snapshot_mark.index)
                 .or(view.machine().map(|_| view.applier.applied(view.replica)));
-            let next = next.filter(|at| *at > covered.index);
-            self.fetchers.extend(next.map(|covered| (to, FetchingPeer { covered, requested_at: now })));
+            let next_snapshot_index = next_snapshot_index.filter(|index| *index > snapshot_mark.index);
+            self.fetchers.extend(
+                next_snapshot_index
+                    .map(|covered_index| (to, FetchingPeer { covered_index, requested_at: now })),
+            );
             return None;
         }
-        self.record_fetcher(now, to, covered.index);
-        Some(covered)
+        self.record_fetcher(now, to, snapshot_mark.index);
+        Some(snapshot_mark)
     }
 
-    /// Retains the entries after `covered` for a peer that has requested a chunk of that snapshot.
-    pub(super) fn record_fetcher(&mut self, now: Monotonic, to: NodeId, covered: Index) {
-        self.fetchers.insert(to, FetchingPeer { covered, requested_at: now });
+    /// Retains the entries after `covered_index` for a peer that has requested a chunk of that snapshot.
+    pub(super) fn record_fetcher(&mut self, now: Monotonic, to: NodeId, covered_index: Index) {
+        self.fetchers.insert(to, FetchingPeer { covered_index, requested_at: now });
     }
 
     /// Whether a peer is fetching the current snapshot, or is about to. A newer snapshot would restart its transfer.
     pub(super) fn is_being_fetched(&self, view: RetentionView<'_>, now: Monotonic) -> bool {
         let snapshot_mark = view.replica.log().snapshot().index;
         let is_fetching = |fetcher: &FetchingPeer| {
-            fetcher.covered <= snapshot_mark && now.since(fetcher.requested_at) <= FETCHER_TIMEOUT
+            fetcher.covered_index <= snapshot_mark && now.since(fetcher.requested_at) <= FETCHER_TIMEOUT
         };
         self.fetchers.values().any(is_fetching) && self.may_retain_for_fetchers(view, snapshot_mark.next())
     }
@@ -400,9 +418,10 @@ impl Retainer {
     /// Drops the peers that have stopped sending requests and for which nothing is retained.
     fn prune_fetchers(&mut self, view: RetentionView<'_>, now: Monotonic) {
         if !self.fetchers.is_empty() {
-            let retained: Vec<NodeId> = self.retained_for_fetchers(view, now).map(|(node, _)| node).collect();
+            let retained_peers: Vec<NodeId> =
+                self.retained_for_fetchers(view, now).map(|(node, _)| node).collect();
             self.fetchers.retain(|node, fetcher| {
-                retained.contains(node) || now.since(fetcher.requested_at) <= FETCHER_TIMEOUT
+                retained_peers.contains(node) || now.since(fetcher.requested_at) <= FETCHER_TIMEOUT
             });
         }
     }
@@ -431,11 +450,11 @@ impl Retainer {
         let (options, peer) = (&self.options, view.replica.followers().find(|peer| peer.node == node));
         let timeout =
             if peer.is_some() { FETCHER_TIMEOUT.max(options.follower_age) } else { FETCHER_TIMEOUT };
-        let past_snapshot = peer.filter(|peer| peer.matched >= fetcher.covered);
-        let next = past_snapshot.map_or(fetcher.covered, |peer| peer.matched).next();
-        let last_progress_at = past_snapshot.map_or(fetcher.requested_at, |peer| peer.last_progress_at);
+        let peer_past_snapshot = peer.filter(|peer| peer.matched >= fetcher.covered_index);
+        let next = peer_past_snapshot.map_or(fetcher.covered_index, |peer| peer.matched).next();
+        let last_progress_at = peer_past_snapshot.map_or(fetcher.requested_at, |peer| peer.last_progress_at);
         let is_nearly_caught_up =
-            past_snapshot.is_some() && view.replica.log().bytes_from(next) <= options.follower_bytes;
+            peer_past_snapshot.is_some() && view.replica.log().bytes_from(next) <= options.follower_bytes;
         (!is_nearly_caught_up
             && now.since(last_progress_at) <= timeout
             && self.may_retain_for_fetchers(view, next))
@@ -452,22 +471,23 @@ impl Retainer {
     /// Returns how many of a leader's entries are accepted on a full disk because they lead to a new log start. Without
     /// these entries, a replica whose disk filled up while it was behind would never receive the log start.
     ///
-    /// Either the log start is among the entries, or the leader has `announced` it, or it must follow because this log
-    /// is longer than retention allows. It has to free at least [`RECLAIM_RATIO_MIN`] times the entries' bytes. `room`
-    /// is the number of record bytes that the WAL accepts for them.
+    /// Either the log start is among the entries, or the leader has announced it (`is_announced`), or it must follow
+    /// because this log is longer than retention allows. The new log start has to free at least [`RECLAIM_RATIO_MIN`]
+    /// times the entries' bytes. `room_bytes` is the number of record bytes that the WAL accepts for the entries.
     pub(crate) fn count_up_to_log_start(
         &self,
         view: RetentionView<'_>,
         metas: &[EntryMeta],
-        announced: bool,
-        room: usize,
+        is_announced: bool,
+        room_bytes: usize,
     ) -> usize {
         if metas.first().is_some_and(|first| view.replica.log().corrupt_from(first.position.index).is_some())
         {
             return 0; // repairs have no reserved space
         }
-        let marks = view.replica.watermarks();
-        let retained_bytes = view.replica.log().bytes_from(marks.low_water);
+        let watermarks = view.replica.watermarks();
+        let retained_bytes = view.replica.log().bytes_from(watermarks.low_water);
+        // The bytes beyond the size limit that no cursor needs, which the leader's next log start is going to remove.
         let excess_bytes = match view.replica.state().settings().retention_bytes {
             Some(bytes)
                 if view.machine().is_none()
@@ -476,39 +496,40 @@ impl Retainer {
                 let cursor_bytes =
                     view.first_for_cursors().map_or(0, |first| view.replica.log().bytes_from(first));
                 let log = view.replica.log();
-                log.record_bytes_from(log.end_at_least(marks.low_water.prev()))
+                log.record_bytes_from(log.end_at_least(watermarks.low_water.prev()))
                     .saturating_sub(bytes.get().max(cursor_bytes))
             }
             _ => 0,
         };
-        let freed_by = |start: Index| {
-            let first = view.removable_below_with(start).min(marks.last.next());
+        let bytes_freed_by = |start: Index| {
+            let first = view.removable_below_with(start).min(watermarks.last.next());
             retained_bytes.saturating_sub(view.replica.log().bytes_from(first))
         };
         // The leader has checked that an announced log start is worthwhile, but only this replica knows what its state
         // machine holds back.
-        let freed_by_announced = if announced { freed_by(marks.last.next()) } else { 0 };
-        let (fit_count, _) = fitting_prefix(metas, room);
-        let (mut bytes, mut count) = (0, 0);
+        let bytes_freed_by_announced = if is_announced { bytes_freed_by(watermarks.last.next()) } else { 0 };
+        let (fit_count, _) = fitting_prefix(metas, room_bytes);
+        let (mut entry_bytes, mut accepted_count) = (0, 0);
         for (i, meta) in metas.iter().take(fit_count).enumerate() {
-            bytes += u64::from(meta.record_bytes);
-            let freed = match meta.control {
-                Control::LogStart { index, .. } => freed_by(index),
+            entry_bytes += u64::from(meta.record_bytes);
+            let freed_bytes = match meta.control {
+                Control::LogStart { index, .. } => bytes_freed_by(index),
                 _ => 0,
             };
-            if freed.max(excess_bytes).max(freed_by_announced) >= RECLAIM_RATIO_MIN * bytes {
-                count = i + 1;
+            if freed_bytes.max(excess_bytes).max(bytes_freed_by_announced) >= RECLAIM_RATIO_MIN * entry_bytes
+            {
+                accepted_count = i + 1;
             }
         }
-        count
+        accepted_count
     }
 
-    /// Shares the allocation of the options with earlier replicas if they are equal. `last` has the options of the most
-    /// recent replica.
-    pub(crate) fn share(&mut self, last: &mut Option<Arc<RetentionOptions>>) {
-        match last {
-            Some(same) if *same == self.options => self.options = Arc::clone(same),
-            _ => *last = Some(Arc::clone(&self.options)),
+    /// Shares the allocation of the options with earlier replicas if they are equal. `last_options` has the options of
+    /// the most recent replica.
+    pub(crate) fn share(&mut self, last_options: &mut Option<Arc<RetentionOptions>>) {
+        match last_options {
+            Some(equal_options) if *equal_options == self.options => self.options = Arc::clone(equal_options),
+            _ => *last_options = Some(Arc::clone(&self.options)),
         }
     }
 
@@ -522,7 +543,7 @@ impl Retainer {
 #[derive(Clone, Copy, Debug)]
 struct FetchingPeer {
     /// The last entry that the peer's snapshot covers, or a lower bound if the snapshot has yet to be taken.
-    covered: Index,
+    covered_index: Index,
     /// The time of its last request.
     requested_at: Monotonic,
 }
@@ -532,6 +553,7 @@ struct FetchingPeer {
 struct SpaceShortage {
     /// There is less space than the next segments need.
     is_short: bool,
+    /// The WAL has run out of space.
     is_full: bool,
     /// The KiB that the disk can spare for lagging replicas, rounded up, if it sets a limit.
     lag_kib: Option<NonZeroU32>,
@@ -584,7 +606,8 @@ mod tests {
     fn follower_retains_entries_for_peers_until_space_is_short() {
         with_snapshot(1 << 20, |mut retainer, view| {
             assert_eq!(retainer.first_needed(view, NOW, None).1, RetentionBlocker::Followers);
-            retainer.observe_space(view.replica, NOW, true, false);
+            let (is_short, is_full) = (true, false);
+            retainer.observe_space(view.replica, NOW, is_short, is_full);
             assert_eq!(retainer.first_needed(view, NOW, None), (Index(9), RetentionBlocker::Snapshot));
         });
     }
@@ -628,9 +651,9 @@ mod tests {
         RetentionView { replica, applier, repairer, copies: &LazyBox::NONE }.removable_below()
     }
 
-    /// The index below which a snapshot up to `covered` makes entries removable, in a log with `controls` after its ten
-    /// records.
-    fn released_by(covered: u64, controls: &[Control]) -> Index {
+    /// The index below which a snapshot up to `covered_index` makes entries removable, in a log with `controls` after
+    /// its ten records.
+    fn released_by(covered_index: u64, controls: &[Control]) -> Index {
         let replica = follower(|log| {
             for (index, control) in (11..).zip(controls) {
                 let (kind, batch) = (control.kind().unwrap(), BatchHead::NONE);
@@ -643,7 +666,7 @@ mod tests {
                 });
                 log.high_water(Index(index));
             }
-            log.snapshot_mark(Position::new(Index(covered), Generation(1)));
+            log.snapshot_mark(Position::new(Index(covered_index), Generation(1)));
         });
         removable_below(&replica, &Repairer::default())
     }
@@ -653,10 +676,12 @@ mod tests {
         let released_with = |controls: &[Control]| released_by(8, controls);
         let settings = Control::Settings { version: 1, settings: Default::default() };
         let trim = Control::LogStart { index: Index(4), offset: Offset(3) };
+        // Without settings, the snapshot releases the entries up to 8. With settings, only a trim releases entries.
         assert_eq!([&[][..], &[settings], &[settings, trim]].map(released_with), [9, 1, 4].map(Index));
     }
 
-    /// Seed 1: a follower took a snapshot before the settings reached it, and removed the log's first entry.
+    /// Regression (simulator seed 1): a follower took a snapshot before the settings reached it, and removed the log's
+    /// first entry.
     #[test]
     fn snapshot_removes_nothing_while_log_awaits_settings() {
         let mut replica = follower(|log| log.snapshot_mark(Position::new(Index(8), Generation(1))));
@@ -664,7 +689,7 @@ mod tests {
         assert_eq!(removable_below(&replica, &Repairer::default()), Index(1));
     }
 
-    /// Seed 766852096: the snapshot also released the deletion's own entry.
+    /// Regression (simulator seed 766852096): the snapshot also released the deletion's own entry.
     #[test]
     fn log_deleted_before_its_settings_retains_deletion_entry() {
         assert_eq!(released_by(11, &[Control::Delete]), Index(11));

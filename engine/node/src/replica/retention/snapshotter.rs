@@ -5,6 +5,10 @@
 //! durable. A snapshot covers only entries that are committed and durable on this node, and the snapshot mark never
 //! moves back.
 //!
+//! A replica is *missing its state* if its state machine needs entries that the log has removed, so that only a peer's
+//! snapshot can restore it. A *snapshot point* is the last entry before the retained log, with the log's own state at
+//! that entry. Unlike a snapshot, it contains nothing of the state machine.
+//!
 //! Snapshot files and their transfer between nodes are handled by the shard (`crate::snapshot`).
 
 use super::retainer::Retainer;
@@ -33,10 +37,10 @@ impl Snapshotter<'_> {
     pub(crate) fn begin(&mut self, now: Monotonic) -> SnapshotStart {
         let Some(machine) = self.applier.machine() else { return SnapshotStart::NoStateMachine };
         let (is_on_disk, last_snapshot) = (machine.is_on_disk(), self.replica.log().snapshot());
-        let covered = machine.next_snapshot_index(SnapshotPurpose::Restart);
+        let covered_index = machine.next_snapshot_index(SnapshotPurpose::Restart);
         if let Some(reason) = self.applier.blocked_reason(self.replica) {
             return SnapshotStart::Failed(format!("the state machine {reason}"));
-        } else if covered <= last_snapshot.index && !self.applier.is_unavailable() {
+        } else if covered_index <= last_snapshot.index && !self.applier.is_unavailable() {
             return SnapshotStart::Unchanged(last_snapshot);
         }
         // The current snapshot must not be replaced while a peer is fetching it.
@@ -65,17 +69,18 @@ impl Snapshotter<'_> {
         // While a restored state is still being imported, a snapshot mark would release entries whose effect the state
         // machine does not have yet.
         self.applier.machine().filter(|machine| machine.pending_import(self.replica).is_none())?;
-        let covered = self.applier.machine()?.next_snapshot_index(purpose);
-        let applicable = self.replica.applicable_after(covered);
+        let state_index = self.applier.machine()?.next_snapshot_index(purpose);
+        let last_applicable = self.replica.applicable_after(state_index);
         // An on-disk state, or a state from before the WAL was reopened, may be ahead of the entries that can be
         // applied.
-        if self.applier.is_unavailable() || covered > applicable {
+        if self.applier.is_unavailable() || state_index > last_applicable {
             return None;
         }
         // The session state at a much older entry is no longer known. In that case the snapshot waits for a later
         // entry.
-        let meta =
-            [covered, applicable].into_iter().find_map(|index| self.replica.snapshot_meta_at(index))?;
+        let meta = [state_index, last_applicable]
+            .into_iter()
+            .find_map(|index| self.replica.snapshot_meta_at(index))?;
         let (covered, machine) = (meta.position(), self.applier.machine_mut()?);
         let (state, lane) =
             (machine.request_snapshot(covered.index, purpose)?, machine.slot().lane().for_snapshots());
@@ -95,8 +100,8 @@ impl Snapshotter<'_> {
     }
 
     /// See [`Retainer::record_fetcher`].
-    pub(crate) fn record_fetcher(&mut self, now: Monotonic, peer: NodeId, covered: Index) {
-        self.retainer.record_fetcher(now, peer, covered);
+    pub(crate) fn record_fetcher(&mut self, now: Monotonic, peer: NodeId, covered_index: Index) {
+        self.retainer.record_fetcher(now, peer, covered_index);
     }
 
     /// Installs a snapshot that was fetched from the peer `from` and is complete on disk. The log then begins after the
@@ -183,30 +188,33 @@ impl RetentionView<'_> {
             let snapshot_mark = if is_on_disk { Index::ZERO } else { self.replica.log().snapshot().index };
             return Some(self.applier.applied_or_floor().max(snapshot_mark).max(Index(1)));
         }
+        // The consistent core's state machine has failed at an entry, so only a snapshot that covers it can help.
         if let Some(stall) = self.applier.stall() {
             return Some(stall.index());
         }
         // The entries that the state machine needs next are corrupt, and no replica can supply them.
         let machine = self.applier.machine().filter(|_| self.is_corrupt())?;
-        self.unrepairable().filter(|lost| machine.applied() < lost.last).map(|lost| lost.last)
+        self.unrepairable()
+            .filter(|lost_range| machine.applied() < lost_range.last)
+            .map(|lost_range| lost_range.last)
     }
 
     /// Whether a fetched snapshot must wait because the entries that it covers are still being replicated to this log.
-    pub(crate) fn awaits_entries(&self, covered: Index) -> bool {
+    pub(crate) fn awaits_entries(&self, covered_index: Index) -> bool {
         let watermarks = self.replica.watermarks();
         self.is_missing_state()
             && !self.replica.status().needs_snapshot
-            && covered > watermarks.high_water.min(watermarks.durable)
+            && covered_index > watermarks.high_water.min(watermarks.durable)
     }
 
     /// Whether a snapshot point will drop the corrupt entries anyway, or a leader may still truncate them. The snapshot
     /// is then not installed, because that would also drop records that the log must retain.
     fn awaits_snapshot_point(&self, meta: &SnapshotMeta) -> bool {
-        let lost = self.unrepairable().filter(|_| !self.replica.status().needs_snapshot);
-        let Some(lost) = lost.filter(|_| meta.state().retains_entries()) else { return false };
-        let is_committed = lost.first <= self.replica.watermarks().high_water
+        let lost_range = self.unrepairable().filter(|_| !self.replica.status().needs_snapshot);
+        let Some(lost_range) = lost_range.filter(|_| meta.state().retains_entries()) else { return false };
+        let is_committed = lost_range.first <= self.replica.watermarks().high_water
             || self.replica.accepts_snapshot(meta.position());
-        !is_committed || lost.last < self.replica.log_start().max(meta.log_start())
+        !is_committed || lost_range.last < self.replica.log_start().max(meta.log_start())
     }
 
     /// Returns the replicas from which to request a snapshot, with the leader first.
@@ -233,10 +241,11 @@ impl RetentionView<'_> {
 /// The result of installing a peer's snapshot.
 #[derive(PartialEq, Debug)]
 pub(crate) enum Installation {
+    /// The snapshot was not installed, because the replica does not need it or cannot use it now.
     Obsolete,
     /// The snapshot mark is unchanged, so the state machine can load the snapshot immediately.
     StateOnly,
-    /// The effects contain the log step that writes the snapshot mark.
+    /// The effects contain the log operation that writes the snapshot mark.
     MarkPending,
 }
 
@@ -282,7 +291,7 @@ mod tests {
     use crate::replica::testing::{CLOCK, follower, header, retention};
 
     /// Installs a snapshot up to `covered` on a follower that has 12 entries and its snapshot mark at 11. Also returns
-    /// the number of log steps that this emits.
+    /// the number of log operations that this emits.
     fn install(is_missing_state: bool, covered: u64) -> (Installation, usize) {
         let commit_up_to = |last, log: &mut tidelog_consensus::RestoredState| {
             (11..=last).for_each(|index| log.entry(&header(index).meta()));
@@ -313,7 +322,7 @@ mod tests {
     #[test]
     fn missing_state_accepts_snapshot_between_mark_and_log_end() {
         use Installation::{MarkPending, Obsolete, StateOnly};
-        let installed = [10, 11, 12, 13].map(|covered| install(true, covered));
+        let installed = [10, 11, 12, 13].map(|covered_index| install(true, covered_index));
         assert_eq!(installed, [(Obsolete, 0), (StateOnly, 0), (MarkPending, 1), (Obsolete, 0)]);
         assert_eq!(install(false, 12), (Obsolete, 0));
     }

@@ -13,6 +13,7 @@ pub(crate) struct RetentionView<'a> {
     pub(crate) replica: &'a Replica,
     pub(crate) applier: &'a Applier,
     pub(crate) repairer: &'a Repairer,
+    /// What the other members have reported about their copies of the state machine's state.
     pub(crate) copies: &'a LazyBox<StateCopies>,
 }
 
@@ -31,6 +32,7 @@ impl RetentionView<'_> {
         self.replica.log().is_corrupt()
     }
 
+    /// A range of corrupt entries that no peer can supply. See [`Repairer::unrepairable`].
     pub(crate) fn unrepairable(&self) -> Option<CorruptRange> {
         self.repairer.unrepairable(self.replica)
     }
@@ -44,18 +46,20 @@ impl RetentionView<'_> {
     /// Returns the index below which entries could be removed if the log start were `log_start`.
     #[inline]
     pub(super) fn removable_below_with(&self, log_start: Index) -> Index {
-        let snapshot = self.snapshot_index().next();
+        let after_snapshot = self.snapshot_index().next();
         // After a restart, the state machine needs the entries after the snapshot.
-        let start = self.machine().map_or(log_start, |_| log_start.min(snapshot));
-        if snapshot <= start || self.keeps_entries() { start } else { snapshot }
+        let start = self.machine().map_or(log_start, |_| log_start.min(after_snapshot));
+        if after_snapshot <= start || self.keeps_entries() { start } else { after_snapshot }
     }
 
+    /// Whether only trims and retention may remove entries, so that a snapshot releases none. This holds for every log
+    /// that has settings or is going to get them.
     fn keeps_entries(&self) -> bool {
         self.replica.expects_settings() || self.replica.log().newest_state().retains_entries()
     }
 
-    /// Returns the first entry that a cursor may need. A cursor counts from its proposal until its removal is
-    /// committed.
+    /// Returns the first entry that a cursor (a named offset from which records are retained) may need. A cursor counts
+    /// from its proposal until its removal is committed.
     pub(super) fn first_for_cursors(&self) -> Option<Index> {
         let log = self.replica.log();
         let cursors =
@@ -81,25 +85,26 @@ impl RetentionView<'_> {
         removable_below: Index,
         first_being_read: Option<Index>,
     ) -> Index {
-        let Some(lost) = self
-            .unrepairable()
-            .filter(|lost| lost.first < removable_below && self.replica.log().is_known(lost.first))
-        else {
+        let Some(lost_range) = self.unrepairable().filter(|lost_range| {
+            lost_range.first < removable_below && self.replica.log().is_known(lost_range.first)
+        }) else {
             return Index::ZERO;
         };
-        let unknown = self.replica.log().unknown_from(lost.first).unwrap_or(removable_below);
+        // An entry that became corrupt before this replica had read it must stay, because its effect is still unknown.
+        let first_unknown = self.replica.log().unknown_from(lost_range.first).unwrap_or(removable_below);
         // A log without a state machine applies nothing and can skip removed entries. A state machine needs every entry
         // that it has not applied.
-        let applied = if self.machine().is_some() {
+        let first_unapplied = if self.machine().is_some() {
             self.applier.applied(self.replica).next()
         } else {
             removable_below
         };
-        lost.last
+        lost_range
+            .last
             .next()
             .min(removable_below)
-            .min(unknown)
-            .min(applied)
-            .min(first_being_read.unwrap_or(applied))
+            .min(first_unknown)
+            .min(first_unapplied)
+            .min(first_being_read.unwrap_or(first_unapplied))
     }
 }

@@ -1,4 +1,5 @@
-//! [`Appender`]: validates and proposes a leader's appends, and encodes their entries into the WAL's growing batch.
+//! [`Appender`]: validates and proposes a leader's appends, and encodes their entries into the WAL's growing batch
+//! (the batch that is being filled).
 
 use super::fencing::{check_holder, fencing_token_rejection};
 use super::log_writer::{LogWriter, PartitionWal};
@@ -55,8 +56,10 @@ impl Appender<'_> {
     /// *packed* into a single entry.
     #[inline]
     pub(crate) fn append(mut self, queue: &mut [QueuedRequest]) -> AppendBatch {
+        // A state machine produces one result for each entry, so its appends cannot share an entry.
         let may_pack = !MachineView { replica: self.replica, applier: self.applier }.runs_on_any_node();
-        let mut proposer = self.replica.propose_batch(self.clock, self.effects).expect("the replica leads");
+        let mut proposer =
+            self.replica.propose_batch(self.clock, self.effects).expect("only a leader proposes appends");
         let mut consumed = 0;
         while let remaining = &mut queue[consumed..]
             && let Some(write) = remaining.first()
@@ -84,12 +87,13 @@ impl Appender<'_> {
                 session: replica.session_ids().in_log(request.session),
                 ..request
             });
+            let has_state_machine = !may_pack;
             if let Some(error) = append_rejection(
                 replica.log(),
                 self.granted_tokens,
                 (principal, session, fence),
                 (batch, payload_crc),
-                !may_pack,
+                has_state_machine,
             ) {
                 return AppendBatch::ended_by(consumed, 1, WriteOutcome::of_error(error));
             }
@@ -106,8 +110,9 @@ impl Appender<'_> {
                 None => (1, batch.head(), payload.len(), payload_crc),
             };
             consumed += appends - 1;
-            let extended = session.is_some() || fence.is_some();
-            let record_bytes = u32::try_from(record_bytes(payload_bytes, extended)).unwrap_or(u32::MAX);
+            let has_extended_header = session.is_some() || fence.is_some();
+            let record_bytes =
+                u32::try_from(record_bytes(payload_bytes, has_extended_header)).unwrap_or(u32::MAX);
             let proposal = Proposal::Append {
                 batch: head,
                 session,
@@ -166,7 +171,7 @@ pub(crate) fn reject_oversized(batch: &Batch) -> Option<RequestError> {
 #[inline]
 fn append_rejection(
     log: &Log,
-    granted: &GrantedTokens,
+    granted_tokens: &GrantedTokens,
     (principal, session, fence): (PrincipalId, Option<SessionRef>, Option<Fence>),
     (batch, payload_crc): (&Batch, u32),
     has_state_machine: bool,
@@ -191,23 +196,23 @@ fn append_rejection(
             let reason = "the session of the append belongs to another principal".into();
             return Some(RequestError::Denied { reason });
         }
-        if let Err(denied) = check_holder(fence, principal, granted) {
+        if let Err(denied) = check_holder(fence, principal, granted_tokens) {
             return Some(denied);
         }
     }
     let state = log.newest_state();
-    let limit = u64::from(state.settings().record_bytes_max);
+    let record_bytes_max = u64::from(state.settings().record_bytes_max);
     // A retried batch that is already in the log still gets its offsets, even if its lease has since ended or the limit
     // was lowered.
     let is_new = || session.is_none_or(|request| log.is_next_in_session(request));
-    if (fence.is_some() || largest_record_bytes > limit)
+    if (fence.is_some() || largest_record_bytes > record_bytes_max)
         && is_new()
         && !state.is_deleted()
         && state.sealed().is_none()
     {
-        let too_large = (largest_record_bytes > limit)
-            .then_some(RequestError::TooLarge { bytes: largest_record_bytes, limit });
-        return fence.and_then(|fence| fencing_token_rejection(log, granted, fence)).or(too_large);
+        let too_large = (largest_record_bytes > record_bytes_max)
+            .then_some(RequestError::TooLarge { bytes: largest_record_bytes, limit: record_bytes_max });
+        return fence.and_then(|fence| fencing_token_rejection(log, granted_tokens, fence)).or(too_large);
     }
     None
 }
@@ -221,17 +226,18 @@ fn await_entry(
     entry: &EntryMeta,
     appends: &mut [QueuedRequest],
 ) {
-    let records_each = if appends.len() == 1 { entry.batch.count } else { 1 };
+    let records_per_append = if appends.len() == 1 { entry.batch.count } else { 1 };
     let (mut i, mut next_offset) = (0, entry.offset);
     while let Some(first) = appends.get_mut(i) {
         let (is_coalesced, mut reply_to) = (first.request.as_coalesced().is_some(), first.take_reply_to());
         i += 1;
-        while appends.get_mut(i).is_some_and(|later| reply_to.merge(&mut later.reply_to)) {
+        while appends.get_mut(i).is_some_and(|next_append| reply_to.merge(&mut next_append.reply_to)) {
             i += 1;
         }
-        let offsets = Offsets::new(next_offset, reply_to.request_count() * records_each);
+        let offsets = Offsets::new(next_offset, reply_to.request_count() * records_per_append);
         next_offset = offsets.end;
-        let request_count = if is_coalesced { records_each } else { reply_to.request_count() };
+        // A client has coalesced several appends into such a request, so each of its records counts as a request.
+        let request_count = if is_coalesced { records_per_append } else { reply_to.request_count() };
         clients.record_arrival(now, &reply_to);
         let waiter = Waiter { reply_to, kind: AwaitedEntry::Append(offsets), request_count, since: now };
         applier.await_new(entry.position, waiter);
@@ -253,7 +259,7 @@ mod tests {
             (TestWal::default(), Outbox::default(), LogWriter::new());
         let mut log = PartitionWal::new(&mut test_wal.wal, &mut outbox, 0, ID);
         let mut replica = leader(|ticket, op| writer.write(&mut log, ticket, op, &AppendSource::None));
-        let (mut applier, last_before) = (Applier::new(None, Index::ZERO), replica.log().last().index);
+        let (mut applier, last_index_before) = (Applier::new(None, Index::ZERO), replica.log().last().index);
         let request = |options: &AppendOptions| {
             QueuedRequest::new(CLIENT, ID, Request::append(ID, *options, "a".into()))
         };
@@ -269,25 +275,26 @@ mod tests {
             clock: CLOCK,
         }
         .append(&mut Vec::from_iter(options.iter().map(request)));
-        (batch, replica.log().last().index.0 - last_before.0, applier.waiting_count())
+        (batch, replica.log().last().index.0 - last_index_before.0, applier.waiting_count())
     }
 
     #[test]
     fn small_appends_share_one_entry() {
-        let (batch, entries, waiting) = append(&[AppendOptions::new(); 3]);
+        let (batch, entry_count, waiting_count) = append(&[AppendOptions::new(); 3]);
         assert!(matches!(batch, AppendBatch { consumed: 3, unanswered: None }), "{batch:?}");
-        assert_eq!((entries, waiting), (1, 3));
+        assert_eq!((entry_count, waiting_count), (1, 3));
     }
 
     #[test]
     fn rejected_append_ends_the_batch() {
-        let plain = AppendOptions::new();
-        let (batch, entries, waiting) = append(&[plain, plain.expect(Offset(7)), plain]);
+        let default_options = AppendOptions::new();
+        let (batch, entry_count, waiting_count) =
+            append(&[default_options, default_options.expect(Offset(7)), default_options]);
         let Some((rejected, WriteOutcome::Rejected(Rejection::Mismatch { end }, _))) = batch.unanswered
         else {
             panic!("{batch:?}")
         };
         assert_eq!((batch.consumed, rejected, end), (2, 1..2, Offset(1)));
-        assert_eq!((entries, waiting), (1, 1));
+        assert_eq!((entry_count, waiting_count), (1, 1));
     }
 }

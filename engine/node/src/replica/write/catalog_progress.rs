@@ -1,5 +1,8 @@
 //! [`CatalogProgress`]: how far a partition's log has converged to its desired state in the catalog, that is, its
 //! settings and whether it is deleted.
+//!
+//! The *catalog* is the consistent core's list of all logs. A log's *recovery epoch* increases whenever a recovery may
+//! have lost the end of the log, and with it a change of the settings.
 
 use tidelog_consensus::{Proposal, Replica};
 use tidelog_metadata::{DesiredState, PartitionMap, RecoveryEpochs};
@@ -19,9 +22,11 @@ impl<'a> CatalogProgress<'a> {
     /// the older retention must not remove records that the newer retention keeps.
     pub(crate) fn lags_catalog(&self, catalog: Option<&PartitionMap>, is_disk_full: bool) -> bool {
         let (id, state) = (self.replica.partition(), self.replica.log().newest_state());
-        let listed =
+        let catalog_listing =
             catalog.and_then(|map| Some((map.recovery_epoch(), map.entry(id)?, map.desired_state(id)?)));
-        let Some((core_epoch, entry, desired)) = listed else { return state.recovery_epoch().get() > 0 };
+        let Some((core_epoch, entry, desired)) = catalog_listing else {
+            return state.recovery_epoch().get() > 0;
+        };
         // A copy of the catalog that knows this recovery epoch is not older than the recovery. On a full disk the epoch
         // cannot be reported to the catalog, so a weaker check applies.
         let is_unconfirmed = match is_disk_full {
@@ -47,15 +52,15 @@ impl<'a> CatalogProgress<'a> {
     /// has no committed entry.
     pub(crate) fn committed_state(&self) -> Option<DesiredState> {
         let state = self.replica.state();
-        let is_known = self.replica.log().unknown_from(Index(1)).is_none();
-        (is_known && state.recovery_epoch() >= self.replica.generation().recovery_epoch()).then(|| {
-            DesiredState {
+        let are_all_effects_known = self.replica.log().unknown_from(Index(1)).is_none();
+        (are_all_effects_known && state.recovery_epoch() >= self.replica.generation().recovery_epoch()).then(
+            || DesiredState {
                 version: state.settings_version().unwrap_or(0),
                 settings: state.settings(),
                 deleted: state.is_deleted(),
                 recovery_epoch: state.recovery_epoch(),
-            }
-        })
+            },
+        )
     }
 }
 
@@ -68,7 +73,8 @@ mod tests {
     fn log_that_was_never_recovered_needs_no_catalog() {
         let replica = follower(|_| {});
         let progress = CatalogProgress::of(&replica);
-        assert!(!progress.lags_catalog(None, false));
+        let is_disk_full = false;
+        assert!(!progress.lags_catalog(None, is_disk_full));
         assert_eq!(progress.committed_state().map(|state| (state.version, state.deleted)), Some((0, false)));
     }
 }

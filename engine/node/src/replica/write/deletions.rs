@@ -26,15 +26,15 @@ pub(crate) fn deletion_bytes(request: &Request) -> Option<usize> {
     Command::frees_space(batch.payload()).then(|| batch.payload().len())
 }
 
-/// Admits a deletion of `bytes` on a leader with a full disk.
+/// Admits a deletion command of `payload_bytes` on a leader with a full disk.
 pub(crate) fn admit_deletion(
     wal: &Wal,
     writer: &LogWriter,
     budget: &mut FullDiskBudget,
     now: Monotonic,
-    bytes: usize,
+    payload_bytes: usize,
 ) -> Result<(), RequestError> {
-    let has_no_room = writer.is_blocked() || bytes > wal.room_to_log_start();
+    let has_no_room = writer.is_blocked() || payload_bytes > wal.room_to_log_start();
     if let Some(retry_after) = budget.retry_after(now).or(has_no_room.then_some(RETRY_AFTER)) {
         return Err(RequestError::Busy { retry_after, reason: BusyReason::DiskFull });
     }
@@ -46,29 +46,32 @@ pub(crate) fn admit_deletion(
 /// disk filled up before the others is missing the entries in between, and sending them may take many messages.
 pub(crate) fn leads_to_deletion(machine: Option<&CoreMachine>, log: &Log, append: &Append) -> bool {
     let first = append.prev.index.next();
-    machine.map(CoreMachine::last_deletion).is_some_and(|deletion| {
+    machine.map(CoreMachine::last_deletion).is_some_and(|deletion_index| {
         append.count > 0
-            && first <= deletion
-            && log.bytes_from(first).saturating_sub(log.bytes_from(deletion.next())) <= CATCH_UP_BYTES_MAX
+            && first <= deletion_index
+            && log.bytes_from(first).saturating_sub(log.bytes_from(deletion_index.next()))
+                <= CATCH_UP_BYTES_MAX
     })
 }
 
 /// Returns how many of a leader's entries a follower with a full disk accepts: those up to the last deletion that fits
-/// in `room` bytes, or all that fit if the leader has `announced` a deletion.
+/// in `room_bytes`, or all entries that fit if the leader has announced that a deletion follows (`is_announced`).
 pub(crate) fn count_up_to_deletion(
     id: PartitionId,
     records: &[u8],
     metas: &[EntryMeta],
-    announced: bool,
-    room: usize,
+    is_announced: bool,
+    room_bytes: usize,
 ) -> usize {
     if id != PartitionId::CORE {
         return 0;
     }
-    if announced {
-        return fitting_prefix(metas, room).0;
+    if is_announced {
+        return fitting_prefix(metas, room_bytes).0;
     }
-    let entries = (1..=fitting_prefix(metas, room).0).zip(record::records(records).map_while(Result::ok));
+    // Pair each entry that fits with the number of entries up to and including it.
+    let entries =
+        (1..=fitting_prefix(metas, room_bytes).0).zip(record::records(records).map_while(Result::ok));
     let deletions = entries
         .filter(|(_, (_, header, payload))| header.kind == RecordKind::Data && Command::frees_space(payload));
     deletions.last().map_or(0, |(count, _)| count)

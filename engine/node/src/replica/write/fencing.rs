@@ -1,5 +1,8 @@
 //! Checks a fencing token against the grants of the consistent core: who may use the token, and whether it is still
 //! valid.
+//!
+//! A *fence* is a resource together with a fencing token for it, and a *principal* is an authenticated client. A
+//! replica remembers the newest token in its log for each resource, but *evicts* old tokens to bound its memory.
 
 use crate::request::{BusyReason, RequestError};
 use std::time::Duration;
@@ -20,9 +23,9 @@ pub(super) fn check_holder(
     principal: PrincipalId,
     granted: &GrantedTokens,
 ) -> Result<(), RequestError> {
-    let newest =
+    let fence_with_newest_token =
         fence.filter(|fence| principal != PrincipalId::NONE && fence.token == granted.newest(fence.resource));
-    match newest.and_then(|fence| granted.owner(fence.resource)) {
+    match fence_with_newest_token.and_then(|fence| granted.owner(fence.resource)) {
         Some(holder) if holder != principal => Err(RequestError::Denied {
             reason: "the fencing token belongs to another principal: acquire the resource yourself".into(),
         }),
@@ -60,26 +63,32 @@ enum FenceCheck {
 /// newest one granted. The core does not remember earlier tokens, so it cannot tell them from forged ones. For other
 /// resources, applications number the tokens themselves.
 ///
-/// `known` is the newest token that the replica knows for the resource. If it is 0, the replica may have evicted tokens
-/// up to `evicted_to`. A token in that range must then be the newest one, according to a state of the core that knows
-/// all tokens up to `evicted_to`. A core that has lost the end of its log knows this only for the tokens that it
-/// granted afterwards.
-fn check_token(fence: Fence, known: u64, evicted_to: u64, granted: &GrantedTokens) -> FenceCheck {
+/// `newest_in_log` is the newest token that the replica remembers for the resource. If it is 0, the replica may have
+/// evicted the resource's token, because it has evicted tokens up to `highest_evicted`. A token in that range is then
+/// valid only if it is the newest one granted, according to a state of the core that knows all tokens up to
+/// `highest_evicted`. A core that has lost the end of its log can confirm this only for the tokens that it granted
+/// afterwards, which begin at `min_valid`.
+fn check_token(
+    fence: Fence,
+    newest_in_log: u64,
+    highest_evicted: u64,
+    granted: &GrantedTokens,
+) -> FenceCheck {
     let Fence { resource, token } = fence;
-    let may_be_evicted = known == 0 && token <= evicted_to;
+    let may_be_evicted = newest_in_log == 0 && token <= highest_evicted;
     if !resource.is_named() {
         return FenceCheck::Valid;
     } else if token == 0 {
         return FenceCheck::Expired;
     }
-    let newest = granted.newest(resource);
+    let newest_granted = granted.newest(resource);
     let is_valid = if may_be_evicted {
-        newest == token && token >= granted.min_valid() && granted.last() >= evicted_to
+        newest_granted == token && token >= granted.min_valid() && granted.last() >= highest_evicted
     } else {
-        token <= known || token == newest
+        token <= newest_in_log || token == newest_granted
     };
     // The core grants tokens in increasing order, so it knows all tokens up to its last one.
-    let is_expired = newest != token && granted.last() >= token || token < granted.min_valid();
+    let is_expired = newest_granted != token && granted.last() >= token || token < granted.min_valid();
     match (is_valid, is_expired) {
         (true, _) => FenceCheck::Valid,
         (false, true) => FenceCheck::Expired,
@@ -95,17 +104,21 @@ mod tests {
     use tidelog_metadata::{Command, Core, Outcome};
     use tidelog_types::{Generation, Index, Position};
 
+    /// A recovery of the core raises its generation by this much, which begins a new recovery epoch.
+    const GENERATIONS_PER_RECOVERY: u64 = 1 << 16;
+
     /// Two nodes have applied the core's log up to different commands. The lagging node still sees the earlier holder
     /// as the current one.
     #[test]
     fn lagging_node_rejects_earlier_holder_after_token_eviction() {
-        let mut core = CoreHistory(vec![Core::bootstrap([], 1)], 1);
+        let mut core = CoreHistory::new();
         let mut grant = |resource, holder| {
             let fence = core.grant(resource, holder);
-            let granted = core.0.last().unwrap().granted_tokens().clone();
+            let granted = core.states.last().unwrap().granted_tokens().clone();
             core.apply(&Command::Revoke(fence.token));
             (fence, granted)
         };
+        // Each grant returns the holder's fence, and the granted tokens as a node sees them right after that grant.
         let (first, lagging) = grant(0, 0);
         let (second, up_to_date) = grant(0, 1);
         let (other, later) = grant(1, 0);
@@ -140,23 +153,30 @@ mod tests {
             }
         };
         let (earlier, before_recovery) = grant(13, 1, "disk");
-        let evicted_to = 2515; // the later holder's token
-        assert_eq!(check_token(earlier, 0, evicted_to, &before_recovery), FenceCheck::Unknown);
-        let (_, recovered) = grant(14, 1 + (1 << 16), "printer");
-        assert_eq!(check_token(earlier, 0, evicted_to, &recovered), FenceCheck::Expired);
-        let (fresh, latest) = grant(15, 1 + (1 << 16), "scanner");
-        assert_eq!(check_token(fresh, 0, evicted_to, &latest), FenceCheck::Valid);
+        let highest_evicted = 2515; // the later holder's token
+        assert_eq!(check_token(earlier, 0, highest_evicted, &before_recovery), FenceCheck::Unknown);
+        let (_, recovered) = grant(14, 1 + GENERATIONS_PER_RECOVERY, "printer");
+        assert_eq!(check_token(earlier, 0, highest_evicted, &recovered), FenceCheck::Expired);
+        let (fresh, latest) = grant(15, 1 + GENERATIONS_PER_RECOVERY, "scanner");
+        assert_eq!(check_token(fresh, 0, highest_evicted, &latest), FenceCheck::Valid);
     }
 
     /// The state of the core after each command, and the current generation.
-    struct CoreHistory(Vec<Core>, u64);
+    struct CoreHistory {
+        states: Vec<Core>,
+        generation: u64,
+    }
 
     impl CoreHistory {
+        fn new() -> CoreHistory {
+            CoreHistory { states: vec![Core::bootstrap([], 1)], generation: 1 }
+        }
+
         fn apply(&mut self, command: &Command) -> Outcome {
-            let at = Position::new(Index(self.0.len() as u64), Generation(self.1));
-            let mut core = self.0[self.0.len() - 1].clone();
+            let at = Position::new(Index(self.states.len() as u64), Generation(self.generation));
+            let mut core = self.states[self.states.len() - 1].clone();
             let outcome = core.apply(at, &command.encode());
-            self.0.push(core);
+            self.states.push(core);
             outcome
         }
 
@@ -168,7 +188,8 @@ mod tests {
                 if let Outcome::Granted { lease: token, resource } = self.apply(&grant) {
                     return Fence { resource, token };
                 }
-                let leases: Vec<u64> = self.0[self.0.len() - 1].leases().map(|(id, ..)| id).collect();
+                let leases: Vec<u64> =
+                    self.states[self.states.len() - 1].leases().map(|(id, ..)| id).collect();
                 leases.into_iter().for_each(|id| _ = self.apply(&Command::Revoke(id)));
             }
         }
@@ -176,16 +197,16 @@ mod tests {
 
     #[test]
     fn token_that_was_never_granted_is_rejected() {
-        let mut core = CoreHistory(vec![Core::bootstrap([], 1)], 1);
-        let [first, other, second] =
+        let mut core = CoreHistory::new();
+        let [first, other_resource_fence, second] =
             [(0, 0), (1, 1), (0, 2)].map(|(resource, holder)| core.grant(resource, holder));
-        let granted = core.0[core.0.len() - 1].granted_tokens();
-        for known in [0, first.token] {
+        let granted = core.states[core.states.len() - 1].granted_tokens();
+        for newest_in_log in [0, first.token] {
             assert_eq!(
-                check_token(Fence { token: other.token, ..first }, known, 0, granted),
+                check_token(Fence { token: other_resource_fence.token, ..first }, newest_in_log, 0, granted),
                 FenceCheck::Expired
             );
-            assert_eq!(check_token(second, known, 0, granted), FenceCheck::Valid);
+            assert_eq!(check_token(second, newest_in_log, 0, granted), FenceCheck::Valid);
         }
         let unknown = Fence { resource: tidelog_types::ResourceId::named(7), token: 0 };
         assert_eq!(check_token(unknown, 0, 0, granted), FenceCheck::Expired);
@@ -219,33 +240,33 @@ mod tests {
         /// has not learned yet.
         #[test]
         fn holders_append_in_the_order_of_their_tokens(steps in proptest::collection::vec(any_action(), 1..60)) {
-            let mut core = CoreHistory(vec![Core::bootstrap([], 1)], 1);
-            let mut granted = vec![core.grant(0, 0)];
+            let mut core = CoreHistory::new();
+            let mut granted_fences = vec![core.grant(0, 0)];
             // The tokens that the partition remembers, the highest evicted token, and the tokens that are actually in
             // its log.
-            let (mut tokens, mut evicted_to, mut log) = (BTreeMap::new(), 0, BTreeMap::new());
+            let (mut remembered_tokens, mut highest_evicted, mut tokens_in_log) = (BTreeMap::new(), 0, BTreeMap::new());
             for step in steps {
                 match step {
-                    FenceAction::Grant(resource) => granted.push(core.grant(resource, granted.len())),
+                    FenceAction::Grant(resource) => granted_fences.push(core.grant(resource, granted_fences.len())),
                     FenceAction::Append(holder, lag) => {
-                        let fence = granted[holder % granted.len()];
-                        let copy = &core.0[core.0.len().saturating_sub(1 + lag)];
-                        let known = tokens.get(&fence.resource).copied().unwrap_or(0);
-                        let is_valid = check_token(fence, known, evicted_to, copy.granted_tokens()) == FenceCheck::Valid;
-                        if is_valid && fence.token >= known {
-                            let last = log.insert(fence.resource, fence.token).unwrap_or(0);
+                        let fence = granted_fences[holder % granted_fences.len()];
+                        let lagging_core = &core.states[core.states.len().saturating_sub(1 + lag)];
+                        let newest_in_log = remembered_tokens.get(&fence.resource).copied().unwrap_or(0);
+                        let is_valid = check_token(fence, newest_in_log, highest_evicted, lagging_core.granted_tokens()) == FenceCheck::Valid;
+                        if is_valid && fence.token >= newest_in_log {
+                            let last = tokens_in_log.insert(fence.resource, fence.token).unwrap_or(0);
                             prop_assert!(fence.token >= last, "{fence:?} after {last}");
-                            tokens.insert(fence.resource, fence.token);
+                            remembered_tokens.insert(fence.resource, fence.token);
                         }
                     }
                     FenceAction::Evict(holder) => {
-                        let limit = granted[holder % granted.len()].token;
+                        let limit = granted_fences[holder % granted_fences.len()].token;
                         let is_evicted = |_: &_, token: &mut u64| *token <= limit;
-                        evicted_to = tokens.extract_if(.., is_evicted).map(|(_, token)| token).fold(evicted_to, u64::max);
+                        highest_evicted = remembered_tokens.extract_if(.., is_evicted).map(|(_, token)| token).fold(highest_evicted, u64::max);
                     }
-                    FenceAction::Recover(lost) => {
-                        core.0.truncate(core.0.len().saturating_sub(lost).max(1));
-                        core.1 += 1 << 16;
+                    FenceAction::Recover(lost_commands) => {
+                        core.states.truncate(core.states.len().saturating_sub(lost_commands).max(1));
+                        core.generation += GENERATIONS_PER_RECOVERY;
                     }
                 }
             }

@@ -3,10 +3,10 @@
 //! Writes enter the WAL in the order of their tickets (sequence numbers). If the WAL's growing batch, the one that is
 //! being filled, has no room for a write, that write and all later ones wait here, and the replica accepts no bulk data
 //! in the meantime. A message that asserts a write, such as a vote or an acknowledgement, is deferred until the write's
-//! ticket is durable (R10).
+//! ticket is durable (requirement R10 in `docs/requirements.md`).
 //!
-//! No checkpoint begins while a write waits, and only checkpoints free space. So on a full disk, a waiting write uses
-//! the space that is reserved for work that frees space.
+//! Only a WAL checkpoint frees space, and no checkpoint begins while a write waits. On a full disk, a waiting write
+//! would therefore wait forever, so it uses the space that is reserved for work that frees space.
 
 use crate::replica::ports::{Outbox, Peers};
 use crate::replica::records::{encode_record, fitting_prefix};
@@ -20,8 +20,11 @@ use tidelog_wal::Wal;
 
 /// The source of the entry bytes for a protocol step's `Append`.
 pub(crate) enum AppendSource<'a> {
+    /// The step appends no entries whose bytes come from the caller.
     None,
+    /// An entry that this leader has just proposed.
     Proposal { meta: &'a EntryMeta, payload: &'a Bytes },
+    /// The encoded entries of a peer's message.
     Message { records: &'a Bytes, metas: &'a [EntryMeta] },
 }
 
@@ -58,6 +61,7 @@ impl<'a> PartitionWal<'a> {
 /// One write to the log. It owns its data, so that it can wait for room in the WAL.
 #[derive(Debug)]
 enum LogWrite {
+    /// The generation (Raft's term) and the vote in it.
     HardState {
         generation: Generation,
         vote: Option<NodeId>,
@@ -65,22 +69,27 @@ enum LogWrite {
     Truncate {
         last_retained: Position,
     },
+    /// Records that a durable snapshot covers the entries up to `covered`.
     SnapshotMark {
         covered: Position,
     },
+    /// Removes the entries below `first`.
     LowWater {
         first: Index,
     },
+    /// Makes the log begin after `start`. `encoded` has the log's state at that entry.
     SnapshotPoint {
         start: Position,
         retains_entries: bool,
         has_snapshot: bool,
         encoded: Vec<u8>,
     },
+    /// One entry that this replica has created.
     Entry {
         header: RecordHeader,
         payload: Bytes,
     },
+    /// Entries that arrived from the leader, already encoded.
     Records {
         records: Bytes,
         metas: Vec<EntryMeta>,
@@ -95,7 +104,8 @@ enum LogWrite {
 /// The writing side of one replica.
 #[derive(Debug)]
 pub(crate) struct LogWriter {
-    durable: Ticket,
+    /// All writes up to this ticket are durable.
+    durable_ticket: Ticket,
     deferred_messages: VecDeque<(Ticket, Outgoing<AssertingMessage>)>,
     /// The writes for which the growing batch had no room, in ticket order.
     blocked_writes: LazyBox<VecDeque<(Ticket, LogWrite)>>,
@@ -104,7 +114,7 @@ pub(crate) struct LogWriter {
 impl LogWriter {
     pub(crate) fn new() -> LogWriter {
         LogWriter {
-            durable: Ticket(0),
+            durable_ticket: Ticket(0),
             deferred_messages: VecDeque::new(),
             blocked_writes: LazyBox::default(),
         }
@@ -151,7 +161,8 @@ impl LogWriter {
             }
             (LogOpKind::AppendConfiguration { entry, payload }, _) => LogWrite::Entry {
                 header: RecordHeader {
-                    payload_len: u32::try_from(payload.len()).expect("a configuration is small"),
+                    payload_len: u32::try_from(payload.len())
+                        .expect("an encoded configuration is far below 4 GiB"),
                     payload_crc: entry.payload_crc,
                     ..log.header(entry)
                 },
@@ -159,7 +170,8 @@ impl LogWriter {
             },
             (LogOpKind::Append { first, last }, AppendSource::Proposal { meta, payload }) => {
                 assert!(*first == meta.position.index && first == last, "a proposal is one entry");
-                return self.write_entry(log, ticket, meta, payload, false);
+                let in_place = false;
+                return self.write_entry(log, ticket, meta, payload, in_place);
             }
             (LogOpKind::Append { first, last }, AppendSource::Message { records, metas }) => {
                 return self.write_records(log, ticket, *first, *last, records, metas);
@@ -187,7 +199,7 @@ impl LogWriter {
         in_place: bool,
     ) {
         let header = RecordHeader {
-            payload_len: u32::try_from(payload.len()).expect("checked against the limit"),
+            payload_len: u32::try_from(payload.len()).expect("oversized payloads were rejected"),
             ..log.header(meta)
         };
         let mut append = || match in_place {
@@ -199,7 +211,8 @@ impl LogWriter {
         }
     }
 
-    /// Like [`Self::write_entry`], for records that take `payload_bytes` as a framed batch.
+    /// Like [`Self::write_entry`], for the records of several appends that share one entry. `payload_bytes` is their
+    /// total size, including the length prefix of each record.
     pub(super) fn write_packed<'r>(
         &mut self,
         log: &mut PartitionWal<'_>,
@@ -208,7 +221,7 @@ impl LogWriter {
         payload_bytes: usize,
         records: impl Iterator<Item = &'r [u8]> + Clone,
     ) {
-        let payload_len = u32::try_from(payload_bytes).expect("checked against the limit");
+        let payload_len = u32::try_from(payload_bytes).expect("the size of a packed entry is limited");
         let header = RecordHeader { payload_len, ..log.header(meta) };
         if self.is_blocked() || log.wal.append_framed(ticket, header, records.clone()).is_err() {
             let payload = crate::request::Batch::from_iter(records).into_payload();
@@ -227,13 +240,13 @@ impl LogWriter {
         metas: &[EntryMeta],
     ) {
         let (records, metas) = slice_entries(records, metas, first, last);
-        let written = !self.is_blocked()
+        let is_written = !self.is_blocked()
             && match log.wal.is_full() {
                 false => log.wal.append_records(ticket, log.partition, &records, metas),
                 true => log.wal.append_records_to_log_start(ticket, log.partition, &records, metas),
             }
             .is_ok();
-        if !written {
+        if !is_written {
             self.wait_for_room(
                 log,
                 ticket,
@@ -268,8 +281,8 @@ impl LogWriter {
 
     /// Records that everything up to `ticket` is durable.
     pub(crate) fn on_durable(&mut self, ticket: Ticket) {
-        assert!(ticket > self.durable, "tickets become durable in order");
-        self.durable = ticket;
+        assert!(ticket > self.durable_ticket, "tickets become durable in order");
+        self.durable_ticket = ticket;
     }
 
     /// Sends each of `messages` whose ticket is durable, and defers the others.
@@ -280,11 +293,11 @@ impl LogWriter {
         peers: &mut Peers<'_>,
         messages: &mut Vec<(Ticket, Outgoing<AssertingMessage>)>,
     ) {
-        for (ticket, out) in messages.drain(..) {
-            if ticket <= self.durable {
-                peers.send_asserting(replica, out);
+        for (ticket, outgoing) in messages.drain(..) {
+            if ticket <= self.durable_ticket {
+                peers.send_asserting(replica, outgoing);
             } else {
-                self.defer(ticket, out);
+                self.defer(ticket, outgoing);
             }
         }
     }
@@ -292,9 +305,9 @@ impl LogWriter {
     /// Sends the deferred messages whose tickets have become durable, except those that are no longer true.
     #[inline]
     pub(crate) fn send_deferred(&mut self, replica: &Replica, peers: &mut Peers<'_>) {
-        while let Some(out) = self.pop_sendable() {
-            if replica.release(&out.message) {
-                peers.send_asserting(replica, out);
+        while let Some(outgoing) = self.pop_sendable() {
+            if replica.release(&outgoing.message) {
+                peers.send_asserting(replica, outgoing);
             }
         }
     }
@@ -302,19 +315,23 @@ impl LogWriter {
     /// Defers a message until its ticket is durable. A newer reply to the same peer for the same ticket replaces an
     /// older one that it supersedes. Otherwise, while the disk hangs, every heartbeat from the leader would add a
     /// message.
-    fn defer(&mut self, ticket: Ticket, out: Outgoing<AssertingMessage>) {
+    fn defer(&mut self, ticket: Ticket, outgoing: Outgoing<AssertingMessage>) {
         let is_superseded = |(older_ticket, older): &&mut (Ticket, Outgoing<AssertingMessage>)| {
-            *older_ticket == ticket && older.to == out.to && older.message.is_superseded_by(&out.message)
+            *older_ticket == ticket
+                && older.to == outgoing.to
+                && older.message.is_superseded_by(&outgoing.message)
         };
         match self.deferred_messages.iter_mut().rev().find(is_superseded) {
-            Some((_, older)) => older.message = out.message,
-            None => self.deferred_messages.push_back((ticket, out)),
+            Some((_, older)) => older.message = outgoing.message,
+            None => self.deferred_messages.push_back((ticket, outgoing)),
         }
     }
 
     /// Removes the oldest deferred message, if its ticket is durable.
     fn pop_sendable(&mut self) -> Option<Outgoing<AssertingMessage>> {
-        self.deferred_messages.pop_front_if(|(ticket, _)| *ticket <= self.durable).map(|(_, out)| out)
+        self.deferred_messages
+            .pop_front_if(|(ticket, _)| *ticket <= self.durable_ticket)
+            .map(|(_, outgoing)| outgoing)
     }
 
     /// The number of deferred messages.
@@ -332,7 +349,7 @@ impl LogWriter {
 impl LogWrite {
     /// Appends the write to the WAL. Returns `false` if the WAL has no room for it now.
     fn try_append(&self, wal: &mut Wal, ticket: Ticket, partition: PartitionId) -> bool {
-        let written = match self {
+        let result = match self {
             LogWrite::HardState { generation, vote } => {
                 wal.append_hard_state(ticket, partition, *generation, *vote)
             }
@@ -354,7 +371,7 @@ impl LogWrite {
             }
             LogWrite::Repair { records, metas } => wal.append_repair(ticket, partition, records, metas),
         };
-        written.is_ok()
+        result.is_ok()
     }
 }
 
@@ -366,19 +383,19 @@ fn slice_entries<'m>(
     first: Index,
     last: Index,
 ) -> (Cow<'m, Bytes>, &'m [EntryMeta]) {
-    let from = metas.iter().position(|m| m.position.index == first);
-    let to = metas.iter().rposition(|m| m.position.index == last);
-    let (Some(from), Some(to)) = (from, to) else {
+    let first_slot = metas.iter().position(|meta| meta.position.index == first);
+    let last_slot = metas.iter().rposition(|meta| meta.position.index == last);
+    let (Some(first_slot), Some(last_slot)) = (first_slot, last_slot) else {
         panic!("the replica writes entries {first}..={last} that its message did not carry");
     };
-    let start: usize = metas[..from].iter().map(|m| m.record_bytes as usize).sum();
-    let bytes: usize = metas[from..=to].iter().map(|m| m.record_bytes as usize).sum();
-    let part = if bytes == records.len() {
+    let start_byte: usize = metas[..first_slot].iter().map(|meta| meta.record_bytes as usize).sum();
+    let bytes: usize = metas[first_slot..=last_slot].iter().map(|meta| meta.record_bytes as usize).sum();
+    let sliced_records = if bytes == records.len() {
         Cow::Borrowed(records)
     } else {
-        Cow::Owned(records.slice(start..start + bytes))
+        Cow::Owned(records.slice(start_byte..start_byte + bytes))
     };
-    (part, &metas[from..=to])
+    (sliced_records, &metas[first_slot..=last_slot])
 }
 
 #[cfg(test)]

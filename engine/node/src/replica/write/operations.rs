@@ -37,22 +37,23 @@ pub(crate) struct OperationHandler<'a> {
 }
 
 impl OperationHandler<'_> {
-    pub(crate) fn open_session(&mut self, key: SessionKey, terms: SessionTerms) -> WriteOutcome {
+    pub(crate) fn open_session(&mut self, key: SessionKey, session_terms: SessionTerms) -> WriteOutcome {
         if let Some(error) = self.session_rejection(key) {
             return WriteOutcome::Failed(error);
         }
         let owner = PrincipalId::of_session(key);
-        self.replica.limit_session_share(
-            self.cluster
-                .catalog
-                .map(|map| map.access())
-                .is_some_and(|it| it.has_account(owner) && it.limit(owner, Quota::Sessions).is_none()),
-        );
-        let admitted =
-            match self.replica.propose(self.clock, Proposal::OpenSession { key, terms }, self.effects) {
-                Ok(admitted) => admitted,
-                Err(rejection) => return WriteOutcome::Rejected(rejection, None),
-            };
+        // A client whose account sets no session quota must leave half of the session table to other clients.
+        self.replica.limit_session_share(self.cluster.catalog.map(|map| map.access()).is_some_and(
+            |access| access.has_account(owner) && access.limit(owner, Quota::Sessions).is_none(),
+        ));
+        let admitted = match self.replica.propose(
+            self.clock,
+            Proposal::OpenSession { key, terms: session_terms },
+            self.effects,
+        ) {
+            Ok(admitted) => admitted,
+            Err(rejection) => return WriteOutcome::Rejected(rejection, None),
+        };
         let position = admitted.receipt().position;
         let awaited = AwaitedEntry::Session(self.replica.session_ids().for_client(position));
         match admitted {
@@ -61,8 +62,8 @@ impl OperationHandler<'_> {
         }
     }
 
-    /// Proposes the entry for an operation of `client`. `waiting_rounds` is the number of requests that already wait
-    /// for a read round, as an admitted operation will.
+    /// Proposes the entry for an operation of `client`. An admitted operation waits for a read round (Raft's
+    /// ReadIndex), so it is rejected if `waiting_rounds`, the number of requests that already wait, is at the limit.
     pub(crate) fn operate(
         &mut self,
         operation: Operation,
@@ -180,22 +181,24 @@ impl OperationHandler<'_> {
                 return Some(RequestError::Busy { retry_after, reason: BusyReason::DiskFull });
             }
         }
-        let first = committed_bounds(self.replica).start;
+        let first_offset = committed_bounds(self.replica).start;
         match *operation {
-            // A snapshot has removed records above the log start.
+            // A snapshot has removed records above the log start, so a cursor among them would point at nothing. The
+            // cursor of a running backup (a *hold*) is exempt.
             Operation::SetCursor { name, at, .. }
-                if (self.replica.state().start()..first).contains(&at.offset) && !name.unpack().is_hold() =>
+                if (self.replica.state().start()..first_offset).contains(&at.offset)
+                    && !name.unpack().is_hold() =>
             {
-                Some(RequestError::Truncated { first })
+                Some(RequestError::Truncated { first: first_offset })
             }
             _ => {
                 // Check for a newer grant here, because the successor's token may never reach the log if a seal or a
                 // quota rejects its appends.
                 let fence = operation.fence()?;
                 let newest = self.cluster.granted_tokens.newest(fence.resource);
-                let has_successor = (fence.token < newest).then_some(RequestError::TokenTooOld { newest });
+                let superseded_error = (fence.token < newest).then_some(RequestError::TokenTooOld { newest });
                 fencing_token_rejection(self.replica.log(), self.cluster.granted_tokens, fence)
-                    .or(has_successor)
+                    .or(superseded_error)
             }
         }
     }
@@ -222,10 +225,12 @@ impl OperationHandler<'_> {
     /// Returns a committed entry at or before the one that holds `offset`, without I/O.
     fn entry_before(&self, offset: Offset) -> Index {
         let seek = Seek::Offset(offset);
-        let found = self.wal.find_cached(self.id, seek).unwrap_or_else(|_| self.wal.floor(self.id, seek));
-        // The WAL also returns its first entry for a record that only other replicas still have.
-        if found > self.wal.low_water(self.id) {
-            found.min(self.replica.watermarks().high_water)
+        let found_index =
+            self.wal.find_cached(self.id, seek).unwrap_or_else(|_| self.wal.floor(self.id, seek));
+        // The WAL also returns its first entry for a record that only other replicas still have. That entry would be
+        // after `offset`, so fall back to index 0.
+        if found_index > self.wal.low_water(self.id) {
+            found_index.min(self.replica.watermarks().high_water)
         } else {
             Index::ZERO
         }

@@ -14,7 +14,8 @@ pub(crate) enum WriteOutcome {
     Proposed(EntryMeta, AwaitedEntry),
     /// The request is a retry. It waits for its entry, which is already in the log at this position.
     Duplicate(Position, AwaitedEntry),
-    /// The operation was admitted, and waits until the log is committed up to its current end.
+    /// The operation (such as a trim or a seal) was admitted, and waits until the log is committed up to its current
+    /// end.
     Admitted(AwaitedReply),
     /// The protocol has rejected the request. The offset is the one that a trim or a cursor asked for.
     Rejected(Rejection, Option<Offset>),

@@ -17,7 +17,9 @@ const _: () = assert!(
 /// The limits of a packed entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PackLimits {
+    /// The maximum number of appends in the entry.
     pub(super) appends: usize,
+    /// The maximum size of the entry's payload, including the length prefix of each record.
     pub(super) payload_bytes: usize,
     /// The log's limit for one record.
     pub(super) record_bytes: usize,
@@ -54,8 +56,9 @@ impl Pack {
         (pack.appends > 1).then_some(pack)
     }
 
+    /// The format and the record count of the packed entry.
     pub(super) fn head(self) -> BatchHead {
-        BatchHead::framed(self.appends as u32) // at most `COALESCED_BYTES_MAX`
+        BatchHead::framed(self.appends as u32) // cannot overflow: the count is at most `COALESCED_BYTES_MAX`
     }
 }
 
@@ -102,7 +105,7 @@ mod tests {
         if let Request::Write(Write::Append { payload_crc, .. }) = &mut corrupt.request {
             *payload_crc ^= 1;
         }
-        for other in [
+        for unpackable in [
             corrupt,
             record(1001),
             append(1, options, "a".into()),
@@ -114,7 +117,8 @@ mod tests {
                 "a".into(),
             ),
         ] {
-            let queue = [record(0), record(1000), other, record(1)];
+            // The first two records take 1000 bytes, and their length prefixes take 1 and 2 bytes.
+            let queue = [record(0), record(1000), unpackable, record(1)];
             assert_eq!(Pack::find(&queue, || LOOSE_LIMITS), Some(Pack { appends: 2, payload_bytes: 1003 }));
             assert_eq!(Pack::find(&queue[1..], || LOOSE_LIMITS), None);
         }
@@ -122,6 +126,7 @@ mod tests {
 
     #[test]
     fn pack_respects_its_limits() {
+        // Each record takes 1000 bytes with its length prefix, so 32 of them fit into `COALESCED_BYTES_MAX`.
         let queue = [998; 40].map(record);
         let limits = [
             LOOSE_LIMITS,

@@ -1,6 +1,9 @@
-//! The files in which this node persists what it knows about other nodes. `peers` holds their WAL epochs
-//! ([`crate::model::wal_epochs`]), and each shard has its own because it has its own channels to the peers. `addresses`
-//! holds their registrations ([`crate::model::address_book`]).
+//! The files in which this node persists what it knows about other nodes.
+//!
+//! - `peers` holds the WAL epochs of the other nodes ([`crate::model::wal_epochs`]). A node begins a new WAL epoch each
+//!   time it opens its WAL, so an older epoch reveals a data directory that was rolled back. Each shard has its own
+//!   `peers` file, because it has its own connections to the peers.
+//! - `addresses` holds the addresses that the other nodes have registered ([`crate::model::address_book`]).
 
 use super::small_file::{self, SmallFile};
 use crate::model::address_book::AddressBook;
@@ -88,9 +91,9 @@ pub(crate) fn load_address_book(io: &mut dyn Io, options: &Options) -> Result<Ad
 pub(crate) fn remove_peers_files(
     foreground: &mut Foreground<'_>,
     data_dir: &DataDir,
-    shards: u32,
+    shard_count: u32,
 ) -> Result<(), Error> {
-    remove(foreground, data_dir, PEERS_FILE, shards)
+    remove(foreground, data_dir, PEERS_FILE, shard_count)
 }
 
 /// Removes the file `addresses`. The node must not be running.
@@ -104,8 +107,14 @@ pub(crate) fn remove_addresses_file(
     remove(foreground, data_dir, ADDRESSES_FILE, 1)
 }
 
-fn remove(foreground: &mut Foreground<'_>, data_dir: &DataDir, stem: &str, shards: u32) -> Result<(), Error> {
-    for shard in (0..shards).map(ShardId) {
+/// Removes the file with the name `stem` for each of the first `shard_count` shards, and fsyncs the directory.
+fn remove(
+    foreground: &mut Foreground<'_>,
+    data_dir: &DataDir,
+    stem: &str,
+    shard_count: u32,
+) -> Result<(), Error> {
+    for shard in (0..shard_count).map(ShardId) {
         match foreground.run(Op::Remove { path: data_dir.file(stem, shard) }) {
             Err(error) if error.kind != IoErrorKind::NotFound => return Err(error.into()),
             _ => {}

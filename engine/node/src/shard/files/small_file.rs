@@ -17,7 +17,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 const BYTES_MAX: u64 = 1 << 20;
 
 /// Reads one of a shard's small files. No other operation may be in flight. Returns `None` if the file does not exist,
-/// and empty content if it cannot be read.
+/// and empty content if it cannot be read, which the callers treat as corruption. `stem` is the file's name without the
+/// shard number.
 ///
 /// # Errors
 /// If the directory cannot be used.
@@ -56,7 +57,7 @@ pub(in crate::shard) struct SmallFile {
     content: Vec<u8>,
     /// Whether the content has changed since the current write began.
     is_dirty: bool,
-    writing: Option<AtomicFile>,
+    current_write: Option<AtomicFile>,
     /// The error of the current write, stored while its file is being closed.
     pending_error: Option<IoError>,
     retry_at: Option<Monotonic>,
@@ -69,7 +70,7 @@ impl SmallFile {
             tag,
             content: Vec::new(),
             is_dirty: false,
-            writing: None,
+            current_write: None,
             pending_error: None,
             retry_at: None,
         }
@@ -78,7 +79,7 @@ impl SmallFile {
     /// Starts writing this content, either immediately or after the current write.
     pub(in crate::shard) fn store(&mut self, io: &mut dyn Io, content: Vec<u8>) {
         (self.content, self.is_dirty) = (content, true);
-        if self.writing.is_none() {
+        if self.current_write.is_none() {
             self.start_write(io);
         }
     }
@@ -88,6 +89,7 @@ impl SmallFile {
         self.retry_at
     }
 
+    /// Retries a failed write if the retry is due.
     pub(in crate::shard) fn tick(&mut self, io: &mut dyn Io) {
         if self.retry_at.is_some_and(|at| io.clock().now >= at) {
             self.start_write(io);
@@ -96,12 +98,12 @@ impl SmallFile {
 
     fn start_write(&mut self, io: &mut dyn Io) {
         (self.is_dirty, self.retry_at) = (false, None);
-        self.writing = Some(AtomicFile::new(self.path.clone()));
+        self.current_write = Some(AtomicFile::new(self.path.clone()));
         self.submit_next(io);
     }
 
     fn submit_next(&mut self, io: &mut dyn Io) {
-        match self.writing.as_ref().map(AtomicFile::step) {
+        match self.current_write.as_ref().map(AtomicFile::step) {
             Some(FileStep::Run(op)) => io.submit(self.tag, op),
             Some(FileStep::Write(file)) => {
                 let mut pages = io.buffers().take(self.content.len());
@@ -109,13 +111,13 @@ impl SmallFile {
                 io.submit(self.tag, Op::WriteDurable { file, offset: 0, data: vec![pages.freeze()] });
             }
             _ if self.is_dirty => self.start_write(io),
-            _ => self.writing = None,
+            _ => self.current_write = None,
         }
     }
 
     /// Handles a completed operation.
     pub(in crate::shard) fn complete(&mut self, io: &mut dyn Io, result: Result<Output, IoError>) {
-        let Some(file) = &mut self.writing else { return };
+        let Some(file) = &mut self.current_write else { return };
         let result = match self.pending_error.take() {
             Some(error) => Err(error),
             None if matches!(file.step(), FileStep::Write(_)) => {
@@ -124,12 +126,12 @@ impl SmallFile {
             None => file.complete(result).map(drop),
         };
         let Err(error) = result else { return self.submit_next(io) };
-        if let Some(close) = file.close() {
+        if let Some(close_op) = file.close() {
             self.pending_error = Some(error);
-            return io.submit(self.tag, close);
+            return io.submit(self.tag, close_op);
         }
         tracing::warn!(%error, file = %self.path.display(), "cannot write the file. The node will retry later");
-        (self.writing, self.retry_at) = (None, Some(io.clock().now.after(RETRY_DELAY)));
+        (self.current_write, self.retry_at) = (None, Some(io.clock().now.after(RETRY_DELAY)));
     }
 }
 

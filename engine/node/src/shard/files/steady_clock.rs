@@ -1,15 +1,15 @@
 //! The steady clock: the time of day that a shard gives to its replicas instead of the host's wall clock, which may
 //! jump.
 //!
-//! Replicated time is the time that the steady clocks of a majority have reached, so it inherits the following rules
-//! (invariant 37), even on a single node:
+//! *Replicated time*, from which a log's timestamps come, is the time that the steady clocks of a majority have
+//! reached. It therefore inherits the following rules, even on a single node (invariant 37 in `docs/INVARIANTS.md`):
 //!
 //! - While the node runs, the clock advances with the monotonic clock, and converges on the wall clock at a bounded
 //!   slew rate.
 //! - At startup it is set to the wall clock, but never to a time before the one saved in the file `time`.
 //! - A wall clock that differs by more than `replication.time_step` is ignored, even at startup, until an operator
-//!   accepts it. A node that was offline needs no operator, because it adopts as much of the step as the timestamps in
-//!   its log confirm.
+//!   accepts it. Such a difference is called a *step*. A node that was merely offline for that long needs no operator,
+//!   because it adopts as much of the step as the timestamps that it receives from its leaders confirm.
 //!
 //! The file is needed because an idle log contains only old timestamps. `docs/formats/identity.md` describes its
 //! format.
@@ -34,10 +34,12 @@ const COMPARE_INTERVAL: Duration = Duration::from_millis(200);
 const SAVE_INTERVAL_MAX: Duration = Duration::from_secs(3600);
 /// Both clocks are read in whole milliseconds, so a difference up to this value is a rounding error.
 const ROUNDING_MS: u64 = 2;
+const MS_PER_HOUR: f64 = 3.6e6;
 
 /// The time of day for a shard's replicas, which follows the wall clock at a bounded slew rate.
 #[derive(Debug)]
 pub(in crate::shard) struct SteadyClock {
+    /// The largest difference to the wall clock that this clock follows: `replication.time_step`.
     step_max: Duration,
     /// This clock's time minus the monotonic clock's, in milliseconds.
     offset_ms: i64,
@@ -47,7 +49,7 @@ pub(in crate::shard) struct SteadyClock {
     /// The time since which the wall clock has been ignored because it differs by more than `step_max`.
     ignored_since: Option<Monotonic>,
     /// The time that was loaded from the file, until `start` consumes it.
-    saved: Option<WallMs>,
+    saved_time: Option<WallMs>,
     next_save_at: Monotonic,
     file: SmallFile,
 }
@@ -61,7 +63,7 @@ impl SteadyClock {
             host,
             last_compared_at: host.now,
             ignored_since: None,
-            saved: None,
+            saved_time: None,
             next_save_at: host.now,
             file: SmallFile::new(options, TIME_FILE, IoTag::time()),
         };
@@ -72,8 +74,8 @@ impl SteadyClock {
     /// Loads the saved time from the file. No other operation may be in flight.
     pub(in crate::shard) fn load(&mut self, io: &mut dyn Io, options: &Options) -> Result<(), Error> {
         let Some(file) = small_file::read(io, options, TIME_FILE)? else { return Ok(()) };
-        self.saved = decode(&file);
-        if self.saved.is_none() {
+        self.saved_time = decode(&file);
+        if self.saved_time.is_none() {
             tracing::warn!(
                 file = DataDir::file_name(TIME_FILE, options.shard),
                 "the file is corrupt and will be rewritten"
@@ -82,12 +84,13 @@ impl SteadyClock {
         Ok(())
     }
 
-    /// Sets the clock by comparing the wall clock with the last saved time. If the file is missing, `newest`, the
-    /// newest timestamp in the shard's log, is used instead.
-    pub(in crate::shard) fn start(&mut self, host: Clock, newest: ReplicatedMs) {
+    /// Sets the clock by comparing the wall clock with the last saved time. If the file is missing, `newest_timestamp`,
+    /// the newest timestamp in the shard's log, is used instead.
+    pub(in crate::shard) fn start(&mut self, host: Clock, newest_timestamp: ReplicatedMs) {
         (self.host, self.last_compared_at) = (host, host.now);
-        let last_known_ms = self.saved.take().map_or(newest.0, WallMs::get);
+        let last_known_ms = self.saved_time.take().map_or(newest_timestamp.0, WallMs::get);
         let downtime = Duration::from_millis(host.wall.0.saturating_sub(last_known_ms));
+        // A last known time of 0 means that the node has no history, so it has to trust the wall clock.
         self.set(if last_known_ms == 0 || downtime <= self.step_max {
             host.wall.0.max(last_known_ms)
         } else {
@@ -115,8 +118,12 @@ impl SteadyClock {
     }
 
     /// Slews the clock, and writes the file when that is due. A shard ticks at least once per second, so the clock
-    /// needs no deadline. `newest` returns the newest timestamp in the shard's log.
-    pub(in crate::shard) fn tick(&mut self, io: &mut dyn Io, newest: impl FnOnce() -> ReplicatedMs) {
+    /// needs no deadline. `newest_timestamp` returns the newest timestamp in the shard's log.
+    pub(in crate::shard) fn tick(
+        &mut self,
+        io: &mut dyn Io,
+        newest_timestamp: impl FnOnce() -> ReplicatedMs,
+    ) {
         let now = self.host.now;
         if now >= self.next_save_at {
             self.next_save_at = now.after(SAVE_INTERVAL_MAX.min(self.step_max / 8));
@@ -128,10 +135,11 @@ impl SteadyClock {
         self.file.tick(io);
         let elapsed = now.since(std::mem::replace(&mut self.last_compared_at, now));
         if !self.exceeds_step_max() {
-            let slew = i64::try_from((elapsed / SLEW_DIVISOR).as_millis()).unwrap_or(i64::MAX);
-            self.offset_ms += self.step_ms().clamp(-slew, slew);
+            let slew_max_ms = i64::try_from((elapsed / SLEW_DIVISOR).as_millis()).unwrap_or(i64::MAX);
+            self.offset_ms += self.step_ms().clamp(-slew_max_ms, slew_max_ms);
         } else {
-            let confirmed_ms = newest().0.min(self.host.wall.0);
+            // The wall clock is ignored, but a time that both it and the log have reached is confirmed by other nodes.
+            let confirmed_ms = newest_timestamp().0.min(self.host.wall.0);
             if Duration::from_millis(confirmed_ms.saturating_sub(self.time_ms())) > self.step_max / 2 {
                 self.set(confirmed_ms);
                 self.next_save_at = now;
@@ -160,7 +168,7 @@ impl SteadyClock {
     pub(in crate::shard) fn wait_status(&self) -> Option<WaitStatus> {
         let (since, step_ms) = (self.ignored_since?, self.step_ms());
         let (hours, direction) =
-            (step_ms.unsigned_abs() as f64 / 3.6e6, if step_ms > 0 { "ahead" } else { "behind" });
+            (step_ms.unsigned_abs() as f64 / MS_PER_HOUR, if step_ms > 0 { "ahead" } else { "behind" });
         Some(filled!(WaitStatus {
             kind: "time".into(),
             subject: "the node's time".into(),
@@ -176,14 +184,15 @@ impl SteadyClock {
         (self.host.now.0 / 1_000_000).saturating_add_signed(self.offset_ms)
     }
 
-    fn set(&mut self, time: u64) {
-        self.offset_ms = signed(time) - signed(self.host.now.0 / 1_000_000);
+    fn set(&mut self, time_ms: u64) {
+        self.offset_ms = signed(time_ms) - signed(self.host.now.0 / 1_000_000);
     }
 
     fn exceeds_step_max(&self) -> bool {
         Duration::from_millis(self.step_ms().unsigned_abs()) > self.step_max
     }
 
+    /// Records whether the wall clock is ignored, and logs a warning when that begins.
     fn check_step(&mut self) {
         if !self.exceeds_step_max() {
             self.ignored_since = None;

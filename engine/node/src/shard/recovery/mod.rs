@@ -1,5 +1,6 @@
 //! Connects the WAL, the placement and the consensus protocol when a WAL is opened. It builds the options for each of
-//! them, and collects the state of each partition from the replayed records.
+//! them, and collects the state of each partition from the replayed records. That state includes the partition's
+//! *origin*, which is its name and its initial replicas (see [`origins`]).
 
 pub(super) mod origins;
 
@@ -20,9 +21,11 @@ pub(crate) struct OpenedWal {
     pub(super) replayed: ReplayCollector,
     pub(super) initial_placement: InitialPlacement,
     pub(super) cluster_tag: u32,
+    /// The WAL epoch, which increases each time the WAL is opened.
     epoch: u64,
+    /// The previous WAL epoch, and the last batch that was recovered from it.
     last_recovered_batch: (u64, u64),
-    /// The incarnation of the data directory if the node joined after the bootstrap, otherwise 0.
+    /// The incarnation (unique id) of the data directory if the node joined after the bootstrap, otherwise 0.
     pub(super) incarnation: Incarnation,
 }
 
@@ -144,6 +147,7 @@ impl Replay for ReplayCollector {
         let LostEntries { first, last, generation, suspect, kind } = lost;
         let Some(restored) = self.state_unless_removed(partition) else { return };
         let range = CorruptRange { first, last, generation };
+        // Suspect entries belong to a write that is not known to have become durable, so they may be a torn write.
         if suspect {
             restored.suspect_range(range)
         } else {
@@ -185,7 +189,7 @@ impl Replay for ReplayCollector {
         }
     }
     fn created(&mut self, partition: PartitionId, origin: Option<&[u8]>) {
-        self.state_mut(partition);
+        self.state_mut(partition); // registers the partition, even if no other record follows
         self.origins.extend(origin.and_then(PartitionOrigin::decode).map(|(origin, _)| (partition, origin)));
     }
     fn forgotten(&mut self, partition: PartitionId) {
@@ -193,9 +197,10 @@ impl Replay for ReplayCollector {
         self.origins.remove(&partition);
         self.load_errors.remove(&partition);
     }
-    fn joined(&mut self, partition: PartitionId, added: Position) {
-        self.state_mut(partition).begin_replica(added);
+    fn joined(&mut self, partition: PartitionId, added_at: Position) {
+        self.state_mut(partition).begin_replica(added_at);
     }
+    /// Replays the end of the replica that the configuration entry at `added` had added to the partition.
     fn left(&mut self, partition: PartitionId, added: Position) {
         let restored = self.state_mut(partition);
         // An earlier WAL recovery may have dropped the record that added this replica.
@@ -204,8 +209,8 @@ impl Replay for ReplayCollector {
         }
         restored.remove();
     }
-    fn removed(&mut self, partition: PartitionId, added: Position) {
-        self.left(partition, added);
+    fn removed(&mut self, partition: PartitionId, added_at: Position) {
+        self.left(partition, added_at);
     }
     fn snapshot_point(
         &mut self,
@@ -219,8 +224,10 @@ impl Replay for ReplayCollector {
     fn low_water(&mut self, partition: PartitionId, first: Index) {
         self.state_unless_removed(partition).into_iter().for_each(|restored| restored.low_water(first));
     }
-    fn snapshot_mark(&mut self, partition: PartitionId, covered: Position) {
-        self.state_unless_removed(partition).into_iter().for_each(|restored| restored.snapshot_mark(covered));
+    fn snapshot_mark(&mut self, partition: PartitionId, last_covered: Position) {
+        self.state_unless_removed(partition)
+            .into_iter()
+            .for_each(|restored| restored.snapshot_mark(last_covered));
     }
 }
 
@@ -278,18 +285,19 @@ pub(crate) fn replica_config(
 
 /// Whether an entry belongs to a write that WAL recovery found to be interrupted (possibly torn).
 pub(crate) fn is_suspect(report: &RecoveryReport, partition: PartitionId, index: Index) -> bool {
-    let suspect = report
+    let suspect_findings = report
         .findings
         .iter()
         .filter(|finding| finding.classification == tidelog_wal::Classification::Suspect);
-    let mut spans = suspect.flat_map(|finding| &finding.spans).filter(|span| span.describes_entries());
+    let mut spans =
+        suspect_findings.flat_map(|finding| &finding.spans).filter(|span| span.describes_entries());
     spans.any(|span| span.partition == partition && (span.index..=span.last()).contains(&index))
 }
 
-/// Describes where WAL recovery found corruption in a partition.
+/// Describes the first three places where WAL recovery found corruption in a partition.
 pub(crate) fn describe_corruption(report: &RecoveryReport, partition: PartitionId) -> String {
     let concerns_partition =
-        |finding: &&tidelog_wal::Finding| finding.spans.iter().any(|s| s.partition == partition);
+        |finding: &&tidelog_wal::Finding| finding.spans.iter().any(|span| span.partition == partition);
     let descriptions: Vec<String> =
         report.findings.iter().filter(concerns_partition).take(3).map(ToString::to_string).collect();
     descriptions.join("; ")
@@ -297,7 +305,7 @@ pub(crate) fn describe_corruption(report: &RecoveryReport, partition: PartitionI
 
 /// Returns a one-line summary of a recovery report.
 pub(crate) fn describe(report: &RecoveryReport) -> String {
-    let mut out = format!(
+    let mut summary = format!(
         "epoch {}: {} batches, {} records, {} bytes in {} segments read in {} ms, {} rewritten",
         report.epoch,
         report.batches,
@@ -308,22 +316,24 @@ pub(crate) fn describe(report: &RecoveryReport) -> String {
         report.rewritten
     );
     if let Some(lsn) = report.checkpoint {
-        out.push_str(&format!("; from the checkpoint at LSN {lsn}"));
+        summary.push_str(&format!("; from the checkpoint at LSN {lsn}"));
     }
     for (lsn, reason) in &report.bad_checkpoints {
-        out.push_str(&format!("; the checkpoint that ends at LSN {lsn} is bad: {reason}"));
+        summary.push_str(&format!("; the checkpoint that ends at LSN {lsn} is bad: {reason}"));
     }
     for finding in &report.findings {
-        out.push_str(&format!("; {finding}"));
+        summary.push_str(&format!("; {finding}"));
     }
-    out
+    summary
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// If `added` were older, a delayed message to the removed replica would create it again with an empty log.
+    /// The WAL has the record that ends a replica, but not the record that added it. The position at which the replica
+    /// was added must be restored anyway. Otherwise, a delayed message to the removed replica would create it again
+    /// with an empty log.
     #[test]
     fn removed_replica_keeps_added_position_without_its_join_record() {
         let (partition, added) = (PartitionId(3), Position::new(Index(378), Generation(8)));

@@ -1,8 +1,9 @@
 //! The *origin* of a partition is its creation metadata: its name and its initial replicas.
 //!
-//! A replica needs its origin at every start, and must be able to start without the consistent core. The core itself
-//! gets its origin from the identity file ([`InitialPlacement`]). For every other partition, the shard copies the
-//! origin from the catalog into its WAL before the replica writes anything.
+//! A replica needs its origin at every start, and must be able to start without the consistent core (the Raft group
+//! that stores the cluster's metadata). The core itself gets its origin from the identity file ([`InitialPlacement`]).
+//! For every other partition, the shard copies the origin from the catalog (the core's list of logs and partitions)
+//! into its WAL before the replica writes anything.
 
 use crate::model::bootstrap::BootstrapRecord;
 use crate::model::partition_name::PartitionName;
@@ -45,11 +46,12 @@ impl InitialPlacement {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::shard) struct PartitionOrigin {
     pub(in crate::shard) log: LogName,
+    /// The partition's number within its log.
     pub(in crate::shard) number: u32,
     /// Whether the partition has a state machine. Unlike the other fields, this is updated when the catalog changes.
     pub(in crate::shard) has_state_machine: bool,
-    /// The node and data directory incarnation of each initial replica, with the preferred leader first. A data
-    /// directory that took part in the bootstrap has incarnation 0.
+    /// The node and data directory incarnation (unique id) of each initial replica, with the preferred leader first. A
+    /// data directory that took part in the bootstrap has incarnation 0.
     initial_replicas: Box<[(NodeId, Incarnation)]>,
 }
 
@@ -84,6 +86,7 @@ impl PartitionOrigin {
         .validated()
     }
 
+    /// Returns the origin if it has between one and `VOTERS_MAX` initial replicas, all on different nodes.
     fn validated(self) -> Option<PartitionOrigin> {
         let mut nodes: Vec<NodeId> = self.nodes().collect();
         nodes.sort_unstable();
@@ -102,8 +105,9 @@ impl PartitionOrigin {
 
     /// The initial replicas as they are shown to clients: each node with the tag of its data directory.
     pub(in crate::shard) fn tagged_replicas(&self) -> Vec<(NodeId, u32)> {
-        let tag =
-            |incarnation: Incarnation| directory_tag(Some(incarnation).filter(|it| *it != Incarnation(0)));
+        let tag = |incarnation: Incarnation| {
+            directory_tag(Some(incarnation).filter(|incarnation| *incarnation != Incarnation(0)))
+        };
         self.initial_replicas.iter().map(|&(node, incarnation)| (node, tag(incarnation))).collect()
     }
 
@@ -118,10 +122,11 @@ impl PartitionOrigin {
 
     /// The configuration that is in force before the first configuration entry.
     pub(in crate::shard) fn configuration(&self) -> Configuration {
-        let joined = self.initial_replicas.iter().filter(|(_, incarnation)| *incarnation != Incarnation(0));
+        let joined_replicas =
+            self.initial_replicas.iter().filter(|(_, incarnation)| *incarnation != Incarnation(0));
         Configuration::initial(
             self.nodes().collect(),
-            joined.map(|&(node, incarnation)| JoinedNode { node, incarnation }).collect(),
+            joined_replicas.map(|&(node, incarnation)| JoinedNode { node, incarnation }).collect(),
         )
     }
 
@@ -131,7 +136,8 @@ impl PartitionOrigin {
         out
     }
 
-    /// Appends the encoding (`docs/formats/identity.md`), which never begins with 0.
+    /// Appends the encoding (`docs/formats/identity.md`), which never begins with 0, because an origin has at least one
+    /// replica. [`Self::save`] relies on this.
     fn encode(&self, out: &mut Vec<u8>) {
         const _: () = assert!(LogName::BYTES_MAX <= u8::MAX as usize);
         const _: () = assert!(VOTERS_MAX < STATE_MACHINE_FLAG as usize);
@@ -149,16 +155,22 @@ impl PartitionOrigin {
 
     /// Decodes an origin from untrusted bytes, and returns the bytes after it.
     pub(in crate::shard) fn decode(bytes: &[u8]) -> Option<(PartitionOrigin, &[u8])> {
-        let (&[count, name_bytes], rest) = bytes.split_first_chunk()?;
-        let (count, has_state_machine) = (count & !STATE_MACHINE_FLAG, count & STATE_MACHINE_FLAG != 0);
-        let (encoded, rest) = rest.split_at_checked(4 + 16 * usize::from(count) + usize::from(name_bytes))?;
+        let (&[replica_count, name_bytes], remaining_bytes) = bytes.split_first_chunk()?;
+        let (replica_count, has_state_machine) =
+            (replica_count & !STATE_MACHINE_FLAG, replica_count & STATE_MACHINE_FLAG != 0);
+        // The partition number takes 4 bytes, and each replica takes 8 bytes for its node and 8 for its incarnation.
+        let (encoded, remaining_bytes) = remaining_bytes
+            .split_at_checked(4 + 16 * usize::from(replica_count) + usize::from(name_bytes))?;
         let mut reader = Reader::new(encoded);
         let number = reader.u32().ok()?;
         let initial_replicas =
-            (0..count).map(|_| Some((NodeId(reader.u64().ok()?), Incarnation(reader.u64().ok()?))));
+            (0..replica_count).map(|_| Some((NodeId(reader.u64().ok()?), Incarnation(reader.u64().ok()?))));
         let initial_replicas = initial_replicas.collect::<Option<_>>()?;
         let log = reader.text(name_bytes.into(), "name of a log").ok()?.parse().ok()?;
-        Some((PartitionOrigin { log, number, has_state_machine, initial_replicas }.validated()?, rest))
+        Some((
+            PartitionOrigin { log, number, has_state_machine, initial_replicas }.validated()?,
+            remaining_bytes,
+        ))
     }
 
     /// Writes the prefix of a partition's state in a checkpoint: its origin, or a zero byte if the WAL holds none.
@@ -172,8 +184,9 @@ impl PartitionOrigin {
     /// Splits a partition's state in a checkpoint into the origin and the state of the replica.
     pub(in crate::shard) fn load(state: &[u8]) -> Option<(Option<PartitionOrigin>, &[u8])> {
         match state {
-            [0, rest @ ..] => Some((None, rest)),
-            _ => PartitionOrigin::decode(state).map(|(origin, rest)| (Some(origin), rest)),
+            [0, remaining_bytes @ ..] => Some((None, remaining_bytes)),
+            _ => PartitionOrigin::decode(state)
+                .map(|(origin, remaining_bytes)| (Some(origin), remaining_bytes)),
         }
     }
 }
@@ -201,9 +214,9 @@ mod tests {
         let mut state = Vec::new();
         PartitionOrigin::save(Some(&origin), &mut state);
         assert!((0..state.len()).all(|len| PartitionOrigin::load(&state[..len]).is_none()));
-        state.push(9);
+        state.push(9); // stands for the replica's state, which follows the origin
         assert_eq!(PartitionOrigin::load(&state), Some((Some(origin), &[9][..])));
-        state[6] = 2;
+        state[6] = 2; // changes the first replica's node from 4 to 2
         assert_eq!(PartitionOrigin::load(&state), None, "a duplicate node is invalid");
     }
 }

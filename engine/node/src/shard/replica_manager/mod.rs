@@ -3,6 +3,8 @@
 //!
 //! A replica can only start if the shard has the partition's *origin*, which is its creation metadata: its name and its
 //! initial replicas. A replica whose origin the WAL has lost is *dormant* until the catalog supplies the origin again.
+//!
+//! The WAL has no *room* while the batch that it is filling is full. A step that finds no room is retried later.
 
 pub(crate) mod dry_run;
 pub(super) mod replica_builder;
@@ -72,9 +74,9 @@ impl ReplicaManager {
         let (options, mark, origins) =
             (&self.options, CatalogMark::from(wal.catalog_mark()), replayed.take_origins());
         let local_node = (options.node, incarnation);
-        let core = PartitionOrigin::for_core(&initial_placement, PartitionId::CORE);
-        let has_core =
-            core.is_some_and(|core| core.starts_on(local_node)) && options.owns_partition(PartitionId::CORE);
+        let core_origin = PartitionOrigin::for_core(&initial_placement, PartitionId::CORE);
+        let has_core = core_origin.is_some_and(|core_origin| core_origin.starts_on(local_node))
+            && options.owns_partition(PartitionId::CORE);
         let found_partitions: BTreeSet<PartitionId> = has_core
             .then_some(PartitionId::CORE)
             .into_iter()
@@ -104,8 +106,9 @@ impl ReplicaManager {
                 );
                 continue;
             }
-            let stored = replicas.origins.get(&id).cloned();
-            match stored.or_else(|| PartitionOrigin::for_core(&initial_placement, id)) {
+            let stored_origin = replicas.origins.get(&id).cloned();
+            match stored_origin.or_else(|| PartitionOrigin::for_core(&initial_placement, id)) {
+                // This node has either an initial replica, or a replica that a membership change has added.
                 Some(origin) if origin.starts_on(local_node) || restored.added() != Position::ZERO => {
                     replicas
                         .partitions
@@ -122,8 +125,9 @@ impl ReplicaManager {
         if mark != CatalogMark::default() {
             // The previous process may have exited between dropping a partition and removing its snapshots.
             let mut foreground = Foreground::new(io);
-            let snapshot_owners = partitions_with_snapshots(&mut foreground, &options.data_dir).into_iter();
-            snapshot_owners
+            let snapshot_partitions =
+                partitions_with_snapshots(&mut foreground, &options.data_dir).into_iter();
+            snapshot_partitions
                 .filter(|id| options.owns_partition(*id) && !found_partitions.contains(id))
                 .for_each(|id| open.snapshots.forget(id));
             other_completions.extend(foreground.finish());
@@ -161,20 +165,21 @@ impl ReplicaManager {
         let mut other_completions = None;
         for _ in 0..STEPS_PER_TICK {
             if let Some(map) = map {
-                let is_outdated = |id| {
-                    let stored = open.replicas.origins.get(&id).map(|origin| origin.has_state_machine);
-                    stored.zip(map.entry(id)).is_some_and(|(has_state_machine, entry)| {
+                let is_origin_outdated = |id| {
+                    let stored_has_state_machine =
+                        open.replicas.origins.get(&id).map(|origin| origin.has_state_machine);
+                    stored_has_state_machine.zip(map.entry(id)).is_some_and(|(has_state_machine, entry)| {
                         has_state_machine != entry.state_machines.has_state_machine
                     })
                 };
                 open.catalog.follow(map, |id| match self.options.owns_partition(id) {
                     false => Presence::OtherShard,
-                    true if is_outdated(id) => Presence::Dormant,
+                    true if is_origin_outdated(id) => Presence::Dormant,
                     true if id == PartitionId::CORE => Presence::Present,
                     true => open.replicas.presence(id),
                 });
             }
-            let is_done = match open.catalog.next_step() {
+            let is_step_done = match open.catalog.next_step() {
                 None => false,
                 Some(CatalogStep::Start(id)) => {
                     self.start_initial_replica(io, open, network, clock, id).is_some()
@@ -186,7 +191,7 @@ impl ReplicaManager {
                 Some(CatalogStep::Drop(id)) => self.drop_partition(io, open, network, clock, id).is_some(),
             };
             // A step for which the WAL has no room is retried when a write has completed.
-            if !is_done {
+            if !is_step_done {
                 return Ok(None);
             }
             open.catalog.complete_step();
@@ -221,6 +226,7 @@ impl ReplicaManager {
         id: PartitionId,
     ) -> Option<()> {
         let Some(origin) = PartitionOrigin::from_catalog(open.catalog.map()?, id) else { return Some(()) };
+        // The ticket is the sequence number by which the WAL will report this write as durable.
         let ticket = open.wal.append_created(id, &origin.to_bytes()).ok()?;
         tracing::debug!(partition = %id, log = %origin.log, number = origin.number, "starting a replica of a new partition");
         let restored = RestoredState::joining(Position::ZERO, ticket, (Generation::ZERO, None));
@@ -284,7 +290,8 @@ impl ReplicaManager {
     ) -> Option<()> {
         open.wal.append_forget(id).ok()?;
         let (replicas, _, mut cx) = open.split(io, network, clock);
-        if let (true, machine) = replicas.forget(&mut cx, id) {
+        let (had_state, machine) = replicas.forget(&mut cx, id);
+        if had_state {
             tracing::debug!(%id, "dropping the partition of a deleted log");
             open.pending_drops.push_back((open.wal.growing_batch(), id, machine));
         }
@@ -304,20 +311,20 @@ impl ReplicaManager {
         if !open.outbox.has_pending_events() {
             return;
         }
-        let (removed, mut joining) = (open.outbox.take_removed(), open.outbox.take_added());
-        for id in removed {
+        let (removed_partitions, mut added_replicas) = (open.outbox.take_removed(), open.outbox.take_added());
+        for id in removed_partitions {
             let (replicas, _, mut cx) = open.split(io, network, clock);
             replicas.remove_replica(&mut cx, id, self.options.retention.removed_age);
         }
-        joining.sort_unstable();
-        joining.dedup();
-        for (id, added) in joining {
-            self.start_added_replica(io, open, network, clock, id, added);
+        added_replicas.sort_unstable();
+        added_replicas.dedup();
+        for (id, added_at) in added_replicas {
+            self.start_added_replica(io, open, network, clock, id, added_at);
         }
     }
 
-    /// Starts the replica that was added by the configuration entry at `added`. Returns `None` if that is not possible
-    /// now, in which case the leader resends its message.
+    /// Starts the replica that was added by the configuration entry at `added_at`. Returns `None` if that is not
+    /// possible now, in which case the leader resends its message.
     fn start_added_replica(
         &mut self,
         io: &mut dyn Io,
@@ -325,12 +332,14 @@ impl ReplicaManager {
         network: &mut Network,
         clock: Clock,
         id: PartitionId,
-        added: Position,
+        added_at: Position,
     ) -> Option<()> {
         let origin = open.origin_for_new_replica(id)?;
         let (replicas, _, mut cx) = open.split(io, network, clock);
-        let restored = replicas.create_replica(&mut cx, id, added)?;
+        let restored = replicas.create_replica(&mut cx, id, added_at)?;
         let mut partition = self.builder(open, clock).create(io, id, &origin, restored);
+        // An earlier replica on this node may have promised not to vote during a leader's lease, which still binds the
+        // node.
         partition.observe(clock.now, Observation::EarlierLeasePromises);
         open.insert_replica(network, clock, partition);
         Some(())
@@ -369,8 +378,8 @@ impl OpenWal {
         if self.is_deleted(id) || self.replicas.dormant.contains_key(&id) {
             return None;
         }
-        let stored = self.replicas.origins.get(&id).cloned();
-        let origin = match stored.or_else(|| PartitionOrigin::for_core(&self.initial_placement, id)) {
+        let stored_origin = self.replicas.origins.get(&id).cloned();
+        let origin = match stored_origin.or_else(|| PartitionOrigin::for_core(&self.initial_placement, id)) {
             Some(origin) => origin,
             None => {
                 let origin = PartitionOrigin::from_catalog(self.catalog.trusted_map()?, id)?;
@@ -403,14 +412,16 @@ mod tests {
         let (clock, mut network) = (io.clock(), Network::new(&options, Box::new(NoTransport)));
         let mut open = manager.start(&mut io, clock, opened, false, &mut Vec::new()).unwrap();
         assert!(open.replicas.partitions.get(PartitionId::CORE).is_some());
-        let (id, [_, live, after]) = crate::shard::catalog::tests::history();
+        let (id, [_, map_with_log, map_after_delete]) = crate::shard::catalog::tests::history();
         for (map, is_stopping, has_replica) in
-            [(&live, true, false), (&live, false, true), (&after, false, false)]
+            [(&map_with_log, true, false), (&map_with_log, false, true), (&map_after_delete, false, false)]
         {
             manager.follow_catalog(&mut io, &mut open, &mut network, clock, Some(map), is_stopping).unwrap();
             assert_eq!(open.replicas.partitions.get(id).is_some(), has_replica);
         }
-        manager.follow_catalog(&mut io, &mut open, &mut network, clock, Some(&after), false).unwrap();
+        manager
+            .follow_catalog(&mut io, &mut open, &mut network, clock, Some(&map_after_delete), false)
+            .unwrap();
         assert_eq!(open.pending_drops.len(), 1, "the files stay until the drop is durable");
     }
 }

@@ -22,7 +22,7 @@ pub(in crate::shard) struct ReplicaBuilder<'a> {
     pub(in crate::shard) replica_table: &'a ReplicaTable,
     pub(in crate::shard) recovery_report: Option<&'a RecoveryReport>,
     pub(in crate::shard) cluster_tag: u32,
-    /// Whether the node is excluded.
+    /// Whether the node's data directory is excluded from the cluster, for example because it was rolled back.
     pub(in crate::shard) is_excluded: bool,
     pub(in crate::shard) clock: Clock,
 }
@@ -61,6 +61,7 @@ impl ReplicaBuilder<'_> {
         let header =
             SnapshotHeader { partition: id, covered: restored.snapshot(), cluster: self.cluster_tag };
         let mut replica = Replica::new(config, restored, self.clock);
+        // Before the restart, the replica may have promised not to vote during a leader's lease.
         replica.observe(self.clock.now, Observation::EarlierLeasePromises);
         let machine = self.state_machines.take_or_create(self.options, self.cluster_tag, &origin.name(id));
         let mut foreground = Foreground::new(io);
@@ -80,6 +81,7 @@ impl ReplicaBuilder<'_> {
         Ok(partition)
     }
 
+    /// Combines a Raft replica with its state machine, and registers it so that other threads can read its watermarks.
     fn assemble(
         &self,
         (id, origin): (PartitionId, &PartitionOrigin),
@@ -99,8 +101,10 @@ impl ReplicaBuilder<'_> {
     }
 }
 
-/// Gives the replica the metadata of the snapshot that the WAL's snapshot mark refers to. A log without corruption does
-/// not need that metadata, so an unreadable snapshot is then returned as a fault instead of an error.
+/// Gives the replica the metadata of the snapshot that the WAL has recorded as its newest.
+///
+/// The replica needs that metadata only if an entry that the snapshot covers is corrupt. An unreadable snapshot is an
+/// error in that case. Otherwise the replica can start without it, and the read failure is returned as `Ok(Some(_))`.
 pub(super) fn apply_snapshot_meta(
     replica: &mut Replica,
     dir: &Path,
@@ -117,11 +121,12 @@ pub(super) fn apply_snapshot_meta(
         );
         Error::recovery(RecoveryReason::Snapshot, reason)
     };
-    let first_lost = [replica.log().corrupt_from(Index(1)), replica.log().first_unusable()];
-    let is_needed = first_lost.into_iter().flatten().any(|first| first <= covered.index);
+    let first_lost_indexes = [replica.log().corrupt_from(Index(1)), replica.log().first_unusable()];
+    let is_snapshot_needed =
+        first_lost_indexes.into_iter().flatten().any(|first_lost_index| first_lost_index <= covered.index);
     let snapshot_meta = match snapshot_meta {
         Ok(snapshot_meta) => snapshot_meta,
-        Err(fault) if is_needed => return Err(corruption_error(fault)),
+        Err(fault) if is_snapshot_needed => return Err(corruption_error(fault)),
         Err(fault) => return Ok(Some(fault)),
     };
     if let Some(snapshot_meta) = snapshot_meta

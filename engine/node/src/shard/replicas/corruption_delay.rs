@@ -33,9 +33,9 @@ mod tests {
     #[test]
     fn corruption_after_repair_starts_new_delay() {
         let mut delay = CorruptionDelay::default();
-        let steps = [(0, true), (59, true), (60, true), (61, false), (62, true)];
-        let delayed = steps.map(|(secs, has_corruption)| {
-            delay.should_delay(Monotonic(0).after(Duration::from_secs(secs)), has_corruption)
+        let observations = [(0, true), (59, true), (60, true), (61, false), (62, true)];
+        let delayed = observations.map(|(elapsed_secs, has_corruption)| {
+            delay.should_delay(Monotonic(0).after(Duration::from_secs(elapsed_secs)), has_corruption)
         });
         assert_eq!(delayed, [true, true, false, false, true]);
     }

@@ -1,7 +1,8 @@
 //! [`DeletionProbe`]: a shard with a full disk asks other nodes which of its partitions were deleted.
 //!
-//! A node with a full disk accepts few entries of the consistent core, so its own copy of the catalog may never learn
-//! of a deletion. The shard therefore stops a replica once two nodes confirm the deletion within one round of queries.
+//! A node with a full disk accepts few entries of the consistent core (the Raft group that stores the cluster's
+//! metadata), so its own copy of the catalog of logs may never show a deletion, although the deletion would free space.
+//! The shard therefore stops a replica once two nodes confirm the deletion within one round of queries.
 //! The replica is recorded as removed, so that a late message cannot recreate it.
 
 use crate::model::transport::{PeerBody, PeerMessage};
@@ -37,11 +38,11 @@ impl DeletionProbe {
         messages: &mut Vec<(NodeId, PeerMessage)>,
     ) {
         messages.retain(|&(from, PeerMessage { partition, ref message, .. })| {
-            let PeerBody::Deleted { is_response: is_answer } = *message else { return true };
-            if is_answer && self.record_confirmation(from, partition) {
+            let PeerBody::Deleted { is_response } = *message else { return true };
+            if is_response && self.record_confirmation(from, partition) {
                 tracing::info!(%partition, "other nodes confirm that the partition was deleted");
                 cx.outbox.report_removed(partition);
-            } else if !is_answer
+            } else if !is_response
                 && cx
                     .cluster
                     .catalog
@@ -60,9 +61,11 @@ impl DeletionProbe {
 
     /// Records that `from` has confirmed the deletion. Returns whether it is the second node to do so.
     fn record_confirmation(&mut self, from: NodeId, partition: PartitionId) -> bool {
-        let is_second =
-            self.queried.get_mut(&partition).is_some_and(|first| *first.get_or_insert(from) != from);
-        is_second && self.queried.remove(&partition).is_some()
+        let is_second_node = self
+            .queried
+            .get_mut(&partition)
+            .is_some_and(|first_node| *first_node.get_or_insert(from) != from);
+        is_second_node && self.queried.remove(&partition).is_some()
     }
 
     fn start_round(&mut self, cx: &mut Context<'_>, partitions: &Partitions) {
@@ -82,9 +85,10 @@ impl DeletionProbe {
     }
 }
 
-fn send(cx: &mut Context<'_>, to: NodeId, partition: PartitionId, is_answer: bool) {
-    let (message, (ends, records)) = (PeerBody::Deleted { is_response: is_answer }, Default::default());
-    cx.network.transport.send(to, PeerMessage { partition, replicas: ends, message, records });
+/// Asks a node whether a partition was deleted or, with `is_response`, confirms to the node that it was.
+fn send(cx: &mut Context<'_>, to: NodeId, partition: PartitionId, is_response: bool) {
+    let (message, (replicas, records)) = (PeerBody::Deleted { is_response }, Default::default());
+    cx.network.transport.send(to, PeerMessage { partition, replicas, message, records });
 }
 
 #[cfg(test)]
@@ -95,6 +99,7 @@ mod tests {
     fn deletion_needs_solicited_confirmations_from_two_nodes() {
         let mut probe =
             DeletionProbe { queried: [(PartitionId(7), None)].into(), ..DeletionProbe::default() };
+        // Partition 8 was not queried. Node 1 confirms partition 7 twice, so only node 2 completes the confirmation.
         let confirmed = [(1, 8), (2, 8), (1, 7), (1, 7), (2, 7), (3, 7)]
             .map(|(node, id)| probe.record_confirmation(NodeId(node), PartitionId(id)));
         assert_eq!(confirmed, [false, false, false, false, true, false]);

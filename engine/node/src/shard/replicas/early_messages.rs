@@ -9,7 +9,7 @@ use tidelog_types::{Monotonic, NodeId, PartitionId};
 /// The maximum number of buffered messages.
 const MESSAGES_MAX: usize = 4096;
 
-/// The messages that wait for their replicas, in order, each with its deadline.
+/// The messages that wait for their replicas, in order, each with its deadline and its sender.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct EarlyMessages(Vec<(Monotonic, NodeId, PeerMessage)>);
 
@@ -61,11 +61,15 @@ mod tests {
             message: PeerBody::Command,
             records: Default::default(),
         };
-        for (now, released) in [(9, MESSAGES_MAX), (10, 0)] {
-            let mut early = EarlyMessages::default();
-            (0..=MESSAGES_MAX).for_each(|_| early.push(NodeId(2), message.clone(), Monotonic(10)));
-            assert!(early.release(Monotonic(1), |_| false).is_empty());
-            assert_eq!((early.release(Monotonic(now), |_| true).len(), early.is_empty()), (released, true));
+        // One message more than the limit is pushed, and all of them expire at time 10.
+        for (now, released_count) in [(9, MESSAGES_MAX), (10, 0)] {
+            let mut early_messages = EarlyMessages::default();
+            (0..=MESSAGES_MAX).for_each(|_| early_messages.push(NodeId(2), message.clone(), Monotonic(10)));
+            assert!(early_messages.release(Monotonic(1), |_| false).is_empty());
+            assert_eq!(
+                (early_messages.release(Monotonic(now), |_| true).len(), early_messages.is_empty()),
+                (released_count, true)
+            );
         }
     }
 }

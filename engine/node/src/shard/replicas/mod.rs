@@ -3,7 +3,14 @@
 //! A shard may have thousands of replicas, but a tick (one iteration of the event loop) polls only a few of them. Each
 //! input is delivered to the replica that it concerns and marks that replica as *touched*, and at the end of the tick
 //! each touched replica is polled once. Inputs that do not fit into the batch that the WAL is currently filling wait
-//! here, in order.
+//! here, in order. They are said to wait for *room* in the WAL, which is unrelated to free disk space.
+//!
+//! An idle partition is *quiesced*: its replicas exchange no Raft heartbeats, and rely on *shard heartbeats* instead.
+//! One shard heartbeat covers all the partitions that two shards share.
+//!
+//! A replica is identified by its node and by `added_at`, the position of the configuration entry that added it,
+//! because a node may leave a partition and join it again. The *core* is the consistent core, the Raft group that
+//! stores the cluster's metadata, and the *catalog* is the core's list of logs and partitions.
 
 mod corruption_delay;
 mod deletion_probe;
@@ -99,7 +106,7 @@ pub(super) struct Replicas {
     pub(super) unrouted_messages: Vec<(NodeId, PeerMessage)>,
     /// The retained logs of removed replicas.
     retained_logs: RetainedLogs,
-    /// The incarnation by which messages identify this node's data directory:
+    /// The incarnation (unique id) by which messages identify this node's data directory:
     /// [`crate::model::transport::ReplicaPair::directory`].
     directory: Incarnation,
 }
@@ -144,7 +151,7 @@ impl Replicas {
 
     /// The replicas of the partitions that this shard has in common with a peer's shard.
     pub(super) fn shared_with(&mut self, peer: PeerShard) -> impl Iterator<Item = &mut PartitionReplica> {
-        self.partitions.iter_mut().filter(move |p| peer.owns_partition(p.id()))
+        self.partitions.iter_mut().filter(move |local_replica| peer.owns_partition(local_replica.id()))
     }
 
     /// Delivers a peer's message to its replica. Returns `false` if the WAL ran out of room, in which case `message`
@@ -152,9 +159,9 @@ impl Replicas {
     #[inline]
     fn deliver_message(&mut self, cx: &mut Context<'_>, from: NodeId, message: &mut PeerMessage) -> bool {
         match self.partitions.get_mut(message.partition) {
-            Some(p) if p.replica().member().added_at == message.replicas.to => {
-                self.touched.insert(p);
-                p.on_message(cx, from, message)
+            Some(local_replica) if local_replica.replica().member().added_at == message.replicas.to => {
+                self.touched.insert(local_replica);
+                local_replica.on_message(cx, from, message)
             }
             _ => {
                 self.deliver_to_unknown_replica(cx, from, message);
@@ -168,12 +175,13 @@ impl Replicas {
         if let Some((id, added_at)) = self.replica_to_create(message) {
             return cx.outbox.report_added(id, added_at);
         }
-        let Some(p) = self.touch(message.partition) else {
+        let Some(local_replica) = self.touch(message.partition) else {
             return self.unrouted_messages.push((from, message.clone()));
         };
         // A sender that addresses an earlier replica on this node may be out of date.
-        if message.replicas.to < p.replica().member().added_at {
-            p.handle(cx, Input::Misaddressed(Member { node: from, added_at: message.replicas.from }));
+        if message.replicas.to < local_replica.replica().member().added_at {
+            local_replica
+                .handle(cx, Input::Misaddressed(Member { node: from, added_at: message.replicas.from }));
         }
     }
 
@@ -196,7 +204,7 @@ impl Replicas {
     pub(super) fn is_idle(&self) -> bool {
         self.writes.is_empty()
             && self.backlog.is_empty()
-            && self.partitions.iter().all(|(_, p)| p.pending_requests() == 0)
+            && self.partitions.iter().all(|(_, local_replica)| local_replica.pending_requests() == 0)
     }
 
     /// Whether [`Self::deliver`] has any messages or writes to deliver.
@@ -225,15 +233,15 @@ impl Replicas {
         if has_room { Some(now) } else { self.ticks.next() }
     }
 
-    /// The earliest deadline of a held request. Returns `now` if early messages were released, or if `snapshots` has
-    /// not been informed of a replica's need for a snapshot yet.
+    /// The earliest deadline of a request that is held for a new partition. Returns `now` if early messages were
+    /// released, or if `snapshots` has not been informed of a replica's need for a snapshot yet.
     pub(super) fn housekeeping_deadline(&self, snapshots: &Snapshots, now: Monotonic) -> Option<Monotonic> {
         // A snapshot that is already requested has its own schedule, so touching its replica does not make it due
         // earlier.
-        let is_due = self.has_snapshot_requests()
+        let has_new_snapshot_request = self.has_snapshot_requests()
             && (self.snapshots_due.iter().any(|id| !snapshots.is_scheduled(*id))
                 || self.snapshots_missing.iter().any(|id| !snapshots.is_fetching(*id)));
-        if is_due || !self.messages.is_empty() { Some(now) } else { self.writes.deadline() }
+        if has_new_snapshot_request || !self.messages.is_empty() { Some(now) } else { self.writes.deadline() }
     }
 
     /// Fails all requests that are waiting for the WAL.
@@ -244,7 +252,7 @@ impl Replicas {
         for reply_to in self.writes.abandon() {
             cx.respond(reply_to, Err(RequestError::unavailable(reason, detail)));
         }
-        self.partitions.iter_mut().for_each(|p| p.fail_pending(cx, reason, detail));
+        self.partitions.iter_mut().for_each(|local_replica| local_replica.fail_pending(cx, reason, detail));
     }
 
     // --- requests ----------------------------------------------------------------------------------------
@@ -262,27 +270,27 @@ impl Replicas {
         id != PartitionId::CORE && (self.writes.extends_last_batch(id) || can_start_batch())
     }
 
-    /// Moves up to `max_count` writes from the front of `commands` into the write queue, and returns how many it moved.
+    /// Moves up to `max_count` writes from the front of `requests` into the write queue, and returns how many it moved.
     #[inline]
     pub(super) fn enqueue_writes(
         &mut self,
-        commands: &mut VecDeque<QueuedRequest>,
+        requests: &mut VecDeque<QueuedRequest>,
         max_count: usize,
     ) -> usize {
         let mut last_partition = None;
-        let is_queueable_write = |command: &&QueuedRequest| {
-            let id = command.partition;
-            matches!(command.request, Request::Write(_))
+        let is_queueable_write = |queued: &&QueuedRequest| {
+            let id = queued.partition;
+            matches!(queued.request, Request::Write(_))
                 && (last_partition.replace(id) == Some(id) || self.can_enqueue(id))
         };
-        let count = commands
+        let count = requests
             .as_slices()
             .0
             .iter()
             .take(max_count.min(self.writes.remaining_capacity()))
             .take_while(is_queueable_write)
             .count();
-        self.writes.push_paced(commands, count);
+        self.writes.push_paced(requests, count);
         count
     }
 
@@ -313,11 +321,11 @@ impl Replicas {
         }
         self.writes.unblock();
         let is_ready = |id| !self.partitions.get(id).is_some_and(PartitionReplica::awaits_settings);
-        let has_released = self.writes.has_holds()
+        let has_released_writes = self.writes.has_holds()
             && self.writes.release_settings_holds(cx.clock.now, is_ready, |reply_to, error| {
                 cx.respond(reply_to, Err(error))
             });
-        if !self.submit_batches(cx) && has_released {
+        if !self.submit_batches(cx) && has_released_writes {
             self.bypass_blocked_queue(cx);
             // An append that arrived before the disk filled up must not block a trim.
             if self.is_disk_full {
@@ -331,21 +339,21 @@ impl Replicas {
     fn submit_batches(&mut self, cx: &mut Context<'_>) -> bool {
         self.writes.group_by_partition();
         while let Some(id) = self.writes.next_batch() {
-            let p = self
+            let local_replica = self
                 .partitions
                 .get_mut(id)
                 .expect("a replica's queued writes are rejected when it is dropped");
-            if p.awaits_settings() || self.writes.is_held(id, HoldReason::NoSettings) {
-                self.touched.insert(p);
+            if local_replica.awaits_settings() || self.writes.is_held(id, HoldReason::NoSettings) {
+                self.touched.insert(local_replica);
                 self.writes.await_settings(cx.clock.now, |reply_to, error| cx.respond(reply_to, Err(error)));
                 continue;
             }
-            if self.writes.first_batch_exceeds(p.coalesced_appends_max()) {
+            if self.writes.first_batch_exceeds(local_replica.coalesced_appends_max()) {
                 self.writes.split_coalesced();
             }
-            self.writes.submit_batch(|writes| p.handle_requests(cx, writes));
-            if !p.awaits_only_local_disk() {
-                self.touched.insert(p);
+            self.writes.submit_batch(|writes| local_replica.handle_requests(cx, writes));
+            if !local_replica.awaits_only_local_disk() {
+                self.touched.insert(local_replica);
             }
         }
         self.writes.blocked().is_none()
@@ -361,8 +369,9 @@ impl Replicas {
 
     /// Passes a request that needs no room in the WAL directly to its replica.
     fn bypass(&mut self, cx: &mut Context<'_>, mut queued: QueuedRequest) {
-        if let Some(p) = self.touch(queued.partition) {
-            p.handle_requests(cx, std::slice::from_mut(&mut queued))
+        if let Some(local_replica) = self.touch(queued.partition) {
+            local_replica
+                .handle_requests(cx, std::slice::from_mut(&mut queued))
                 .expect("only a write to a leader's log needs room");
         }
     }
@@ -392,8 +401,10 @@ impl Replicas {
 
     /// Queues a peer's message for [`Self::deliver`].
     pub(super) fn receive(&mut self, from: NodeId, message: PeerMessage) {
-        let is_for_shard = matches!(message.message, PeerBody::Deleted { .. });
-        if is_for_shard { &mut self.unrouted_messages } else { &mut self.messages }.push((from, message));
+        // Queries about deleted partitions, and their responses, are handled by the shard and not by a replica.
+        let is_deletion_probe = matches!(message.message, PeerBody::Deleted { .. });
+        if is_deletion_probe { &mut self.unrouted_messages } else { &mut self.messages }
+            .push((from, message));
     }
 
     /// Queues a shard heartbeat for [`Self::process_heartbeats`].
@@ -449,69 +460,79 @@ impl Replicas {
         if self.heartbeats.is_empty() && cx.network.liveness.deadline().is_none_or(|at| cx.clock.now < at) {
             return;
         }
-        let (mut received, now) = (std::mem::take(&mut self.heartbeats), cx.clock.now);
-        for (from, heartbeat) in &received {
+        let (mut received_heartbeats, now) = (std::mem::take(&mut self.heartbeats), cx.clock.now);
+        for (from, heartbeat) in &received_heartbeats {
             if cx.network.liveness.ends_wal_epoch(*from, heartbeat) {
                 self.copy_liveness_to_replicas(*from, cx.network.liveness, cx.clock);
             }
             let changes = cx.network.liveness.handle_incoming(cx.clock, *from, heartbeat);
+            // The peer's shard has closed or reopened its WAL, so all its replicas have lost their Raft roles.
             if changes.wal_epoch_ended {
-                self.touch_shared(*from, |p| {
-                    p.observe(now, Observation::HeartbeatAcksStopped(from.node));
-                    p.handle(cx, Input::RoleEnded(from.node, None));
+                self.touch_shared(*from, |local_replica| {
+                    local_replica.observe(now, Observation::HeartbeatAcksStopped(from.node));
+                    local_replica.handle(cx, Input::RoleEnded(from.node, None));
                 });
             }
+            // Before its first ack, the peer may have stopped following the local leaders unnoticed, so they must not
+            // assume that it has followed them without interruption.
             if changes.acks_started {
                 let Replicas { partitions, ticks, .. } = &mut *self;
-                for p in partitions.iter_mut().filter(|p| from.owns_partition(p.id())) {
-                    p.observe(now, Observation::HeartbeatAcksStopped(from.node));
-                    ticks.schedule(p);
+                for local_replica in
+                    partitions.iter_mut().filter(|local_replica| from.owns_partition(local_replica.id()))
+                {
+                    local_replica.observe(now, Observation::HeartbeatAcksStopped(from.node));
+                    ticks.schedule(local_replica);
                 }
             }
             for (id, generation) in heartbeat.ended.iter().filter(|(id, _)| from.owns_partition(*id)) {
-                if let Some(p) = self.partitions.get_mut(*id) {
-                    p.handle(cx, Input::RoleEnded(from.node, Some(*generation)));
-                    self.touched.insert(p);
+                if let Some(local_replica) = self.partitions.get_mut(*id) {
+                    local_replica.handle(cx, Input::RoleEnded(from.node, Some(*generation)));
+                    self.touched.insert(local_replica);
                 }
             }
-            for marks in &heartbeat.watermarks {
-                if let Some(p) = self.partitions.get_mut(marks.partition) {
-                    p.on_leader_watermarks(cx, from.node, marks);
-                    self.touched.insert(p);
+            for leader_watermarks in &heartbeat.watermarks {
+                if let Some(local_replica) = self.partitions.get_mut(leader_watermarks.partition) {
+                    local_replica.on_leader_watermarks(cx, from.node, leader_watermarks);
+                    self.touched.insert(local_replica);
                 }
             }
             if changes.heartbeats_resumed {
                 self.touch_shared(*from, |_| {});
             }
         }
-        if received.iter().any(|(_, heartbeat)| heartbeat.acked_number > 0) {
-            let mut readers = cx.network.liveness.take_reading_partitions();
-            readers.retain(|id| {
-                self.partitions.get_mut(*id).is_some_and(|p| {
-                    self.touched.insert(p);
-                    p.on_shard_heartbeats_acked(cx)
+        // An acknowledged shard heartbeat can confirm a leadership, which linearizable reads may be waiting for.
+        if received_heartbeats.iter().any(|(_, heartbeat)| heartbeat.acked_number > 0) {
+            let mut reading_partitions = cx.network.liveness.take_reading_partitions();
+            reading_partitions.retain(|id| {
+                self.partitions.get_mut(*id).is_some_and(|local_replica| {
+                    self.touched.insert(local_replica);
+                    local_replica.on_shard_heartbeats_acked(cx)
                 })
             });
-            cx.network.liveness.requeue_reading_partitions(readers);
+            cx.network.liveness.requeue_reading_partitions(reading_partitions);
         }
         while let Some((peer, last_heard)) = cx.network.liveness.take_heartbeat_timeout(now) {
             tracing::info!(%peer, "no shard heartbeat received for an election timeout");
-            self.touch_shared(peer, |p| {
-                p.observe(now, Observation::HeartbeatsStopped(peer.node, last_heard))
+            self.touch_shared(peer, |local_replica| {
+                local_replica.observe(now, Observation::HeartbeatsStopped(peer.node, last_heard))
             });
         }
         while let Some(peer) = cx.network.liveness.take_ack_timeout(now) {
             tracing::info!(%peer, "no response to shard heartbeats for an election timeout");
-            self.touch_shared(peer, |p| p.observe(now, Observation::HeartbeatAcksStopped(peer.node)));
+            self.touch_shared(peer, |local_replica| {
+                local_replica.observe(now, Observation::HeartbeatAcksStopped(peer.node))
+            });
         }
-        received.clear();
-        self.heartbeats = received;
+        received_heartbeats.clear();
+        self.heartbeats = received_heartbeats;
     }
 
     /// Queues the watermarks that have advanced, to be sent with the next shard heartbeats.
     pub(super) fn queue_watermarks(&mut self, liveness: &mut Liveness) {
-        self.touched_leaders.drain(&mut self.partitions, |p| {
-            p.heartbeats().take_watermarks(|node, marks| liveness.queue_leader_marks(node, marks));
+        self.touched_leaders.drain(&mut self.partitions, |local_replica| {
+            local_replica
+                .heartbeats()
+                .take_watermarks(|node, watermarks| liveness.queue_leader_marks(node, watermarks));
         });
     }
 
@@ -531,22 +552,24 @@ impl Replicas {
         let delay_max = election_timeout / 4;
         let Replicas { partitions, touched, ticks, .. } = self;
         let mut quiesced_count = 0;
-        for p in partitions.iter_mut().filter(|p| peer.owns_partition(p.id())) {
-            let was_quiesced = p.replica().is_quiet();
-            p.heartbeats().record_lease_promise(liveness, clock);
-            p.observe(clock.now, Observation::HeartbeatsStopped(peer.node, clock.now));
-            p.observe(clock.now, Observation::ChannelUp(peer.node));
+        for local_replica in
+            partitions.iter_mut().filter(|local_replica| peer.owns_partition(local_replica.id()))
+        {
+            let was_quiesced = local_replica.replica().is_quiet();
+            local_replica.heartbeats().record_lease_promise(liveness, clock);
+            local_replica.observe(clock.now, Observation::HeartbeatsStopped(peer.node, clock.now));
+            local_replica.observe(clock.now, Observation::ChannelUp(peer.node));
             if was_quiesced {
-                p.observe(
+                local_replica.observe(
                     clock.now,
                     Observation::DeferHeartbeat(
                         (RECONNECT_HEARTBEAT_SPACING * quiesced_count).min(delay_max),
                     ),
                 );
-                ticks.schedule(p);
+                ticks.schedule(local_replica);
                 quiesced_count += 1;
             } else {
-                touched.insert(p);
+                touched.insert(local_replica);
             }
         }
     }
@@ -562,11 +585,11 @@ impl Replicas {
         let is_from_peer = |from: NodeId, partition| from == peer.node && peer.owns_partition(partition);
         self.messages.retain(|(from, message)| !is_from_peer(*from, message.partition));
         self.heartbeats.retain(|(from, _)| *from != peer);
-        self.shared_with(peer).for_each(|p| {
+        self.shared_with(peer).for_each(|local_replica| {
             last_heard.into_iter().for_each(|last_heard| {
-                p.observe(clock.now, Observation::HeartbeatsStopped(peer.node, last_heard))
+                local_replica.observe(clock.now, Observation::HeartbeatsStopped(peer.node, last_heard))
             });
-            p.observe(clock.now, Observation::ChannelDown(peer.node));
+            local_replica.observe(clock.now, Observation::ChannelDown(peer.node));
         });
         self.touch_all();
     }
@@ -574,11 +597,12 @@ impl Replicas {
     /// Handles the exit of a peer's process. The resulting elections are spread over a short time, because there may be
     /// thousands of them.
     pub(super) fn on_peer_exited(&mut self, clock: Clock, peer: PeerShard, election_timeout: Duration) {
-        let partitions = u32::try_from(self.partitions.iter().count()).unwrap_or(u32::MAX);
-        let spread = CAMPAIGN_SPREAD.saturating_mul(partitions);
+        let partition_count = u32::try_from(self.partitions.iter().count()).unwrap_or(u32::MAX);
+        let spread = CAMPAIGN_SPREAD.saturating_mul(partition_count);
         let campaign_within = (election_timeout / 10).max(spread).min(election_timeout);
-        self.shared_with(peer)
-            .for_each(|p| p.observe(clock.now, Observation::ProcessExited(peer.node, campaign_within)));
+        self.shared_with(peer).for_each(|local_replica| {
+            local_replica.observe(clock.now, Observation::ProcessExited(peer.node, campaign_within))
+        });
         self.touch_all();
     }
 
@@ -586,21 +610,24 @@ impl Replicas {
     /// shard discards them. A quiesced leader has not checked them for a long time, and would otherwise consider the
     /// peer unreachable since its last check.
     fn copy_liveness_to_replicas(&mut self, peer: PeerShard, liveness: &Liveness, clock: Clock) {
-        self.shared_with(peer).for_each(|p| p.heartbeats().refresh(liveness, clock));
+        self.shared_with(peer).for_each(|local_replica| local_replica.heartbeats().refresh(liveness, clock));
     }
 
     /// Calls `action` on each replica whose partition this shard shares with `peer`, and marks the replica as touched.
     fn touch_shared(&mut self, peer: PeerShard, mut action: impl FnMut(&mut PartitionReplica)) {
         let Replicas { partitions, touched, .. } = self;
-        for p in partitions.iter_mut().filter(|p| peer.owns_partition(p.id())) {
-            action(p);
-            touched.insert(p);
+        for local_replica in
+            partitions.iter_mut().filter(|local_replica| peer.owns_partition(local_replica.id()))
+        {
+            action(local_replica);
+            touched.insert(local_replica);
         }
     }
 
     // --- the WAL -----------------------------------------------------------------------------------------
 
-    /// Passes the events of the WAL to the replicas that they concern. Returns the failure of the WAL, if it reports one.
+    /// Passes the events of the WAL to the replicas that they concern. Returns the failure of the WAL, if it reports
+    /// one.
     pub(super) fn handle_wal_events(
         &mut self,
         cx: &mut Context<'_>,
@@ -612,8 +639,8 @@ impl Replicas {
         while let Some(event) = events.pop() {
             match event {
                 WalEvent::Durable { partition, ticket } => {
-                    if let Some(p) = self.touch(partition) {
-                        p.on_durable(cx, ticket);
+                    if let Some(local_replica) = self.touch(partition) {
+                        local_replica.on_durable(cx, ticket);
                     }
                 }
                 WalEvent::Read { read, result } => self.on_read_completed(cx, read, result),
@@ -632,8 +659,8 @@ impl Replicas {
                     // No replica repairs the retained log of a removed replica, so unless that log is deleted, its
                     // segment could never be reused.
                     self.retained_logs.expire(partition);
-                    if let Some(p) = self.touch(partition) {
-                        p.on_corruption_found(
+                    if let Some(local_replica) = self.touch(partition) {
+                        local_replica.on_corruption_found(
                             cx,
                             CorruptRange { first, last, generation },
                             &error.to_string(),
@@ -660,8 +687,8 @@ impl Replicas {
         let purpose = cx.storage.reads.finish(read);
         if let (Some(purpose), Err(error)) = (&purpose, &result) {
             let partition = purpose.partition();
-            if let Some(p) = self.touch(partition) {
-                p.on_read_failed(cx, error);
+            if let Some(local_replica) = self.touch(partition) {
+                local_replica.on_read_failed(cx, error);
             }
         }
         // Retention or a truncation may remove entries while they are being read, which is not a fault.
@@ -673,7 +700,9 @@ impl Replicas {
         match purpose {
             Some(ReadPurpose::Client { partition, request: pending_read }) => {
                 match self.partitions.get_mut(partition) {
-                    Some(p) => p.with_reader(cx, |reader| reader.on_disk_read(pending_read, result)),
+                    Some(local_replica) => {
+                        local_replica.with_reader(cx, |reader| reader.on_disk_read(pending_read, result))
+                    }
                     None => {
                         let reason = "the partition has no replica on this node any more";
                         cx.network.clients().respond_to_readers(
@@ -686,31 +715,37 @@ impl Replicas {
             Some(ReadPurpose::Peer { partition, peer }) => {
                 let bytes = result.as_ref().map_or(0, |range| range.read_bytes);
                 cx.storage.reads.charge(cx.storage.load, cx.clock.now, peer, bytes);
-                if let Some(p) = self.touch(partition) {
-                    p.on_peer_read(peer, result.ok());
+                if let Some(local_replica) = self.touch(partition) {
+                    local_replica.on_peer_read(peer, result.ok());
                 }
             }
             Some(ReadPurpose::Repair { partition, peer }) => {
-                if let (Ok(range), Some(p)) = (result, self.partitions.get(partition)) {
-                    crate::replica::send_repair_range(&mut cx.network.peers(), p.replica(), peer, range);
+                if let (Ok(range), Some(local_replica)) = (result, self.partitions.get(partition)) {
+                    crate::replica::send_repair_range(
+                        &mut cx.network.peers(),
+                        local_replica.replica(),
+                        peer,
+                        range,
+                    );
                 }
             }
             Some(ReadPurpose::Apply { partition }) => {
-                if let Some(p) = self.touch(partition) {
-                    p.on_apply_read(cx, result.ok());
+                if let Some(local_replica) = self.touch(partition) {
+                    local_replica.on_apply_read(cx, result.ok());
                 }
             }
             None => {}
         }
     }
 
-    /// Writes the Raft steps of the replicas that were waiting for room in the WAL.
+    /// Retries the replicas' log writes that were waiting for room in the WAL. A replica whose writes still do not fit
+    /// is reported as blocked again.
     pub(super) fn write_blocked(&mut self, cx: &mut Context<'_>) {
         for id in cx.outbox.take_blocked() {
-            let Some(p) = self.partitions.get_mut(id) else { continue };
-            match p.retry_blocked_writes(cx) {
+            let Some(local_replica) = self.partitions.get_mut(id) else { continue };
+            match local_replica.retry_blocked_writes(cx) {
                 true => cx.outbox.report_blocked(id),
-                false => self.touched.insert(p),
+                false => self.touched.insert(local_replica),
             }
         }
     }
@@ -726,13 +761,13 @@ impl Replicas {
             cx.storage.wal.flush_with_checkpoint(cx.storage.io, &mut |id, out| self.save(id, out));
         } else {
             cx.storage.wal.flush(cx.storage.io);
-            // Blocked steps go to the front of the next batch, because under load new entries would otherwise use up
+            // Blocked writes go to the front of the next batch, because under load new entries would otherwise use up
             // all the room again.
             self.write_blocked(cx);
         }
     }
 
-    /// Whether a checkpoint may begin. Every replica's steps must be in the WAL, and corruption found during recovery
+    /// Whether a checkpoint may begin. No replica may have a blocked write, and corruption found during recovery
     /// delays the checkpoint for a while. A lost partition origin counts as corruption. If the disk is short of space,
     /// the checkpoint does not wait for repairs, because repairs need the space that checkpoints free.
     #[inline]
@@ -746,8 +781,8 @@ impl Replicas {
     /// Appends a partition's state for a checkpoint.
     pub(super) fn save(&self, id: PartitionId, out: &mut Vec<u8>) {
         PartitionOrigin::save(self.origins.get(&id), out);
-        if let Some(p) = self.partitions.get(id) {
-            p.replica().save(out);
+        if let Some(local_replica) = self.partitions.get(id) {
+            local_replica.replica().save(out);
         } else if let Some(former) = self.former.get(&id) {
             out.extend_from_slice(&former.state);
         } else if let Some(dormant) = self.dormant.get(&id) {
@@ -764,7 +799,7 @@ impl Replicas {
             if !read.is_awaited() {
                 continue;
             }
-            let Some(p) = self.partitions.get_mut(id) else {
+            let Some(local_replica) = self.partitions.get_mut(id) else {
                 let reason = "the partition has no replica on this node any more";
                 cx.network.clients().respond_to_readers(
                     read,
@@ -773,9 +808,9 @@ impl Replicas {
                 continue;
             };
             #[allow(clippy::result_large_err)] // the error hands the read back to the caller
-            let served_now = p.with_reader(cx, |reader| reader.serve_now(read));
-            if p.parked_reads() > 0 {
-                self.touched.insert(p); // its deadline may have changed
+            let served_now = local_replica.with_reader(cx, |reader| reader.serve_now(read));
+            if local_replica.parked_reads() > 0 {
+                self.touched.insert(local_replica); // its deadline may have changed
             }
             match served_now {
                 Ok(bytes) => cx.storage.reads.record_served(bytes),
@@ -788,9 +823,9 @@ impl Replicas {
     /// Resumes the state machines that have completed a call, or that ran out of budget in the last tick.
     pub(super) fn apply(&mut self, cx: &mut Context<'_>, ids: impl IntoIterator<Item = PartitionId>) {
         for id in ids {
-            if let Some(p) = self.partitions.get_mut(id) {
-                p.apply(cx);
-                self.touched.insert(p);
+            if let Some(local_replica) = self.partitions.get_mut(id) {
+                local_replica.apply(cx);
+                self.touched.insert(local_replica);
             }
         }
     }
@@ -798,26 +833,30 @@ impl Replicas {
     /// Ticks the replicas whose timers are due. `map` supplies additional nodes that a candidate may query.
     pub(super) fn tick(&mut self, cx: &mut Context<'_>, map: Option<&PartitionMap>) {
         let now = cx.clock.now;
-        let mut postponed = 0;
+        let mut postponed_count = 0;
         while let Some(id) = self.ticks.pop(now, &mut self.partitions) {
-            let Some(p) = self.partitions.get_mut(id) else { continue };
-            self.touched.insert(p);
-            let is_campaign_due = |p: &PartitionReplica| {
-                p.replica().status().campaign_at.is_some_and(|at| at <= now) && !p.replica().is_sole_member()
+            let Some(local_replica) = self.partitions.get_mut(id) else { continue };
+            self.touched.insert(local_replica);
+            let is_campaign_due = |local_replica: &PartitionReplica| {
+                local_replica.replica().status().campaign_at.is_some_and(|at| at <= now)
+                    && !local_replica.replica().is_sole_member()
             };
-            if is_campaign_due(p) && !self.candidates.contains(&id) {
+            if is_campaign_due(local_replica) && !self.candidates.contains(&id) {
                 if self.candidates.len() < CAMPAIGNS_MAX {
                     self.candidates.insert(id);
                 } else {
-                    postponed += 1;
-                    let groups = u32::try_from(postponed / CAMPAIGNS_MAX).unwrap_or(u32::MAX);
-                    p.observe(now, Observation::DeferCampaign(CAMPAIGN_GROUP_INTERVAL * (groups + 1)));
+                    postponed_count += 1;
+                    let groups_ahead = u32::try_from(postponed_count / CAMPAIGNS_MAX).unwrap_or(u32::MAX);
+                    local_replica.observe(
+                        now,
+                        Observation::DeferCampaign(CAMPAIGN_GROUP_INTERVAL * (groups_ahead + 1)),
+                    );
                 }
             }
-            if is_campaign_due(p) {
-                p.query_non_members(cx, map);
+            if is_campaign_due(local_replica) {
+                local_replica.query_non_members(cx, map);
             }
-            p.tick(cx);
+            local_replica.tick(cx);
         }
     }
 
@@ -834,13 +873,14 @@ impl Replicas {
             }
         }
         std::mem::take(&mut self.snapshots_missing).into_iter().for_each(|id| snapshots.schedule_fetch(id));
-        let mut changed = Vec::new();
-        snapshots.run(cx, &mut self.partitions, &mut |id| changed.push(id));
-        changed.into_iter().for_each(|id| _ = self.touch(id));
+        let mut changed_partitions = Vec::new();
+        snapshots.run(cx, &mut self.partitions, &mut |id| changed_partitions.push(id));
+        changed_partitions.into_iter().for_each(|id| _ = self.touch(id));
     }
 
     /// Polls each touched replica, which sends its entries, publishes its watermarks and schedules its next timer.
-    /// Returns whether an idle period has ended, after which idle queues release their memory.
+    /// Returns whether an idle period has ended, after which idle queues release their memory. `leader_first` is the
+    /// setting `replication.leader_first`.
     #[inline]
     pub(super) fn poll_touched(
         &mut self,
@@ -854,48 +894,48 @@ impl Replicas {
             self.touch_submitted(cx.storage.wal);
         }
         let mut leadership_changed = false;
-        self.touched.drain(&mut self.partitions, |p| {
-            let id = p.id();
-            p.poll_repair(cx);
-            if let Some(last_submitted) = p.replicate(cx, leader_first) {
+        self.touched.drain(&mut self.partitions, |local_replica| {
+            let id = local_replica.id();
+            local_replica.poll_repair(cx);
+            if let Some(last_submitted) = local_replica.replicate(cx, leader_first) {
                 self.unsent.push((id, last_submitted));
             }
-            if let Some(leadership) = p.publish() {
+            if let Some(leadership) = local_replica.publish() {
                 leadership_changed = true;
                 on_change(id, ReplicaChange::Leadership(leadership));
             }
-            if p.take_members_changed() {
+            if local_replica.take_members_changed() {
                 on_change(id, ReplicaChange::Members);
             }
             if id == PartitionId::CORE
-                && let Some(core) = p.core()
+                && let Some(core) = local_replica.core()
             {
                 on_change(id, ReplicaChange::Core(core));
             }
-            p.heartbeats().quiesce_if_leader_alive(cx.network.liveness, now);
-            if p.heartbeats().leads_peers() {
-                self.touched_leaders.insert(p);
+            local_replica.heartbeats().quiesce_if_leader_alive(cx.network.liveness, now);
+            if local_replica.heartbeats().leads_peers() {
+                self.touched_leaders.insert(local_replica);
             }
-            if !self.candidates.is_empty() && p.replica().status().role != Role::Candidate {
+            if !self.candidates.is_empty() && local_replica.replica().status().role != Role::Candidate {
                 self.candidates.remove(&id);
             }
-            if cx.outbox.has_corruption() && !p.is_corrupt() {
+            if cx.outbox.has_corruption() && !local_replica.is_corrupt() {
                 cx.outbox.report_repaired(id);
             }
-            if p.is_snapshot_due(now) && !self.is_disk_full {
+            if local_replica.is_snapshot_due(now) && !self.is_disk_full {
                 self.snapshots_due.insert(id);
             }
-            if p.retention_view().required_snapshot_index().is_some() && !self.is_disk_full {
+            if local_replica.retention_view().required_snapshot_index().is_some() && !self.is_disk_full {
                 self.snapshots_missing.insert(id);
             }
-            self.ticks.schedule(p);
-            self.idle.record_poll(p);
+            self.ticks.schedule(local_replica);
+            self.idle.record_poll(local_replica);
         });
-        let period_ended = self.idle.tick(now, &mut self.partitions, |p| {
-            p.shrink();
-            cx.storage.wal.shrink(p.id());
+        let idle_period_ended = self.idle.tick(now, &mut self.partitions, |local_replica| {
+            local_replica.shrink();
+            cx.storage.wal.shrink(local_replica.id());
         });
-        if period_ended {
+        if idle_period_ended {
             self.messages.shrink_to(RETAINED_QUEUE_CAPACITY);
         }
         if leadership_changed {
@@ -903,20 +943,20 @@ impl Replicas {
         }
         assert!(
             cx.scratch.is_drained(),
-            "the output of one replica's step is handled before the next replica's step"
+            "the shared scratch buffers still hold output that a replica has not handled"
         );
-        period_ended
+        idle_period_ended
     }
 
     /// Touches the replicas for which the WAL has submitted more entries. Polling adds a replica to `unsent` again if
     /// necessary.
     fn touch_submitted(&mut self, wal: &Wal) {
         self.unsent.retain(|&(id, last_submitted)| {
-            let Some(p) = self.partitions.get_mut(id) else { return false };
+            let Some(local_replica) = self.partitions.get_mut(id) else { return false };
             if wal.sequenced(id) != last_submitted {
-                self.touched.insert(p);
+                self.touched.insert(local_replica);
             }
-            !self.touched.contains(p)
+            !self.touched.contains(local_replica)
         });
     }
 
@@ -927,26 +967,30 @@ impl Replicas {
         cx: &mut Context<'_>,
         remaining: Option<BTreeSet<PartitionId>>,
     ) -> BTreeSet<PartitionId> {
-        let mut pending = remaining.unwrap_or_else(|| {
-            let pending = self.partitions.iter().filter(|(_, p)| p.replica().is_leader());
-            pending.filter(|(_, p)| !p.replica().peers().is_empty()).map(|(id, _)| id).collect()
+        let mut pending_partitions = remaining.unwrap_or_else(|| {
+            let pending_partitions =
+                self.partitions.iter().filter(|(_, local_replica)| local_replica.replica().is_leader());
+            pending_partitions
+                .filter(|(_, local_replica)| !local_replica.replica().peers().is_empty())
+                .map(|(id, _)| id)
+                .collect()
         });
-        pending.retain(|id| {
-            let Some(p) = self.partitions.get_mut(*id) else { return false };
-            if !p.replica().is_leader() {
-                return p.replica().leader().is_none();
+        pending_partitions.retain(|id| {
+            let Some(local_replica) = self.partitions.get_mut(*id) else { return false };
+            if !local_replica.replica().is_leader() {
+                return local_replica.replica().leader().is_none();
             }
-            if p.replica().status().transferring_to.is_some() {
+            if local_replica.replica().status().transferring_to.is_some() {
                 return true;
             }
-            self.touched.insert(p);
-            let started = p.begin_transfer(cx, None);
-            if let Err(reason) = &started {
+            self.touched.insert(local_replica);
+            let transfer_result = local_replica.begin_transfer(cx, None);
+            if let Err(reason) = &transfer_result {
                 tracing::warn!(partition = %id, %reason, "the node is stopping while it is still the leader: an election will follow");
             }
-            started.is_ok()
+            transfer_result.is_ok()
         });
-        pending
+        pending_partitions
     }
 
     // --- adding and removing replicas: see `members` -----------------------------------------------------
@@ -963,12 +1007,12 @@ impl Replicas {
             ))
         );
         let (id, added_at) = (message.partition, message.replicas.to);
-        let local_added_at = self.partitions.get(id).map(|p| p.replica());
+        let existing_replica = self.partitions.get(id).map(|local_replica| local_replica.replica());
         // A replica with entries must first learn that it was removed, so that a false message cannot destroy its log.
-        if local_added_at.is_some_and(|replica| replica.log().last() != Position::ZERO) {
+        if existing_replica.is_some_and(|replica| replica.log().last() != Position::ZERO) {
             return None;
         }
-        let local_added_at = local_added_at.map(|replica| replica.member().added_at);
+        let local_added_at = existing_replica.map(|replica| replica.member().added_at);
         let known_added_at = local_added_at
             .or_else(|| self.former.get(&id).map(|former| former.added_at))
             .unwrap_or(Position::ZERO);
@@ -992,10 +1036,12 @@ impl Replicas {
     /// Lets the first replica of a newly created partition campaign immediately, unless too many replicas are
     /// campaigning.
     pub(super) fn campaign(&mut self, cx: &mut Context<'_>, id: PartitionId) {
-        if let Some(p) = self.partitions.get_mut(id).filter(|_| self.candidates.len() < CAMPAIGNS_MAX) {
+        if let Some(local_replica) =
+            self.partitions.get_mut(id).filter(|_| self.candidates.len() < CAMPAIGNS_MAX)
+        {
             self.candidates.insert(id);
-            p.set_disk_state(cx.storage.disk);
-            p.handle(cx, Input::FirstCampaign);
+            local_replica.set_disk_state(cx.storage.disk);
+            local_replica.handle(cx, Input::FirstCampaign);
         }
     }
 
@@ -1045,6 +1091,7 @@ impl Replicas {
         if cx.storage.wal.append_removed(id, added_at).is_err() {
             return cx.outbox.report_removed(id); // retried when there is room
         }
+        // This state is only saved and never runs, so it needs no real ticket (the sequence number of a WAL write).
         let mut restored = RestoredState::joining(added_at, Ticket(0), cx.storage.wal.hard_state(id));
         restored.copy_configuration(partition.replica());
         restored.remove();
@@ -1089,5 +1136,7 @@ impl Replicas {
 /// Whether a write must keep its position in a blocked queue, because it needs room in the WAL or the partition's
 /// settings.
 fn must_stay_queued(partitions: &Partitions, write: &QueuedRequest) -> bool {
-    partitions.get(write.partition).is_some_and(|p| p.is_leader_write(&write.request) || p.awaits_settings())
+    partitions.get(write.partition).is_some_and(|local_replica| {
+        local_replica.is_leader_write(&write.request) || local_replica.awaits_settings()
+    })
 }

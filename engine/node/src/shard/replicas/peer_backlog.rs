@@ -47,9 +47,12 @@ impl PeerBacklog {
     pub(in crate::shard) fn push(&mut self, pool: &BufferPool, from: NodeId, mut message: PeerMessage) {
         let record_bytes: usize = message.records.iter().map(Bytes::len).sum();
         // Small messages are copied to the heap, and the others into pooled buffers, whose sizes are powers of two.
-        let pooled = record_bytes > PAGE_BYTES / 2;
-        let buffer_bytes =
-            if pooled { record_bytes.next_multiple_of(PAGE_BYTES).next_power_of_two() } else { record_bytes };
+        let is_pooled = record_bytes > PAGE_BYTES / 2;
+        let buffer_bytes = if is_pooled {
+            record_bytes.next_multiple_of(PAGE_BYTES).next_power_of_two()
+        } else {
+            record_bytes
+        };
         let buffer_bytes = buffer_bytes + MESSAGE_OVERHEAD_BYTES;
         if !self.queue.is_empty() && self.bytes + buffer_bytes > self.bytes_max {
             if self.dropped == 0 {
@@ -62,7 +65,7 @@ impl PeerBacklog {
             return;
         }
         if record_bytes < LARGE_PAYLOAD_BYTES {
-            let copy = if pooled {
+            let copy = if is_pooled {
                 copy_to_pool(pool, &message.records, record_bytes)
             } else {
                 copy_to_heap(&message.records, record_bytes)
@@ -146,8 +149,9 @@ mod tests {
     fn backlog_is_bounded_and_preserves_order_and_contents() {
         let pool = BufferPool::new(1 << 20);
         let mut backlog = PeerBacklog::new(10_000);
-        for n in 1..=4u64 {
-            backlog.push(&pool, NodeId(n), message(&[&LARGE[..2500], &LARGE[2500..]]));
+        // Each message has 5000 bytes of records, which occupy a pooled buffer of 8192 bytes.
+        for node in 1..=4u64 {
+            backlog.push(&pool, NodeId(node), message(&[&LARGE[..2500], &LARGE[2500..]]));
         }
         assert_eq!(
             backlog.bytes(),
@@ -156,13 +160,14 @@ mod tests {
         );
         backlog.push(&pool, NodeId(5), message(&[b"small"]));
         assert_eq!(backlog.bytes(), 8192 + 2 * MESSAGE_OVERHEAD_BYTES + 5);
-        let (from, first, charged_bytes) = backlog.pop().unwrap();
-        assert_eq!((from, &first.records[0][..]), (NodeId(1), &LARGE[..]));
-        backlog.put_back(from, first, charged_bytes);
+        let (from, first_message, charged_bytes) = backlog.pop().unwrap();
+        assert_eq!((from, &first_message.records[0][..]), (NodeId(1), &LARGE[..]));
+        backlog.put_back(from, first_message, charged_bytes);
         assert_eq!(backlog.bytes(), 8192 + 2 * MESSAGE_OVERHEAD_BYTES + 5);
         assert_eq!(backlog.take_dropped_if_empty(), 0, "two messages are still queued");
-        let order: Vec<u64> = std::iter::from_fn(|| backlog.pop()).map(|(from, _, _)| from.0).collect();
-        assert_eq!((order, backlog.bytes()), (vec![1, 5], 0));
+        let sender_order: Vec<u64> =
+            std::iter::from_fn(|| backlog.pop()).map(|(from, _, _)| from.0).collect();
+        assert_eq!((sender_order, backlog.bytes()), (vec![1, 5], 0));
         assert_eq!((backlog.take_dropped_if_empty(), backlog.take_dropped_if_empty()), (3, 0));
     }
 

@@ -57,11 +57,11 @@ impl RetainedLogs {
         now: Monotonic,
         is_above_watermark: bool,
     ) {
-        while let Some(&RetainedLog { partition, added_at: added, expires_at: until }) = self.logs.front()
-            && (now >= until || is_above_watermark || wal.is_short_of_space())
-            && wal.append_left(partition, added).is_ok()
+        while let Some(&RetainedLog { partition, added_at, expires_at }) = self.logs.front()
+            && (now >= expires_at || is_above_watermark || wal.is_short_of_space())
+            && wal.append_left(partition, added_at).is_ok()
         {
-            tracing::info!(%partition, early = now < until, "deleted the log of a removed replica");
+            tracing::info!(%partition, early = now < expires_at, "deleted the log of a removed replica");
             self.logs.pop_front();
         }
     }

@@ -5,11 +5,14 @@
 //! must not block the queue, so its requests are set aside in a *hold* ([`HeldRequests`]).
 //!
 //! - **Order.** The writes to one partition are proposed in the order in which they arrived.
-//! - **Bounds.** A blocked queue leaves further commands in the inbox, and per-connection budgets limit the writes of
-//!   clients. The holds have their own limits, beyond which requests are rejected as *busy*.
+//! - **Bounds.** A blocked queue leaves further requests in the *inbox*, the shard's queue of requests from other
+//!   threads of this process. Per-connection budgets limit the writes of network clients.
+//!   The holds have their own limits, beyond which requests are rejected as *busy*.
 //! - **Deadlines.** Each hold has a deadline. The queue has none, because it advances whenever a WAL batch is submitted
 //!   or the leadership changes.
 //! - **Rejections.** No queued or held request has had any effect yet, so any of them may be rejected.
+//!
+//! A *coalesced* request carries several appends that one client has sent together.
 //!
 //! The queue depends on neither the replicas nor the WAL.
 
@@ -46,7 +49,7 @@ pub(in crate::shard) enum HoldReason {
     /// The shard has not learned of the partition yet, or the partition's first election is in progress. Reads wait
     /// too.
     NoLeader,
-    /// The leader's log has no settings yet, so a record could exceed the quota or be missing a required fence.
+    /// The leader's log has no settings yet, so a record could exceed the quota or be missing a required fencing token.
     NoSettings,
 }
 
@@ -63,8 +66,8 @@ pub(in crate::shard) struct WriteQueue {
     queue: VecDeque<QueuedRequest>,
     /// Why the queue is blocked. Always `None` while the queue is empty.
     blocked: Option<Blocked>,
-    /// The number of queued writes that are paced, which means that they came through the inbox and stop once the WAL's
-    /// batch is large enough.
+    /// The number of queued writes that are *paced*: they came through the inbox, and wait for the next WAL batch once
+    /// the current batch has reached its target size.
     paced_count: usize,
     /// The number of writes that have arrived since the queue was last [grouped](Self::group_by_partition).
     ungrouped_count: usize,
@@ -149,28 +152,31 @@ impl WriteQueue {
         while let (front, _) = self.queue.as_mut_slices()
             && front.first().is_some_and(|first| first.partition == id)
         {
-            let accepted = match submit(front) {
-                Ok(accepted) => accepted,
+            let accepted_count = match submit(front) {
+                Ok(accepted_count) => accepted_count,
                 Err(reason) => return self.blocked = Some(reason),
             };
-            self.paced_count -= front[..accepted].iter().filter(|write| write.is_paced).count();
-            if accepted == self.queue.len() {
+            self.paced_count -= front[..accepted_count].iter().filter(|write| write.is_paced).count();
+            if accepted_count == self.queue.len() {
                 return self.queue.clear();
             }
-            self.queue.drain(..accepted);
+            self.queue.drain(..accepted_count);
         }
     }
 
-    /// Whether the first batch has more than `max` writes. Each append within a coalesced request counts separately.
+    /// Whether the first batch has more than `appends_max` appends. Each append of a coalesced request counts
+    /// separately.
     #[inline]
-    pub(in crate::shard) fn first_batch_exceeds(&self, max: usize) -> bool {
-        let count = || {
+    pub(in crate::shard) fn first_batch_exceeds(&self, appends_max: usize) -> bool {
+        let count_appends = || {
             let batch = self.queue.iter().take_while(|write| write.partition == self.queue[0].partition);
             batch
                 .map(|write| write.request.as_coalesced().map_or(1, |batch| batch.head().count as usize))
                 .sum::<usize>()
         };
-        self.queue.len() > max / tidelog_protocol::COALESCED_APPENDS_MAX && (max == 0 || count() > max)
+        // A short queue cannot exceed the limit even if all its requests are fully coalesced, which saves the count.
+        self.queue.len() > appends_max / tidelog_protocol::COALESCED_APPENDS_MAX
+            && (appends_max == 0 || count_appends() > appends_max)
     }
 
     /// Splits each coalesced client request in the first batch into its individual appends.
@@ -178,20 +184,20 @@ impl WriteQueue {
         let id = self.next_batch();
         let first_batch = self.queue.iter().take_while(|write| Some(write.partition) == id);
         let coalesced = first_batch.enumerate().filter(|(_, write)| write.request.as_coalesced().is_some());
-        let Some((last, _)) = coalesced.last() else { return };
-        let mut split = Vec::new();
-        for write in self.queue.drain(..=last) {
+        let Some((last_coalesced_index, _)) = coalesced.last() else { return };
+        let mut split_writes = Vec::new();
+        for write in self.queue.drain(..=last_coalesced_index) {
             if let ReplyTo::Client(client) = write.reply_to
                 && let Some(appends) = client.split_coalesced(&write.request)
             {
-                split.extend(appends.map(|(append_client, append)| {
+                split_writes.extend(appends.map(|(append_client, append)| {
                     QueuedRequest::new(ReplyTo::Client(append_client), write.partition, append)
                 }));
             } else {
-                split.push(write);
+                split_writes.push(write);
             }
         }
-        split.into_iter().rev().for_each(|write| self.queue.push_front(write));
+        split_writes.into_iter().rev().for_each(|write| self.queue.push_front(write));
     }
 
     pub(in crate::shard) fn blocked(&self) -> Option<Blocked> {
@@ -203,7 +209,7 @@ impl WriteQueue {
         self.blocked = None;
     }
 
-    /// Whether further commands should stay in the inbox, whose limit then applies backpressure. A single waiting write
+    /// Whether further requests should stay in the inbox, whose limit then applies backpressure. A single waiting write
     /// does not block the reads that follow it.
     pub(in crate::shard) fn blocks_inbox(&self) -> bool {
         self.blocked.is_some() && self.paced_count > 1
@@ -230,8 +236,8 @@ impl WriteQueue {
 
     /// Removes all queued and held requests, and returns their reply-to addresses.
     pub(in crate::shard) fn abandon(&mut self) -> impl Iterator<Item = ReplyTo> + use<> {
-        let WriteQueue { queue: line, holds, .. } = std::mem::take(self);
-        holds.into_values().flat_map(|hold| hold.requests).chain(line).map(|queued| queued.reply_to)
+        let WriteQueue { queue, holds, .. } = std::mem::take(self);
+        holds.into_values().flat_map(|hold| hold.requests).chain(queue).map(|queued| queued.reply_to)
     }
 
     /// Removes the writes for a replica that is being dropped, and returns their reply-to addresses.
@@ -239,8 +245,8 @@ impl WriteQueue {
         &mut self,
         id: PartitionId,
     ) -> impl Iterator<Item = ReplyTo> + use<> {
-        let held = self.remove_holds(HoldReason::NoSettings, |partition, _| partition == id);
-        held.into_iter().chain(self.remove(|write| write.partition == id)).map(|write| write.reply_to)
+        let held_writes = self.remove_holds(HoldReason::NoSettings, |partition, _| partition == id);
+        held_writes.into_iter().chain(self.remove(|write| write.partition == id)).map(|write| write.reply_to)
     }
 
     // --- holds -------------------------------------------------------------------------------------------
@@ -332,11 +338,11 @@ impl WriteQueue {
         deadline: Monotonic,
         reject: impl FnOnce(ReplyTo, RequestError),
     ) {
-        let bytes = self.held_bytes + payload_bytes(&queued);
-        if self.held_count >= HELD_MAX || bytes > HELD_BYTES_MAX {
+        let new_held_bytes = self.held_bytes + payload_bytes(&queued);
+        if self.held_count >= HELD_MAX || new_held_bytes > HELD_BYTES_MAX {
             return reject(queued.reply_to, RequestError::busy(RETRY_AFTER));
         }
-        (self.held_count, self.held_bytes) = (self.held_count + 1, bytes);
+        (self.held_count, self.held_bytes) = (self.held_count + 1, new_held_bytes);
         let hold = self
             .holds
             .entry((queued.partition, reason))
@@ -374,6 +380,7 @@ mod tests {
         QueuedRequest::new(ReplyTo::Local(tidelog_api::backend::channel().0), partition, request)
     }
 
+    /// Returns a queue with one write for each of these partitions. The writes have 1, 2, 3, ... bytes.
     fn queue_of(partitions: &[PartitionId]) -> WriteQueue {
         let mut queue = WriteQueue::default();
         for write in partitions.iter().zip(1..).map(|(id, bytes)| write(*id, bytes)) {
@@ -382,17 +389,17 @@ mod tests {
         queue
     }
 
-    /// Submits the first batch to a fake WAL that accepts writes of up to `room` bytes. Returns the sizes of the
+    /// Submits the first batch to a fake WAL that accepts writes of up to `room_bytes` each. Returns the sizes of the
     /// accepted writes.
-    fn submit(queue: &mut WriteQueue, room: usize) -> Vec<usize> {
+    fn submit(queue: &mut WriteQueue, room_bytes: usize) -> Vec<usize> {
         let mut sizes = Vec::new();
         queue.submit_batch(|writes| {
             let fits = |write: &&QueuedRequest| {
-                write.partition == writes[0].partition && payload_bytes(write) <= room
+                write.partition == writes[0].partition && payload_bytes(write) <= room_bytes
             };
-            let accepted = writes.iter().take_while(fits).count();
-            sizes.extend(writes[..accepted].iter().map(payload_bytes));
-            if accepted > 0 { Ok(accepted) } else { Err(Blocked::NoRoom) }
+            let accepted_count = writes.iter().take_while(fits).count();
+            sizes.extend(writes[..accepted_count].iter().map(payload_bytes));
+            if accepted_count > 0 { Ok(accepted_count) } else { Err(Blocked::NoRoom) }
         });
         sizes
     }
@@ -419,8 +426,8 @@ mod tests {
     fn new_writes_are_grouped_by_partition_after_waiting_writes() {
         let mut queue = queue_of(&[Q, P, Q, P]);
         queue.group_by_partition();
-        let late = write(P, 5);
-        queue.push(late.reply_to, P, late.request);
+        let late_write = write(P, 5);
+        queue.push(late_write.reply_to, P, late_write.request);
         queue.group_by_partition();
         assert_eq!([(); 3].map(|()| submit(&mut queue, 9)), [&[2, 4][..], &[1, 3], &[5]]);
     }
@@ -464,10 +471,10 @@ mod tests {
     fn holds_are_bounded_in_requests_and_in_bytes() {
         let mut queue = WriteQueue::default();
         for (capacity, bytes) in [(HELD_MAX, 1), (8, HELD_BYTES_MAX / 8)] {
-            let mut rejected = 0;
+            let mut rejected_count = 0;
             (0..=capacity)
-                .for_each(|_| queue.await_leader(write(P, bytes), Monotonic(10), |_, _| rejected += 1));
-            assert_eq!((rejected, queue.release_leader_holds(NOW, |_| true).len()), (1, capacity));
+                .for_each(|_| queue.await_leader(write(P, bytes), Monotonic(10), |_, _| rejected_count += 1));
+            assert_eq!((rejected_count, queue.release_leader_holds(NOW, |_| true).len()), (1, capacity));
         }
     }
 

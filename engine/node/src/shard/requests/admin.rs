@@ -1,5 +1,8 @@
 //! [`AdminHandler`] handles routing-table requests, commands for the consistent core, and admin requests to the node or
 //! to a replica. Appends and reads go through `router` instead.
+//!
+//! The *consistent core*, or just *core*, is the Raft group that stores the cluster's metadata. Its commands come from
+//! clients and from the control planes of the nodes.
 
 use super::rejections::check_core_request;
 use super::router::RequestRouter;
@@ -28,8 +31,9 @@ pub(in crate::shard) struct AdminHandler<'a> {
 
 impl AdminHandler<'_> {
     /// Handles a request that is neither an append to a partition nor a read, as far as that is possible in any state
-    /// of the WAL. Returns a request that needs a replica of this shard, which is for [`Self::execute`], or a request
-    /// for the status, which covers all parts of the shard.
+    /// of the WAL. Two kinds of requests are returned unhandled. A request that needs a replica of this shard must be
+    /// passed to [`Self::execute`]. A request for the status is left to the caller, because it covers all parts of the
+    /// shard.
     pub(in crate::shard) fn handle(
         &mut self,
         open: Option<&OpenWal>,
@@ -95,14 +99,15 @@ impl AdminHandler<'_> {
     }
 
     /// Combines the responses of the other shards and of this shard into the response for the whole node.
+    /// `missing_shards` is the number of shards that have not responded in time.
     pub(in crate::shard) fn merge_replies(
         &mut self,
         open: Option<&OpenWal>,
         request: &Request,
         responses: Vec<Response>,
-        missing: usize,
+        missing_shards: usize,
     ) -> Response {
-        if missing > 0 {
+        if missing_shards > 0 {
             let reason = "a shard of this node does not answer: it may be opening its WAL. Try again";
             return Err(RequestError::unavailable(UnavailableReason::Recovering, reason));
         }
@@ -125,8 +130,8 @@ impl AdminHandler<'_> {
         Ok(Reply::Admin(match *admin {
             Admin::AcceptTime => AdminReply::TimeAccepted { step_ms: self.steady_clock.accept_wall_clock() },
             Admin::Drain { drained } => {
-                let led_counts = other_replies.iter().map(|other| match other {
-                    Reply::Admin(AdminReply::Drained { partitions_led: leads }) => *leads,
+                let led_counts = other_replies.iter().map(|other_reply| match other_reply {
+                    Reply::Admin(AdminReply::Drained { partitions_led: led_count }) => *led_count,
                     _ => 0,
                 });
                 AdminReply::Drained {
@@ -185,8 +190,8 @@ impl AdminHandler<'_> {
         }
     }
 
-    /// Appends the control plane's commands to the core's log, or forwards them to the core's leader. Any command may
-    /// be lost.
+    /// Appends the control plane's commands to the core's log, or forwards them to the core's leader. Delivery is not
+    /// guaranteed, so the control plane must repeat a command that has had no effect.
     #[inline]
     pub(in crate::shard) fn send_commands(&mut self, io: &mut dyn Io, open: &mut OpenWal) {
         for request in self.take_commands() {
@@ -213,7 +218,7 @@ impl AdminHandler<'_> {
         let target = |partition| {
             let open = open.filter(|_| self.router.options.owns_partition(partition))?;
             match open.replicas.partitions.get(partition) {
-                Some(local) => local.replica().leader().map(RouteTarget::Leader),
+                Some(local_replica) => local_replica.replica().leader().map(RouteTarget::Leader),
                 None => {
                     self.router.rejections().connected_replica_node(open, partition).map(RouteTarget::Replica)
                 }
@@ -263,7 +268,9 @@ mod tests {
         ));
         let admin_request = Request::Admin(Admin::AcceptTime);
         assert_eq!(
-            [0, 1].map(|missing| admin.merge_replies(None, &admin_request, Vec::new(), missing).is_ok()),
+            [0, 1].map(|missing_shards| admin
+                .merge_replies(None, &admin_request, Vec::new(), missing_shards)
+                .is_ok()),
             [true, false]
         );
     }

@@ -15,10 +15,10 @@ impl OpenWal {
         transport: &mut dyn ClientTransport,
         is_cancelled: &dyn Fn(&ClientRef) -> bool,
     ) {
-        let cancelled = RefCell::new(Vec::new());
+        let cancelled_clients = RefCell::new(Vec::new());
         let is_abandoned = |reply_to: &ReplyTo| match reply_to {
             ReplyTo::Client(client) if is_cancelled(client) => {
-                cancelled.borrow_mut().push(*client);
+                cancelled_clients.borrow_mut().push(*client);
                 true
             }
             _ => !reply_to.is_awaited(),
@@ -28,7 +28,7 @@ impl OpenWal {
         self.outbox.retain_parked(|id| {
             partitions.get_mut(*id).is_some_and(|partition| partition.drop_readers(&is_abandoned))
         });
-        for client in cancelled.into_inner() {
+        for client in cancelled_clients.into_inner() {
             transport.respond(
                 client,
                 Err(RequestError::unavailable(UnavailableReason::TimedOut, "the read was cancelled")),

@@ -38,7 +38,7 @@ impl Rejections<'_> {
         if self.is_stopping {
             return Some(self.stopping_error(open, partition, request));
         }
-        let Some(local) = open.replicas.partitions.get(partition) else {
+        let Some(local_replica) = open.replicas.partitions.get(partition) else {
             return Some(match request {
                 _ if open.is_deleted(partition) => RequestError::LogDeleted,
                 Request::Read(Read::Records {
@@ -60,14 +60,16 @@ impl Rejections<'_> {
             )
             && deletion_bytes(request).is_none()
         {
-            return Some(self.disk_full_error(request, local.replica().leader()));
+            return Some(self.disk_full_error(request, local_replica.replica().leader()));
         }
         None
     }
 
     /// Whether a request must wait for its newly created partition, instead of being served or rejected.
     pub(super) fn must_await_partition(&self, open: &OpenWal, partition: PartitionId) -> bool {
-        // A client cannot know of a partition before the core's leader does.
+        // A client cannot know of a partition before the leader of the consistent core (the metadata Raft group) does.
+        // If this shard is that leader and does not know the partition, waiting for the partition is therefore
+        // pointless.
         let core = open.core().filter(|core| core.replica().is_leader()).and_then(|core| core.core());
         let is_unknown = core.is_some_and(|core| {
             core.map().is_bootstrapped() && core.map().lifecycle(partition) == PartitionLifecycle::Unknown
@@ -105,14 +107,15 @@ impl Rejections<'_> {
         let is_connected = |node: &NodeId| {
             self.connected.iter().any(|peer| peer.node == *node && peer.owns_partition(partition))
         };
-        let former =
+        let former_configuration =
             open.replicas.former.get(&partition).and_then(|former| former.last_configuration.as_ref());
-        // The partition map reflects later moves of the partition.
+        // Prefer the voters in the partition map, because the map reflects later moves of the partition. They are
+        // current only if the partition's leader has reported them, and they are stale if they still include this node.
         let entry = self.node.map.as_ref().and_then(|map| map.entry(partition));
         let map_voters = entry.filter(|entry| entry.reported).map(|entry| &entry.members.voters[..]);
         let map_voters = map_voters.filter(|voters| !voters.contains(&self.local_node));
         let voters = map_voters
-            .or(former.map(|configuration| configuration.voters()))
+            .or(former_configuration.map(|configuration| configuration.voters()))
             .or(open.initial_placement.replicas(partition));
         match (voters, entry) {
             (Some(voters), _) => voters.iter().copied().find(is_connected),
@@ -143,7 +146,9 @@ impl Rejections<'_> {
     /// leader.
     fn stopping_error(&self, open: &OpenWal, partition: PartitionId, request: &Request) -> RequestError {
         let replica = open.replicas.partitions.get(partition);
-        let leader = replica.and_then(|p| p.replica().leader()).filter(|node| *node != self.local_node);
+        let leader = replica
+            .and_then(|local_replica| local_replica.replica().leader())
+            .filter(|node| *node != self.local_node);
         match request {
             Request::Read(Read::Records {
                 consistency: ConsistencyLevel::Local | ConsistencyLevel::Stale(_),
@@ -227,8 +232,9 @@ mod tests {
 
     #[test]
     fn rejects_appends_without_wal_and_appends_to_core() {
-        let (node, connected, mut disk_full) = (NodeView::default(), BTreeSet::new(), OfflineWal::Unopened);
-        disk_full.wait_for_space(Monotonic(1), "full".into());
+        let (node, connected, mut wal_without_space) =
+            (NodeView::default(), BTreeSet::new(), OfflineWal::Unopened);
+        wal_without_space.wait_for_space(Monotonic(1), "full".into());
         let rejections = |is_stopping| Rejections {
             local_node: NodeId(1),
             node: &node,
@@ -238,7 +244,7 @@ mod tests {
         };
         let append = |id| Request::append(id, AppendOptions::new(), vec![0].into());
         let id = PartitionId(0);
-        assert_eq!(rejections(false).offline_error(&disk_full, &append(id)), DISK_FULL);
+        assert_eq!(rejections(false).offline_error(&wal_without_space, &append(id)), DISK_FULL);
         for (is_stopping, expected) in
             [(false, UnavailableReason::NotBootstrapped), (true, UnavailableReason::Stopped)]
         {

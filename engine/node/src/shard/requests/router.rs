@@ -23,6 +23,7 @@ pub(in crate::shard) struct RequestRouter<'a> {
     pub(in crate::shard) node: &'a NodeView,
     pub(in crate::shard) stop: &'a StopState,
     pub(in crate::shard) network: &'a mut Network,
+    /// The other shards of this node, or `None` if the node has only one shard.
     pub(in crate::shard) siblings: &'a mut Option<Siblings>,
     pub(in crate::shard) clock: Clock,
 }
@@ -92,12 +93,12 @@ impl RequestRouter<'_> {
             let port = self.node.ports.get(usize::try_from(shard.get()).ok()?)?;
             self.network.addresses.get(&self.options.node).map(|node_address| node_address.with_port(*port))
         };
-        let mut rejected = None;
-        let reject = |reply_to, error| rejected = Some((reply_to, error));
+        let mut rejection = None;
+        let reject = |reply_to, error| rejection = Some((reply_to, error));
         let transport = &mut *self.network.transport;
         let local_request =
             siblings.route(self.options, self.clock.now, transport, (reply_to, request), address, reject);
-        rejected.into_iter().for_each(|(reply_to, error)| self.network.respond(reply_to, Err(error)));
+        rejection.into_iter().for_each(|(reply_to, error)| self.network.respond(reply_to, Err(error)));
         local_request
     }
 

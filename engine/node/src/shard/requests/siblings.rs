@@ -52,7 +52,7 @@ pub(in crate::shard) struct Siblings {
     shared_view: Arc<SharedView>,
     responses: ResponseQueue,
     waker: Waker,
-    /// The destination of each outstanding response, by tag.
+    /// The destination of each outstanding response, by tag (the sequence number of the forwarded request).
     in_flight: BTreeMap<u64, ForwardedRequest>,
     /// The number of forwarded long-polling reads.
     long_polls: usize,
@@ -93,7 +93,9 @@ impl Redirects {
 
 /// Where the response to a forwarded request goes.
 enum ForwardedRequest {
+    /// A request for one other shard, whose response goes to the original sender.
     Single { reply_to: ReplyTo, is_long_poll: bool },
+    /// One shard's part of the [`NodeRequest`] that is stored under `first_tag`.
     Part { first_tag: u64 },
 }
 
@@ -148,8 +150,8 @@ impl Siblings {
         self.redirects.0.extract_if(keys, |_, _| true).for_each(drop);
     }
 
-    fn is_full(&self, additional: usize) -> bool {
-        self.in_flight.len() + additional > FORWARDED_MAX
+    fn is_full(&self, additional_requests: usize) -> bool {
+        self.in_flight.len() + additional_requests > FORWARDED_MAX
     }
 
     /// The number of responses that have arrived.
@@ -174,7 +176,7 @@ impl Siblings {
         reject: impl FnOnce(ReplyTo, RequestError),
     ) -> Option<(ReplyTo, Request)> {
         let local_shard = options.shard;
-        let target = match (request.partition(), &reply_to) {
+        let target_shard = match (request.partition(), &reply_to) {
             (Some(partition), _) if options.owns_partition(partition) => return Some((reply_to, request)),
             (Some(partition), _) => router::owner(partition, options.shards),
             // This is one part of a request that shard 0 sent to all shards.
@@ -187,15 +189,16 @@ impl Siblings {
             reject(reply_to, RequestError::busy(RETRY_AFTER));
             return None;
         }
-        if target == local_shard {
+        // The request concerns the whole node and this is shard 0, so send one part to each of the other shards.
+        if target_shard == local_shard {
             let deadline = now.after(GATHER_TIMEOUT);
-            let append_client = self.last_tag + 1;
+            let first_tag = self.last_tag + 1;
             for shard in (1..options.shards).map(ShardId) {
-                self.forward(shard, request.clone(), ForwardedRequest::Part { first_tag: append_client });
+                self.forward(shard, request.clone(), ForwardedRequest::Part { first_tag });
             }
             let missing = options.shards as usize - 1;
             let node_request = NodeRequest { reply_to, request, responses: Vec::new(), missing, deadline };
-            self.node_requests.insert(append_client, node_request);
+            self.node_requests.insert(first_tag, node_request);
             return None;
         }
         let is_append = matches!(
@@ -215,8 +218,10 @@ impl Siblings {
         } else {
             request.as_coalesced().map_or(1, |coalesced| coalesced.len())
         };
+        // Redirect a client if it appends and should connect to the right shard, if too many long polls are forwarded,
+        // or if the client has used up its share of the forwarding slots.
         if let (ReplyTo::Client(client), Some(address), Some(partition)) =
-            (&reply_to, address(target), request.partition())
+            (&reply_to, address(target_shard), request.partition())
             && (is_append
                 && self.redirects.should_redirect(
                     now,
@@ -231,19 +236,19 @@ impl Siblings {
             let error = RequestError::NotLeader { hint, address: Some(address.to_string()) };
             reject(reply_to, error);
         } else if let ReplyTo::Client(client) = reply_to
-            && let Some(is_append) = client.split_coalesced(&request)
+            && let Some(appends) = client.split_coalesced(&request)
         {
             // The other shard can send only one response per request, so coalesced appends are forwarded individually.
-            for (append_client, append) in is_append {
+            for (append_client, append) in appends {
                 self.forward(
-                    target,
+                    target_shard,
                     append,
                     ForwardedRequest::Single { reply_to: ReplyTo::Client(append_client), is_long_poll },
                 );
             }
         } else {
             self.long_polls += usize::from(is_long_poll);
-            self.forward(target, request, ForwardedRequest::Single { reply_to, is_long_poll });
+            self.forward(target_shard, request, ForwardedRequest::Single { reply_to, is_long_poll });
         }
         None
     }
@@ -267,12 +272,12 @@ impl Siblings {
                 |error: tidelog_api::Error| error.rejection().cloned().unwrap_or(RequestError::Unknown);
             let (tag, response) = (completed.tag, completed.outcome.map_err(rejection));
             match self.in_flight.remove(&tag) {
-                Some(ForwardedRequest::Single { reply_to, is_long_poll: is_waitable_read }) => {
-                    self.long_polls -= usize::from(is_waitable_read);
+                Some(ForwardedRequest::Single { reply_to, is_long_poll }) => {
+                    self.long_polls -= usize::from(is_long_poll);
                     respond(reply_to, response);
                 }
-                Some(ForwardedRequest::Part { first_tag: of }) => {
-                    if let Some(node_request) = self.node_requests.get_mut(&of) {
+                Some(ForwardedRequest::Part { first_tag }) => {
+                    if let Some(node_request) = self.node_requests.get_mut(&first_tag) {
                         node_request.responses.push(response);
                         node_request.missing -= 1;
                     }
@@ -295,10 +300,12 @@ mod tests {
     /// redirected.
     #[test]
     fn throttled_appends_are_all_redirected() {
-        let (mut tracker, ms) = (Redirects::default(), Duration::from_millis);
-        let mut is_redirected = |now, throttled| {
-            tracker.should_redirect(Monotonic(0).after(ms(now)), ms(throttled), 1, PartitionId(1))
+        let (mut redirects, ms) = (Redirects::default(), Duration::from_millis);
+        let mut is_redirected = |now_ms, throttled_ms| {
+            redirects.should_redirect(Monotonic(0).after(ms(now_ms)), ms(throttled_ms), 1, PartitionId(1))
         };
+        // The appends arrive 101 ms apart, but the client was throttled for 100 ms of each gap. They therefore count as
+        // 1 ms apart, and all fall into the redirect window.
         assert!((0..100).all(|nth| is_redirected(101 * nth, 100 * nth)));
         assert!(!is_redirected(10_300, 10_000), "a client that comes back is served");
     }

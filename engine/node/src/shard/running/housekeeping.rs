@@ -1,4 +1,7 @@
-//! The steps of a running shard's tick that appends do not need.
+//! The *housekeeping* of a running shard: the steps of a tick (event-loop iteration) that appends do not need.
+//!
+//! A completion or an event is *rare* if it is not on the path of an append. Handling a rare input calls
+//! `services.expire()`, which makes this tick run the housekeeping.
 
 use super::RunningShard;
 use crate::model::transport::{ClientRef, TransportEvent};
@@ -23,11 +26,11 @@ impl RunningShard<'_> {
     }
 
     /// Pops and handles the last event in the transport's list, which must be neither a replica's message nor a
-    /// request.
+    /// request. A client that has cancelled its read is added to `cancelled_clients`.
     pub(super) fn handle_rare_event(
         &mut self,
         io: &mut dyn Io,
-        cancelled: &mut Vec<ClientRef>,
+        cancelled_clients: &mut Vec<ClientRef>,
         shard_events: &mut Vec<ShardEvent>,
     ) {
         let RunningShard { base, open } = self;
@@ -51,7 +54,7 @@ impl RunningShard<'_> {
             {
                 base.control_host().on_exclusion_report(open, node, exclusion);
             }
-            TransportEvent::Cancelled { client } => cancelled.push(client),
+            TransportEvent::Cancelled { client } => cancelled_clients.push(client),
             TransportEvent::ClientDisconnected { connection } => {
                 open.cancel_reads(&mut *base.network.transport, &|client| client.connection == connection);
             }
@@ -85,7 +88,7 @@ impl RunningShard<'_> {
         });
         let RunningShard { base, open } = self;
         let is_disk_nearly_full =
-            open.wal.free_bytes().is_some_and(|free| base.services.node.is_disk_space_low(free));
+            open.wal.free_bytes().is_some_and(|free_bytes| base.services.node.is_disk_space_low(free_bytes));
         open.replicas.delete_expired_logs(&mut open.wal, base.clock.now, is_disk_nearly_full);
         base.services.modify().replica_manager.apply_membership_changes(
             io,
@@ -122,7 +125,9 @@ impl RunningShard<'_> {
         }
     }
 
-    /// Acts on the protocol violations, and on an exclusion of this node, that this tick's messages have revealed.
+    /// Acts on the protocol violations, and on an exclusion of this node, that this tick's messages have revealed. A
+    /// node is excluded from the cluster if its data directory was replaced, was rolled back, or has lost an
+    /// acknowledged entry.
     pub(super) fn handle_violations(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
         let RunningShard { base, open } = self;
         base.report_feature_level(shard_events);

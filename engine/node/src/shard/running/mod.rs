@@ -1,10 +1,11 @@
-//! [`RunningShard`]: the tick of a shard whose WAL is open.
+//! [`RunningShard`]: the tick (one iteration of the event loop) of a shard whose WAL is open.
 //!
-//! The WAL stays open for as long as a `RunningShard` exists, so none of its methods has to ask. A failure of the WAL is
-//! only recorded here, and `Shard` changes the state between two phases of the tick.
+//! The WAL stays open for as long as a `RunningShard` exists, so none of its methods has to check that. A failure of
+//! the WAL is only recorded here, and `Shard` changes the state between two phases of the tick.
 //!
-//! This file has the phases and the path of an append. `housekeeping` has the steps that appends do not need, and
-//! `teardown` ends the WAL's epoch.
+//! This file has the phases and the path of an append. `housekeeping` has the steps that appends do not need, which run
+//! only if they are due or if `services.expire()` has made them due. `teardown` has the steps for a WAL that has failed
+//! or is being closed.
 
 mod housekeeping;
 mod teardown;
@@ -40,7 +41,7 @@ impl RunningShard<'_> {
     #[inline]
     pub(super) fn begin_tick(&mut self, io: &mut dyn Io, wait: Wait) {
         let wait = match (self.open.batch_delay.deadline(), wait) {
-            (Some(delay), Wait::Until(deadline)) => Wait::Briefly(delay.min(deadline)),
+            (Some(delay_end), Wait::Until(deadline)) => Wait::Briefly(delay_end.min(deadline)),
             _ => wait,
         };
         self.base.poll(io, wait);
@@ -51,7 +52,9 @@ impl RunningShard<'_> {
         // Handling a completion borrows the whole shard, so the list is popped instead of iterated.
         self.base.completions.reverse();
         while let Some(class) = self.base.completions.last().map(|completion| completion.tag.class) {
-            self.complete(io, class, |list| list.pop().expect("the list is not empty"));
+            self.complete(io, class, |completions| {
+                completions.pop().expect("`last` has just returned a completion")
+            });
         }
         self.base.network.transport.tick(io, &mut self.base.network.events);
         self.open.wal.tick(io, &mut self.base.wal_events);
@@ -107,8 +110,8 @@ impl RunningShard<'_> {
         wake_by(open.batch_delay.deadline());
         wake_by(open.replicas.deadline(&open.wal, now));
         wake_by(base.services.disk.health.deadline());
-        // Requests remain in the inbox when a tick reaches its limit, or when the write queue blocked them, which may
-        // have advanced since.
+        // Requests remain in the inbox when a tick reaches its limit, or when a blocked write queue holds them back.
+        // Unless the queue is still blocked, the next tick must take them immediately.
         if base.inbox.needs_tick() && !open.replicas.writes.blocks_inbox() { now } else { earliest }
     }
 
@@ -128,8 +131,8 @@ impl RunningShard<'_> {
             self.open.replicas.touch_all();
         }
         if self.open.apply_budget.has_waiting() {
-            let waiting = self.open.apply_budget.take_waiting();
-            self.with_replicas(io, |replicas, cx| replicas.apply(cx, waiting));
+            let waiting_partitions = self.open.apply_budget.take_waiting();
+            self.with_replicas(io, |replicas, cx| replicas.apply(cx, waiting_partitions));
         }
     }
 
@@ -195,6 +198,7 @@ impl RunningShard<'_> {
             self.handle_transport_events(io, shard_events);
         }
         if self.base.inbox.take_cancelled_read() {
+            // A handle in this process was dropped, so no network client's read is cancelled here.
             self.open.cancel_reads(&mut *self.base.network.transport, &|_| false);
         }
         if self.open.replicas.has_deliveries() {
@@ -213,7 +217,7 @@ impl RunningShard<'_> {
     }
 
     fn handle_transport_events(&mut self, io: &mut dyn Io, shard_events: &mut Vec<ShardEvent>) {
-        let mut cancelled = Vec::new();
+        let mut cancelled_clients = Vec::new();
         // Events are large, so each is moved only when its kind is known.
         self.base.network.events.reverse();
         while let Some(event) = self.base.network.events.last() {
@@ -234,31 +238,31 @@ impl RunningShard<'_> {
                         self.handle_request(io, ReplyTo::Client(client), request);
                     }
                 }
-                _ => self.handle_rare_event(io, &mut cancelled, shard_events),
+                _ => self.handle_rare_event(io, &mut cancelled_clients, shard_events),
             }
         }
         self.submit_writes(io);
-        if !cancelled.is_empty() {
-            cancelled.sort_unstable();
+        if !cancelled_clients.is_empty() {
+            cancelled_clients.sort_unstable();
             self.open.cancel_reads(&mut *self.base.network.transport, &|client| {
-                cancelled.binary_search(client).is_ok()
+                cancelled_clients.binary_search(client).is_ok()
             });
         }
     }
 
     fn process_inbox(&mut self, io: &mut dyn Io) {
-        let mut remaining = self.base.begin_inbox();
-        while remaining > 0 && !self.open.replicas.writes.blocks_inbox() {
+        let mut remaining_count = self.base.begin_inbox();
+        while remaining_count > 0 && !self.open.replicas.writes.blocks_inbox() {
             let requests = self.base.inbox.oldest();
             if !self.base.services.stop.rejects_work()
-                && let enqueued @ 1.. = self.open.replicas.enqueue_writes(requests, remaining)
+                && let enqueued_count @ 1.. = self.open.replicas.enqueue_writes(requests, remaining_count)
             {
-                remaining -= enqueued;
+                remaining_count -= enqueued_count;
                 if self.open.replicas.writes.remaining_capacity() == 0 {
                     self.submit_writes(io);
                 }
             } else if let Some(queued) = requests.pop_front() {
-                remaining -= 1;
+                remaining_count -= 1;
                 self.handle_request(io, queued.reply_to, queued.request);
             }
         }
@@ -348,7 +352,7 @@ impl RunningShard<'_> {
         let (replicas, _, mut cx) = self.open.split(io, &mut base.network, base.clock);
         let (now, mut leadership_changed) = (base.clock.now, false);
         let leader_first = base.options.replication.leader_first == Switch::On;
-        let period_ended = replicas.poll_touched(&mut cx, leader_first, |id, change| match change {
+        let idle_period_ended = replicas.poll_touched(&mut cx, leader_first, |id, change| match change {
             ReplicaChange::Leadership(Leadership { generation, leader, role }) => {
                 // Events and metrics only cover partitions to which applications can have handles, which excludes the
                 // core.
@@ -368,7 +372,7 @@ impl RunningShard<'_> {
                 }
             }
         });
-        if period_ended {
+        if idle_period_ended {
             base.network.events.shrink_to(RETAINED_QUEUE_CAPACITY);
             base.wal_events.shrink_to(RETAINED_QUEUE_CAPACITY);
         }

@@ -31,7 +31,8 @@ impl RunningShard<'_> {
         open.liveness
             .close(base.clock, open.disk, |peer, heartbeat| transport.send_heartbeat(peer, heartbeat));
         transport.flush(io);
-        // After a deletion, reopening could find only a part of the WAL, or an older copy, so the failure is fatal.
+        // If a segment file was deleted, reopening could find only a part of the WAL, or an older copy, so the failure
+        // is fatal.
         match error.is_deletion() {
             true => Some(deleted_segment_error(&base.options.data_dir, &error.file)),
             false => is_fatal.then_some(Error::WalFailed { reason }),
@@ -39,7 +40,8 @@ impl RunningShard<'_> {
     }
 
     /// Closes the WAL, with a checkpoint if possible. Returns the number of its operations that have not completed by
-    /// the deadline. With `is_drained`, the replicas still learn which records have become durable.
+    /// the deadline. `is_drained` means that the in-flight requests finished before the stop timed out. Only then do
+    /// the replicas still learn which records have become durable.
     pub(in crate::shard) fn close_wal(
         &mut self,
         io: &mut dyn Io,
@@ -47,7 +49,7 @@ impl RunningShard<'_> {
         is_drained: bool,
     ) -> usize {
         let RunningShard { base, open } = self;
-        let closed = match open.replicas.may_checkpoint(&open.outbox, &open.wal, base.clock.now) {
+        let close_outcome = match open.replicas.may_checkpoint(&open.outbox, &open.wal, base.clock.now) {
             true => {
                 open.wal.close_with_checkpoint(io, Some(deadline), &mut |id, out| open.replicas.save(id, out))
             }
@@ -55,13 +57,14 @@ impl RunningShard<'_> {
         };
         if is_drained {
             // A WAL that fails in its last step is not reopened just to be closed again.
-            let reported = closed.events.into_iter().filter(|e| !matches!(e, WalEvent::Failed { .. }));
-            base.wal_events.extend(reported);
+            let wal_events =
+                close_outcome.events.into_iter().filter(|event| !matches!(event, WalEvent::Failed { .. }));
+            base.wal_events.extend(wal_events);
             self.handle_wal_events(io);
         }
-        self.base.handle_non_wal_completions(io, closed.other_completions);
+        self.base.handle_non_wal_completions(io, close_outcome.other_completions);
         self.abandon_for_stop(io);
-        closed.unfinished
+        close_outcome.unfinished
     }
 
     /// Fails all requests that are waiting for the WAL, because the node stops.

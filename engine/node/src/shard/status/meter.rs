@@ -1,4 +1,7 @@
 //! The shard's counters and histograms.
+//!
+//! A *tick* is one iteration of the shard's event loop. The WAL's own counters start at zero each time that the WAL is
+//! opened, so the meter adds them to the totals that it saved when the WAL was last closed.
 
 use crate::replica::ReplicaMetrics;
 use crate::request::{Histogram, Metrics, ShardReport, Storage};
@@ -35,7 +38,7 @@ pub(in crate::shard) struct Meter {
     writes_seen: u64,
     /// The bytes written since the WAL was opened, as of the last update.
     bytes_seen: u64,
-    /// The replicas' metrics from earlier WAL epochs.
+    /// The replicas' metrics from before the WAL was last reopened.
     earlier_replica_metrics: ReplicaMetrics,
     write_us: Histogram,
     tick_us: Histogram,
@@ -63,12 +66,12 @@ impl Meter {
         let writes = open.wal.write_count();
         if writes != self.writes_seen {
             self.writes_seen = writes;
-            let time = open.wal.last_write_duration();
-            self.write_us.add_time(time);
+            let write_duration = open.wal.last_write_duration();
+            self.write_us.add_time(write_duration);
             self.delays.writes += 1;
-            if time >= slow_threshold {
+            if write_duration >= slow_threshold {
                 self.delays.slow_writes += 1;
-                self.delays.slow_write_time += time;
+                self.delays.slow_write_time += write_duration;
             }
         }
     }
@@ -85,10 +88,10 @@ impl Meter {
     /// Records how late a tick starts. A long tick makes the next one late, and that delay is counted only once.
     #[inline]
     pub(in crate::shard) fn on_tick_start(&mut self, lateness: Duration) {
-        let lost = lateness.max(Duration::from_micros(self.last_tick_us));
-        if lost >= SLOW_TICK {
-            self.delays.slow_tick_time += lost;
-            self.delays.longest_tick = self.delays.longest_tick.max(lost);
+        let lost_time = lateness.max(Duration::from_micros(self.last_tick_us));
+        if lost_time >= SLOW_TICK {
+            self.delays.slow_tick_time += lost_time;
+            self.delays.longest_tick = self.delays.longest_tick.max(lost_time);
         }
     }
 
@@ -128,14 +131,17 @@ impl Meter {
     }
 
     fn replica_metrics(&self, open: &OpenWal) -> ReplicaMetrics {
-        let (earlier, current, scrub_stats) =
+        let (earlier_metrics, current_metrics, scrub_stats) =
             (&self.earlier_replica_metrics, &open.outbox.metrics, open.wal.scrub_stats());
-        // Entries that the scrubber found to be lost have already been counted by their replicas.
-        let harmless = scrub_stats.moved + scrub_stats.rewritten + scrub_stats.superseded;
+        // The scrubber verifies the WAL's files in the background. Add only its findings that cost no entry, because
+        // the replicas have already counted the entries that it found to be lost.
+        let harmless_corruptions = scrub_stats.moved + scrub_stats.rewritten + scrub_stats.superseded;
         ReplicaMetrics {
-            commit_us: earlier.commit_us.merged(&current.commit_us),
-            apply_us: earlier.apply_us.merged(&current.apply_us),
-            corruption_found: earlier.corruption_found + current.corruption_found + harmless,
+            commit_us: earlier_metrics.commit_us.merged(&current_metrics.commit_us),
+            apply_us: earlier_metrics.apply_us.merged(&current_metrics.apply_us),
+            corruption_found: earlier_metrics.corruption_found
+                + current_metrics.corruption_found
+                + harmless_corruptions,
         }
     }
 
@@ -153,7 +159,7 @@ impl Meter {
             self.at_last_close.repaired + open.wal.scrub_stats().lost + open.wal.scrub_stats().moved;
     }
 
-    /// Counts a pause of the process.
+    /// Counts a pause of the process, that is, a long time in which it did not run, for example while it was suspended.
     pub(in crate::shard) fn on_pause(&mut self) {
         self.current.pauses += 1;
     }
@@ -172,11 +178,12 @@ impl Meter {
                 == (baseline.batches + stats.batches, baseline.syncs + stats.syncs)
     }
 
-    /// Updates the disk metrics, which are refreshed only during housekeeping.
+    /// Updates the disk metrics, which are refreshed only during housekeeping (periodic work that most ticks skip).
     pub(in crate::shard) fn update_disk_metrics(&mut self, open: Option<&OpenWal>, disk: &DiskWatch) {
         open.into_iter().for_each(|open| self.count_repairs(open));
-        let (metrics, free) = (&mut self.current, open.and_then(|open| open.wal.free_bytes()));
-        metrics.free_bytes = free.or(disk.space.last_report().map(|space| space.free_bytes)).unwrap_or(0);
+        let (metrics, wal_free_bytes) = (&mut self.current, open.and_then(|open| open.wal.free_bytes()));
+        metrics.free_bytes =
+            wal_free_bytes.or(disk.space.last_report().map(|space| space.free_bytes)).unwrap_or(0);
         metrics.disk_bytes = open.map_or(0, |open| open.wal.disk_bytes());
         metrics.peer_bytes_waiting = open.map_or(0, |open| open.replicas.backlog_bytes() as u64);
         (metrics.stalls, metrics.stalled_ms) = (disk.health.stalls(), disk.health.stalled_ms());
@@ -196,6 +203,7 @@ impl Meter {
         let stats = open.wal.stats();
         let batches = baseline.batches + stats.batches;
         if batches > metrics.batches {
+            // Only totals are known, so each new batch is recorded with the mean size of the new batches.
             self.batch_bytes.add(
                 (stats.bytes - self.bytes_seen) / (batches - metrics.batches),
                 batches - metrics.batches,

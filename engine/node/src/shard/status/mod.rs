@@ -1,4 +1,8 @@
 //! Reports for operators: a shard's status and queue levels, and their aggregation over the shards of a node.
+//!
+//! The status is paginated by partition ID. Besides the replicas, it lists *waits*: operations that are blocked without
+//! a timeout, each with the command that may unblock it. *The map* is the cluster's partition map, and the *origin* of
+//! a partition is its name and its initial replicas, as recorded in the WAL.
 
 pub(super) mod meter;
 pub(super) mod monitor;
@@ -39,6 +43,7 @@ pub(crate) struct StatusView<'a> {
     pub(super) monitor: &'a Monitor,
     pub(super) control: &'a ControlPlane,
     pub(super) apply_threads: &'a ApplyThreads,
+    /// The requests that this shard has forwarded to the other shards of its node.
     pub(super) siblings: Option<&'a Siblings>,
     pub(super) inbox_requests: usize,
     pub(super) started_at: Monotonic,
@@ -66,10 +71,10 @@ impl<'a> StatusView<'a> {
                 .partitions
                 .starting_at(first)
                 .take(max_count)
-                .map(|(id, p)| {
-                    let (replica, watermarks) = (p.replica(), p.watermarks());
-                    let reader = open.reads.first_client_read_index(id);
-                    let (_, held_by) = p.first_needed(self.clock, reader);
+                .map(|(id, local)| {
+                    let (replica, watermarks) = (local.replica(), local.watermarks());
+                    let first_read_index = open.reads.first_client_read_index(id);
+                    let (_, retention_reason) = local.first_needed(self.clock, first_read_index);
                     let status = replica.status();
                     let needing_snapshot = replica.followers().filter(|peer| peer.needs_snapshot);
                     let with_lost_entries = replica.followers().filter(|peer| peer.lost_entries);
@@ -79,7 +84,7 @@ impl<'a> StatusView<'a> {
                     };
                     let is_in_map = self.node.map.as_ref().is_some_and(|map| map.entry(id).is_some());
                     let unmapped_origin = open.replicas.origins.get(&id).filter(|_| !is_in_map);
-                    let bounds = p.bounds();
+                    let bounds = local.bounds();
                     filled!(PartitionStatus {
                         partition: id,
                         log,
@@ -87,7 +92,7 @@ impl<'a> StatusView<'a> {
                         initial: unmapped_origin.map(|origin| origin.tagged_replicas()).unwrap_or_default(),
                         start: bounds.start,
                         end: bounds.end,
-                        bytes: p.bytes(),
+                        bytes: local.bytes(),
                         role: role(replica),
                         restoring: replica.state().is_restoring(),
                         leader: replica.leader(),
@@ -97,7 +102,7 @@ impl<'a> StatusView<'a> {
                         first_readable: watermarks.first_readable,
                         log_start: replica.log_start(),
                         snapshot: replica.log().snapshot().index,
-                        low_water_held_by: held_by.to_string(),
+                        low_water_held_by: retention_reason.to_string(),
                         followers: followers(id, replica, &open.liveness),
                         replicas: replication_factor(id, self.node.map.as_deref()),
                         receives_snapshot: open.snapshots.fetch_progress(id).map(|progress| filled!(
@@ -110,8 +115,8 @@ impl<'a> StatusView<'a> {
                         )),
                         needs_snapshot: needing_snapshot.map(|peer| peer.node).collect(),
                         durable: watermarks.durable,
-                        applied: p.machine().applied(),
-                        missing_state: p.machine().cannot_provide_state(),
+                        applied: local.machine().applied(),
+                        missing_state: local.machine().cannot_provide_state(),
                         lag: None,
                         last: replica.watermarks().last,
                         last_generation: replica.log().last().generation,
@@ -121,7 +126,7 @@ impl<'a> StatusView<'a> {
                         configuration: replica.log().configured_at().index,
                         removal_reported_by: replica.removal_reporters().collect(),
                         corrupt_entries: replica.log().corrupt_entries(),
-                        corruption: p.corruption_status(),
+                        corruption: local.corruption_status(),
                         durable_generation: status.durable_generation,
                         leaderless: replica.status().is_long_leaderless(self.clock.now),
                         lost: with_lost_entries.map(|peer| peer.node).collect(),
@@ -204,9 +209,10 @@ impl<'a> StatusView<'a> {
                 .map(|open| scrub_status(self.options.shard, open.wal.scrub_stats()))
                 .collect(),
         });
+        // Only the first page has the parts that do not belong to any partition.
         if first == PartitionId(0) {
             status.bounds = self.queue_statuses(
-                self.shard_queues().into_iter().chain(self.uncommitted()).chain(self.queues()),
+                self.shard_queues().into_iter().chain(self.uncommitted_entries_level()).chain(self.queues()),
             );
             status.alarms.clone_from(&self.monitor.last_report().alarms);
             status.reports = vec![self.monitor.last_report().clone()];
@@ -240,18 +246,18 @@ impl<'a> StatusView<'a> {
         waits.extend(
             self.node.map.iter().flat_map(|map| self.control.controller.wait_statuses(self.clock.now, map)),
         );
-        let full_ms = self.state.space_wait().map(|wait| wait.since).or(self.disk.space.full_since());
-        let full_ms =
-            full_ms.map(|since| u64::try_from(self.clock.now.since(since).as_millis()).unwrap_or(u64::MAX));
+        let full_since = self.state.space_wait().map(|wait| wait.since).or(self.disk.space.full_since());
+        let full_ms = full_since
+            .map(|since| u64::try_from(self.clock.now.since(since).as_millis()).unwrap_or(u64::MAX));
         let stalled_ms = Some(status.stalled_ms).filter(|ms| *ms > 0);
-        for (kind, waited_ms, event) in
+        for (kind, waited_ms, awaited_event) in
             [("space", full_ms, "free disk space"), ("disk", stalled_ms, "a write to end")]
         {
             waits.extend(waited_ms.map(|waited_ms| {
                 filled!(WaitStatus {
                     kind: kind.into(),
                     subject: format!("the WAL of shard {}", self.options.shard),
-                    waits_for: event.into(),
+                    waits_for: awaited_event.into(),
                     waited_ms,
                     command: match kind {
                         "space" => "tidelog log trim LOG --before OFFSET".into(),
@@ -289,14 +295,14 @@ impl<'a> StatusView<'a> {
     /// The queues whose limits do not depend on the configuration. For per-partition queues, the longest is reported.
     pub(super) fn queues(&self) -> impl Iterator<Item = QueueLevel> + use<'a> {
         self.state.as_open().into_iter().flat_map(|open| {
-            let mut longest = [0; 4];
+            let mut max_lengths = [0; 4];
             for (_, replica) in open.replicas.partitions.iter() {
-                longest
+                max_lengths
                     .iter_mut()
                     .zip(replica.queue_lengths())
                     .for_each(|(max, length)| *max = length.max(*max));
             }
-            let [deferred_responses, unconfirmed_reads, parked, transfers] = longest;
+            let [deferred_responses, unconfirmed_reads, parked_reads, transfer_requests] = max_lengths;
             let [disk_reads, queued_reads] = open.reads.queues();
             [
                 QueueLevel { name: "peer_messages", used: open.replicas.message_count(), limit: None },
@@ -304,13 +310,13 @@ impl<'a> StatusView<'a> {
                 disk_reads,
                 queued_reads,
                 QueueLevel::new("unconfirmed_reads", unconfirmed_reads, READS_WAITING_MAX),
-                QueueLevel::new("parked_reads", parked, PARKED_MAX),
+                QueueLevel::new("parked_reads", parked_reads, PARKED_MAX),
                 QueueLevel::new(
                     "snapshot_requests",
                     open.snapshots.chunk_request_count(),
                     CHUNK_REQUESTS_MAX,
                 ),
-                QueueLevel::new("transfer_requests", transfers, TRANSFERS_WAITING_MAX),
+                QueueLevel::new("transfer_requests", transfer_requests, TRANSFERS_WAITING_MAX),
             ]
         })
     }
@@ -337,17 +343,18 @@ impl<'a> StatusView<'a> {
     }
 
     /// The largest number of uncommitted entries among this shard's leaders.
-    fn uncommitted(&self) -> Option<QueueLevel> {
+    fn uncommitted_entries_level(&self) -> Option<QueueLevel> {
         let leaders = self
             .state
             .as_open()?
             .replicas
             .partitions
             .iter()
-            .map(|(_, p)| p.replica())
-            .filter(|r| r.is_leader());
-        let max_uncommitted =
-            leaders.map(|r| r.watermarks().last.get() - r.watermarks().high_water.get()).max();
+            .map(|(_, local)| local.replica())
+            .filter(|replica| replica.is_leader());
+        let max_uncommitted = leaders
+            .map(|replica| replica.watermarks().last.get() - replica.watermarks().high_water.get())
+            .max();
         let to_usize = |entries: u64| usize::try_from(entries).unwrap_or(usize::MAX);
         Some(QueueLevel::new(
             "uncommitted_entries",
@@ -367,15 +374,16 @@ impl<'a> StatusView<'a> {
     }
 }
 
-/// Merges the responses of the other shards into this shard's status page. `missing` is the number of shards that did
-/// not respond.
+/// Merges the responses of the other shards into this shard's status page. `missing_shards` is the number of shards
+/// that did not respond.
 pub(super) fn merge(
     status: &mut NodeStatus,
     responses: Vec<Response>,
-    missing: usize,
+    missing_shards: usize,
     (first, partitions_max): (PartitionId, u32),
 ) {
-    status.map_version.take_if(|_| missing > 0 || responses.iter().any(Result::is_err));
+    // The status reports the map version that all shards have, which is unknown if a shard's status is missing.
+    status.map_version.take_if(|_| missing_shards > 0 || responses.iter().any(Result::is_err));
     for shard_status in responses {
         if let Ok(Reply::Status(shard_status)) = shard_status {
             merge_status(status, *shard_status);
@@ -398,14 +406,14 @@ fn role(replica: &Replica) -> ReplicaRole {
 fn followers(id: PartitionId, replica: &Replica, liveness: &Liveness) -> Vec<FollowerStatus> {
     let watermarks = replica.watermarks();
     let follower = |peer: Peer| {
-        let next = peer.matched.next();
+        let next_index = peer.matched.next();
         filled!(FollowerStatus {
             node: peer.node,
             confirmed: peer.matched,
             in_sync: is_in_sync(id, replica, &peer, liveness),
             entries_behind: watermarks.last.get() - peer.matched.get(),
-            bytes_behind: (next >= watermarks.low_water).then(|| replica.log().bytes_from(next)),
-            behind_ms: (next >= watermarks.low_water).then(|| replica.log().ms_from(next)),
+            bytes_behind: (next_index >= watermarks.low_water).then(|| replica.log().bytes_from(next_index)),
+            behind_ms: (next_index >= watermarks.low_water).then(|| replica.log().ms_from(next_index)),
         })
     };
     replica.followers().map(follower).collect()
@@ -432,13 +440,13 @@ fn slow_batch_status(
 
 /// Adds the slow batches of another shard to those of the node.
 fn merge_slow_batches(merged: &mut Vec<SlowBatchStatus>, other: Vec<SlowBatchStatus>) {
-    for slow in other {
-        match merged.iter_mut().find(|existing| existing.cause == slow.cause) {
+    for shard_batches in other {
+        match merged.iter_mut().find(|existing| existing.cause == shard_batches.cause) {
             Some(existing) => {
-                existing.batches += slow.batches;
-                existing.lost_us += slow.lost_us;
+                existing.batches += shard_batches.batches;
+                existing.lost_us += shard_batches.lost_us;
             }
-            None => merged.push(slow),
+            None => merged.push(shard_batches),
         }
     }
 }
@@ -491,15 +499,15 @@ fn merge_status(merged: &mut NodeStatus, other: NodeStatus) {
     merged.scrub.sort_by_key(|scrub| scrub.shard);
 }
 
-/// Truncates the page to its first `max_count` partitions. Partitions that a shard did not list are left for the next
-/// page.
+/// Truncates the page to its first `max_count` partitions. The page also ends before the first partition that any shard
+/// had to omit, because the next page starts there and would otherwise list the later partitions twice.
 fn truncate_page(merged: &mut NodeStatus, max_count: usize) {
     merged.partitions.sort_by_key(|partition| partition.partition);
     if let Some(next) = merged.next_partition {
         merged.partitions.retain(|partition| partition.partition < next);
     }
-    if let Some(first) = merged.partitions.get(max_count) {
-        merged.next_partition = Some(first.partition);
+    if let Some(first_omitted) = merged.partitions.get(max_count) {
+        merged.next_partition = Some(first_omitted.partition);
         merged.partitions.truncate(max_count);
     }
 }

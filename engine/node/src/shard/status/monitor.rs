@@ -2,7 +2,7 @@
 //!
 //! All alarm thresholds are defined here. The node's log output, the metrics, the alerts and `tidelog cluster health`
 //! only repeat the monitor's findings. The monitor does not modify the shard, and needs no deadline, because a shard
-//! ticks at least once a second.
+//! ticks (runs an iteration of its event loop) at least once a second.
 
 use super::meter::Delays;
 use super::replica_scan::ReplicaScan;
@@ -22,16 +22,17 @@ use tidelog_types::{Clock, Monotonic, NodeId, PartitionId, filled};
 const SCAN_STEP_INTERVAL: Duration = Duration::from_millis(10);
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of reports in the sliding window over which ticks, writes and peers are evaluated.
-const WINDOW: usize = 10;
+const WINDOW_REPORTS: usize = 10;
 /// An alarm is raised when slow ticks or slow writes take up this much of the window. It clears below half of this.
 const LOST_TIME_MAX: Duration = Duration::from_secs(3);
 /// A peer is unreachable if it had not responded at this many consecutive reports, and slow if it was late at this many
 /// reports in the window.
 const MISSES_MAX: u32 = 5;
+/// A larger clock skew raises an alarm.
 const SKEW_MS_MAX: u64 = 1000;
 /// How long the alarm stays active after corruption has been repaired.
 const CORRUPTION_ALARM_DURATION: Duration = Duration::from_secs(600);
-/// A replica move that makes no progress for this long raises an alarm.
+/// A move, which is a membership change that relocates a replica, raises an alarm if it makes no progress this long.
 const MOVE_STALL_MAX: Duration = Duration::from_secs(10);
 /// A certificate raises an alarm in the last tenth of its lifetime, but at most two weeks before it expires. Automatic
 /// issuers renew it earlier than that.
@@ -42,6 +43,7 @@ const RENEW_MS_MAX: u64 = 14 * 24 * 3_600_000;
 pub(in crate::shard) struct AlarmInputs<'a> {
     pub(in crate::shard) now: Monotonic,
     pub(in crate::shard) open: Option<&'a OpenWal>,
+    /// The time of day that the shard uses, which follows the host's wall clock but does not jump with it.
     pub(in crate::shard) steady_clock: &'a SteadyClock,
     pub(in crate::shard) delays: Delays,
     pub(in crate::shard) is_disk_full: bool,
@@ -54,6 +56,7 @@ pub(in crate::shard) struct AlarmInputs<'a> {
 /// A peer's recent heartbeat responses, with one bit per report. The lowest bit is the newest report.
 #[derive(Clone, Copy, Default)]
 struct AckHistory {
+    /// Set if the response was missing.
     missed: u32,
     /// Set if the response was late or missing.
     late: u32,
@@ -61,26 +64,30 @@ struct AckHistory {
 
 /// The thresholds and the history from which alarms are derived.
 pub(in crate::shard) struct Monitor {
+    /// A heartbeat response that takes at least this long counts as late.
     slow_round_trip: Duration,
+    /// A cursor, which is a named offset that prevents trimming, raises an alarm if it retains this many bytes.
     cursor_bytes_max: u64,
     backup_age_max: Duration,
     scan: ReplicaScan,
     next_scan_at: Monotonic,
     next_report_at: Monotonic,
     last_report: Arc<ShardReport>,
+    /// The delays of each report in the window, newest first.
     delays: VecDeque<Delays>,
     ack_history: BTreeMap<NodeId, AckHistory>,
     /// For each waiting move, the sum of the indexes that its learners have acknowledged, and the time at which that
     /// sum last increased.
     moves: BTreeMap<PartitionId, (u64, Monotonic)>,
+    /// The time of the last report that found new corruption.
     corruption_at: Option<Monotonic>,
 }
 
 impl Monitor {
     /// Creates a monitor, and publishes an empty report that serves until the first tick ends.
     pub(in crate::shard) fn new(options: &Options, shared: &SharedMetrics) -> Monitor {
-        let last = Arc::new(filled!(ShardReport { shard: options.shard.get() }));
-        shared.publish_report(&last);
+        let empty_report = Arc::new(filled!(ShardReport { shard: options.shard.get() }));
+        shared.publish_report(&empty_report);
         Monitor {
             slow_round_trip: options.replication.election_timeout / 4,
             cursor_bytes_max: options.admin.cursor_bytes,
@@ -88,8 +95,8 @@ impl Monitor {
             scan: ReplicaScan::default(),
             next_scan_at: Monotonic(0),
             next_report_at: Monotonic(0),
-            last_report: last,
-            delays: VecDeque::with_capacity(WINDOW),
+            last_report: empty_report,
+            delays: VecDeque::with_capacity(WINDOW_REPORTS),
             ack_history: BTreeMap::new(),
             moves: BTreeMap::new(),
             corruption_at: None,
@@ -139,7 +146,7 @@ impl Monitor {
         mut report: ShardReport,
         inputs: &AlarmInputs<'_>,
     ) -> &Arc<ShardReport> {
-        self.delays.truncate(WINDOW - 1);
+        self.delays.truncate(WINDOW_REPORTS - 1);
         self.delays.push_front(inputs.delays);
         report.replicas = self.scan.last.replicas;
         report.has_caught_up =
@@ -148,23 +155,26 @@ impl Monitor {
             self.scan.last.sizes.get_or_insert_default();
         }
         self.sample_peers(&mut report, inputs);
-        let slow_ticks = self.check_slow_ticks(report.shard);
+        let slow_ticks_alarm = self.check_slow_ticks(report.shard);
         // A shard that rarely gets to run would wrongly conclude that its disk and its peers are slow.
-        let is_responsive = slow_ticks.is_none();
-        let free = report.metrics.free_bytes;
+        let is_responsive = slow_ticks_alarm.is_none();
+        let free_bytes = report.metrics.free_bytes;
         let local_alarms = [
             (
                 AlarmKind::DiskFull,
                 inputs.is_disk_full.then(|| {
-                    format!("the disk is full ({} free), so appends are refused", format_rounded_size(free))
+                    format!(
+                        "the disk is full ({} free), so appends are refused",
+                        format_rounded_size(free_bytes)
+                    )
                 }),
             ),
             (
                 AlarmKind::DiskLow,
                 (inputs.is_space_low && !inputs.is_disk_full)
-                    .then(|| format!("the disk is nearly full ({} free)", format_rounded_size(free))),
+                    .then(|| format!("the disk is nearly full ({} free)", format_rounded_size(free_bytes))),
             ),
-            (AlarmKind::NodeSlow, slow_ticks),
+            (AlarmKind::NodeSlow, slow_ticks_alarm),
             (AlarmKind::DiskSlow, self.check_slow_writes(&report, is_responsive)),
             (AlarmKind::ClockSkew, check_clock_skew(&report, inputs.steady_clock)),
             (AlarmKind::Corruption, self.check_corruption(&report, inputs.now)),
@@ -219,7 +229,7 @@ impl Monitor {
             .last_report
             .alarms
             .iter()
-            .filter(|previous| !report.alarms.iter().any(|it| is_same(previous, it)))
+            .filter(|previous| !report.alarms.iter().any(|alarm| is_same(previous, alarm)))
         {
             let (alarm, peer) = (cleared.kind.name(), cleared.peer.map(NodeId::get));
             tracing::info!(shard, symptom = alarm, peer, lasted_ms = cleared.for_ms, "the alarm has cleared");
@@ -252,20 +262,25 @@ impl Monitor {
                 i64::try_from(0.max(min_skew).min(max_skew)).unwrap_or(i64::MIN)
             }));
         }
+        // Report the median by magnitude, so that one peer with a wrong clock does not raise the alarm on this node.
         skews.sort_unstable_by_key(|skew| skew.unsigned_abs());
         report.clock_skew_ms = skews.get(skews.len().saturating_sub(1) / 2).copied().unwrap_or(0);
     }
 
     fn check_peer(&self, node: NodeId, history: AckHistory) -> Option<Alarm> {
-        let late = (history.late % (1 << WINDOW)).count_ones();
-        let was_slow = self.last_report.alarms.iter().any(|it| it.peer == Some(node));
+        let late_count = (history.late % (1 << WINDOW_REPORTS)).count_ones();
+        let was_slow = self.last_report.alarms.iter().any(|alarm| alarm.peer == Some(node));
         let (kind, text) = if history.missed.trailing_ones() >= MISSES_MAX {
             (AlarmKind::PeerUnreachable, format!("node {node} does not answer heartbeats"))
-        } else if was_slow && late >= MISSES_MAX / 2 || history.missed & 1 == 0 && late >= MISSES_MAX {
+        } else if was_slow && late_count >= MISSES_MAX / 2
+            || history.missed & 1 == 0 && late_count >= MISSES_MAX
+        {
+            // An active alarm stays until half the threshold, so that it does not flap. A new alarm needs a response at
+            // the newest report, because a silent peer may be about to count as unreachable instead.
             let ms = self.slow_round_trip.as_millis();
             (
                 AlarmKind::PeerSlow,
-                format!("node {node} is slow: {late} of {WINDOW} heartbeats took over {ms} ms"),
+                format!("node {node} is slow: {late_count} of {WINDOW_REPORTS} heartbeats took over {ms} ms"),
             )
         } else {
             return None;
@@ -275,15 +290,15 @@ impl Monitor {
 
     /// The time lost in the window, if it is enough to raise the alarm or to keep it active.
     fn lost_time(&self, kind: AlarmKind, field: fn(&Delays) -> Duration) -> Option<Duration> {
-        let lost = self.delays.iter().map(field).sum();
-        (lost >= if self.has_alarm(kind) { LOST_TIME_MAX / 2 } else { LOST_TIME_MAX }).then_some(lost)
+        let total = self.delays.iter().map(field).sum();
+        (total >= if self.has_alarm(kind) { LOST_TIME_MAX / 2 } else { LOST_TIME_MAX }).then_some(total)
     }
 
     fn check_slow_ticks(&self, shard: u32) -> Option<String> {
-        let lost = self.lost_time(AlarmKind::NodeSlow, |delays| delays.slow_tick_time)?.as_secs_f64();
-        let longest = self.delays.iter().map(|delays| delays.longest_tick).max()?.as_millis();
+        let lost_seconds = self.lost_time(AlarmKind::NodeSlow, |delays| delays.slow_tick_time)?.as_secs_f64();
+        let longest_ms = self.delays.iter().map(|delays| delays.longest_tick).max()?.as_millis();
         Some(format!(
-            "the process is slow: shard {shard} has lately stood still for {lost:.1} s, up to {longest} ms at a time"
+            "the process is slow: shard {shard} has lately stood still for {lost_seconds:.1} s, up to {longest_ms} ms at a time"
         ))
     }
 
@@ -295,13 +310,15 @@ impl Monitor {
             ));
         }
         let sum = |field: fn(&Delays) -> u64| self.delays.iter().map(field).sum::<u64>();
-        let (writes, slow) = (sum(|delays| delays.writes), sum(|delays| delays.slow_writes));
-        let mean_ms = sum(|delays| delays.slow_write_time.as_millis() as u64).checked_div(slow)?;
+        let (writes, slow_count) = (sum(|delays| delays.writes), sum(|delays| delays.slow_writes));
+        let mean_ms = sum(|delays| delays.slow_write_time.as_millis() as u64).checked_div(slow_count)?;
         let exceeds_lost_time =
             self.lost_time(AlarmKind::DiskSlow, |delays| delays.slow_write_time).is_some();
-        (is_responsive && (exceeds_lost_time || slow >= 3 && slow > writes / 2)).then(|| {
+        // A shard that rarely writes loses little time in total, so the disk also counts as slow if most of its writes,
+        // and at least three, were slow.
+        (is_responsive && (exceeds_lost_time || slow_count >= 3 && slow_count > writes / 2)).then(|| {
             format!(
-                "the disk is slow: {slow} of the last {writes} durable writes took {mean_ms} ms on average"
+                "the disk is slow: {slow_count} of the last {writes} durable writes took {mean_ms} ms on average"
             )
         })
     }
@@ -324,7 +341,7 @@ impl Monitor {
     }
 
     fn check_stuck_moves(&mut self, inputs: &AlarmInputs<'_>) -> Option<String> {
-        let (previous, open, mut stuck) = (std::mem::take(&mut self.moves), inputs.open?, None);
+        let (previous_moves, open, mut stuck_move) = (std::mem::take(&mut self.moves), inputs.open?, None);
         // An idle move may merely be queued after other moves. Its leader reports any other reason.
         for wait in inputs.moves.iter().filter(|wait| wait.kind != "move_idle") {
             let mut stalled_for = Duration::from_millis(wait.waited_ms);
@@ -335,16 +352,16 @@ impl Monitor {
                 let matched_sum = learners().map(|peer| peer.matched.get()).sum();
                 let is_fetching_snapshot = learners()
                     .any(|peer| peer.needs_snapshot && open.liveness.last_acked(peer.node, id).is_some());
-                let unchanged = previous
+                let unchanged_progress = previous_moves
                     .get(&id)
                     .filter(|(previous_sum, _)| *previous_sum == matched_sum && !is_fetching_snapshot);
-                let since = unchanged.map_or(inputs.now, |(_, since)| *since);
+                let since = unchanged_progress.map_or(inputs.now, |(_, since)| *since);
                 self.moves.insert(id, (matched_sum, since));
                 stalled_for = inputs.now.since(since);
             }
-            stuck = stuck.or(Some(wait).filter(|_| stalled_for >= MOVE_STALL_MAX));
+            stuck_move = stuck_move.or(Some(wait).filter(|_| stalled_for >= MOVE_STALL_MAX));
         }
-        let WaitStatus { subject, waits_for, waited_ms, command, .. } = stuck?;
+        let WaitStatus { subject, waits_for, waited_ms, command, .. } = stuck_move?;
         Some(format!("{subject} has waited {} s for {waits_for}; way out: `{command}`", waited_ms / 1000))
     }
 
@@ -358,8 +375,8 @@ impl Monitor {
         ))
     }
 
-    /// Checks the age of the last backup. Only the core's leader raises this alarm, because it concerns the whole
-    /// cluster.
+    /// Checks the age of the last backup. Only the leader of the consistent core raises this alarm, because it concerns
+    /// the whole cluster.
     fn check_backup_age(&self, report: &ShardReport, inputs: &AlarmInputs<'_>) -> Option<String> {
         let age = report.backup_age_ms.map(Duration::from_millis).filter(|age| *age > self.backup_age_max)?;
         let is_core_leader = inputs.open?.replicas.partitions.get(PartitionId::CORE)?.replica().is_leader();
@@ -384,11 +401,12 @@ fn check_inaccessible_files(open: &OpenWal) -> Option<String> {
     let error = &files.next()?.error;
     Some(match files.len() {
         0 => format!("a file of the WAL is inaccessible: {error}"),
-        more => format!("{} files of the WAL are inaccessible; the first: {error}", more + 1),
+        other_count => format!("{} files of the WAL are inaccessible; the first: {error}", other_count + 1),
     })
 }
 
 fn check_clock_skew(report: &ShardReport, steady_clock: &SteadyClock) -> Option<String> {
+    // The steady clock reports a wait while it ignores a large step of the host's clock.
     let (skew_ms, reference) = match steady_clock.wait_status() {
         Some(_) => (steady_clock.step_ms(), "the time that the node uses"),
         None => (report.clock_skew_ms, "the time of its peers"),
@@ -421,13 +439,13 @@ mod tests {
 
     #[test]
     fn certificate_alarm_depends_on_remaining_share_of_lifetime() {
-        const HOUR: u64 = 3_600_000;
+        const HOUR_MS: u64 = 3_600_000;
         for (lifetime_hours, min_safe_hours) in [(72, 8), (365 * 24, 14 * 24 + 1)] {
-            let (mut report, expiry_ms) = (ShardReport::default(), 500_000 * HOUR);
+            let (mut report, expiry_ms) = (ShardReport::default(), 500_000 * HOUR_MS);
             (report.traffic.certificate_start_ms, report.traffic.certificate_expiry_ms) =
-                (expiry_ms - lifetime_hours * HOUR, Some(expiry_ms));
+                (expiry_ms - lifetime_hours * HOUR_MS, Some(expiry_ms));
             let is_alarm = [lifetime_hours, min_safe_hours, min_safe_hours - 1, 0].map(|remaining_hours| {
-                check_certificate_expiry(&report, expiry_ms - remaining_hours * HOUR).is_some()
+                check_certificate_expiry(&report, expiry_ms - remaining_hours * HOUR_MS).is_some()
             });
             assert_eq!(is_alarm, [false, false, true, true]);
         }

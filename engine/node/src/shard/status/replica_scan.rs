@@ -1,7 +1,7 @@
 //! A periodic scan that counts a shard's replicas and their problems for the shard's report.
 //!
-//! The scan is incremental: each tick covers a few replicas, in proportion to the elapsed time. The cost of a tick, and
-//! of reading the report, therefore does not grow with the number of partitions.
+//! The scan is incremental: each tick (iteration of the event loop) covers a few replicas, in proportion to the elapsed
+//! time. The cost of a tick, and of reading the report, therefore does not grow with the number of partitions.
 
 use crate::control::ReplicaSizes;
 use crate::replica::{PartitionReplica, waits};
@@ -26,7 +26,7 @@ pub(in crate::shard) struct ScanResult {
     pub(in crate::shard) replicas: ReplicaCounts,
     /// The other members of the partitions, in ascending order.
     pub(in crate::shard) peers: Vec<PeerReport>,
-    /// The cursor that prevents the most bytes from being trimmed.
+    /// The cursor (a named offset at which trimming stops) that prevents the most bytes from being trimmed.
     pub(in crate::shard) cursor: Option<(PartitionId, CursorName)>,
     /// The first partition that makes no progress although it has a leader, with the reason.
     pub(in crate::shard) stuck: Option<(PartitionId, &'static str)>,
@@ -44,6 +44,7 @@ pub(in crate::shard) struct ScanResult {
 /// The scan that is in progress, and the result of the last completed one.
 #[derive(Debug, Default)]
 pub(in crate::shard) struct ReplicaScan {
+    /// The result of the last completed scan.
     pub(in crate::shard) last: ScanResult,
     /// The next partition to scan, and the result for the partitions before it. `None` between scans.
     in_progress: Option<(PartitionId, ScanResult)>,
@@ -66,15 +67,15 @@ impl ReplicaScan {
         let elapsed = clock.now.since(std::mem::replace(&mut self.last_step_at, clock.now));
         let Some((first, mut result)) = self.in_progress.take() else { return };
         if let Some(open) = open {
-            let mut remaining = open.replicas.partitions.starting_at(first);
-            for (_, local) in remaining
+            let mut unscanned_replicas = open.replicas.partitions.starting_at(first);
+            for (_, local) in unscanned_replicas
                 .by_ref()
                 .take((elapsed.as_micros() / INTERVAL_PER_REPLICA.as_micros()).min(REPLICAS_PER_STEP_MAX)
                     as usize)
             {
                 result.add(clock, local, &open.liveness, map);
             }
-            if let Some((next, _)) = remaining.next() {
+            if let Some((next, _)) = unscanned_replicas.next() {
                 self.in_progress = Some((next, result));
                 return;
             }
@@ -88,6 +89,7 @@ impl ReplicaScan {
 }
 
 impl ScanResult {
+    /// Adds one replica of this shard to the result.
     fn add(
         &mut self,
         Clock { now, wall }: Clock,
@@ -125,11 +127,12 @@ impl ScanResult {
             .filter(|quota| settings.retention_bytes.is_none_or(|retention| retention > *quota));
         let reached_quota = quota.map(u64::from).filter(|quota| local.bytes() >= *quota);
         self.at_quota = self.at_quota.or(reached_quota.map(|quota| (id, quota)));
+        // A log-only replica stores the log but runs no state machine, so it does not count as an in-sync replica.
         let is_full_voter =
             |node| members.is_voter(node) && !map.is_some_and(|map| map.is_log_only(id, node));
-        let mut in_sync = usize::from(!replica.environment().is_log_only);
+        let mut in_sync_count = usize::from(!replica.environment().is_log_only);
         for follower in replica.followers() {
-            in_sync +=
+            in_sync_count +=
                 usize::from(is_full_voter(follower.node) && is_in_sync(id, replica, &follower, liveness));
             let peer = self.peer(follower.node);
             peer.lag_entries += replica.watermarks().high_water.get().saturating_sub(follower.matched.get());
@@ -137,7 +140,7 @@ impl ScanResult {
         }
         self.replicas.leaders += 1;
         self.replicas.under_replicated +=
-            u64::from(in_sync < members.voters().len().max(replication_factor(id, map) as usize));
+            u64::from(in_sync_count < members.voters().len().max(replication_factor(id, map) as usize));
         for cursor in replica.state().cursors(ReplicatedMs(wall.get())) {
             let bytes = log.record_bytes_from(cursor.offset);
             if bytes > self.replicas.cursor_bytes {
@@ -146,6 +149,7 @@ impl ScanResult {
         }
     }
 
+    /// Returns the report for `node`, and inserts an empty report if there is none yet.
     fn peer(&mut self, node: NodeId) -> &mut PeerReport {
         let index = self.peers.partition_point(|peer| peer.node < node);
         if self.peers.get(index).is_none_or(|peer| peer.node != node) {

@@ -14,6 +14,7 @@ use tidelog_sim::World;
 /// later.
 struct Load {
     writers: u32,
+    /// The number of records that all writers append in total.
     records: usize,
     record_bytes: usize,
 }
@@ -26,6 +27,7 @@ fn cost(load: &Load, settings: &[(&str, &str)]) -> (u64, Duration) {
     cost_on_disk(20, load, settings)
 }
 
+/// Like [`cost`], on a disk whose operations take `slowdown` times as long as usual.
 fn cost_on_disk(slowdown: u64, load: &Load, settings: &[(&str, &str)]) -> (u64, Duration) {
     let mut config = Config::single("/data");
     for (key, value) in [("wal.segment_size", "32MiB"), ("wal.allocate_from", "0B")].iter().chain(settings) {
@@ -40,11 +42,11 @@ fn cost_on_disk(slowdown: u64, load: &Load, settings: &[(&str, &str)]) -> (u64, 
     let (ops_before, started_at) = (world.disk_ops(1), process.io.clock().now);
     let mut arrival_times: Vec<_> =
         (0..load.writers).map(|n| started_at.after(ROUND_TRIP / load.writers * n)).collect();
-    let (mut in_flight, mut completed) = (Vec::new(), 0);
+    let (mut in_flight, mut completed_count) = (Vec::new(), 0);
     let cx = &mut Context::from_waker(Waker::noop());
-    while completed < load.records {
+    while completed_count < load.records {
         let now = process.io.clock().now;
-        let arrived = arrival_times.iter().any(|at| *at <= now);
+        let has_new_request = arrival_times.iter().any(|at| *at <= now);
         in_flight.extend(
             arrival_times.extract_if(.., |at| *at <= now).map(|_| process.inbox.request(request.clone())),
         );
@@ -52,12 +54,12 @@ fn cost_on_disk(slowdown: u64, load: &Load, settings: &[(&str, &str)]) -> (u64, 
             process.wait = Wait::Until(deadline.min(*next));
         }
         // The simulated I/O backend has no waker.
-        if arrived {
+        if has_new_request {
             process.wait = Wait::No;
         }
         process.tick().unwrap();
         for _ in in_flight.extract_if(.., |append| append.poll(cx).map(Result::unwrap).is_ready()) {
-            completed += 1;
+            completed_count += 1;
             arrival_times.push(process.io.clock().now.after(ROUND_TRIP));
         }
     }
@@ -67,12 +69,13 @@ fn cost_on_disk(slowdown: u64, load: &Load, settings: &[(&str, &str)]) -> (u64, 
 #[test]
 fn batch_below_target_size_waits_for_active_writers() {
     let load = Load { writers: 8, records: 400, record_bytes: 5_000 };
-    let (baseline, _) = cost(&load, &[("wal.batch_delay", "100us")]);
-    let (delayed, _) = cost(&load, &[("wal.batch_delay", "2ms")]);
-    let (large, _) = cost(&load, &[("wal.batch_delay", "2ms"), ("wal.batch_target", "4KiB")]);
+    let (short_delay_writes, _) = cost(&load, &[("wal.batch_delay", "100us")]);
+    let (long_delay_writes, _) = cost(&load, &[("wal.batch_delay", "2ms")]);
+    // A single record already exceeds this target size, so the delay does not apply.
+    let (small_target_writes, _) = cost(&load, &[("wal.batch_delay", "2ms"), ("wal.batch_target", "4KiB")]);
     assert!(
-        delayed * 3 < baseline * 2 && delayed * 3 < large * 2,
-        "{baseline}, {delayed} and {large} writes"
+        long_delay_writes * 3 < short_delay_writes * 2 && long_delay_writes * 3 < small_target_writes * 2,
+        "{short_delay_writes}, {long_delay_writes} and {small_target_writes} writes"
     );
 }
 
@@ -85,24 +88,28 @@ fn batch_delay_does_not_slow_single_writer() {
 #[test]
 fn more_batches_in_flight_overlap_their_writes() {
     let load = Load { writers: 4, records: 100, record_bytes: 100 };
-    let (one, four) = (cost(&load, &[]), cost(&load, &[("wal.in_flight", "4")]));
-    assert!(four.1 * 4 < one.1 * 3, "{one:?} and {four:?}");
+    let (_, serial_time) = cost(&load, &[]);
+    let (_, overlapped_time) = cost(&load, &[("wal.in_flight", "4")]);
+    assert!(overlapped_time * 4 < serial_time * 3, "{serial_time:?} and {overlapped_time:?}");
 }
 
 #[test]
 fn smaller_batches_take_more_writes() {
     let load = Load { writers: 7, records: 7, record_bytes: 1800 << 10 };
-    let (large, small) = (cost(&load, &[]).0, cost(&load, &[("wal.batch_max", "3328KiB")]).0);
-    assert!(small > large, "{large} and {small} writes");
+    let (large_batch_writes, small_batch_writes) =
+        (cost(&load, &[]).0, cost(&load, &[("wal.batch_max", "3328KiB")]).0);
+    assert!(small_batch_writes > large_batch_writes, "{large_batch_writes} and {small_batch_writes} writes");
 }
 
 #[test]
 fn write_interval_groups_small_records_without_delaying_large_batches() {
-    let paced = [("wal.write_interval", "10ms"), ("wal.batch_target", "64KiB")];
-    let small = Load { writers: 8, records: 400, record_bytes: 100 };
-    let (baseline, (writes, time)) = (cost_on_disk(1, &small, &[]), cost_on_disk(1, &small, &paced));
+    let paced_settings = [("wal.write_interval", "10ms"), ("wal.batch_target", "64KiB")];
+    let small_load = Load { writers: 8, records: 400, record_bytes: 100 };
+    let (baseline, (writes, time)) =
+        (cost_on_disk(1, &small_load, &[]), cost_on_disk(1, &small_load, &paced_settings));
+    // Each batch has one record from each of the 8 writers, so 400 records take 50 batches, which are 10 ms apart.
     assert!(writes == 50 && baseline.0 > writes, "{} and {writes} writes", baseline.0);
     assert!((490..520).contains(&time.as_millis()), "{time:?} for 50 batches");
-    let large = Load { writers: 1, records: 20, record_bytes: 64 << 10 };
-    assert!(cost_on_disk(1, &large, &paced).1 < Duration::from_millis(100));
+    let large_load = Load { writers: 1, records: 20, record_bytes: 64 << 10 };
+    assert!(cost_on_disk(1, &large_load, &paced_settings).1 < Duration::from_millis(100));
 }

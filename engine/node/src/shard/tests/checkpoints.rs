@@ -1,4 +1,6 @@
 //! Tests the checkpoints of a single node that has corruption or shuts down.
+//!
+//! A checkpoint saves the state of a shard's replicas, so that recovery need not replay the WAL before it.
 
 use super::logs::create;
 use super::{MIB, append_request};
@@ -18,21 +20,21 @@ use tidelog_wal::Replay;
 const RECORD: &[u8] = b"the record that is hit";
 
 fn open(world: &World) -> Process {
-    let mut small = options(default_retention());
-    small.wal.checkpoint_every = MIB as u64;
-    Process::open_with(world, small, false).unwrap().unwrap()
+    let mut frequent_checkpoints = options(default_retention());
+    frequent_checkpoints.wal.checkpoint_every = MIB as u64;
+    Process::open_with(world, frequent_checkpoints, false).unwrap().unwrap()
 }
 
 /// Appends more data than fits into a segment and the tail cache. Returns the number of checkpoints written in the
 /// meantime.
 fn append_load(process: &mut Process, id: PartitionId) -> u64 {
-    let count = |process: &Process| process.node.shard().wal().unwrap().stats().checkpoints;
-    let before = count(process);
+    let checkpoint_count = |process: &Process| process.node.shard().wal().unwrap().stats().checkpoints;
+    let count_before = checkpoint_count(process);
     for _ in 0..24 {
         process.wait = Wait::No;
         process.request(Request::append(id, AppendOptions::new(), vec![7; MIB].into())).unwrap().unwrap();
     }
-    count(process) - before
+    checkpoint_count(process) - count_before
 }
 
 /// Returns the file and the offset of [`RECORD`].
@@ -56,7 +58,7 @@ fn corruption_delays_checkpoints_one_minute_and_persists_across_them() {
     let world = World::new(1);
     let mut process = open(&world);
     process.append(RECORD).unwrap();
-    let other = create(&mut process, LogId(7)).unwrap();
+    let other_partition = create(&mut process, LogId(7)).unwrap();
     process.run_for(Duration::from_secs(1)).unwrap();
     process.crash(&world);
     let (path, offset) = locate_record(&world);
@@ -66,9 +68,9 @@ fn corruption_delays_checkpoints_one_minute_and_persists_across_them() {
     );
 
     let mut process = open(&world);
-    assert_eq!(append_load(&mut process, other), 0);
+    assert_eq!(append_load(&mut process, other_partition), 0);
     process.run_for(Duration::from_secs(60)).unwrap();
-    assert!(append_load(&mut process, other) > 0);
+    assert!(append_load(&mut process, other_partition) > 0);
     process.crash(&world);
 
     let mut process = open(&world);
@@ -83,28 +85,30 @@ fn corruption_does_not_delay_checkpoints_when_space_is_short() {
     let world = World::new(1);
     let mut process = open(&world);
     process.append(RECORD).unwrap();
-    let other = create(&mut process, LogId(7)).unwrap();
+    let other_partition = create(&mut process, LogId(7)).unwrap();
     process.run_for(Duration::from_secs(1)).unwrap();
     process.crash(&world);
     let (path, offset) = locate_record(&world);
     assert!(world.write_raw(1, path, offset, b"T"));
 
     let mut process = open(&world);
-    assert_eq!(append_load(&mut process, other), 0);
-    let needed = process.node.shard().wal().unwrap().needed_bytes();
-    world.set_capacity(1, Some(world.disk_used(1) + needed / 2));
+    assert_eq!(append_load(&mut process, other_partition), 0);
+    let needed_bytes = process.node.shard().wal().unwrap().needed_bytes();
+    world.set_capacity(1, Some(world.disk_used(1) + needed_bytes / 2));
     process.run_for(Duration::from_secs(20)).unwrap();
     assert!(process.node.shard().wal().unwrap().stats().checkpoints > 0);
 }
 
+/// The record is corrupt when a checkpoint is written. If the test restores its first byte afterwards (`is_transient`),
+/// the next process must be able to read it again.
 #[test]
 fn temporarily_unreadable_entry_is_reread_after_restart() {
     for is_transient in [true, false] {
         let world = World::new(1);
         let mut process = open(&world);
         process.append(RECORD).unwrap();
-        let other = create(&mut process, LogId(7)).unwrap();
-        append_load(&mut process, other);
+        let other_partition = create(&mut process, LogId(7)).unwrap();
+        append_load(&mut process, other_partition);
         process.crash(&world);
         let (path, offset) = locate_record(&world);
         assert!(world.write_raw(1, &path, offset, b"T"));
@@ -112,7 +116,7 @@ fn temporarily_unreadable_entry_is_reread_after_restart() {
         let mut process = open(&world);
         assert!(!is_readable(&mut process));
         process.run_for(Duration::from_secs(61)).unwrap();
-        assert!(append_load(&mut process, other) > 0);
+        assert!(append_load(&mut process, other_partition) > 0);
         process.crash(&world);
         assert!(!is_transient || world.write_raw(1, &path, offset, &RECORD[..1]));
         let mut process = open(&world);
@@ -121,14 +125,17 @@ fn temporarily_unreadable_entry_is_reread_after_restart() {
     }
 }
 
+/// A replica is dormant if its state was recovered but its origin (its name and initial replicas) is corrupt, so that
+/// it cannot start yet.
 #[test]
 fn checkpoint_preserves_vote_of_dormant_replica() {
-    let (mut replicas, mut restored, mut saved) = (Replicas::default(), RestoredState::new(), Vec::new());
+    let (mut replicas, mut restored, mut checkpoint_bytes) =
+        (Replicas::default(), RestoredState::new(), Vec::new());
     restored.hard_state(Generation(4), Some(NodeId(2)));
     replicas.dormant.insert(P, restored.clone());
-    replicas.save(P, &mut saved);
+    replicas.save(P, &mut checkpoint_bytes);
     let mut replay = ReplayCollector::new(NodeId(1));
-    replay.checkpoint(P, &saved);
+    replay.checkpoint(P, &checkpoint_bytes);
     assert!(replay.take_origins().is_empty(), "the replica is dormant again");
     let [found, expected] = [replay.take(P).unwrap(), restored].map(|state| {
         let mut bytes = Vec::new();
@@ -150,26 +157,28 @@ fn open_with_batches(world: &World, extra_count: usize) -> Process {
 fn stop(mut process: Process) {
     process.node.stop();
     process.wait = Wait::No;
-    while let TickOutcome::WakeAt(offset) = process.node.tick(&mut process.io, process.wait).unwrap() {
-        process.wait = Wait::Until(offset);
+    while let TickOutcome::WakeAt(wake_at) = process.node.tick(&mut process.io, process.wait).unwrap() {
+        process.wait = Wait::Until(wake_at);
     }
 }
 
+/// Zeroes 32 KiB of batches after the first record. A clean stop writes a checkpoint after them, so the node still
+/// starts. After a crash, recovery has to replay them, and fails.
 #[test]
 fn lost_batches_prevent_startup_only_after_crash() {
-    for is_clean in [true, false] {
+    for is_clean_stop in [true, false] {
         let world = World::new(1);
         let process = open_with_batches(&world, 200);
-        if is_clean {
+        if is_clean_stop {
             stop(process);
         }
         world.crash(1);
         let (path, offset) = locate_record(&world);
         assert!(world.write_raw(1, path, offset / 4096 * 4096 + (64 << 10), &[0; 32 << 10]));
         match Process::open_with(&world, options(default_retention()), false).unwrap() {
-            Ok(mut process) => assert!(is_clean && is_readable(&mut process)),
+            Ok(mut process) => assert!(is_clean_stop && is_readable(&mut process)),
             Err(error) => {
-                assert!(!is_clean && error.to_string().contains("`tidelog member replace 1`"), "{error}")
+                assert!(!is_clean_stop && error.to_string().contains("`tidelog member replace 1`"), "{error}")
             }
         }
     }

@@ -56,7 +56,9 @@ fn delete(process: &mut Process, id: PartitionId) -> Option<()> {
 fn assert_deleted(process: &mut Process, id: PartitionId) {
     assert_eq!(append(process, id), Some(Err(RequestError::LogDeleted)));
     let shard = process.node.shard();
-    assert!(shard.replica(id).is_none() && shard.wal().unwrap().partitions().all(|known| known != id));
+    assert!(
+        shard.replica(id).is_none() && shard.wal().unwrap().partitions().all(|stored_id| stored_id != id)
+    );
 }
 
 /// Runs `prepare` and then `step`, with a power loss at each disk operation of `step`, and then runs `check` in a new
@@ -71,7 +73,7 @@ fn with_crashes<T>(
         for (seed, crash_point) in (1..).zip([CrashPoint::Inside, CrashPoint::Inside, CrashPoint::After]) {
             let world = World::new(3 * operation + seed);
             let mut process = open(&world);
-            process.run_for(Duration::from_secs(2)).unwrap(); // the spare segments are prepared
+            process.run_for(Duration::from_secs(2)).unwrap(); // lets the WAL preallocate its next segments
             let prepared = prepare(&mut process);
             world.crash_at(1, world.disk_ops(1) + operation, crash_point);
             step_completed &= step(&mut process, &prepared).is_some();
@@ -79,6 +81,7 @@ fn with_crashes<T>(
             check(&world, &mut open(&world), &prepared);
         }
         if step_completed {
+            // The power loss came after the last operation of `step`, so all of its operations have been tested.
             return assert!(operation > 1);
         }
     }
@@ -87,14 +90,15 @@ fn with_crashes<T>(
 #[test]
 fn new_log_accepts_append_immediately_and_keeps_name_after_restart() {
     let world = World::new(1);
-    let mut small = options(default_retention());
-    small.wal.checkpoint_every = 1 << 20;
-    let mut process = Process::open_with(&world, small, false).unwrap().unwrap();
+    let mut frequent_checkpoints = options(default_retention());
+    frequent_checkpoints.wal.checkpoint_every = 1 << 20;
+    let mut process = Process::open_with(&world, frequent_checkpoints, false).unwrap().unwrap();
     process.run_for(Duration::from_secs(2)).unwrap();
     let started_at = process.io.clock().now;
     let id = create(&mut process, LOG).unwrap();
     assert_eq!(append(&mut process, id), Some(Ok(Offset(0))));
     assert!(process.io.clock().now.since(started_at) < Duration::from_millis(20));
+    // Write enough for a checkpoint, so that the restart takes the log's name from there.
     (0..30).for_each(|_| _ = process.append(&vec![7; 1 << 20]).unwrap());
     process.crash(&world);
 
@@ -127,9 +131,13 @@ fn deleted_log_stays_deleted_after_crash_at_any_step() {
         |world, process, id| {
             delete(process, *id).unwrap();
             assert_deleted(process, *id);
-            let snapshots = format!("snap/{id}/");
-            assert_eq!(world.files(1).into_iter().find(|(path, _)| path.contains(&snapshots)), None);
-            assert_ne!(create(process, LogId(8)), Some(*id), "a new log of the same name");
+            let snapshot_dir = format!("snap/{id}/");
+            assert_eq!(world.files(1).into_iter().find(|(path, _)| path.contains(&snapshot_dir)), None);
+            assert_ne!(
+                create(process, LogId(8)),
+                Some(*id),
+                "a new log of the same name gets a new partition"
+            );
         },
     );
 }
@@ -153,7 +161,7 @@ fn deleted_bootstrap_log_is_not_recreated() {
     );
     assert!(
         node.unwrap().shard().replica(P).is_none(),
-        "no replica even before the core has published the catalog"
+        "the deleted log has no replica, even before the consistent core has published the list of logs"
     );
     world.crash(1);
     assert_deleted(&mut open(&world), P);

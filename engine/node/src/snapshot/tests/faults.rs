@@ -13,11 +13,13 @@ const FAULTS: [DiskFault; 5] = [
     DiskFault::NameError,
 ];
 
-/// Returns the numbers of the operations that modify the disk, starting at `from`, each with its I/O class (WAL or
+/// Returns the numbers of the operations that modify the disk, starting at `first_op`, each with its I/O class (WAL or
 /// snapshot). They are parsed from the simulator's trace, which lists them in order.
-fn disk_ops_by_class(world: &World, from: u64) -> Vec<(u64, IoClass)> {
+fn disk_ops_by_class(world: &World, first_op: u64) -> Vec<(u64, IoClass)> {
     let modifying_ops =
         ["write", "write durable", "sync", "rename", "remove", "create directory", "sync directory"];
+    // A trace line ends with a list of numbers: the `IoClass`, the tag and the operation's arguments. For an `open`,
+    // the fourth number is the `OpenMode`. Snapshots use the class `Engine`.
     let class = |words: &str| {
         let words: Vec<u64> = words.split(", ").filter_map(|word| word.parse().ok()).collect();
         let class = match words.first()? {
@@ -34,7 +36,7 @@ fn disk_ops_by_class(world: &World, from: u64) -> Vec<(u64, IoClass)> {
         let creates = op_name == "open" && mode == tidelog_io::OpenMode::Create as u64;
         (creates || modifying_ops.contains(&op_name)).then_some(class)
     });
-    let ops: Vec<(u64, IoClass)> = (from..).zip(classes).collect();
+    let ops: Vec<(u64, IoClass)> = (first_op..).zip(classes).collect();
     assert_eq!(
         ops.last().map(|(number, _)| number + 1),
         Some(world.disk_ops(1)),
@@ -46,14 +48,14 @@ fn disk_ops_by_class(world: &World, from: u64) -> Vec<(u64, IoClass)> {
 /// Returns a node with a snapshot, and with later entries that the next snapshot releases. The vector has the entry
 /// indexes of all records.
 fn node_with_snapshot(seed: u64) -> (World, Process, Vec<u64>) {
-    let (world, mut acked) = (World::new(seed), Vec::new());
+    let (world, mut acked_indexes) = (World::new(seed), Vec::new());
     let mut process = open_node(&world, default_retention());
-    append_records(&mut process, &mut acked, 40).unwrap();
+    append_records(&mut process, &mut acked_indexes, 40).unwrap();
     assert!(process.request_snapshot().is_ok());
-    append_records(&mut process, &mut acked, 20).unwrap();
+    append_records(&mut process, &mut acked_indexes, 20).unwrap();
     process.trim_all();
     process.machine.0.lock().unwrap().padding = 1200 << 10;
-    (world, process, acked)
+    (world, process, acked_indexes)
 }
 
 /// Injects every kind of fault into every operation of a snapshot, and of the WAL during that snapshot. The previous
@@ -63,11 +65,11 @@ fn node_with_snapshot(seed: u64) -> (World, Process, Vec<u64>) {
 #[ignore = "exhaustive search: `.ci/long` runs it"]
 fn snapshot_survives_fault_at_every_operation() {
     let (world, mut process, _) = node_with_snapshot(8);
-    let from = world.disk_ops(1);
+    let first_op = world.disk_ops(1);
     world.retain_trace_lines(1 << 16);
     assert!(process.request_snapshot().is_ok());
     process.run_for(Duration::from_millis(50)).unwrap();
-    let ops = disk_ops_by_class(&world, from);
+    let ops = disk_ops_by_class(&world, first_op);
     let snapshot_ops = ops.iter().filter(|(_, class)| *class == IoClass::Engine).count();
     assert!(
         snapshot_ops > 15 && ops.len() > snapshot_ops,
@@ -75,24 +77,24 @@ fn snapshot_survives_fault_at_every_operation() {
         ops.len()
     );
 
-    let (mut rejected, mut harmless, mut failed) = (0, 0, 0);
-    for (number, class) in ops {
+    let (mut failed_snapshots, mut harmless_faults, mut wal_failures) = (0, 0, 0);
+    for (op_number, class) in ops {
         for fault in FAULTS {
-            let context = format!("{fault:?} at {number}, {class:?}");
-            let (world, mut process, mut acked) = node_with_snapshot(8);
-            let (covered, low_water) = (process.snapshot_index(), process.low_water());
-            let before = snapshot_files(&world);
-            assert_eq!((before.len(), low_water), (1, covered + 1));
-            world.fail_at(1, number, fault);
+            let context = format!("{fault:?} at {op_number}, {class:?}");
+            let (world, mut process, mut acked_indexes) = node_with_snapshot(8);
+            let (covered_index, low_water) = (process.snapshot_index(), process.low_water());
+            let files_before = snapshot_files(&world);
+            assert_eq!((files_before.len(), low_water), (1, covered_index + 1));
+            world.fail_at(1, op_number, fault);
             let response = process.request_snapshot();
             let is_wal_op = class == IoClass::Wal;
             match response {
-                Ok(_) => harmless += usize::from(!is_wal_op),
+                Ok(_) => harmless_faults += usize::from(!is_wal_op),
                 Err(RequestError::Unavailable { message: reason, .. }) if is_wal_op => {
                     assert!(reason.contains("is being recovered"), "{context}: {reason}");
                 }
                 Err(RequestError::Unavailable { message: reason, .. }) => {
-                    rejected += 1;
+                    failed_snapshots += 1;
                     let dir = DataDir::new(DIR).snapshots(P).display().to_string();
                     let names_dir = reason.contains(&dir) || reason.contains(DIR);
                     assert!(
@@ -101,24 +103,24 @@ fn snapshot_survives_fault_at_every_operation() {
                     );
                     assert_eq!(
                         (process.snapshot_index(), process.low_water()),
-                        (covered, low_water),
+                        (covered_index, low_water),
                         "{context}"
                     );
                     assert!(
-                        snapshot_files(&world).contains(&before[0]),
+                        snapshot_files(&world).contains(&files_before[0]),
                         "{context}: the old snapshot is retained"
                     );
-                    if number % 3 == 0 {
-                        // The next process starts from the old snapshot.
+                    if op_number % 3 == 0 {
+                        // In a third of the cases, also check that the next process starts from the old snapshot.
                         process.crash(&world);
                         process = open_node(&world, default_retention());
-                        assert_acked_applied(&process, &acked);
+                        assert_acked_applied(&process, &acked_indexes);
                         assert_eq!(
                             (process.snapshot_index(), process.low_water()),
-                            (covered, low_water),
+                            (covered_index, low_water),
                             "{context}"
                         );
-                        assert_eq!(snapshot_files(&world), before, "{context}");
+                        assert_eq!(snapshot_files(&world), files_before, "{context}");
                         assert!(process.request_snapshot().is_ok());
                     }
                 }
@@ -127,27 +129,27 @@ fn snapshot_survives_fault_at_every_operation() {
             // A WAL that ran out of space briefly rejects entries.
             let is_full = is_wal_op && fault == DiskFault::NoSpace;
             process.run_for(Duration::from_millis(if is_full { 2000 } else { 200 })).unwrap();
-            failed += process.failures();
+            wal_failures += process.failures();
             assert!(is_wal_op || process.failures() == 0, "{context}: the WAL has not failed");
-            append_records(&mut process, &mut acked, 5).unwrap();
+            append_records(&mut process, &mut acked_indexes, 5).unwrap();
             // A failed snapshot is retried automatically, but after a WAL failure it needs a new request.
             if is_wal_op {
                 assert!(process.request_snapshot().is_ok());
             }
             process.run_for(Duration::from_secs(6)).unwrap();
-            assert!(process.snapshot_index() > covered, "{context}: the next attempt succeeds");
+            assert!(process.snapshot_index() > covered_index, "{context}: the next attempt succeeds");
             process.trim_all();
             assert_eq!(process.low_water(), process.snapshot_index() + 1, "{context}");
             process.crash(&world);
             let process = open_node(&world, default_retention());
-            assert_acked_applied(&process, &acked);
-            let marked = process.marked_file();
-            assert_eq!(snapshot_files(&world), [marked], "{context}");
+            assert_acked_applied(&process, &acked_indexes);
+            let marked_file_name = process.marked_file();
+            assert_eq!(snapshot_files(&world), [marked_file_name], "{context}");
         }
     }
     assert!(
-        rejected > 50 && harmless >= FAULTS.len() && failed > 5,
-        "{rejected} rejected, {harmless} harmless, {failed} failed"
+        failed_snapshots > 50 && harmless_faults >= FAULTS.len() && wal_failures > 5,
+        "{failed_snapshots} rejected, {harmless_faults} harmless, {wal_failures} failed"
     );
 }
 
@@ -155,8 +157,8 @@ fn snapshot_survives_fault_at_every_operation() {
 /// there is room.
 #[test]
 fn snapshot_is_retried_until_disk_has_room() {
-    let (world, mut process, mut acked) = node_with_snapshot(9);
-    let (covered, low_water, before) =
+    let (world, mut process, mut acked_indexes) = node_with_snapshot(9);
+    let (covered_index, low_water, files_before) =
         (process.snapshot_index(), process.low_water(), snapshot_files(&world));
     world.set_capacity(1, Some(world.disk_used(1) + (64 << 10)));
     let response = process.request_snapshot();
@@ -168,29 +170,33 @@ fn snapshot_is_retried_until_disk_has_room() {
         other => panic!("{other:?}"),
     }
     for _ in 0..3 {
-        append_records(&mut process, &mut acked, 3).unwrap();
+        append_records(&mut process, &mut acked_indexes, 3).unwrap();
         process.run_for(Duration::from_secs(6)).unwrap();
-        assert_eq!((process.snapshot_index(), process.low_water()), (covered, low_water));
+        assert_eq!((process.snapshot_index(), process.low_water()), (covered_index, low_water));
         // An attempt may be in progress right now, but it ends within a second.
         for _ in 0..100 {
-            if snapshot_files(&world) != before {
+            if snapshot_files(&world) != files_before {
                 process.run_for(Duration::from_millis(10)).unwrap();
             }
         }
-        assert_eq!(snapshot_files(&world), before, "the incomplete file is removed");
+        assert_eq!(snapshot_files(&world), files_before, "the incomplete file is removed");
     }
     assert_eq!(process.failures(), 0);
     world.set_capacity(1, None);
     process.run_for(Duration::from_secs(6)).unwrap();
     process.trim_all();
-    assert!(process.snapshot_index() > covered && process.low_water() == process.snapshot_index() + 1);
+    assert!(process.snapshot_index() > covered_index && process.low_water() == process.snapshot_index() + 1);
     process.crash(&world);
-    assert_acked_applied(&open_node(&world, default_retention()), &acked);
+    assert_acked_applied(&open_node(&world, default_retention()), &acked_indexes);
 }
 
 /// Appends until the requested snapshot completes or the WAL fails. Returns whether the snapshot was taken.
 /// `expected_failures` is the expected number of disk failures, which excludes batches that ran out of space.
-fn snapshot_during_appends(process: &mut Process, acked: &mut Vec<u64>, expected_failures: usize) -> bool {
+fn snapshot_during_appends(
+    process: &mut Process,
+    acked_indexes: &mut Vec<u64>,
+    expected_failures: usize,
+) -> bool {
     let mut pending = process.inbox.request(Request::Admin(Admin::Snapshot { partition: P }));
     loop {
         match pending.poll(&mut Context::from_waker(Waker::noop())) {
@@ -202,8 +208,8 @@ fn snapshot_during_appends(process: &mut Process, acked: &mut Vec<u64>, expected
             Poll::Ready(other) => panic!("{other:?}"),
             Poll::Pending => {}
         }
-        match process.request(append(None, &payload(acked.len()))).unwrap() {
-            Ok(Reply::Appended { position, .. }) => acked.push(position.index.0),
+        match process.request(append(None, &payload(acked_indexes.len()))).unwrap() {
+            Ok(Reply::Appended { position, .. }) => acked_indexes.push(position.index.0),
             // The entry may or may not be in the log, and `assert_acked_applied` tolerates at most one such entry.
             // `NotLeader` comes from a single voter whose WAL was reopened in this very tick, and that has not elected
             // itself yet.
@@ -231,40 +237,41 @@ fn snapshot_during_appends(process: &mut Process, acked: &mut Vec<u64>, expected
 #[test]
 #[ignore = "exhaustive search: `.ci/long` runs it"]
 fn wal_failure_during_snapshot_preserves_previous_snapshot() {
-    let (world, mut process, mut acked) = node_with_snapshot(10);
-    let from = world.disk_ops(1);
+    let (world, mut process, mut acked_indexes) = node_with_snapshot(10);
+    let first_op = world.disk_ops(1);
     world.retain_trace_lines(1 << 16);
-    assert!(snapshot_during_appends(&mut process, &mut acked, 0));
-    let ops = disk_ops_by_class(&world, from);
+    assert!(snapshot_during_appends(&mut process, &mut acked_indexes, 0));
+    let ops = disk_ops_by_class(&world, first_op);
     let is_snapshot_op = |(_, class): &&(u64, IoClass)| *class == IoClass::Engine;
     let (first, last) =
         (ops.iter().find(is_snapshot_op).unwrap().0, ops.iter().rev().find(is_snapshot_op).unwrap().0);
     let concurrent_wal_ops: Vec<u64> = ops
         .iter()
-        .filter(|(number, class)| *class == IoClass::Wal && (first..last).contains(number))
-        .map(|(number, _)| *number)
+        .filter(|(op_number, class)| *class == IoClass::Wal && (first..last).contains(op_number))
+        .map(|(op_number, _)| *op_number)
         .collect();
     assert!(concurrent_wal_ops.len() > 10, "{} WAL writes during the snapshot", concurrent_wal_ops.len());
-    let mut aborted = 0;
-    for number in concurrent_wal_ops {
+    let mut aborted_snapshots = 0;
+    for op_number in concurrent_wal_ops {
         for fault in [DiskFault::WriteError, DiskFault::SyncError, DiskFault::NoSpace] {
-            let context = format!("{fault:?} at {number}");
-            let (world, mut process, mut acked) = node_with_snapshot(10);
-            let (covered, low_water) = (process.snapshot_index(), process.low_water());
-            world.fail_at(1, number, fault);
+            let context = format!("{fault:?} at {op_number}");
+            let (world, mut process, mut acked_indexes) = node_with_snapshot(10);
+            let (covered_index, low_water) = (process.snapshot_index(), process.low_water());
+            world.fail_at(1, op_number, fault);
             let expected_failures = usize::from(fault != DiskFault::NoSpace);
-            let taken = snapshot_during_appends(&mut process, &mut acked, expected_failures);
+            let is_snapshot_taken =
+                snapshot_during_appends(&mut process, &mut acked_indexes, expected_failures);
             while !process.node.shard().is_settled() {
                 process.tick().unwrap();
             }
             assert!(process.failures() <= 1, "{context}");
-            assert!(taken || process.failures() == expected_failures, "{context}");
+            assert!(is_snapshot_taken || process.failures() == expected_failures, "{context}");
             let name = process.marked_file();
             assert!(snapshot_files(&world).contains(&name), "{context}: the marked file exists");
-            if !taken {
-                aborted += 1;
+            if !is_snapshot_taken {
+                aborted_snapshots += 1;
                 assert!(process.low_water() >= low_water, "{context}");
-                if process.snapshot_index() == covered {
+                if process.snapshot_index() == covered_index {
                     assert_eq!(process.low_water(), low_water, "{context}");
                     assert_eq!(
                         snapshot_files(&world),
@@ -278,17 +285,18 @@ fn wal_failure_during_snapshot_preserves_previous_snapshot() {
                 process.run_for(Duration::from_secs(2)).unwrap();
             }
             assert!(process.request_snapshot().is_ok(), "{context}");
-            append_records(&mut process, &mut acked, 1).unwrap();
+            append_records(&mut process, &mut acked_indexes, 1).unwrap();
             process.trim_all();
             assert!(
-                process.snapshot_index() > covered && process.low_water() == process.snapshot_index() + 1,
+                process.snapshot_index() > covered_index
+                    && process.low_water() == process.snapshot_index() + 1,
                 "{context}"
             );
             process.crash(&world);
             let process = open_node(&world, default_retention());
             let applied = process.machine.0.lock().unwrap();
             let mut entries = applied.entries.iter();
-            for acked_index in &acked {
+            for acked_index in &acked_indexes {
                 assert!(
                     entries.any(|(index, _)| index == acked_index),
                     "{context}: {acked_index} was acknowledged"
@@ -296,7 +304,7 @@ fn wal_failure_during_snapshot_preserves_previous_snapshot() {
             }
         }
     }
-    assert!(aborted > 10, "{aborted} snapshots were aborted");
+    assert!(aborted_snapshots > 10, "{aborted_snapshots} snapshots were aborted");
 }
 
 /// A periodic snapshot is due once the last one is old enough and there are new entries. It is never due for an idle
@@ -307,44 +315,44 @@ fn periodic_snapshot_is_taken_after_interval() {
     let retention =
         RetentionOptions { snapshot_interval: Some(Duration::from_secs(60)), ..default_retention() };
     let mut process = open_node(&world, retention);
-    let mut acked = Vec::new();
-    append_records(&mut process, &mut acked, 10).unwrap();
+    let mut acked_indexes = Vec::new();
+    append_records(&mut process, &mut acked_indexes, 10).unwrap();
     process.run_for(Duration::from_secs(50)).unwrap();
-    assert_eq!((process.snapshot_index(), snapshot_files(&world).len()), (0, 0), "not yet");
+    assert_eq!((process.snapshot_index(), snapshot_files(&world).len()), (0, 0), "no snapshot is due yet");
     process.run_for(Duration::from_secs(15)).unwrap();
-    let first = process.snapshot_index();
+    let first_snapshot_index = process.snapshot_index();
     assert_eq!(
-        (first, process.low_water()),
-        (acked[9], 1),
+        (first_snapshot_index, process.low_water()),
+        (acked_indexes[9], 1),
         "the snapshot covers all entries, and none is removed"
     );
     assert_eq!(snapshot_files(&world).len(), 1);
 
     // Without new entries, nothing is written, however long it takes.
-    let operations = world.disk_ops(1);
+    let ops_before = world.disk_ops(1);
     process.run_for(Duration::from_secs(600)).unwrap();
-    assert_eq!((process.snapshot_index(), world.disk_ops(1)), (first, operations));
+    assert_eq!((process.snapshot_index(), world.disk_ops(1)), (first_snapshot_index, ops_before));
 
     // The last snapshot is old, so the next entry triggers one.
-    append_records(&mut process, &mut acked, 1).unwrap();
+    append_records(&mut process, &mut acked_indexes, 1).unwrap();
     process.run_for(Duration::from_secs(1)).unwrap();
-    assert_eq!(process.snapshot_index(), acked[10]);
+    assert_eq!(process.snapshot_index(), acked_indexes[10]);
 
     // A failed snapshot is tried again soon, not after another interval.
-    append_records(&mut process, &mut acked, 1).unwrap();
+    append_records(&mut process, &mut acked_indexes, 1).unwrap();
     process.run_for(Duration::from_secs(50)).unwrap();
-    assert_eq!(process.snapshot_index(), acked[10], "not due");
+    assert_eq!(process.snapshot_index(), acked_indexes[10], "not due");
     world.set_capacity(1, Some(world.disk_used(1)));
     process.run_for(Duration::from_secs(15)).unwrap();
-    assert_eq!(process.snapshot_index(), acked[10], "the snapshot does not fit on the disk");
+    assert_eq!(process.snapshot_index(), acked_indexes[10], "the snapshot does not fit on the disk");
     world.set_capacity(1, None);
     process.run_for(Duration::from_secs(6)).unwrap();
-    assert_eq!(process.snapshot_index(), acked[11]);
+    assert_eq!(process.snapshot_index(), acked_indexes[11]);
     assert_eq!(process.failures(), 0);
     process.crash(&world);
     let process = open_node(&world, retention);
-    assert_acked_applied(&process, &acked);
-    assert_eq!(process.snapshot_index(), acked[11]);
+    assert_acked_applied(&process, &acked_indexes);
+    assert_eq!(process.snapshot_index(), acked_indexes[11]);
 }
 
 /// Regression test: the WAL failed while the disk never completed another of its writes. The node waited for that write
@@ -357,8 +365,8 @@ fn failed_wal_on_hung_disk_does_not_block_node() {
         let mut options = options(default_retention());
         options.wal.in_flight = 2;
         let mut process = Process::open_with(&world, options, true).unwrap().unwrap();
-        let mut acked = Vec::new();
-        append_records(&mut process, &mut acked, 3).unwrap();
+        let mut acked_indexes = Vec::new();
+        append_records(&mut process, &mut acked_indexes, 3).unwrap();
         world.fail_next(1, DiskFault::WriteError);
         let append = |process: &Process, payload: &[u8]| process.inbox.request(append(None, payload));
         let first = append(&process, b"fails");
@@ -368,7 +376,7 @@ fn failed_wal_on_hung_disk_does_not_block_node() {
             process.tick().unwrap();
         }
         world.hang_disk(1, Duration::from_secs(30));
-        let before = tidelog_io::Io::clock(&process.io).now;
+        let hung_at = tidelog_io::Io::clock(&process.io).now;
         process.wait = Wait::No;
         process.tick().unwrap();
         if process.node.shard().wal().is_some() {
@@ -377,18 +385,18 @@ fn failed_wal_on_hung_disk_does_not_block_node() {
         hung_cases += 1;
         process.wait = Wait::No; // the simulated I/O backend has no waker
         assert!(matches!(process.read(1), Some(Err(RequestError::Unavailable { .. }))));
-        let elapsed = tidelog_io::Io::clock(&process.io).now.since(before);
+        let elapsed = tidelog_io::Io::clock(&process.io).now.since(hung_at);
         assert!(elapsed < Duration::from_secs(1), "the rejection took {elapsed:?}");
         for pending in [first, second] {
             assert!(pending.wait().is_err(), "neither append is acknowledged");
         }
         world.resume_disk(1);
         process.run_for(Duration::from_secs(2)).unwrap();
-        append_records(&mut process, &mut acked, 3).unwrap();
+        append_records(&mut process, &mut acked_indexes, 3).unwrap();
         let applied = process.machine.0.lock().unwrap();
         let is_applied =
             |(number, acked_index): (usize, &u64)| applied.entries.contains(&(*acked_index, payload(number)));
-        assert!(acked.iter().enumerate().all(is_applied), "seed {seed}");
+        assert!(acked_indexes.iter().enumerate().all(is_applied), "seed {seed}");
     }
-    assert!(hung_cases > 3, "{hung_cases}");
+    assert!(hung_cases > 3, "only {hung_cases} seeds left a write in flight on the hung disk");
 }

@@ -30,36 +30,37 @@ fn entry_committed_before_wal_failure_is_acknowledged_without_result() {
         world.fail_at(1, world.disk_ops(1) + 3, DiskFault::WriteError);
         let appends: Vec<_> = (0..5).map(|_| append(&mut process)).collect();
         // All of these writes complete before the node's next tick.
-        let end = world.now() + 1_000_000_000;
-        while world.step_until(end).is_some() {}
+        let end_ns = world.now() + 1_000_000_000;
+        while world.step_until(end_ns).is_some() {}
         process.wait = Wait::No;
         process.tick().unwrap();
         if process.failures() == 0 {
-            continue; // there were fewer writes
+            continue; // the appends took too few writes to reach the injected fault
         }
-        let applied = process.machine.0.lock().unwrap().entries.len();
-        let mut acked = Vec::new();
+        let applied_count = process.machine.0.lock().unwrap().entries.len();
+        let mut acked_indexes = Vec::new();
+        // The result of an entry is the number of entries applied so far, and three entries precede these appends.
         for (number, pending) in (4..).zip(appends) {
             match pending.wait() {
                 Ok(Reply::Appended { position, result, .. }) => {
                     let expected_result = (number as u64).to_le_bytes();
-                    let expected = (number <= applied).then_some(&expected_result[..]);
+                    let expected = (number <= applied_count).then_some(&expected_result[..]);
                     assert_eq!(
                         result.as_deref().ok(),
                         expected,
-                        "seed {seed}: entry {number} of {applied} applied"
+                        "seed {seed}: entry {number} of {applied_count} applied"
                     );
                     unapplied_count += usize::from(result.is_err());
-                    acked.push(position.index.0);
+                    acked_indexes.push(position.index.0);
                 }
                 other => assert_eq!(other, Err(RequestError::Unknown), "seed {seed}: entry {number}"),
             }
         }
-        assert!(acked.len() < 5, "seed {seed}: one append was not written");
+        assert!(acked_indexes.len() < 5, "seed {seed}: one append was not written");
         process.run_for(Duration::from_secs(2)).unwrap();
         let applied = process.machine.0.lock().unwrap();
         let is_applied = |acked_index: &u64| applied.entries.iter().any(|(index, _)| index == acked_index);
-        assert!(acked.iter().all(is_applied), "seed {seed}: acknowledged entries are applied later");
+        assert!(acked_indexes.iter().all(is_applied), "seed {seed}: acknowledged entries are applied later");
     }
     assert!(unapplied_count > 3, "{unapplied_count} entries between commit and application");
 }

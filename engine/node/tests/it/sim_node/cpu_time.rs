@@ -1,4 +1,5 @@
-//! Simulates CPU time that is spent within a tick. In the simulated world itself, ticks take no time.
+//! Simulates CPU time that is spent within a tick (one iteration of the node's event loop). In the simulated world
+//! itself, ticks take no time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -34,11 +35,11 @@ impl Io for CpuTimeIo {
     fn poll(&mut self, wait: Wait, out: &mut Vec<Completion>) -> usize {
         let end = self.precise_now();
         self.cpu_time.0.store(0, Ordering::Relaxed);
-        let mut completed = 0;
+        let mut completion_count = 0;
         while self.io.clock().now < end {
-            completed += self.io.poll(Wait::Until(end), out);
+            completion_count += self.io.poll(Wait::Until(end), out);
         }
-        completed + self.io.poll(if completed > 0 { Wait::No } else { wait }, out)
+        completion_count + self.io.poll(if completion_count > 0 { Wait::No } else { wait }, out)
     }
     fn precise_now(&self) -> Monotonic {
         Monotonic(self.io.clock().now.0 + self.cpu_time.0.load(Ordering::Relaxed))

@@ -1,4 +1,6 @@
 //! A node in the simulated world that the test drives itself. Simulated time passes only during calls to this harness.
+//!
+//! A *tick* is one iteration of the node's event loop.
 
 mod cpu_time;
 
@@ -20,7 +22,9 @@ use tidelog_io::{Io, Wait};
 use tidelog_sim::World;
 use tidelog_types::Monotonic;
 
+/// The ID of the node, in the cluster and in the simulated world.
 pub(crate) const NODE: u64 = 1;
+/// The size of a WAL segment, in bytes.
 pub(crate) const SEGMENT: u64 = 8192 + (10 << 20);
 
 /// A single simulated node and its handles.

@@ -9,6 +9,10 @@
 //!
 //! Only one checkpoint is in progress at a time. A checkpoint that fails verification is abandoned, and another is
 //! written later.
+//!
+//! Because files are freed only through checkpoints, checkpoints must still be possible on a full disk. They may then
+//! use the *reserve*: the preallocated segments that ordinary entries may not use. Disk space is *tight* when less is
+//! free than a full set of preallocated segments takes, and the disk is *full* once entries are rejected.
 
 use crate::batch::frozen::BatchLink;
 use crate::batch::layout::{RecordClass, RecordShape};
@@ -41,7 +45,8 @@ fn chunk_bytes(core: &WalCore) -> usize {
     CHUNK_BYTES_MAX.min(core.message_bytes_max().saturating_sub(HEADER_BYTES))
 }
 
-/// The space that a checkpoint of `bytes` takes in segments. Each chunk has a batch of its own, and none spans two segments.
+/// The space that a checkpoint of `bytes` takes in segments. Each chunk has a batch of its own, which adds about a page
+/// of overhead, and no batch spans two segments.
 pub(crate) fn bytes_on_disk(core: &WalCore, bytes: u64) -> u64 {
     let (chunk_size, segment_size) = (chunk_bytes(core) as u64, core.options.segment_bytes);
     let chunks_per_segment = (segment_size - BATCHES_START) / (chunk_size.next_multiple_of(PAGE) + PAGE);
@@ -50,13 +55,13 @@ pub(crate) fn bytes_on_disk(core: &WalCore, bytes: u64) -> u64 {
 
 /// The last record of a checkpoint.
 #[derive(Debug)]
-struct CheckpointTrailer {
+struct EndRecord {
     /// Position of the record.
     lsn: Lsn,
     payload: Vec<u8>,
     /// The LSN and sequence number of the batch that contains the record.
-    batch: Lsn,
-    seq: u64,
+    batch_lsn: Lsn,
+    batch_seq: u64,
 }
 
 /// An encoded checkpoint that is being written or verified.
@@ -70,13 +75,14 @@ struct CheckpointJob {
     /// The checksum of the appended bytes.
     crc: u32,
     chunks: Vec<ChunkLocation>,
-    trailer: Option<CheckpointTrailer>,
+    /// The end record, once it has been appended.
+    end_record: Option<EndRecord>,
     /// The number of records that have been read back and verified.
     verified_records: usize,
     /// Whether a record is being read back.
     is_reading: bool,
-    /// Segments that are kept open until verification ends.
-    pinned: Vec<Lsn>,
+    /// The base LSNs of the segments that are kept open until verification ends.
+    pinned_segments: Vec<Lsn>,
 }
 
 /// The checkpoint state of one WAL: the two retained checkpoints, the one in progress, and when the next is due.
@@ -136,7 +142,8 @@ impl Checkpoints {
     /// The references that batch headers carry: the LSNs of the batches with the end records of the newest and the
     /// older checkpoint, or 0 for a checkpoint that does not exist.
     pub(crate) fn references(&self) -> (Lsn, Lsn) {
-        let end_batch = |stored: &Option<StoredCheckpoint>| stored.as_ref().map_or(Lsn(0), |it| it.end_batch);
+        let end_batch =
+            |stored: &Option<StoredCheckpoint>| stored.as_ref().map_or(Lsn(0), |stored| stored.end_batch);
         (end_batch(&self.newest), end_batch(&self.older))
     }
 
@@ -171,7 +178,7 @@ impl Checkpoints {
 
     /// Whether a checkpoint record is waiting to be appended, and the WAL has room for it.
     pub(crate) fn has_work(&self, core: &WalCore) -> bool {
-        self.job.as_ref().is_some_and(|s| s.trailer.is_none())
+        self.job.as_ref().is_some_and(|job| job.end_record.is_none())
             && core.has_background_room(self.roll_class(core))
     }
 
@@ -187,7 +194,7 @@ impl Checkpoints {
             return false;
         }
         core.growing.lsn >= self.due_lsn(core)
-            || self.due_at(core).is_some_and(|at| core.clock.now >= at)
+            || self.due_at(core).is_some_and(|due_at| core.clock.now >= due_at)
             || !core.is_full() && is_needed_by_scrub()
     }
 
@@ -212,6 +219,8 @@ impl Checkpoints {
         if core.is_full() || !self.is_referenced_by_segment() {
             return Lsn(u64::MAX);
         }
+        // A checkpoint is due periodically, or after one segment if it would free files. But it is never due so early
+        // that checkpoints would exceed their share of the bytes written.
         let amortized_lsn = self.uncheckpointed_from.0.saturating_add(self.bytes() * CHECKPOINT_SHARE);
         let periodic_lsn = self.uncheckpointed_from.0.saturating_add(core.options.checkpoint_every);
         let would_free_files = core.options.reclaims_eagerly && self.retains_more_than(core, 0);
@@ -224,10 +233,10 @@ impl Checkpoints {
     pub(crate) fn due_at(&self, core: &WalCore) -> Option<Monotonic> {
         let is_worthwhile = || {
             // A corrupt file is worth a checkpoint however small it is, because recovery would otherwise still use it.
-            let mut retained =
+            let mut retained_files =
                 core.unused_files().filter(|(_, file)| file.needed_until > self.replay_start());
             self.retains_more_than(core, 2 * RECLAIM_GAIN_RATIO * self.bytes())
-                || retained.any(|(_, file)| file.stats.health != Health::Intact)
+                || retained_files.any(|(_, file)| file.stats.health != Health::Intact)
         };
         let is_possible =
             core.options.reclaims_eagerly && self.may_idle() && core.growing.lsn > self.captured_lsn;
@@ -235,16 +244,18 @@ impl Checkpoints {
     }
 
     /// Whether the active segment's first batch references the newest checkpoint. Recovery looks there first, so that
-    /// batch must always reference one of the two retained checkpoints.
+    /// batch must always reference one of the two retained checkpoints. If this is `false`, a further checkpoint would
+    /// displace the checkpoint that the batch references.
     fn is_referenced_by_segment(&self) -> bool {
-        self.newest.is_none_or(|it| it.end_batch == self.segment_reference)
+        self.newest.is_none_or(|stored| stored.end_batch == self.segment_reference)
     }
 
     /// Whether disk space is tight and checkpoints would free more space than they take. Checkpoints are then written
     /// back to back.
     pub(crate) fn frees_space(&self, core: &WalCore) -> bool {
         // Large checkpoints leave unused segments of their own behind, which would trigger further checkpoints
-        // endlessly.
+        // endlessly. So the gain must exceed the size of three checkpoints, unless the disk is full and both
+        // checkpoints fit into one segment.
         let is_small = core.is_full() && 2 * self.bytes() < core.options.segment_bytes;
         core.is_tight() && self.retains_more_than(core, if is_small { 0 } else { 3 * self.bytes() })
     }
@@ -258,11 +269,12 @@ impl Checkpoints {
         })
     }
 
-    /// The record class with which a checkpoint may roll over to the next segment. Control records may use the reserved
-    /// segments, so a checkpoint gets their class only if it frees space on a full disk and leaves half a segment for
-    /// votes. Otherwise it would exhaust the reserve and then stall.
+    /// The record class with which a checkpoint may roll over to the next segment. `Control` records, such as votes,
+    /// may use the reserve, so a checkpoint gets that class only if it frees space on a full disk and leaves half a
+    /// segment for votes. Otherwise it would exhaust the reserve and then stall.
     fn roll_class(&self, core: &WalCore) -> RecordClass {
-        let remaining_bytes = self.job.as_ref().map_or(0, |s| s.content.len() - s.appended_bytes) as u64;
+        let remaining_bytes =
+            self.job.as_ref().map_or(0, |job| job.content.len() - job.appended_bytes) as u64;
         let fits_reserve = remaining_bytes + core.options.segment_bytes / 2 <= core.allocator.ready_bytes();
         if core.is_full() && fits_reserve && self.retains_more_than(core, 0) {
             RecordClass::Control
@@ -275,13 +287,14 @@ impl Checkpoints {
     pub(crate) fn begin(&mut self, core: &mut WalCore, save: &mut dyn FnMut(PartitionId, &mut Vec<u8>)) {
         assert!(core.growing.is_empty(), "a checkpoint must start at a batch boundary");
         self.is_freeing_space = self.frees_space(core);
-        let at = core.growing.lsn;
+        let captured_lsn = core.growing.lsn;
         let ids: Vec<_> = core.partitions.ids().collect();
-        let size = self.newest.map_or(4096, |it| it.bytes as usize);
-        let content = Vec::with_capacity(size + size / 8);
+        // Expect about the size of the last checkpoint, or a page for the first, and leave an eighth for growth.
+        let expected_bytes = self.newest.map_or(4096, |stored| stored.bytes as usize);
+        let content = Vec::with_capacity(expected_bytes + expected_bytes / 8);
         let mut encoder = CheckpointEncoder::new(
             content,
-            (at, core.link),
+            (captured_lsn, core.link),
             self.newest,
             core.catalog_mark,
             &core.files,
@@ -295,7 +308,8 @@ impl Checkpoints {
                 encoder.add_partition(id, log, &state);
             }
         }
-        (self.captured_lsn, self.uncheckpointed_from, self.started_at) = (at, at, core.clock.now);
+        (self.captured_lsn, self.uncheckpointed_from, self.started_at) =
+            (captured_lsn, captured_lsn, core.clock.now);
         core.stats.checkpoint_first_tick_bytes = encoder.out.len() as u64;
         (self.is_requested, self.encoder) = (false, Some(Box::new(encoder)));
     }
@@ -320,10 +334,10 @@ impl Checkpoints {
             appended_bytes: 0,
             crc: 0,
             chunks: Vec::new(),
-            trailer: None,
+            end_record: None,
             verified_records: 0,
             is_reading: false,
-            pinned: Vec::new(),
+            pinned_segments: Vec::new(),
         });
     }
 
@@ -332,12 +346,12 @@ impl Checkpoints {
     pub(crate) fn append_next(&mut self, core: &mut WalCore) -> bool {
         let roll_class = self.roll_class(core);
         let Some(job) = &mut self.job else { return false };
-        if job.trailer.is_some() {
+        if job.end_record.is_some() {
             return false;
         }
-        let chunk_max = chunk_bytes(core);
-        let remaining = job.content.get(job.appended_bytes..).unwrap_or_default();
-        let (kind, number, mut payload) = if remaining.is_empty() {
+        let chunk_bytes_max = chunk_bytes(core);
+        let remaining_content = job.content.get(job.appended_bytes..).unwrap_or_default();
+        let (kind, chunk_number, mut payload) = if remaining_content.is_empty() {
             let end = CheckpointEnd {
                 incarnation: core.options.incarnation,
                 epoch: core.epoch,
@@ -350,14 +364,17 @@ impl Checkpoints {
             };
             (RecordKind::CheckpointEnd, job.chunks.len(), end.encode())
         } else {
-            let chunk = remaining.get(..chunk_max.min(remaining.len())).unwrap_or_default();
+            let chunk =
+                remaining_content.get(..chunk_bytes_max.min(remaining_content.len())).unwrap_or_default();
             (RecordKind::CheckpointChunk, job.chunks.len() + 1, chunk.to_vec())
         };
+        // Checkpoint records reuse two header fields: the index holds the number of the chunk (in the end record, the
+        // number of chunks), and the generation holds the checkpoint's LSN.
         let mut header = RecordHeader {
-            index: Index(number as u64),
+            index: Index(chunk_number as u64),
             generation: Generation(job.lsn.0),
             cluster: core.options.cluster_tag,
-            payload_len: payload.len() as u32, // bounded above; an end record has 12 bytes per chunk
+            payload_len: payload.len() as u32, // at most one chunk, or 12 bytes per chunk for the end record
             payload_crc: crc32c::crc32c(&payload),
             ..RecordHeader::new(kind, PartitionId(0))
         };
@@ -369,19 +386,19 @@ impl Checkpoints {
             roll_class,
         );
         let Ok(plan) = placement else { return false };
-        let batch = core.growing.lsn;
-        if kind == RecordKind::CheckpointEnd && batch != lsn_before_roll {
+        let batch_lsn = core.growing.lsn;
+        if kind == RecordKind::CheckpointEnd && batch_lsn != lsn_before_roll {
             // The batch has rolled over to the next segment, so the batch LSN in the end record must be updated.
             if let Ok(end) = CheckpointEnd::decode(&payload) {
-                payload = CheckpointEnd { end_batch: batch, ..end }.encode();
+                payload = CheckpointEnd { end_batch: batch_lsn, ..end }.encode();
                 header.payload_crc = crc32c::crc32c(&payload);
             }
         }
         core.growing.apply_plan(plan);
         let offset = core.growing.put_local(&header, &payload);
-        let lsn = batch.plus(offset as u64);
+        let lsn = batch_lsn.plus(offset as u64);
         if kind == RecordKind::CheckpointEnd {
-            job.trailer = Some(CheckpointTrailer { lsn, payload, batch, seq: core.growing.seq });
+            job.end_record = Some(EndRecord { lsn, payload, batch_lsn, batch_seq: core.growing.seq });
         } else {
             job.appended_bytes += payload.len();
             job.crc = crc32c::crc32c_append(job.crc, &payload);
@@ -389,9 +406,9 @@ impl Checkpoints {
             job.chunks.push(ChunkLocation { lsn, len: header.payload_len });
         }
         let base = core.active.base();
-        if !job.pinned.contains(&base) {
+        if !job.pinned_segments.contains(&base) {
             core.open_files.pin(base);
-            job.pinned.push(base);
+            job.pinned_segments.push(base);
         }
         true
     }
@@ -399,13 +416,13 @@ impl Checkpoints {
     /// Submits the read that verifies the checkpoint's next record, once the end record is durable.
     pub(crate) fn submit_verify_read(&mut self, core: &mut WalCore, io: &mut dyn Io) {
         let Some(job) = &mut self.job else { return };
-        let Some(trailer) = &job.trailer else { return };
-        if job.is_reading || core.durable_seq < trailer.seq {
+        let Some(end_record) = &job.end_record else { return };
+        if job.is_reading || core.durable_seq < end_record.batch_seq {
             return;
         }
         let (lsn, len) = match job.chunks.get(job.verified_records) {
             Some(chunk) => (chunk.lsn, chunk.len as usize),
-            None => (trailer.lsn, trailer.payload.len()),
+            None => (end_record.lsn, end_record.payload.len()),
         };
         let Some((base, _)) = core.files.file_containing(lsn) else {
             return self.abandon(core, "its segment was removed");
@@ -441,12 +458,12 @@ impl Checkpoints {
                 return false;
             }
         };
-        let Some(trailer) = &job.trailer else { return false };
+        let Some(end_record) = &job.end_record else { return false };
         let content_offset: usize =
-            job.chunks.iter().take(job.verified_records).map(|c| c.len as usize).sum();
+            job.chunks.iter().take(job.verified_records).map(|chunk| chunk.len as usize).sum();
         let (lsn, expected) = match job.chunks.get(job.verified_records) {
             Some(chunk) => (chunk.lsn, job.content.get(content_offset..content_offset + chunk.len as usize)),
-            None => (trailer.lsn, Some(trailer.payload.as_slice())),
+            None => (end_record.lsn, Some(end_record.payload.as_slice())),
         };
         let record = data.get((lsn.0 % PAGE) as usize..).unwrap_or_default();
         if !RecordHeader::decode_record(record).is_ok_and(|(_, actual)| Some(actual) == expected) {
@@ -458,8 +475,11 @@ impl Checkpoints {
             self.submit_verify_read(core, io);
             return false;
         }
-        let stored =
-            StoredCheckpoint { lsn: job.lsn, end_batch: trailer.batch, bytes: job.content.len() as u64 };
+        let stored = StoredCheckpoint {
+            lsn: job.lsn,
+            end_batch: end_record.batch_lsn,
+            bytes: job.content.len() as u64,
+        };
         self.finish_job(core);
         self.older = self.newest.replace(stored);
         core.stats.checkpoints += 1;
@@ -482,7 +502,7 @@ impl Checkpoints {
     /// batch was written since it captured the state. That batch may have trimmed or deleted most of the state, so the
     /// checkpoint that starts next may fit. Otherwise the stalled checkpoint would block reclamation forever.
     pub(crate) fn abandon_if_stalled(&mut self, core: &mut WalCore) {
-        let is_outdated = |job: &CheckpointJob| job.trailer.is_none() && job.lsn < core.growing.lsn;
+        let is_outdated = |job: &CheckpointJob| job.end_record.is_none() && job.lsn < core.growing.lsn;
         // The reserve looks smaller than it is while the allocator prepares or recycles a segment.
         let is_reserve_known = core.allocator.next.is_some() && !core.allocator.is_recycling();
         if core.is_full()
@@ -502,13 +522,14 @@ impl Checkpoints {
 
     fn finish_job(&mut self, core: &mut WalCore) {
         if let Some(job) = self.job.take() {
-            job.pinned.into_iter().for_each(|base| core.open_files.unpin(base));
+            job.pinned_segments.into_iter().for_each(|base| core.open_files.unpin(base));
         }
     }
 
     /// Drops any retained checkpoint that has a record in the corrupt range `from .. to`, so that no segment is
     /// reclaimed in reliance on it. `spans` describe the range's contents, if they are known.
     pub(crate) fn drop_corrupt(&mut self, from: Lsn, to: Lsn, spans: Option<&[Span]>) {
+        // The generation field of a checkpoint record holds the LSN of its checkpoint.
         let is_affected = |stored: &StoredCheckpoint| match spans {
             Some(spans) => spans.iter().any(|span| {
                 matches!(span.kind, RecordKind::CheckpointChunk | RecordKind::CheckpointEnd)

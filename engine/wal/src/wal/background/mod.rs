@@ -5,6 +5,9 @@
 //! waits, and lets the work make progress under any load. Summaries and segment rewrites write files of their own, and
 //! do a bounded amount of work in each event-loop tick. All work can be abandoned at any moment and restarted, because
 //! it takes effect only with a durable checkpoint.
+//!
+//! The *growing batch* is the next batch to be written. Disk space is *tight* when a full set of preallocated segments
+//! would no longer fit (see `disk_pressure`).
 
 pub(crate) mod checkpoint;
 pub(crate) mod reclaim;
@@ -20,10 +23,10 @@ impl Wal {
     pub(super) fn append_background_work(&mut self) {
         let core = &mut self.core;
         if core.arbiter.admit_background() {
-            let appended = (self.checkpoints.append_next(core).then_some(SlowCause::Checkpoint))
+            let appended_work = (self.checkpoints.append_next(core).then_some(SlowCause::Checkpoint))
                 .or_else(|| self.scrubber.append_next(core).then_some(SlowCause::Scrub));
-            core.arbiter.set_has_background(appended.is_some());
-            appended.into_iter().for_each(|cause| core.slow.record_cause(cause));
+            core.arbiter.set_has_background(appended_work.is_some());
+            appended_work.into_iter().for_each(|cause| core.slow.record_cause(cause));
         }
     }
 
@@ -32,15 +35,17 @@ impl Wal {
         self.checkpoints.has_work(&self.core) || self.scrubber.has_work(&self.core)
     }
 
-    /// Requests a checkpoint soon, because the saved state of a partition has changed in a way that no record describes.
+    /// Requests a checkpoint soon, because the saved state of a partition has changed in a way that no record
+    /// describes.
     pub fn request_checkpoint(&mut self) {
         self.checkpoints.request();
         self.core.idle_limits.expire();
     }
 
     pub(super) fn checkpoint_is_due(&self) -> bool {
-        // Wait until the spans of a summarized segment have all become refs, because a recovery from the checkpoint
-        // would not convert the remaining ones.
+        // Once a segment has a summary, the index replaces its spans (exact locations of entries) with refs (which only
+        // name the file). Wait until that is finished, because a recovery from the checkpoint would not convert the
+        // remaining spans.
         !self.summaries.is_evicting()
             && self
                 .checkpoints
@@ -55,8 +60,9 @@ impl Wal {
         }
         self.summaries.advance(&mut self.core, io);
         self.reclaim_files();
-        let (permissions, next_checkpoint) = (self.rewriter_permissions(), self.checkpoints.next_lsn_min());
-        if let Some(read) = self.rewriter.advance(&mut self.core, io, permissions, next_checkpoint) {
+        let (permissions, next_checkpoint_lsn) =
+            (self.rewriter_permissions(), self.checkpoints.next_lsn_min());
+        if let Some(read) = self.rewriter.advance(&mut self.core, io, permissions, next_checkpoint_lsn) {
             let (reader, cx) = &mut self.reader_with_context(io);
             reader.begin_io(cx, read);
         }
@@ -76,7 +82,7 @@ impl Wal {
         ])
     }
 
-    /// Whether the rewriter may start a job, and whether it may read.
+    /// Returns `(may_begin, may_read)`: whether the rewriter may start a job, and whether it may read.
     fn rewriter_permissions(&self) -> (bool, bool) {
         let (core, checkpoints) = (&self.core, &self.checkpoints);
         // On a tight disk, the space that the last segment rewrite freed must be reclaimed before the next one

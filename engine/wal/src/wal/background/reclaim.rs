@@ -1,15 +1,17 @@
 //! Reclaims segments and sorted segments, in any order, once nothing needs them any more.
 //!
 //! A file is reclaimed when all of these hold:
-//! - It has no live entries, meaning that no span and no ref of the index points to it. Entries are released by
-//!   low-water marks, truncations, repairs and segment rewrites.
+//! - It has no live entries, meaning that nothing in the index points to it. Entries are released by low-water marks,
+//!   truncations, repairs and segment rewrites.
 //! - The records that released its entries are durable.
 //! - Recovery does not need it, even if the newest checkpoint turns out to be corrupt. Recovery replays the segments
 //!   after its checkpoint, and does not see that a later rewrite has switched the index to other files.
-//! - Durable batches reference the checkpoints that make the file unnecessary.
+//! - Durable batches reference the checkpoints that make the file unnecessary. Each batch header names the two retained
+//!   checkpoints, which is how recovery finds them.
 //! - No read is using it.
 //!
-//! The file is then recycled as a spare or deleted. Once renamed, it is no longer part of the WAL.
+//! The file is then deleted, or renamed to a *spare* (a preallocated file that later becomes a new segment). Once
+//! renamed, it is no longer part of the WAL.
 
 use super::checkpoint::Checkpoints;
 use crate::segment::allocator::ReclaimedSegment;
@@ -26,7 +28,7 @@ const BACKLOG_MAX: usize = 64;
 /// referenced pair, and the older checkpoint of that pair may need files that the retained pair does not.
 fn are_references_durable(core: &WalCore, checkpoints: &Checkpoints) -> bool {
     // On a full disk there may be no room for another batch until a segment is reclaimed, so reclamation cannot wait
-    // for one. The last batch that did fit may reference the checkpoints.
+    // for another batch. The last batch that did fit may reference the checkpoints.
     let has_no_room =
         core.is_full() && core.is_idle() && !core.growing.fits_marker() && core.allocator.next.is_none();
     checkpoints.are_referenced_by(core.durable_seq) || has_no_room
@@ -51,12 +53,14 @@ pub(crate) fn has_candidate(core: &WalCore, checkpoints: &Checkpoints) -> bool {
 pub(crate) fn run(core: &mut WalCore, checkpoints: &Checkpoints, reader: &mut WalReader) {
     let files_max = BACKLOG_MAX.saturating_sub(core.allocator.backlog());
     for base in Vec::from_iter(candidates(core, checkpoints).take(files_max)) {
-        // The record that released the last entry may not be durable yet.
+        // The record that released the last entry may not be durable yet, so the file waits for the batch that is the
+        // newest when the file is first seen here.
         let newest_seq = if core.growing.is_empty() { core.growing.seq - 1 } else { core.growing.seq };
         let Some(file) = core.files.get_mut(base) else { continue };
         let unused_since = *file.unused_since.get_or_insert(newest_seq);
-        let summary = (file.summary.is_some() && !name::is_sorted(base)).then(|| name::summary_of(base));
-        let is_being_read = summary.into_iter().chain([base]).any(|file| core.open_files.is_pinned(file));
+        let summary_base = (file.summary.is_some() && !name::is_sorted(base)).then(|| name::summary_of(base));
+        let is_being_read =
+            summary_base.into_iter().chain([base]).any(|file| core.open_files.is_pinned(file));
         if is_being_read
             || core.failed
             || core.durable_seq < unused_since
@@ -64,18 +68,19 @@ pub(crate) fn run(core: &mut WalCore, checkpoints: &Checkpoints, reader: &mut Wa
         {
             continue;
         }
-        let Some(removed) = core.files.remove(base) else { continue };
-        // A write of a dead process may still be in flight to a file of an earlier epoch, so such a file is removed and
-        // not recycled.
-        let is_recyclable = removed.end.0 - base.0 == core.options.segment_bytes && !removed.is_unrecyclable;
-        let is_reusable = is_recyclable && removed.epoch == core.epoch;
-        reader.evict_file(base, &removed);
+        let Some(removed_file) = core.files.remove(base) else { continue };
+        // A file of an earlier WAL epoch (from before the WAL was last opened) is deleted and not recycled, because a
+        // write of the dead process may still be in flight to it.
+        let is_recyclable =
+            removed_file.end.0 - base.0 == core.options.segment_bytes && !removed_file.is_unrecyclable;
+        let is_reusable = is_recyclable && removed_file.epoch == core.epoch;
+        reader.evict_file(base, &removed_file);
         core.stats.reclaimed += 1;
         tracing::debug!(base = base.0, "file reclaimed");
         let (path, file) = (core.path_of(base), core.open_files.remove(base));
         core.allocator.recycle(ReclaimedSegment { path, file, is_reusable });
-        if let Some(summary) = summary {
-            core.allocator.discard(core.path_of(summary), core.open_files.remove(summary));
+        if let Some(summary_base) = summary_base {
+            core.allocator.discard(core.path_of(summary_base), core.open_files.remove(summary_base));
         }
     }
 }

@@ -60,17 +60,18 @@ impl PartitionSpans {
         self.ranges.iter().map(|(partition, range)| (*partition, &self.spans[range.clone()]))
     }
 
-    /// Encodes the summary of the file at `base`. Returns the encoded records, and the location of each chunk, given
-    /// that the summary is written at `start`.
+    /// Encodes the summary of the file at `base`, as one record for each *chunk* (a part that can be read on its own).
+    /// Returns the encoded records, and the location of each chunk, given that the summary is written at `start`.
     pub(super) fn encode(
         &self,
         options: &Options,
         (base, segment_seq): (Lsn, u64),
         start: Lsn,
     ) -> (Vec<u8>, Box<[SummaryChunk]>) {
-        let head =
+        let summary_header =
             SummaryHeader { incarnation: options.incarnation, segment_seq, base, chunk: 0, chunk_count: 1 };
-        let chunks: Vec<(ChunkStart, Vec<u8>)> = encode_summary(&head, self.iter(), CHUNK_BYTES_MAX);
+        let chunks: Vec<(ChunkStart, Vec<u8>)> =
+            encode_summary(&summary_header, self.iter(), CHUNK_BYTES_MAX);
         let header = RecordHeader {
             index: Index(base.0),
             cluster: options.cluster_tag,
@@ -86,9 +87,11 @@ impl PartitionSpans {
         let entry_bytes =
             |spans: &[SummarySpan]| spans.iter().map(|span| u64::from(span.record_bytes)).sum::<u64>();
         let stored_bytes = entry_bytes(&self.spans);
-        let covered_bytes: u64 = self.spans.iter().map(|span| u64::from(span.bytes)).sum();
-        let has_long_spans =
-            stored_bytes >= self.spans.len() as u64 * SPAN_BYTES_MIN && stored_bytes * 5 >= covered_bytes * 4;
+        // A span's byte range also includes the records of other partitions that lie between its own. Each comparison
+        // of the form `a * 5 >= b * 4` below means that `a` is at least four fifths of `b`.
+        let span_range_bytes: u64 = self.spans.iter().map(|span| u64::from(span.bytes)).sum();
+        let has_long_spans = stored_bytes >= self.spans.len() as u64 * SPAN_BYTES_MIN
+            && stored_bytes * 5 >= span_range_bytes * 4;
         let dominant =
             self.iter().find(|(_, spans)| entry_bytes(spans) * 5 >= capacity * 4).map(|(id, _)| id);
         let layout = match self.ranges.len() {
@@ -108,13 +111,13 @@ impl PartitionSpans {
 /// The stage that the summary of one segment has reached.
 #[derive(Debug)]
 enum SummaryStage {
-    /// The spans of the partitions before `next` have been collected. Concurrent truncations and repairs can only
-    /// shorten spans, because nothing is appended to the segment any more.
-    Collect { next: PartitionId, spans: PartitionSpans },
+    /// The spans of the partitions before `next_partition` have been collected. Concurrent truncations and repairs can
+    /// only shorten spans, because nothing is appended to the segment any more.
+    Collect { next_partition: PartitionId, spans: PartitionSpans },
     /// The summary file is being written.
     Write { chunks: Box<[SummaryChunk]>, stats: SegmentStats },
-    /// The spans of the partitions before `next` have been replaced by refs.
-    Evict { next: PartitionId },
+    /// The spans of the partitions before `next_partition` have been replaced by refs.
+    Evict { next_partition: PartitionId },
 }
 
 /// The background job that summarizes a WAL's segments, one at a time.
@@ -134,8 +137,8 @@ impl Summaries {
     /// The oldest segment whose spans may be evicted from memory once its batches are durable.
     fn next_segment(core: &WalCore) -> Option<Lsn> {
         // When disk space is tight, the segment before the active one may be the only one that a rewrite can free.
-        let resident = if core.is_tight() { 1 } else { RESIDENT_SEGMENTS };
-        core.files.resident().front().copied().filter(|_| core.files.resident().len() > resident)
+        let resident_max = if core.is_tight() { 1 } else { RESIDENT_SEGMENTS };
+        core.files.resident().front().copied().filter(|_| core.files.resident().len() > resident_max)
     }
 
     /// Whether no summary is in progress or needed.
@@ -170,18 +173,21 @@ impl Summaries {
         if self.next_deadline(core).is_none_or(|at| core.clock.now < at) {
             return;
         }
-        let first_stage = SummaryStage::Collect { next: PartitionId(0), spans: PartitionSpans::default() };
+        let first_stage =
+            SummaryStage::Collect { next_partition: PartitionId(0), spans: PartitionSpans::default() };
         let Some((base, stage)) = self.job.take().or_else(|| Some((Self::next_segment(core)?, first_stage)))
         else {
             return;
         };
         self.retry_at = None;
-        let next = match stage {
-            SummaryStage::Collect { next, spans } => self.collect(core, base, next, spans),
+        let next_stage = match stage {
+            SummaryStage::Collect { next_partition, spans } => {
+                self.collect(core, base, next_partition, spans)
+            }
             SummaryStage::Write { chunks, stats } => self.finish_write(core, base, chunks, stats),
-            SummaryStage::Evict { next } => Self::evict_spans(core, base, next),
+            SummaryStage::Evict { next_partition } => Self::evict_spans(core, base, next_partition),
         };
-        self.job = next.map(|stage| (base, stage));
+        self.job = next_stage.map(|stage| (base, stage));
         self.submit(core, io);
     }
 
@@ -189,7 +195,7 @@ impl Summaries {
         &mut self,
         core: &mut WalCore,
         base: Lsn,
-        next: PartitionId,
+        next_partition: PartitionId,
         mut spans: PartitionSpans,
     ) -> Option<SummaryStage> {
         // A segment without live entries needs no summary, because a released entry never becomes live again.
@@ -197,13 +203,13 @@ impl Summaries {
             core.files.remove_resident(base);
             return None;
         };
-        for (processed, (id, log)) in core.partitions.iter_from(next).enumerate() {
-            if processed == PARTITIONS_PER_TICK_MAX {
-                return Some(SummaryStage::Collect { next: id, spans });
+        for (visited_partitions, (id, log)) in core.partitions.iter_from(next_partition).enumerate() {
+            if visited_partitions == PARTITIONS_PER_TICK_MAX {
+                return Some(SummaryStage::Collect { next_partition: id, spans });
             }
-            let in_segment =
+            let segment_spans =
                 log.spans.iter().filter(|s| base <= s.lsn && s.lsn < file.end && !s.is_corrupt());
-            spans.add(id, in_segment.map(|span| to_summary_span(span, base)));
+            spans.add(id, segment_spans.map(|span| to_summary_span(span, base)));
         }
         let summary_base = name::summary_of(base);
         let (records, chunks) = spans.encode(&core.options, (base, file.seq), summary_base);
@@ -242,12 +248,12 @@ impl Summaries {
         Self::evict_spans(core, base, PartitionId(0))
     }
 
-    fn evict_spans(core: &mut WalCore, base: Lsn, next: PartitionId) -> Option<SummaryStage> {
+    fn evict_spans(core: &mut WalCore, base: Lsn, next_partition: PartitionId) -> Option<SummaryStage> {
         let end = core.files.get(base)?.end;
-        let resume_at = core.partitions.update_from(next, PARTITIONS_PER_TICK_MAX, |log| {
+        let resume_at = core.partitions.update_from(next_partition, PARTITIONS_PER_TICK_MAX, |log| {
             log.replace_spans_with_refs(base, end, &mut core.files)
         });
-        resume_at.map(|next| SummaryStage::Evict { next })
+        resume_at.map(|next_partition| SummaryStage::Evict { next_partition })
     }
 
     fn submit(&mut self, core: &mut WalCore, io: &mut dyn Io) {
@@ -278,6 +284,7 @@ fn to_summary_span(span: &LookupSpan, base: Lsn) -> SummarySpan {
         generation: span.generation,
         offset: span.lsn.0 - base.0,
         bytes: span.bytes,
+        // A summary stores this size in units of 64 bytes, so an estimate is rounded down.
         record_bytes: if span.is_contiguous { span.bytes } else { span.record_bytes / 64 * 64 },
         is_contiguous: span.is_contiguous,
         before: span.before,

@@ -29,7 +29,7 @@ const OPERATION_BYTES: usize = 16 << 10;
 #[derive(Debug, Default)]
 pub(crate) struct ExtentCache {
     /// The cached extents, the newest last.
-    cached: VecDeque<(Lsn, Bytes)>,
+    cached_extents: VecDeque<(Lsn, Bytes)>,
     memory_bytes: usize,
     memory_bytes_max: usize,
     last_used_at: Monotonic,
@@ -56,28 +56,30 @@ impl ExtentCache {
     /// is aligned to a fixed-size block of the WAL, so that all partitions advance from block to block together. `end`
     /// is the end of the readable WAL.
     pub(crate) fn try_share(&self, job: &mut ReadJob, end: Lsn) -> bool {
-        let block = (self.memory_bytes_max / EXTENTS_MIN) as u64 / PAGE * PAGE;
-        let (bytes, spans) = job.nearby_spans(ReadLocality::NEAR_BYTES);
+        let block_bytes = (self.memory_bytes_max / EXTENTS_MIN) as u64 / PAGE * PAGE;
+        let (bytes, span_count) = job.nearby_spans(ReadLocality::NEAR_BYTES);
         // Sharing is cheaper if reading their own pages would cost the nearby partitions more than one read of the
         // entire range.
-        let is_cheaper = job.locality.nearby_partitions * (bytes + spans * OPERATION_BYTES)
+        let is_cheaper = job.locality.nearby_partitions * (bytes + span_count * OPERATION_BYTES)
             >= ReadLocality::NEAR_BYTES as usize;
         let is_sparse = bytes < ReadLocality::NEAR_BYTES as usize / 4;
-        // A read that failed on the device is retried with `bytes_max` 1, and is not shared.
+        // A read that failed on the device is retried with `bytes_max` 1, so that it fetches as few pages as possible.
+        // Sharing would widen that read to the whole block again.
         is_cheaper
             && is_sparse
             && job.bytes_max > 1
             && !is_sorted(job.base)
-            && block > 0
-            && job.align(block, end)
+            && block_bytes > 0
+            && job.align(block_bytes, end)
     }
 
     /// Returns the leading part of a read that lies in a cached extent, together with that extent's bytes.
     pub(crate) fn find(&mut self, job: &ReadJob, now: Monotonic) -> Option<(ReadJob, Bytes)> {
-        let part = |(lsn, bytes): &(Lsn, Bytes)| Some((job.part_in(*lsn, bytes.len())?, bytes.clone()));
-        let found = self.cached.iter().rev().find_map(part);
-        self.last_used_at = if found.is_some() { now } else { self.last_used_at };
-        found
+        let part_in_extent =
+            |(lsn, bytes): &(Lsn, Bytes)| Some((job.part_in(*lsn, bytes.len())?, bytes.clone()));
+        let cache_hit = self.cached_extents.iter().rev().find_map(part_in_extent);
+        self.last_used_at = if cache_hit.is_some() { now } else { self.last_used_at };
+        cache_hit
     }
 
     /// Whether the extent in which a read begins is being read.
@@ -107,9 +109,9 @@ impl ExtentCache {
     pub(crate) fn insert(&mut self, lsn: Lsn, bytes: Bytes, now: Monotonic) {
         self.last_used_at = now;
         self.memory_bytes += buffer_size(bytes.len());
-        self.cached.push_back((lsn, bytes));
+        self.cached_extents.push_back((lsn, bytes));
         while self.memory_bytes > self.memory_bytes_max
-            && let Some((_, bytes)) = self.cached.pop_front()
+            && let Some((_, bytes)) = self.cached_extents.pop_front()
         {
             self.memory_bytes -= buffer_size(bytes.len());
         }
@@ -118,8 +120,8 @@ impl ExtentCache {
     /// Drops all extents if no read has used one for a while.
     #[inline]
     pub(crate) fn evict_if_idle(&mut self, now: Monotonic) {
-        if !self.cached.is_empty() && now.since(self.last_used_at) >= IDLE_TIMEOUT {
-            self.cached.clear();
+        if !self.cached_extents.is_empty() && now.since(self.last_used_at) >= IDLE_TIMEOUT {
+            self.cached_extents.clear();
             self.memory_bytes = 0;
         }
     }

@@ -1,4 +1,5 @@
-//! Tracks reads that span several extents, whose disk operations are in flight concurrently.
+//! Tracks *gathers*: reads that cover several extents (contiguous ranges of pages), with one disk operation for each
+//! extent. These operations are in flight concurrently.
 
 use crate::wal::read::job::{EXTENTS_MAX, ReadJob};
 use std::collections::BTreeMap;
@@ -14,7 +15,7 @@ type FetchResult = Result<Output, IoError>;
 #[derive(Debug)]
 struct Gather {
     job: ReadJob,
-    remaining: usize,
+    remaining_extents: usize,
     /// The result for the first extent, or the error of any extent that failed.
     result: Option<FetchResult>,
 }
@@ -24,21 +25,22 @@ struct Gather {
 pub(super) struct Gathers {
     pending: BTreeMap<u64, Gather>,
     last_id: u64,
-    in_flight: usize,
+    extents_in_flight: usize,
 }
 
 impl Gathers {
     /// The maximum number of extents that the next read may have.
     pub(super) fn available_extents(&self) -> usize {
-        IN_FLIGHT_MAX.saturating_sub(self.in_flight).clamp(1, EXTENTS_MAX)
+        IN_FLIGHT_MAX.saturating_sub(self.extents_in_flight).clamp(1, EXTENTS_MAX)
     }
 
     /// Registers a read whose extents are about to be submitted, and returns its id.
     pub(super) fn begin(&mut self, mut job: ReadJob) -> u64 {
-        let remaining = 1 + job.extra_extents.len();
+        let remaining_extents = 1 + job.extra_extents.len();
         job.fetched.clear();
-        (self.last_id, self.in_flight) = (self.last_id + 1, self.in_flight + remaining);
-        self.pending.insert(self.last_id, Gather { job, remaining, result: None });
+        (self.last_id, self.extents_in_flight) =
+            (self.last_id + 1, self.extents_in_flight + remaining_extents);
+        self.pending.insert(self.last_id, Gather { job, remaining_extents, result: None });
         self.last_id
     }
 
@@ -51,7 +53,8 @@ impl Gathers {
         result: FetchResult,
     ) -> Option<(ReadJob, FetchResult)> {
         let gather = self.pending.get_mut(&id)?;
-        (gather.remaining, self.in_flight) = (gather.remaining - 1, self.in_flight - 1);
+        (gather.remaining_extents, self.extents_in_flight) =
+            (gather.remaining_extents - 1, self.extents_in_flight - 1);
         match result {
             Ok(Output::Read { buffer, bytes }) if extent != gather.job.extent => {
                 gather.job.fetched.push((extent, buffer.freeze().slice(..bytes)));
@@ -59,7 +62,7 @@ impl Gathers {
             _ if matches!(gather.result, Some(Err(_))) => {}
             result => gather.result = Some(result),
         }
-        if gather.remaining > 0 {
+        if gather.remaining_extents > 0 {
             return None;
         }
         self.pending.remove(&id).and_then(|gather| Some((gather.job, gather.result?)))

@@ -34,18 +34,18 @@ pub(crate) enum ReadStage {
     /// The entries.
     #[default]
     Entries,
-    /// A chunk of the file's summary, which locates the entries.
+    /// A chunk of the file's summary (its on-disk index), which locates the entries.
     Summary(SummaryChunk),
     /// An entire segment, because its summary does not locate the entries.
     Segment(Box<SegmentScan>),
-    /// Raw bytes.
+    /// A byte range that the requester interprets itself.
     Raw,
 }
 
 /// The requester of a read, which receives its result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum ReadPurpose {
-    /// A caller of the WAL's `id`.
+    /// A caller of the WAL's public read API, which identifies the read by the job's `id`.
     #[default]
     Caller,
     /// A segment rewrite, which reads raw bytes.
@@ -65,7 +65,7 @@ pub(crate) struct ReadJob {
     /// The target of a search by offset or time. `first` is then a lower bound, which rises as the search proceeds.
     pub(crate) seek: Option<Seek>,
     pub(crate) last: Index,
-    /// The last index that was requested.
+    /// The last index that was requested. Unlike `last`, it is not lowered when the read is planned.
     pub(crate) requested_last: Index,
     pub(crate) bytes_max: usize,
     pub(crate) attempts: u8,
@@ -75,8 +75,9 @@ pub(crate) struct ReadJob {
     /// The start and length of the first extent, which is page-aligned.
     pub(crate) extent: Lsn,
     pub(crate) extent_bytes: usize,
-    /// The remaining extents, and their bytes as they arrive.
+    /// The start and length of each further extent.
     pub(crate) extra_extents: Vec<(Lsn, usize)>,
+    /// The start and bytes of each further extent that has arrived.
     pub(crate) fetched: Vec<(Lsn, Bytes)>,
     /// Whether the extent is cached for other partitions.
     pub(crate) is_shared: bool,
@@ -172,9 +173,9 @@ impl ReadJob {
 
     /// Aligns the read to the entire block in which it begins, up to `end`, and drops the spans after that block.
     /// Returns `false` and changes nothing if the first span extends past the block.
-    pub(crate) fn align(&mut self, block: u64, end: Lsn) -> bool {
-        let block_start = self.range().0.0 / block * block;
-        let (from, to) = (block_start.max(self.base.0), (block_start + block).min(end.0 / PAGE * PAGE));
+    pub(crate) fn align(&mut self, block_bytes: u64, end: Lsn) -> bool {
+        let block_start = self.range().0.0 / block_bytes * block_bytes;
+        let (from, to) = (block_start.max(self.base.0), (block_start + block_bytes).min(end.0 / PAGE * PAGE));
         let fitting_spans =
             self.spans.iter().take_while(|span| span.lsn.0 >= from && span.end().0 <= to).count();
         if fitting_spans > 0 {
@@ -209,14 +210,14 @@ impl ReadJob {
         let end = extent.plus(extent_bytes as u64);
         let spans = self.spans.iter().take_while(|span| span.lsn >= extent && span.end() <= end);
         let spans: Vec<LookupSpan> = spans.copied().collect();
-        let new = ReadJob::new(self.id, self.partition, self.first, self.last, self.bytes_max);
+        let new_job = ReadJob::new(self.id, self.partition, self.first, self.last, self.bytes_max);
         (!spans.is_empty()).then_some(ReadJob {
             base: self.base,
             extent,
             extent_bytes,
             spans,
             seek: self.seek,
-            ..new
+            ..new_job
         })
     }
 
@@ -246,29 +247,29 @@ impl ReadJob {
 
     /// Drops the spans that the index no longer points to. Returns `false` if nothing is left.
     pub(crate) fn retain_indexed_spans(&mut self, log: &PartitionLog) -> bool {
-        let mut retained = 0;
+        let mut retained_spans = 0;
         for span in &mut self.spans {
-            // Entries before the first requested one may have been moved.
+            // Check only from the first requested entry on, because earlier entries of the span may have been moved.
             let first = span.first.max(log.low_water).max(self.first);
             if first > span.last() || log.generation_at(first) != Some(span.generation) {
                 break;
             }
             let indexed_last = match log.find(first) {
-                Some(EntryLocation::Span(at)) => {
-                    log.span(at).filter(|current| current.lsn == span.lsn).map(LookupSpan::last)
+                Some(EntryLocation::Span(span_index)) => {
+                    log.span(span_index).filter(|current| current.lsn == span.lsn).map(LookupSpan::last)
                 }
                 // The segment's spans may have been evicted from memory since the read was planned.
                 Some(EntryLocation::Segment { segment, last }) => (segment == self.base).then_some(last),
                 None => None,
             };
-            let Some(indexed_last) = indexed_last.filter(|r| *r >= first) else { break };
-            retained += 1;
+            let Some(indexed_last) = indexed_last.filter(|last| *last >= first) else { break };
+            retained_spans += 1;
             if indexed_last < span.last() {
                 *span = span.up_to(indexed_last);
                 break;
             }
         }
-        self.spans.truncate(retained);
+        self.spans.truncate(retained_spans);
         self.spans.first().is_some_and(|s| s.last() >= self.first)
     }
 
@@ -283,52 +284,59 @@ impl ReadJob {
             bytes: 0,
             read_bytes: self.extent_bytes + self.extra_extents.iter().map(|(_, bytes)| bytes).sum::<usize>(),
         };
-        // Adjacent records are returned as one buffer.
-        let mut pending: Option<(&Bytes, usize, usize)> = None;
-        let mut next = self.first;
+        // Adjacent records are returned as one buffer. This is the buffer being extended, as (extent bytes, start
+        // offset, end offset).
+        let mut pending_slice: Option<(&Bytes, usize, usize)> = None;
+        // The next entry to return. `expected_index` below is the next entry in the span, which may be an earlier one.
+        let mut next_index = self.first;
         'spans: for span in &self.spans {
-            let extra = self.extra_extents.iter().find(|extent| contains(**extent, span));
-            let fetched = extra.and_then(|(from, _)| self.fetched.iter().find(|(at, _)| at == from));
-            let (extent, bytes) = fetched.map_or((self.extent, first_bytes), |(at, bytes)| (*at, bytes));
-            let mut at = (span.lsn.0 - extent.0) as usize; // within the extent
-            let end = at + span.bytes as usize;
-            let mut expected = span.first;
-            while expected <= span.last() && expected <= self.last {
-                let lsn = extent.plus(at as u64);
+            let extra_extent = self.extra_extents.iter().find(|extent| extent_contains(**extent, span));
+            let fetched =
+                extra_extent.and_then(|(from, _)| self.fetched.iter().find(|(start, _)| start == from));
+            let (extent, bytes) =
+                fetched.map_or((self.extent, first_bytes), |(start, bytes)| (*start, bytes));
+            let mut offset = (span.lsn.0 - extent.0) as usize; // within the extent
+            let end = offset + span.bytes as usize;
+            let mut expected_index = span.first;
+            while expected_index <= span.last() && expected_index <= self.last {
+                let lsn = extent.plus(offset as u64);
                 // A corrupt header makes the records after it impossible to locate. Entries before the first requested
                 // entry are not reported, because they may have an intact copy elsewhere by now.
-                let index = expected.max(next);
+                let index = expected_index.max(next_index);
                 let corruption = |reason: String| CorruptEntries { lsn, index, last: span.last(), reason };
-                if at >= end {
+                if offset >= end {
                     return Err(corruption("the record is not there".into()));
                 }
-                let rest = bytes.get(at..end.min(bytes.len())).unwrap_or_default();
+                let remaining_bytes = bytes.get(offset..end.min(bytes.len())).unwrap_or_default();
                 // Return the intact entries before a corrupt entry on their own. The next read reports the corruption.
-                let header = match RecordHeader::decode(rest) {
+                let header = match RecordHeader::decode(remaining_bytes) {
                     Err(_) if range.bytes > 0 => break 'spans,
                     decoded => decoded.map_err(|e| corruption(e.to_string()))?,
                 };
                 let len = header.record_bytes();
                 if header.partition == self.partition
                     && header.kind.is_entry()
-                    && header.index == expected
+                    && header.index == expected_index
                     && header.generation == span.generation
                 {
                     if !owner.owns_entry(&header) {
                         return Err(corruption(FOREIGN_FILE.into()));
                     }
-                    if expected == next
+                    if expected_index == next_index
                         && range.bytes == 0
                         && self.seek.is_some_and(|seek| seek.skips(&header))
                     {
-                        next = next.next();
-                        range.first = next;
-                    } else if expected == next {
-                        match RecordHeader::decode_record(rest) {
+                        next_index = next_index.next();
+                        range.first = next_index;
+                    } else if expected_index == next_index {
+                        match RecordHeader::decode_record(remaining_bytes) {
                             Ok(_) => {}
                             Err(_) if range.bytes > 0 => break 'spans,
                             Err(e) => {
-                                return Err(CorruptEntries { last: expected, ..corruption(e.to_string()) });
+                                return Err(CorruptEntries {
+                                    last: expected_index,
+                                    ..corruption(e.to_string())
+                                });
                             }
                         }
                         if range.bytes + len > self.bytes_max && range.bytes > 0 {
@@ -338,31 +346,31 @@ impl ReadJob {
                             range.prev_generation = header.prev_generation;
                         }
                         range.bytes += len;
-                        range.last = next;
-                        next = next.next();
-                        pending = match pending {
-                            Some((buffer, start, stop)) if std::ptr::eq(buffer, bytes) && stop == at => {
-                                Some((buffer, start, at + len))
+                        range.last = next_index;
+                        next_index = next_index.next();
+                        pending_slice = match pending_slice {
+                            Some((buffer, start, stop)) if std::ptr::eq(buffer, bytes) && stop == offset => {
+                                Some((buffer, start, offset + len))
                             }
                             other => {
                                 range
                                     .buffers
                                     .extend(other.map(|(buffer, start, stop)| buffer.slice(start..stop)));
-                                Some((bytes, at, at + len))
+                                Some((bytes, offset, offset + len))
                             }
                         };
                     }
-                    expected = expected.next();
+                    expected_index = expected_index.next();
                 }
-                at += len;
+                offset += len;
             }
         }
-        range.buffers.extend(pending.map(|(buffer, start, stop)| buffer.slice(start..stop)));
+        range.buffers.extend(pending_slice.map(|(buffer, start, stop)| buffer.slice(start..stop)));
         Ok(range)
     }
 }
 
-fn contains((from, bytes): (Lsn, usize), span: &LookupSpan) -> bool {
+fn extent_contains((from, bytes): (Lsn, usize), span: &LookupSpan) -> bool {
     from <= span.lsn && span.end() <= from.plus(bytes as u64)
 }
 

@@ -1,8 +1,8 @@
 //! Reading entries, from recent batches in memory or from the disk.
 //!
-//! A read of an old segment or a sorted segment takes up to three steps:
-//! 1. Read the chunk of the file's summary that holds the partition's spans (the locations of its entries), unless it
-//!    is cached.
+//! A read of an old segment or a sorted segment (the output of a segment rewrite) takes up to three steps:
+//! 1. Read the chunk of the file's summary (its on-disk index) that holds the partition's spans (the locations of its
+//!    entries), unless that chunk is cached.
 //! 2. If the summary is corrupt, scan the entire file instead. A segment rewrite later replaces the file.
 //! 3. Read the entries.
 //!
@@ -47,11 +47,12 @@ pub(crate) struct WalReader {
     tail: TailCache,
     /// Spans of old segments.
     summaries: SummaryCache,
-    /// Extents that were read for one partition but contain entries of others. The tail cache shrinks to make room for
-    /// them.
+    /// Extents (page-aligned byte ranges) that were read for one partition but contain entries of others. The tail
+    /// cache shrinks to make room for them.
     extents: ExtentCache,
     /// Reads that resume when another read ends or a batch is submitted.
     waiting: Vec<ReadJob>,
+    /// Reads that are waiting for several disk operations.
     gathers: Gathers,
     /// Reads in flight.
     in_flight: usize,
@@ -132,7 +133,7 @@ impl WalReader {
             return Ok(spans);
         }
         let mut chunks = summary.unwrap_or_default().iter();
-        match chunks.rfind(|p| (p.first.partition, p.first.index) <= (partition, first)) {
+        match chunks.rfind(|chunk| (chunk.first.partition, chunk.first.index) <= (partition, first)) {
             Some(chunk) => self.summaries.spans(chunk.lsn, partition, base).ok_or(*chunk),
             None => Ok(Arc::default()),
         }
@@ -149,8 +150,8 @@ impl WalReader {
     ) -> Result<Index, Index> {
         let Some(log) = core.partitions.get(partition) else { return Err(first) };
         let mut first = first.max(log.search_start(seek));
-        while let Some(EntryLocation::Span(at)) = log.find(first)
-            && let Some(span) = log.span(at)
+        while let Some(EntryLocation::Span(span_index)) = log.find(first)
+            && let Some(span) = log.span(span_index)
             && let Some(range) = self.cached(core, partition, first, span.last(), usize::MAX)
         {
             let mut records = record::records_in_buffers(&range.buffers).map_while(Result::ok);
@@ -177,32 +178,32 @@ impl WalReader {
         if first > last || first == Index::ZERO {
             return None;
         }
-        let EntryLocation::Span(mut at) = log.find(first)? else { return None };
-        let mut builder = RecordCollector::default();
+        let EntryLocation::Span(mut span_index) = log.find(first)? else { return None };
+        let mut collector = RecordCollector::default();
         let mut last_added: Option<Index> = None;
-        while let Some(span) = log.span(at)
+        while let Some(span) = log.span(span_index)
             && span.first <= last
             // A corrupt span points to the batch that reports the loss. That batch may be cached, but does not contain
             // the entries.
             && !span.is_corrupt()
             && last_added.is_none_or(|last_added| span.first == last_added.next())
         {
-            match self.tail.gather(partition, span, first, last, bytes_max, &mut builder) {
+            match self.tail.gather(partition, span, first, last, bytes_max, &mut collector) {
                 Some(Some(index)) => last_added = Some(index),
                 _ => break,
             }
             if last_added < Some(span.last()) || last_added == Some(last) {
                 break;
             }
-            at += 1;
+            span_index += 1;
         }
-        let prev_generation = record::TrustedHeader::at(builder.buffers.first()?)?.prev_generation()?;
+        let prev_generation = record::TrustedHeader::at(collector.buffers.first()?)?.prev_generation()?;
         Some(RecordRange {
             first,
             last: last_added?,
             prev_generation,
-            buffers: builder.buffers,
-            bytes: builder.bytes,
+            buffers: collector.buffers,
+            bytes: collector.bytes,
             read_bytes: 0,
         })
     }
@@ -253,16 +254,19 @@ impl WalReader {
         match log.find(job.first) {
             Some(_) if job.seek.is_some() && job.first > job.last => cx.deliver(&job, out_of_range),
             None => cx.deliver(&job, out_of_range),
-            Some(EntryLocation::Span(at)) if log.span(at).is_some_and(LookupSpan::is_corrupt) => {
-                let (lsn, last) = log.span(at).map_or((Lsn(0), job.first), |span| (span.lsn, span.last()));
+            Some(EntryLocation::Span(span_index))
+                if log.span(span_index).is_some_and(LookupSpan::is_corrupt) =>
+            {
+                let (lsn, last) =
+                    log.span(span_index).map_or((Lsn(0), job.first), |span| (span.lsn, span.last()));
                 cx.deliver_corrupt(&job, lsn, last);
             }
-            Some(EntryLocation::Span(at)) => {
+            Some(EntryLocation::Span(span_index)) => {
                 // Entries that are not durable yet cannot be read from disk, but are in the tail cache once their batch
                 // is submitted. This may apply to later entries, and also to the first entry if it was moved since the
                 // read began.
                 let durable = cx.core.durable;
-                if log.span(at).is_some_and(|span| span.end() > durable) {
+                if log.span(span_index).is_some_and(|span| span.end() > durable) {
                     return match self.cached(cx.core, job.partition, job.first, job.last, job.bytes_max) {
                         Some(range) => cx.deliver(&job, Ok(range)),
                         // The entry was moved, and its new batch is not submitted yet.
@@ -270,14 +274,14 @@ impl WalReader {
                         None => cx.deliver(&job, Err(ReadError::Busy)),
                     };
                 }
-                let spans = log.spans.range(at..).enumerate();
+                let spans = log.spans.range(span_index..).enumerate();
                 let spans =
                     spans.take_while(|(n, span)| *n == 0 || span.end() <= durable).map(|(_, span)| *span);
-                let planned = log
-                    .span(at)
+                let is_planned = log
+                    .span(span_index)
                     .and_then(|span| cx.core.files.file_containing(span.lsn))
                     .is_some_and(|segment| job.plan(spans, segment));
-                if planned { self.read_entries(cx, job) } else { cx.deliver(&job, out_of_range) }
+                if is_planned { self.read_entries(cx, job) } else { cx.deliver(&job, out_of_range) }
             }
             Some(EntryLocation::Segment { segment, last }) => self.plan_summarized(cx, job, segment, last),
         }
@@ -295,28 +299,31 @@ impl WalReader {
             let starts = file.summary.iter().flatten().map(|chunk| chunk.first);
             let partition_starts: Vec<_> =
                 starts.filter(|s| s.partition == job.partition && s.index <= live_last).collect();
-            job.first =
-                job.first.max(seek.floor(partition_starts.len(), |at| {
-                    partition_starts.get(at).map(|s| (s.index, s.before))
-                }));
+            job.first = job.first.max(seek.floor(partition_starts.len(), |chunk_index| {
+                partition_starts.get(chunk_index).map(|s| (s.index, s.before))
+            }));
         }
         let spans = match self.summary_spans(file.summary.as_deref(), base, job.partition, job.first) {
             Ok(spans) => spans,
             Err(chunk) => return self.read_summary_chunk(cx, job, base, chunk),
         };
         if let Some(seek) = job.seek {
-            let count = spans.partition_point(|s| s.first <= live_last);
-            job.first = job.first.max(seek.floor(count, |at| spans.get(at).map(|s| (s.first, s.before))));
+            let live_span_count = spans.partition_point(|s| s.first <= live_last);
+            job.first = job.first.max(
+                seek.floor(live_span_count, |span_index| spans.get(span_index).map(|s| (s.first, s.before))),
+            );
         }
         let first_needed = spans.partition_point(|s| s.last() < job.first);
-        let clipped = spans.iter().skip(first_needed).take_while(|s| s.first <= last).map(|s| s.up_to(last));
-        let first_span = clipped.clone().next().filter(|s| s.first <= job.first);
+        let clipped_spans =
+            spans.iter().skip(first_needed).take_while(|s| s.first <= last).map(|s| s.up_to(last));
+        let first_span = clipped_spans.clone().next().filter(|s| s.first <= job.first);
         if let Some(span) = first_span.filter(LookupSpan::is_corrupt) {
             return cx.deliver_corrupt(&job, span.lsn, span.last());
         }
-        if first_span.is_some() && job.plan(clipped, (base, end)) {
+        if first_span.is_some() && job.plan(clipped_spans, (base, end)) {
             return self.read_entries(cx, job);
         }
+        // No span contains the entry. If the spans came from a scan of the file, there is nothing else to try.
         if matches!(self.summaries.get(base), Some(Block::SegmentSpans(_))) {
             let (partition, index) = (job.partition, job.first);
             let (file, reason) = (cx.core.path_of(base), "the entry is not in its segment".into());
@@ -417,6 +424,7 @@ impl WalReader {
         }
     }
 
+    /// Starts the disk read that `job` has planned, opening its file first if necessary.
     pub(crate) fn begin_io(&mut self, cx: &mut ReadContext<'_>, mut job: ReadJob) {
         let is_scrub_of_entries =
             job.purpose == ReadPurpose::Scrub && matches!(job.stage, ReadStage::Entries);
@@ -447,7 +455,7 @@ impl WalReader {
         let Some(file) = cx.core.open_files.get(job.base) else {
             return self.end_read(cx, job, Err(ReadError::Closed));
         };
-        let (base, first) = (job.base, (job.extent, job.extent_bytes));
+        let (base, first_extent) = (job.base, (job.extent, job.extent_bytes));
         let mut submit = |pending, (extent, bytes): (Lsn, usize)| {
             cx.core.stats.disk_reads += 1;
             cx.core.stats.disk_read_bytes += bytes as u64;
@@ -455,9 +463,9 @@ impl WalReader {
             cx.core.submit(cx.io, pending, Op::Read { file, offset: extent.0 - base.0, buffer });
         };
         if job.extra_extents.is_empty() || !matches!(job.stage, ReadStage::Entries) {
-            return submit(PendingOp::Read(Box::new(job)), first);
+            return submit(PendingOp::Read(Box::new(job)), first_extent);
         }
-        let extents = [&[first], &job.extra_extents[..]].concat();
+        let extents = [&[first_extent], &job.extra_extents[..]].concat();
         let gather_id = self.gathers.begin(job);
         extents.into_iter().for_each(|extent| submit(PendingOp::ReadExtent(gather_id, extent.0), extent));
     }
@@ -482,8 +490,9 @@ impl WalReader {
     ) {
         match result {
             Ok(Output::Opened { file, .. }) => {
-                let open = &mut cx.core.open_files;
-                if let Some(file) = open.insert(job.base, file).or_else(|| open.evict(cx.core.active.base()))
+                let open_files = &mut cx.core.open_files;
+                if let Some(file) =
+                    open_files.insert(job.base, file).or_else(|| open_files.evict(cx.core.active.base()))
                 {
                     cx.core.submit(cx.io, PendingOp::CloseFile, Op::CloseFile { file });
                 }
@@ -524,8 +533,8 @@ impl WalReader {
         };
         let last = log
             .next_range_in(job.base, index, job.last)
-            .filter(|range| range.0 == index)
-            .map_or(job.last_planned_index(), |range| range.1);
+            .filter(|(range_first, ..)| *range_first == index)
+            .map_or(job.last_planned_index(), |(_, range_last, _)| range_last);
         let (file, through) = (cx.core.path_of(job.base), log.last_of_generation(index, last).max(index));
         let description = reason.into();
         self.end_read(
@@ -540,6 +549,7 @@ impl WalReader {
         cx.deliver(&job, result);
     }
 
+    /// Undoes the bookkeeping of `begin_io` once the job's disk read has ended.
     fn release(&mut self, cx: &mut ReadContext<'_>, job: &ReadJob) {
         self.in_flight -= 1;
         if job.is_shared {
@@ -557,7 +567,8 @@ impl WalReader {
         mut job: ReadJob,
         result: Result<Output, IoError>,
     ) {
-        // Retry, so that a transient error does not count as corruption, after which a sole voter would reject appends.
+        // Retry after a device error, so that a transient fault does not count as corruption. A partition with a single
+        // voter has no peer to repair from, and would reject appends from then on.
         let is_device_error = result.as_ref().is_err_and(|e| e.kind == IoErrorKind::Device);
         if is_device_error
             && matches!(job.stage, ReadStage::Entries)
@@ -591,7 +602,8 @@ impl WalReader {
             Err(e) if is_lookup && e.kind == IoErrorKind::Device => {
                 return self.on_lookup_read(cx, job, &Bytes::new());
             }
-            // Retry with one span. The unreadable page may lie between the spans, or affect only some of them.
+            // Retry with one span, which `bytes_max = 1` enforces, because the unreadable page may lie between the
+            // spans or affect only some of them.
             Err(e)
                 if e.kind == IoErrorKind::Device
                     && !cx.core.failed

@@ -72,7 +72,7 @@ impl TailCache {
     }
 
     fn batch(&self, lsn: Lsn) -> Option<&CachedBatch> {
-        // Peers mostly request the newest batch.
+        // Try the newest batch before searching, because peers mostly request that one.
         let batch = match self.batches.back()? {
             newest if newest.lsn <= lsn => newest,
             _ => self.batches.get(self.batches.partition_point(|b| b.lsn <= lsn).checked_sub(1)?)?,
@@ -80,8 +80,9 @@ impl TailCache {
         (lsn < batch.end).then_some(batch)
     }
 
-    /// Adds the records `first ..= last` of `span` to `out`, up to `bytes_max` but at least one if `out` is still
-    /// empty. Returns `None` if the span is not cached, and otherwise the last index added, if any.
+    /// Adds the records `first ..= last` of `span` (the location of consecutive entries of `partition`) to `out`, up to
+    /// `bytes_max` but at least one if `out` is still empty. Returns `None` if the span is not cached, and otherwise
+    /// the last index added, if any.
     pub(crate) fn gather(
         &self,
         partition: PartitionId,
@@ -99,19 +100,19 @@ impl TailCache {
             batch.slice(from, from + bytes, out);
             return Some(Some(span.last()));
         }
-        let (mut offset, mut expected, mut last_added) = (from, span.first, None);
-        // Adjacent records are returned as one buffer.
-        let mut pending: Option<(usize, usize)> = None;
-        while offset < from + bytes && expected <= last.min(span.last()) {
+        let (mut offset, mut expected_index, mut last_added) = (from, span.first, None);
+        // Adjacent records are returned as one buffer. This is the start and end offset of the buffer being extended.
+        let mut pending_range: Option<(usize, usize)> = None;
+        while offset < from + bytes && expected_index <= last.min(span.last()) {
             let header = batch.header(offset)?;
             let len = header.record_bytes();
-            if header.is_entry_at(partition, Position::new(expected, span.generation)) {
-                if expected >= first {
-                    let gathered = out.bytes + pending.map_or(0, |p| p.1 - p.0);
-                    if gathered + len > bytes_max && gathered > 0 {
+            if header.is_entry_at(partition, Position::new(expected_index, span.generation)) {
+                if expected_index >= first {
+                    let gathered_bytes = out.bytes + pending_range.map_or(0, |(start, end)| end - start);
+                    if gathered_bytes + len > bytes_max && gathered_bytes > 0 {
                         break;
                     }
-                    pending = match pending {
+                    pending_range = match pending_range {
                         Some((start, end)) if end == offset => Some((start, offset + len)),
                         Some((start, end)) => {
                             batch.slice(start, end, out);
@@ -119,13 +120,13 @@ impl TailCache {
                         }
                         None => Some((offset, offset + len)),
                     };
-                    last_added = Some(expected);
+                    last_added = Some(expected_index);
                 }
-                expected = expected.next();
+                expected_index = expected_index.next();
             }
             offset += len;
         }
-        if let Some((start, end)) = pending {
+        if let Some((start, end)) = pending_range {
             batch.slice(start, end, out);
         }
         Some(last_added)
@@ -136,7 +137,7 @@ impl CachedBatch {
     /// The buffer that contains `offset`, with its start offset in the batch.
     #[inline]
     fn buffer_at(&self, offset: usize) -> Option<&(usize, Bytes)> {
-        self.buffers.get(self.buffers.partition_point(|p| p.0 <= offset).checked_sub(1)?)
+        self.buffers.get(self.buffers.partition_point(|(start, _)| *start <= offset).checked_sub(1)?)
     }
 
     fn header(&self, offset: usize) -> Option<TrustedHeader<'_>> {

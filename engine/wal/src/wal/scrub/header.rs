@@ -1,4 +1,4 @@
-//! Repairs a corrupt copy of a segment's header from the intact copy.
+//! Repairs a corrupt copy of a segment's header from the intact copy. Each segment begins with two copies.
 //!
 //! This is the WAL's only in-place write. It is safe because each copy has a page to itself, so a torn write can only
 //! harm the page that is already corrupt. The content comes from the other copy, which was read and verified just
@@ -59,8 +59,8 @@ impl Scrubber {
     /// Starts the next header repair, unless one is in progress.
     pub(crate) fn start_header_repair(&mut self, core: &mut WalCore, io: &mut dyn Io) {
         while !core.failed && self.header_repairs.in_progress.is_none() {
-            let Some(corrupt) = self.header_repairs.queue.front() else { return };
-            let (base, seq) = (corrupt.base, corrupt.header.segment_seq);
+            let Some(corrupt_header) = self.header_repairs.queue.front() else { return };
+            let (base, seq) = (corrupt_header.base, corrupt_header.header.segment_seq);
             if core.files.get(base).is_none_or(|file| file.seq != seq) {
                 // The segment was reclaimed.
                 self.header_repairs.queue.pop_front();
@@ -79,7 +79,7 @@ impl Scrubber {
         io: &mut dyn Io,
         result: Result<Output, IoError>,
     ) {
-        let corrupt = self.header_repairs.queue.pop_front();
+        let corrupt_header = self.header_repairs.queue.pop_front();
         let file = match result {
             Ok(Output::Opened { file, .. }) => file,
             Ok(_) => return self.finish_header_repair(core, io, None),
@@ -88,12 +88,12 @@ impl Scrubber {
         if let Some((_, open_file)) = &mut self.header_repairs.in_progress {
             *open_file = Some(file);
         }
-        let Some(corrupt) = corrupt.filter(|_| !core.failed) else {
+        let Some(corrupt_header) = corrupt_header.filter(|_| !core.failed) else {
             return self.finish_header_repair(core, io, None);
         };
         let mut page = io.buffers().take(PAGE_BYTES);
-        page.copy_from_slice(&corrupt.page);
-        let offset = (corrupt.copy * PAGE_BYTES) as u64; // one of two pages
+        page.copy_from_slice(&corrupt_header.page);
+        let offset = (corrupt_header.copy * PAGE_BYTES) as u64; // one of two pages
         let write = Op::WriteDurable { file, offset, data: vec![page.freeze()] };
         core.submit(io, PendingOp::WriteHeader, write);
     }

@@ -2,10 +2,12 @@
 //! rewritten.
 //!
 //! The scrubber finds the ranges, and the index tells which spans (locations of consecutive entries) lie in them. For
-//! an old segment, the spans come from its summary or from a scan of the segment. Spans inside and outside a corrupt
-//! range are read separately, so that only the entries that the corruption makes unreadable are reported. The index is
-//! consulted again after each read, because entries may have been truncated, trimmed or moved. Rewritten entries go
-//! into a batch of their own, one unit at a time, like other background work.
+//! an old segment, the spans come from its summary (the on-disk index) or from a scan of the segment. Spans inside and
+//! outside a corrupt range are read separately, so that only the entries that the corruption makes unreadable are
+//! reported. The index is consulted again after each read, because entries may have been truncated, trimmed or moved.
+//!
+//! Rewriting an entry, also called *moving* it, appends a copy to the WAL and points the index at the copy. The copies
+//! go to the front of an empty batch, one read's worth at a time, like other background work.
 
 use super::{CHUNK_BYTES, RETRY_DELAY, ScrubPhase, Scrubber};
 use crate::batch::layout::{RecordClass, RecordShape};
@@ -43,7 +45,8 @@ impl Scrubber {
                     queue.push_back((id, first, span.last()));
                 }
             }
-            // The index does not say where in an old segment its entries lie.
+            // For an old segment, the index has only refs, which name the file but not the position in it. So all
+            // entries of such a segment are queued.
             for (i, segment_ref) in
                 log.refs.iter().enumerate().filter(|(_, segment_ref)| segment_ref.segment == base)
             {
@@ -75,7 +78,7 @@ impl Scrubber {
         let log = core.partitions.get(partition)?;
         // The last index to skip, if the first entry does not lie in a corrupt range.
         let skip_through = match log.find(first) {
-            Some(EntryLocation::Span(at)) => match log.span(at) {
+            Some(EntryLocation::Span(span_index)) => match log.span(span_index) {
                 Some(s) if !s.is_corrupt() && self.overlaps(s.lsn, s.end()) => None,
                 span => span.map(|span| span.last()),
             },
@@ -84,7 +87,9 @@ impl Scrubber {
             None => Some(first.max(log.low_water.prev())),
         };
         match skip_through {
-            Some(at) if at < last => self.entries_to_read.push_front((partition, at.next(), last)),
+            Some(last_skipped) if last_skipped < last => {
+                self.entries_to_read.push_front((partition, last_skipped.next(), last))
+            }
             Some(_) => {}
             None => {
                 let bytes_max = CHUNK_BYTES.min(core.message_bytes_max() / 2);
@@ -119,7 +124,7 @@ impl Scrubber {
                 return None;
             }
             Err(_) if job.has_several_spans() => {
-                // The unreadable page may affect only some of the spans.
+                // Retry with a single span, because the unreadable page may affect only some of the spans.
                 job.bytes_max = 1;
                 return Some(job);
             }
@@ -163,10 +168,10 @@ impl Scrubber {
         false
     }
 
-    /// Queues the job's entries after `last_done`.
-    fn queue_remaining(&mut self, job: &ReadJob, last_done: Index) {
-        if last_done < job.requested_last {
-            self.entries_to_read.push_front((job.partition, last_done.next(), job.requested_last));
+    /// Queues the job's entries after `last_handled`.
+    fn queue_remaining(&mut self, job: &ReadJob, last_handled: Index) {
+        if last_handled < job.requested_last {
+            self.entries_to_read.push_front((job.partition, last_handled.next(), job.requested_last));
         }
     }
 
@@ -277,28 +282,28 @@ impl Scrubber {
         let is_still_in_range = |header: &RecordHeader| {
             log.generation_at(header.index) == Some(header.generation)
                 && match log.find(header.index) {
-                    Some(EntryLocation::Span(at)) => {
-                        log.span(at).is_some_and(|s| !s.is_corrupt() && self.overlaps(s.lsn, s.end()))
+                    Some(EntryLocation::Span(span_index)) => {
+                        log.span(span_index).is_some_and(|s| !s.is_corrupt() && self.overlaps(s.lsn, s.end()))
                     }
                     Some(EntryLocation::Segment { segment, .. }) => segment == base,
                     None => false,
                 }
         };
-        let mut live = range.contiguous_records();
-        live.retain(|(header, _)| is_still_in_range(header));
-        if !live.is_empty() && !core.put_moved_entries(&live) {
+        let mut live_records = range.contiguous_records();
+        live_records.retain(|(header, _)| is_still_in_range(header));
+        if !live_records.is_empty() && !core.put_moved_entries(&live_records) {
             return false;
         }
         self.entries_to_move.pop_front();
-        self.stats.moved += live.len() as u64;
-        !live.is_empty()
+        self.stats.moved += live_records.len() as u64;
+        !live_records.is_empty()
     }
 
     /// Rewrites the hard state, low-water mark and snapshot mark of partitions whose control record or checkpoint was
     /// corrupt.
     fn append_state_records(&mut self, core: &mut WalCore) -> bool {
-        let ids: Vec<_> = self.state_to_rewrite.iter().copied().take(STATE_REWRITES_MAX).collect();
-        let records: Vec<_> = ids.iter().flat_map(|id| core.state_records(*id)).collect();
+        let partition_ids: Vec<_> = self.state_to_rewrite.iter().copied().take(STATE_REWRITES_MAX).collect();
+        let records: Vec<_> = partition_ids.iter().flat_map(|id| core.state_records(*id)).collect();
         if !records.is_empty() {
             let shapes = records.iter().map(RecordShape::of);
             let Ok(plan) = core.plan_records(shapes, records.len(), RecordClass::Bulk) else { return false };
@@ -307,7 +312,7 @@ impl Scrubber {
                 core.growing.put_control(record);
             }
         }
-        for id in ids {
+        for id in partition_ids {
             self.state_to_rewrite.remove(&id);
         }
         !records.is_empty()

@@ -19,9 +19,9 @@
 //! Nothing is repaired in place, because a torn write would corrupt neighbouring data. The one exception is a copy of a
 //! segment's header (`header`). Corruption of bytes that nothing needs is only counted.
 //!
-//! After the segments, the scrubber checks their summaries and the sorted segments, which consist of records without
-//! batches (`records`). A file with any corruption there is left to a segment rewrite, which copies its readable
-//! entries and reports the others.
+//! After the segments, the scrubber checks their summaries (on-disk indexes) and the sorted segments (the output of
+//! segment rewrites). Both consist of records without batches (`records`). A file with any corruption there is left to
+//! a segment rewrite, which copies its readable entries and reports the others.
 //!
 //! An entry is reported as corrupt only if the index still pointed to the corrupt bytes after they were read. The
 //! scrubber pins nothing between two reads, and skips a segment that is reclaimed meanwhile. A restart begins a new
@@ -108,7 +108,8 @@ enum ScrubPhase {
 struct CorruptRange {
     from: Lsn,
     to: Lsn,
-    /// Whether the range is left out of the `superseded` count, because it held needed data or is only suspect.
+    /// Whether the range is left out of the `superseded` count, because it held needed data or is only *suspect*:
+    /// it may just be unused space after the segment's last batch.
     is_accounted_for: bool,
 }
 
@@ -138,7 +139,7 @@ pub(crate) struct Scrubber {
     header_repairs: HeaderRepairs,
     /// The corrupt ranges of the current segment.
     corrupt_ranges: Vec<CorruptRange>,
-    /// Live entries in the corrupt ranges that remain to be read.
+    /// Live entries in the corrupt ranges that remain to be read, as (partition, first index, last index).
     entries_to_read: VecDeque<(PartitionId, Index, Index)>,
     /// Readable entries that wait to be rewritten.
     entries_to_move: VecDeque<(PartitionId, RecordRange)>,
@@ -150,6 +151,7 @@ pub(crate) struct Scrubber {
 }
 
 impl Scrubber {
+    /// Whether `from .. to` overlaps a corrupt range of the current segment.
     fn overlaps(&self, from: Lsn, to: Lsn) -> bool {
         self.corrupt_ranges.iter().any(|corrupt| from < corrupt.to && corrupt.from < to)
     }
@@ -167,8 +169,9 @@ impl Wal {
     /// Begins the next read of the scrubber, if one is due.
     pub(crate) fn read_for_scrubber(&mut self, io: &mut dyn Io) {
         for _ in 0..STEPS_MAX {
-            let next = self.scrubber.next_deadline(&self.core, self.core.is_idle(), self.reader.is_busy());
-            if next.is_none_or(|at| self.core.clock.now < at) {
+            let next_step_at =
+                self.scrubber.next_deadline(&self.core, self.core.is_idle(), self.reader.is_busy());
+            if next_step_at.is_none_or(|at| self.core.clock.now < at) {
                 return;
             }
             let read = self.scrubber.step(&mut self.core, &mut self.checkpoints);
@@ -292,7 +295,8 @@ impl Scrubber {
         Some((current, next))
     }
 
-    /// The header pages to read: this segment's, or the next segment's with the header of its first batch.
+    /// The header pages to read, as a segment's base LSN and a length. These are the two copies of this segment's
+    /// header (one at a time after a read error), or the next segment's two copies and the header of its first batch.
     fn header_extent(&self, core: &WalCore) -> Option<(Lsn, usize)> {
         let (base, next) = self.current_and_next(core)?;
         match self.phase {
@@ -358,6 +362,7 @@ impl Scrubber {
                         verifier.consume(&[0; PAGE_BYTES], true);
                     }
                 } else {
+                    // Read the chunk again page by page, to find out which pages are unreadable.
                     self.single_pages_remaining = CHUNK_BYTES / PAGE_BYTES;
                 }
             }
@@ -378,8 +383,9 @@ impl Scrubber {
         let Some(expected) = expected_header(core, base) else { return self.next_segment(core) };
         let pages = match (self.header_pages.take(), result) {
             (None, Ok(bytes)) => {
-                let page = |at: usize| bytes.get(at * PAGE_BYTES..(at + 1) * PAGE_BYTES).unwrap_or_default();
-                [0, 1].map(|at| Ok(Bytes::copy_from_slice(page(at)))).into()
+                let page =
+                    |copy: usize| bytes.get(copy * PAGE_BYTES..(copy + 1) * PAGE_BYTES).unwrap_or_default();
+                [0, 1].map(|copy| Ok(Bytes::copy_from_slice(page(copy)))).into()
             }
             // Retry page by page, because one copy may be readable.
             (None, Err(_)) => return self.header_pages = Some(Vec::new()),
@@ -392,8 +398,8 @@ impl Scrubber {
                 pages
             }
         };
-        let mut intact = None;
-        let mut corrupt = Vec::new();
+        let mut intact_copy = None;
+        let mut corrupt_copies = Vec::new();
         for (copy, page) in pages.into_iter().enumerate() {
             let header = page.and_then(|page| match SegmentHeader::decode(&page) {
                 Ok(header) if is_same_segment(&header, &expected) => Ok((header, page)),
@@ -401,21 +407,23 @@ impl Scrubber {
                 Err(error) => Err(error.to_string()),
             });
             match header {
-                Ok(header) => intact = Some(header),
-                Err(reason) => corrupt.push((copy, reason)),
+                Ok(header) => intact_copy = Some(header),
+                Err(reason) => corrupt_copies.push((copy, reason)),
             }
         }
-        for (copy, reason) in corrupt {
+        for (copy, reason) in corrupt_copies {
             self.stats.superseded += 1;
-            // Recovery does not need this header if it starts after this segment.
+            // The corruption is recorded up to the segment's end, because only a recovery that starts after this
+            // segment does not need its header.
             let description = format!("copy {} of the segment's header: {reason}", copy + 1);
             self.record_corruption(core, base, base.plus(copy as u64 * PAGE), expected.end(), &description);
-            if let Some((header, page)) = &intact {
+            if let Some((header, page)) = &intact_copy {
                 self.queue_header_repair(base, copy, *header, page.clone());
             }
         }
-        // The first batch of a WAL epoch links to the previous epoch's last batch that is known durable, wherever that
-        // lies.
+        // The link to the previous segment is checked only within a WAL epoch (the time from one opening of the WAL to
+        // the next). An epoch's first batch links to the previous epoch's last batch that is known durable, which need
+        // not be the last batch in the previous segment.
         let link =
             self.prev_segment.take().filter(|(end, epoch, _)| (*end, *epoch) == (base, expected.epoch));
         let link = link.map(|(_, _, link)| link);
@@ -429,10 +437,10 @@ impl Scrubber {
     }
 
     /// Derives the end of this segment's batches from the start of the next segment.
-    fn on_next_header_read(&mut self, core: &WalCore, next: Lsn, result: Result<&[u8], &IoError>) {
+    fn on_next_header_read(&mut self, core: &WalCore, next_base: Lsn, result: Result<&[u8], &IoError>) {
         let current = core.files.get(self.position).map(|file| (file.epoch, file.end, file.written_end));
-        let expected = expected_header(core, next);
-        let (Some((epoch, end, written)), Some(expected)) = (current, expected) else {
+        let expected = expected_header(core, next_base);
+        let (Some((epoch, end, written_end)), Some(expected)) = (current, expected) else {
             return self.next_segment(core);
         };
         let bytes = result.unwrap_or_default();
@@ -446,8 +454,10 @@ impl Scrubber {
             (Some(next_header), _) if next_header.epoch > epoch && next_header.prev_epoch_end <= end => {
                 SegmentEnd::At(next_header.prev_epoch_end)
             }
-            (_, Some(batch)) if expected.epoch == epoch && next == end => SegmentEnd::AfterBatch(batch.prev),
-            _ if next > end => SegmentEnd::At(written),
+            (_, Some(batch)) if expected.epoch == epoch && next_base == end => {
+                SegmentEnd::AfterBatch(batch.prev)
+            }
+            _ if next_base > end => SegmentEnd::At(written_end),
             _ => SegmentEnd::Unknown,
         };
         if let Some(verifier) = &mut self.verifier {
@@ -469,9 +479,9 @@ impl Scrubber {
             return None;
         };
         verifier.set_read_limit(durable);
-        let corruption = verifier.take_findings();
+        let findings = verifier.take_findings();
         let (extent, is_finished) = (verifier.next_extent(bytes_max), verifier.is_finished());
-        self.handle_corruption(core, checkpoints, base, corruption);
+        self.handle_corruption(core, checkpoints, base, findings);
         match extent {
             Some((from, bytes)) => return Some(self.raw_read(core, base, from, bytes)),
             None if is_finished => self.queue_live_entries(core, base),
@@ -494,9 +504,9 @@ impl Scrubber {
         core: &WalCore,
         checkpoints: &mut Checkpoints,
         base: Lsn,
-        corruption: Vec<ScrubCorruption>,
+        findings: Vec<ScrubCorruption>,
     ) {
-        for ScrubCorruption { from, to, reason, spans, footer_only, is_suspect } in corruption {
+        for ScrubCorruption { from, to, reason, spans, footer_only, is_suspect } in findings {
             if is_suspect {
                 // A suspect range counts as corruption only if it has live entries.
                 self.corrupt_ranges.push(CorruptRange { from, to, is_accounted_for: true });
@@ -519,6 +529,7 @@ impl Scrubber {
                     });
                     self.state_to_rewrite.extend(state_spans.map(|span| span.partition));
                 }
+                // The batch's contents are unknown, so it may have held the state of any partition.
                 None => self.state_to_rewrite.extend(core.partitions.ids()),
             }
         }

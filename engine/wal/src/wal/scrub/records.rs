@@ -1,4 +1,5 @@
-//! Scrubs the files that consist of records without batches: segment summaries and sorted segments.
+//! Scrubs the files that consist of records without batches: summaries (the on-disk indexes of segments) and sorted
+//! segments (the output of segment rewrites).
 
 use super::{CHUNK_BYTES, PASS_INTERVAL_MIN, ScrubPhase, Scrubber};
 use crate::scan::record_walk::RecordWalk;
@@ -50,9 +51,10 @@ impl Scrubber {
         }
         let Some((lsn, reason)) = walk.corruption.take() else { return };
         if core.files.get(base).is_some() {
+            // `Lsn(0)` requests no new checkpoint, because recovery does not replay these files.
             self.record_corruption(core, records_file(base), lsn, Lsn(0), &reason);
             // Reset the health, so that entries that were awaiting repair are tried and reported again.
-            core.files.update_stats(base, |contents| contents.health = Health::Intact);
+            core.files.update_stats(base, |stats| stats.health = Health::Intact);
             core.files.record_corruption(base, Health::Corrupt);
         }
         (self.position, self.records) = (base.plus(1), None);

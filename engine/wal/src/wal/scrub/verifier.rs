@@ -36,8 +36,8 @@ pub(crate) struct ScrubCorruption {
     pub(crate) from: Lsn,
     pub(crate) to: Lsn,
     pub(crate) reason: String,
-    /// The batch's contents, if they are known from its footer or from the copy (the *echo*) in the next batch's
-    /// footer.
+    /// The list of the records that the batch contained, if it is known from the batch's footer or from the copy of
+    /// that list (the *echo*) in the next batch's footer.
     pub(crate) spans: Option<Vec<Span>>,
     /// Whether only the footer is corrupt, and the records are intact.
     pub(crate) footer_only: bool,
@@ -53,7 +53,9 @@ struct CurrentBatch {
     /// The offset of the next record within the batch.
     offset: usize,
     remaining_records: u32,
+    /// The running checksum over the headers of the records so far.
     crc: u32,
+    /// The first defect that was found in the batch.
     defect: Option<String>,
 }
 
@@ -72,9 +74,9 @@ pub(crate) struct Verifier {
     /// The buffered bytes, the page-aligned LSN at which they start, and the verifier's offset in them.
     buffer: Vec<u8>,
     buffer_start: Lsn,
-    pos: usize,
+    buffer_offset: usize,
     /// Unreadable pages, which were replaced by zeros.
-    unreadable: Vec<Lsn>,
+    unreadable_pages: Vec<Lsn>,
     findings: Vec<ScrubCorruption>,
 }
 
@@ -91,8 +93,8 @@ impl Verifier {
             gap: None,
             buffer: Vec::new(),
             buffer_start: start,
-            pos: 0,
-            unreadable: Vec::new(),
+            buffer_offset: 0,
+            unreadable_pages: Vec::new(),
             findings: Vec::new(),
         }
     }
@@ -125,7 +127,7 @@ impl Verifier {
     }
 
     fn lsn(&self) -> Lsn {
-        self.buffer_start.plus(self.pos as u64)
+        self.buffer_start.plus(self.buffer_offset as u64)
     }
 
     /// The next range to read, of at most `bytes_max`. Returns `None` if there is nothing to read, either yet or at
@@ -134,7 +136,7 @@ impl Verifier {
         if self.is_finished() {
             return None;
         }
-        let from = if self.pos >= self.buffer.len() {
+        let from = if self.buffer_offset >= self.buffer.len() {
             Lsn(self.lsn().0 / PAGE * PAGE) // the bytes before this page are not checked
         } else {
             self.buffer_start.plus(self.buffer.len() as u64)
@@ -163,24 +165,24 @@ impl Verifier {
         }
     }
 
-    /// Consumes the bytes of [`Self::next_extent`], or a prefix of them. If `unreadable` is set, the bytes are zeros
-    /// that stand in for an unreadable page.
-    pub(crate) fn consume(&mut self, bytes: &[u8], unreadable: bool) {
+    /// Consumes the bytes of [`Self::next_extent`], or a prefix of them. If `is_unreadable` is set, the bytes are
+    /// zeros that stand in for an unreadable page.
+    pub(crate) fn consume(&mut self, bytes: &[u8], is_unreadable: bool) {
         let Some((from, _)) = self.next_extent(bytes.len()) else { return };
-        let consumed = (self.pos / PAGE_BYTES * PAGE_BYTES).min(self.buffer.len());
-        if self.pos >= self.buffer.len() {
+        let consumed_bytes = (self.buffer_offset / PAGE_BYTES * PAGE_BYTES).min(self.buffer.len());
+        if self.buffer_offset >= self.buffer.len() {
             self.buffer.clear();
-            self.pos = (self.lsn().0 - from.0) as usize; // below a page
+            self.buffer_offset = (self.lsn().0 - from.0) as usize; // below a page
             self.buffer_start = from;
         } else {
-            self.buffer.drain(..consumed);
-            self.pos -= consumed;
-            self.buffer_start = self.buffer_start.plus(consumed as u64);
+            self.buffer.drain(..consumed_bytes);
+            self.buffer_offset -= consumed_bytes;
+            self.buffer_start = self.buffer_start.plus(consumed_bytes as u64);
         }
         let retain_from = self.current.as_ref().map_or(self.lsn(), |current| current.header.lsn);
-        self.unreadable.retain(|page| page.plus(PAGE) > retain_from);
-        if unreadable {
-            self.unreadable.push(from);
+        self.unreadable_pages.retain(|page| page.plus(PAGE) > retain_from);
+        if is_unreadable {
+            self.unreadable_pages.push(from);
         }
         self.buffer.extend_from_slice(bytes);
         while self.step() {}
@@ -210,7 +212,9 @@ impl Verifier {
 
     fn verify_header(&mut self) -> bool {
         let lsn = self.lsn();
-        let Some(page) = self.buffer.get(self.pos..self.pos + PAGE_BYTES) else { return false };
+        let Some(page) = self.buffer.get(self.buffer_offset..self.buffer_offset + PAGE_BYTES) else {
+            return false;
+        };
         let end = match self.batches_end {
             SegmentEnd::At(end) => end,
             _ => self.segment.end(),
@@ -220,15 +224,16 @@ impl Verifier {
             decoded.and_then(|header| check_placement(&header, &self.segment, lsn).map(|()| header));
         let decoded =
             decoded.and_then(|header| if header.end() > end { Err(BatchDefect::Length) } else { Ok(header) });
-        let decoded = if self.unreadable.contains(&lsn) { Err(BatchDefect::Unreadable) } else { decoded };
+        let decoded =
+            if self.unreadable_pages.contains(&lsn) { Err(BatchDefect::Unreadable) } else { decoded };
         match decoded {
             Ok(header) => {
-                let follows = self.prev_link.is_none_or(|link| {
+                let follows_previous = self.prev_link.is_none_or(|link| {
                     header.prev == link.lsn
                         && header.prev_crc == link.crc
                         && header.batch_seq == link.seq.wrapping_add(1)
                 });
-                let reason = (!follows).then(|| "it does not follow the batch before it".to_owned());
+                let reason = (!follows_previous).then(|| "it does not follow the batch before it".to_owned());
                 let remaining_records = header.record_count;
                 self.current = Some(CurrentBatch {
                     header,
@@ -237,7 +242,7 @@ impl Verifier {
                     crc: 0,
                     defect: reason,
                 });
-                self.pos += BATCH_HEADER_BYTES;
+                self.buffer_offset += BATCH_HEADER_BYTES;
             }
             Err(reason) => {
                 let to = lsn.plus(PAGE);
@@ -257,7 +262,7 @@ impl Verifier {
                 }
                 // After a gap, the next batch's link cannot be checked.
                 self.prev_link = None;
-                self.pos += PAGE_BYTES;
+                self.buffer_offset += PAGE_BYTES;
             }
         }
         true
@@ -266,49 +271,53 @@ impl Verifier {
     /// Continues with the records and footer of the current batch. Returns `false` if more bytes are needed.
     fn verify_body(&mut self, mut current: CurrentBatch) -> bool {
         let header = current.header;
-        let (footer, total) = (header.footer_offset as usize, header.total_len as usize);
+        let (footer_offset, total_bytes) = (header.footer_offset as usize, header.total_len as usize);
         while current.remaining_records > 0 {
-            let bytes_to_footer = footer.saturating_sub(current.offset);
-            let rest = self.buffer.get(self.pos..).unwrap_or_default();
-            let rest = rest.get(..bytes_to_footer.min(rest.len())).unwrap_or_default();
-            if rest.len() < bytes_to_footer.min(2 * HEADER_BYTES) {
+            let bytes_to_footer = footer_offset.saturating_sub(current.offset);
+            let remaining_bytes = self.buffer.get(self.buffer_offset..).unwrap_or_default();
+            let remaining_bytes =
+                remaining_bytes.get(..bytes_to_footer.min(remaining_bytes.len())).unwrap_or_default();
+            if remaining_bytes.len() < bytes_to_footer.min(2 * HEADER_BYTES) {
                 self.current = Some(current);
                 return false;
             }
-            let record = match RecordHeader::decode(rest) {
+            let record = match RecordHeader::decode(remaining_bytes) {
                 Ok(record) if record.record_bytes() > bytes_to_footer => {
                     Err("its records overrun its footer".to_owned())
                 }
-                Ok(record) if record.record_bytes() > rest.len() => {
+                Ok(record) if record.record_bytes() > remaining_bytes.len() => {
                     self.current = Some(current);
                     return false;
                 }
-                Ok(_) => {
-                    RecordHeader::decode_record(rest).map(|(record, _)| record).map_err(|e| e.to_string())
-                }
+                Ok(_) => RecordHeader::decode_record(remaining_bytes)
+                    .map(|(record, _)| record)
+                    .map_err(|e| e.to_string()),
                 Err(error) => Err(error.to_string()),
             };
             match record {
                 Ok(record) => {
-                    let header_bytes = rest.get(..HEADER_BYTES).unwrap_or_default();
+                    let header_bytes = remaining_bytes.get(..HEADER_BYTES).unwrap_or_default();
                     current.crc = crc32c::crc32c_append(current.crc, header_bytes);
                     current.offset += record.record_bytes();
                     current.remaining_records -= 1;
-                    self.pos += record.record_bytes();
+                    self.buffer_offset += record.record_bytes();
                 }
                 Err(error) => {
                     current
                         .defect
                         .get_or_insert(format!("record at byte {} of the batch: {error}", current.offset));
+                    // Skip the remaining records, and make the checksum match, because the defect is already recorded.
                     current.remaining_records = 0;
                     current.crc = header.records_crc;
                 }
             }
         }
         // Skip to the footer. The bytes in between are not checked.
-        self.pos += footer.saturating_sub(current.offset);
-        current.offset = footer;
-        let Some(bytes) = self.buffer.get(self.pos..self.pos + (total - footer)) else {
+        self.buffer_offset += footer_offset.saturating_sub(current.offset);
+        current.offset = footer_offset;
+        let Some(bytes) =
+            self.buffer.get(self.buffer_offset..self.buffer_offset + (total_bytes - footer_offset))
+        else {
             self.current = Some(current);
             return false;
         };
@@ -317,7 +326,7 @@ impl Verifier {
             current.defect.get_or_insert("the records are not those of the header".to_owned());
         }
         let end = header.end();
-        if self.unreadable.iter().any(|page| *page >= header.lsn && *page < end) {
+        if self.unreadable_pages.iter().any(|page| *page >= header.lsn && *page < end) {
             current.defect.get_or_insert(BatchDefect::Unreadable.to_string());
         }
         if let Some(mut gap) = self.gap.take() {
@@ -341,7 +350,7 @@ impl Verifier {
             });
         }
         self.prev_link = Some(BatchLink { lsn: header.lsn, crc: header.crc, seq: header.batch_seq });
-        self.pos += total - header.footer_offset as usize;
+        self.buffer_offset += total_bytes - header.footer_offset as usize;
         true
     }
 }

@@ -1,4 +1,7 @@
-//! A reference model of a WAL: the operations that were appended, and the resulting state.
+//! A reference model of a WAL: the operations that were appended, and the resulting state of each partition's Raft log.
+//!
+//! A *generation* is Raft's term. A *snapshot point* is the last entry before the retained log, with the replica's
+//! state at that entry as its payload.
 
 use std::collections::BTreeMap;
 use tidelog_types::{Generation, Index, Position};
@@ -19,11 +22,15 @@ pub struct PartitionState {
 }
 
 impl PartitionState {
-    /// Encodes the state that a shard would save in a checkpoint.
+    /// The generation in the hard state.
+    pub fn generation(&self) -> u64 {
+        self.hard_state.0
+    }
+    /// Encodes the state and the commit index `high_water` for a checkpoint, from which recovery can start.
     pub fn save(&self, high_water: u64, out: &mut Vec<u8>) {
-        let (hard_state, added_at, count) = (self.hard_state, self.added_at, self.entries.len() as u64);
-        for number in [hard_state.0, hard_state.1, added_at.0, added_at.1, self.low_water, high_water, count]
-        {
+        let ((generation, vote), (added_index, added_generation)) = (self.hard_state, self.added_at);
+        let count = self.entries.len() as u64;
+        for number in [generation, vote, added_index, added_generation, self.low_water, high_water, count] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         for (i, (generation, payload)) in self.entries.iter().enumerate() {
@@ -37,11 +44,12 @@ impl PartitionState {
     /// A copy without the payloads below the low-water mark.
     pub fn retained(&self) -> PartitionState {
         let mut retained = self.clone();
-        for entry in retained.entries.iter_mut().take(self.low_water.saturating_sub(1) as usize) {
-            entry.1.clear();
+        for (_, payload) in retained.entries.iter_mut().take(self.low_water.saturating_sub(1) as usize) {
+            payload.clear();
         }
         retained
     }
+    /// The inverse of `save`. Returns the state and the commit index.
     pub fn load(mut bytes: &[u8]) -> (PartitionState, u64) {
         let read_u64 = |bytes: &mut &[u8]| {
             let (head, rest) = bytes.split_first_chunk().expect("the saved state is complete");
@@ -79,16 +87,19 @@ impl PartitionState {
         }
         (self.low_water, self.snapshot_point) = (index + 1, snapshot_point.to_vec());
     }
+    /// The position of the last entry.
     pub fn last(&self) -> Position {
         let index = self.entries.len() as u64;
-        Position::new(Index(index), Generation(self.entries.last().map_or(0, |e| e.0)))
+        Position::new(Index(index), Generation(self.entries.last().map_or(0, |(generation, _)| *generation)))
     }
+    /// The position of the entry at `index`. Index 0 has generation 0.
     pub fn position(&self, index: u64) -> Position {
-        let at = (index as usize).checked_sub(1);
-        Position::new(Index(index), Generation(at.map_or(0, |at| self.entries[at].0)))
+        let slot = (index as usize).checked_sub(1);
+        Position::new(Index(index), Generation(slot.map_or(0, |slot| self.entries[slot].0)))
     }
 }
 
+/// The state of each partition, by partition id.
 pub type State = BTreeMap<u64, PartitionState>;
 
 /// An operation that was appended to the WAL.
@@ -104,10 +115,12 @@ pub enum ModelOp {
         generation: u64,
         vote: u64,
     },
+    /// Removes the entries after the index `keep`.
     Truncate {
         partition: u64,
         keep: u64,
     },
+    /// Trims the log, so that `first` is its first retained index.
     LowWater {
         partition: u64,
         first: u64,
@@ -127,9 +140,11 @@ pub enum ModelOp {
     },
     /// Lost entries were repaired by appending them again.
     Repaired,
+    /// Deletes a partition with all of its state.
     Forget {
         partition: u64,
     },
+    /// Records how far the shard has followed the cluster's list of logs. It changes no partition.
     CatalogMark(Position),
 }
 
@@ -169,8 +184,11 @@ pub fn describe(state: &State) -> BTreeMap<u64, String> {
     state
         .iter()
         .map(|(id, partition)| {
-            let entries: Vec<_> =
-                partition.entries.iter().map(|e| format!("{}:{}", e.0, e.1.len())).collect();
+            let entries: Vec<_> = partition
+                .entries
+                .iter()
+                .map(|(generation, payload)| format!("{generation}:{}", payload.len()))
+                .collect();
             (*id, format!("hard state {:?} entries {}", partition.hard_state, entries.join(" ")))
         })
         .collect()

@@ -1,4 +1,6 @@
-//! Helpers that read the WAL and compare it with the model.
+//! Helpers that read the WAL and compare it with the model, and that list its files, batches and checkpoints.
+//!
+//! An LSN is a byte position in the WAL. A *lost* entry keeps its position in the log, but its bytes are corrupt.
 
 use super::{DIR, ModelHarness, NODE, offset_and_time};
 use std::collections::BTreeMap;
@@ -6,7 +8,7 @@ use std::path::Path;
 use tidelog_io::Wait;
 use tidelog_sim::SimIo;
 use tidelog_types::{Index, Offset, PartitionId, RecordHeader, RecordKind, record};
-use tidelog_wal::format::BatchHeader;
+use tidelog_wal::format::{BATCHES_START, BatchHeader};
 use tidelog_wal::{OpenError, ReadError, ReadId, RecordRange, Seek, inspect};
 
 /// The batches of a closed WAL, as (file, offset, header).
@@ -15,60 +17,72 @@ pub fn batches(harness: &mut ModelHarness) -> Vec<(String, u64, BatchHeader)> {
 }
 
 pub(super) fn batches_on(io: &mut SimIo) -> Vec<(String, u64, BatchHeader)> {
-    let mut found = Vec::new();
+    let mut batches = Vec::new();
     let mut visit = |item: inspect::Item<'_>| {
         if let inspect::Item::Batch { file, offset, header, .. } = item {
-            found.push((file.display().to_string(), offset, *header));
+            batches.push((file.display().to_string(), offset, *header));
         }
     };
     inspect::walk(io, Path::new(DIR), Default::default(), &mut visit).unwrap();
-    found
+    batches
 }
 
-/// The names of a WAL's segments, in order.
+/// The paths of a WAL's segments, in order. Spares (prepared, empty files, which are named `free-*`) are left out.
 pub fn segments(harness: &ModelHarness) -> Vec<String> {
-    let is_segment = |f: &str| f.starts_with(DIR) && f.ends_with(".wal") && !f.contains("free-");
+    let is_segment = |path: &str| path.starts_with(DIR) && path.ends_with(".wal") && !path.contains("free-");
     let mut files: Vec<_> =
-        harness.world.files(NODE).into_iter().map(|f| f.0).filter(|f| is_segment(f)).collect();
+        harness.world.files(NODE).into_iter().map(|(path, _)| path).filter(|path| is_segment(path)).collect();
     files.sort_unstable();
     files
 }
 
-/// The names of the summaries of a WAL's segments, in order.
+/// The paths of the summaries (the on-disk indexes of old segments), in order.
 pub fn summaries(harness: &ModelHarness) -> Vec<String> {
-    let mut files: Vec<_> =
-        harness.world.files(NODE).into_iter().map(|f| f.0).filter(|f| f.ends_with(".summary")).collect();
+    let mut files: Vec<_> = harness
+        .world
+        .files(NODE)
+        .into_iter()
+        .map(|(path, _)| path)
+        .filter(|path| path.ends_with(".summary"))
+        .collect();
     files.sort_unstable();
     files
 }
 
-/// The checkpoints that the WAL's batches reference or contain. A batch references a checkpoint by the LSN of the batch
-/// that holds its end record.
+/// The checkpoints that the WAL's batches reference or contain.
+///
+/// A checkpoint is the WAL's state at one LSN, from which recovery can start. It is stored in the WAL itself, as chunk
+/// records and an end record. Each batch header references the two newest checkpoints by the LSNs of the batches that
+/// hold their end records.
 #[derive(Default, Debug)]
 pub struct Checkpoints {
     /// The checkpoint that the first batch of the newest written segment references.
     pub first_reference: u64,
-    /// The two checkpoints that the last batch references.
+    /// The two checkpoints that the last batch references, as (newer, older).
     pub last_references: (u64, u64),
-    /// The LSN of each checkpoint whose end record exists, keyed by the batch that holds that record.
+    /// The LSN of each checkpoint whose end record exists, keyed by the LSN of the batch that holds that record.
     pub lsn_by_end_batch: BTreeMap<u64, u64>,
     /// The chunks, as (checkpoint LSN, file, offset).
     pub chunks: Vec<(u64, String, u64)>,
 }
 
+/// Drops the WAL, and lists the checkpoints on its disk.
 pub fn checkpoints(harness: &mut ModelHarness) -> Checkpoints {
     harness.wal = None;
-    let (mut checkpoints, mut batch) = (Checkpoints::default(), 0);
+    let (mut checkpoints, mut batch_lsn) = (Checkpoints::default(), 0);
     harness.walk(|item| match item {
         inspect::Item::Batch { header, offset, .. } => {
-            batch = header.lsn.0;
+            batch_lsn = header.lsn.0;
             checkpoints.last_references = (header.checkpoint.0, header.older_checkpoint.0);
-            if offset == 8192 {
+            if offset == BATCHES_START {
                 checkpoints.first_reference = header.checkpoint.0;
             }
         }
+        // The records of a checkpoint store its LSN in their `generation` field.
         inspect::Item::Record { header, file, offset, .. } => match header.kind {
-            RecordKind::CheckpointEnd => _ = checkpoints.lsn_by_end_batch.insert(batch, header.generation.0),
+            RecordKind::CheckpointEnd => {
+                _ = checkpoints.lsn_by_end_batch.insert(batch_lsn, header.generation.0)
+            }
             RecordKind::CheckpointChunk => {
                 checkpoints.chunks.push((header.generation.0, file.display().to_string(), offset));
             }
@@ -82,7 +96,8 @@ pub fn checkpoints(harness: &mut ModelHarness) -> Checkpoints {
 impl Checkpoints {
     /// Flips a bit in every chunk of the checkpoints at these LSNs.
     pub fn corrupt(&self, harness: &ModelHarness, lsns: &[u64]) {
-        for (_, file, offset) in self.chunks.iter().filter(|chunk| lsns.contains(&chunk.0)) {
+        for (_, file, offset) in self.chunks.iter().filter(|(lsn, ..)| lsns.contains(lsn)) {
+            // The chunk's payload begins after a record header of 64 bytes.
             assert!(harness.world.flip_bit(NODE, file, offset + 70));
         }
     }
@@ -95,7 +110,7 @@ impl ModelHarness {
         self.world.boot(NODE)
     }
 
-    /// Verifies the directory in a new process.
+    /// Runs the offline verifier, which predicts the result of recovery without changing any file, in a new process.
     pub fn verify(&mut self) -> Result<inspect::Report, OpenError> {
         inspect::verify(&mut self.boot(), Path::new(DIR), Default::default())
     }
@@ -107,15 +122,15 @@ impl ModelHarness {
 
     /// The records of one kind on disk, as (file, offset, header).
     pub fn find_records(&mut self, kind: RecordKind) -> std::vec::IntoIter<(String, u64, RecordHeader)> {
-        let mut found = Vec::new();
+        let mut records = Vec::new();
         self.walk(|item| {
             if let inspect::Item::Record { file, offset, header, .. } = item
                 && header.kind == kind
             {
-                found.push((file.display().to_string(), offset, *header));
+                records.push((file.display().to_string(), offset, *header));
             }
         });
-        found.into_iter()
+        records.into_iter()
     }
 
     /// Starts a read, and returns the id under which its result will appear in `reads`.
@@ -134,8 +149,8 @@ impl ModelHarness {
         last: u64,
         bytes_max: usize,
     ) -> Result<RecordRange, tidelog_wal::ReadError> {
-        let read = self.start_read(partition, first, last, bytes_max);
-        self.wait_for(read)
+        let read_id = self.start_read(partition, first, last, bytes_max);
+        self.await_read(read_id)
     }
 
     /// Reads from an offset or a time onwards, and waits for the result.
@@ -148,10 +163,12 @@ impl ModelHarness {
         self.next_read += 1;
         let (wal, io) = (self.wal.as_mut().unwrap(), self.io.as_mut().unwrap());
         wal.read_at(io, ReadId(self.next_read), PartitionId(partition), seek, Index(u64::MAX), bytes_max);
-        self.wait_for(self.next_read)
+        self.await_read(self.next_read)
     }
 
-    /// Seeks for an entry's last record and for its timestamp, each with the index that it must find.
+    /// Returns two lookups for an entry, each with the index that it must find: one by the offset of the last of the
+    /// entry's three records, and one by its timestamp. If the previous entry has the same timestamp, the lookup by
+    /// time finds that entry.
     pub fn seeks(&self, partition: u64, index: u64) -> [(Seek, u64); 2] {
         let state = &self.model[&partition];
         let (offset, time) = offset_and_time(state.position(index));
@@ -163,11 +180,14 @@ impl ModelHarness {
     /// Finds an entry by offset and by time. Returns `false` if the node went down meanwhile.
     pub fn check_seeks(&mut self, partition: u64, index: u64) -> bool {
         for (seek, expected) in self.seeks(partition, index) {
+            // `floor` returns a lower bound of the index. So does `find_cached`, as its error, if the entry is not in
+            // memory.
             assert!(self.wal().floor(PartitionId(partition), seek).0 <= expected, "{seek:?}");
-            let found = self.wal().find_cached(PartitionId(partition), seek);
+            let cached_result = self.wal().find_cached(PartitionId(partition), seek);
             assert!(
-                found.map_or_else(|from| from.0 <= expected, |found| found.0 == expected),
-                "{seek:?}: {found:?}"
+                cached_result
+                    .map_or_else(|lower_bound| lower_bound.0 <= expected, |found| found.0 == expected),
+                "{seek:?}: {cached_result:?}"
             );
             match self.read_at(partition, seek, 1) {
                 Ok(range) => assert_eq!(range.first.0, expected, "partition {partition}: {seek:?}"),
@@ -182,10 +202,10 @@ impl ModelHarness {
         true
     }
 
-    fn wait_for(&mut self, read: u64) -> Result<RecordRange, ReadError> {
+    fn await_read(&mut self, read_id: u64) -> Result<RecordRange, ReadError> {
         loop {
             self.tick();
-            if let Some(result) = self.reads.remove(&read) {
+            if let Some(result) = self.reads.remove(&read_id) {
                 return result;
             }
             self.poll(Wait::Forever);
@@ -205,44 +225,51 @@ impl ModelHarness {
                 (header.partition.0, header.index.0, header.generation.0),
                 (partition, index, *generation)
             );
-            assert!(payload == expected, "partition {partition} index {index}: payload");
+            assert!(
+                payload == expected,
+                "partition {partition} index {index}: the payload differs from the model"
+            );
             index += 1;
         }
         assert_eq!(index, range.last.0 + 1);
         assert_eq!(range.bytes, range.buffers.iter().map(bytes::Bytes::len).sum::<usize>());
     }
 
-    /// Reads every entry back. Returns `false` if the node went down meanwhile.
-    pub fn check_all(&mut self) -> bool {
+    /// Reads every entry of the submitted batches back, and compares it with the model. A read of a lost entry must
+    /// fail. Returns `false` if the node went down meanwhile.
+    pub fn check_all_entries(&mut self) -> bool {
         for (partition, state) in self.model.clone() {
-            let sequenced = self.wal().sequenced(PartitionId(partition)).0;
-            assert!(sequenced <= state.entries.len() as u64);
-            let mut next = state.low_water.max(1);
-            while next <= sequenced {
-                if self.lost.contains_key(&(partition, next)) {
-                    match self.read(partition, next, sequenced, 20 << 10) {
-                        Err(ReadError::Corrupt { index, .. }) => assert_eq!(index, Index(next)),
+            let last_submitted = self.wal().sequenced(PartitionId(partition)).0;
+            assert!(last_submitted <= state.entries.len() as u64);
+            let mut next_index = state.low_water.max(1);
+            while next_index <= last_submitted {
+                if self.lost.contains_key(&(partition, next_index)) {
+                    match self.read(partition, next_index, last_submitted, 20 << 10) {
+                        Err(ReadError::Corrupt { index, .. }) => assert_eq!(index, Index(next_index)),
                         Err(_) if !self.is_alive() => return false,
                         other => panic!(
-                            "partition {partition} index {next} is lost, but reading it gave {other:?}"
+                            "partition {partition} index {next_index} is lost, but reading it gave {other:?}"
                         ),
                     }
-                    next += 1;
+                    next_index += 1;
                     continue;
                 }
-                let range = match self.read(partition, next, sequenced, 20 << 10) {
+                let range = match self.read(partition, next_index, last_submitted, 20 << 10) {
                     Ok(range) => range,
                     Err(_) if !self.is_alive() => return false,
-                    Err(e) => panic!("partition {partition} index {next}: {e}"),
+                    Err(e) => panic!("partition {partition} index {next_index}: {e}"),
                 };
-                assert_eq!(range.first.0, next);
-                assert!(range.last.0 <= sequenced);
+                assert_eq!(range.first.0, next_index);
+                assert!(range.last.0 <= last_submitted);
                 self.check_records(partition, &range);
-                next = range.last.0 + 1;
+                next_index = range.last.0 + 1;
             }
             let first = state.low_water.max(1);
-            let is_intact = !self.lost.keys().any(|key| key.0 == partition);
-            if is_intact && first <= sequenced && !self.check_seeks(partition, first.midpoint(sequenced)) {
+            let is_intact = !self.lost.keys().any(|(id, _)| *id == partition);
+            if is_intact
+                && first <= last_submitted
+                && !self.check_seeks(partition, first.midpoint(last_submitted))
+            {
                 return false;
             }
         }

@@ -1,4 +1,8 @@
-//! Records the events of a WAL replay, and checks that they are consistent with each other.
+//! Records the events that a WAL replays during recovery, and checks that they are consistent with each other.
+//!
+//! A *generation* is Raft's term, the high-water mark is the commit index, and the low-water mark is the first retained
+//! index. A *snapshot point* is the last entry before the retained log, with the replica's state as its payload. A
+//! *moved* record is a second copy of an entry, which was appended later, for example as a repair.
 
 use super::model::{PartitionState, State};
 use std::collections::BTreeMap;
@@ -9,8 +13,10 @@ use tidelog_wal::{LostEntries, Replay};
 #[derive(Default)]
 pub struct ReplayRecorder {
     pub state: State,
-    /// The lost entries by (partition, index). The value is `true` if the loss is only suspected.
+    /// The entries whose bytes are corrupt, by (partition, index). The value is `true` if the entry is only *suspect*:
+    /// it may be a torn write that was never acknowledged.
     pub lost: BTreeMap<(u64, u64), bool>,
+    /// The last replayed high-water mark of each partition.
     pub high_water_marks: BTreeMap<u64, u64>,
     /// The number of snapshot points whose payload is lost.
     pub lost_snapshot_points: u64,
@@ -29,7 +35,7 @@ impl Replay for ReplayRecorder {
         let state = self.state.entry(partition.0).or_default();
         assert_eq!(state.position(keep.index.0), keep, "a truncation refers to an existing entry");
         state.entries.truncate(keep.index.0 as usize);
-        self.lost.retain(|key, _| key.0 != partition.0 || key.1 <= keep.index.0);
+        self.lost.retain(|(id, index), _| *id != partition.0 || *index <= keep.index.0);
     }
     fn corrupt(&mut self, partition: PartitionId, lost: LostEntries) {
         let state = self.state.entry(partition.0).or_default();
@@ -50,32 +56,33 @@ impl Replay for ReplayRecorder {
             "a moved record is a copy of an existing entry"
         );
         let key = (partition.0, meta.position.index.0);
-        let entry = &mut state.entries[meta.position.index.0 as usize - 1];
+        let (_, recorded_payload) = &mut state.entries[meta.position.index.0 as usize - 1];
         if self.lost.remove(&key).is_some() {
-            entry.1 = payload.to_vec();
+            *recorded_payload = payload.to_vec();
         }
-        assert_eq!(entry.1, payload, "a copy has the same bytes");
+        assert_eq!(*recorded_payload, payload, "a copy has the same bytes");
     }
     fn hard_state(&mut self, partition: PartitionId, generation: Generation, vote: Option<NodeId>) {
-        self.state.entry(partition.0).or_default().hard_state = (generation.0, vote.map_or(0, |v| v.0));
+        self.state.entry(partition.0).or_default().hard_state = (generation.0, vote.map_or(0, |node| node.0));
     }
     fn low_water(&mut self, partition: PartitionId, first: Index) {
         let state = self.state.entry(partition.0).or_default();
         assert!(first.0 >= state.low_water, "a low-water mark never decreases");
         state.low_water = first.0;
     }
-    fn joined(&mut self, partition: PartitionId, added: Position) {
-        self.state.entry(partition.0).or_default().join((added.index.0, added.generation.0));
-        self.lost.retain(|key, _| key.0 != partition.0);
+    fn joined(&mut self, partition: PartitionId, added_at: Position) {
+        self.state.entry(partition.0).or_default().join((added_at.index.0, added_at.generation.0));
+        self.lost.retain(|(id, _), _| *id != partition.0);
     }
     fn created(&mut self, partition: PartitionId, payload: Option<&[u8]>) {
         self.creation_payloads.insert(partition.0, payload.map(<[u8]>::to_vec));
     }
+    /// The partition was deleted.
     fn forgotten(&mut self, partition: PartitionId) {
         self.state.remove(&partition.0);
         self.high_water_marks.remove(&partition.0);
         self.creation_payloads.remove(&partition.0);
-        self.lost.retain(|key, _| key.0 != partition.0);
+        self.lost.retain(|(id, _), _| *id != partition.0);
     }
     fn snapshot_point(
         &mut self,
@@ -96,9 +103,10 @@ impl Replay for ReplayRecorder {
             keeps_entries,
             payload.unwrap_or_default(),
         );
-        self.lost.retain(|key, _| key.0 != partition.0 || keeps_entries && key.1 > start.index.0);
+        self.lost.retain(|(id, index), _| *id != partition.0 || keeps_entries && *index > start.index.0);
         self.lost_snapshot_points += u64::from(payload.is_none());
     }
+    /// Recovery starts from a checkpoint, in which the harness has stored the partition's state as `saved`.
     fn checkpoint(&mut self, partition: PartitionId, saved: &[u8]) {
         let (state, high_water) = PartitionState::load(saved);
         assert!(

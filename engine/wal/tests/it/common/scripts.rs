@@ -12,12 +12,14 @@ impl ModelHarness {
         harness
     }
 
+    /// Closes the WAL cleanly, and opens it again.
     #[track_caller]
     pub fn reopen(&mut self) -> RecoveryReport {
         self.close();
         self.open().unwrap()
     }
 
+    /// Simulates a power loss, and opens the WAL again.
     #[track_caller]
     pub fn crash_and_reopen(&mut self) -> RecoveryReport {
         self.world.crash(NODE);
@@ -27,9 +29,9 @@ impl ModelHarness {
     /// Reads every entry back, before and after a power loss.
     #[track_caller]
     pub fn check_across_crash(&mut self) {
-        assert!(self.check_all());
+        assert!(self.check_all_entries());
         self.crash_and_reopen();
-        assert!(self.check_all());
+        assert!(self.check_all_entries());
     }
 
     /// Whether the node is up and its WAL has not failed.
@@ -41,7 +43,7 @@ impl ModelHarness {
     #[track_caller]
     pub fn write(&mut self, partition: u64, payload: &[u8]) {
         self.append_entry(partition, payload).unwrap();
-        self.drain();
+        self.wait_until_durable();
     }
 
     /// Writes `count` entries of `bytes` bytes, each in a batch of its own.
@@ -52,20 +54,20 @@ impl ModelHarness {
     /// Appends an entry as soon as the WAL accepts it.
     pub fn append_when_ready(&mut self, partition: u64, payload: &[u8]) {
         while self.append_entry(partition, payload).is_err() {
-            self.drain();
+            self.wait_until_durable();
             self.idle_for(Duration::from_millis(1));
         }
     }
 
-    /// Votes durably in the partition's next generation.
+    /// Votes for node 1 in the partition's next generation (Raft term), and waits until the vote is durable.
     #[track_caller]
     pub fn vote_in_next_generation(&mut self, partition: u64) {
-        let generation = self.partition(partition).hard_state.0 + 1;
+        let generation = self.partition(partition).generation() + 1;
         self.append_hard_state(partition, generation, 1).unwrap();
-        self.drain();
+        self.wait_until_durable();
     }
 
-    /// Raises the high-water mark to the last entry, and returns its index.
+    /// Raises the high-water mark (the commit index) to the last entry, and returns its index.
     pub fn commit_all(&mut self, partition: u64) -> u64 {
         let last = self.partition(partition).entries.len() as u64;
         self.set_high_water(partition, last);
@@ -85,7 +87,7 @@ impl ModelHarness {
                 return;
             }
             assert_ne!(self.append_entry(0, payload).map_err(|busy| busy.reason), Err(WalBusyReason::Failed));
-            self.drain();
+            self.wait_until_durable();
             self.idle_for(Duration::from_millis(1));
         }
         panic!("the disk never filled up");
@@ -103,7 +105,8 @@ impl ModelHarness {
     }
 }
 
-/// Writes `count` entries to each of `partitions`, and trims all but the last `keep`.
+/// Writes `count` entries to each of the first `partitions` partitions. After every fourth entry, it trims all but
+/// about the last `keep`. An entry is skipped if the WAL is busy.
 pub fn append_and_trim(harness: &mut ModelHarness, partitions: u64, count: u64, keep: u64) {
     for i in 0..count {
         for partition in 0..partitions {
@@ -111,29 +114,33 @@ pub fn append_and_trim(harness: &mut ModelHarness, partitions: u64, count: u64, 
                 return;
             }
             if harness.append_entry(partition, &vec![i as u8; 3000]).is_err() {
-                harness.drain();
+                harness.wait_until_durable();
                 harness.idle_for(Duration::from_millis(5));
                 continue;
             }
-            let last = harness.partition(partition).entries.len() as u64;
-            harness.drain();
-            if i % 4 == 3 && last > keep && harness.is_running() {
-                harness.set_high_water(partition, last);
-                let first = (last - keep).max(harness.partition(partition).low_water);
-                let _ = harness.append_low_water(partition, first);
+            let last_index = harness.partition(partition).entries.len() as u64;
+            harness.wait_until_durable();
+            if i % 4 == 3 && last_index > keep && harness.is_running() {
+                harness.set_high_water(partition, last_index);
+                let first_retained = (last_index - keep).max(harness.partition(partition).low_water);
+                let _ = harness.append_low_water(partition, first_retained);
             }
         }
     }
-    harness.drain();
+    harness.wait_until_durable();
 }
 
-/// A deterministic workload that causes a summary, checkpoints, a segment rewrite and recycled segments.
+/// A deterministic workload that causes all kinds of background work: a summary (the on-disk index of an old segment),
+/// checkpoints, a segment rewrite (which copies live entries into *sorted segments*, so that their old segments can be
+/// freed) and recycled segments.
 pub fn busy_workload(harness: &mut ModelHarness) {
+    // These idle partitions are never trimmed, so only a segment rewrite can free the first segment.
     for partition in 10..14 {
         let _ = harness.append_entry(partition, &[7; 300]);
     }
-    harness.drain();
-    append_and_trim(harness, 1, 330, 2);
+    harness.wait_until_durable();
+    let (partitions, count, keep) = (1, 330, 2);
+    append_and_trim(harness, partitions, count, keep);
     if harness.is_running() {
         harness.idle_for(Duration::from_millis(20));
     }
@@ -147,7 +154,8 @@ pub fn complete_busy_workload(harness: &mut ModelHarness) {
     assert!(stats.reclaimed > 1 && stats.sorted_segments > 0, "{stats:?}");
 }
 
-/// Options with which [`busy_workload`] causes all kinds of background work.
+/// Options with which [`busy_workload`] causes all kinds of background work. A budget of 0 makes the WAL rewrite every
+/// old segment in which partitions are interleaved.
 pub fn busy_options() -> Options {
     Options { interleaved_budget: 0, checkpoint_every: 150 << 10, ..super::tiny_options() }
 }

@@ -1,7 +1,11 @@
 //! A test harness whose entries are derived from their positions, so it needs no model of their payloads. Unlike those
-//! of [`super::ModelHarness`], its checkpoints contain no payloads, so they are as small and as frequent as a real node's.
+//! of [`super::ModelHarness`], its checkpoints contain no payloads, so they are as small and as frequent as a real
+//! node's.
+//!
+//! A checkpoint is a copy of the WAL's state, from which recovery can start. A *generation* is Raft's term, a *ticket*
+//! is the sequence number of a write, and the low-water mark is the first index that a log retains.
 
-use super::{DIR, NODE, STORE, offset_and_time, tiny_options};
+use super::{DIR, INCARNATION, NODE, offset_and_time, tiny_options};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tidelog_io::{Foreground, Io, Op, OpenMode, Wait};
@@ -26,14 +30,14 @@ struct Guarantees {
     last: Position,
 }
 
-/// The entries that recovery reports as lost.
+/// Collects the entries that recovery reports as lost, because their bytes are corrupt or torn.
 #[derive(Default)]
 struct LossRecorder(Vec<(PartitionId, LostEntries)>);
 
 impl Replay for LossRecorder {
     fn entry(&mut self, _: PartitionId, _: &EntryMeta, _: &[u8]) {}
     fn truncate(&mut self, partition: PartitionId, keep: Position) {
-        self.0.retain(|(other, lost)| *other != partition || lost.first <= keep.index);
+        self.0.retain(|(id, lost)| *id != partition || lost.first <= keep.index);
     }
     fn hard_state(&mut self, _: PartitionId, _: Generation, _: Option<NodeId>) {}
     fn corrupt(&mut self, partition: PartitionId, lost: LostEntries) {
@@ -44,6 +48,7 @@ impl Replay for LossRecorder {
     fn checkpoint(&mut self, _: PartitionId, _: &[u8]) {}
 }
 
+/// A WAL on a simulated disk, with the guarantees that it has given so far.
 pub struct SyntheticHarness {
     pub world: World,
     pub options: Options,
@@ -52,7 +57,9 @@ pub struct SyntheticHarness {
     /// Returns the payload size of an entry in bytes, given its partition and index.
     pub payload_size: fn(u64, u64) -> usize,
     last_ticket: u64,
+    /// The guarantees for each partition.
     guarantees: BTreeMap<u64, Guarantees>,
+    /// The results of completed reads that have not been taken yet.
     reads: Vec<Result<RecordRange, ReadError>>,
     /// The entries that were reported as corrupt, by partition and index.
     pub corrupt: BTreeSet<(u64, u64)>,
@@ -60,7 +67,8 @@ pub struct SyntheticHarness {
 }
 
 impl SyntheticHarness {
-    /// Options with segments of `segment_bytes`, and a budget of eight interleaved segments.
+    /// Options with segments of `segment_bytes`. The WAL starts to rewrite old segments, sorting them by partition,
+    /// when more than eight of them hold interleaved partitions.
     pub fn options(segment_bytes: u64) -> Options {
         Options {
             segment_bytes,
@@ -100,11 +108,12 @@ impl SyntheticHarness {
         self.wal.stats()
     }
 
-    /// The files with this extension, excluding spares, in ascending order.
+    /// The paths of the files with this extension, in ascending order. Spares (prepared, empty files, which are named
+    /// `free-*`) are left out.
     pub fn files(&self, extension: &str) -> Vec<String> {
-        let all = self.world.files(NODE).into_iter().map(|(path, _)| path);
+        let paths = self.world.files(NODE).into_iter().map(|(path, _)| path);
         Vec::from_iter(BTreeSet::from_iter(
-            all.filter(|path| path.ends_with(extension) && !path.contains("free-")),
+            paths.filter(|path| path.ends_with(extension) && !path.contains("free-")),
         ))
     }
 
@@ -120,7 +129,7 @@ impl SyntheticHarness {
         self.world.disk_used(NODE).div_ceil(self.options.segment_bytes)
     }
 
-    /// Kills the node, and returns the report of the offline verifier.
+    /// Kills the node, and returns the report of the offline verifier, which reads the WAL without changing it.
     pub fn verify(&mut self) -> inspect::Report {
         self.world.kill(NODE);
         self.io = self.world.boot(NODE);
@@ -154,6 +163,8 @@ impl SyntheticHarness {
         (self.wal, self.has_failed) = (wal, false);
         self.corrupt.clear();
         self.reads.clear();
+        // Lost entries that were never reported durable are torn writes, so truncate them. No other retained entry may
+        // be lost.
         for (id, lost) in losses.0.into_iter().rev() {
             let is_retained = lost.last >= self.wal.low_water(id) && lost.first <= self.wal.last(id).index;
             if is_retained && lost.first > self.guarantees[&id.0].last.index {
@@ -164,11 +175,11 @@ impl SyntheticHarness {
         }
         for (&id, guarantees) in &mut self.guarantees {
             let (id, Guarantees { low_water, last }) = (PartitionId(id), *guarantees);
-            assert!(self.wal.low_water(id) <= low_water, "partition {id}");
+            assert!(self.wal.low_water(id) <= low_water, "partition {id} was trimmed too far");
             let generation = self.wal.generation_at(id, last.index);
             assert!(
                 last.index < low_water || generation == Some(last.generation),
-                "partition {id}: {last:?}"
+                "partition {id} is missing the durable entry {last:?}"
             );
         }
         Some(report)
@@ -178,7 +189,7 @@ impl SyntheticHarness {
     pub fn crash_and_check(&mut self) {
         self.world.crash(NODE);
         self.open().unwrap();
-        self.check();
+        self.check_all_entries();
     }
 
     /// Runs one event-loop iteration, which waits for at most `timeout`.
@@ -186,8 +197,10 @@ impl SyntheticHarness {
         self.wal.flush_with_checkpoint(&mut self.io, &mut |_, _| {});
         let (mut completions, mut events) = (Vec::new(), Vec::new());
         let deadline = self.io.clock().now.after(timeout);
-        self.io
-            .poll(Wait::Until(self.wal.deadline().map_or(deadline, |at| at.min(deadline))), &mut completions);
+        self.io.poll(
+            Wait::Until(self.wal.deadline().map_or(deadline, |wal_deadline| wal_deadline.min(deadline))),
+            &mut completions,
+        );
         completions
             .into_iter()
             .for_each(|completion| self.wal.complete(&mut self.io, completion, &mut events));
@@ -228,14 +241,16 @@ impl SyntheticHarness {
         }
     }
 
+    /// Reports the free disk space to the WAL.
     pub fn report_space(&mut self) {
         self.world.disk_space(NODE).into_iter().for_each(|space| self.wal.record_space(space));
     }
 
     /// Waits until everything that was appended is durable.
-    pub fn sync(&mut self) {
-        let batch = self.wal.growing_batch() - u64::from(self.wal.growing_bytes() == 0);
-        if self.run_until(|harness| harness.wal.durable_batch() >= batch) {
+    pub fn wait_until_durable(&mut self) {
+        // The sequence number of the last batch with contents: the growing batch, or its predecessor if it is empty.
+        let last_batch = self.wal.growing_batch() - u64::from(self.wal.growing_bytes() == 0);
+        if self.run_until(|harness| harness.wal.durable_batch() >= last_batch) {
             self.guarantees
                 .iter_mut()
                 .for_each(|(id, guarantees)| guarantees.last = self.wal.last(PartitionId(*id)));
@@ -249,6 +264,8 @@ impl SyntheticHarness {
         self.run_until(|harness| call(&mut harness.wal, Ticket(harness.last_ticket)).is_ok());
     }
 
+    /// Returns the header and the payload of the entry that follows `previous`. The tests in `rewrite.rs` rely on the
+    /// formula for the payload's bytes.
     fn make_entry(
         &self,
         partition: u64,
@@ -258,7 +275,7 @@ impl SyntheticHarness {
         let (index, (offset, timestamp)) =
             (previous.index.next(), offset_and_time(Position::new(previous.index.next(), generation)));
         // WALs with a different identity get different payloads.
-        let salt = self.options.incarnation.0 ^ STORE;
+        let salt = self.options.incarnation.0 ^ INCARNATION;
         let payload = vec![
             partition.wrapping_mul(31).wrapping_add(index.0 * 7 + generation.0 + salt) as u8;
             (self.payload_size)(partition, index.0)
@@ -269,7 +286,7 @@ impl SyntheticHarness {
             prev_generation: previous.generation,
             offset,
             timestamp,
-            batch: BatchHead { format: 1, count: 3 },
+            batch: BatchHead::framed(3),
             cluster: self.options.cluster_tag,
             payload_len: payload.len() as u32,
             payload_crc: crc32c::crc32c(&payload),
@@ -282,19 +299,27 @@ impl SyntheticHarness {
         self.wal.last(PartitionId(partition)).index.0
     }
 
+    /// The generation in the partition's hard state.
+    fn generation(&self, id: PartitionId) -> Generation {
+        let (generation, _vote) = self.wal.hard_state(id);
+        generation
+    }
+
     /// Moves the partition to its next generation by appending a hard state.
     pub fn next_generation(&mut self, partition: u64) {
-        let generation = Generation(self.wal.hard_state(PartitionId(partition)).0.0 + 1);
+        let (Generation(current), _) = self.wal.hard_state(PartitionId(partition));
+        let generation = Generation(current + 1);
         self.guarantees.entry(partition).or_default();
         self.retry(|wal, ticket| wal.append_hard_state(ticket, PartitionId(partition), generation, None));
     }
 
+    /// Appends the partition's next entry, without waiting for the WAL to accept it or to make it durable.
     pub fn try_append(&mut self, partition: u64) -> Result<(), Busy> {
         let id = PartitionId(partition);
-        if self.wal.hard_state(id).0 == Generation::ZERO {
+        if self.generation(id) == Generation::ZERO {
             self.next_generation(partition);
         }
-        let (header, payload) = self.make_entry(partition, self.wal.last(id), self.wal.hard_state(id).0);
+        let (header, payload) = self.make_entry(partition, self.wal.last(id), self.generation(id));
         self.last_ticket += 1;
         if self.is_running() {
             self.wal.append_entry(Ticket(self.last_ticket), &header, &payload)
@@ -308,9 +333,10 @@ impl SyntheticHarness {
         for partition in partitions {
             self.run_until(|harness| harness.wal.is_full() || harness.try_append(partition).is_ok());
         }
-        self.sync();
+        self.wait_until_durable();
     }
 
+    /// Raises the low-water mark, so that `first` is the first retained index.
     pub fn trim(&mut self, partition: u64, first: u64) {
         let (id, guarantees) = (PartitionId(partition), self.guarantees.entry(partition).or_default());
         let first = Index(first).max(self.wal.low_water(id));
@@ -327,6 +353,7 @@ impl SyntheticHarness {
         self.retry(|wal, ticket| wal.append_truncation(ticket, id, keep));
     }
 
+    /// Deletes a partition, for which the WAL then guarantees nothing.
     pub fn forget(&mut self, partition: u64) {
         self.guarantees.insert(partition, Guarantees { low_water: Index(u64::MAX), last: Position::ZERO });
         self.retry(|wal, _| wal.append_forget(PartitionId(partition)));
@@ -347,7 +374,7 @@ impl SyntheticHarness {
                 wal.append_repair(ticket, PartitionId(partition), &bytes, &[header.meta()])
             });
         }
-        self.sync();
+        self.wait_until_durable();
     }
 
     fn await_read(&mut self) -> Result<RecordRange, ReadError> {
@@ -359,40 +386,52 @@ impl SyntheticHarness {
     /// entries.
     pub fn read_log(&mut self, partition: u64) -> (u64, Vec<u64>) {
         let (id, last) = (PartitionId(partition), self.wal.sequenced(PartitionId(partition)));
-        let (mut next, mut bytes, mut corrupt) = (self.wal.low_water(id).0.max(1), 0, Vec::new());
-        while next <= last.0 && self.is_running() {
-            self.wal.read(&mut self.io, ReadId(0), id, Index(next), last, 1 << 20);
+        let (mut next_index, mut bytes, mut corrupt_indexes) =
+            (self.wal.low_water(id).0.max(1), 0, Vec::new());
+        while next_index <= last.0 && self.is_running() {
+            self.wal.read(&mut self.io, ReadId(0), id, Index(next_index), last, 1 << 20);
             let range = match self.await_read() {
                 Ok(range) => range,
-                Err(ReadError::Corrupt { index, .. }) if index.0 > next => {
-                    self.wal.read(&mut self.io, ReadId(0), id, Index(next), index.prev(), 1 << 20);
+                // Read the intact entries before the corrupt entry first.
+                Err(ReadError::Corrupt { index, .. }) if index.0 > next_index => {
+                    self.wal.read(&mut self.io, ReadId(0), id, Index(next_index), index.prev(), 1 << 20);
                     self.await_read().unwrap()
                 }
                 Err(ReadError::Corrupt { through, .. }) => {
-                    corrupt.extend(next..=through.0);
-                    next = through.0 + 1;
+                    corrupt_indexes.extend(next_index..=through.0);
+                    next_index = through.0 + 1;
                     continue;
                 }
                 Err(_) if !self.is_running() => break,
-                Err(error) => panic!("partition {partition} index {next}: {error}"),
+                Err(error) => panic!("partition {partition} index {next_index}: {error}"),
             };
             for (header, _, payload) in record::records_in_buffers(&range.buffers).map(Result::unwrap) {
-                let generation = self.position(partition, next).generation;
-                let expected = self.make_entry(partition, self.position(partition, next - 1), generation);
-                assert!((header, payload) == (expected.0, &expected.1), "partition {partition} index {next}");
-                next += 1;
+                let generation = self.position(partition, next_index).generation;
+                let (expected_header, expected_payload) =
+                    self.make_entry(partition, self.position(partition, next_index - 1), generation);
+                assert!(
+                    (header, payload) == (expected_header, &expected_payload),
+                    "partition {partition} index {next_index}"
+                );
+                next_index += 1;
             }
             bytes += range.bytes as u64;
         }
-        (bytes, corrupt)
+        (bytes, corrupt_indexes)
+    }
+
+    /// Reads and checks an entire log, and returns the indexes of its corrupt entries.
+    pub fn corrupt_indexes(&mut self, partition: u64) -> Vec<u64> {
+        let (_, corrupt_indexes) = self.read_log(partition);
+        corrupt_indexes
     }
 
     /// Reads every entry, and looks up the middle entry of each log by offset and by time.
     #[track_caller]
-    pub fn check(&mut self) {
-        self.sync();
+    pub fn check_all_entries(&mut self) {
+        self.wait_until_durable();
         for id in Vec::from_iter(self.wal.partitions()) {
-            assert_eq!(self.read_log(id.0).1, [], "corrupt entries of partition {id}");
+            assert_eq!(self.corrupt_indexes(id.0), [], "corrupt entries of partition {id}");
             let (first, last) = (self.wal.low_water(id).0.max(1), self.last_index(id.0));
             if first > last || !self.is_running() {
                 continue;
@@ -400,6 +439,8 @@ impl SyntheticHarness {
             let middle = first.midpoint(last);
             let (offset, time) = offset_and_time(self.position(id.0, middle));
             let shares_time = middle > first && offset_and_time(self.position(id.0, middle - 1)).1 == time;
+            // The offset is that of the last of the entry's three records. A lookup by time finds the first entry with
+            // that timestamp.
             for (seek, expected) in [
                 (Seek::Offset(Offset(offset.0 + 2)), middle),
                 (Seek::Time(time), middle - u64::from(shares_time)),

@@ -5,13 +5,19 @@
 /// The bytes of a document's `nth` example, counted from 0. An example is a hex dump in which each line has an offset
 /// and bytes, all-zero lines are omitted, and the last line gives the length.
 pub fn example(document: &str, nth: usize) -> Vec<u8> {
-    let block = document.split("```hex\n").nth(nth + 1).expect("an example").split("```").next().unwrap();
+    let block = document
+        .split("```hex\n")
+        .nth(nth + 1)
+        .expect("the document has that many examples")
+        .split("```")
+        .next()
+        .unwrap();
     let mut bytes = Vec::new();
     for line in block.lines() {
         let mut words = line.split_whitespace();
         let offset = usize::from_str_radix(words.next().unwrap(), 16).unwrap();
         bytes.resize(offset, 0);
-        bytes.extend(words.map(|w| u8::from_str_radix(w, 16).unwrap()));
+        bytes.extend(words.map(|word| u8::from_str_radix(word, 16).unwrap()));
     }
     bytes
 }
@@ -28,6 +34,7 @@ fn dump(bytes: &[u8]) -> String {
     out + &format!("{:04x}\n", bytes.len())
 }
 
+/// Asserts that `encoded` equals the document's `nth` example. Otherwise it prints `encoded` as a hex dump.
 pub fn assert_matches_example(document: &str, nth: usize, encoded: &[u8]) {
     assert!(example(document, nth) == encoded, "the encoder now gives:\n{}", dump(encoded));
 }
@@ -44,5 +51,5 @@ pub fn crc(bytes: &[u8]) -> u32 {
 
 /// Reads a little-endian integer of `len` bytes at `offset`.
 pub fn read_le(bytes: &[u8], offset: usize, len: usize) -> u64 {
-    bytes[offset..offset + len].iter().rev().fold(0, |n, b| n << 8 | u64::from(*b))
+    bytes[offset..offset + len].iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte))
 }

@@ -1,8 +1,14 @@
-//! A simulated cluster whose nodes run the real transport on top of a stub shard, and whose clients run the real client
-//! core.
+//! A simulated cluster for tests of the network layer. Its nodes run the real transport, but a stub replaces the shard
+//! (the event loop that runs a node's replicas), so there is no Raft and no disk. Its clients run the real client
+//! logic, without a thread.
 //!
-//! Prefer `TestCluster`. The stub is for tests that inspect the transport events that a shard consumes, or that need
-//! hellos and responses which a healthy node does not produce on demand.
+//! Nodes, clients and raw endpoints each run on a simulated machine, and are identified by that machine's ID. A *hello*
+//! is the handshake message with which a node identifies itself. A *channel* is a connection between two nodes that
+//! have accepted each other's hellos and are both *bootstrapped*, which means that they know their cluster's ID and
+//! initial members.
+//!
+//! Prefer `TestCluster`, which runs complete nodes. The stub is for tests that inspect the transport events that a
+//! shard consumes, or that need hellos and responses which a healthy node does not produce on demand.
 
 pub(crate) mod raw_endpoint;
 pub(crate) mod requests;
@@ -65,11 +71,14 @@ pub(crate) struct Node {
     pub(crate) mode: StubMode,
     /// The peers whose channels are currently up.
     pub(crate) connected_peers: Vec<u64>,
+    /// How often a channel has come up.
     pub(crate) up_count: usize,
+    /// How often a channel has gone down.
     pub(crate) down_count: usize,
+    /// The hellos that the transport has received from peers and reported to the shard.
     pub(crate) hellos: Vec<Hello>,
-    /// The results of this node's probes: the ID of the probed node, and its data directory if it is waiting to be
-    /// admitted.
+    /// The results of this node's probes, which ask who listens at an address. Each has the ID of the probed node, and
+    /// the ID of its data directory if that node is waiting to be admitted to the cluster.
     pub(crate) probe_results: Vec<(u64, Result<Option<Incarnation>, NotFound>)>,
     /// Whether the node was already bootstrapped at its start.
     bootstrapped: bool,
@@ -77,25 +86,30 @@ pub(crate) struct Node {
     pub(crate) received: Vec<(u64, PeerMessage)>,
     /// The appended payloads in order, with their sessions.
     pub(crate) log: Vec<(Option<SessionRef>, Bytes)>,
+    /// The number of client requests, not counting routes requests. Each append of a coalesced request counts.
     pub(crate) request_count: u64,
-    /// The number of coalesced append requests that have arrived.
+    /// The number of coalesced requests that have arrived. The client sends several small appends in each.
     pub(crate) coalesced_request_count: u64,
+    /// The requests that the stub has not responded to yet.
     pub(crate) pending_requests: Vec<ClientRef>,
     /// Whether reads hang, as on a stalled disk.
     pub(crate) reads_hang: bool,
-    /// The node's response to routes requests.
+    /// The node's response to routes requests, with which a client asks for the nodes and the partitions' leaders.
     pub(crate) routes: Option<tidelog_protocol::Routes>,
     /// The number of client connections that have closed.
     pub(crate) client_disconnects: usize,
     /// The reasons for the rejections that the transport has reported.
     pub(crate) rejections: Vec<String>,
-    /// The peers' WAL epochs that the transport last asked to persist.
+    /// The peers' WAL epochs that the transport last asked to persist. A new epoch begins each time a node opens its
+    /// WAL, and peers remember it to detect a rolled-back data directory.
     pub(crate) persisted_epochs: PeerEpochs,
     /// The peers whose processes this node has seen exit.
     pub(crate) exited_peers: Vec<u64>,
-    /// Updates for the address book. The stub has no address book, so it only records them.
+    /// Updates for the address book (a node's table of its peers' addresses). The stub has no address book, so it only
+    /// records them.
     pub(crate) address_updates: Vec<tidelog::internal::transport::AddressUpdate>,
-    /// The reasons from rejections that would exclude the node's data directory from the cluster.
+    /// The reasons from those rejections that would make a real node exclude itself from the cluster, because its data
+    /// directory was replaced or rolled back.
     pub(crate) exclusion_reasons: Vec<tidelog::internal::transport::ReportedExclusion>,
 }
 
@@ -139,12 +153,27 @@ impl Impostor {
     }
 }
 
+/// One connection of a `RawEndpoint`.
+pub(crate) struct RawConnection {
+    id: ConnId,
+    /// All bytes received so far.
+    pub(crate) received: Vec<u8>,
+    is_closed: bool,
+}
+
+// The operations of a `RawEndpoint`. An I/O tag has the operation in its high half, and the connection number in its
+// low half. `OP_CONNECT` is also used for accepting.
+const OP_LISTEN: u64 = 0;
+const OP_CONNECT: u64 = 1;
+const OP_RECEIVE: u64 = 2;
+const OP_SEND: u64 = 3;
+const OP_CLOSE: u64 = 4;
+
 /// An endpoint that sends and receives raw bytes, over any number of connections.
 pub(crate) struct RawEndpoint {
     pub(crate) io: SimIo,
-    /// The connections, numbered in the order in which they were dialled. Each has its ID, the bytes received, and
-    /// whether it is closed.
-    pub(crate) conns: BTreeMap<u64, (ConnId, Vec<u8>, bool)>,
+    /// The connections, numbered from 1 in the order of the calls to `dial` and `listen`.
+    pub(crate) conns: BTreeMap<u64, RawConnection>,
     /// Whether the endpoint reads from its connections.
     pub(crate) is_reading: bool,
     last_conn_number: u64,
@@ -156,62 +185,76 @@ impl RawEndpoint {
         RawEndpoint { io: world.boot(id), conns: BTreeMap::new(), is_reading: true, last_conn_number: 0 }
     }
 
+    /// Handles the I/O completions that have arrived.
     fn tick(&mut self) {
         let mut completions = Vec::new();
         self.io.poll(Wait::No, &mut completions);
         for completion in completions {
-            // The high half of a tag is the operation: 0 listen, 1 connect or accept, 2 receive, 3 send, 4 close.
-            let (op, n) = (completion.tag.value >> 32, completion.tag.value & 0xffff_ffff);
+            let (op, conn_number) = (completion.tag.value >> 32, completion.tag.value & 0xffff_ffff);
             match (op, completion.result) {
-                (0, Ok(Output::Listening { listener, .. })) => {
-                    self.io.submit(IoTag::net(1 << 32 | n), Op::Accept { listener });
+                (OP_LISTEN, Ok(Output::Listening { listener, .. })) => {
+                    self.io.submit(IoTag::net(OP_CONNECT << 32 | conn_number), Op::Accept { listener });
                 }
-                (1, Ok(Output::Connected { conn, .. })) => {
-                    self.conns.insert(n, (conn, Vec::new(), false));
-                    self.receive(n);
+                (OP_CONNECT, Ok(Output::Connected { conn, .. })) => {
+                    self.conns.insert(
+                        conn_number,
+                        RawConnection { id: conn, received: Vec::new(), is_closed: false },
+                    );
+                    self.receive(conn_number);
                 }
-                (2, Ok(Output::Received { buffer, bytes })) if bytes > 0 => {
-                    self.conns.get_mut(&n).unwrap().1.extend_from_slice(&buffer.bytes[..bytes]);
-                    self.receive(n);
+                (OP_RECEIVE, Ok(Output::Received { buffer, bytes })) if bytes > 0 => {
+                    self.conns
+                        .get_mut(&conn_number)
+                        .unwrap()
+                        .received
+                        .extend_from_slice(&buffer.bytes[..bytes]);
+                    self.receive(conn_number);
                 }
-                (2, _) => self.conns.get_mut(&n).unwrap().2 = true,
-                (1, Err(error)) => panic!("{error}"),
+                (OP_RECEIVE, _) => self.conns.get_mut(&conn_number).unwrap().is_closed = true,
+                (OP_CONNECT, Err(error)) => panic!("the raw endpoint could not connect or accept: {error}"),
                 _ => {}
             }
         }
     }
 
+    /// Starts to connect to this address, and returns the connection's number.
     pub(crate) fn dial(&mut self, address: SocketAddr) -> u64 {
         self.last_conn_number += 1;
-        self.io.submit(IoTag::net(1 << 32 | self.last_conn_number), Op::Connect { address: address.into() });
+        self.io.submit(
+            IoTag::net(OP_CONNECT << 32 | self.last_conn_number),
+            Op::Connect { address: address.into() },
+        );
         self.last_conn_number
     }
 
-    /// Accepts one connection at this address.
+    /// Accepts one connection at this address, and returns the number that the connection will have.
     pub(crate) fn listen(&mut self, address: SocketAddr) -> u64 {
         self.last_conn_number += 1;
-        self.io.submit(IoTag::net(self.last_conn_number), Op::Listen { address: address.into() });
+        self.io.submit(
+            IoTag::net(OP_LISTEN << 32 | self.last_conn_number),
+            Op::Listen { address: address.into() },
+        );
         self.last_conn_number
     }
 
-    /// Closes connection `n`.
-    pub(crate) fn close(&mut self, n: u64) {
-        let conn = self.conns[&n].0;
-        self.io.submit(IoTag::net(4 << 32 | n), Op::Close { conn });
+    /// Closes connection `conn_number`.
+    pub(crate) fn close(&mut self, conn_number: u64) {
+        let conn = self.conns[&conn_number].id;
+        self.io.submit(IoTag::net(OP_CLOSE << 32 | conn_number), Op::Close { conn });
     }
 
-    fn receive(&mut self, n: u64) {
+    fn receive(&mut self, conn_number: u64) {
         if self.is_reading {
-            let (conn, buffer) = (self.conns[&n].0, tidelog_io::RecvBuffer::new(4096));
-            self.io.submit(IoTag::net(2 << 32 | n), Op::Recv { conn, buffer });
+            let (conn, buffer) = (self.conns[&conn_number].id, tidelog_io::RecvBuffer::new(4096));
+            self.io.submit(IoTag::net(OP_RECEIVE << 32 | conn_number), Op::Recv { conn, buffer });
         }
     }
 
-    /// Sends bytes on connection `n`. The caller must not have more than one send in flight.
-    pub(crate) fn send(&mut self, n: u64, bytes: &[u8]) {
-        let conn = self.conns[&n].0;
+    /// Sends bytes on connection `conn_number`. The caller must not have more than one send in flight.
+    pub(crate) fn send(&mut self, conn_number: u64, bytes: &[u8]) {
+        let conn = self.conns[&conn_number].id;
         self.io.submit(
-            IoTag::net(3 << 32 | n),
+            IoTag::net(OP_SEND << 32 | conn_number),
             Op::Send { conn, data: vec![Bytes::copy_from_slice(bytes)].into() },
         );
     }
@@ -222,24 +265,30 @@ pub(crate) struct Cluster {
     pub(crate) nodes: BTreeMap<u64, Node>,
     pub(crate) clients: BTreeMap<u64, BareClient>,
     pub(crate) raw_endpoints: BTreeMap<u64, RawEndpoint>,
+    /// The limits of the nodes that are started from now on.
     pub(crate) limits: Limits,
+    /// How long a channel may be silent before it is closed, for the nodes that are started from now on.
     pub(crate) channel_timeout: Duration,
+    /// Each started process gets the next nonce, by which its peers distinguish it from earlier processes.
     last_process_nonce: u64,
 }
 
-/// The two halves of this ID differ, so that the cluster's tag differs from its ID.
+/// The cluster's ID. Clients see only its tag, the XOR of its two 32-bit halves. The high half is not zero, so that the
+/// tag differs from the ID.
 pub(crate) const CLUSTER: ClusterId = ClusterId(0x5eed_0000_0000_004d);
 
-/// Returns the incarnation that identifies a node's data directory.
+/// Returns the incarnation of a node's data directory: the ID that a directory gets when it is created.
 pub(crate) const fn directory(node: u64) -> Incarnation {
     Incarnation(0xd1ec_7031_0000_0000 + node)
 }
 
+/// Returns the result of a bootstrap with these initial members.
 pub(crate) fn bootstrap_record(nodes: &[u64]) -> BootstrapRecord {
     let members = nodes.iter().map(|n| Member { node: NodeId(*n), incarnation: directory(*n) }).collect();
     BootstrapRecord { cluster: CLUSTER, members }
 }
 
+/// Returns the hello of a node that is bootstrapped in the cluster of the nodes 1 to 3.
 pub(crate) fn hello(node: u64) -> Hello {
     Hello {
         cluster_name: "test".into(),
@@ -259,6 +308,7 @@ pub(crate) fn unbootstrapped_hello(node: u64) -> Hello {
     Hello { bootstrapped: None, ..hello(node) }
 }
 
+/// Returns a Raft heartbeat. Tests use its `round` field as a label that identifies the message.
 pub(crate) fn heartbeat(round: u64) -> PeerMessage {
     let message = ImmediateMessage::Heartbeat { generation: Generation(1), high_water: Index(0), round };
     PeerMessage {
@@ -269,6 +319,7 @@ pub(crate) fn heartbeat(round: u64) -> PeerMessage {
     }
 }
 
+/// Returns a Raft append message that is labelled with `round` and carries `bytes` bytes of records.
 pub(crate) fn append(round: u64, bytes: usize) -> PeerMessage {
     let append = Append {
         generation: Generation(1),
@@ -308,7 +359,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts the nodes 1 to 3.
+    /// Starts the nodes 1 to 3, each with the hello that `hello` returns for its ID.
     pub(crate) fn with_nodes(mut self, hello: impl Fn(u64) -> Hello) -> Cluster {
         (1..=3).for_each(|node| self.start(hello(node)));
         self
@@ -324,6 +375,7 @@ impl Cluster {
         self.world.address(node, PORT)
     }
 
+    /// Starts the node that `hello` names, with the default options.
     pub(crate) fn start(&mut self, hello: Hello) {
         let id = hello.node.0;
         let nodes: Vec<_> = (1..=id.max(3)).map(|n| (NodeId(n), self.address(n))).collect();
@@ -340,7 +392,7 @@ impl Cluster {
         let (local_hello, bootstrapped) = (hello.clone(), hello.bootstrapped.is_some());
         let mut io = self.world.boot(id);
         let mut net = NetTransport::new(options);
-        net.start(&mut io, hello).expect("the address is free").expect("it listens");
+        net.start(&mut io, hello).expect("the node's address is free").expect("the transport is listening");
         net.flush(&mut io);
         self.world.sleep_until(id, net.deadline());
         let node = Node {
@@ -406,13 +458,14 @@ impl Cluster {
         self.raw_endpoints.get_mut(&id).expect("the raw endpoint exists")
     }
 
-    /// Whether the node has closed connection `n` of the raw endpoint `id`.
-    pub(crate) fn is_closed(&self, id: u64, n: u64) -> bool {
-        self.raw_endpoints[&id].conns[&n].2
+    /// Whether the node has closed connection `conn_number` of the raw endpoint `id`.
+    pub(crate) fn is_closed(&self, id: u64, conn_number: u64) -> bool {
+        self.raw_endpoints[&id].conns[&conn_number].is_closed
     }
 
+    /// Sends a request from a client. `tag` identifies the request among the client's results.
     pub(crate) fn submit(&mut self, client: u64, tag: u64, request: ClientRequest) {
-        let bare_client = self.clients.get_mut(&client).expect("a client");
+        let bare_client = self.clients.get_mut(&client).expect("the client exists");
         assert!(bare_client.submit(request, tag), "the client has room for the request");
         bare_client.flush();
         bare_client.core.drain(&mut bare_client.finished);
@@ -420,9 +473,10 @@ impl Cluster {
     }
 
     pub(crate) fn node(&mut self, id: u64) -> &mut Node {
-        self.nodes.get_mut(&id).expect("a node")
+        self.nodes.get_mut(&id).expect("the node is running")
     }
 
+    /// Returns a client's finished requests, in the order in which they finished.
     pub(crate) fn finished(&self, client: u64) -> &[FinishedRequest] {
         &self.clients[&client].finished
     }
@@ -438,15 +492,16 @@ impl Cluster {
     }
 
     /// Bootstraps a node, and announces its new identity to its peers.
-    pub(crate) fn bootstrap(&mut self, id: u64, bootstrapped: &BootstrapRecord) {
+    pub(crate) fn bootstrap(&mut self, id: u64, record: &BootstrapRecord) {
         let node = self.node(id);
-        node.local_hello.bootstrapped = Some(bootstrapped.clone());
+        node.local_hello.bootstrapped = Some(record.clone());
         node.net.update_hello(&mut node.io, node.local_hello.clone());
         node.net.flush(&mut node.io);
         let deadline = node.net.deadline();
         self.world.sleep_until(id, deadline);
     }
 
+    /// Runs one event-loop iteration of whatever runs on the simulated machine `id`.
     pub(crate) fn tick(&mut self, id: u64) {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.tick();
@@ -476,19 +531,24 @@ impl Cluster {
     /// Runs until `condition` holds, and panics if that takes longer than `limit_ns`.
     #[track_caller]
     pub(crate) fn until(&mut self, limit_ns: u64, condition: impl FnMut(&Cluster) -> bool) {
-        assert!(self.run_until(limit_ns, condition), "not within {} ms", limit_ns / MS);
+        assert!(
+            self.run_until(limit_ns, condition),
+            "the condition did not hold within {} ms",
+            limit_ns / MS
+        );
     }
 
     pub(crate) fn run(&mut self, ns: u64) {
         self.run_until(ns, |_| false);
     }
 
+    /// Whether every node of a three-node cluster has channels to both of its peers.
     pub(crate) fn all_up(&self) -> bool {
         self.nodes.values().all(|n| n.connected_peers.len() == 2)
     }
 }
 
-/// A read of the default size.
+/// A read of the default size, 1 MiB.
 pub(crate) const READ: Request = Request::Read(Read::Records {
     partition: PartitionId(0),
     from: Start::First,
@@ -499,25 +559,26 @@ pub(crate) const READ: Request = Request::Read(Read::Records {
 });
 
 impl Node {
+    /// Runs one event-loop iteration: records the transport's events, checks their order, and handles requests.
     fn tick(&mut self) {
         for event in poll_transport(&mut self.net, &mut self.io, Wait::No) {
             match event {
                 TransportEvent::Hello { hello, .. } => self.hellos.push(*hello),
-                TransportEvent::Probed { node, result: found } => {
-                    self.probe_results.push((node.0, found.map(|found| found.pending_directory)))
+                TransportEvent::Probed { node, result } => {
+                    self.probe_results.push((node.0, result.map(|found| found.pending_directory)))
                 }
-                TransportEvent::Up(node) => {
-                    assert!(!self.connected_peers.contains(&node.node.0), "Up is reported only once");
-                    self.connected_peers.push(node.node.0);
+                TransportEvent::Up(peer) => {
+                    assert!(!self.connected_peers.contains(&peer.node.0), "Up is reported only once");
+                    self.connected_peers.push(peer.node.0);
                     self.up_count += 1;
                 }
-                TransportEvent::Down(node) => {
-                    if self.connected_peers.contains(&node.node.0) {
-                        self.connected_peers.retain(|n| *n != node.node.0);
+                TransportEvent::Down(peer) => {
+                    if self.connected_peers.contains(&peer.node.0) {
+                        self.connected_peers.retain(|n| *n != peer.node.0);
                         self.down_count += 1;
                     } else {
                         // Before both nodes are bootstrapped, a connection can go down without having been up.
-                        let mut hellos = self.hellos.iter().filter(|hello| hello.node == node.node);
+                        let mut hellos = self.hellos.iter().filter(|hello| hello.node == peer.node);
                         assert!(
                             hellos.any(|hello| hello.bootstrapped.is_none()) || !self.bootstrapped,
                             "Down must follow Up"
@@ -527,7 +588,7 @@ impl Node {
                 TransportEvent::Peer { from, message } => {
                     assert!(
                         self.connected_peers.contains(&from.node.0),
-                        "messages only over a channel that is up"
+                        "a message arrived over a channel that is not up"
                     );
                     self.received.push((from.node.0, message));
                 }
@@ -537,7 +598,7 @@ impl Node {
                 TransportEvent::ProcessExited(peer) => {
                     assert!(
                         !self.connected_peers.contains(&peer.node.0),
-                        "no process ends while its channel is up"
+                        "a process exit was reported while its channel was up"
                     );
                     self.exited_peers.push(peer.node.0);
                 }
@@ -567,6 +628,8 @@ impl Node {
         self.io.world().sleep_until(self.io.node(), self.net.deadline());
     }
 
+    /// Responds as the stub shard. Status requests and reads get made-up results, and writes are handled according to
+    /// `mode`.
     fn handle_request(&mut self, client: ClientRef, request: &Request) {
         if let Some(appends) = client.split_coalesced(request) {
             self.coalesced_request_count += 1;
@@ -593,6 +656,7 @@ impl Node {
             {
                 Err(self.not_leader())
             }
+            // Tests read at the highest offset to provoke this error.
             Request::Read(Read::Records {
                 from: Start::At(OffsetAndEpoch { offset: requested @ Offset(u64::MAX), .. }),
                 ..
@@ -623,25 +687,35 @@ impl Node {
     }
 
     fn not_leader(&self) -> RequestError {
-        let StubMode::Follower(hint) = self.mode else { panic!("{:?} is no follower", self.mode) };
+        let StubMode::Follower(hint) = self.mode else {
+            panic!("expected a follower, but the mode is {:?}", self.mode)
+        };
         let address = hint.map(|n| self.io.world().address(n, PORT).to_string());
         RequestError::NotLeader { hint: hint.map(NodeId), address }
     }
 
-    /// Appends like a leader: a session's sequence numbers must have no gaps, and each is appended at most once.
+    /// Appends like a leader: a session's sequence numbers must have no gaps, and each is appended at most once. Any
+    /// other request is treated as opening a session, which always gets the ID 9.
     fn append(&mut self, request: &Request) -> Response {
         match request {
             Request::Write(Write::Append { session, batch, payload_crc, .. }) => {
                 let payload = batch.payload();
                 assert_eq!(crc32c::crc32c(payload), *payload_crc);
-                if let Some(s) = session {
-                    if let Some(i) = self.log.iter().position(|(known, _)| *known == Some(*s)) {
-                        return Ok(appended(i as u64));
+                if let Some(session_ref) = session {
+                    if let Some(offset) =
+                        self.log.iter().position(|(logged, _)| *logged == Some(*session_ref))
+                    {
+                        return Ok(appended(offset as u64));
                     }
-                    let known = self.log.iter().filter_map(|(k, _)| *k).filter(|k| k.session == s.session);
-                    let next = known.map(|k| k.sequence.0).max().unwrap_or(0) + 1;
-                    if s.sequence.0 != next {
-                        let expected = tidelog_types::Sequence(next);
+                    let earlier_appends = self
+                        .log
+                        .iter()
+                        .filter_map(|(logged, _)| *logged)
+                        .filter(|logged| logged.session == session_ref.session);
+                    let next_sequence =
+                        earlier_appends.map(|logged| logged.sequence.0).max().unwrap_or(0) + 1;
+                    if session_ref.sequence.0 != next_sequence {
+                        let expected = tidelog_types::Sequence(next_sequence);
                         return Err(RequestError::SequenceGap { expected });
                     }
                 }
@@ -687,8 +761,8 @@ fn appended(offset: u64) -> Reply {
     }
 }
 
-/// Whether received records start on a page boundary if they are large enough for the WAL to write them without
-/// copying.
+/// Whether the received records are aligned as the WAL needs them. It writes large records without copying, so those
+/// must start on a page boundary. Small records may start anywhere.
 pub(crate) fn is_aligned_if_large(records: &[u8]) -> bool {
     use tidelog_types::limits::{LARGE_PAYLOAD_BYTES, PAGE_BYTES};
     records.len() < LARGE_PAYLOAD_BYTES || records.as_ptr().addr().is_multiple_of(PAGE_BYTES)

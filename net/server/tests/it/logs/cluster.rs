@@ -1,4 +1,8 @@
-//! A test harness that runs complete nodes and their clients in the simulator.
+//! A test harness that runs complete nodes and their clients in the simulator. Each runs on a simulated machine, and is
+//! identified by that machine's ID.
+//!
+//! Logs are created, altered and deleted by commands to the consistent core, the Raft group that stores the cluster's
+//! metadata.
 
 use crate::common::{MS, PORT, SECOND};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,17 +23,21 @@ use tidelog_sim::World;
 use tidelog_testing::internal::{BareClient, SimNodes, SimProcess, net_options};
 use tidelog_types::{LogId, NodeId, PartitionId};
 
+/// The simulated machine of the first client. Further clients get the following IDs.
 pub(crate) const CLIENT: u64 = 9;
 /// The timeout of a wait, in simulated nanoseconds.
 const WAIT_TIMEOUT_NS: u64 = 60 * SECOND;
 
 pub(crate) struct Cluster {
     pub(crate) world: World,
-    size: u64,
+    /// The number of initial members.
+    node_count: u64,
     nodes: SimNodes,
+    /// The nodes whose disks were erased. When they boot, they ask to join the cluster instead of bootstrapping it.
     pub(crate) wiped: BTreeSet<u64>,
     /// The security settings of each node. Like `seeds` and `limits`, they take effect when a node next boots.
     pub(crate) security: BTreeMap<u64, Security>,
+    /// The addresses of other nodes that a booting node contacts, in addition to the configured members.
     pub(crate) seeds: Vec<tidelog_types::Address>,
     pub(crate) limits: Option<Limits>,
     clients: BTreeMap<u64, BareClient>,
@@ -39,14 +47,16 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the nodes 1 to `size`, and waits until the core and the log `default` have leaders.
-    pub(crate) fn start(seed: u64, size: u64) -> Cluster {
-        Cluster::start_with(seed, size, BTreeMap::new(), None)
+    /// Starts the nodes 1 to `node_count`, and waits until the consistent core and the log `default` have leaders. That
+    /// log then has one record.
+    pub(crate) fn start(seed: u64, node_count: u64) -> Cluster {
+        Cluster::start_with(seed, node_count, BTreeMap::new(), None)
     }
 
+    /// Like `start`, but with security settings for each node, and with the TLS credentials of the first client.
     pub(crate) fn start_with(
         seed: u64,
-        size: u64,
+        node_count: u64,
         security: BTreeMap<u64, Security>,
         tls: Option<Arc<dyn LayerFactory>>,
     ) -> Cluster {
@@ -54,7 +64,7 @@ impl Cluster {
         let nodes = SimNodes::new(&world);
         let mut cluster = Cluster {
             world,
-            size,
+            node_count,
             nodes,
             wiped,
             security,
@@ -65,7 +75,7 @@ impl Cluster {
             last_log_id: 0,
         };
         cluster.connect(tls);
-        (1..=size).for_each(|node| cluster.boot(node));
+        (1..=node_count).for_each(|node| cluster.boot(node));
         cluster.append(PartitionId(0), "first").unwrap();
         cluster.log("default").unwrap();
         cluster
@@ -74,8 +84,9 @@ impl Cluster {
     /// Starts another client and makes it the active client. Returns its simulated machine.
     pub(crate) fn connect(&mut self, tls: Option<Arc<dyn LayerFactory>>) -> u64 {
         let mut options =
-            ClientOptions::new((1..=self.size).map(|node| self.world.address(node, PORT)).collect());
+            ClientOptions::new((1..=self.node_count).map(|node| self.world.address(node, PORT)).collect());
         options.tls = tls;
+        // The first client's requests time out after 30 seconds, and those of later clients after 3 seconds.
         let timeout = Duration::from_nanos(WAIT_TIMEOUT_NS / if self.clients.is_empty() { 2 } else { 20 });
         self.active_client = CLIENT + self.clients.len() as u64;
         let client = BareClient::new(Box::new(self.world.boot(self.active_client)), options.timeout(timeout));
@@ -100,25 +111,28 @@ impl Cluster {
         self.node(node).status()
     }
 
+    /// Returns a node's peer allowlist: the members that it accepts, with the keys of their data directories.
     pub(crate) fn allowlist(&self, node: u64) -> &tidelog::internal::peer_allowlist::PeerAllowlist {
         self.node(node).shard().addresses().allowlist()
     }
 
+    /// Starts a node's process on whatever its disk contains.
     pub(crate) fn boot(&mut self, node: u64) {
         let mut config = Config::single("/data/node");
         config.apply_profile("tiny").unwrap();
         config.node.id = NodeId(node);
         let member = |node| InitialMember::new(NodeId(node), vec![self.world.address(node, PORT)]);
-        config.cluster.nodes = (1..=self.size.max(node)).map(member).collect();
+        config.cluster.nodes = (1..=self.node_count.max(node)).map(member).collect();
         config.cluster.replication = config.cluster.nodes.len();
         let options = Options { shards: 1, joins: self.wiped.contains(&node), ..Options::from(&config) };
-        let mut net = net_options(&options);
-        net.limits = self.limits.clone().unwrap_or(net.limits);
-        (net.security, net.seeds) =
+        let mut network_options = net_options(&options);
+        network_options.limits = self.limits.clone().unwrap_or(network_options.limits);
+        (network_options.security, network_options.seeds) =
             (self.security.get(&node).cloned().unwrap_or_default(), self.seeds.clone());
-        self.nodes
-            .running
-            .insert(node, SimProcess::server(Box::new(self.world.boot(node)), options, net).unwrap());
+        self.nodes.running.insert(
+            node,
+            SimProcess::server(Box::new(self.world.boot(node)), options, network_options).unwrap(),
+        );
     }
 
     /// Returns the number of payload bytes that a node's WAL has written, and how many of them it had to copy.
@@ -164,7 +178,8 @@ impl Cluster {
         requests: impl Iterator<Item = ClientRequest>,
     ) -> Vec<Result<Reply, Error>> {
         let client = self.clients.get_mut(&self.active_client).unwrap();
-        // An idle client's clock is still at its last tick, so update it before submitting.
+        // An idle client's clock still shows the time of its last event-loop iteration (tick). Run another tick first,
+        // because the requests' timeouts would otherwise start in the past.
         client.tick(Wait::No);
         let mut count = 0;
         for request in requests {
@@ -175,26 +190,26 @@ impl Cluster {
         self.until("the responses", |cluster| {
             cluster.clients[&cluster.active_client].finished.len() == count
         });
-        let done = &mut self.clients.get_mut(&self.active_client).unwrap().finished;
-        done.sort_by_key(|done| done.tag);
-        done.drain(..).map(|done| done.result).collect()
+        let finished = &mut self.clients.get_mut(&self.active_client).unwrap().finished;
+        finished.sort_by_key(|request| request.tag);
+        finished.drain(..).map(|request| request.result).collect()
     }
 
     pub(crate) fn request(&mut self, request: ClientRequest) -> Result<Reply, Error> {
         self.request_all([request].into_iter()).remove(0)
     }
 
-    /// Sends log commands concurrently, and retries any command whose outcome is unknown.
+    /// Sends commands that create, alter or delete logs concurrently, and retries any command whose outcome is unknown.
     pub(crate) fn execute_all(&mut self, commands: &[Command]) -> Vec<Result<LogInfo, LogRejection>> {
         let results = self.request_all(commands.iter().map(ClientRequest::command));
         let outcome = |(result, command): (_, &Command)| match result {
             Ok(Reply::Appended { result: Ok(result), .. }) => match Outcome::decode(&result) {
                 Some(Outcome::Log(log)) => Ok(log.info),
                 Some(Outcome::LogRejected(rejection)) => Err(rejection),
-                other => panic!("{other:?}"),
+                other => panic!("unexpected outcome of a log command: {other:?}"),
             },
             Err(Error::Unknown { .. }) => self.execute(command.clone()),
-            other => panic!("{other:?}"),
+            other => panic!("unexpected response to a log command: {other:?}"),
         };
         results.into_iter().zip(commands).map(outcome).collect()
     }
@@ -203,6 +218,7 @@ impl Cluster {
         self.execute_all(&[command]).remove(0)
     }
 
+    /// Returns a command that creates a log with a new ID.
     pub(crate) fn create_log_command(&mut self, name: &str, spec: LogSpec) -> Command {
         self.last_log_id += 1;
         Command::create_log(LogId(self.last_log_id), name, spec)
@@ -221,22 +237,25 @@ impl Cluster {
         assert_eq!(self.wait_until_settled(log), None);
     }
 
+    /// Queries the consistent core about a log. Returns `None` if the query has no result within a second, and
+    /// `Some(None)` if the log does not exist.
     fn query(&mut self, query: &Query) -> Option<Option<LogView>> {
         let request = ClientRequest::query(PartitionId::CORE, query.encode(), ConsistencyLevel::Linearizable);
         let Ok(Reply::QueryResult { result: response }) =
             self.request(request.wait_for_result(Duration::from_secs(1)))
         else {
-            panic!()
+            panic!("expected a query result")
         };
-        QueryResponse::decode(&response)
-            .map(|response| if let QueryResponse::Log(log) = response { log } else { panic!() })
+        QueryResponse::decode(&response).map(|response| {
+            if let QueryResponse::Log(log) = response { log } else { panic!("expected a log") }
+        })
     }
 
     pub(crate) fn log(&mut self, name: &str) -> Option<LogView> {
         self.query(&Query::Log(name.into())).unwrap()
     }
 
-    /// Waits until no partition of a log is pending.
+    /// Waits until all partitions of a log have applied its latest change. Returns `None` if the log no longer exists.
     pub(crate) fn wait_until_settled(&mut self, log: LogId) -> Option<LogInfo> {
         (0..60)
             .find_map(|_| self.query(&Query::WaitUntilSettled(log)))
@@ -247,14 +266,16 @@ impl Cluster {
     /// Appends a record, and returns its offset.
     pub(crate) fn append(&mut self, partition: PartitionId, record: &'static str) -> Result<u64, Error> {
         let Reply::Appended { offsets, .. } = self.request(ClientRequest::append(partition, record))? else {
-            panic!()
+            panic!("expected the reply to an append")
         };
         Ok(offsets.start.0)
     }
 
     pub(crate) fn describe(&mut self, partition: PartitionId) -> Description {
         let request = ClientRequest::new(Request::operate(partition, Operation::Describe));
-        let Ok(Reply::Described(description)) = self.request(request) else { panic!("no description") };
+        let Ok(Reply::Described(description)) = self.request(request) else {
+            panic!("expected the partition's description")
+        };
         *description
     }
 
@@ -263,11 +284,12 @@ impl Cluster {
         self.node(node).shard().partitions().collect()
     }
 
+    /// Returns the status of a node's replica of the partition, if it has one.
     pub(crate) fn replica(&self, node: u64, partition: PartitionId) -> Option<PartitionStatus> {
         self.node(node).status().partitions.into_iter().find(|replica| replica.partition == partition)
     }
 
-    /// A node's copy of the partition map.
+    /// Returns a node's copy of the partition map, which says where each partition's replicas are.
     pub(crate) fn map(&self, node: u64) -> Option<&PartitionMap> {
         self.node(node).shard().partition_map()
     }

@@ -11,10 +11,11 @@ use tidelog_net::internal::NetOptions;
 /// errors.
 fn handshake(dialer: &Credentials, acceptor: &Credentials) -> [Result<Box<dyn ByteLayer>, String>; 2] {
     let (mut ends, mut results) = ([dialer.client_layer(), acceptor.server_layer()], [Ok(()), Ok(())]);
-    for from in [0, 1, 0, 1, 0] {
-        for chunk in ends[from].encode(&[]).chunks(7) {
-            if results[1 - from].is_ok() {
-                results[1 - from] = ends[1 - from].decode(chunk, &mut |_| panic!("no frame was sent"));
+    // The two ends take turns sending, starting with the dialler. Five turns deliver the handshake and any alert.
+    for sender in [0, 1, 0, 1, 0] {
+        for chunk in ends[sender].encode(&[]).chunks(7) {
+            if results[1 - sender].is_ok() {
+                results[1 - sender] = ends[1 - sender].decode(chunk, &mut |_| panic!("no frame was sent"));
             }
         }
     }
@@ -25,26 +26,30 @@ fn handshake(dialer: &Credentials, acceptor: &Credentials) -> [Result<Box<dyn By
 #[test]
 fn both_ends_report_why_certificate_is_invalid() {
     let (pki, other_pki) = (Pki::new(), Pki::new());
-    let good = pki.credentials(&node(1));
+    let valid_credentials = pki.credentials(&node(1));
     let other_ca_files =
         Files { ca: pki.dir.path().join("ca.pem"), ..other_pki.issue(&node(2), ALWAYS_VALID) };
+    // The CA reads the cluster's name from this file, so it now issues certificates for another cluster.
     std::fs::write(pki.dir.path().join("cluster"), "staging").unwrap();
     let other_cluster_files =
         Authority::open(pki.dir.path()).unwrap().issue(&node(3), &[], ALWAYS_VALID).unwrap();
+    // Each case has the error at the end that verifies the invalid certificate, and the error at the end that holds it.
     for (files, verifier_error, holder_error) in [
         (pki.issue(&node(2), years(1)..years(2)), "has expired", "has expired or"),
         (pki.issue(&node(2), years(400)..years(500)), "is not valid yet", "is not valid yet"),
         (other_ca_files, "not signed by a CA", "not signed by a CA"),
         (other_cluster_files, "cluster", "cluster"),
     ] {
-        let bad = Credentials::load(files).unwrap();
-        let ([bad_dials, good_accepts], [good_dials, bad_accepts]) =
-            (handshake(&bad, &good), handshake(&good, &bad));
-        [good_accepts, good_dials].into_iter().for_each(|end| assert_fails_with(end, verifier_error));
-        [bad_accepts, bad_dials].into_iter().for_each(|end| assert_fails_with(end, holder_error));
+        let invalid_credentials = Credentials::load(files).unwrap();
+        let ([invalid_dialer, valid_acceptor], [valid_dialer, invalid_acceptor]) = (
+            handshake(&invalid_credentials, &valid_credentials),
+            handshake(&valid_credentials, &invalid_credentials),
+        );
+        [valid_acceptor, valid_dialer].into_iter().for_each(|end| assert_fails_with(end, verifier_error));
+        [invalid_acceptor, invalid_dialer].into_iter().for_each(|end| assert_fails_with(end, holder_error));
     }
     assert!(
-        handshake(&good, &pki.credentials(&client("shop"))).iter().all(Result::is_err),
+        handshake(&valid_credentials, &pki.credentials(&client("shop"))).iter().all(Result::is_err),
         "a client cannot pose as a node"
     );
 }
@@ -94,15 +99,17 @@ fn frames_are_encrypted_and_tamper_proof() {
         handshake(&pki.credentials(&client("shop")), &pki.credentials(&node(1))).map(Result::unwrap);
     assert_eq!(receiver.verified_identity().unwrap().principal, client("shop"));
     let (secret, mut received) = ("secret".repeat(10_000), Vec::new());
-    let wire = sender.encode(&[secret.clone().into()]);
-    assert!(!wire.windows(6).any(|bytes| bytes == b"secret"));
-    receiver.decode(&wire, &mut |bytes| received.extend_from_slice(bytes)).unwrap();
+    let ciphertext = sender.encode(&[secret.clone().into()]);
+    assert!(!ciphertext.windows(6).any(|bytes| bytes == b"secret"));
+    receiver.decode(&ciphertext, &mut |bytes| received.extend_from_slice(bytes)).unwrap();
     assert_eq!(received, secret.as_bytes());
-    let mut wire = sender.encode(&[secret.into()]);
-    wire[100] ^= 1;
-    assert!(receiver.decode(&wire, &mut |_| panic!("a tampered record was delivered")).is_err());
+    let mut ciphertext = sender.encode(&[secret.into()]);
+    ciphertext[100] ^= 1;
+    assert!(receiver.decode(&ciphertext, &mut |_| panic!("a tampered record was delivered")).is_err());
 }
 
+/// A node proves to its peers which data directory it has, with a key pair that is stored in that directory. The key
+/// must stay the same when the certificate files change.
 #[test]
 fn rotated_certificate_is_reloaded_and_keeps_directory_key() {
     let (old_pki, new_pki) = (Pki::new(), Pki::new());
@@ -110,7 +117,8 @@ fn rotated_certificate_is_reloaded_and_keeps_directory_key() {
         (old_pki.issue(&node(1), years(1)..years(400)), new_pki.issue(&node(1), ALWAYS_VALID));
     let (local, peer) =
         (Credentials::load_node(files.clone(), NodeId(1)).unwrap(), new_pki.credentials(&node(2)));
-    let [key, _] = [&local, &peer].map(|it| it.open_directory(&new_pki.new_dir()).unwrap());
+    let [directory_key, _] = [&local, &peer].map(|it| it.open_directory(&new_pki.new_dir()).unwrap());
+    // The peer trusts only the new CA, so it rejects the old certificate.
     assert!(handshake(&local, &peer)[1].is_err());
     let old_validity = local.validity();
     for (from, to) in
@@ -119,11 +127,11 @@ fn rotated_certificate_is_reloaded_and_keeps_directory_key() {
         std::fs::rename(from, to).unwrap();
     }
     crate::nodes::wait_for("the reload", || (local.validity() != old_validity).then_some(()));
-    let [_, accepted] = handshake(&local, &peer);
-    assert_eq!(accepted.unwrap().verified_identity().unwrap().key, Some(key));
+    let [_, acceptor] = handshake(&local, &peer);
+    assert_eq!(acceptor.unwrap().verified_identity().unwrap().key, Some(directory_key));
 }
 
-/// Starts the transports of three nodes.
+/// Starts three nodes that have only a network layer, with these TLS settings.
 fn start_transports(seed: u64, tls: [Tls; 3]) -> common::Cluster {
     let mut cluster = common::Cluster::new(seed);
     let nodes: Vec<_> = (1..=3).map(|node| (NodeId(node), cluster.address(node))).collect();
@@ -142,6 +150,7 @@ fn messages_of_any_size_arrive_intact_over_tls() {
         let mut cluster = start_transports(seed, [1, 2, 3].map(|id| pki.tls(id)));
         assert!(cluster.run_until(2 * SECOND, common::Cluster::all_up), "seed {seed}");
         cluster.run(SECOND);
+        // Raft appends of 64 bytes to 1 MiB.
         let appends: Vec<_> = (0..15).map(|round| common::append(round, 64 << round)).collect();
         assert!(appends.iter().all(|message| cluster.send(1, 2, message.clone())));
         cluster.until(5 * SECOND, |c| c.nodes[&2].received.len() == 15);
@@ -154,9 +163,11 @@ fn messages_of_any_size_arrive_intact_over_tls() {
     }
 }
 
+/// A channel is an established connection between two nodes.
 #[test]
 fn node_with_wrong_certificate_gets_no_channel_and_leaks_no_connections() {
     let (pki, other_pki) = (Pki::new(), Pki::new());
+    // Node 3 has a certificate from another CA, that of another node, or that of a client.
     for wrong_tls in
         [other_pki.tls(3), pki.tls(7), Tls { layer_factory: pki.credentials(&client("admin")), ..pki.tls(3) }]
     {
@@ -173,13 +184,14 @@ fn node_with_wrong_certificate_gets_no_channel_and_leaks_no_connections() {
 #[test]
 fn handshake_limits_chain_length_and_size() {
     let pki = Pki::new();
-    let good = pki.credentials(&node(1));
+    let node_credentials = pki.credentials(&node(1));
+    // Runs a handshake in which the client sends `count` further certificates after its own.
     let with_chain = |count: usize| {
         let files = pki.issue(&client("shop"), ALWAYS_VALID);
         let [leaf, ca] = [&files.certificate, &files.ca].map(|path| std::fs::read_to_string(path).unwrap());
         std::fs::write(&files.certificate, leaf + &ca.repeat(count)).unwrap();
-        let [_, accepted] = handshake(&Credentials::load(files).unwrap(), &good);
-        accepted
+        let [_, acceptor] = handshake(&Credentials::load(files).unwrap(), &node_credentials);
+        acceptor
     };
     with_chain(4).unwrap();
     assert_fails_with(with_chain(5), "comes with 5 further certificates");

@@ -1,11 +1,16 @@
-//! Tests of node identity. A node certificate counts as a member's only together with the key of the data directory
-//! that was admitted to the cluster.
+//! Tests of node identity under TLS. A node's certificate alone does not make it a member. Each data directory has its
+//! own key pair, and the node must also prove that it has the key of the directory that was admitted to the cluster.
+//!
+//! The consistent core (the Raft group that stores the cluster's metadata) records these keys. Each node stores a copy
+//! of the members and their keys, its *peer allowlist*, and accepts a *channel* (a connection between nodes) only from
+//! them.
 
 use super::*;
 use crate::common::{MS, PORT, SECOND};
 use tidelog_net::reads::Target;
 
 impl Cluster {
+    /// Returns the nodes to which node `id` has a channel.
     fn peers_of(&self, id: u64) -> Vec<u64> {
         self.status(id).connected.into_iter().map(NodeId::get).collect()
     }
@@ -33,7 +38,8 @@ impl Cluster {
         self.security.insert(id, secured(pki.tls(id)));
         self.wiped.insert(id);
         self.boot(id);
-        self.admit(id, false);
+        let replace = false;
+        self.admit(id, replace);
     }
 
     fn remove(&mut self, id: u64) {
@@ -59,15 +65,17 @@ impl Cluster {
 fn plaintext_client_is_rejected_and_tls_client_never_downgrades() {
     let pki = Pki::new();
     let mut cluster = pki.cluster(1);
+    // A client without TLS tries to add a node.
     cluster.connect(None);
     assert_fails_with(
         cluster.request(ClientRequest::admit(NodeId(66), cluster.world.address(66, PORT), false)),
         "accepts only TLS",
     );
+    // Restart the node in plaintext mode.
     cluster.restart_with(1, Security::default());
-    assert_eq!(cluster.append(P, "plain"), Ok(1));
+    assert_eq!(cluster.append(PARTITION, "plain"), Ok(1));
     cluster.connect(Some(pki.credentials(&client("admin"))));
-    assert_fails_with(cluster.append(P, "secret"), "does not speak TLS");
+    assert_fails_with(cluster.append(PARTITION, "secret"), "does not speak TLS");
 }
 
 #[test]
@@ -75,24 +83,26 @@ fn node_certificate_requires_key_of_admitted_directory() {
     let pki = Pki::new();
     let mut cluster = pki.cluster(3);
     cluster.wait_for_directory_keys();
-    // The impostor knows the cluster ID and the incarnation and has a valid certificate, but not the directory key.
-    let (owner, impostor) = (cluster.tls_of(3), pki.tls(3));
-    cluster.restart_with(3, secured(impostor.clone()));
-    cluster.assert_excluded(3, impostor);
-    let rotated = Tls { layer_factory: pki.credentials(&node(3)), ..owner };
-    cluster.restart_with(3, secured(rotated.clone()));
-    cluster.until("the owner's return", |c| c.peers_of(3) == [1, 2]);
-    cluster.connect(Some(rotated.layer_factory.clone()));
-    assert_eq!(cluster.append(P, "forwarded"), Ok(1));
+    // The impostor runs on node 3's disk, so it knows the cluster ID and the directory's ID (its incarnation). It also
+    // has a valid certificate, but not the directory key.
+    let (original_tls, impostor_tls) = (cluster.tls_of(3), pki.tls(3));
+    cluster.restart_with(3, secured(impostor_tls.clone()));
+    cluster.assert_excluded(3, impostor_tls);
+    // With the original directory key, a new certificate is accepted, both from the node and from a client.
+    let rotated_tls = Tls { layer_factory: pki.credentials(&node(3)), ..original_tls };
+    cluster.restart_with(3, secured(rotated_tls.clone()));
+    cluster.until("the real node 3 to reconnect", |c| c.peers_of(3) == [1, 2]);
+    cluster.connect(Some(rotated_tls.layer_factory.clone()));
+    assert_eq!(cluster.append(PARTITION, "forwarded"), Ok(1));
 
     cluster.act_as(ADMIN);
     cluster.wipe(3);
     cluster.security.insert(3, secured(pki.tls(3)));
     cluster.boot(3);
-    cluster.replace(3, P);
-    // The replaced machine is rejected even though it knows the incarnation of its successor.
-    cluster.restart_with(3, secured(rotated.clone()));
-    cluster.assert_excluded(3, rotated);
+    cluster.replace(3, PARTITION);
+    // The old directory key is now rejected, even from a node that knows the incarnation of the new directory.
+    cluster.restart_with(3, secured(rotated_tls.clone()));
+    cluster.assert_excluded(3, rotated_tls);
 }
 
 #[test]
@@ -108,10 +118,13 @@ fn removed_node_is_rejected_until_readmitted() {
         "the peer allowlist is loaded before the core's log is applied"
     );
     cluster.assert_excluded(3, cluster.tls_of(3));
-    cluster.admit(3, false);
+    let replace = false;
+    cluster.admit(3, replace);
     cluster.until("node 3 to reconnect", |c| c.peers_of(3) == [1, 2]);
 }
 
+/// Node 4 joins while node 3 is offline. Node 3 accepts it only once a member that it already knows has sent a newer
+/// allowlist, or once an operator vouches for node 4 in its configuration.
 #[test]
 fn offline_node_learns_new_members_from_known_or_vouched_peer() {
     for has_known_peer in [true, false] {
@@ -142,6 +155,7 @@ fn offline_node_learns_new_members_from_known_or_vouched_peer() {
 fn rolling_restart_enables_and_disables_tls() {
     let (pki, mut cluster) = (Pki::new(), Cluster::start(1, 3));
     let tls = [1, 2, 3].map(|id| pki.tls(id));
+    // Each step is `(dials_with_tls, is_required)` for one rolling restart. A final step removes TLS altogether.
     let steps = [(false, false), (true, false), (true, true), (true, false), (false, false)];
     for (step, mode) in steps.map(Some).into_iter().chain([None]).enumerate() {
         for (id, tls) in (1..).zip(tls.clone()) {
@@ -150,8 +164,10 @@ fn rolling_restart_enables_and_disables_tls() {
             cluster.restart_with(id, security.unwrap_or_default());
             cluster.until("all channels", |c| c.running().all(|id| c.peers_of(id).len() == 2));
             cluster.run_until(2000 * MS, |_| false);
+            // The client uses TLS whenever all three nodes have certificates.
             cluster.connect((1..=4).contains(&step).then(|| pki.credentials(&client("admin")) as _));
-            assert_eq!(cluster.append(P, "goes on"), Ok(3 * step as u64 + id));
+            // Each restart adds one record, so no record was lost if the offset is the number of restarts.
+            assert_eq!(cluster.append(PARTITION, "goes on"), Ok(3 * step as u64 + id));
         }
     }
 }
@@ -160,7 +176,8 @@ fn rolling_restart_enables_and_disables_tls() {
 fn client_rejects_wrong_node_at_advertised_address() {
     use crate::common::{self, HEARTBEAT};
     let (pki, mut cluster) = (Pki::new(), common::Cluster::new(1));
-    // Node 1 advertises the address of node 3 as the address of node 2.
+    // Node 1 advertises the address of node 3 as the address of node 2. Each node gets a list of node IDs, with the
+    // machines at whose addresses it believes them to be.
     for (id, nodes) in [(1, vec![(1, 1), (2, 3)]), (3, vec![(3, 3)])] {
         let nodes: Vec<_> =
             nodes.into_iter().map(|(id, machine)| (NodeId(id), cluster.address(machine))).collect();
@@ -180,16 +197,18 @@ fn client_rejects_wrong_node_at_advertised_address() {
     );
 }
 
+/// Nodes send reports to the consistent core. The only partition has its replica on node 1, so the core must accept
+/// these reports from node 1, and drop them if they come from node 2.
 #[test]
 fn node_may_report_only_itself_and_its_replicas() {
     let core = tidelog_metadata::Core::bootstrap([vec![NodeId(1)]], 1);
-    let members = core.map().entry(P).unwrap().members.clone();
+    let members = core.map().entry(PARTITION).unwrap().members.clone();
     for report in [
         Command::ReportDisk { node: NodeId(1), report: Default::default() },
-        Command::ReportMembers(vec![(P, members)]),
-        Command::ConfirmMoves(vec![(P, 1)]),
+        Command::ReportMembers(vec![(PARTITION, members)]),
+        Command::ConfirmMoves(vec![(PARTITION, 1)]),
         Command::ReportCommittedState(vec![(
-            P,
+            PARTITION,
             tidelog_metadata::DesiredState { deleted: true, ..Default::default() },
         )]),
     ] {
@@ -198,14 +217,17 @@ fn node_may_report_only_itself_and_its_replicas() {
             [Some(report), None]
         );
     }
+    // This command is not a report, so it is dropped whichever node sends it.
     assert_eq!(Command::NodeLeft(NodeId(1)).restrict_to_sender(NodeId(1), core.map()), None);
 }
 
-/// Uses real nodes instead of simulated ones, because forwarding needs a thread.
+/// A node that is embedded in an application forwards requests to the leader, and authenticates them with its own
+/// certificate. The test uses real nodes instead of simulated ones, because forwarding needs a thread.
 #[test]
 fn embedded_node_forwards_with_its_own_certificate() {
     let pki = Pki::new();
     let files = [1, 2].map(|id| pki.issue(&node(id), ALWAYS_VALID));
+    // Two nodes with one address each, so that one of them is a follower and has to forward.
     let nodes = crate::nodes::Nodes::start_with(&[1, 1], move |config| {
         let Files { ca, certificate, key } = files[config.node.id.0 as usize - 1].clone();
         let security = &mut config.security;

@@ -1,5 +1,9 @@
 //! Security tests with real TLS between complete nodes and clients in the simulator: certificates, node identities,
 //! permissions, quotas and request floods.
+//!
+//! A certificate names a *principal*: a node or a client. A client's *account* holds its permissions and quotas.
+//! Accounts are stored in the consistent core (the Raft group that stores the cluster's metadata), which also offers a
+//! key-value store and leases on named resources.
 
 mod certificates;
 mod floods;
@@ -19,7 +23,7 @@ use tidelog_tls::{Authority, Credentials, Files};
 use tidelog_types::{NodeId, PartitionId, Principal};
 
 /// The partition of the log `default`.
-const P: PartitionId = PartitionId(0);
+const PARTITION: PartitionId = PartitionId(0);
 /// The simulated machine of the client `admin`, which is the first client of every cluster.
 const ADMIN: u64 = crate::logs::cluster::CLIENT;
 /// A certificate validity period that always includes the present.
@@ -70,7 +74,8 @@ impl Pki {
         Credentials::load(self.issue(principal, ALWAYS_VALID)).unwrap()
     }
 
-    /// Returns the TLS settings of node `id`, with a new certificate and a new data directory key.
+    /// Returns the TLS settings of node `id`, with a new certificate. They also name a new, empty directory, in which
+    /// the node creates the key pair that identifies its data directory to peers.
     fn tls(&self, id: u64) -> Tls {
         let (credentials, admins) = (self.credentials(&node(id)), vec!["admin".into()]);
         Tls {
@@ -83,9 +88,11 @@ impl Pki {
         }
     }
 
-    fn cluster(&self, size: u64) -> Cluster {
-        let security = (1..=size).map(|id| (id, secured(self.tls(id)))).collect();
-        Cluster::start_with(1, size, security, Some(self.credentials(&client("admin"))))
+    /// Starts a cluster that requires TLS. Its active client is `admin`, which has all permissions.
+    fn cluster(&self, node_count: u64) -> Cluster {
+        let security = (1..=node_count).map(|id| (id, secured(self.tls(id)))).collect();
+        let seed = 1;
+        Cluster::start_with(seed, node_count, security, Some(self.credentials(&client("admin"))))
     }
 }
 
@@ -94,8 +101,11 @@ fn secured(tls: Tls) -> Security {
 }
 
 impl Cluster {
+    /// Sends a command to the consistent core as the active client.
     fn command(&mut self, command: &Command) -> Result<Outcome, Error> {
-        let Reply::Appended { result, .. } = self.request(ClientRequest::command(command))? else { panic!() };
+        let Reply::Appended { result, .. } = self.request(ClientRequest::command(command))? else {
+            panic!("expected the reply to a command")
+        };
         Ok(Outcome::decode(&result.unwrap()).unwrap())
     }
 
@@ -108,7 +118,8 @@ impl Cluster {
         self.act_as(previous_client);
     }
 
-    /// Grants permissions to a new client and makes it the active client. Returns its simulated machine.
+    /// Grants a client permissions on the names that start with `prefix`, connects as that client, and makes it the
+    /// active client. Returns its simulated machine.
     fn connect_with_grants(
         &mut self,
         pki: &Pki,
@@ -135,10 +146,13 @@ fn assert_fails_with<T: std::fmt::Debug, E: ToString>(result: Result<T, E>, expe
     assert!(text.contains(expected), "{text}");
 }
 
+/// Returns a command that sets a key in the key-value store. The key is attached to `lease`, or to no lease if that is
+/// 0.
 fn put(key: &str, lease: u64) -> Command {
     Command::Put { key: key.into(), value: b"v".into(), expected: None, lease }
 }
 
+/// Returns a command that acquires a ten-minute lease on a resource.
 fn grant_lease(resource: &str) -> Command {
     Command::Grant { resource: resource.into(), holder: "worker".into(), ttl_ms: 600_000 }
 }

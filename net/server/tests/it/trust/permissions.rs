@@ -1,4 +1,7 @@
-//! Tests of client permissions.
+//! Tests of client permissions. A permission is granted to a principal (the name in a client's certificate), for an
+//! exact name or a name prefix. It applies to logs, to the keys of the key-value store, or to the resources that can be
+//! leased. The consistent core ("the core", the Raft group that stores the cluster's metadata) holds the permissions,
+//! the keys and the leases, and each node authorizes requests from its own copy of that state.
 
 use super::*;
 use crate::common::{PORT, SECOND};
@@ -12,37 +15,44 @@ use tidelog_types::*;
 pub(super) const PREFIX_PERMISSIONS: [PermissionKind; 7] =
     [ReadLogs, AppendLogs, OwnLogs, ReadKeys, WriteKeys, ReadResources, WriteResources];
 
-/// Returns groups of requests about names that start with `def`. Each group comes with the permissions, other than
-/// `admin`, that allow it.
+/// Returns groups of requests about names that start with `def`, such as the log `default`, whose ID is `log`. Each
+/// group comes with a list of permissions, any one of which allows its requests. `Admin` allows everything, and is not
+/// listed.
 pub(super) fn requests_by_permission(log: LogId) -> Vec<(&'static [PermissionKind], Vec<ClientRequest>)> {
     use ClientRequest as R;
     const CORE: PartitionId = PartitionId::CORE;
-    let (node_1, name, at) = (NodeId(1), || "def".to_owned(), OffsetAndEpoch::from(Offset(0)));
+    let (node_1, name, log_start) = (NodeId(1), || "def".to_owned(), OffsetAndEpoch::from(Offset(0)));
     let operate = |partition, operation| R::new(Request::operate(partition, operation));
     let (command, query) =
         (|it| R::command(&it), |it: Query| R::query(CORE, it.encode(), ConsistencyLevel::Local));
+    // A cursor is a named position that protects records from being trimmed. The cursors of backups have a reserved
+    // prefix.
     let [cursor, backup_cursor] = ["c", "tidelog-backup-1"].map(|name| name.parse().unwrap());
-    let fenced =
+    let fenced_options =
         filled!(AppendOptions { fence: Some(Fence { resource: ResourceId::numbered(1), token: u64::MAX }) });
-    let mut restoring = LogSettings::UNTIL_TRIMMED;
-    restoring.suspended = Suspended::Everything;
+    // The settings of a log that is being restored from a backup.
+    let mut restore_settings = LogSettings::UNTIL_TRIMMED;
+    restore_settings.suspended = Suspended::Everything;
     vec![
         (
             &[ReadLogs],
-            vec![R::read(P, .., ConsistencyLevel::Local), R::query(P, "?", ConsistencyLevel::Local)],
+            vec![
+                R::read(PARTITION, .., ConsistencyLevel::Local),
+                R::query(PARTITION, "?", ConsistencyLevel::Local),
+            ],
         ),
         (
             &[AppendLogs],
             vec![
-                R::append(P, "x"),
-                R::open_session(P, SessionKey(1)),
-                operate(P, Operation::CloseSession { key: SessionKey(3), session: SessionId(1) }),
+                R::append(PARTITION, "x"),
+                R::open_session(PARTITION, SessionKey(1)),
+                operate(PARTITION, Operation::CloseSession { key: SessionKey(3), session: SessionId(1) }),
             ],
         ),
         (
             &[ReadLogs, AppendLogs, OwnLogs, Observe],
             vec![
-                operate(P, Operation::Describe),
+                operate(PARTITION, Operation::Describe),
                 query(Query::Log("default".into())),
                 query(Query::LogById(log)),
                 query(Query::WaitUntilSettled(log)),
@@ -51,20 +61,25 @@ pub(super) fn requests_by_permission(log: LogId) -> Vec<(&'static [PermissionKin
         (
             &[OwnLogs],
             vec![
-                R::new(Request::append(P, fenced, "x".into())),
-                operate(P, Operation::Trim { before: at, by: tidelog::writes::Authority::Force }),
+                // An append under a fence that the writer numbers itself can fence other writers, so only an owner may
+                // do it.
+                R::new(Request::append(PARTITION, fenced_options, "x".into())),
                 operate(
-                    P,
+                    PARTITION,
+                    Operation::Trim { before: log_start, by: tidelog::writes::Authority::Force },
+                ),
+                operate(
+                    PARTITION,
                     Operation::SetCursor {
                         name: CursorName::pack(&cursor),
-                        at,
+                        at: log_start,
                         expiry: None.into(),
                         by: Default::default(),
                     },
                 ),
-                operate(P, Operation::DeleteCursor { name: cursor, by: Default::default() }),
-                operate(P, Operation::AcquireWriter { key: SessionKey(2), token: None, window: 0 }),
-                operate(P, Operation::Seal { by: tidelog::writes::Authority::Force }),
+                operate(PARTITION, Operation::DeleteCursor { name: cursor, by: Default::default() }),
+                operate(PARTITION, Operation::AcquireWriter { key: SessionKey(2), token: None, window: 0 }),
+                operate(PARTITION, Operation::Seal { by: tidelog::writes::Authority::Force }),
                 command(Command::create_log(LogId(7), "def", LogSpec::default())),
                 command(Command::alter_log(log, None, LogSpec { partitions: 2, ..LogSpec::default() })),
                 command(Command::SealLog { log }),
@@ -104,11 +119,11 @@ pub(super) fn requests_by_permission(log: LogId) -> Vec<(&'static [PermissionKin
             [
                 Query::Leases(0),
                 Query::Logs { after: None },
-                Query::Partitions(P),
+                Query::Partitions(PARTITION),
                 Query::Nodes(node_1),
                 Query::FullNodes,
                 Query::Progress(node_1),
-                Query::Lifecycles(vec![P]),
+                Query::Lifecycles(vec![PARTITION]),
             ]
             .map(query)
             .into_iter()
@@ -116,47 +131,52 @@ pub(super) fn requests_by_permission(log: LogId) -> Vec<(&'static [PermissionKin
             .collect(),
         ),
         (
+            // Only admins may send these requests.
             &[],
             vec![
                 R::read(CORE, .., ConsistencyLevel::Local),
                 R::append(CORE, put("def", 0).encode()),
                 operate(CORE, Operation::Describe),
-                operate(P, Operation::BeginRecoveryEpoch(RecoveryEpoch(1))),
+                operate(PARTITION, Operation::BeginRecoveryEpoch(RecoveryEpoch(1))),
+                // The prefix `de` covers more keys than the granted `def`.
                 query(Query::List { prefix: b"de".into(), after: None }),
                 query(Query::Accounts(PrincipalId::NONE)),
-                R::new(Request::Read(Read::Export { partition: P, end: None, part: Export::Tokens })),
+                R::new(Request::Read(Read::Export { partition: PARTITION, end: None, part: Export::Tokens })),
                 operate(
-                    P,
+                    PARTITION,
                     Operation::SetCursor {
                         name: CursorName::pack(&backup_cursor),
-                        at,
+                        at: log_start,
                         expiry: None.into(),
                         by: tidelog::writes::Authority::Force,
                     },
                 ),
                 operate(
-                    P,
+                    PARTITION,
                     Operation::DeleteCursor { name: backup_cursor, by: tidelog::writes::Authority::Force },
                 ),
-                operate(P, Operation::Trim { before: at, by: tidelog::writes::Authority::Admin }),
+                operate(
+                    PARTITION,
+                    Operation::Trim { before: log_start, by: tidelog::writes::Authority::Admin },
+                ),
                 command(Command::RecordBackup { began_ms: 1 }),
                 command(Command::RestoreKey { key: "def".into(), value: vec![], owner: PrincipalId(1) }),
                 command(Command::RestoreOwner { log, owner: PrincipalId(1) }),
-                R::new(Request::Write(Write::Import { partition: P, entries: vec![0; 64].into() })),
-                R::snapshot(P, Target::Leader),
-                R::change_members(P, Index(0), [NodeId(66)], []).forced(),
+                R::new(Request::Write(Write::Import { partition: PARTITION, entries: vec![0; 64].into() })),
+                R::snapshot(PARTITION, Target::Leader),
+                R::change_members(PARTITION, Index(0), [NodeId(66)], []).forced(),
                 R::admit(NodeId(66), "stranger:1".parse::<Address>().unwrap(), false),
-                R::transfer_leadership(P, None),
-                R::forget_replica(P, node_1),
-                R::prepare_recovery(P, node_1, Generation(9), node_1).at(Target::Leader),
-                R::recover(P, node_1, Position::ZERO, Generation(9), vec![]).at(Target::Leader),
+                R::transfer_leadership(PARTITION, None),
+                R::forget_replica(PARTITION, node_1),
+                R::prepare_recovery(PARTITION, node_1, Generation(9), node_1).at(Target::Leader),
+                R::recover(PARTITION, node_1, Position::ZERO, Generation(9), vec![]).at(Target::Leader),
                 R::raise_feature_level(node_1),
                 R::drain(node_1, true),
                 R::accept_time(node_1),
                 command(Command::Drain { node: node_1, drained: true }),
                 command(Command::Remove { node: node_1, force: true }),
-                command(Command::Move { partition: P, from: node_1, to: NodeId(66) }),
-                command(Command::CancelMove(P)),
+                command(Command::Move { partition: PARTITION, from: node_1, to: NodeId(66) }),
+                command(Command::CancelMove(PARTITION)),
                 command(Command::Freeze(true)),
                 command(Command::Skip(Index(1))),
                 command(Command::Account {
@@ -169,11 +189,13 @@ pub(super) fn requests_by_permission(log: LogId) -> Vec<(&'static [PermissionKin
                 command(Command::create_log(
                     LogId(8),
                     "def",
-                    LogSpec { settings: restoring, ..LogSpec::default() },
+                    LogSpec { settings: restore_settings, ..LogSpec::default() },
                 )),
+                // A command that claims to come from another principal.
                 R::new(Request::Write(Write::Command {
                     command: Command::with_author(&put("def", 0).encode(), PrincipalId(7)).into(),
                 })),
+                // A query that does not decode.
                 R::query(CORE, vec![0x7f], ConsistencyLevel::Local),
             ],
         ),
@@ -186,6 +208,7 @@ fn each_request_needs_permission_and_denial_changes_nothing() {
     for permission in PREFIX_PERMISSIONS.into_iter().chain([Observe]) {
         let mut cluster = pki.cluster(1);
         let log = cluster.log("default").unwrap().info.id;
+        // The client has all permissions on an unrelated prefix, and only the permission under test on `def`.
         cluster.change_account("shop", AccountChange::Grant(grants(&PREFIX_PERMISSIONS, "other")));
         cluster.connect_with_grants(
             &pki,
@@ -193,7 +216,8 @@ fn each_request_needs_permission_and_denial_changes_nothing() {
             &[permission],
             if permission == Observe { "" } else { "def" },
         );
-        let state = |cluster: &mut Cluster| {
+        // Returns the last index and the generation (Raft's term) of every partition, and the number of denials.
+        let log_ends_and_denials = |cluster: &mut Cluster| {
             cluster.run_until(3 * SECOND, |_| false);
             let status = cluster.status(1);
             (
@@ -201,18 +225,19 @@ fn each_request_needs_permission_and_denial_changes_nothing() {
                 status.reports[0].traffic.denials,
             )
         };
-        let (logs, mut denials) = state(&mut cluster);
-        let (allowed, denied): (Vec<_>, Vec<_>) = requests_by_permission(log)
+        let (log_ends, mut denials) = log_ends_and_denials(&mut cluster);
+        let (allowed_groups, denied_groups): (Vec<_>, Vec<_>) = requests_by_permission(log)
             .into_iter()
             .partition(|(permissions, _)| permissions.contains(&permission));
-        for request in denied.into_iter().flat_map(|(_, requests)| requests) {
+        for request in denied_groups.into_iter().flat_map(|(_, requests)| requests) {
             let result = cluster.request(request.clone());
             assert!(is_denied(&result), "{permission:?} allows {request:?}: {result:?}");
             denials += 1;
         }
-        assert_eq!(state(&mut cluster), (logs, denials));
-        for request in allowed.into_iter().flat_map(|(_, requests)| requests) {
+        assert_eq!(log_ends_and_denials(&mut cluster), (log_ends, denials));
+        for request in allowed_groups.into_iter().flat_map(|(_, requests)| requests) {
             let result = cluster.request(request.clone());
+            // An allowed request may still be invalid, such as a query to a partition without a state machine.
             assert!(
                 matches!(result, Ok(_) | Err(Error::Rejected(RequestError::Invalid { .. }))),
                 "{permission:?}, {request:?}: {result:?}"
@@ -225,20 +250,26 @@ fn each_request_needs_permission_and_denial_changes_nothing() {
 fn sessions_and_leases_belong_to_their_principal() {
     let pki = Pki::new();
     let mut cluster = pki.cluster(3);
-    let open = |cluster: &mut Cluster| match cluster.request(ClientRequest::open_session(P, SessionKey(1))) {
+    let open_session = |cluster: &mut Cluster| match cluster
+        .request(ClientRequest::open_session(PARTITION, SessionKey(1)))
+    {
         Ok(Reply::SessionOpened { session, .. }) => session,
         other => panic!("{other:?}"),
     };
     let owner = cluster.connect_with_grants(&pki, "owner", &PREFIX_PERMISSIONS, "");
-    let session = open(&mut cluster);
-    let Ok(Outcome::Granted { lease, resource }) = cluster.command(&grant_lease("lock")) else { panic!() };
+    let session = open_session(&mut cluster);
+    let Ok(Outcome::Granted { lease, resource }) = cluster.command(&grant_lease("lock")) else {
+        panic!("expected a granted lease")
+    };
+    // Requests that use the owner's session, lease or fencing token.
     let options = filled!(AppendOptions { session: Some(SessionRef { session, sequence: Sequence(1) }) });
     let requests =
         [grant_lease("lock"), Command::Renew(vec![lease]), put("key", lease), Command::Revoke(lease)];
     let mut requests = Vec::from_iter(requests.iter().map(ClientRequest::command));
-    requests.push(ClientRequest::new(Request::append(P, options, "x".into())));
+    requests.push(ClientRequest::new(Request::append(PARTITION, options, "x".into())));
     let options = filled!(AppendOptions { fence: Some(Fence { resource, token: lease }) });
-    requests.insert(0, ClientRequest::new(Request::append(P, options, "x".into())));
+    requests.insert(0, ClientRequest::new(Request::append(PARTITION, options, "x".into())));
+    // Ownership must survive a restart of every node.
     for id in 1..=3 {
         cluster.crash(id);
         cluster.boot(id);
@@ -246,13 +277,13 @@ fn sessions_and_leases_belong_to_their_principal() {
     cluster.run_until(3 * SECOND, |_| false);
     cluster.connect_with_grants(&pki, "rival", &PREFIX_PERMISSIONS, "");
     assert_ne!(
-        open(&mut cluster),
+        open_session(&mut cluster),
         session,
         "the same key must open a different session for another principal"
     );
     assert!(requests.iter().all(|request| is_denied(&cluster.request(request.clone()))));
     cluster.act_as(owner);
-    assert_eq!(open(&mut cluster), session);
+    assert_eq!(open_session(&mut cluster), session);
     requests.into_iter().for_each(|request| drop(cluster.request(request).unwrap()));
 }
 
@@ -261,7 +292,11 @@ fn no_operation_accepts_the_fencing_token_of_another_client() {
     let pki = Pki::new();
     let mut cluster = pki.cluster(1);
     let holder = cluster.connect_with_grants(&pki, "holder", &PREFIX_PERMISSIONS, "");
-    let Ok(Outcome::Granted { lease, resource }) = cluster.command(&grant_lease("lock")) else { panic!() };
+    let Ok(Outcome::Granted { lease, resource }) = cluster.command(&grant_lease("lock")) else {
+        panic!("expected a granted lease")
+    };
+    // `by` is the authority under which an operation runs, here the holder's fencing token. `at` is the position that
+    // it refers to.
     let (by, at) = (Fence { resource, token: lease }.into(), OffsetAndEpoch::from(Offset(1)));
     let name: CursorName = "reader".parse().unwrap();
     let requests = [
@@ -270,7 +305,7 @@ fn no_operation_accepts_the_fencing_token_of_another_client() {
         Operation::Trim { before: at, by },
         Operation::Seal { by },
     ]
-    .map(|operation| ClientRequest::new(Request::operate(P, operation)));
+    .map(|operation| ClientRequest::new(Request::operate(PARTITION, operation)));
     cluster.connect_with_grants(&pki, "owner", &[OwnLogs], "");
     for request in requests.clone() {
         assert_fails_with(cluster.request(request), "the fencing token belongs to another principal");
@@ -285,18 +320,19 @@ fn no_operation_accepts_the_fencing_token_of_another_client() {
 fn revocation_closes_connections_and_survives_restart() {
     let pki = Pki::new();
     let mut cluster = pki.cluster(3);
-    let read = ClientRequest::read(P, .., ConsistencyLevel::Local)
+    let read = ClientRequest::read(PARTITION, .., ConsistencyLevel::Local)
         .at(Target::Address(cluster.world.address(3, PORT).into()));
     cluster.connect_with_grants(&pki, "shop", &[ReadLogs, AppendLogs], "");
     let connection_count =
         |c: &Cluster| c.status(3).bounds.iter().find(|it| it.name == "client_connections").unwrap().used;
     for change in [AccountChange::Withdraw(grants(&[AppendLogs], "")), AccountChange::Revoke] {
         cluster.request(read.clone()).unwrap();
-        let before = connection_count(&cluster);
+        let connections_before = connection_count(&cluster);
         cluster.change_account("shop", change);
-        assert!(cluster.run_until(SECOND / 100, |c| connection_count(c) < before));
+        assert!(cluster.run_until(SECOND / 100, |c| connection_count(c) < connections_before));
     }
     assert_fails_with(cluster.request(read.clone()), "denied: 10.0.0.3:7101: client shop is revoked");
+    // Node 3 restarts without a quorum, and must not serve the client from an older state of the core.
     (1..=3).for_each(|id| cluster.crash(id));
     cluster.boot(3);
     cluster.request(read.clone()).unwrap_err();
@@ -312,20 +348,23 @@ fn node_stops_using_permissions_known_to_be_stale() {
     let stale_node = (2..=5)
         .find(|id| cluster.replica(*id, PartitionId::CORE).is_some_and(|it| it.leader != Some(NodeId(*id))))
         .unwrap();
-    let read = ClientRequest::read(P, .., ConsistencyLevel::Local)
+    let read = ClientRequest::read(PARTITION, .., ConsistencyLevel::Local)
         .at(Target::Address(cluster.world.address(stale_node, PORT).into()));
     cluster.connect_with_grants(&pki, "shop", &[ReadLogs], "");
     cluster.request(read.clone()).unwrap();
     cluster.crash(stale_node);
     cluster.change_account("shop", AccountChange::Revoke);
     cluster.run_until(SECOND, |_| false);
-    // Two nodes out of five cannot elect a leader, so the stale node learns of the change only from its peer's hello.
+    // Two nodes out of five cannot elect a leader, so the stale node cannot catch up with the core. But its peer's
+    // handshake carries the peer allowlist (the list of members), which has the version of the last change of
+    // permissions.
     (1..=5).filter(|id| *id != stale_node).for_each(|id| cluster.crash(id));
     [1, stale_node].into_iter().for_each(|id| cluster.boot(id));
     cluster.until("the peer allowlist", |c| c.allowlist(stale_node) == c.allowlist(1));
     assert_fails_with(cluster.request(read), "has not learned the newest rights");
 }
 
+/// A node cannot authorize a command about a log that it does not know yet, so the core checks the permission again.
 #[test]
 fn core_checks_permission_for_log_unknown_to_node() {
     let mut core = tidelog_metadata::Core::bootstrap([vec![NodeId(1)]], 1);
@@ -343,28 +382,31 @@ fn core_checks_permission_for_log_unknown_to_node() {
 fn exact_grant_does_not_match_longer_name() {
     let pki = Pki::new();
     let mut cluster = pki.cluster(1);
-    let [granted, other] = ["tenant1", "tenant10"].map(|name| cluster.create_log(name).1);
+    let [granted_partition, other_partition] = ["tenant1", "tenant10"].map(|name| cluster.create_log(name).1);
     cluster.change_account(
         "one",
         AccountChange::Grant(PREFIX_PERMISSIONS.map(|permission| Grant::exact(permission, "tenant1")).into()),
     );
     cluster.connect(Some(pki.credentials(&client("one"))));
     let query = |it: Query| ClientRequest::query(PartitionId::CORE, it.encode(), ConsistencyLevel::Local);
-    for (name, partition) in [("tenant1", granted), ("tenant10", other)] {
+    for (name, partition) in [("tenant1", granted_partition), ("tenant10", other_partition)] {
         for request in [
             ClientRequest::read(partition, .., ConsistencyLevel::Local),
             ClientRequest::command(&put(name, 0)),
             ClientRequest::command(&grant_lease(name)),
             query(Query::Get(name.into())),
+            // A task of the group `name`.
             query(Query::Resource(format!("{name}#3"))),
         ] {
             let result = cluster.request(request);
             assert_eq!(
                 (result.is_ok(), is_denied(&result)),
-                (partition == granted, partition != granted),
+                (partition == granted_partition, partition != granted_partition),
                 "{result:?}"
             );
         }
+        // Lists and watches need a grant for a prefix, so an exact grant allows neither. The error names the missing
+        // permission.
         assert_fails_with(
             cluster.request(query(Query::List { prefix: name.into(), after: None })),
             "read --keys",

@@ -1,8 +1,8 @@
 //! The code of the thread-per-core example servers that is the same for each runtime.
 //!
-//! Core c listens on PORT + c, and owns shard c, which has a partition of the log `default`. Each datagram is one
-//! record, and the response is its offset. The core that leads the partition receives the record, appends it,
-//! replicates it and responds.
+//! A node runs one *shard* on each CPU core: an event loop with its own WAL and partitions. Core c listens on PORT + c,
+//! and owns shard c, which has a partition of the log `default`. Each datagram is one record, and the response is its
+//! offset. The core that leads the partition receives the record, appends it, replicates it and responds.
 
 use std::error::Error;
 use std::net::SocketAddr;
@@ -17,24 +17,26 @@ pub type ServerResult<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 /// The size of the largest datagram.
 pub const DATAGRAM_BYTES: usize = 64 << 10;
 
-/// Opens the node that the command line specifies, and calls `run_core` on one thread per shard.
+/// Opens the node that the command line specifies, and calls `run_core` on one thread per shard. `run_core` gets the
+/// shard, a future that yields the node's `Engine` once all shards are open, and the UDP address to listen on.
 pub fn main(run_core: fn(UnstartedShard, Opening, SocketAddr) -> ServerResult) -> ServerResult {
-    let [_, file, port] = &std::env::args().collect::<Vec<_>>()[..] else {
+    let [_, config_file, port] = &std::env::args().collect::<Vec<_>>()[..] else {
         return Err("give the node's configuration file and the first UDP port".into());
     };
     let port: u16 = port.parse()?;
-    let (opening, shards) = tidelog_net::hosted(Config::load(file)?, tidelog::embedded::no_machines())?;
-    let spawn = |(shard, port)| {
-        let opening = opening.clone();
-        std::thread::spawn(move || run_core(shard, opening, SocketAddr::from(([127, 0, 0, 1], port))))
+    let (engine_future, shards) =
+        tidelog_net::hosted(Config::load(config_file)?, tidelog::embedded::no_machines())?;
+    let spawn_core = |(shard, port)| {
+        let engine_future = engine_future.clone();
+        std::thread::spawn(move || run_core(shard, engine_future, SocketAddr::from(([127, 0, 0, 1], port))))
     };
-    let threads: Vec<_> = shards.into_iter().zip(port..=u16::MAX).map(spawn).collect();
+    let threads: Vec<_> = shards.into_iter().zip(port..=u16::MAX).map(spawn_core).collect();
     threads.into_iter().try_for_each(|thread| thread.join().map_err(|_| "a core has panicked")?)
 }
 
 /// Returns this shard's replica of the log `default`, which must have a partition for each shard.
-pub async fn replica_of(shard: u32, opening: Opening) -> ServerResult<LocalReplica> {
-    let engine = opening.await?;
+pub async fn replica_of(shard: u32, engine_future: Opening) -> ServerResult<LocalReplica> {
+    let engine = engine_future.await?;
     engine.wait_serving(|reason| eprintln!("waiting: {reason}")).await?;
     let log = engine.cluster().open_log("default").await?;
     let local_partition = log.partitions().find(|partition| engine.shard_of(partition.id()) == shard);

@@ -1,4 +1,5 @@
-//! Runs the same tests on each async runtime that can host a shard.
+//! Runs the same tests on each async runtime that can *host* a shard, that is, run the event loop of a Tidelog node as
+//! one of its tasks. A *tick* is one iteration of that loop.
 #![allow(clippy::disallowed_methods)] // these tests run in real time
 
 use std::net::SocketAddr;
@@ -24,7 +25,9 @@ enum Host {
 #[derive(Default)]
 struct TickControl {
     ticks: AtomicU64,
+    /// Ends the shard's task without a clean shutdown, like a crash.
     kill: AtomicBool,
+    /// Blocks the shard's thread for as long as it is set.
     stall: AtomicBool,
     /// Disables timers, so that a lost wakeup stalls the shard permanently instead of being masked by a timer.
     no_timers: AtomicBool,
@@ -41,6 +44,7 @@ impl TickControl {
         }
         match shard.tick(tidelog_hosts::BUDGET) {
             Next::IdleUntil(deadline) if self.no_timers.load(SeqCst) => {
+                // Move the deadline beyond the end of any test.
                 Next::IdleUntil(deadline + TIMEOUT * 60)
             }
             next => next,
@@ -61,27 +65,29 @@ impl Node {
         config: Config,
         task: impl AsyncFnOnce(Engine, Arc<TickControl>) + Send + 'static,
     ) -> Node {
-        let (opening, mut shards) = tidelog_net::hosted(config, tidelog::embedded::no_machines()).unwrap();
+        let (engine_future, mut shards) =
+            tidelog_net::hosted(config, tidelog::embedded::no_machines()).unwrap();
         let control = Arc::<TickControl>::default();
-        let (task_control, tick_control, task_opening) = (control.clone(), control.clone(), opening.clone());
+        let (task_control, tick_control, task_engine_future) =
+            (control.clone(), control.clone(), engine_future.clone());
         let thread = std::thread::spawn(move || {
             let shard = shards.remove(0).start().unwrap();
             let tick = move |shard: &mut Shard| tick_control.tick(shard);
-            let task = async move { task(task_opening.await.unwrap(), task_control).await };
+            let task = async move { task(task_engine_future.await.unwrap(), task_control).await };
             match host {
                 Host::TokioUring => tokio_uring::start(async {
-                    let shard = tokio_uring::spawn(tidelog_hosts::tokio::run_with(shard, tick));
+                    let shard_task = tokio_uring::spawn(tidelog_hosts::tokio::run_with(shard, tick));
                     task.await;
-                    shard.await.unwrap().unwrap();
+                    shard_task.await.unwrap().unwrap();
                 }),
                 Host::Glommio => glommio::LocalExecutor::default().run(async {
-                    let shard = glommio::spawn_local(tidelog_hosts::glommio::run_with(shard, tick));
+                    let shard_task = glommio::spawn_local(tidelog_hosts::glommio::run_with(shard, tick));
                     task.await;
-                    shard.await.unwrap();
+                    shard_task.await.unwrap();
                 }),
             }
         });
-        Node { engine: opening.wait().unwrap(), control, thread }
+        Node { engine: engine_future.wait().unwrap(), control, thread }
     }
 
     fn close(self) {
@@ -91,12 +97,14 @@ impl Node {
     }
 }
 
-fn configs(dir: &Path, count: u64, back_end: &str) -> Vec<Config> {
+/// Returns the configurations of a cluster of `count` nodes that use the I/O backend `backend`.
+fn configs(dir: &Path, count: u64, backend: &str) -> Vec<Config> {
     static PORT: AtomicU16 = AtomicU16::new(7301);
+    // The loopback address is derived from the process id, so that concurrent test processes do not collide.
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     let address = || SocketAddr::from(([127, 128 + high % 64, middle, low], PORT.fetch_add(1, SeqCst)));
     let builder =
-        Config::builder("hosts").profile("tiny").set("node.create", true).set("io.backend", back_end);
+        Config::builder("hosts").profile("tiny").set("node.create", true).set("io.backend", backend);
     let builder = (1..=count).fold(builder, |builder, id| builder.initial_member(id, address()));
     (1..=count).map(|id| builder.clone().node(id, dir.join(id.to_string())).build().unwrap()).collect()
 }
@@ -107,12 +115,13 @@ fn retry_until_some<T>(mut attempt: impl FnMut() -> Option<T>) -> T {
         if let Some(value) = attempt() {
             return value;
         }
-        assert!(started_at.elapsed() < TIMEOUT, "no progress");
+        assert!(started_at.elapsed() < TIMEOUT, "no attempt succeeded within the timeout");
         sleep(Duration::from_millis(10));
     }
 }
 
-/// Appends on whichever of `nodes` is the leader. Returns the index of that node.
+/// Appends a record on whichever of `nodes` is the leader, and adds its payload to `acknowledged`. Returns the index of
+/// that node.
 fn append(nodes: &[Node], acknowledged: &mut Vec<String>) -> usize {
     let payload = acknowledged.len().to_string();
     let accepts_append =
@@ -122,6 +131,8 @@ fn append(nodes: &[Node], acknowledged: &mut Vec<String>) -> usize {
     leader
 }
 
+/// Waits until the log of `node` contains the `acknowledged` payloads in order. Other records may lie between them,
+/// because a retried append can be duplicated.
 fn assert_has_records(node: &Node, acknowledged: &[String]) {
     retry_until_some(|| {
         let records = node.engine.replica(PARTITION).read(..).wait().ok()?;
@@ -130,10 +141,12 @@ fn assert_has_records(node: &Node, acknowledged: &[String]) {
     });
 }
 
-fn check_leader_failure(host: Host, back_end: &str, is_killed: bool) {
+/// Kills the leader's shard if `is_killed`, and otherwise stalls it, while the other two nodes go on appending. Then
+/// brings the old leader back, and checks that every node has all acknowledged records.
+fn check_leader_failure(host: Host, backend: &str, is_killed: bool) {
     let dir = tempfile::tempdir().unwrap();
     let open = |config| Node::open(host, config, async |_, _| {});
-    let mut configs = configs(dir.path(), 3, back_end);
+    let mut configs = configs(dir.path(), 3, backend);
     let mut nodes: Vec<Node> = configs.iter().cloned().map(open).collect();
     let mut acknowledged = Vec::new();
     let leader = (0..20).map(|_| append(&nodes, &mut acknowledged)).last().unwrap();
@@ -154,6 +167,8 @@ fn check_leader_failure(host: Host, back_end: &str, is_killed: bool) {
     nodes.into_iter().for_each(Node::close);
 }
 
+/// Sends requests to a shard without timers, first from its own thread and then from another thread. Only a wakeup can
+/// make the shard respond.
 fn check_no_lost_wakeups(host: Host) {
     let rounds: u32 = std::env::var("TIDELOG_WAKE_UPS").map_or(1000, |text| text.parse().unwrap());
     let dir = tempfile::tempdir().unwrap();
@@ -178,12 +193,12 @@ fn check_idle_shard_parks(host: Host) {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::open(host, configs(dir.path(), 1, "uring").remove(0), async |_, _| {});
     assert_eq!(node.engine.replica(PARTITION).leadership().unwrap().role, Role::Leader);
-    // Retry, because the shard first prepares its spare segments. A shard that never parks ticks thousands of times per
-    // second.
+    // Retry, because the shard is busy at first with preallocating WAL segments. A shard that never parks ticks
+    // thousands of times per second.
     retry_until_some(|| {
-        let before = node.control.ticks.load(SeqCst);
+        let ticks_before = node.control.ticks.load(SeqCst);
         sleep(Duration::from_secs(1));
-        (node.control.ticks.load(SeqCst) - before < 100).then_some(())
+        (node.control.ticks.load(SeqCst) - ticks_before < 100).then_some(())
     });
     node.close();
 }
@@ -195,13 +210,13 @@ macro_rules! tests_for_host {
 
             #[test]
             fn killed_leader_loses_no_acknowledged_records() {
-                check_leader_failure($host, "uring", true);
-                check_leader_failure($host, "blocking", true);
+                check_leader_failure($host, "uring", /* is_killed */ true);
+                check_leader_failure($host, "blocking", /* is_killed */ true);
             }
 
             #[test]
             fn stalled_host_loses_leadership_but_no_records() {
-                check_leader_failure($host, "uring", false);
+                check_leader_failure($host, "uring", /* is_killed */ false);
             }
 
             #[test]

@@ -1,4 +1,5 @@
-//! Runs three real processes under load, and kills them repeatedly.
+//! Runs an openraft cluster of three real processes on Tidelog's log store under load, and kills the processes
+//! repeatedly. No acknowledged write may be lost.
 
 use openraft_harness::cluster::{Client, Cluster, NODES, PROGRESS_TIMEOUT, RETRY_AFTER};
 use openraft_harness::network::Request;
@@ -19,15 +20,16 @@ struct WriterProgress {
 }
 
 impl WriterProgress {
+    /// Waits until `records` more records have been acknowledged, summed over all writers.
     async fn wait_for_records(&self, records: u64) {
         let total = || self.acknowledged.borrow().values().sum::<u64>();
         let target = total() + records;
-        let reached = async {
+        let target_reached = async {
             while total() < target {
                 sleep(RETRY_AFTER).await;
             }
         };
-        timeout(PROGRESS_TIMEOUT, reached).await.expect("the cluster makes progress");
+        timeout(PROGRESS_TIMEOUT, target_reached).await.expect("the cluster makes progress");
     }
 }
 
@@ -36,7 +38,7 @@ impl WriterProgress {
 async fn write(dir: &Path, writer: u64, progress: &WriterProgress) {
     let mut client = Client::new(dir);
     for number in 1.. {
-        // Some records are larger than a WAL batch.
+        // About one record in 97 is larger than a WAL batch (one disk write of the log store), so it must be split.
         let payload =
             vec![number as u8; if (number + writer).is_multiple_of(97) { 400_000 } else { 2000 }].into();
         let count = client.write(Record { writer, number, payload }).await;
@@ -46,6 +48,7 @@ async fn write(dir: &Path, writer: u64, progress: &WriterProgress) {
     }
 }
 
+/// Kills and restarts, in rotation: the leader, a follower, both of them, and all nodes.
 async fn kill_repeatedly(cluster: &mut Cluster, progress: &WriterProgress) {
     let mut random = Random::new(1);
     for round in 0..ROUNDS {
@@ -73,17 +76,18 @@ fn acknowledged_writes_survive_50_kills() {
     let mut cluster = Cluster::start(executable, &std::env::temp_dir(), "tidelog-small").unwrap();
     let (dir, progress) = (cluster.dir().to_owned(), WriterProgress::default());
     block_on(async {
+        // Eight writers run until the kills are over.
         let writers = futures_util::future::join_all((0..8).map(|writer| write(&dir, writer, &progress)));
         tokio::select! {
             _ = writers => unreachable!("the writers never end"),
             () = kill_repeatedly(&mut cluster, &progress) => {}
         }
         let (acknowledged, mut client) = (progress.acknowledged.take(), Client::new(&dir));
-        let has_all =
+        let has_all_acknowledged =
             |counts: Counts| acknowledged.iter().all(|(writer, count)| counts.get(writer) >= Some(count));
         for node in NODES {
             let caught_up = async {
-                while !client.peer(node).call(Request::Counts).await.is_ok_and(has_all) {
+                while !client.peer(node).call(Request::Counts).await.is_ok_and(has_all_acknowledged) {
                     sleep(RETRY_AFTER).await;
                 }
             };

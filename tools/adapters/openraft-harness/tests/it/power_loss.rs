@@ -1,4 +1,8 @@
-//! Runs two stores on one simulated disk, and injects a power loss at each disk operation.
+//! Runs two openraft log stores that share one log on a simulated disk, and injects a power loss at each disk
+//! operation.
+//!
+//! A model records the expected state after every call. The state that is recovered must be one of these states, and no
+//! older than the last state that a store confirmed as durable.
 
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::testing::log_id;
@@ -13,6 +17,7 @@ use tidelog_local::internal::{Driver, open_unlocked};
 use tidelog_openraft::{LogStore, Options};
 use tidelog_sim::{CrashPoint, Random, World};
 
+/// The id of the only machine in the simulated world.
 const NODE: u64 = 1;
 
 /// The entire observable state of a store.
@@ -25,17 +30,20 @@ struct StoreState {
 }
 
 impl StoreState {
-    fn last(&self) -> Option<LogIdOf<Types>> {
+    fn last_log_id(&self) -> Option<LogIdOf<Types>> {
         self.entries.last().map(|entry| entry.log_id).or(self.purged)
     }
 }
 
-/// The expected states of both stores after each call, and the index of the last state that was confirmed as durable.
+/// The expected states of both stores after each call.
 struct History {
     states: Vec<[StoreState; 2]>,
-    confirmed: usize,
+    /// The index in `states` of the last state that was confirmed as durable.
+    confirmed_index: usize,
 }
 
+/// Boots the simulated machine, and opens the log with a store for each of two Raft groups. The log has no thread of
+/// its own, so it makes progress only through the returned driver.
 fn open(world: &World) -> io::Result<(Driver, [LogStore<Types>; 2])> {
     let mut options = Options::new("/data/log");
     (options.segment_bytes, options.cache_bytes) = (256 << 10, 0);
@@ -43,6 +51,7 @@ fn open(world: &World) -> io::Result<(Driver, [LogStore<Types>; 2])> {
     Ok((driver, [0, 1].map(|group| LogStore::new(log.clone(), group))))
 }
 
+/// Blocks on `future`, by running iterations (ticks) of the log's event loop until the future completes.
 fn run<T>(driver: &mut Driver, future: impl Future<Output = T>) -> T {
     let mut future = std::pin::pin!(future);
     for _ in 0..100_000 {
@@ -60,15 +69,15 @@ fn run_workload(world: &World, history: &mut History) -> io::Result<()> {
     let (mut random, mut term) = (Random::new(world.seed()), 1);
     for _ in 0..60 {
         let group = random.below(2) as usize;
-        let (store, mut state) = (&mut stores[group], history.states.last().unwrap().clone());
-        let expected = &mut state[group];
-        let next_index = expected.last().map_or(0, |id| id.index() + 1);
-        let random_id = random.pick(&expected.entries).map(|entry| entry.log_id);
+        let (store, mut next_states) = (&mut stores[group], history.states.last().unwrap().clone());
+        let expected = &mut next_states[group];
+        let next_index = expected.last_log_id().map_or(0, |id| id.index() + 1);
+        let random_log_id = random.pick(&expected.entries).map(|entry| entry.log_id);
         if random.coin() {
-            expected.committed = random_id;
-            run(&mut driver, store.save_committed(random_id))?;
+            expected.committed = random_log_id;
+            run(&mut driver, store.save_committed(random_log_id))?;
         }
-        let mut flushed: Option<OneshotReceiverOf<Types, _>> = None;
+        let mut append_flushed: Option<OneshotReceiverOf<Types, _>> = None;
         let result = match random.below(10) {
             0 | 1 => {
                 term += random.below(2);
@@ -76,17 +85,18 @@ fn run_workload(world: &World, history: &mut History) -> io::Result<()> {
                 run(&mut driver, store.save_vote(&vote))
             }
             2 => {
-                expected.entries.retain(|entry| Some(entry.log_id) <= random_id);
-                run(&mut driver, store.truncate_after(random_id.or(expected.purged)))
+                expected.entries.retain(|entry| Some(entry.log_id) <= random_log_id);
+                run(&mut driver, store.truncate_after(random_log_id.or(expected.purged)))
             }
             3 | 4 => {
-                let last = random_id.filter(|_| random.below(4) > 0).unwrap_or(log_id::<Types>(
+                // Purge up to an existing entry, or sometimes past the end of the log, as after installing a snapshot.
+                let purge_to = random_log_id.filter(|_| random.below(4) > 0).unwrap_or(log_id::<Types>(
                     term,
-                    1,
+                    /* node_id */ 1,
                     next_index + 3,
                 ));
-                expected.entries.retain(|entry| entry.log_id > last);
-                run(&mut driver, store.purge(*expected.purged.insert(last)))
+                expected.entries.retain(|entry| entry.log_id > purge_to);
+                run(&mut driver, store.purge(*expected.purged.insert(purge_to)))
             }
             _ => {
                 let entry = |index| {
@@ -94,25 +104,26 @@ fn run_workload(world: &World, history: &mut History) -> io::Result<()> {
                     let record =
                         Record { writer: 0, number: random.bits(), payload: vec![index as u8; len].into() };
                     EntryOf::<Types> {
-                        log_id: log_id::<Types>(term, 1, index),
+                        log_id: log_id::<Types>(term, /* node_id */ 1, index),
                         payload: EntryPayload::Normal(record),
                     }
                 };
                 let entries: Vec<_> = (next_index..next_index + 2).map(entry).collect();
                 expected.entries.extend(entries.clone());
                 let (sender, receiver) = Types::oneshot();
-                flushed = Some(receiver);
+                append_flushed = Some(receiver);
                 run(&mut driver, store.append(entries, IOFlushed::signal(sender)))
             }
         };
-        history.states.push(state);
+        history.states.push(next_states);
         result?;
-        match flushed {
+        // Half of the appends are not awaited, so their state stays unconfirmed. The other calls are durable on return.
+        match append_flushed {
             Some(_) if random.coin() => continue,
-            Some(flushed) => run(&mut driver, flushed).expect("the callback is called")?,
+            Some(append_flushed) => run(&mut driver, append_flushed).expect("the callback is called")?,
             None => {}
         }
-        history.confirmed = history.states.len() - 1;
+        history.confirmed_index = history.states.len() - 1;
     }
     Ok(())
 }
@@ -126,19 +137,21 @@ async fn read_state(store: &mut LogStore<Types>) -> io::Result<StoreState> {
         purged: state.last_purged_log_id,
         entries,
     };
-    assert_eq!(state.last_log_id, observed.last());
+    assert_eq!(state.last_log_id, observed.last_log_id());
     Ok(observed)
 }
 
 #[test]
 fn confirmed_writes_survive_power_loss_at_any_operation() {
-    let new_history = || History { states: vec![Default::default()], confirmed: 0 };
-    let (mut power_losses, mut with_lost_calls) = (0, 0);
+    let new_history = || History { states: vec![Default::default()], confirmed_index: 0 };
+    let (mut power_losses, mut runs_with_lost_calls) = (0, 0);
     for seed in 1..=3 {
+        // A run without faults counts the disk operations at which the power can fail.
         let fault_free_world = World::new(seed);
         run_workload(&fault_free_world, &mut new_history()).unwrap();
         for operation in 0..fault_free_world.disk_ops(NODE) {
-            // The last crash point loses one sector of a write, but preserves the footer of a small batch.
+            // `Sectors` is a bit mask of the sectors that reach the disk. `!2` loses only the second sector of a write,
+            // so a small WAL batch is torn although the footer at its end is intact.
             for crash_point in
                 [CrashPoint::Before, CrashPoint::Inside, CrashPoint::After, CrashPoint::Sectors(!2)]
             {
@@ -150,17 +163,18 @@ fn confirmed_writes_survive_power_loss_at_any_operation() {
                 let (mut driver, mut stores) = open(&world).expect(&context);
                 let recovered =
                     stores.each_mut().map(|store| run(&mut driver, read_state(store)).expect(&context));
-                let state_index = history.states.iter().rposition(|state| *state == recovered);
+                let recovered_index = history.states.iter().rposition(|state| *state == recovered);
                 assert!(
-                    state_index >= Some(history.confirmed),
-                    "{context}: state {state_index:?}, confirmed {}",
-                    history.confirmed
+                    recovered_index >= Some(history.confirmed_index),
+                    "{context}: recovered state {recovered_index:?}, but state {} was confirmed as durable",
+                    history.confirmed_index
                 );
                 power_losses += 1;
-                with_lost_calls += usize::from(state_index < Some(history.states.len() - 1));
+                runs_with_lost_calls += usize::from(recovered_index < Some(history.states.len() - 1));
             }
         }
     }
-    println!("{power_losses} power cuts, of which {with_lost_calls} took calls that were not confirmed");
-    assert!(power_losses > 1000 && with_lost_calls > 300);
+    println!("{power_losses} power losses, of which {runs_with_lost_calls} lost unconfirmed calls");
+    // The test proves something only if many runs did lose unconfirmed calls.
+    assert!(power_losses > 1000 && runs_with_lost_calls > 300);
 }

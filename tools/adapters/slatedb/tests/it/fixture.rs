@@ -1,4 +1,4 @@
-//! A test fixture with one embedded node and one object store.
+//! A test fixture for SlateDB on Tidelog, with one embedded Tidelog node for the WAL and one in-memory object store.
 
 use async_trait::async_trait;
 use slatedb::admin::Admin;
@@ -16,7 +16,9 @@ use tidelog::logs::Bounds;
 use tidelog::{Engine, Partition};
 use tidelog_slatedb::TidelogWal;
 
+/// The name of the Tidelog log that holds the WAL.
 pub(crate) const LOG: &str = "wal";
+/// The path of the database in the object store.
 pub(crate) const PATH: &str = "db";
 
 pub(crate) struct Fixture {
@@ -25,7 +27,7 @@ pub(crate) struct Fixture {
     dir: TempDir,
 }
 
-fn start(dir: &TempDir) -> Engine {
+fn start_node(dir: &TempDir) -> Engine {
     let text = format!(
         "profile = [\"laptop\"]\n[node]\nid = 1\ndata_dir = {:?}\ncreate = true\n[cluster]\nname = \"test\"\n\
          nodes = [{{ id = 1, address = \"127.0.0.1:7101\" }}]\npartitions = 1\n\
@@ -35,7 +37,8 @@ fn start(dir: &TempDir) -> Engine {
     Engine::open(Config::parse(&text, "the test").unwrap()).unwrap()
 }
 
-/// Settings without background activity, so that a writer can learn that it is fenced only from the log.
+/// Settings without background activity. A writer does not poll the manifest, so only the log can tell it that it is
+/// fenced.
 pub(crate) fn settings() -> Settings {
     Settings {
         manifest_poll_interval: Duration::from_secs(3600),
@@ -45,8 +48,8 @@ pub(crate) fn settings() -> Settings {
     }
 }
 
-/// Waits for the manifest poll that SlateDB makes at startup on a zero-length timer, so that this poll cannot find a
-/// later writer.
+/// Waits for the manifest poll that SlateDB makes at startup on a zero-length timer. Otherwise that poll could run
+/// after a test has opened a second writer, and fence the first writer through the manifest instead of the log.
 async fn after_first_poll(db: Db) -> Result<Db, slatedb::Error> {
     // The first call starts the polling task. Timers fire in order, so the second call is queued after the poll.
     db.refresh_manifest().await?;
@@ -58,12 +61,12 @@ async fn after_first_poll(db: Db) -> Result<Db, slatedb::Error> {
 impl Fixture {
     pub(crate) fn new() -> Fixture {
         let dir = TempDir::new().unwrap();
-        Fixture { engine: start(&dir), store: Arc::new(InMemory::new()), dir }
+        Fixture { engine: start_node(&dir), store: Arc::new(InMemory::new()), dir }
     }
 
     /// Starts the node again after it was closed.
     pub(crate) fn restart(&mut self) {
-        self.engine = start(&self.dir);
+        self.engine = start_node(&self.dir);
     }
 
     pub(crate) fn wal(&self) -> TidelogWal {
@@ -98,6 +101,7 @@ impl Fixture {
         self.engine.cluster().open_log(LOG).await.unwrap().partition(0)
     }
 
+    /// Returns the start and end offsets of the log.
     pub(crate) async fn bounds(&self) -> Bounds {
         self.partition().await.describe().await.unwrap().bounds
     }
@@ -117,6 +121,7 @@ impl Fixture {
     }
 }
 
+/// A WAL, and the list in which its events are recorded.
 struct ObservedWal(TidelogWal, Arc<Mutex<Vec<WalEvent>>>);
 
 #[async_trait]
@@ -149,7 +154,7 @@ pub(crate) async fn keys(db: &Db) -> Vec<String> {
     keys
 }
 
-/// Returns the id and the keys of the next batch, as in `3: a b`.
+/// Returns the WAL file id and the keys of the next write batch, as in `3: a b`.
 pub(crate) async fn next(batches: &mut Box<dyn WalIterator>) -> Result<Option<String>, WalError> {
     Ok(batches.next().await?.map(|batch| {
         let keys: Vec<_> = batch.rows.iter().map(|row| String::from_utf8_lossy(&row.key)).collect();
@@ -164,7 +169,7 @@ pub(crate) fn three_chunk_value() -> Vec<u8> {
 
 #[track_caller]
 pub(crate) fn assert_fails<T>(result: Result<T, impl std::fmt::Display>, expected_text: &str) {
-    let Err(error) = result else { panic!("it succeeded instead of failing with {expected_text:?}") };
+    let Err(error) = result else { panic!("the call succeeded instead of failing with {expected_text:?}") };
     assert!(error.to_string().contains(expected_text), "{error}");
 }
 

@@ -1,5 +1,5 @@
-//! A writer process that opens the database and writes until it fails. It prints the number of each durable batch, and
-//! finally its error.
+//! One of the writer processes that compete for a SlateDB database in `competing_writers.rs`. It opens the database and
+//! writes until it fails. It prints the number of each durable batch, and finally its error.
 
 use crate::processes::HANG_TIMEOUT;
 use slatedb::config::{GarbageCollectorDirectoryOptions, GarbageCollectorOptions};
@@ -12,7 +12,9 @@ use std::time::Duration;
 use tidelog_client::Cluster;
 use tidelog_slatedb::TidelogWal;
 
+/// The name of the Tidelog log that holds the WAL.
 pub(crate) const LOG: &str = "wal";
+/// The line that a writer prints when a newer writer has fenced it.
 pub(crate) const FENCED: &str = "fenced";
 /// The number of batches in flight.
 const IN_FLIGHT_MAX: u64 = 8;
@@ -26,6 +28,7 @@ pub(crate) fn batch_shape(batch: u64) -> (u64, usize) {
     }
 }
 
+/// Returns the value for `key`: the key itself, repeated to about `bytes` bytes.
 pub(crate) fn value(key: &str, bytes: usize) -> Vec<u8> {
     key.repeat(bytes / key.len()).into_bytes()
 }
@@ -44,6 +47,8 @@ pub(crate) async fn open(cluster: Cluster, store: &Path) -> Result<Db, slatedb::
         compacted_options: None,
         ..Default::default()
     };
+    // The manifest is practically never polled, so only the log fences a writer. Small memtables are flushed often,
+    // which lets the collector trim the log. There is no compactor, so the L0 limits must never stall writes.
     let settings = Settings {
         manifest_poll_interval: Duration::from_secs(3600),
         l0_sst_size_bytes: 6 << 20,
@@ -58,21 +63,23 @@ pub(crate) async fn open(cluster: Cluster, store: &Path) -> Result<Db, slatedb::
     TidelogWal::new(cluster, LOG, "db").timeout(HANG_TIMEOUT).db_builder(store, settings).build().await
 }
 
+/// Writes batches forever, with the keys "name/batch/row".
 async fn write(name: &str, cluster: Cluster, store: &Path) -> Result<Infallible, slatedb::Error> {
     let (db, mut in_flight) = (open(cluster, store).await?, std::collections::VecDeque::new());
-    let mut number = 0;
+    let mut batch_number = 0;
     loop {
-        let ((rows, bytes), mut batch) = (batch_shape(number), WriteBatch::new());
-        for key in (0..rows).map(|row| format!("{name}/{number}/{row}")) {
-            batch.put(&key, value(&key, bytes));
+        let ((rows, value_bytes), mut batch) = (batch_shape(batch_number), WriteBatch::new());
+        for key in (0..rows).map(|row| format!("{name}/{batch_number}/{row}")) {
+            batch.put(&key, value(&key, value_bytes));
         }
-        in_flight.push_back((number, db.write(batch).await?));
-        number += 1;
-        if let Some((durable, write)) = in_flight.pop_front_if(|(first, _)| number - *first >= IN_FLIGHT_MAX)
+        in_flight.push_back((batch_number, db.write(batch).await?));
+        batch_number += 1;
+        if let Some((oldest_number, write)) =
+            in_flight.pop_front_if(|(oldest, _)| batch_number - *oldest >= IN_FLIGHT_MAX)
         {
             write.await_durable().await?;
             // `println!` panics if the test process has exited, which ends this process too.
-            println!("{durable}");
+            println!("{oldest_number}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A cluster of three real node processes. Every process is killed when its handle is dropped.
+//! A Tidelog cluster of three real node processes. Every process is killed when its handle is dropped.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -22,7 +22,7 @@ impl Drop for Process {
     }
 }
 
-/// The three nodes. The methods of this type number them from 0.
+/// The three nodes. The methods of this type number them from 0, whereas their node ids start at 1.
 pub(crate) struct Nodes {
     cluster: LocalCluster,
     pub(crate) addresses: [String; 3],
@@ -32,6 +32,8 @@ pub(crate) struct Nodes {
 impl Nodes {
     pub(crate) fn start() -> Nodes {
         let (addresses, dir) = ([(); 3].map(|()| free_address()), TempDir::new().unwrap());
+        // These lines continue the `[cluster]` section of each node's configuration. The sizes are small, so that a
+        // node frees disk space soon after the log is trimmed.
         let config_lines = "partitions = 1\n[retention]\nfollower_bytes = \"16MiB\"\n\
                      [wal]\nsegment_size = \"16MiB\"\nbudget = \"64MiB\"\nspare_segments = 1\ncheckpoint_every = \"8MiB\"\n";
         let spec = ClusterSpec {
@@ -60,6 +62,7 @@ impl Nodes {
         self.cluster.spawn(node as u64 + 1).unwrap();
     }
 
+    /// Kills a node by dropping its process handle. Panics if the node has already exited.
     pub(crate) fn kill(&mut self, node: usize) {
         let mut process = self.cluster.take(node as u64 + 1);
         assert_eq!(process.exit_status(), None, "node {} exited on its own", node + 1);
@@ -79,11 +82,13 @@ impl Nodes {
 fn disk_bytes(path: &Path) -> u64 {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().map(|entry| disk_bytes(&entry.path())).sum(),
+        // `path` is a file. `blocks` counts units of 512 bytes.
         Err(_) => path.metadata().map_or(0, |file| file.blocks() * 512),
     }
 }
 
 impl Drop for Nodes {
+    /// If the test has failed, prints the last 30 lines of each node's log output.
     fn drop(&mut self) {
         for node in self.cluster.nodes().filter(|_| std::thread::panicking()) {
             let log = fs::read_to_string(self.cluster.log_path(node)).unwrap_or_default();

@@ -1,5 +1,5 @@
 //! `tidelog bench compare`: compares two result files, or two subjects (an executable and its configuration) that are
-//! measured in alternating rounds.
+//! measured in alternating rounds. A round is one short measurement of a workload.
 
 use crate::failure::{Exit, Failure};
 use crate::output::OutputArgs;
@@ -72,6 +72,7 @@ fn compare_interleaved(args: &Args) -> Result<Comparison, Failure> {
         return Err(Failure::usage(format!("{:?} is no workload that can take turns", args.workload[0]))
             .advise(format!("after `--`, write one of {}, and its flags", WORKLOADS.join(", "))));
     }
+    // `Side::measure_round` controls the rounds and the output itself.
     let is_reserved =
         |flag: &&String| matches!(flag.split('=').next(), Some("--save" | "--rounds" | "--output" | "-o"));
     if let Some(flag) = args.workload.iter().find(is_reserved) {
@@ -120,7 +121,7 @@ impl Side {
         // cannot miss the child.
         let pid = Arc::new(Mutex::new(None));
         let shared_pid = Arc::clone(&pid);
-        let _undo = signals::register_cleanup(move || {
+        let _cleanup = signals::register_cleanup(move || {
             if let Some(pid) = *shared_pid.lock().unwrap_or_else(PoisonError::into_inner) {
                 // The child removes its own files. An error means that it has already exited.
                 _ = kill(pid, Signal::SIGTERM).and_then(|()| waitpid(pid, None));

@@ -46,7 +46,8 @@ pub(super) struct DeploymentArgs {
 pub(super) struct Deployment<'a> {
     args: &'a DeploymentArgs,
     kind: DeploymentKind,
-    _undo: Vec<CleanupGuard>,
+    /// Keeps the cleanup actions for an interrupt registered.
+    _cleanup: Vec<CleanupGuard>,
 }
 
 enum DeploymentKind {
@@ -60,9 +61,11 @@ impl DeploymentArgs {
     /// Validates the flags, and connects to the cluster if there is one. For a workload that kills nodes, `processes`
     /// is the default number of node processes.
     pub(super) fn open(&self, processes: Option<u32>) -> Result<Deployment<'_>, Failure> {
-        let mut undo = Vec::from_iter(self.dir.clone().map(signals::sweep_guard).transpose()?);
+        // On an interrupt, remove the files in `--dir` that are named after this process.
+        let mut cleanup = Vec::from_iter(self.dir.clone().map(signals::sweep_guard).transpose()?);
         if let (Some(dir), []) = (&self.dir, &self.cluster[..]) {
-            let (mut config, processes) = (Box::new(self.node.config(dir, 1)?), self.nodes.or(processes));
+            let (mut config, processes) =
+                (Box::new(self.node.config(dir, /* partitions */ 1)?), self.nodes.or(processes));
             use_cluster_defaults(&mut config, processes.unwrap_or(1))?;
             if processes.is_some() && !config.node.cores.is_empty() {
                 return Err(Failure::usage("node.cores is for a node inside this process")
@@ -71,7 +74,7 @@ impl DeploymentArgs {
             return Ok(Deployment {
                 args: self,
                 kind: DeploymentKind::Local { config, processes },
-                _undo: undo,
+                _cleanup: cleanup,
             });
         }
         if processes.is_some() {
@@ -85,12 +88,12 @@ impl DeploymentArgs {
         }
         let log = BenchLog::connect(pki::with_tls(ClientOptions::at(addresses), self.tls.files())?)?;
         let shared_log = log.clone();
-        undo.push(signals::register_cleanup(move || {
+        cleanup.push(signals::register_cleanup(move || {
             if shared_log.close().is_err() {
                 logging::eprint_line(&format!("  next: {}", manual_delete_advice(&shared_log)));
             }
         })?);
-        Ok(Deployment { args: self, kind: DeploymentKind::Cluster(Box::new(log)), _undo: undo })
+        Ok(Deployment { args: self, kind: DeploymentKind::Cluster(Box::new(log)), _cleanup: cleanup })
     }
 
     /// Returns the addresses from `--cluster`, or else from `TIDELOG_CLUSTER`. The variable is only used without
@@ -108,6 +111,7 @@ impl DeploymentArgs {
     }
 }
 
+/// Tells the user how to delete the benchmark's temporary log after the automatic deletion has failed.
 fn manual_delete_advice(log: &BenchLog) -> String {
     let addresses: Vec<String> = log.addresses().iter().map(Address::to_string).collect();
     format!(
@@ -118,7 +122,8 @@ fn manual_delete_advice(log: &BenchLog) -> String {
 }
 
 impl Deployment<'_> {
-    pub(super) fn site(&self) -> DeploymentSpec<'_> {
+    /// Describes the deployment for the benchmark runner.
+    pub(super) fn spec(&self) -> DeploymentSpec<'_> {
         match &self.kind {
             DeploymentKind::Local { config, processes: None } => DeploymentSpec::Embedded(config),
             DeploymentKind::Local { config, processes: Some(nodes) } => {
@@ -142,9 +147,11 @@ impl Deployment<'_> {
 /// Starts nodes as child processes of the current executable.
 struct CurrentExeLauncher;
 
+/// The node processes that `CurrentExeLauncher` has started.
 struct StartedCluster {
     cluster: RefCell<LocalCluster>,
-    _undo: CleanupGuard,
+    /// Keeps the action registered that kills the nodes on an interrupt.
+    _cleanup: CleanupGuard,
 }
 
 impl Launcher for CurrentExeLauncher {
@@ -154,6 +161,7 @@ impl Launcher for CurrentExeLauncher {
                 local_nodes::cluster_spec("bench", addresses, config.node.shards, nodes.into())
             })
             .map_err(|error| BenchError::Target(error.to_string()))?;
+        // Copy the settings into the nodes' configuration files as TOML, except those that the launcher sets.
         let keys = Vec::from_iter(
             config::keys().iter().filter(|key| key.section() != "node" && !is_set_by_benchmark(key)),
         );
@@ -165,11 +173,11 @@ impl Launcher for CurrentExeLauncher {
                     .filter_map(|key| Some(format!("{} = {}\n", key.short_name(), key.value(config)?))),
             );
         }
-        let undo = signals::register_cleanup(tidelog_launcher::kill_all);
-        let undo = undo.map_err(|_| BenchError::Target("cannot listen for signals".into()))?;
+        let cleanup = signals::register_cleanup(tidelog_launcher::kill_all);
+        let cleanup = cleanup.map_err(|_| BenchError::Target("cannot listen for signals".into()))?;
         let mut cluster = LocalCluster::prepare(&config.node.data_dir, spec).map_err(to_bench_error)?;
         cluster.start_stopped().map_err(to_bench_error)?;
-        Ok(Box::new(StartedCluster { cluster: RefCell::new(cluster), _undo: undo }))
+        Ok(Box::new(StartedCluster { cluster: RefCell::new(cluster), _cleanup: cleanup }))
     }
 }
 

@@ -33,7 +33,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let mut runs = Vec::new();
     for path in &args.files {
         let is_same_file = |save: &PathBuf| {
-            save.canonicalize().is_ok_and(|save| path.canonicalize().is_ok_and(|it| it == save))
+            save.canonicalize().is_ok_and(|save| path.canonicalize().is_ok_and(|path| path == save))
         };
         if args.save.as_ref().is_some_and(is_same_file) {
             return Err(Failure::usage(format!("--save would replace the run in {}", path.display()))

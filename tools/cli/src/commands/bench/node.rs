@@ -1,4 +1,5 @@
-//! The configuration of the nodes that a benchmark starts.
+//! The configuration of the nodes that a benchmark starts. It is merged from a configuration file, profiles (named sets
+//! of configuration values) and single keys, where each source overrides the previous one.
 
 use crate::failure::Failure;
 use crate::logging;
@@ -45,7 +46,7 @@ impl NodeArgs {
     pub(crate) fn config(&self, dir: &Path, partitions: u64) -> Result<Config, Failure> {
         let mut merged = Config::single(dir);
         merged.cluster.partitions = partitions;
-        let mut profiles = Vec::new();
+        let mut file_profiles = Vec::new();
         if let Some(path) = &self.config {
             let file_config = Config::load(path)?;
             let is_set =
@@ -53,7 +54,7 @@ impl NodeArgs {
             for key in config::keys().iter().filter(is_set).filter(|key| !is_set_by_benchmark(key)) {
                 file_config.get(key.name).map_or(Ok(()), |value| merged.set(key.name, &value))?;
             }
-            profiles = file_config.profile;
+            file_profiles = file_config.profile;
         }
         for profile in &self.profile {
             merged.apply_profile(profile)?;
@@ -71,11 +72,13 @@ impl NodeArgs {
         });
         // A configuration may name only one built-in profile of each kind, so `--profile` replaces the file's profile
         // of the same kind.
-        let kind = |name: &String| config::PROFILES.iter().find(|it| it.name == name).map(|it| it.kind);
-        profiles.retain(|name| {
-            kind(name).is_none() || merged.profile.iter().all(|merged| kind(merged) != kind(name))
+        let kind_of = |name: &String| {
+            config::PROFILES.iter().find(|profile| profile.name == name).map(|profile| profile.kind)
+        };
+        file_profiles.retain(|name| {
+            kind_of(name).is_none() || merged.profile.iter().all(|applied| kind_of(applied) != kind_of(name))
         });
-        merged.profile.splice(..0, profiles);
+        merged.profile.splice(..0, file_profiles);
         Ok(merged)
     }
 }
@@ -99,19 +102,23 @@ mod tests {
         };
         let config = args("wal.in_flight=3").config(Path::new("elsewhere"), 1).unwrap();
         let get = |key| config.get(key).unwrap();
+        // The file's keys and its profile apply, and `--set` overrides them.
         assert_eq!(
             ["wal.sync", "wal.in_flight", "wal.segment_size", "node.shards"].map(get),
             ["fdatasync", "3", "16MiB", "2"]
         );
+        // The benchmark's own values replace the file's identity, directory and retention.
         assert_eq!(
             ["node.id", "node.data_dir", "cluster.name", "retention.bytes"].map(get),
             ["1", "elsewhere", "dev", "0B"]
         );
-        let nvme = NodeArgs { profile: vec!["nvme".into()], ..args("wal.in_flight=3") }
+        // `--profile nvme` replaces the file's `laptop`, whose segments have 16 MiB.
+        let nvme_config = NodeArgs { profile: vec!["nvme".into()], ..args("wal.in_flight=3") }
             .config(dir.path(), 1)
             .unwrap();
-        assert_eq!((nvme.wal.segment_size, nvme.profile.concat()), (256 << 20, "nvme".into()));
-        nvme.validated().unwrap();
+        assert_eq!((nvme_config.wal.segment_size, nvme_config.profile.concat()), (256 << 20, "nvme".into()));
+        nvme_config.validated().unwrap();
+        // Each of these is a usage error, with exit code 2.
         for invalid in ["node.data_dir=/data", "wal.nothing=1", "wal.in_flight=0"] {
             assert_eq!(args(invalid).config(dir.path(), 1).unwrap_err().exit.number(), 2, "{invalid}");
         }

@@ -1,4 +1,7 @@
 //! `tidelog bench report`: renders result files as one HTML page, or as individual SVG files.
+//!
+//! A result file has one report for each run. A report names its *subject* (the system that was measured), its workload
+//! and its *shape* (the parameters of the load).
 
 use super::prepare_to_write;
 use crate::failure::{Exit, Failure};
@@ -52,7 +55,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     args.out.as_deref().map(|out| prepare_to_write(out, Page::PREFIX)).transpose()?;
 
     let page = Page::new(&args.title, &reports);
-    let mut files = Vec::from_iter(args.out.map(|path| (path, page.html())));
+    let mut output_files = Vec::from_iter(args.out.map(|path| (path, page.html())));
     if let Some(dir) = &args.svg {
         let only = args.only.as_deref().unwrap_or("");
         let plots: Vec<_> = page.plots().iter().filter(|plot| plot.name.contains(only)).collect();
@@ -66,12 +69,13 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         }
         std::fs::create_dir_all(dir)
             .map_err(|e| Failure::failed(format!("cannot create {}: {e}", dir.display())))?;
-        files.extend(plots.iter().map(|plot| (dir.join(format!("{}.svg", plot.name)), plot.svg.clone())));
+        output_files
+            .extend(plots.iter().map(|plot| (dir.join(format!("{}.svg", plot.name)), plot.svg.clone())));
     }
 
-    files.iter().try_for_each(|(path, text)| write_atomically(path, text.as_bytes()))?;
+    output_files.iter().try_for_each(|(path, text)| write_atomically(path, text.as_bytes()))?;
     let mut out = Printer::new();
-    for (path, text) in &files {
+    for (path, text) in &output_files {
         match args.output.output {
             Output::Json => {
                 out.object(&serde_json::json!({"file": path.to_string_lossy(), "size_bytes": text.len()}))?
@@ -86,20 +90,20 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
 /// Concatenates the reports of all files. If two files have the same subject under the same load, the file name is
 /// appended to the subject's name to tell them apart.
 fn concat_reports(files: Vec<(&Path, Vec<Report>)>) -> Vec<Report> {
-    let mut ambiguous = std::collections::BTreeSet::new();
+    let mut ambiguous_names = std::collections::BTreeSet::new();
     for (index, (_, reports)) in files.iter().enumerate() {
-        let earlier = || files[..index].iter().flat_map(|(_, reports)| reports);
+        let earlier_reports = || files[..index].iter().flat_map(|(_, reports)| reports);
         let is_repeated = |a: &&Report| {
-            earlier().any(|b| (&a.name, a.workload, &a.shape) == (&b.name, b.workload, &b.shape))
+            earlier_reports().any(|b| (&a.name, a.workload, &a.shape) == (&b.name, b.workload, &b.shape))
         };
-        ambiguous.extend(reports.iter().filter(is_repeated).map(|report| report.name.clone()));
+        ambiguous_names.extend(reports.iter().filter(is_repeated).map(|report| report.name.clone()));
     }
     let stems: std::collections::BTreeSet<_> = files.iter().map(|(path, _)| path.file_stem()).collect();
     let are_stems_distinct = stems.len() == files.len();
     let mut all_reports = Vec::new();
     for (path, mut reports) in files {
         let file = path.file_stem().filter(|_| are_stems_distinct).unwrap_or(path.as_os_str());
-        for report in reports.iter_mut().filter(|report| ambiguous.contains(&report.name)) {
+        for report in reports.iter_mut().filter(|report| ambiguous_names.contains(&report.name)) {
             report.name = format!("{} ({})", report.name, file.display());
         }
         all_reports.append(&mut reports);
@@ -113,6 +117,7 @@ mod tests {
 
     #[test]
     fn duplicate_subject_is_qualified_with_file_name() {
+        // Takes the path and the only subject of each file, and returns the subjects' names on the page.
         let names = |files: [(&'static str, &str); 3]| {
             let file = |(path, name): (&'static str, &str)| {
                 (Path::new(path), vec![Report { name: name.into(), ..Report::default() }])

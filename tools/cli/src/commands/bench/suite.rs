@@ -40,8 +40,8 @@ pub(crate) struct Args {
     node: NodeArgs,
 }
 
-/// The steps, each with its share of the time budget, in units of one ordinary run. `SIZE` is a placeholder
-/// for a data size that shrinks in a short suite.
+/// The steps: the arguments of a `tidelog bench` command, and its share of the time budget, in units of one ordinary
+/// run. `SIZE` is a placeholder for a data size that shrinks in a short suite.
 const STEPS: &[(&str, f64)] = &[
     ("append --closed 1", 1.0),
     ("append --closed 1 --baseline raw", 1.0),
@@ -66,7 +66,8 @@ const STEPS: &[(&str, f64)] = &[
     ("failover", 1.0),
     ("failover --freeze", 1.0),
 ];
-/// A sweep has about twelve runs, each a third as long as the others.
+/// The time share of a sweep, which raises the append rate from run to run. It has about twelve runs, each a third as
+/// long as an ordinary run.
 const SWEEP_RUNS: f64 = 4.0;
 /// The fraction of a run's time that is measured. The rest is spent on the raw-device baseline, the warm-ups and
 /// startup.
@@ -80,19 +81,23 @@ struct Step {
 }
 
 impl Args {
-    /// Returns the command-line arguments of a step in which each run takes about `seconds`.
+    /// Returns the command-line arguments of a step, given that an ordinary run should take about `seconds`.
     fn step_args(&self, step: &str, seconds: f64) -> Vec<OsString> {
-        let (share, rounds) = if step.starts_with("sweep") || step == "shards" {
+        // `sweep` and `shards` consist of several shorter runs. The numbers of rounds are the workloads' defaults.
+        let (measured_share, rounds) = if step.starts_with("sweep") || step == "shards" {
             (MEASURED_SHARE / 3.0, 3.0)
         } else {
             (MEASURED_SHARE, 5.0)
         };
-        let round_seconds = (seconds * share / rounds).max(0.1);
+        let round_seconds = (seconds * measured_share / rounds).max(0.1);
+        // 512 MiB for the default of 10 minutes, and proportionally less for a shorter suite.
         let size = format!("{:.0}MiB", (self.minutes * 51.2).clamp(8.0, 512.0));
-        // A short suite has no time to wait until the WAL reuses its segments.
-        let settle = if step.starts_with("append") && self.minutes >= 5.0 { seconds.max(0.0) } else { 0.0 };
+        // `--settle` runs the load before the measurement until the WAL reuses its segments. A short suite has no time
+        // for that.
+        let settle_seconds =
+            if step.starts_with("append") && self.minutes >= 5.0 { seconds.max(0.0) } else { 0.0 };
         let line = format!(
-            "{} --settle {settle:.0} --seconds {:.1} --warmup {:.2}",
+            "{} --settle {settle_seconds:.0} --seconds {:.1} --warmup {:.2}",
             step.replace("SIZE", &size),
             round_seconds * rounds,
             round_seconds / 6.0
@@ -140,6 +145,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
                 reports.extend(step_reports);
                 result
             }
+            // If even the first step fails, the setup is probably wrong, so the other steps are not tried.
             Err(failure) if index == 0 => return Err(failure),
             Err(failure) => {
                 failure.report();
@@ -203,6 +209,7 @@ mod tests {
         let args =
             Args { dir: "a dir".into(), minutes: 10.0, save: "r.json".into(), out: None, output, node };
         for (step, _) in STEPS {
+            // The time is negative when the suite has overrun its budget.
             assert!(parse_workload(args.step_args(step, -1.0)).is_ok(), "{step}");
         }
     }

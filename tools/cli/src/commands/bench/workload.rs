@@ -1,4 +1,7 @@
 //! The workloads of `tidelog bench`: their flags, how they are run, and their output.
+//!
+//! A *run* measures one load in several *rounds*, and yields one report. Most workloads have one run. `sweep` has a run
+//! for each rate, and `shards` has one for each number of shards (a node's threads, each with its own WAL).
 
 use super::deployment::DeploymentArgs;
 use crate::failure::{Exit, Failure};
@@ -151,6 +154,7 @@ pub(crate) struct WorkloadArgs {
     quiet: bool,
     #[command(flatten)]
     output: OutputArgs,
+    // Where the measured nodes run.
     #[command(flatten)]
     place: DeploymentArgs,
 }
@@ -247,6 +251,7 @@ pub(crate) struct AppendArgs {
     /// runs of several hosts that have the same start time. The run has one round, by default of 30 s
     #[arg(long, value_name = "TIME", value_parser = flag::time, conflicts_with_all = ["rounds", "take_turns", "dir"])]
     start_at: Option<ReplicatedMs>,
+    // How the records are appended.
     #[command(flatten)]
     way: AppendPathArgs,
     #[command(flatten)]
@@ -261,6 +266,7 @@ pub(crate) struct SweepArgs {
     /// The highest rate
     #[arg(long, value_name = "R", default_value_t = 10_000_000)]
     to: u32,
+    // How the records are appended.
     #[command(flatten)]
     way: AppendPathArgs,
     #[command(flatten)]
@@ -414,7 +420,9 @@ impl Workload {
     ) -> Result<(Vec<Report>, Result<(), Failure>), Failure> {
         let common = self.common();
         let start_at = if let Workload::Append(args) = self { args.start_at } else { None };
-        let (processes, rounds, round_seconds) = match self {
+        // The workload's defaults: the number of node processes if it kills nodes, the number of rounds, and the length
+        // of a round.
+        let (processes, default_rounds, round_seconds) = match self {
             _ if start_at.is_some() => (None, 1, 30.0),
             Workload::Failover(_) => (Some(3), 5, 3.0),
             Workload::Recovery(_) => (Some(1), 5, 1.0),
@@ -422,19 +430,21 @@ impl Workload {
             _ => (None, 5, 2.0),
         };
         let deployment = common.place.open(processes)?;
-        let rounds = common.rounds.unwrap_or(rounds);
+        let rounds = common.rounds.unwrap_or(default_rounds);
+        // Settling runs the load before the measurement, until the WAL reuses its segments.
         let should_settle = matches!(self, Workload::Append(_)) && common.warmup.is_none();
         let run = Run {
-            deployment: deployment.site(),
+            deployment: deployment.spec(),
             seconds: common.seconds.unwrap_or(round_seconds * f64::from(rounds)),
             warm_up_seconds: common.warmup.unwrap_or(0.5),
             settle_seconds: common.settle.unwrap_or(if should_settle { 30.0 } else { 0.0 }),
             rounds,
+            // Unless the length of the run is given, add rounds until the WAL has rolled over to a new segment.
             until_roll: matches!(self, Workload::Append(_))
                 && common.seconds.is_none()
                 && common.rounds.is_none(),
             measure_device: !common.no_device,
-            start_at: start_at.map(|at| Duration::from_millis(at.0)),
+            start_at: start_at.map(|ReplicatedMs(unix_ms)| Duration::from_millis(unix_ms)),
             latency_log: common.latency_log.as_deref(),
             progress,
         };
@@ -460,10 +470,11 @@ impl Workload {
                 let closed_loop = args.closed.or(args.pipelined).map(|writers| Pace::Closed { writers });
                 let append =
                     args.way.to_workload(closed_loop.unwrap_or(Pace::open(args.rate.into())), payload_bytes);
+                // `--pipelined` defaults to 4 connections, not to one for each record in flight.
                 Append { connections: append.connections.or(args.pipelined.map(|_| 4)), ..append }.run(run)
             }
             Workload::Read(args) => {
-                let freshness = match args.level {
+                let consistency = match args.level {
                     ReadLevel::Linearizable => ReadConsistency::Linearizable,
                     ReadLevel::Lease => ReadConsistency::Lease,
                     ReadLevel::Stale => ReadConsistency::Stale(args.max_staleness),
@@ -471,7 +482,7 @@ impl Workload {
                 };
                 let readers = args.closed.unwrap_or(if args.scan.is_some() { 1 } else { 16 });
                 Read {
-                    consistency: freshness,
+                    consistency,
                     node: args.node.map(NodeId),
                     readers,
                     payload_bytes,
@@ -532,7 +543,7 @@ impl Workload {
         Ok(out.flush()?)
     }
 
-    /// Fails if the results do not describe the requested load.
+    /// Fails if a run did not sustain its load, or for a sweep, if no run did.
     fn check_reports(&self, reports: &[Report]) -> Result<(), Failure> {
         if let Workload::Sweep(_) = self {
             let no_sustained_rate =
@@ -545,6 +556,7 @@ impl Workload {
 
 /// Fails if the report's rate was not reached, or if its requests failed.
 pub(super) fn check_report(report: &Report) -> Result<(), Failure> {
+    // A busy node rejects records temporarily. That is backpressure, so it is a failure only if no record got through.
     match (report.shortfall_warning(), report.errors - report.error_kinds.busy) {
         (Some(reason), _) => Err(Failure::failed(reason)
             .advise("offer less with --rate, or see what is possible with `tidelog bench sweep`")),
@@ -596,6 +608,7 @@ fn sweep_table(reports: &[Report]) -> Vec<String> {
         row([&"offered/s", &"acked/s", &"p50 µs", &"p99 µs"]),
     ];
     for report in reports {
+        // The median of a metric over the rounds, with its lowest and highest value.
         let spread = |metric| report.spread(metric).map(|spread| spread.to_string()).unwrap_or_default();
         let offered = report.shape.offered_per_s.unwrap_or_default();
         lines.push(row([&offered, &report.records_per_s.round(), &spread("p50_us"), &spread("p99_us")]));
@@ -605,8 +618,8 @@ fn sweep_table(reports: &[Report]) -> Vec<String> {
     lines
 }
 
-/// Returns one line for each kind of note in the reports. Notes of the same kind differ only in their numbers, and the
-/// note with the highest numbers is shown.
+/// Returns one line for each kind of note (a remark on the quality of a measurement) in the reports. Notes of the same
+/// kind differ only in their numbers, and the note with the highest numbers is shown.
 pub(super) fn note_lines(reports: &[Report]) -> Vec<String> {
     let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
     let kind = |note: &str| note.replace(is_numeric, "");

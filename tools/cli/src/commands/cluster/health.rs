@@ -48,8 +48,9 @@ fn parse_node_or_host(text: &str) -> Result<NodeOrHost, String> {
     }
 }
 
-/// Returns the nodes that would be stopped. Reachable nodes report their own host, so this works without the consistent
-/// core. Unreachable nodes are included, because they may be on that host as well.
+/// Returns the nodes that would be stopped. Reachable nodes report their own host, so this works even if the consistent
+/// core (the Raft group that stores the cluster's metadata) is unavailable. Unreachable nodes are included, because
+/// they may be on that host as well.
 fn nodes_to_stop(target: &NodeOrHost, reports: &[NodeReport]) -> Vec<NodeId> {
     let is_on_host = |report: &NodeReport| Some(&report.status.host) == target.host.as_ref();
     let is_host_known = reports.iter().any(is_on_host);
@@ -61,11 +62,14 @@ fn nodes_to_stop(target: &NodeOrHost, reports: &[NodeReport]) -> Vec<NodeId> {
 /// bytes that would not fit. The cluster is only queried if some host runs several nodes.
 fn space_shortfalls(client: &Client, reports: &[NodeReport]) -> Option<Vec<(NodeId, u64)>> {
     let mut hosts = BTreeSet::new();
+    // Return `None` unless two nodes report the same host.
     reports.iter().find(|report| !report.status.host.is_empty() && !hosts.insert(&report.status.host))?;
-    let placement_nodes =
-        reports.iter().filter(|report| report.reachable).map(|report| (report.status.node, true));
+    let nodes_that_are_up = reports
+        .iter()
+        .filter(|report| report.reachable)
+        .map(|report| (report.status.node, /* is_up */ true));
     Some(
-        forecast::fetch(&client.with_timeout(node_survey::SHORT_TIMEOUT), placement_nodes)
+        forecast::fetch(&client.with_timeout(node_survey::SHORT_TIMEOUT), nodes_that_are_up)
             .ok()?
             .space_shortfalls(),
     )
@@ -135,13 +139,18 @@ mod tests {
     #[test]
     fn can_stop_assumes_unreachable_node_is_on_host() {
         let (mut reports, host) = (cluster(), parse_node_or_host("db3").unwrap());
+        // The cluster has four nodes, of which nodes 1 to 3 vote. Nodes 3 and 4 are on the host.
         reports[2..].iter_mut().for_each(|report| report.status.host = "db3".into());
         let can_stop =
             |reports: &[NodeReport]| reason_not_to_stop(reports, &nodes_to_stop(&host, reports)).is_none();
         assert!(can_stop(&reports));
-        for unreachable in [1, 2] {
-            stop_node(&mut reports[unreachable]);
-            assert!(!can_stop(&reports), "{unreachable}");
+        // Make node 2 unreachable, and then also node 3, which is the host's voter.
+        for index in [1, 2] {
+            stop_node(&mut reports[index]);
+            assert!(
+                !can_stop(&reports),
+                "the host may be stopped although the node at index {index} is unreachable"
+            );
         }
     }
 }

@@ -1,4 +1,6 @@
-//! `tidelog cluster set`: shows or changes the settings that the consistent core stores.
+//! `tidelog cluster set`: shows or changes the cluster-wide settings, which the consistent core (the Raft group that
+//! holds the cluster's metadata) stores. They control when the replicas of an offline node are re-replicated to other
+//! nodes ("healing"), and the disk watermarks: the usage percentages that limit the placement of replicas.
 
 use crate::commands::ClusterArgs;
 use crate::failure::{Exit, Failure};
@@ -31,9 +33,11 @@ pub(crate) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let defaults = ClusterSettings::default();
-    let millis =
+    // A non-zero time becomes at least 1 ms, because 0 means "never".
+    let to_millis =
         |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max((!time.is_zero()).into());
-    let heal_after_ms = args.heal_after.map_or(defaults.heal_after_ms, millis);
+    let heal_after_ms = args.heal_after.map_or(defaults.heal_after_ms, to_millis);
+    // Validate the flags before connecting. The defaults only stand in for flags that were not given.
     let requested = ClusterSettings {
         heal_after_ms,
         disk_high_percent: args.disk_high.unwrap_or(defaults.disk_high_percent),
@@ -51,11 +55,12 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
             format_duration(time)
         ),
     };
-    let [high, repair, relieved, balance] =
+    // The other watermarks lie at fixed distances below `disk-high`. The message says what each one limits.
+    let [high_percent, repair_percent, relieved_percent, balance_percent] =
         [DiskWatermark::High, DiskWatermark::Repair, DiskWatermark::Relieved, DiskWatermark::Balance]
             .map(|watermark| watermark.percent(settings.disk_high_percent));
     let disks = format!(
-        "{high}: replicas leave a fuller disk down to {relieved} %. Balancing fills a disk to {balance} %, healing and drains to {repair} %"
+        "{high_percent}: replicas leave a fuller disk down to {relieved_percent} %. Balancing fills a disk to {balance_percent} %, healing and drains to {repair_percent} %"
     );
     args.output.print(&settings, format!("heal-after {rereplication}\ndisk-high {disks}"))?;
     Ok(Exit::Success)

@@ -1,4 +1,6 @@
-//! `tidelog cluster accept-time`: confirms a large step of the nodes' wall clocks.
+//! `tidelog cluster accept-time`: confirms a large step (a sudden jump) of the nodes' wall clocks.
+//!
+//! A node ignores such a step until an operator confirms it, because a wrong clock would irreversibly expire records.
 
 use crate::commands::ClusterArgs;
 use crate::failure::{Exit, Failure};
@@ -28,17 +30,19 @@ pub(crate) struct Args {
     output: OutputArgs,
 }
 
+/// One node in the JSON output.
 #[derive(Serialize)]
 struct ClockStep {
     node: u64,
     /// The step in milliseconds. If it is negative, the node's time moves backwards, but timestamps do not.
     step_ms: i64,
+    /// False in a dry run.
     accepted: bool,
 }
 
 pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
     let client = args.cluster.connect()?;
-    let (mut out, mut unanswered) = (Printer::new(), Vec::new());
+    let (mut out, mut unresponsive_addresses) = (Printer::new(), Vec::new());
     for report in node_survey::query_required(&client, &args.cluster.cluster)? {
         let node = report.status.node.get();
         let step = match (report.reachable, args.dry_run) {
@@ -51,7 +55,7 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
             },
         };
         let Some(step_ms) = step else {
-            unanswered.push(report.status.address);
+            unresponsive_addresses.push(report.status.address);
             continue;
         };
         let (seconds, verb) =
@@ -68,9 +72,9 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         }
     }
     out.flush()?;
-    if unanswered.is_empty() {
+    if unresponsive_addresses.is_empty() {
         return Ok(Exit::Success);
     }
-    Err(Failure::failed(format!("no answer from {}", unanswered.join(", ")))
+    Err(Failure::failed(format!("no answer from {}", unresponsive_addresses.join(", ")))
         .advise("start these nodes, and give the command again if `tidelog status` asks for it"))
 }

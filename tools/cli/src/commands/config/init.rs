@@ -1,5 +1,6 @@
-//! `tidelog config init`: writes an initial configuration file, or one file for each drive of a host. The comments in
-//! the file come from the table of configuration keys.
+//! `tidelog config init`: writes an initial configuration file, or one file for each drive of a host, because a host
+//! runs one node per drive. Each node gets a share of the host's cores, with one shard (an event-loop thread) on each.
+//! The comments in the file come from the table of configuration keys.
 
 use super::cores;
 use crate::disk_space::nearest_existing;
@@ -105,18 +106,20 @@ fn attribute_to_command_line(mut error: ConfigError) -> ConfigError {
 }
 
 impl Args {
+    /// Returns the id and the address of each initial member in `--nodes`.
     fn members(&self) -> impl Iterator<Item = (u64, &Address)> {
         (1..).zip(&self.nodes).map(|(position, (id, address))| (id.unwrap_or(position), address))
     }
 
+    /// Whether `--set` gives a value for `key`.
     fn is_key_set(&self, key: &str) -> bool {
-        self.set.iter().any(|set| set.split_once('=').is_some_and(|(name, _)| name == key))
+        self.set.iter().any(|assignment| assignment.split_once('=').is_some_and(|(name, _)| name == key))
     }
 
-    /// The address of the first node, if the flags give one.
+    /// The address of the host's first node, if the flags give one.
     fn first_address(&self) -> Result<Option<Address>, Failure> {
-        let listed = self.members().find(|(id, _)| *id == self.id).map(|(_, address)| address);
-        match (self.address.as_ref().or(listed), &self.host) {
+        let listed_address = self.members().find(|(id, _)| *id == self.id).map(|(_, address)| address);
+        match (self.address.as_ref().or(listed_address), &self.host) {
             (None, Some(host)) => flag::address(&format!("{host}:{FIRST_PORT}")).map(Some).map_err(|_| {
                 Failure::usage(format!("--host {host} is no name that can be dialled: add --address"))
             }),
@@ -137,7 +140,8 @@ impl Args {
             u16::try_from(port)
                 .map_err(|_| Failure::usage(format!("{first_address} leaves too few ports for the nodes")))
         };
-        // A host name may resolve to a different address on the host itself, so such a node listens on all interfaces.
+        // A host name may resolve to a different address on the host itself, so a node that is addressed by name
+        // listens on all interfaces, and advertises the name.
         let can_bind = first_address.socket().is_some() || first_address.is_loopback();
         let listen_address = if can_bind {
             first_address.clone()
@@ -153,13 +157,15 @@ impl Args {
         }
         if self.host.is_none() && first_address.is_loopback() {
             // Loopback nodes without `--host` share a machine and often have adjacent ports, so they get no admin port
-            // or cores.
+            // or cores. They need a listen address only if `--address` is given, because it otherwise comes from
+            // `--nodes`.
             keys.retain(|_| self.address.is_some());
             return Ok(keys);
         }
         keys.push(("admin.listen", listen_address.with_port(port(ADMIN_PORT_OFFSET)?).to_string()));
         keys.extend(self.host.clone().map(|host| ("node.host", host)));
-        let requested_shards = self.set.iter().find_map(|set| set.strip_prefix("node.shards=")?.parse().ok());
+        let requested_shards =
+            self.set.iter().find_map(|assignment| assignment.strip_prefix("node.shards=")?.parse().ok());
         let mut profile_config = Config::single("");
         self.profile.iter().try_for_each(|name| profile_config.apply_profile(name))?;
         let profile_sets_shards =
@@ -207,8 +213,9 @@ impl Args {
             Some(device) => device.name.clone(),
             None => nearest_existing(&dirs[index])
                 .metadata()
-                .map_or(String::new(), |it| format!("file system {}", it.dev())),
+                .map_or(String::new(), |metadata| format!("file system {}", metadata.dev())),
         };
+        // Check each pair of directories.
         for (i, j) in (0..dirs.len()).flat_map(|j| (0..j).map(move |i| (i, j))) {
             let (first, second) = (dirs[i].display(), dirs[j].display());
             if resolved_dirs[i].starts_with(&resolved_dirs[j])
@@ -229,7 +236,7 @@ impl Args {
         let allowed_cpus = tidelog_io::cores().map_err(Failure::failed)?;
         let cores =
             cores::divide(cores::physical_cores(Path::new("/"), &allowed_cpus), &Vec::from_iter(numa_nodes));
-        let (first, mut configs) = (self.first_address()?, Vec::new());
+        let (first_address, mut configs) = (self.first_address()?, Vec::new());
         for (index, dir) in dirs.iter().enumerate() {
             let id = self.id.saturating_add(index as u64);
             let mut builder = Config::builder(&self.name).node(id, dir);
@@ -241,16 +248,15 @@ impl Args {
             for (id, address) in self.members() {
                 builder = builder.initial_member_at(id, [address.clone()]);
             }
-            for (key, value) in first
-                .as_ref()
-                .map_or(Ok(Vec::new()), |first| self.port_and_core_keys(first, index, &cores[index]))?
-            {
+            for (key, value) in first_address.as_ref().map_or(Ok(Vec::new()), |first_address| {
+                self.port_and_core_keys(first_address, index, &cores[index])
+            })? {
                 builder = builder.set(key, value);
             }
-            for set in &self.set {
-                let (key, value) = set
+            for assignment in &self.set {
+                let (key, value) = assignment
                     .split_once('=')
-                    .ok_or_else(|| Failure::usage(format!("--set {set}: write KEY=VALUE")))?;
+                    .ok_or_else(|| Failure::usage(format!("--set {assignment}: write KEY=VALUE")))?;
                 builder = builder.set(key, value.replace("{id}", &id.to_string()));
             }
             configs.push(builder.build().map_err(attribute_to_command_line)?);
@@ -262,11 +268,15 @@ impl Args {
     fn check_addresses(&self, configs: &[Config]) -> Result<(), Failure> {
         for (index, config) in configs.iter().enumerate() {
             let (node_id, address) = (config.node.id.get(), config.advertised_address());
-            let is_mismatch =
-                |(id, listed): &(u64, &Address)| (*id == node_id) != (Some(*listed) == address.as_ref());
-            if let Some((id, listed)) = self.members().find(is_mismatch).filter(|_| self.host.is_some()) {
+            // A member must match this node in both id and address, or in neither.
+            let is_mismatch = |(id, listed_address): &(u64, &Address)| {
+                (*id == node_id) != (Some(*listed_address) == address.as_ref())
+            };
+            if let Some((id, listed_address)) =
+                self.members().find(is_mismatch).filter(|_| self.host.is_some())
+            {
                 return Err(Failure::usage(format!(
-                    "--nodes has node {id} at {listed}, and this host would get node {node_id} at {}. Write each member as ID=ADDRESS, and give each host its own --id, such as 11, 21 and 31",
+                    "--nodes has node {id} at {listed_address}, and this host would get node {node_id} at {}. Write each member as ID=ADDRESS, and give each host its own --id, such as 11, 21 and 31",
                     address.map_or(String::new(), |address| address.to_string())
                 )));
             }
@@ -275,9 +285,10 @@ impl Args {
                     "--nodes lists node {node_id}: list only the first node of each host"
                 )));
             }
-            let shares_address = |other: &Config| {
-                other.advertised_address() == address
-                    || other.admin.listen.is_some() && other.admin.listen == config.admin.listen
+            let shares_address = |earlier_config: &Config| {
+                earlier_config.advertised_address() == address
+                    || earlier_config.admin.listen.is_some()
+                        && earlier_config.admin.listen == config.admin.listen
             };
             if configs[..index].iter().any(shares_address) {
                 return Err(Failure::usage("--set gives several nodes one address: use --address"));
@@ -310,21 +321,24 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
         let write_result = file.and_then(|mut file| file.write_all(render_config(config).as_bytes()));
         write_result.map_err(|error| Failure::failed(format!("cannot write {name}: {error}")))?;
         let warnings = config.warnings.iter().map(|warning| format!("{}: {}", warning.key, warning.problem));
-        let rejections = tidelog_net::internal::config_errors(config).into_iter();
+        let start_errors = tidelog_net::internal::config_errors(config).into_iter();
         for warning in
-            warnings.chain(rejections.map(|rejection| format!("node {id} would not start yet: {rejection}")))
+            warnings.chain(start_errors.map(|error| format!("node {id} would not start yet: {error}")))
         {
             crate::logging::eprint_line(&format!("warning: {warning}"));
         }
-        let join = config.local_member().map_or(format!(" --join {}", args.nodes[0].1), |_| String::new());
+        // A node that is not an initial member has to join through one.
+        let (_, first_member_address) = &args.nodes[0];
+        let join_flag =
+            config.local_member().map_or(format!(" --join {first_member_address}"), |_| String::new());
         let (shards, address) = (config.node.shards, config.advertised_address());
         let json = serde_json::json!({
             "file": name, "node": id, "cluster": args.name, "address": address, "shards": shards,
-            "cores": config.node.cores, "joins": !join.is_empty(),
+            "cores": config.node.cores, "joins": !join_flag.is_empty(),
         });
         let shards_suffix =
             if shards > 1 { format!(", with {}", count(shards.into(), "shard")) } else { String::new() };
-        let next_step = format!("`tidelog init --config {name}{join}` creates its data directory");
+        let next_step = format!("`tidelog init --config {name}{join_flag}` creates its data directory");
         args.output.print(
             &json,
             format!("wrote {name} for node {id} of cluster {:?}{shards_suffix}. {next_step}", args.name),
@@ -348,6 +362,7 @@ fn render_config(config: &Config) -> String {
         else {
             continue;
         };
+        // Write a heading when the section changes.
         if std::mem::replace(&mut section, key.section()) != key.section() {
             text += &format!("\n[{section}]");
         }

@@ -30,12 +30,12 @@ pub(super) type ReplicaRecords<T> = Vec<(u64, T)>;
 pub(super) struct DemoLog {
     pub(super) client: Client,
     pub(super) log: Log,
-    /// The number of shards on each node.
+    /// The number of shards on each node. A shard is a thread with its own WAL directory.
     pub(super) shards: u32,
 }
 
 impl DemoLog {
-    pub(super) fn partitions(&self) -> u64 {
+    pub(super) fn partition_count(&self) -> u64 {
         self.log.partition_count().into()
     }
 
@@ -48,11 +48,15 @@ impl DemoLog {
     fn replicas(&self, cluster: &LocalCluster, node: u64) -> BTreeMap<u64, PartitionStatus> {
         let address = Target::Address(cluster.address(node).into());
         let status: NodeStatus = self.client.status(address).wait_timeout(STATUS_TIMEOUT).unwrap_or_default();
-        status.partitions.into_iter().filter_map(|p| Some((self.number_of(p.partition)?, p))).collect()
+        status
+            .partitions
+            .into_iter()
+            .filter_map(|replica| Some((self.number_of(replica.partition)?, replica)))
+            .collect()
     }
 
-    /// Waits until a node has replicas of these partitions, and `predicate` holds for each of them. Returns the node's
-    /// replicas.
+    /// Waits until `node` has a replica of each of `partitions`, and `predicate` holds for each partition number and
+    /// replica. Returns the node's replicas. `description` names what is awaited, for the error after a timeout.
     pub(super) fn wait_for(
         &self,
         cluster: &LocalCluster,
@@ -63,7 +67,10 @@ impl DemoLog {
         let started_at = clock::now();
         loop {
             let replicas = self.replicas(cluster, node);
-            if partitions.iter().all(|number| replicas.get(number).is_some_and(|p| predicate(*number, p))) {
+            if partitions
+                .iter()
+                .all(|number| replicas.get(number).is_some_and(|replica| predicate(*number, replica)))
+            {
                 return Ok(replicas);
             }
             if clock::now().since(started_at) > SETTLE_TIMEOUT {
@@ -75,15 +82,17 @@ impl DemoLog {
         }
     }
 
-    /// Waits until every node knows a leader for every partition, and returns the leaders by partition number.
+    /// Waits until every node knows a leader for every partition. Returns the leader's node id by partition number.
     pub(super) fn leaders(&self, cluster: &LocalCluster) -> Result<BTreeMap<u64, u64>, Failure> {
-        let (all_partitions, mut replicas) = (Vec::from_iter(0..self.partitions()), BTreeMap::new());
+        let (all_partitions, mut replicas) = (Vec::from_iter(0..self.partition_count()), BTreeMap::new());
         for node in cluster.nodes() {
-            let has_leader = |_, p: &PartitionStatus| p.leader.is_some() && p.high_water > Index::ZERO;
+            // A high-water mark (Raft's commit index) above zero shows that a leader has committed an entry.
+            let has_leader =
+                |_, replica: &PartitionStatus| replica.leader.is_some() && replica.high_water > Index::ZERO;
             replicas =
                 self.wait_for(cluster, (node, &all_partitions), "a leader for a partition", has_leader)?;
         }
-        Ok(replicas.iter().filter_map(|(number, p)| Some((*number, p.leader?.get()))).collect())
+        Ok(replicas.iter().filter_map(|(number, replica)| Some((*number, replica.leader?.get()))).collect())
     }
 
     /// Calls `on_record` for every record in a node's local replica of a partition, in order.
@@ -107,7 +116,7 @@ impl DemoLog {
         result.map(drop)
     }
 
-    /// Reads the WAL files of a stopped node. Returns each partition's records, with each payload mapped by
+    /// Reads the WAL files of a stopped node. Returns the records by partition number, with each payload mapped by
     /// `map_payload`.
     pub(super) fn read_files<T>(
         &self,
@@ -117,6 +126,7 @@ impl DemoLog {
         mut map_payload: impl FnMut(&[u8]) -> T,
     ) -> Result<BTreeMap<u64, ReplicaRecords<T>>, Failure> {
         let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)?;
+        // The records by partition number, and then by the Raft index of their entry.
         let mut logs: BTreeMap<u64, BTreeMap<Index, ReplicaRecords<T>>> = BTreeMap::new();
         for shard in (0..self.shards).map(ShardId) {
             let dir = tidelog::internal::DataDir::new(cluster.data_dir(node)).wal(shard);
@@ -129,6 +139,7 @@ impl DemoLog {
                         let records = header.batch.records(payload).map(&mut map_payload);
                         batches.insert(header.index, (header.offset.get()..).zip(records).collect());
                     }
+                    // The replica has truncated its log after this index, so the later entries no longer count.
                     RecordKind::Truncate => drop(batches.split_off(&header.index.next())),
                     _ => {}
                 }

@@ -32,6 +32,7 @@ pub(crate) fn payload(number: u64, size_bytes: usize) -> Vec<u8> {
 /// Returns the request number in a payload, or `None` if the payload is corrupt or was not created by the load
 /// generator.
 pub(crate) fn request_number(bytes: &[u8]) -> Option<u64> {
+    // The number follows the 8 magic bytes.
     let number = u64::from_le_bytes(*bytes.get(8..16)?.first_chunk()?);
     (bytes.starts_with(MAGIC) && payload(number, bytes.len()) == bytes).then_some(number)
 }
@@ -39,17 +40,19 @@ pub(crate) fn request_number(bytes: &[u8]) -> Option<u64> {
 /// The outcome of a request, as the client saw it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Outcome {
-    /// The record was acknowledged at this offset of its partition. `at` is the time since the start of the load.
-    Acked { offset: u64, at: Duration },
+    /// The record was acknowledged at this offset of its partition. `acked_at` is the time since the start of the load.
+    Acked { offset: u64, acked_at: Duration },
     /// The record may be in the log, at most once.
     Unknown,
     /// The record must not be in the log.
     Rejected,
 }
 
+/// One request in the ledger.
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     partition: u64,
+    /// The time since the start of the load.
     sent_at: Duration,
     outcome: Outcome,
 }
@@ -57,6 +60,7 @@ struct Entry {
 /// The outcomes of all requests, as the clients saw them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ledger {
+    /// The requests by their numbers, which count up in the order of sending.
     requests: BTreeMap<u64, Entry>,
 }
 
@@ -102,39 +106,47 @@ impl Ledger {
     /// Records the outcome of a request.
     pub(crate) fn record(&mut self, number: u64, partition: u64, sent_at: Duration, outcome: Outcome) {
         let previous = self.requests.insert(number, Entry { partition, sent_at, outcome });
-        assert!(previous.is_none(), "each request has only one outcome");
+        assert!(previous.is_none(), "the outcome of request {number} was recorded twice");
     }
 
+    /// Counts the requests whose outcome satisfies `predicate`.
     pub(crate) fn count(&self, predicate: impl Fn(&Outcome) -> bool) -> u64 {
-        self.requests.values().filter(|e| predicate(&e.outcome)).count() as u64
+        self.requests.values().filter(|entry| predicate(&entry.outcome)).count() as u64
     }
 
     pub(crate) fn acked(&self) -> u64 {
-        self.count(|o| matches!(o, Outcome::Acked { .. }))
+        self.count(|outcome| matches!(outcome, Outcome::Acked { .. }))
     }
 
     /// The offset after the last acknowledged record of a partition.
     pub(crate) fn acked_end(&self, partition: u64) -> u64 {
         let ends =
-            self.requests.values().filter(|e| e.partition == partition).filter_map(|e| match e.outcome {
-                Outcome::Acked { offset, .. } => Some(offset + 1),
-                _ => None,
-            });
+            self.requests.values().filter(|entry| entry.partition == partition).filter_map(
+                |entry| match entry.outcome {
+                    Outcome::Acked { offset, .. } => Some(offset + 1),
+                    _ => None,
+                },
+            );
         ends.max().unwrap_or(0)
     }
 
     /// Returns the number of requests sent outside `from..to`, and how many of them were acknowledged.
     pub(crate) fn count_outside(&self, from: Duration, to: Duration) -> (u64, u64) {
-        let requests = self.requests.values().filter(|e| e.sent_at < from || e.sent_at >= to);
-        requests.fold((0, 0), |(total, acked), e| {
-            (total + 1, acked + u64::from(matches!(e.outcome, Outcome::Acked { .. })))
+        let requests = self.requests.values().filter(|entry| entry.sent_at < from || entry.sent_at >= to);
+        requests.fold((0, 0), |(total, acked), entry| {
+            (total + 1, acked + u64::from(matches!(entry.outcome, Outcome::Acked { .. })))
         })
     }
 
     /// Returns the earliest acknowledgement time among a partition's requests that were sent at or after `from`.
     pub(crate) fn first_ack_after(&self, partition: u64, from: Duration) -> Option<Duration> {
-        let later = self.requests.values().filter(|e| e.partition == partition && e.sent_at >= from);
-        later.filter_map(|e| if let Outcome::Acked { at, .. } = e.outcome { Some(at) } else { None }).min()
+        let later_requests =
+            self.requests.values().filter(|entry| entry.partition == partition && entry.sent_at >= from);
+        later_requests
+            .filter_map(|entry| {
+                if let Outcome::Acked { acked_at, .. } = entry.outcome { Some(acked_at) } else { None }
+            })
+            .min()
     }
 
     /// Compares the records of one partition on one replica with the ledger. `log` yields, in log order, each
@@ -148,8 +160,9 @@ impl Ledger {
             findings.records += 1;
             findings.out_of_order += u64::from(offset != expected_offset);
             expected_offset = offset + 1;
-            let known = number.and_then(|n| Some((n, self.requests.get(&n)?)));
-            let Some((number, entry)) = known.filter(|(_, e)| e.partition == partition) else {
+            let request = number.and_then(|number| Some((number, self.requests.get(&number)?)));
+            // The record is corrupt, was never sent, or was sent to another partition.
+            let Some((number, entry)) = request.filter(|(_, entry)| entry.partition == partition) else {
                 findings.changed += 1;
                 continue;
             };
@@ -187,13 +200,14 @@ mod tests {
     /// and rejected.
     fn ledger() -> Ledger {
         let mut ledger = Ledger::default();
-        ledger.record(1, 0, ms(10), Outcome::Acked { offset: 0, at: ms(20) });
-        ledger.record(2, 0, ms(30), Outcome::Acked { offset: 1, at: ms(40) });
+        ledger.record(1, 0, ms(10), Outcome::Acked { offset: 0, acked_at: ms(20) });
+        ledger.record(2, 0, ms(30), Outcome::Acked { offset: 1, acked_at: ms(40) });
         ledger.record(3, 0, ms(35), Outcome::Unknown);
         ledger.record(4, 0, ms(36), Outcome::Rejected);
         ledger
     }
 
+    /// Builds a replica's log from pairs of an offset and a request number.
     fn log(records: &[(u64, u64)]) -> impl Iterator<Item = (u64, Option<u64>)> {
         records.iter().map(|(offset, number)| (*offset, request_number(&payload(*number, 100))))
     }
@@ -208,21 +222,26 @@ mod tests {
 
     #[test]
     fn compare_reports_each_kind_of_difference() {
-        let l = ledger();
-        assert_eq!(l.compare(0, log(&[(0, 1)])).missing, 1);
-        assert_eq!(l.compare(0, log(&[(0, 1), (1, 2), (2, 2)])).duplicated, 1);
-        assert_eq!(l.compare(0, log(&[(0, 1), (1, 2), (3, 4)])).rejected_but_present, 1);
-        assert_eq!(l.compare(0, log(&[(0, 1), (1, 2), (3, 9)])).changed, 1, "nobody's");
-        assert_eq!(l.compare(0, log(&[(0, 1), (2, 2)])).changed, 1, "not at the acknowledged offset");
+        let ledger = ledger();
+        // Each log is a list of (offset, request number).
+        assert_eq!(ledger.compare(0, log(&[(0, 1)])).missing, 1);
+        assert_eq!(ledger.compare(0, log(&[(0, 1), (1, 2), (2, 2)])).duplicated, 1);
+        assert_eq!(ledger.compare(0, log(&[(0, 1), (1, 2), (3, 4)])).rejected_but_present, 1);
+        assert_eq!(ledger.compare(0, log(&[(0, 1), (1, 2), (3, 9)])).changed, 1, "no client sent request 9");
         assert_eq!(
-            l.compare(0, log(&[(0, 2), (1, 1)])).out_of_order,
+            ledger.compare(0, log(&[(0, 1), (2, 2)])).changed,
             1,
-            "2 was sent after 1 was acknowledged"
+            "request 2 is not at its acknowledged offset"
         );
-        assert_eq!(l.compare(0, log(&[(0, 1), (1, 2), (3, 3)])).out_of_order, 1, "a gap in the offsets");
-        let mut torn = payload(0, 100);
-        torn[60] ^= 1;
-        let torn = [(0, Some(1)), (1, request_number(&torn))].into_iter();
-        assert_eq!(l.compare(0, torn).changed, 1);
+        assert_eq!(
+            ledger.compare(0, log(&[(0, 2), (1, 1)])).out_of_order,
+            1,
+            "request 2 precedes request 1, although it was sent later"
+        );
+        assert_eq!(ledger.compare(0, log(&[(0, 1), (1, 2), (3, 3)])).out_of_order, 1, "offset 2 is missing");
+        let mut corrupt_payload = payload(0, 100);
+        corrupt_payload[60] ^= 1;
+        let corrupt_log = [(0, Some(1)), (1, request_number(&corrupt_payload))].into_iter();
+        assert_eq!(ledger.compare(0, corrupt_log).changed, 1);
     }
 }

@@ -1,6 +1,6 @@
-//! `tidelog demo --input`: appends the lines of a file, kills the leader halfway, and compares the hash of every
-//! replica with that of the file. The lines go through a writer, so the failover must neither lose nor duplicate any of
-//! them.
+//! `tidelog demo --input`: appends the lines of a file to partition 0, kills the leader halfway, and compares the hash
+//! of every replica with that of the file. The lines go through a `Writer`, which retries idempotently and in order, so
+//! the failover must neither lose nor duplicate any of them.
 
 use super::check::DemoLog;
 use super::ledger::Findings;
@@ -22,7 +22,8 @@ use tidelog_runner::load::Measurements;
 
 /// The maximum number of lines in flight.
 pub(super) const IN_FLIGHT_MAX: usize = 1024;
-/// A low estimate of the lines appended per second. It determines the interval length of the timeline.
+/// A low estimate of the lines appended per second. It gives the expected duration, which determines the interval
+/// length of the report's timeline.
 const LINES_PER_S: u64 = 20_000;
 
 /// The hashes of a file that is reassembled from records: one over its bytes, one over its records' hashes.
@@ -57,6 +58,7 @@ impl FileHashes {
         self.record_hashes.update(hash(line));
     }
 
+    /// Returns the hash of the file's bytes and the hash of its records' hashes, in hexadecimal.
     fn finish(self) -> (String, String) {
         (hex(&self.bytes.finalize()), hex(&self.record_hashes.finalize()))
     }
@@ -74,8 +76,11 @@ fn hex(bytes: &[u8]) -> String {
 pub(super) struct InputFile {
     path: PathBuf,
     lines: u64,
+    /// Whether the last line is terminated.
     ends_with_newline: bool,
+    /// The SHA-256 of the file, in hexadecimal.
     file_hash: String,
+    /// The SHA-256 over the SHA-256 of each line, in hexadecimal.
     records_hash: String,
 }
 
@@ -100,14 +105,15 @@ fn open(path: &Path) -> std::io::Result<RecordReader<BufReader<File>>> {
     File::open(path).map(|f| RecordReader::new(BufReader::with_capacity(1 << 20, f), Framing::Lines))
 }
 
+/// Appends the file, and then checks each node's copy, first through the running node and then in its WAL files.
 pub(super) fn run(
     args: &Args,
-    source: &InputFile,
+    input_file: &InputFile,
     demo_log: &DemoLog,
     cluster: &mut LocalCluster,
     progress: &ProgressPrinter,
 ) -> Result<Outcome, Failure> {
-    let InputFile { path, lines, ends_with_newline, file_hash, records_hash } = source;
+    let InputFile { path, lines, ends_with_newline, file_hash, records_hash } = input_file;
     let (path, lines, ends_with_newline) = (path.as_path(), *lines, *ends_with_newline);
     let read_error = |e: &dyn std::fmt::Display| Failure::usage(format!("{}: {e}", path.display()));
     progress.println(format!("{}: {lines} lines, sha256 {file_hash}", path.display()));
@@ -122,33 +128,34 @@ pub(super) fn run(
     let (mut next_number, mut acked, mut unknown, mut rejected) = (1u64, 0u64, 0u64, 0u64);
     let (mut kill, mut last_reported_second) = (None::<Kill>, 0);
     let mut next_line = || input.next().map(|line| line.map(Batch::from)).map_err(|e| read_error(&e));
-    let mut unsent = next_line()?;
-    while unsent.is_some() || writers.in_flight() > 0 {
-        while let Some(line) = unsent.clone().filter(|_| writers.in_flight() < IN_FLIGHT_MAX) {
-            match writers.send(0, next_number, line) {
+    let mut unsent_line = next_line()?;
+    while unsent_line.is_some() || writers.in_flight() > 0 {
+        while let Some(line) = unsent_line.clone().filter(|_| writers.in_flight() < IN_FLIGHT_MAX) {
+            match writers.send(/* partition */ 0, next_number, line) {
                 Ok(()) => drop(sent_at.insert(next_number, clock::now())),
                 Err(Error::Full) => break,
                 Err(_) => rejected += 1,
             }
-            (next_number, unsent) = (next_number + 1, next_line()?);
+            (next_number, unsent_line) = (next_number + 1, next_line()?);
         }
         for (number, outcome) in writers.wait(Duration::from_millis(100)) {
             let now = clock::now();
-            let latency = sent_at.remove(&number).map_or(Duration::ZERO, |at| now.since(at));
+            let latency = sent_at.remove(&number).map_or(Duration::ZERO, |send_time| now.since(send_time));
             match outcome {
                 Ok(_) => {
                     acked += 1;
                     measurements.latencies.record(
                         now,
                         u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX),
-                        1,
+                        /* count */ 1,
                     );
                     // The failover ends when a line that was sent after the kill is acknowledged.
                     if let Some(kill) = &mut kill {
-                        let at = now.since(started_at).saturating_sub(Duration::from_millis(kill.at_ms));
-                        if at >= latency {
+                        let since_kill =
+                            now.since(started_at).saturating_sub(Duration::from_millis(kill.at_ms));
+                        if since_kill >= latency {
                             kill.fail_over_ms
-                                .get_or_insert(u64::try_from(at.as_millis()).unwrap_or(u64::MAX));
+                                .get_or_insert(u64::try_from(since_kill.as_millis()).unwrap_or(u64::MAX));
                         }
                     }
                 }
@@ -156,6 +163,7 @@ pub(super) fn run(
                 Err(_) => rejected += 1,
             }
         }
+        // With fewer than three nodes, no quorum would survive the kill.
         if kill.is_none() && !args.no_kill && args.nodes >= 3 && acked >= lines / 2 {
             let node = demo_log.leaders(cluster)?.get(&0).copied();
             let node = node.ok_or_else(|| Failure::failed("partition 0 has no leader"))?;
@@ -191,9 +199,11 @@ pub(super) fn run(
     progress.println("\nreading every node back");
     let mut copies = Vec::new();
     for node in cluster.nodes() {
-        demo_log.wait_for(cluster, (node, &[0]), "acknowledged records", |_, p| p.end.get() >= acked)?;
+        demo_log.wait_for(cluster, (node, &[0]), "acknowledged records", |_, replica| {
+            replica.end.get() >= acked
+        })?;
         let mut copy = FileHashes::new(lines, ends_with_newline);
-        demo_log.read_node(node, 0, |record| copy.add(&record.payload))?;
+        demo_log.read_node(node, /* partition */ 0, |record| copy.add(&record.payload))?;
         let records = copy.records;
         let (sha256, _) = copy.finish();
         copies.push(ReplicaCopy {
@@ -207,7 +217,7 @@ pub(super) fn run(
     for node in cluster.nodes() {
         let log = demo_log.read_files(cluster, node, progress, hash)?.remove(&0).unwrap_or_default();
         let mut hashes = Sha256::new();
-        log.iter().for_each(|(_, h)| hashes.update(h));
+        log.iter().for_each(|(_, record_hash)| hashes.update(record_hash));
         // The WAL files are compared record by record. If all records match, the copy has the input's hash.
         let matches_input =
             hex(&hashes.finalize()) == *records_hash && log.iter().map(|(offset, _)| *offset).eq(0..lines);
@@ -245,8 +255,8 @@ fn count_lines(path: &Path) -> std::io::Result<(u64, bool)> {
     let mut buffer = vec![0; 1 << 20];
     let (mut newlines, mut last_byte) = (0u64, b'\n');
     loop {
-        let n = file.read(&mut buffer)?;
-        let Some(chunk) = buffer.get(..n).filter(|p| !p.is_empty()) else { break };
+        let len = file.read(&mut buffer)?;
+        let Some(chunk) = buffer.get(..len).filter(|chunk| !chunk.is_empty()) else { break };
         newlines += chunk.iter().filter(|b| **b == b'\n').count() as u64;
         last_byte = chunk.last().copied().unwrap_or(last_byte);
     }

@@ -1,5 +1,6 @@
-//! Runs the demo under an open-loop load: sends records at a fixed rate, kills and restarts a leader, and then checks
-//! every replica against the acknowledged records.
+//! Runs the demo under an open-loop load: sends records at a fixed rate without waiting for responses, kills and
+//! restarts a leader, and then checks every replica against the ledger (the clients' own record of each request and its
+//! outcome).
 
 use super::check::DemoLog;
 use super::ledger::{Findings, Ledger, Outcome as RequestOutcome, payload, request_number};
@@ -22,15 +23,17 @@ const DOWNTIME: Duration = Duration::from_secs(2);
 /// The load generator, with its records in flight and the outcomes so far.
 pub(super) struct Load {
     started_at: Moment,
+    /// The time between two records.
     interval: Duration,
     writers: Writers,
     payload_bytes: usize,
     /// The number of records offered so far, which is also the number of the next record.
     next_number: u64,
-    /// The scheduled send time of each record in flight, by record number.
+    /// The scheduled send time of each record in flight, measured from `started_at`, by record number.
     in_flight: BTreeMap<u64, Duration>,
     pub(super) ledger: Ledger,
     pub(super) measurements: Measurements,
+    /// The events to show on the report's timeline.
     pub(super) marks: Vec<TimelineMark>,
     current_second: SecondCounts,
 }
@@ -43,9 +46,12 @@ struct SecondCounts {
     unknown: u64,
     rejected: u64,
     latencies_us: Vec<u64>,
+    /// An event in this second, which is printed at the end of the line.
     note: Option<String>,
 }
 
+/// Runs the load with one failover, and then checks each node's copy, first through the running node and then in its
+/// WAL files.
 pub(super) fn run(
     args: &Args,
     rate: u64,
@@ -53,7 +59,7 @@ pub(super) fn run(
     cluster: &mut LocalCluster,
     progress: &ProgressPrinter,
 ) -> Result<Outcome, Failure> {
-    let partitions = demo_log.partitions();
+    let partition_count = demo_log.partition_count();
     let leaders = demo_log.leaders(cluster)?;
     progress.println(format!("leaders by partition: {leaders:?}"));
     progress.println(format!(
@@ -66,6 +72,7 @@ pub(super) fn run(
     let mut load = Load::begin(rate, Writers::open(&demo_log.log)?, args.payload as usize, duration);
     let started_at = load.started_at;
     let mut kill = None;
+    // With fewer than three nodes, no quorum would survive the kill.
     if !args.no_kill && args.nodes >= 3 {
         load.run_until(duration / 2, progress);
         // Leadership may have moved since the start.
@@ -74,13 +81,16 @@ pub(super) fn run(
         let killed_at = clock::now().since(started_at);
         cluster.take(node).kill();
         load.current_second.note = Some(format!("node {node}, the leader of partition 0, killed"));
-        let led_partitions = leaders.iter().filter(|(_, n)| **n == node).map(|(p, _)| *p).collect();
+        let led_partitions =
+            leaders.iter().filter(|(_, leader)| **leader == node).map(|(partition, _)| *partition).collect();
         load.run_until((killed_at + DOWNTIME).min(duration), progress);
         let restarted_at = clock::now();
         cluster.spawn(node).map_err(Failure::failed)?;
         load.current_second.note = Some(format!("node {node} started again"));
         load.mark(format!("node {node} started again"));
         let mut restart_ms = None;
+        // Continue the load in short steps, to notice when the restarted node becomes ready. If the load ends first,
+        // keep waiting for the node, for up to two minutes after its restart.
         while clock::now().since(started_at) < duration || restart_ms.is_none() {
             if restart_ms.is_none() && cluster.is_ready(node, Duration::ZERO).map_err(Failure::failed)? {
                 restart_ms = Some(millis(clock::now().since(restarted_at)));
@@ -110,19 +120,23 @@ pub(super) fn run(
     let (mut failover_start, mut failover_end) = (Duration::MAX, Duration::MAX);
     if let Some(kill) = &mut kill {
         let killed_at = Duration::from_millis(kill.at_ms);
-        let first_acks: Option<Vec<Duration>> =
-            kill.partitions.iter().map(|p| load.ledger.first_ack_after(*p, killed_at)).collect();
-        let end = first_acks.and_then(|times| times.into_iter().max());
-        kill.fail_over_ms = end.map(|end| millis(end.saturating_sub(killed_at)));
+        let first_acks: Option<Vec<Duration>> = kill
+            .partitions
+            .iter()
+            .map(|partition| load.ledger.first_ack_after(*partition, killed_at))
+            .collect();
+        // The failover ends when each partition that the killed node led has acknowledged a new record.
+        let recovered_at = first_acks.and_then(|times| times.into_iter().max());
+        kill.fail_over_ms = recovered_at.map(|recovered_at| millis(recovered_at.saturating_sub(killed_at)));
         // Records that were in flight at the time of the kill also count towards the failover.
         (failover_start, failover_end) =
-            (killed_at.saturating_sub(Duration::from_millis(100)), end.unwrap_or(Duration::MAX));
+            (killed_at.saturating_sub(Duration::from_millis(100)), recovered_at.unwrap_or(Duration::MAX));
     }
     let (sent, acked) = load.ledger.count_outside(failover_start, failover_end);
 
     progress.println("\nreading every node back");
     let ledger = &load.ledger;
-    let (mut copies, all_partitions) = (Vec::new(), Vec::from_iter(0..partitions));
+    let (mut copies, all_partitions) = (Vec::new(), Vec::from_iter(0..partition_count));
     for node in cluster.nodes() {
         copies.push(read_back(demo_log, cluster, node, &all_partitions, ledger)?);
     }
@@ -130,7 +144,7 @@ pub(super) fn run(
     for node in cluster.nodes() {
         let mut findings = Findings::default();
         let mut logs = demo_log.read_files(cluster, node, progress, request_number)?;
-        for partition in 0..partitions {
+        for partition in 0..partition_count {
             findings.add(&ledger.compare(partition, logs.remove(&partition).into_iter().flatten()));
         }
         copies.push(ReplicaCopy { node, source: "files", findings, sha256: None });
@@ -153,8 +167,8 @@ pub(super) fn read_back(
     partitions: &[u64],
     ledger: &Ledger,
 ) -> Result<ReplicaCopy, Failure> {
-    demo_log.wait_for(cluster, (node, partitions), "acknowledged records", |number, p| {
-        p.end.get() >= ledger.acked_end(number)
+    demo_log.wait_for(cluster, (node, partitions), "acknowledged records", |number, replica| {
+        replica.end.get() >= ledger.acked_end(number)
     })?;
     let mut findings = Findings::default();
     for &partition in partitions {
@@ -220,39 +234,40 @@ impl Load {
         measurements.errors.rejected = self.ledger.count(|outcome| *outcome == RequestOutcome::Rejected);
     }
 
-    /// Sends records as they become due and collects their results, until the elapsed time reaches `end`.
+    /// Sends records at their scheduled times and collects their results, until the elapsed time reaches `end`.
     fn run_until(&mut self, end: Duration, progress: &ProgressPrinter) {
         loop {
             let now = clock::now().since(self.started_at);
             loop {
-                let due = self.interval * u32::try_from(self.next_number).unwrap_or(u32::MAX);
-                if due > now || due >= end {
+                let scheduled_at = self.interval * u32::try_from(self.next_number).unwrap_or(u32::MAX);
+                if scheduled_at > now || scheduled_at >= end {
                     break;
                 }
-                self.offer(due);
+                self.offer(scheduled_at);
             }
             if now >= end {
                 return;
             }
-            let next_due = self.interval * u32::try_from(self.next_number).unwrap_or(u32::MAX);
-            let wait = next_due.min(end).saturating_sub(now).max(Duration::from_micros(200));
+            let next_scheduled_at = self.interval * u32::try_from(self.next_number).unwrap_or(u32::MAX);
+            let wait = next_scheduled_at.min(end).saturating_sub(now).max(Duration::from_micros(200));
             self.collect_results(wait);
             self.print_progress(progress);
         }
     }
 
-    fn offer(&mut self, due: Duration) {
+    /// Sends the next record, whose latency counts from `scheduled_at`. Records go to the partitions round-robin.
+    fn offer(&mut self, scheduled_at: Duration) {
         let number = self.next_number;
         self.next_number += 1;
-        let partition = number % self.writers.partitions();
+        let partition = number % self.writers.partition_count();
         let payload = payload(number, self.payload_bytes);
         if self.in_flight.len() < IN_FLIGHT_MAX
             && self.writers.send(partition, number, payload.into()).is_ok()
         {
-            self.in_flight.insert(number, due);
+            self.in_flight.insert(number, scheduled_at);
         } else {
             self.current_second.rejected += 1;
-            self.ledger.record(number, partition, due, RequestOutcome::Rejected);
+            self.ledger.record(number, partition, scheduled_at, RequestOutcome::Rejected);
         }
     }
 
@@ -262,20 +277,20 @@ impl Load {
         let now = clock::now();
         let elapsed = now.since(self.started_at);
         for (number, result) in completed {
-            let Some(due) = self.in_flight.remove(&number) else { continue };
+            let Some(scheduled_at) = self.in_flight.remove(&number) else { continue };
             let outcome = match result {
                 Ok(offset) => {
                     self.current_second.acked += 1;
-                    let latency = elapsed.saturating_sub(due);
+                    let latency = elapsed.saturating_sub(scheduled_at);
                     self.current_second
                         .latencies_us
                         .push(u64::try_from(latency.as_micros()).unwrap_or(u64::MAX));
                     self.measurements.latencies.record(
                         now,
                         u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX),
-                        1,
+                        /* count */ 1,
                     );
-                    RequestOutcome::Acked { offset: offset.get(), at: elapsed }
+                    RequestOutcome::Acked { offset: offset.get(), acked_at: elapsed }
                 }
                 Err(error) if error.outcome() == tidelog::Outcome::Unknown => {
                     self.current_second.unknown += 1;
@@ -286,7 +301,7 @@ impl Load {
                     RequestOutcome::Rejected
                 }
             };
-            self.ledger.record(number, number % self.writers.partitions(), due, outcome);
+            self.ledger.record(number, number % self.writers.partition_count(), scheduled_at, outcome);
         }
     }
 
@@ -313,7 +328,7 @@ impl Load {
             counts.rejected,
             percentile_ms(50),
             percentile_ms(99),
-            counts.note.map(|n| format!("  <- {n}")).unwrap_or_default()
+            counts.note.map(|note| format!("  <- {note}")).unwrap_or_default()
         ));
     }
 }

@@ -33,10 +33,12 @@ pub(super) struct Kill {
 /// The result of checking one replica's copy of the log.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct ReplicaCopy {
+    /// The node's id, or 0 for the tailing readers.
     pub(super) node: u64,
     /// Where the copy was read from: `node` for the running node, without forwarding; `files` for its WAL after it has
     /// stopped; `tail` for the tailing readers of `--tour`.
     pub(super) source: &'static str,
+    /// How the copy differs from the records that the clients saw acknowledged.
     pub(super) findings: Findings,
     /// With `--input`: the SHA-256 of the file as reassembled from the records.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -67,14 +69,15 @@ impl Outcome {
         self.are_copies_ok()
             && self.measurements.acked > 0
             && self.acked_outside_fail_over_percent >= ACKED_PERCENT_MIN
-            && self.kill.as_ref().is_none_or(|k| k.fail_over_ms.is_some() && k.restart_ms.is_some())
+            && self.kill.as_ref().is_none_or(|kill| kill.fail_over_ms.is_some() && kill.restart_ms.is_some())
     }
 
     fn are_copies_ok(&self) -> bool {
         self.copies.iter().all(|copy| copy.findings.is_ok() && copy.sha256 == self.input_sha256)
     }
 
-    /// Returns the measurements of the run as a `tidelog bench` report.
+    /// Returns the measurements of the run as a `tidelog bench` report. `shape` has the parameters of the load, and
+    /// `preflight` the measurements of the disk that were taken before the run.
     fn report(&self, shape: Shape, preflight: &Preflight, config: &Config) -> Report {
         let kill_mark = self.kill.iter().map(|kill| TimelineMark {
             at_s: kill.at_ms as f64 / 1000.0,
@@ -84,14 +87,14 @@ impl Outcome {
                 format_millis(kill.fail_over_ms)
             ),
         });
-        let (sync, latency) = preflight.faster_sync();
+        let (sync_method, latency) = preflight.faster_sync();
         let (p50_us, p99_us) = (latency.p50_us as f64, latency.p99_us as f64);
-        let lone_write =
-            SingleWriteLatency { back_end: "blocking".into(), sync: sync.into(), p50_us, p99_us };
+        let single_write =
+            SingleWriteLatency { back_end: "blocking".into(), sync: sync_method.into(), p50_us, p99_us };
         Report {
             rounds: vec![Round::from_measurements(&self.measurements)],
             marks: kill_mark.chain(self.marks.iter().cloned()).collect(),
-            device: Some(DeviceReport { lone_write: Some(lone_write), ..DeviceReport::default() }),
+            device: Some(DeviceReport { lone_write: Some(single_write), ..DeviceReport::default() }),
             profile: config.profile.join(", "),
             settings: DeploymentSpec::Embedded(config).settings(),
             host: Host::detect(Some(&config.node.data_dir)),
@@ -131,15 +134,15 @@ impl Outcome {
             "node,read from,records,missing,changed,doubled,out of order,refused but there,unknown and there";
         let mut rows = vec![Vec::from_iter(header.split(',').map(str::to_owned))];
         rows[0].extend(self.input_sha256.iter().map(|_| "sha256".to_owned()));
-        for ReplicaCopy { node, source, findings: f, sha256 } in &self.copies {
+        for ReplicaCopy { node, source, findings, sha256 } in &self.copies {
             let counts = [
-                f.records,
-                f.missing,
-                f.changed,
-                f.duplicated,
-                f.out_of_order,
-                f.rejected_but_present,
-                f.unknown_and_present,
+                findings.records,
+                findings.missing,
+                findings.changed,
+                findings.duplicated,
+                findings.out_of_order,
+                findings.rejected_but_present,
+                findings.unknown_and_present,
             ];
             let mut row = vec![node.to_string(), (*source).to_owned()];
             row.extend(counts.map(|count| count.to_string()));
@@ -172,12 +175,15 @@ fn format_millis(time: Option<u64>) -> String {
 /// The content of `report.json`. It is a result file of `tidelog bench`, with more fields.
 #[derive(Serialize)]
 struct ReportJson<'a> {
+    /// Always `demo`.
     event: &'static str,
+    /// `ok` or `failed`.
     #[serde(rename = "verdict")]
     result: &'static str,
     #[serde(flatten)]
     outcome: &'a Outcome,
     preflight: &'a Preflight,
+    /// The directory of the report.
     report: String,
     #[serde(flatten)]
     results: &'a Results,
@@ -222,16 +228,16 @@ pub(super) fn write(
         "The copies, compared with the clients' own list of acknowledgements",
         &outcome.copies_table(),
     );
-    let mut log = Vec::new();
+    let mut latency_log = Vec::new();
     let title = "tidelog demo: acknowledged appends, from the intended start";
-    outcome.measurements.latencies.write_log(&mut log, title)?;
+    outcome.measurements.latencies.write_log(&mut latency_log, title)?;
 
-    let contents = [format!("{json}\n").into(), page.html().into(), config.to_toml().into(), log];
+    let contents = [format!("{json}\n").into(), page.html().into(), config.to_toml().into(), latency_log];
     FILES.iter().zip(&contents).try_for_each(|(name, bytes)| write_atomically(&dir.join(name), bytes))?;
     Ok(json)
 }
 
-/// Prints the final summary. `dir` is the report's directory.
+/// Prints the final summary. `dir` is the report's directory, and `json` is the text that `write` returned.
 pub(super) fn print_summary(
     outcome: &Outcome,
     (dir, json): (&Path, &str),
@@ -249,14 +255,14 @@ pub(super) fn print_summary(
     let latency = outcome.measurements.latencies.summary();
     progress.println("latency    from the intended start, of acknowledged records (ms)");
     progress.println("             p50       p90       p99       p99.9     max");
-    let ms = |us: f64| format!("{:<9.2}", us / 1000.0);
+    let format_ms = |us: f64| format!("{:<9.2}", us / 1000.0);
     progress.println(format!(
         "             {} {} {} {} {}",
-        ms(latency.p50),
-        ms(latency.p90),
-        ms(latency.p99),
-        ms(latency.p999),
-        ms(latency.max)
+        format_ms(latency.p50),
+        format_ms(latency.p90),
+        format_ms(latency.p99),
+        format_ms(latency.p999),
+        format_ms(latency.max)
     ));
     progress.println("copies     compared with the clients' own log of acknowledgements");
     let rows = outcome.copies_table();

@@ -1,8 +1,8 @@
 //! `tidelog demo --tour`: a cluster under load in which nodes fail, join and leave.
 //!
 //! The tour runs the commands that an operator would run, and prints them with their output. Throughout the tour, a
-//! tailing reader follows each partition. At the end, the clients' ledger of acknowledgements is compared with what the
-//! tailing readers saw, and with every replica.
+//! tailing reader follows each partition. At the end, the ledger (the clients' own record of each request and its
+//! outcome) is compared with what the tailing readers saw, and with every replica.
 
 use super::check::DemoLog;
 use super::ledger::{Findings, request_number};
@@ -29,7 +29,7 @@ use tidelog_types::NodeId;
 const PAUSES: u32 = 5;
 /// How long to wait for partitions to stop moving.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The interval between two polls.
+/// The interval between two checks of the placement, and the longest wait in one poll of a tailing reader.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The sentinel for a tailing reader whose end offset is not known yet.
 const END_UNKNOWN: u64 = u64::MAX;
@@ -39,8 +39,10 @@ struct Tour<'a> {
     load: Load,
     progress: &'a ProgressPrinter,
     client: Client,
+    /// The value for `--cluster`.
     cluster_address: String,
     tls: Option<tidelog_tls::Files>,
+    /// The length of each of the `PAUSES`.
     pause: Duration,
 }
 
@@ -83,7 +85,8 @@ impl Tour<'_> {
         Ok(())
     }
 
-    /// Waits until no partition is moving and the placement satisfies `predicate`.
+    /// Waits until no partition is moving and the placement satisfies `predicate`. The placement comes from the
+    /// consistent core, the Raft group that stores the cluster's metadata.
     fn wait_until_settled(
         &mut self,
         predicate: impl Fn(&[PartitionView]) -> bool,
@@ -91,9 +94,12 @@ impl Tour<'_> {
         let deadline = self.load.elapsed() + SETTLE_TIMEOUT;
         loop {
             let core = self.client.consistent_core();
-            let views = self.run_under_load(move || core.partitions().wait()).map_err(Failure::failed)?;
-            if views.iter().all(|view| view.move_request.is_none() && view.reported) && predicate(&views) {
-                return Ok(views);
+            let placements =
+                self.run_under_load(move || core.partitions().wait()).map_err(Failure::failed)?;
+            if placements.iter().all(|placement| placement.move_request.is_none() && placement.reported)
+                && predicate(&placements)
+            {
+                return Ok(placements);
             }
             if self.load.elapsed() >= deadline {
                 return Err(Failure::failed(format!(
@@ -114,7 +120,7 @@ pub(super) fn run(
     cluster: &mut LocalCluster,
     progress: &ProgressPrinter,
 ) -> Result<Outcome, Failure> {
-    let (partitions, leaders) = (demo_log.partitions(), demo_log.leaders(cluster)?);
+    let (partition_count, leaders) = (demo_log.partition_count(), demo_log.leaders(cluster)?);
     let duration = Duration::from_secs(args.seconds) + SETTLE_TIMEOUT;
     let load = Load::begin(rate, Writers::open(&demo_log.log)?, args.payload as usize, duration);
     let pause = Duration::from_secs(args.seconds) / PAUSES;
@@ -127,13 +133,13 @@ pub(super) fn run(
         pause,
     };
     let end_offsets: Vec<_> =
-        (0..partitions).map(|partition| (partition, AtomicU64::new(END_UNKNOWN))).collect();
-    let (tail_findings, views) = std::thread::scope(|scope| {
+        (0..partition_count).map(|partition| (partition, AtomicU64::new(END_UNKNOWN))).collect();
+    let (tail_findings, placements) = std::thread::scope(|scope| {
         let partitions_with_ends = demo_log.log.partitions().zip(&end_offsets);
         let tails: Vec<_> = partitions_with_ends
             .map(|(partition, (_, end))| scope.spawn(move || tail_partition(&partition, end)))
             .collect();
-        let views = run_steps(&mut tour, cluster, args.shards, leaders.get(&0).copied().unwrap_or(1));
+        let placements = run_steps(&mut tour, cluster, args.shards, leaders.get(&0).copied().unwrap_or(1));
         tour.load.end(progress);
         // The end offsets are set even after a failure, because a tailing reader without an end offset would never
         // return.
@@ -143,24 +149,27 @@ pub(super) fn run(
             let records = tail.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
             tail_findings.add(&tour.load.ledger.compare(*partition, records.into_iter()));
         }
-        views.map(|views| (tail_findings, views))
+        placements.map(|placements| (tail_findings, placements))
     })?;
     let Tour { load, .. } = tour;
 
     progress.println("\nreading every replica back");
     let mut copies = vec![ReplicaCopy { node: 0, source: "tail", findings: tail_findings, sha256: None }];
     for node in cluster.nodes() {
-        let replicas =
-            views.iter().filter(|view| view.members.voters.iter().any(|voter| voter.get() == node));
-        let replicas: Vec<u64> = replicas.filter_map(|view| demo_log.number_of(view.partition)).collect();
-        // The drained node has no replica left.
-        if !replicas.is_empty() {
-            copies.push(read_back(demo_log, cluster, node, &replicas, &load.ledger)?);
+        let replicas = placements
+            .iter()
+            .filter(|placement| placement.members.voters.iter().any(|voter| voter.get() == node));
+        let partitions: Vec<u64> =
+            replicas.filter_map(|placement| demo_log.number_of(placement.partition)).collect();
+        // The node that was drained (all its replicas were moved away) has nothing to read.
+        if !partitions.is_empty() {
+            copies.push(read_back(demo_log, cluster, node, &partitions, &load.ledger)?);
         }
     }
     cluster.stop().map_err(Failure::failed)?;
     let Load { measurements, marks, .. } = load;
     Ok(Outcome {
+        // The tour does not exempt its failovers, so all records that were offered count.
         acked_outside_fail_over_percent: 100.0 * measurements.acked as f64 / measurements.due.max(1) as f64,
         kill: None,
         copies,
@@ -170,7 +179,8 @@ pub(super) fn run(
     })
 }
 
-/// Runs the steps of the tour, and returns the final placement of the partitions.
+/// Runs the steps of the tour, and returns the final placement of the partitions. `leader` is the node that leads
+/// partition 0.
 fn run_steps(
     tour: &mut Tour<'_>,
     cluster: &mut LocalCluster,
@@ -194,15 +204,17 @@ fn run_steps(
     if tour.tls.is_some() {
         certificates::set_up_node(cluster, node)?;
     }
-    cluster.spawn_with(node, true, None).map_err(Failure::failed)?;
+    cluster.spawn_with(node, /* joins */ true, /* stderr */ None).map_err(Failure::failed)?;
     tour.load.mark(format!("node {node} joins"));
     tour.run_command(&["member", "add", &node.to_string(), "--address", &address.to_string()])?;
-    let has_replica =
-        |node: u64, views: &[PartitionView]| views.iter().any(|view| view.members.contains(NodeId(node)));
-    tour.wait_until_settled(|views| has_replica(node, views))?;
+    let has_replica = |node: u64, placements: &[PartitionView]| {
+        placements.iter().any(|placement| placement.members.contains(NodeId(node)))
+    };
+    tour.wait_until_settled(|placements| has_replica(node, placements))?;
     tour.run_command(&["partition", "list"])?;
     pause(tour);
 
+    // Choose one of the three initial nodes other than `leader`.
     let lost_node = leader % 3 + 1;
     tour.announce(&format!(
         "3. Node {lost_node} loses its disk. A new directory takes the place of the lost one."
@@ -212,15 +224,15 @@ fn run_steps(
     let data_dir = cluster.data_dir(lost_node);
     std::fs::remove_dir_all(&data_dir)
         .map_err(|e| Failure::failed(format!("{}: {e}", data_dir.display())))?;
-    cluster.spawn_with(lost_node, true, None).map_err(Failure::failed)?;
+    cluster.spawn_with(lost_node, /* joins */ true, /* stderr */ None).map_err(Failure::failed)?;
     tour.run_command(&["member", "replace", &lost_node.to_string()])?;
     pause(tour);
 
-    let drained = leader.to_string();
+    let drained_node = leader.to_string();
     tour.announce(&format!("4. Node {leader} is drained: everything moves to the others."));
     tour.load.mark(format!("node {leader} is drained"));
-    tour.run_command(&["node", "drain", &drained])?;
-    tour.wait_until_settled(|views| !has_replica(leader, views))?;
+    tour.run_command(&["node", "drain", &drained_node])?;
+    tour.wait_until_settled(|placements| !has_replica(leader, placements))?;
     tour.run_command(&["partition", "list"])?;
     pause(tour);
     tour.wait_until_settled(|_| true)

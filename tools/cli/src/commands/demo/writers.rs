@@ -1,5 +1,5 @@
 //! [`Writers`]: one [`Writer`] for each partition of the demo's log, with a single method to wait for the outcomes of
-//! all of them.
+//! all of them. A writer batches its records, and retries them without duplicating or reordering them.
 
 use crate::failure::Failure;
 use std::collections::VecDeque;
@@ -18,7 +18,7 @@ const BUFFER_BYTES: usize = 256 << 20;
 /// The caller's number for a record, and either the record's offset or the error.
 pub(super) type RecordOutcome = (u64, Result<Offset, Error>);
 
-/// A writer and its records in flight, in the order in which they were sent.
+/// A writer and its records in flight, each with the caller's number for it, in the order in which they were sent.
 struct PartitionWriter {
     writer: Writer,
     in_flight: VecDeque<(u64, Pending<Appended>)>,
@@ -40,7 +40,7 @@ impl Writers {
             .map_err(|error| Failure::failed(format!("cannot take the log {} over: {error}", log.name())))
     }
 
-    pub(super) fn partitions(&self) -> u64 {
+    pub(super) fn partition_count(&self) -> u64 {
         self.0.len() as u64
     }
 
@@ -48,10 +48,11 @@ impl Writers {
         self.0.iter().map(|writer| writer.in_flight.len()).sum()
     }
 
-    /// Sends a record. Fails if the partition's writer is full or has terminated.
+    /// Sends a record. `wait` later returns its outcome with `number`. Fails if the partition's writer is full or has
+    /// terminated.
     pub(super) fn send(&mut self, partition: u64, number: u64, record: Batch) -> Result<(), Error> {
-        let target = &mut self.0[partition as usize];
-        target.in_flight.push_back((number, target.writer.try_send(record)?));
+        let partition_writer = &mut self.0[partition as usize];
+        partition_writer.in_flight.push_back((number, partition_writer.writer.try_send(record)?));
         Ok(())
     }
 

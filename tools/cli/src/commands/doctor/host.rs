@@ -1,4 +1,5 @@
-//! The total resources that the nodes of one host need, and checks for resources that they must not share.
+//! The total resources that the nodes of one host need, and checks for resources that they must not share. A host runs
+//! one node for each drive, and each node has one or more shards (threads with their own WAL and buffers).
 
 use crate::output::{count, human_size};
 use crate::preflight::row;
@@ -13,6 +14,7 @@ pub(super) struct HostRequirements {
     shards: u64,
     /// The sum of the configured memory limits. The WAL indexes and the state machines need additional memory.
     memory_bytes: u64,
+    /// The maximum number of open file descriptors.
     descriptors: u64,
     warnings: Vec<String>,
 }
@@ -31,14 +33,16 @@ impl HostRequirements {
             descriptors: configs.iter().map(tidelog_net::internal::descriptors_max).sum(),
             warnings: Vec::new(),
         };
+        // The range excludes 0, which means that the host's memory size is unknown.
         if (1..requirements.memory_bytes).contains(&machine.memory_bytes) {
             let (needed, available) =
                 (human_size(requirements.memory_bytes), human_size(machine.memory_bytes));
             requirements.warnings.push(format!("the nodes may take {needed} of memory, and the host has {available}: lower wal.cache or node.shards"));
         }
         let drives = Vec::from_iter(
-            configs.iter().map(|config| Storage::of(&config.node.data_dir).device.map(|it| it.name)),
+            configs.iter().map(|config| Storage::of(&config.node.data_dir).device.map(|device| device.name)),
         );
+        // Check each pair of nodes.
         for (i, j) in (0..configs.len()).flat_map(|j| (0..j).map(move |i| (i, j))) {
             let (first, second) = (&configs[i].node, &configs[j].node);
             let checks = [
@@ -86,16 +90,17 @@ mod tests {
             config
         };
         let machine = Machine { memory_bytes: 4 << 30, ..Machine::default() };
+        // The nodes share core 1, and their four WAL caches alone fill the host's 4 GiB.
         let text =
             Vec::from_iter(HostRequirements::new(&[(1, "0,1"), (2, "1,2")].map(node), &machine).lines())
                 .join("\n");
-        for part in [
+        for expected in [
             "2 nodes with 4 shards",
             "lower wal.cache",
             "1 and 2 do not have the same node.host",
             "share a core",
         ] {
-            assert!(text.contains(part), "{part}: {text}");
+            assert!(text.contains(expected), "{expected:?} is missing from: {text}");
         }
     }
 }

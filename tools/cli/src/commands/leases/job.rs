@@ -27,7 +27,9 @@ pub(super) fn now() -> Duration {
 pub(super) struct ChildCommand {
     command: Child,
     guard: Child,
+    /// The guard's stdin.
     pipe: PipeWriter,
+    /// The time at which the command is killed, on the clock of [`now`].
     deadline: Duration,
 }
 
@@ -90,16 +92,18 @@ pub(super) fn guard() -> Exit {
         let mut bytes = [0; 8];
         while io::stdin().read_exact(&mut bytes).is_ok() && sender.send(u64::from_le_bytes(bytes)).is_ok() {}
     });
-    let (Ok(mut deadline), Ok(Ok(group @ 2..))) = (receiver.recv(), receiver.recv().map(i32::try_from))
+    // IDs below 2 are rejected, because `killpg` would then signal this process's own group, or all processes.
+    let (Ok(mut deadline_ms), Ok(Ok(process_group_id @ 2..))) =
+        (receiver.recv(), receiver.recv().map(i32::try_from))
     else {
         return Exit::Success;
     };
     loop {
         match receiver.recv_timeout(TICK) {
-            Ok(new_deadline) => deadline = new_deadline,
-            Err(RecvTimeoutError::Timeout) if now() < Duration::from_millis(deadline) => {}
+            Ok(new_deadline_ms) => deadline_ms = new_deadline_ms,
+            Err(RecvTimeoutError::Timeout) if now() < Duration::from_millis(deadline_ms) => {}
             Err(_) => {
-                return killpg(Pid::from_raw(group), Signal::SIGKILL)
+                return killpg(Pid::from_raw(process_group_id), Signal::SIGKILL)
                     .map_or(Exit::Failed, |()| Exit::Success);
             }
         }

@@ -63,9 +63,9 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
             return Err(already_held(resource, &conflict));
         }
     };
-    let (result, token, remaining) = (supervise(args, &lease), lease.token(), lease.remaining());
+    let (result, token, remaining_ttl) = (supervise(args, &lease), lease.token(), lease.remaining());
     let lease_state =
-        if lease.release().wait_timeout(remaining).is_ok() { "is released" } else { "ends by itself" };
+        if lease.release().wait_timeout(remaining_ttl).is_ok() { "is released" } else { "ends by itself" };
     let Some(status) = result? else {
         print_json(serde_json::json!({ "outcome": "lost", "lease": token }))?;
         let reason = format!(
@@ -86,38 +86,40 @@ pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
 
 /// Runs the command to completion. Returns `None` if it was stopped because the lease was lost.
 fn supervise(args: &Args, lease: &Lease) -> Result<Option<ExitStatus>, Failure> {
-    let (margin, grace) = (args.ttl / 10, args.ttl / 5);
+    // The command gets SIGKILL `kill_margin` before the lease can expire, and SIGTERM `grace_period` before that.
+    let (kill_margin, grace_period) = (args.ttl / 10, args.ttl / 5);
     // The clock is read before the lease's remaining time, so a pause between the two readings can only make the
     // deadline earlier.
-    let deadline = || now() + lease.remaining().saturating_sub(margin);
+    let deadline = || now() + lease.remaining().saturating_sub(kill_margin);
     let (signal_tx, signal_rx) = std::sync::mpsc::sync_channel(1);
     tidelog_io::signals::on_termination(move |signal_count| _ = signal_tx.send(signal_count))
         .map_err(Failure::failed)?;
-    if lease.remaining() <= margin + grace {
+    if lease.remaining() <= kill_margin + grace_period {
         return Err(Failure::failed(
             "the lease was nearly over when it was granted, so the command was not run",
         )
         .advise("give a longer --ttl"));
     }
     let run_error = |error| Failure::failed(format!("cannot run {}: {error}", args.command[0].display()));
-    let mut job =
+    let mut child =
         ChildCommand::start(&mut build_command(args, lease.token()), deadline()).map_err(run_error)?;
-    let mut is_lost = false;
+    let mut is_lease_lost = false;
     loop {
-        let exit_status = job.try_wait().map_err(run_error)?;
-        if job.remaining().is_zero() || lease.remaining().is_zero() {
+        let exit_status = child.try_wait().map_err(run_error)?;
+        if child.remaining().is_zero() || lease.remaining().is_zero() {
             return Ok(None);
         } else if exit_status.is_some() {
-            return Ok(exit_status.filter(|_| !is_lost));
-        } else if !is_lost {
-            job.extend(deadline());
-            is_lost = job.remaining() <= grace;
-            if is_lost {
-                job.signal(Signal::SIGTERM);
+            return Ok(exit_status.filter(|_| !is_lease_lost));
+        } else if !is_lease_lost {
+            child.extend(deadline());
+            is_lease_lost = child.remaining() <= grace_period;
+            if is_lease_lost {
+                child.signal(Signal::SIGTERM);
             }
         }
+        // Forward this process's termination signals: the first as SIGTERM, and any later one as SIGKILL.
         if let Ok(signal_count) = signal_rx.recv_timeout(TICK) {
-            job.signal(if signal_count == 1 { Signal::SIGTERM } else { Signal::SIGKILL });
+            child.signal(if signal_count == 1 { Signal::SIGTERM } else { Signal::SIGKILL });
         }
     }
 }

@@ -1,5 +1,5 @@
-//! `--dry-run` for the commands that make the consistent core move partitions: predicts the moves from the core's
-//! current state.
+//! `--dry-run` for the commands that make the consistent core (the Raft group that holds the cluster's metadata) move
+//! partitions. A *forecast* predicts the moves from a local copy of the core's current state.
 
 use super::{Members, MembersClient};
 use crate::failure::{Exit, Failure};
@@ -57,29 +57,30 @@ pub(crate) fn print_dry_run(
     commands: impl IntoIterator<Item = Command>,
 ) -> Result<Exit, Failure> {
     let (commands, statuses) = (Vec::from_iter(commands), cluster.nodes()?);
-    let is_up = |node: NodeId| (node, statuses.iter().any(|status| status.node == node));
-    let admitted = commands.iter().filter_map(|command| match command {
+    let with_up_flag = |node: NodeId| (node, statuses.iter().any(|status| status.node == node));
+    let admitted_nodes = commands.iter().filter_map(|command| match command {
         Command::Admit { registration, .. } => Some((registration.node, true)),
         _ => None,
     });
-    let nodes = cluster.members()?.into_iter().map(NodeId).map(is_up).chain(admitted);
+    let nodes = cluster.members()?.into_iter().map(NodeId).map(with_up_flag).chain(admitted_nodes);
     let forecast = fetch(&cluster.client, nodes).map_err(Failure::failed)?;
     let is_drained = |node: &NodeId| commands.contains(&Command::Drain { node: *node, drained: true });
     let count_drained = |members: &tidelog_metadata::Members| members.all().filter(is_drained).count() as u64;
-    let moves = forecast.relocations_after(commands.clone()).map_err(Failure::failed)?;
+    let relocations = forecast.relocations_after(commands.clone()).map_err(Failure::failed)?;
     let replicas_on_drained: u64 = forecast.partitions.iter().map(|view| count_drained(&view.members)).sum();
-    let replicas_kept = moves.iter().fold(replicas_on_drained, |kept, relocation| {
-        kept + count_drained(&relocation.to) - count_drained(&relocation.from)
+    let replicas_kept = relocations.iter().fold(replicas_on_drained, |kept_count, relocation| {
+        kept_count + count_drained(&relocation.to) - count_drained(&relocation.from)
     });
     let mut summary = ForecastSummary {
         event: "dry_run",
-        partitions_moved: moves.len() as u64,
+        partitions_moved: relocations.len() as u64,
         replicas_copied: 0,
         replicas_kept,
     };
     let mut out = Printer::new();
-    for relocation in &moves {
+    for relocation in &relocations {
         let (from, to) = (&relocation.from, &relocation.to);
+        // A replica must also be copied if its node stays a member, but with a new data directory.
         let is_new = |node: &NodeId| !from.contains(*node) || from.directory(*node) != to.directory(*node);
         summary.replicas_copied += to.all().filter(is_new).count() as u64;
         let line = ForecastLine {
@@ -97,14 +98,16 @@ pub(crate) fn print_dry_run(
             ))?,
         }
     }
-    let kept = match replicas_kept {
+    let kept_text = match replicas_kept {
         0 => String::new(),
-        kept => format!(" {} would stay, because no other node could hold them.", count(kept, "replica")),
+        _ => {
+            format!(" {} would stay, because no other node could hold them.", count(replicas_kept, "replica"))
+        }
     };
     match output.output {
         Output::Json => out.object(&summary)?,
         Output::Text => out.line(format!(
-            "dry run: {} would move, and {} would be copied.{kept} Nothing was changed",
+            "dry run: {} would move, and {} would be copied.{kept_text} Nothing was changed",
             count(summary.partitions_moved, "partition"),
             count(summary.replicas_copied, "replica")
         ))?,

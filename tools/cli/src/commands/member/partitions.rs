@@ -1,5 +1,9 @@
-//! `tidelog partition`: shows and changes the placement of partitions, which the consistent core manages, and changes
-//! their membership directly in emergencies.
+//! `tidelog partition`: shows and changes the placement of partitions, and changes their membership directly in
+//! emergencies.
+//!
+//! The consistent core (the Raft group that holds the cluster's metadata) manages the placement, and records it in the
+//! versioned *partition map*. A *move* replaces a replica: the target node joins as a learner, catches up, and then
+//! becomes a voter instead of the source node.
 
 use super::forecast::{self, DryRunArgs};
 use super::{
@@ -159,7 +163,7 @@ pub(crate) struct MoveArgs {
     #[arg(long, value_name = "D", default_value = "10min", requires = "wait", value_parser = crate::flag::duration)]
     timeout: Duration,
     #[command(flatten)]
-    plan: DryRunArgs,
+    dry_run_args: DryRunArgs,
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
@@ -174,7 +178,7 @@ pub(crate) struct PartitionArgs {
     #[arg(value_name = "P", value_parser = crate::flag::partition)]
     partition: u64,
     #[command(flatten)]
-    plan: DryRunArgs,
+    dry_run_args: DryRunArgs,
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
@@ -194,7 +198,7 @@ pub(crate) struct BalanceArgs {
     #[arg(value_enum)]
     switch: Switch,
     #[command(flatten)]
-    plan: DryRunArgs,
+    dry_run_args: DryRunArgs,
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
@@ -220,7 +224,7 @@ pub(crate) struct ReconfigureArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    how: MoveOptionArgs,
+    options: MoveOptionArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -371,8 +375,8 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
 
 /// Returns the nodes whose disks are full, which get no new replicas.
 fn fetch_full_nodes(cluster: &MembersClient<'_>) -> Result<Nodes, Failure> {
-    let full = cluster.client.consistent_core().full_nodes().wait().map_err(Failure::failed)?;
-    Ok(full.into_iter().map(NodeId::get).collect())
+    let full_nodes = cluster.client.consistent_core().full_nodes().wait().map_err(Failure::failed)?;
+    Ok(full_nodes.into_iter().map(NodeId::get).collect())
 }
 
 type LogNames = BTreeMap<LogId, String>;
@@ -393,11 +397,11 @@ fn list(args: &ListArgs) -> Result<Exit, Failure> {
     views.retain(|view| selected_log.is_none_or(|selected_log| view.log == selected_log));
     let any_moving = views.iter().any(|view| view.move_request.is_some());
     let full_nodes = if any_moving { fetch_full_nodes(&cluster)? } else { Nodes::new() };
-    let remaining = if any_moving && args.moving { remaining_copy_work(&cluster) } else { BTreeMap::new() };
+    let copy_work = if any_moving && args.moving { remaining_copy_work(&cluster) } else { BTreeMap::new() };
     let mut out = Printer::new();
     for view in views.iter().filter(|view| !args.moving || view.move_request.is_some()) {
         let mut line = PlacementLine::new(view, &logs, &full_nodes);
-        if let Some((moves, (bytes, eta))) = line.moves.as_mut().zip(remaining.get(&view.partition)) {
+        if let Some((moves, (bytes, eta))) = line.moves.as_mut().zip(copy_work.get(&view.partition)) {
             (moves.remaining_bytes, moves.remaining_ms) =
                 (Some(*bytes), eta.map(|eta| eta.as_millis() as u64));
         }
@@ -425,15 +429,18 @@ fn remaining_copy_work(cluster: &MembersClient<'_>) -> BTreeMap<PartitionId, (u6
         };
         (BTreeMap::from_iter(replicas.filter_map(learner_lag)), clock::now())
     };
-    let (before, first_sampled_at) = sample();
-    if !before.is_empty() {
+    let (first_sample, first_sampled_at) = sample();
+    if !first_sample.is_empty() {
         std::thread::park_timeout(Duration::from_secs(1));
     }
-    let (after, now) = sample();
+    let (second_sample, now) = sample();
     let eta = |id, remaining_bytes| {
-        estimate_time_left(*before.get(&id)?, remaining_bytes, now.since(first_sampled_at))
+        estimate_time_left(*first_sample.get(&id)?, remaining_bytes, now.since(first_sampled_at))
     };
-    after.into_iter().map(|(id, remaining_bytes)| (id, (remaining_bytes, eta(id, remaining_bytes)))).collect()
+    second_sample
+        .into_iter()
+        .map(|(id, remaining_bytes)| (id, (remaining_bytes, eta(id, remaining_bytes))))
+        .collect()
 }
 
 /// Returns the consistent core's current view of a partition.
@@ -475,7 +482,7 @@ fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
         return Err(Failure::failed(format!("node {to} does not answer, and could not take the replica"))
             .advise("start it first"));
     }
-    if args.plan.dry_run {
+    if args.dry_run_args.dry_run {
         let command =
             CoreCommand::Move { partition: PartitionId(partition), from: NodeId(from), to: NodeId(to) };
         return forecast::print_dry_run(&cluster, &args.output, [command]);
@@ -510,7 +517,8 @@ fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> R
         };
         Some(status)
     };
-    let blocker = |node: &NodeId| {
+    // Returns the reason that a node reports for why the move cannot proceed.
+    let blocker_reported_by = |node: &NodeId| {
         let mut waits = status(*node)?.waits.into_iter();
         let wait =
             waits.find(|wait| wait.kind == "move" && wait.partition == Some(PartitionId(partition)))?;
@@ -521,16 +529,16 @@ fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> R
             status(node)?
                 .partitions
                 .iter()
-                .find(|p| p.partition.get() == partition)
-                .map_or(0, |p| p.high_water.get()),
+                .find(|replica| replica.partition.get() == partition)
+                .map_or(0, |replica| replica.high_water.get()),
         )
     };
-    let mut wait = WaitIndicator::new();
+    let mut indicator = WaitIndicator::new();
     while let Some(view) =
         fetch_view(cluster, partition)?.filter(|view| already_moved_message(view, from, to).is_some())
     {
         if view.move_request.is_none() {
-            drop(wait);
+            drop(indicator);
             let text = format!("partition {partition} has moved from node {from} to node {to}");
             return print_done(&args.output, cluster.map_version()?, &text);
         }
@@ -538,8 +546,12 @@ fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> R
         let missing_entries = high_water(NodeId(to))
             .zip(max_high_water)
             .map(|(target_high_water, max_high_water)| max_high_water.saturating_sub(target_high_water));
-        let blocker =
-            view.members.voters.iter().filter(|_| view.state_machines.has_state_machine).find_map(blocker);
+        let blocker = view
+            .members
+            .voters
+            .iter()
+            .filter(|_| view.state_machines.has_state_machine)
+            .find_map(blocker_reported_by);
         let reason = match missing_entries {
             _ if let Some(blocker) = blocker => blocker,
             None => format!("node {to}, or every voter of partition {partition}, does not answer"),
@@ -548,12 +560,13 @@ fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> R
                 format!("node {to} lacks {missing_entries} of the entries of partition {partition}")
             }
         };
-        wait.report(&reason, missing_entries);
+        indicator.report(&reason, missing_entries);
         if clock::now() >= deadline {
             return Err(requests::to_failure(Error::Unknown { reason }));
         }
         std::thread::park_timeout(POLL_INTERVAL);
     }
+    // The move is neither complete nor in progress, so it has been cancelled.
     let is_log_only =
         fetch_view(cluster, partition)?.is_some_and(|view| view.state_machines.is_log_only(NodeId(to)));
     let reason = if is_log_only { ", because that node runs no state machine for it" } else { "" };
@@ -564,7 +577,7 @@ fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> R
 fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let partition = args.log.id(&cluster.client, args.partition)?;
-    if args.plan.dry_run {
+    if args.dry_run_args.dry_run {
         return forecast::print_dry_run(
             &cluster,
             &args.output,
@@ -572,8 +585,8 @@ fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
         );
     }
     let pending_move = fetch_view(&cluster, partition)?.and_then(|view| view.move_request);
-    let cancelled = cluster.client.consistent_core().cancel_move(PartitionId(partition));
-    let map_version = cancelled.wait().map_err(Failure::failed)?;
+    let cancel_request = cluster.client.consistent_core().cancel_move(PartitionId(partition));
+    let map_version = cancel_request.wait().map_err(Failure::failed)?;
     let text = match (pending_move, fetch_view(&cluster, partition)?) {
         (None, _) => format!("partition {partition} does not move: nothing is taken back"),
         (Some(pending_move), Some(view)) if view.members.voters != pending_move.from.voters => {
@@ -582,6 +595,7 @@ fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
             ))
             .advise("`tidelog partition move` moves the replica back"));
         }
+        // A confirmed move is one whose new voters have caught up, so the leader may already be promoting them.
         (_, Some(PartitionView { move_request: Some(request), .. })) if request.confirmed => {
             return Err(Failure::failed(format!(
                 "the move of partition {partition} was at its last step, and may still be carried out"
@@ -596,7 +610,7 @@ fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
 fn forget_state(args: &PartitionArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
     let partition = PartitionId(args.log.id(&cluster.client, args.partition)?);
-    if args.plan.dry_run {
+    if args.dry_run_args.dry_run {
         return forecast::print_dry_run(&cluster, &args.output, [CoreCommand::ForgetStateMachine(partition)]);
     }
     let map_version =
@@ -610,13 +624,13 @@ fn forget_state(args: &PartitionArgs) -> Result<Exit, Failure> {
 
 fn balance(args: &BalanceArgs) -> Result<Exit, Failure> {
     let cluster = MembersClient::connect(&args.cluster)?;
-    let on = args.switch == Switch::On;
-    if args.plan.dry_run {
-        return forecast::print_dry_run(&cluster, &args.output, [CoreCommand::Freeze(!on)]);
+    let is_on = args.switch == Switch::On;
+    if args.dry_run_args.dry_run {
+        return forecast::print_dry_run(&cluster, &args.output, [CoreCommand::Freeze(!is_on)]);
     }
-    let switched = cluster.client.consistent_core().set_balancing(on);
-    let map_version = switched.wait().map_err(Failure::failed)?;
-    let text = match on {
+    let switch_request = cluster.client.consistent_core().set_balancing(is_on);
+    let map_version = switch_request.wait().map_err(Failure::failed)?;
+    let text = match is_on {
         true => "partitions move to level the loads of the nodes",
         false => "partitions move only off drained nodes",
     };
@@ -639,7 +653,7 @@ struct Candidate {
     drained: bool,
     /// Whether the node's disk is full. It then gets no new replicas.
     disk_full: bool,
-    /// The node's rank in the partition's order of preference.
+    /// The node's rank, from 1, in the order in which the partition prefers the nodes. The hash ring gives that order.
     preference: usize,
 }
 
@@ -671,19 +685,19 @@ struct PlacementExplanation {
 fn candidates(
     partition: PartitionId,
     views: &[PartitionView],
-    node_info: &[NodeView],
+    node_views: &[NodeView],
     nodes: &Nodes,
     full_nodes: &Nodes,
 ) -> Vec<Candidate> {
-    let voters = |view: &PartitionView| {
+    let voters_after_move = |view: &PartitionView| {
         view.move_request.as_ref().map_or(&view.members, |request| &request.to).voters.clone()
     };
     let mut loads: BTreeMap<NodeId, usize> = BTreeMap::new();
-    views.iter().flat_map(voters).for_each(|node| *loads.entry(node).or_default() += 1);
+    views.iter().flat_map(voters_after_move).for_each(|node| *loads.entry(node).or_default() += 1);
     let view = views.iter().find(|view| view.partition == partition);
     let ring = HashRing::new(nodes.iter().copied().map(NodeId));
     let candidate = |(rank, node): (usize, NodeId)| {
-        let node_info = node_info.iter().find(|node_info| node_info.node == node);
+        let node_view = node_views.iter().find(|node_view| node_view.node == node);
         Candidate {
             node: node.get(),
             replica: match view {
@@ -692,13 +706,13 @@ fn candidates(
                 _ => "none",
             },
             load: loads.get(&node).copied().unwrap_or(0),
-            zone: node_info.map_or(String::new(), |node_info| node_info.topology.zone.clone()),
-            host: node_info.map_or(String::new(), |node_info| node_info.topology.host.clone()),
-            disk_used_percent: node_info
-                .and_then(|node_info| node_info.disk)
+            zone: node_view.map_or(String::new(), |node_view| node_view.topology.zone.clone()),
+            host: node_view.map_or(String::new(), |node_view| node_view.topology.host.clone()),
+            disk_used_percent: node_view
+                .and_then(|node_view| node_view.disk)
                 .map(|disk| disk.report.usage.used_percent),
-            drained: node_info.is_some_and(|node_info| {
-                node_info.drained || node_info.leaving || node_info.rereplication.is_failed
+            drained: node_view.is_some_and(|node_view| {
+                node_view.drained || node_view.leaving || node_view.rereplication.is_failed
             }),
             disk_full: full_nodes.contains(&node.get()),
             preference: rank + 1,
@@ -757,17 +771,20 @@ fn explain(args: &ExplainArgs) -> Result<Exit, Failure> {
 }
 
 fn reconfigure(args: &ReconfigureArgs) -> Result<Exit, Failure> {
-    let mut seen = Nodes::new();
-    if let Some(duplicate) = args.voters.iter().chain(&args.learners).find(|node| !seen.insert(**node)) {
+    let mut seen_nodes = Nodes::new();
+    if let Some(duplicate) = args.voters.iter().chain(&args.learners).find(|node| !seen_nodes.insert(**node))
+    {
         return Err(Failure::usage(format!("node {duplicate} is named twice in --voters and --learners")));
     }
-    let target = Members {
+    let desired_members = Members {
         voters: args.voters.iter().copied().collect(),
         learners: args.learners.iter().copied().collect(),
     };
-    let cluster = MembersClient::connect(&args.how.cluster)?;
+    let cluster = MembersClient::connect(&args.options.cluster)?;
     let partition = args.log.id(&cluster.client, args.partition)?;
-    reconfigure_to(&cluster, &args.how, &[partition], args.expect, args.force, |_| target.clone())
+    reconfigure_to(&cluster, &args.options, &[partition], args.expect, args.force, |_| {
+        desired_members.clone()
+    })
 }
 
 fn forget(args: &ForgetArgs) -> Result<Exit, Failure> {
@@ -812,37 +829,40 @@ mod tests {
             ..PartitionView::default()
         };
         let views = [view(0, None), view(1, Some(request))];
-        let found = candidates(PartitionId(1), &views, &[], &(1..=4).collect(), &Nodes::new());
-        let candidate = |node| found.iter().find(|found| found.node == node).unwrap();
+        // Both partitions are on nodes 1 to 3. Partition 1 is moving from node 3 to node 4, so its replica already
+        // counts towards the load of node 4, and no longer towards that of node 3.
+        let all_candidates = candidates(PartitionId(1), &views, &[], &(1..=4).collect(), &Nodes::new());
+        let candidate = |node| all_candidates.iter().find(|candidate| candidate.node == node).unwrap();
         assert_eq!(
             (candidate(3).load, candidate(3).replica, candidate(4).load, candidate(4).replica),
             (1, "voter", 1, "none")
         );
-        let moves = "partition 1: voters 1,2,3; moves to 1,2,4, because other shards hold fewer partitions";
-        assert_eq!(PlacementLine::new(&views[1], &LogNames::new(), &[1].into()).text(), moves);
+        let move_text =
+            "partition 1: voters 1,2,3; moves to 1,2,4, because other shards hold fewer partitions";
+        assert_eq!(PlacementLine::new(&views[1], &LogNames::new(), &[1].into()).text(), move_text);
         // The target of the move has no disk space.
         assert_eq!(
             PlacementLine::new(&views[1], &LogNames::new(), &[4].into()).text(),
-            format!("{moves}; waits for space on node 4")
+            format!("{move_text}; waits for space on node 4")
         );
     }
 
     #[test]
     fn completed_or_pending_move_is_not_repeated() {
         let partition = PartitionId(0);
-        let settled = PartitionView {
+        let settled_view = PartitionView {
             partition,
             members: members([1, 2, 4]),
             reported: true,
             ..PartitionView::default()
         };
-        let message = already_moved_message(&settled, 3, 4).expect("the replica is already on node 4");
+        let message = already_moved_message(&settled_view, 3, 4).expect("the replica is already on node 4");
         assert!(
             message.contains("has a replica on node 4 already") && message.contains("nothing moves"),
             "{message}"
         );
         assert_eq!(
-            (already_moved_message(&settled, 1, 3), already_moved_message(&settled, 1, 4)),
+            (already_moved_message(&settled_view, 1, 3), already_moved_message(&settled_view, 1, 4)),
             (None, None)
         );
         let request = MoveRequest {
@@ -852,13 +872,13 @@ mod tests {
             reason: MoveReason::Operator,
             confirmed: false,
         };
-        let moving = PartitionView { move_request: Some(request), ..settled };
+        let moving_view = PartitionView { move_request: Some(request), ..settled_view };
         assert!(
-            already_moved_message(&moving, 4, 3)
+            already_moved_message(&moving_view, 4, 3)
                 .is_some_and(|message| message.contains("moves from node 4 to node 3 already"))
         );
         assert_eq!(
-            already_moved_message(&moving, 3, 4),
+            already_moved_message(&moving_view, 3, 4),
             None,
             "the replica is on node 4, but is moving away"
         );

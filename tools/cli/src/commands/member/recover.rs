@@ -4,6 +4,10 @@
 //! Only an operator can know that nodes will never come back, or decide to discard an entry that may have been
 //! committed. The planner in [`tidelog_net::client::admin`] makes the decisions. This module finds the nodes, prints
 //! the plan, and waits for it to be executed.
+//!
+//! The consistent core (the Raft group that holds the cluster's metadata) is recovered like any other partition. If it
+//! thereby loses the entry that created a log, that log's partitions become *orphans*: they keep their records, but
+//! belong to no log until `tidelog recover name` attaches them to one.
 
 use crate::clock;
 use crate::commands::ClusterArgs;
@@ -108,7 +112,7 @@ pub(crate) struct ApplyArgs {
     #[arg(long, value_name = "D", default_value = "10min", value_parser = flag::duration)]
     timeout: Duration,
     #[command(flatten)]
-    of: PlanArgs,
+    plan_args: PlanArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -168,8 +172,9 @@ fn plan(args: &PlanArgs) -> Result<Exit, Failure> {
         let lost_flag = Some(format_nodes(&plan.unreachable())).filter(|lost_flag| !lost_flag.is_empty());
         let lost_flag = lost_flag.map_or(String::new(), |lost_flag| format!(" --lost {lost_flag}"));
         let selected = args.partition.and(plan.partitions.first());
-        let partition_flag =
-            selected.map_or(String::new(), |p| format!(" --partition {}", PartitionId(p.partition)));
+        let partition_flag = selected.map_or(String::new(), |partition_plan| {
+            format!(" --partition {}", PartitionId(partition_plan.partition))
+        });
         out.line(format!(
             "to accept this: tidelog recover apply --plan {}{lost_flag}{partition_flag} --cluster {}",
             plan.id,
@@ -182,15 +187,17 @@ fn plan(args: &PlanArgs) -> Result<Exit, Failure> {
 
 fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
     let deadline = clock::now().after(args.timeout);
-    let (admin, plan, names) = build_plan(&args.of)?;
+    let (admin, plan, names) = build_plan(&args.plan_args)?;
     let plan_id = args.plan.clone().or_else(|| args.dry_run.then(|| plan.id.clone()));
     let consent = Consent { lost: args.lost.iter().copied().collect(), plan: plan_id };
     let mut recovery = plan.accept(&consent).map_err(to_failure)?;
-    let (mut out, changed) = (Printer::new(), recovery.partitions());
-    let is_affected = |p: &&PartitionPlan| {
-        changed.binary_search(&p.partition).is_ok() || p.is_beyond_recovery() || is_orphan(&plan, p)
+    let (mut out, changed_ids) = (Printer::new(), recovery.partitions());
+    let is_affected = |partition_plan: &&PartitionPlan| {
+        changed_ids.binary_search(&partition_plan.partition).is_ok()
+            || partition_plan.is_beyond_recovery()
+            || is_orphan(&plan, partition_plan)
     };
-    print_plan(&mut out, &args.of, (&plan, &names), plan.partitions.iter().filter(is_affected))?;
+    print_plan(&mut out, &args.plan_args, (&plan, &names), plan.partitions.iter().filter(is_affected))?;
     let mut indicator = WaitIndicator::new();
     while !args.dry_run
         && let Some(step) = recovery
@@ -205,27 +212,31 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
         std::thread::park_timeout(POLL_INTERVAL);
     }
     drop(indicator);
-    let unrecoverable: Nodes =
-        plan.partitions.iter().filter(|p| p.is_beyond_recovery()).map(|p| p.partition).collect();
-    if let Some(first) = unrecoverable.first() {
-        let more = if unrecoverable.len() > 1 {
-            format!(" and {} more", unrecoverable.len() - 1)
+    let unrecoverable_ids: Nodes = plan
+        .partitions
+        .iter()
+        .filter(|partition_plan| partition_plan.is_beyond_recovery())
+        .map(|partition_plan| partition_plan.partition)
+        .collect();
+    if let Some(first) = unrecoverable_ids.first() {
+        let more = if unrecoverable_ids.len() > 1 {
+            format!(" and {} more", unrecoverable_ids.len() - 1)
         } else {
             String::new()
         };
         let reason = format!("this command does not recover partition {}{more}", PartitionId(*first));
         return Err(Failure::failed(reason).advise("`tidelog recover plan` says why"));
     }
-    if !args.dry_run && changed.contains(&PartitionId::CORE.get()) {
-        args.of.output.print_summary("the retention of recovered logs is suspended: check `tidelog log list`, and run `tidelog log alter NAME --resume-retention`")?;
-        args.of.output.print_summary("Kafka consumers of these logs may be ahead of the new ends: reset their offsets before producers go on")?;
+    if !args.dry_run && changed_ids.contains(&PartitionId::CORE.get()) {
+        args.plan_args.output.print_summary("the retention of recovered logs is suspended: check `tidelog log list`, and run `tidelog log alter NAME --resume-retention`")?;
+        args.plan_args.output.print_summary("Kafka consumers of these logs may be ahead of the new ends: reset their offsets before producers go on")?;
     }
-    args.of.output.print_summary(match args.dry_run {
+    args.plan_args.output.print_summary(match args.dry_run {
         true => format!(
             "dry run: {} would be recovered. Nothing was changed",
-            count(changed.len() as u64, "partition")
+            count(changed_ids.len() as u64, "partition")
         ),
-        false => format!("partitions recovered: {}. No other one needs it", changed.len()),
+        false => format!("partitions recovered: {}. No other one needs it", changed_ids.len()),
     })?;
     Ok(Exit::Success)
 }
@@ -233,13 +244,15 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
 fn name_orphans(NameArgs { name, new_name, partitions, cluster, output }: NameArgs) -> Result<Exit, Failure> {
     let plan_args = PlanArgs { cluster, log: LogArgs { log: None }, partition: None, verbose: false, output };
     let (admin, RecoveryPlan { mut orphans, .. }, _) = build_plan(&plan_args)?;
-    orphans.retain(|it| {
-        it.log == name.as_str() && (partitions.is_empty() || partitions.contains(&it.partition))
+    orphans.retain(|orphan| {
+        orphan.log == name.as_str() && (partitions.is_empty() || partitions.contains(&orphan.partition))
     });
     let failure = |reason: String, advice| {
         Failure::failed(format!("cannot name the log {name}: {reason}")).advise(advice)
     };
-    let Some(first) = orphans.first().map(|it| if new_name.is_some() { 0 } else { it.number }) else {
+    // A new log is numbered from 0. Otherwise the orphans keep their numbers, which must then be consecutive.
+    let Some(first_number) = orphans.first().map(|orphan| if new_name.is_some() { 0 } else { orphan.number })
+    else {
         return Err(failure("no such orphan was found".into(), "`tidelog recover plan` lists the orphans"));
     };
     let retry_advice = "start the nodes that are down, or make a new log with --as";
@@ -248,12 +261,15 @@ fn name_orphans(NameArgs { name, new_name, partitions, cluster, output }: NameAr
             "several logs had this name".into(),
             "choose the orphans of one with --partitions",
         ));
-    } else if let Some((_, missing)) =
-        orphans.iter().zip(first..).find(|(it, number)| new_name.is_none() && it.number != *number)
+    } else if let Some((_, missing_number)) = orphans
+        .iter()
+        .zip(first_number..)
+        .find(|(orphan, number)| new_name.is_none() && orphan.number != *number)
     {
-        return Err(failure(format!("its partition {missing} is missing"), retry_advice));
+        return Err(failure(format!("its partition {missing_number} is missing"), retry_advice));
     }
-    let result = admin.name_orphans(new_name.as_ref().unwrap_or(&name).as_str(), first, &orphans).wait();
+    let result =
+        admin.name_orphans(new_name.as_ref().unwrap_or(&name).as_str(), first_number, &orphans).wait();
     let log = result.map_err(|error| failure(error.to_string(), retry_advice))?;
     let (partitions, settings) =
         (count(log.partitions.len().into(), "partition"), describe_settings(&log.settings));
@@ -266,12 +282,15 @@ fn name_orphans(NameArgs { name, new_name, partitions, cluster, output }: NameAr
 fn build_plan(args: &PlanArgs) -> Result<(Admin, RecoveryPlan, PartitionNames), Failure> {
     let client = super::MembersClient::connect(&args.cluster)?.client;
     let reports = query_all_with_retry(&client, &args.cluster.cluster)?;
-    let selected = args.partition.map(|partition| args.log.id(&client, partition)).transpose()?;
-    let replicas = reports.iter().flat_map(|report| report.partitions()).filter(|p| !p.log.is_empty());
-    let replicas = replicas.filter(|p| selected.is_none_or(|selected| selected == p.partition.get()));
-    let entries =
-        replicas.map(|p| (p.partition.get(), PartitionName { log: p.log.clone(), number: p.number }));
-    let names = entries.collect();
+    let selected_id = args.partition.map(|partition| args.log.id(&client, partition)).transpose()?;
+    let replicas =
+        reports.iter().flat_map(|report| report.partitions()).filter(|replica| !replica.log.is_empty());
+    let replicas = replicas
+        .filter(|replica| selected_id.is_none_or(|selected_id| selected_id == replica.partition.get()));
+    let name_entries = replicas.map(|replica| {
+        (replica.partition.get(), PartitionName { log: replica.log.clone(), number: replica.number })
+    });
+    let names = name_entries.collect();
     let admin = Admin::new(client);
     let survey = admin
         .survey(reports.iter().filter(|report| report.reachable).map(|report| report.status.node.get()))
@@ -281,12 +300,13 @@ fn build_plan(args: &PlanArgs) -> Result<(Admin, RecoveryPlan, PartitionNames), 
             .advise("give the command again")
     })?;
     for report in reports.into_iter().filter(|report| !report.reachable) {
+        // Node id 0 means that it is not known which node has this address.
         match report.status.node.get() {
             0 => survey.unidentified_addresses.push(report.status.address),
             node => survey.unreachable.extend([node]),
         }
     }
-    Ok((admin, RecoveryPlan::new(survey, selected).map_err(to_failure)?, names))
+    Ok((admin, RecoveryPlan::new(survey, selected_id).map_err(to_failure)?, names))
 }
 
 fn to_failure(error: RecoveryError) -> Failure {
@@ -298,18 +318,20 @@ fn is_orphan(plan: &RecoveryPlan, partition: &PartitionPlan) -> bool {
 }
 
 /// Whether a partition is a routine case: it has lost its quorum, but has no other problem and no known data loss.
-fn is_routine(p: &PartitionPlan) -> bool {
-    p.outcome == RecoveryOutlook::Recoverable && p.corrupt_entry.is_none() && has_no_known_loss(p)
+fn is_routine(partition_plan: &PartitionPlan) -> bool {
+    partition_plan.outcome == RecoveryOutlook::Recoverable
+        && partition_plan.corrupt_entry.is_none()
+        && has_no_known_loss(partition_plan)
 }
 
 /// Whether a partition keeps its state machine's state and all entries that are known to be committed, and its log has
 /// not diverged.
-fn has_no_known_loss(p: &PartitionPlan) -> bool {
-    p.kept_to >= p.committed_to
-        && !p.loses_state
-        && p.also_led_by.is_none()
-        && p.stranded.is_empty()
-        && p.contradicted.is_empty()
+fn has_no_known_loss(partition_plan: &PartitionPlan) -> bool {
+    partition_plan.kept_to >= partition_plan.committed_to
+        && !partition_plan.loses_state
+        && partition_plan.also_led_by.is_none()
+        && partition_plan.stranded.is_empty()
+        && partition_plan.contradicted.is_empty()
 }
 
 /// Prints the partitions that need the operator's attention, followed by the totals of the entire plan.
@@ -321,12 +343,16 @@ fn print_plan<'a>(
 ) -> Result<(), Failure> {
     let shows_all = args.verbose || args.partition.is_some() || args.output.output == Output::Json;
     let mut routine_count = 0;
-    for p in partitions {
-        let may_omit = !shows_all && !is_orphan(plan, p);
-        let counts_as_routine = may_omit && is_routine(p) && p.partition != PartitionId::CORE.get();
+    for partition_plan in partitions {
+        let may_omit = !shows_all && !is_orphan(plan, partition_plan);
+        let counts_as_routine =
+            may_omit && is_routine(partition_plan) && partition_plan.partition != PartitionId::CORE.get();
         routine_count += u64::from(counts_as_routine);
-        if !(may_omit && p.is_healthy() || counts_as_routine && routine_count > ROUTINE_SHOWN_MAX) {
-            print_partition(out, args, (plan, names), p)?;
+        // Omit healthy partitions, and routine cases after the first few.
+        if !(may_omit && partition_plan.is_healthy()
+            || counts_as_routine && routine_count > ROUTINE_SHOWN_MAX)
+        {
+            print_partition(out, args, (plan, names), partition_plan)?;
         }
     }
     if routine_count > ROUTINE_SHOWN_MAX {
@@ -343,16 +369,17 @@ fn print_plan<'a>(
 
 /// Summarizes the entries that the plan discards, if there are any.
 fn discarded_summary(partitions: &[PartitionPlan]) -> Option<String> {
-    let discarded = Vec::from_iter(partitions.iter().filter_map(|p| p.given_up));
-    let entries: u64 = discarded.iter().map(|it| it.last - it.first + 1).sum();
-    let committed = match discarded.iter().filter(|it| it.known_committed).count() as u64 {
+    let discarded_ranges =
+        Vec::from_iter(partitions.iter().filter_map(|partition_plan| partition_plan.given_up));
+    let entry_count: u64 = discarded_ranges.iter().map(|range| range.last - range.first + 1).sum();
+    let committed_text = match discarded_ranges.iter().filter(|range| range.known_committed).count() as u64 {
         0 => "None is known to be committed, but any of them may have been acknowledged".to_owned(),
         partition_count => {
             format!("In {}, some are KNOWN TO BE COMMITTED", count(partition_count, "partition"))
         }
     };
-    let partitions = count(discarded.len() as u64, "partition");
-    (entries > 0).then(|| format!("entries given up: {entries}, in {partitions}. {committed}"))
+    let partitions = count(discarded_ranges.len() as u64, "partition");
+    (entry_count > 0).then(|| format!("entries given up: {entry_count}, in {partitions}. {committed_text}"))
 }
 
 fn discarded_text(DiscardedEntries { first, last, known_committed, .. }: DiscardedEntries) -> String {
@@ -362,31 +389,39 @@ fn discarded_text(DiscardedEntries { first, last, known_committed, .. }: Discard
     format!("gives up {entries} ({committed})")
 }
 
-/// Returns a single line for a partition whose only problem is a torn tail, because a power loss may leave thousands of
-/// such partitions.
-fn torn_tail_text(p: &PartitionPlan) -> Option<String> {
-    let is_only_torn = p.outcome == RecoveryOutlook::Undecidable
-        && has_no_known_loss(p)
-        && p.partition != PartitionId::CORE.get();
-    let discarded = discarded_text(p.given_up.filter(|_| is_only_torn)?);
-    let missing = match p.missing.is_empty() {
+/// Returns a single line for a partition whose only problem is a torn tail (an incompletely written end of the log),
+/// because a power loss may leave thousands of such partitions.
+fn torn_tail_text(partition_plan: &PartitionPlan) -> Option<String> {
+    let is_only_torn = partition_plan.outcome == RecoveryOutlook::Undecidable
+        && has_no_known_loss(partition_plan)
+        && partition_plan.partition != PartitionId::CORE.get();
+    let discarded = discarded_text(partition_plan.given_up.filter(|_| is_only_torn)?);
+    let missing = match partition_plan.missing.is_empty() {
         true => String::new(),
-        false => format!(", and later entries that only the nodes {} have", format_nodes(&p.missing)),
+        false => {
+            format!(", and later entries that only the nodes {} have", format_nodes(&partition_plan.missing))
+        }
     };
-    Some(format!("torn write: {discarded}{missing}. Node {} keeps the entries up to {}", p.node?, p.kept_to))
+    Some(format!(
+        "torn write: {discarded}{missing}. Node {} keeps the entries up to {}",
+        partition_plan.node?, partition_plan.kept_to
+    ))
 }
 
 fn plan_summary(partitions: &[PartitionPlan]) -> String {
-    let count_where =
-        |predicate: fn(&PartitionPlan) -> bool| partitions.iter().filter(|p| predicate(p)).count();
-    let (healthy, recoverable) =
+    let count_where = |predicate: fn(&PartitionPlan) -> bool| {
+        partitions.iter().filter(|partition_plan| predicate(partition_plan)).count()
+    };
+    let (healthy_count, recoverable_count) =
         (count_where(PartitionPlan::is_healthy), count_where(PartitionPlan::continues_alone));
-    let with_data_loss =
-        count_where(|p| p.continues_alone() && p.kept_to < p.committed_to || p.skips_corrupt_entries);
+    let data_loss_count = count_where(|partition_plan| {
+        partition_plan.continues_alone() && partition_plan.kept_to < partition_plan.committed_to
+            || partition_plan.skips_corrupt_entries
+    });
     format!(
-        "{}: {healthy} working, {recoverable} to recover ({with_data_loss} with entries that are surely lost), {} with other problems",
+        "{}: {healthy_count} working, {recoverable_count} to recover ({data_loss_count} with entries that are surely lost), {} with other problems",
         count(partitions.len() as u64, "partition"),
-        partitions.len() - healthy - recoverable
+        partitions.len() - healthy_count - recoverable_count
     )
 }
 
@@ -418,60 +453,65 @@ fn print_partition(
     Ok(out.flush()?)
 }
 
-fn partition_text(p: &PartitionPlan) -> String {
-    let mut text = outcome_text(p);
-    if p.loses_state {
+fn partition_text(partition_plan: &PartitionPlan) -> String {
+    let mut text = outcome_text(partition_plan);
+    if partition_plan.loses_state {
         text += "\n  no replica that answers has the state of its state machine, and the log cannot rebuild it. Bring a node with the state back, or restore a backup";
     }
-    if let Some(other_leader) = p.also_led_by.filter(|_| p.outcome != RecoveryOutlook::Works) {
+    if let Some(other_leader) =
+        partition_plan.also_led_by.filter(|_| partition_plan.outcome != RecoveryOutlook::Works)
+    {
         text += &format!(
             "\n  node {other_leader} leads the voters {}, which were given up as lost, and serves clients with another log. Stop those nodes first",
-            format_nodes(&p.left_behind)
+            format_nodes(&partition_plan.left_behind)
         );
     }
-    if !p.stranded.is_empty() {
+    if !partition_plan.stranded.is_empty() {
         text += &format!(
             "\n  the nodes {} wait for a recovery that no node which answers has carried out. Start the node that was to go on. Their stderr names it (`chosen`). If it answers, or is lost for good, `tidelog recover apply` ends the wait: name all nodes that do not answer with --lost",
-            format_nodes(&p.stranded)
+            format_nodes(&partition_plan.stranded)
         );
     }
-    if !p.contradicted.is_empty() {
+    if !partition_plan.contradicted.is_empty() {
         text += &format!(
             "\n  the nodes {} have other committed entries than their leader: there have been two logs. Stop the nodes that were given up as lost, and replace these",
-            format_nodes(&p.contradicted)
+            format_nodes(&partition_plan.contradicted)
         );
     }
     text
 }
 
-fn outcome_text(p: &PartitionPlan) -> String {
-    let PartitionPlan { kept_to, committed_to, .. } = p;
-    let (voters, missing) = (format_nodes(&p.voters), format_nodes(&p.missing));
-    let node = p.node.unwrap_or(0);
-    let corrupt =
-        p.corrupt_entry.as_ref().map_or(String::new(), |CorruptEntry { node, index, generation, .. }| {
+fn outcome_text(partition_plan: &PartitionPlan) -> String {
+    let PartitionPlan { kept_to, committed_to, .. } = partition_plan;
+    let (voters, missing) = (format_nodes(&partition_plan.voters), format_nodes(&partition_plan.missing));
+    let node = partition_plan.node.unwrap_or(0);
+    let corruption_text = partition_plan.corrupt_entry.as_ref().map_or(
+        String::new(),
+        |CorruptEntry { node, index, generation, .. }| {
             format!(": entry {index} of generation {generation} is damaged on node {node}")
-        });
-    match p.outcome {
+        },
+    );
+    match partition_plan.outcome {
         RecoveryOutlook::Works => {
             let mut text = format!("it works, and node {node} leads it");
-            let others = format_nodes(&p.left_behind);
-            if let Some(other_leader) =
-                p.also_led_by.filter(|other_leader| !p.left_behind.contains(other_leader))
+            let left_behind_nodes = format_nodes(&partition_plan.left_behind);
+            if let Some(other_leader) = partition_plan
+                .also_led_by
+                .filter(|other_leader| !partition_plan.left_behind.contains(other_leader))
             {
                 text += &format!(
                     "\n  node {other_leader} leads it as well: one of the two went on without the other, and two logs serve clients. Stop the nodes that were given up as lost in the last recovery, and remove their data directories"
                 );
-            } else if let Some(other_leader) = p.also_led_by {
+            } else if let Some(other_leader) = partition_plan.also_led_by {
                 text += &format!(
-                    "\n  node {other_leader} leads it as well, for the voters {others}, which were given up as lost: two logs serve clients. Stop those of them that were given up as lost, and give `tidelog recover apply` again for the others; records that only they have are no part of the partition"
+                    "\n  node {other_leader} leads it as well, for the voters {left_behind_nodes}, which were given up as lost: two logs serve clients. Stop those of them that were given up as lost, and give `tidelog recover apply` again for the others; records that only they have are no part of the partition"
                 );
-            } else if !p.left_behind.is_empty() {
+            } else if !partition_plan.left_behind.is_empty() {
                 text += &format!(
-                    "\n  the nodes {others} have replicas of before it went on without them: stop those that were given up as lost, and give `tidelog recover apply` again for the others"
+                    "\n  the nodes {left_behind_nodes} have replicas of before it went on without them: stop those that were given up as lost, and give `tidelog recover apply` again for the others"
                 );
-            } else if !p.unpromoted.is_empty() {
-                let learners = format_nodes(&p.unpromoted);
+            } else if !partition_plan.unpromoted.is_empty() {
+                let learners = format_nodes(&partition_plan.unpromoted);
                 text += &format!(
                     "\n  it is the only voter: give `tidelog recover apply` again, to make the nodes {learners} voters"
                 );
@@ -484,45 +524,47 @@ fn outcome_text(p: &PartitionPlan) -> String {
         RecoveryOutlook::Gone => String::from(
             "no node that answers has a replica. Nothing can be recovered unless one comes back. With the consistent core running, `tidelog partition list` names its log, and `tidelog log delete --force` gives that up",
         ),
-        RecoveryOutlook::Corrupt if p.skips_corrupt_entries => {
+        RecoveryOutlook::Corrupt if partition_plan.skips_corrupt_entries => {
             let mut text = format!(
-                "committed entries are corrupt on every replica that answers{corrupt}. Node {node} can continue by skipping them\n  kept: all intact entries up to {kept_to}\n  lost: the records of the corrupt entries, and any fencing token, cursor, seal, trim or setting in them. Sessions that they may have used expire\n  afterwards: the new cursor `tidelog-recovery` stops trims and retention until you delete it. Backups of this log fail until it is trimmed past the corrupt entries"
+                "committed entries are corrupt on every replica that answers{corruption_text}. Node {node} can continue by skipping them\n  kept: all intact entries up to {kept_to}\n  lost: the records of the corrupt entries, and any fencing token, cursor, seal, trim or setting in them. Sessions that they may have used expire\n  afterwards: the new cursor `tidelog-recovery` stops trims and retention until you delete it. Backups of this log fail until it is trimmed past the corrupt entries"
             );
-            if !p.missing.is_empty() {
+            if !partition_plan.missing.is_empty() {
                 text += &format!(
                     "\n  the nodes {missing} may have intact copies and later records: start them instead, if you can"
                 );
             }
-            if !p.unreachable.is_empty() {
+            if !partition_plan.unreachable.is_empty() {
                 text += &format!(
                     "\n  first the nodes {} must answer or be named with --lost",
-                    format_nodes(&p.unreachable)
+                    format_nodes(&partition_plan.unreachable)
                 );
             }
             text
         }
         RecoveryOutlook::Corrupt => format!(
-            "every log that is left has lost committed entries{corrupt}. They cannot be skipped, because a state machine needs them or the logs differ. Bring a replica back that has them, or restore a backup (`tidelog restore`)"
+            "every log that is left has lost committed entries{corruption_text}. They cannot be skipped, because a state machine needs them or the logs differ. Bring a replica back that has them, or restore a backup (`tidelog restore`)"
         ),
         RecoveryOutlook::Recoverable | RecoveryOutlook::Undecidable => {
             let surely_kept_to = *kept_to.min(committed_to);
-            let reason = match p.outcome {
+            let reason = match partition_plan.outcome {
                 RecoveryOutlook::Recoverable => {
-                    format!("the voters {missing} of {voters} are missing{corrupt}")
+                    format!("the voters {missing} of {voters} are missing{corruption_text}")
                 }
-                _ => format!("nobody can be elected{corrupt}, and no node that answers has its bytes"),
+                _ => {
+                    format!("nobody can be elected{corruption_text}, and no node that answers has its bytes")
+                }
             };
             let mut text =
                 format!("{reason}. Node {node} can go on\n  surely kept: entries up to {surely_kept_to}");
-            if !p.missing.is_empty() {
+            if !partition_plan.missing.is_empty() {
                 text += &format!(
                     "\n  perhaps lost: records after that which only the nodes {missing} had, also if they were acknowledged; likewise trims, seals, cursors, settings and deletions"
                 );
             }
-            if let Some(entries) = p.given_up {
+            if let Some(entries) = partition_plan.given_up {
                 text += &format!("\n  {}. They may have been acknowledged", discarded_text(entries));
             }
-            if p.partition == PartitionId::CORE.get() {
+            if partition_plan.partition == PartitionId::CORE.get() {
                 text += "\n  warning: a revocation of a client or a removal of a node may be lost. Check `tidelog acl list` and `tidelog node list` afterwards";
             }
             if committed_to > kept_to {
@@ -537,8 +579,8 @@ fn outcome_text(p: &PartitionPlan) -> String {
                     surely_kept_to + 1
                 );
             }
-            if !p.unreachable.is_empty() {
-                let unreachable = format_nodes(&p.unreachable);
+            if !partition_plan.unreachable.is_empty() {
+                let unreachable = format_nodes(&partition_plan.unreachable);
                 text += &format!(
                     "\n  before it goes on, the nodes {unreachable} must answer or be named with --lost"
                 );
@@ -556,7 +598,7 @@ mod tests {
     #[test]
     fn torn_tail_takes_one_line_unless_committed_entries_are_discarded() {
         let given_up = filled!(DiscardedEntries { first: 91, last: 93 });
-        let torn = filled!(PartitionPlan {
+        let torn_plan = filled!(PartitionPlan {
             outcome: RecoveryOutlook::Undecidable,
             node: Some(3),
             kept_to: 90,
@@ -564,51 +606,52 @@ mod tests {
             given_up: Some(given_up)
         });
         assert_eq!(
-            torn_tail_text(&torn).unwrap(),
+            torn_tail_text(&torn_plan).unwrap(),
             "torn write: gives up entries 91 to 93 (not known to be committed). Node 3 keeps the entries up to 90"
         );
         let given_up = Some(filled!(DiscardedEntries { known_committed: true, ..given_up }));
-        let committed = filled!(PartitionPlan { committed_to: 91, given_up, ..torn.clone() });
+        let committed_loss_plan = filled!(PartitionPlan { committed_to: 91, given_up, ..torn_plan.clone() });
         assert!(
-            torn_tail_text(&committed).is_none()
-                && partition_text(&committed).contains("KNOWN TO BE COMMITTED")
+            torn_tail_text(&committed_loss_plan).is_none()
+                && partition_text(&committed_loss_plan).contains("KNOWN TO BE COMMITTED")
         );
         assert_eq!(
-            discarded_summary(&[torn, committed]).unwrap(),
+            discarded_summary(&[torn_plan, committed_loss_plan]).unwrap(),
             "entries given up: 6, in 2 partitions. In 1 partition, some are KNOWN TO BE COMMITTED"
         );
     }
 
     #[test]
     fn plan_text_names_losses_and_nodes_to_stop() {
-        let lost = filled!(PartitionPlan {
+        let lossy_plan = filled!(PartitionPlan {
             outcome: RecoveryOutlook::Recoverable,
             kept_to: 80,
             committed_to: 95,
             unreachable: [1, 6].into()
         });
-        let working = filled!(PartitionPlan { outcome: RecoveryOutlook::Works, also_led_by: Some(1) });
-        assert!(!is_routine(&lost), "a known data loss is never omitted");
+        // This partition has a leader, but node 1 leads it as well (split brain), so it does not count as working.
+        let working_plan = filled!(PartitionPlan { outcome: RecoveryOutlook::Works, also_led_by: Some(1) });
+        assert!(!is_routine(&lossy_plan), "a known data loss is never omitted");
         assert_eq!(
-            plan_summary(&[lost.clone(), working.clone()]),
+            plan_summary(&[lossy_plan.clone(), working_plan.clone()]),
             "2 partitions: 0 working, 1 to recover (1 with entries that are surely lost), 1 with other problems"
         );
         let left_behind = Nodes::from([1, 5]);
         for (plan, part) in [
-            (lost.clone(), "surely lost: entries 81 to 95"),
-            (lost.clone(), "the nodes 1,6 must answer"),
-            (working.clone(), "went on without the other"),
+            (lossy_plan.clone(), "surely lost: entries 81 to 95"),
+            (lossy_plan.clone(), "the nodes 1,6 must answer"),
+            (working_plan.clone(), "went on without the other"),
             (
-                filled!(PartitionPlan { left_behind: left_behind.clone(), ..working.clone() }),
+                filled!(PartitionPlan { left_behind: left_behind.clone(), ..working_plan.clone() }),
                 "two logs serve clients",
             ),
             (
-                filled!(PartitionPlan { left_behind, also_led_by: Some(5), ..lost }),
+                filled!(PartitionPlan { left_behind, also_led_by: Some(5), ..lossy_plan }),
                 "node 5 leads the voters 1,5, which were given up",
             ),
             (filled!(PartitionPlan { stranded: [5].into() }), "the nodes 5 wait for a recovery"),
             (
-                filled!(PartitionPlan { contradicted: [2].into(), ..working }),
+                filled!(PartitionPlan { contradicted: [2].into(), ..working_plan }),
                 "the nodes 2 have other committed entries",
             ),
         ] {

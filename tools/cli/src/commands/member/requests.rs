@@ -1,4 +1,5 @@
-//! `tidelog member add|remove|replace` and `tidelog node drain`: membership requests to the consistent core.
+//! `tidelog member add|remove|replace` and `tidelog node drain`: membership requests to the consistent core, the Raft
+//! group that holds the cluster's metadata. To *admit* a node is to register its data directory there.
 //!
 //! [`Admin`] submits the requests and tracks their progress. This file adds the flags, the dry runs and the advice on
 //! errors.
@@ -34,7 +35,7 @@ pub(crate) struct AddArgs {
     #[arg(long, value_name = "ADDR", value_parser = flag::address)]
     address: Option<Address>,
     #[command(flatten)]
-    how: MoveOptionArgs,
+    options: MoveOptionArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -46,7 +47,7 @@ pub(crate) struct ReplaceArgs {
     #[arg(long, value_name = "ADDR", value_parser = flag::address)]
     address: Option<Address>,
     #[command(flatten)]
-    how: MoveOptionArgs,
+    options: MoveOptionArgs,
     /// Abandon the old directory even if it has the only replica of a partition
     #[arg(long)]
     force: bool,
@@ -60,7 +61,7 @@ pub(crate) struct RemoveArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    how: MoveOptionArgs,
+    options: MoveOptionArgs,
 }
 
 /// Issues the admin requests of one command, which all share the deadline from its `--timeout`.
@@ -93,8 +94,8 @@ impl<'a> AdminSession<'a> {
     }
 
     /// Fails if the node has the only replica of a partition, unless `statuses` shows that the node is serving.
-    fn expect_other_replicas(&self, statuses: &[NodeStatus], node: NodeId) -> Result<(), Failure> {
-        if statuses.iter().any(|it| it.node == node && it.waiting.is_empty()) {
+    fn check_not_only_replica(&self, statuses: &[NodeStatus], node: NodeId) -> Result<(), Failure> {
+        if statuses.iter().any(|status| status.node == node && status.waiting.is_empty()) {
             return Ok(());
         }
         let partitions = loop {
@@ -107,7 +108,9 @@ impl<'a> AdminSession<'a> {
                 Err(_) => std::thread::park_timeout(POLL_INTERVAL),
             }
         };
-        let Some(partition) = partitions.iter().find(|it| it.members.voters == [node]) else { return Ok(()) };
+        let Some(partition) = partitions.iter().find(|view| view.members.voters == [node]) else {
+            return Ok(());
+        };
         let log = self.cluster.log_names().remove(&partition.log).unwrap_or_default();
         let partition = partition_label(partition.partition.get(), &log, partition.number);
         let advice = format!(
@@ -151,8 +154,9 @@ fn address_of(
     node: NodeId,
     explicit_address: Option<&Address>,
 ) -> Result<Address, Failure> {
-    let joining = nodes.iter().find(|it| it.node == node && it.cluster.is_empty());
-    let address = explicit_address.cloned().or_else(|| joining?.address.parse().ok());
+    // A node that waits to be admitted belongs to no cluster yet.
+    let joining_node = nodes.iter().find(|status| status.node == node && status.cluster.is_empty());
+    let address = explicit_address.cloned().or_else(|| joining_node?.address.parse().ok());
     address.or_else(|| cluster.client.nodes().get(&node).cloned()).ok_or_else(|| {
         Failure::failed(format!("node {node} is not known here")).advise("say with --address where it waits")
     })
@@ -201,9 +205,10 @@ fn discover_host_nodes(
     Ok(statuses.into_iter().map(|(address, status)| (status.node, address)).collect())
 }
 
-/// Returns the commands that simulate a node's admission in a forecast. The incarnation is a placeholder, because the
-/// new directory only has to differ from the old one. If the node does not report its free space, it is assumed to have
-/// enough.
+/// Returns the commands that simulate a node's admission in a dry run. `joined` says whether its data directory is
+/// registered as having joined after the cluster's bootstrap. The incarnation (the directory's random id) is a
+/// placeholder, because the new directory only has to differ from the old one. If the node does not report its free
+/// space, it is assumed to have enough.
 fn admission_commands(
     cluster: &MembersClient<'_>,
     (node, address): (NodeId, Address),
@@ -218,15 +223,19 @@ fn admission_commands(
     let registration = Registration { version: 1, address, topology, key: None };
     let directory_registration =
         DirectoryRegistration { node, incarnation: Incarnation(1), joined, registration };
-    let size = free_bytes.unwrap_or(u64::MAX).saturating_add(status.disk_log_bytes);
+    let usable_bytes = free_bytes.unwrap_or(u64::MAX).saturating_add(status.disk_log_bytes);
     // The node's placement weight depends on the size of its whole file system, which its status does not include. So
     // assume that other files take as much space as on the member where they take the least.
     let members = cluster.client.consistent_core().nodes().wait().unwrap_or_default();
     let usages = members.iter().filter_map(|member| Some(member.disk?.report.usage));
-    let other_bytes =
+    let other_files_bytes =
         usages.map(|usage| usage.total_bytes.saturating_sub(usage.size_bytes)).min().unwrap_or(0);
     let report = DiskReport {
-        usage: DiskUsage::new(size.saturating_add(other_bytes), size, status.disk_needed_bytes),
+        usage: DiskUsage::new(
+            usable_bytes.saturating_add(other_files_bytes),
+            usable_bytes,
+            status.disk_needed_bytes,
+        ),
         ..DiskReport::default()
     };
     [
@@ -237,8 +246,8 @@ fn admission_commands(
 
 /// Adds nodes to the cluster.
 pub(super) fn add(args: &AddArgs) -> Result<Exit, Failure> {
-    let (cluster, output) = (MembersClient::connect(&args.how.cluster)?, &args.how.output);
-    let session = AdminSession::new(&cluster, args.how.timeout);
+    let (cluster, output) = (MembersClient::connect(&args.options.cluster)?, &args.options.output);
+    let session = AdminSession::new(&cluster, args.options.timeout);
     let (statuses, explicit_address) = (session.nodes()?, args.address.as_ref());
     let nodes = match (&args.target.host, NodeId(args.target.node.unwrap_or(0))) {
         (Some(host), _) => discover_host_nodes(&cluster, host, explicit_address)?,
@@ -248,9 +257,9 @@ pub(super) fn add(args: &AddArgs) -> Result<Exit, Failure> {
     // After a recovery of the consistent core, a lost node is no longer a member, and admitting it replaces its
     // directory.
     for (node, _) in nodes.iter().filter(|(node, _)| !members.contains(&node.get())) {
-        session.expect_other_replicas(&statuses, *node)?;
+        session.check_not_only_replica(&statuses, *node)?;
     }
-    if args.how.dry_run {
+    if args.options.dry_run {
         return forecast::print_dry_run(
             &cluster,
             output,
@@ -272,20 +281,20 @@ pub(super) fn add(args: &AddArgs) -> Result<Exit, Failure> {
 
 /// Readmits a node with a new data directory, which replaces the one that it has lost.
 pub(super) fn replace(args: &ReplaceArgs) -> Result<Exit, Failure> {
-    let (cluster, node) = (MembersClient::connect(&args.how.cluster)?, NodeId(args.node));
-    let session = AdminSession::new(&cluster, args.how.timeout);
+    let (cluster, node) = (MembersClient::connect(&args.options.cluster)?, NodeId(args.node));
+    let session = AdminSession::new(&cluster, args.options.timeout);
     let nodes = session.nodes()?;
     let address = address_of(&cluster, &nodes, node, args.address.as_ref())?;
     if !args.force {
-        session.expect_other_replicas(&nodes, node)?;
+        session.check_not_only_replica(&nodes, node)?;
     }
-    if args.how.dry_run {
+    if args.options.dry_run {
         if cluster.client.consistent_core().progress(node).wait().map_err(to_failure)?.partitions == 0 {
             cluster.check_member(args.node)?;
         }
         return forecast::print_dry_run(
             &cluster,
-            &args.how.output,
+            &args.options.output,
             admission_commands(&cluster, (node, address), true),
         );
     }
@@ -294,15 +303,15 @@ pub(super) fn replace(args: &ReplaceArgs) -> Result<Exit, Failure> {
         0 => format!("node {node} is a member again, and gets its share of the partitions"),
         replicas => format!("node {node} has its {} again", count(replicas, "replica")),
     };
-    print_done(&args.how.output, progress.version, &text)
+    print_done(&args.options.output, progress.version, &text)
 }
 
 /// Removes nodes from the cluster.
 pub(super) fn remove(args: &RemoveArgs) -> Result<Exit, Failure> {
-    let (cluster, output) = (MembersClient::connect(&args.how.cluster)?, &args.how.output);
-    let session = AdminSession::new(&cluster, args.how.timeout);
-    session.nodes()?;
-    let mut members = Vec::new();
+    let (cluster, output) = (MembersClient::connect(&args.options.cluster)?, &args.options.output);
+    let session = AdminSession::new(&cluster, args.options.timeout);
+    session.nodes()?; // waits until at least one node responds
+    let mut nodes_to_remove = Vec::new();
     let nodes = args.target.nodes(&cluster.client)?;
     for &node in &nodes {
         let removal =
@@ -321,20 +330,20 @@ pub(super) fn remove(args: &RemoveArgs) -> Result<Exit, Failure> {
                 }
             }));
         } else {
-            members.push(node);
+            nodes_to_remove.push(node);
         }
     }
-    if args.how.dry_run && !members.is_empty() {
+    if args.options.dry_run && !nodes_to_remove.is_empty() {
         return forecast::print_dry_run(
             &cluster,
             output,
-            members.iter().map(|&node| Command::Remove { node, force: args.force }),
+            nodes_to_remove.iter().map(|&node| Command::Remove { node, force: args.force }),
         );
     }
-    for (index, &node) in members.iter().enumerate() {
-        let admin = session.admin(|_| {}).with_group(members[index..].to_vec());
+    for (index, &node) in nodes_to_remove.iter().enumerate() {
+        let admin = session.admin(|_| {}).with_group(nodes_to_remove[index..].to_vec());
         let version = admin.remove(node, args.force).wait().map_err(to_failure)?;
-        drop(admin);
+        drop(admin); // ends the progress display before the result is printed
         print_done(output, version, &format!("node {node} has left the cluster: it can be stopped"))?;
     }
     Ok(Exit::Success)

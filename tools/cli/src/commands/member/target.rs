@@ -30,11 +30,12 @@ impl NodeOrHost {
 /// Returns the members of the cluster that are on a host, in ascending order. There is at least one.
 fn nodes_on(client: &Client, host: &str) -> Result<Vec<NodeId>, Failure> {
     let mut nodes = client.consistent_core().nodes().wait().map_err(Failure::failed)?;
-    nodes.retain(|it| !it.topology.host.is_empty());
-    let on_host = Vec::from_iter(nodes.iter().filter(|it| it.topology.host == host).map(|it| it.node));
-    if on_host.is_empty() {
-        let hosts =
-            Vec::from_iter(BTreeSet::from_iter(nodes.iter().map(|it| it.topology.host.as_str()))).join(", ");
+    nodes.retain(|view| !view.topology.host.is_empty());
+    let nodes_on_host =
+        Vec::from_iter(nodes.iter().filter(|view| view.topology.host == host).map(|view| view.node));
+    if nodes_on_host.is_empty() {
+        let hosts = Vec::from_iter(BTreeSet::from_iter(nodes.iter().map(|view| view.topology.host.as_str())))
+            .join(", ");
         let advice = if hosts.is_empty() {
             "no node has set node.host".into()
         } else {
@@ -42,5 +43,5 @@ fn nodes_on(client: &Client, host: &str) -> Result<Vec<NodeId>, Failure> {
         };
         return Err(Failure::failed(format!("no node of the cluster is on the host {host}")).advise(advice));
     }
-    Ok(on_host)
+    Ok(nodes_on_host)
 }

@@ -39,13 +39,16 @@ struct NodeDetails<'a> {
     uptime_ms: u64,
     shards: u32,
     replicas: usize,
+    /// The number of partitions that the node leads.
     leads: usize,
+    /// The size of the node's WAL.
     disk_log_bytes: u64,
     disk_free_bytes: Option<u64>,
     disk_used_percent: Option<u8>,
 }
 
 fn row(NodeReport { reachable, status, .. }: &NodeReport) -> Row<'_> {
+    // The first state that applies is shown.
     let states = [
         (!reachable, "down"),
         (!status.waiting.is_empty(), "waiting"),
@@ -84,21 +87,22 @@ pub(crate) fn print(out: &mut Printer, reports: &[NodeReport]) -> std::io::Resul
     let cells = |Row { node, address, state, details }| {
         let mut cells =
             vec![node.map_or("?".into(), |node| node.to_string()), address.to_owned(), state.to_owned()];
-        cells.extend(details.into_iter().flat_map(|it: NodeDetails<'_>| {
-            let [host, zone] = [it.host, it.zone].map(|name| if name.is_empty() { "-" } else { name });
+        cells.extend(details.into_iter().flat_map(|details: NodeDetails<'_>| {
+            let [host, zone] =
+                [details.host, details.zone].map(|name| if name.is_empty() { "-" } else { name });
             let [shards, replicas, leads] =
-                [it.shards as usize, it.replicas, it.leads].map(|count| count.to_string());
+                [details.shards as usize, details.replicas, details.leads].map(|count| count.to_string());
             [
                 host.into(),
                 zone.into(),
-                it.version.into(),
-                format_age(it.uptime_ms),
+                details.version.into(),
+                format_age(details.uptime_ms),
                 shards,
                 replicas,
                 leads,
-                human_size(it.disk_log_bytes),
-                it.disk_free_bytes.map_or("-".into(), human_size),
-                it.disk_used_percent.map_or("-".into(), |percent| format!("{percent}%")),
+                human_size(details.disk_log_bytes),
+                details.disk_free_bytes.map_or("-".into(), human_size),
+                details.disk_used_percent.map_or("-".into(), |percent| format!("{percent}%")),
             ]
         }));
         cells

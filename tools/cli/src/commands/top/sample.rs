@@ -4,7 +4,7 @@ use crate::health::Health;
 use crate::node_survey::{ClusterName, NodeReport};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use tidelog::internal::transport::owner;
+use tidelog::internal::transport::owner as owning_shard;
 use tidelog::status::{Histogram, NodeStatus, PartitionStatus, ShardReport};
 use tidelog_types::{Monotonic, NodeId, PartitionId};
 
@@ -72,7 +72,7 @@ impl Sampler {
             health: Health::from_reports(&reports),
             nodes: reports
                 .iter()
-                .filter(|report| report.status.node.get() > 0)
+                .filter(|report| report.status.node.get() > 0) // 0 stands for an address of no known node
                 .map(|report| self.node_row(report, &reports))
                 .collect(),
             logs: self.log_rows(&reports, seconds),
@@ -86,7 +86,7 @@ impl Sampler {
         NodeReport { status, reachable, .. }: &NodeReport,
         all_reports: &[NodeReport],
     ) -> NodeRow {
-        let previous = self
+        let previous_reports = self
             .previous
             .iter()
             .find(|report| report.status.node == status.node)
@@ -97,7 +97,7 @@ impl Sampler {
                 report.shard,
                 compute_load(
                     std::slice::from_ref(report),
-                    previous,
+                    previous_reports,
                     lag.get(&report.shard).copied().unwrap_or(0),
                 ),
             )
@@ -106,7 +106,7 @@ impl Sampler {
             node: status.node,
             reachable: *reachable,
             free_bytes: status.disk_free_bytes,
-            load: compute_load(&status.reports, previous, lag.values().sum()),
+            load: compute_load(&status.reports, previous_reports, lag.values().sum()),
             shards: status.reports.iter().map(shard_load).collect(),
         }
     }
@@ -136,6 +136,7 @@ fn most_advanced_replicas(reports: &[NodeReport]) -> BTreeMap<PartitionId, &Part
     let mut replicas = Vec::from_iter(
         reports.iter().flat_map(NodeReport::partitions).filter(|replica| !replica.log.is_empty()),
     );
+    // A map keeps the last value that is collected for a key, which after sorting is the most advanced replica.
     replicas.sort_by_key(|replica| replica.end);
     replicas.into_iter().map(|replica| (replica.partition, replica)).collect()
 }
@@ -145,7 +146,7 @@ fn lag_by_shard(node: &NodeStatus, all_reports: &[NodeReport]) -> BTreeMap<u32, 
     let mut lag = BTreeMap::new();
     for leader in all_reports.iter().flat_map(NodeReport::partitions) {
         if let Some(follower) = leader.followers.iter().find(|follower| follower.node == node.node) {
-            *lag.entry(owner(leader.partition, node.shards.max(1)).get()).or_default() +=
+            *lag.entry(owning_shard(leader.partition, node.shards.max(1)).get()).or_default() +=
                 follower.entries_behind;
         }
     }
@@ -153,7 +154,7 @@ fn lag_by_shard(node: &NodeStatus, all_reports: &[NodeReport]) -> BTreeMap<u32, 
 }
 
 fn compute_load(reports: &[ShardReport], previous_reports: &[ShardReport], lag_entries: u64) -> Load {
-    let (mut load, [mut appends, mut writes]) =
+    let (mut load, [mut append_latencies, mut write_latencies]) =
         (Load { lag_entries, ..Load::default() }, [Histogram::default(); 2]);
     for current in reports {
         load.leads += current.replicas.leaders;
@@ -166,19 +167,22 @@ fn compute_load(reports: &[ShardReport], previous_reports: &[ShardReport], lag_e
             continue;
         };
         let seconds = (current.uptime_ms - previous.uptime_ms) as f64 / 1e3;
-        let new_appends = current.traffic.append_us.since(&previous.traffic.append_us);
-        load.appends_per_s += new_appends.count() as f64 / seconds;
+        let new_append_latencies = current.traffic.append_us.since(&previous.traffic.append_us);
+        load.appends_per_s += new_append_latencies.count() as f64 / seconds;
         load.written_bytes_per_s +=
             current.metrics.log_bytes.saturating_sub(previous.metrics.log_bytes) as f64 / seconds;
+        // Dividing by 1e4 converts microseconds per second into percent.
         load.busy_percent =
             load.busy_percent.max(current.tick_us.since(&previous.tick_us).sum() as f64 / 1e4 / seconds);
-        (appends, writes) =
-            (appends.merged(&new_appends), writes.merged(&current.write_us.since(&previous.write_us)));
+        (append_latencies, write_latencies) = (
+            append_latencies.merged(&new_append_latencies),
+            write_latencies.merged(&current.write_us.since(&previous.write_us)),
+        );
     }
     Load {
-        append_p50_us: appends.quantile(0.5),
-        append_p99_us: appends.quantile(0.99),
-        write_p99_us: writes.quantile(0.99),
+        append_p50_us: append_latencies.quantile(0.5),
+        append_p99_us: append_latencies.quantile(0.99),
+        write_p99_us: write_latencies.quantile(0.99),
         ..load
     }
 }

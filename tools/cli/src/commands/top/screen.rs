@@ -17,17 +17,18 @@ use std::time::Duration;
 
 /// How long to wait for a key press before checking for a new sample and redrawing.
 const INPUT_POLL_TIMEOUT: Duration = Duration::from_millis(100);
+/// The maximum number of findings (problems that the health check has found) in the header.
 const FINDING_LINES_MAX: usize = 3;
 /// The number of rows that are reserved for the table of logs, even if there are many nodes or shards.
 const LOG_ROWS_MIN: u16 = 5;
 
 /// Shows the samples until the user quits, and restores the terminal.
 pub(super) fn show(
-    first: Sample,
+    first_sample: Sample,
     samples: &Receiver<Result<Sample, Failure>>,
     view: View,
 ) -> Result<Exit, Failure> {
-    let result = event_loop(first, samples, Screen { view, first_row: 0 });
+    let result = event_loop(first_sample, samples, Screen { view, first_row: 0 });
     drop(ratatui::try_restore());
     result
 }
@@ -124,6 +125,8 @@ mod tests {
     #[test]
     fn screen_fits_80_columns_and_scrolls() {
         let sample = busy_sample();
+        // Renders the screen, scrolled past the end of the node table, and collapses all white space. The table has 8
+        // rows: four nodes with one shard each.
         let screen = |width, height| {
             let mut terminal = Terminal::new(TestBackend::new(width, height)).unwrap();
             terminal

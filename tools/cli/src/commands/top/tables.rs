@@ -67,12 +67,12 @@ fn load_cells(name: String, load: &Load) -> Vec<String> {
 }
 
 pub(super) fn log_rows(sample: &Sample) -> impl Iterator<Item = Vec<String>> {
-    sample.logs.iter().map(|it| {
+    sample.logs.iter().map(|row| {
         vec![
-            it.log.clone(),
-            it.partitions.to_string(),
-            format_compact(it.records_per_s),
-            human_size(it.bytes),
+            row.log.clone(),
+            row.partitions.to_string(),
+            format_compact(row.records_per_s),
+            human_size(row.bytes),
         ]
     })
 }
@@ -88,6 +88,7 @@ fn format_compact(number: f64) -> String {
 fn format_micros(us: Option<u64>) -> String {
     match us {
         None => "-".into(),
+        // The histogram's last bucket has no upper bound.
         Some(u64::MAX) => ">8s".into(),
         Some(us @ ..1000) => format!("{us}µs"),
         Some(us) => format!("{:.*}ms", usize::from(us < 10_000), us as f64 / 1e3),
@@ -101,20 +102,22 @@ pub(super) mod tests {
     use crate::health::tests::cluster;
     use std::time::Duration;
 
-    /// Returns a sample that covers two seconds in which node 1 served appends.
+    /// Returns a sample that covers two seconds in which node 1 served 24,600 appends of 700 µs each, and the log
+    /// `orders` grew by 600 records. Both statuses also contain 50,000 earlier, slow appends, which must not count.
     pub(in super::super) fn busy_sample() -> Sample {
         let (mut sampler, start, mut reports) =
             (Sampler::default(), crate::clock::now(), [cluster(), cluster()]);
         reports
             .iter_mut()
             .for_each(|reports| reports[0].status.reports[0].traffic.append_us.add(900_000, 50_000));
-        let [first, mut second] = reports;
-        let node = &mut second[0].status;
-        (node.reports[0].uptime_ms, node.partitions[0].end.0, node.disk_free_bytes) =
-            (2000, 600, Some(1023 << 29));
+        let [first_reports, mut second_reports] = reports;
+        let node = &mut second_reports[0].status;
+        node.reports[0].uptime_ms = 2000;
+        node.partitions[0].end.0 = 600;
+        node.disk_free_bytes = Some(1023 << 29); // 511.5 GiB
         node.reports[0].traffic.append_us.add(700, 24_600);
-        sampler.next(start, first);
-        sampler.next(start.after(Duration::from_secs(2)), second)
+        sampler.next(start, first_reports);
+        sampler.next(start.after(Duration::from_secs(2)), second_reports)
     }
 
     #[test]

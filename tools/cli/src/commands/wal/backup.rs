@@ -18,14 +18,14 @@ pub(super) struct Backup {
 impl Backup {
     /// Creates a new backup directory in `parent`.
     pub(super) fn create(io: &mut dyn Io, parent: &Path) -> Result<Backup, IoError> {
-        let mut fg = Foreground::new(io);
-        fg.run(Op::CreateDir { path: parent.to_owned() })?;
-        let names = list(&mut fg, parent)?;
-        let number = |name: &String| name.strip_prefix("repair-")?.parse::<u32>().ok();
-        let number = names.iter().filter_map(number).max().unwrap_or(0).saturating_add(1);
+        let mut foreground = Foreground::new(io);
+        foreground.run(Op::CreateDir { path: parent.to_owned() })?;
+        let names = list(&mut foreground, parent)?;
+        let backup_number = |name: &String| name.strip_prefix("repair-")?.parse::<u32>().ok();
+        let number = names.iter().filter_map(backup_number).max().unwrap_or(0).saturating_add(1);
         let dir = parent.join(format!("repair-{number:04}"));
-        fg.run(Op::CreateDir { path: dir.clone() })?;
-        fg.run(Op::SyncDir { path: parent.to_owned() })?;
+        foreground.run(Op::CreateDir { path: dir.clone() })?;
+        foreground.run(Op::SyncDir { path: parent.to_owned() })?;
         Ok(Backup { dir })
     }
 
@@ -35,60 +35,61 @@ impl Backup {
             return Err(io_error("back up", file, "it has no name"));
         };
         let pool = io.buffers();
-        let mut fg = Foreground::new(io);
+        let mut foreground = Foreground::new(io);
         let dir = self.dir.join(shard);
-        fg.run(Op::CreateDir { path: dir.clone() })?;
-        fg.run(Op::SyncDir { path: self.dir.clone() })?;
-        let (source, bytes) = open(&mut fg, file, OpenMode::Read)?;
+        foreground.run(Op::CreateDir { path: dir.clone() })?;
+        foreground.run(Op::SyncDir { path: self.dir.clone() })?;
+        let (source, file_bytes) = open(&mut foreground, file, OpenMode::Read)?;
         let copy_path = dir.join(name);
-        let (target, _) = open(&mut fg, &copy_path, OpenMode::Create)?;
-        let copy_result = copy_bytes(&mut fg, &pool, (source, file), target, bytes);
-        fg.run(Op::CloseFile { file: source })?;
-        fg.run(Op::CloseFile { file: target })?;
+        let (target, _) = open(&mut foreground, &copy_path, OpenMode::Create)?;
+        let copy_result = copy_bytes(&mut foreground, &pool, (source, file), target, file_bytes);
+        foreground.run(Op::CloseFile { file: source })?;
+        foreground.run(Op::CloseFile { file: target })?;
         copy_result?;
-        fg.run(Op::SyncDir { path: dir }).map(|_| ())
+        foreground.run(Op::SyncDir { path: dir }).map(|_| ())
     }
 }
 
 /// Copies the entire file, and pads its last chunk with zeros to a full page.
 fn copy_bytes(
-    fg: &mut Foreground<'_>,
+    foreground: &mut Foreground<'_>,
     pool: &BufferPool,
-    (source, file): (FileId, &Path),
+    (source, source_path): (FileId, &Path),
     target: FileId,
-    bytes: u64,
+    file_bytes: u64,
 ) -> Result<(), IoError> {
     let mut offset = 0;
-    while offset < bytes {
+    while offset < file_bytes {
         let Output::Read { mut buffer, bytes: bytes_read } =
-            fg.run(Op::Read { file: source, offset, buffer: pool.take_zeroed(COPY_CHUNK_BYTES) })?
+            foreground.run(Op::Read { file: source, offset, buffer: pool.take_zeroed(COPY_CHUNK_BYTES) })?
         else {
-            return Err(io_error("read", file, "the back-end answered with something else"));
+            return Err(io_error("read", source_path, "the back-end answered with something else"));
         };
         if bytes_read == 0 {
-            return Err(io_error("read", file, "it became shorter while it was copied"));
+            return Err(io_error("read", source_path, "it became shorter while it was copied"));
         }
         let padded_len = bytes_read.next_multiple_of(PAGE_BYTES);
         if let Some(padding) = buffer.get_mut(bytes_read..padded_len) {
             padding.fill(0);
         }
         let data = vec![buffer.freeze().slice(..padded_len)];
-        fg.run(Op::Write { file: target, offset, data })?;
+        foreground.run(Op::Write { file: target, offset, data })?;
         offset += bytes_read as u64;
     }
-    fg.run(Op::Sync { file: target }).map(|_| ())
+    foreground.run(Op::Sync { file: target }).map(|_| ())
 }
 
 /// Returns the names of the entries in a directory.
-pub(super) fn list(fg: &mut Foreground<'_>, dir: &Path) -> Result<Vec<String>, IoError> {
-    match fg.run(Op::List { path: dir.to_owned() })? {
+pub(super) fn list(foreground: &mut Foreground<'_>, dir: &Path) -> Result<Vec<String>, IoError> {
+    match foreground.run(Op::List { path: dir.to_owned() })? {
         Output::Names(names) => Ok(names),
         _ => Err(io_error("list", dir, "the back-end answered with something else")),
     }
 }
 
-fn open(fg: &mut Foreground<'_>, path: &Path, mode: OpenMode) -> Result<(FileId, u64), IoError> {
-    match fg.run(Op::Open { path: path.to_owned(), mode })? {
+/// Opens a file, and returns its handle and its size in bytes.
+fn open(foreground: &mut Foreground<'_>, path: &Path, mode: OpenMode) -> Result<(FileId, u64), IoError> {
+    match foreground.run(Op::Open { path: path.to_owned(), mode })? {
         Output::Opened { file, bytes } => Ok((file, bytes)),
         _ => Err(io_error("open", path, "the back-end answered with something else")),
     }

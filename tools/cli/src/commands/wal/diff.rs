@@ -7,7 +7,7 @@
 //! The exit code is 1 if
 //! - the logs differ at an index at which *both* nodes know that their own entry is committed,
 //! - two entries with the same index and generation have different contents, or the logs differ and then agree again
-//!   (invariants 3 and 5),
+//!   (both violate Raft's log matching property, invariant 3 in `docs/INVARIANTS.md`),
 //! - either log is corrupt, because it then could not be compared completely.
 //!
 //! Entries that either node has already trimmed are not compared, and neither is the content of state machines. Each
@@ -44,11 +44,11 @@ pub(super) fn run(args: &DiffArgs) -> Result<Exit, Failure> {
             )
         })
         .collect();
-    let corrupt = a.corruption.is_some() || b.corruption.is_some();
+    let is_corrupt = a.corruption.is_some() || b.corruption.is_some();
     let outcome = match () {
-        () if partitions.iter().any(|p| p.outcome == "contradiction") => "contradiction",
-        () if corrupt => "damaged",
-        () if partitions.iter().any(|p| p.outcome == "parted") => "parted",
+        () if partitions.iter().any(|diff| diff.outcome == "contradiction") => "contradiction",
+        () if is_corrupt => "damaged",
+        () if partitions.iter().any(|diff| diff.outcome == "parted") => "parted",
         () => "same",
     };
     let output = DiffOutput {
@@ -127,9 +127,12 @@ fn read_shard(io: &mut dyn Io, dir: &Path) -> (Logs, Option<String>) {
             }
         });
         if let Some(report) = walk_result.ok().filter(|report| !report.is_corrupt()) {
+            // Keep only the partitions and the entries that WAL recovery would restore.
             logs.retain(|id, entries| report.partitions.get(id).map(|end| entries.clamp_to(end)).is_some());
             return (logs, None);
         }
+        // A running node may have changed the files during the walk, so check whether the WAL is really corrupt, and
+        // try again if it is not.
         let inspection = inspect_wal(io, dir, InspectOptions::default());
         if inspection.is_corrupt() || inspection.read_error().is_some() {
             let finding = inspection.report.findings.iter().find(|finding| is_corruption(finding));
@@ -150,7 +153,7 @@ struct DiffOutput {
     /// - `"same"`: one log is a prefix of the other.
     /// - `"parted"`: the logs have diverged, but only where that is allowed.
     /// - `"contradiction"`: the logs differ where they must not.
-    /// - `"corruption"`: corruption prevented a complete comparison, and the rest has no contradiction.
+    /// - `"damaged"`: corruption prevented a complete comparison, and the rest has no contradiction.
     outcome: &'static str,
     a: String,
     b: String,
@@ -211,12 +214,12 @@ struct LogExtent {
 impl LogExtent {
     fn new(entries: &Entries, other: &Entries) -> LogExtent {
         let (first, last) = (entries.first(), entries.last);
-        let (mut beyond, mut present) = (0, 0);
+        let (mut beyond, mut present_count) = (0, 0);
         for (index, _) in entries.iter() {
-            present += 1;
+            present_count += 1;
             beyond += u64::from(index > other.last);
         }
-        let span = if first == Index::ZERO { 0 } else { last.get() + 1 - first.get() };
+        let index_count = if first == Index::ZERO { 0 } else { last.get() + 1 - first.get() };
         LogExtent {
             first: first.get(),
             last: last.get(),
@@ -225,7 +228,7 @@ impl LogExtent {
             end_offset: entries.get(last).map(|entry| entry.offset.get().saturating_add(entry.count.into())),
             high_water: entries.high_water.get(),
             beyond,
-            missing: span - present,
+            missing: index_count - present_count,
         }
     }
 }
@@ -234,14 +237,14 @@ impl PartitionDiff {
     fn compare(partition: u64, a: &Entries, b: &Entries) -> PartitionDiff {
         let (mut same_entries, mut first_differing) = (0, None);
         let (mut content_conflict, mut committed_conflict, mut reconverged) = (false, false, false);
-        for (index, ours) in a.iter() {
-            let Some(theirs) = b.get(index).filter(|_| index >= b.low_water) else { continue };
-            if ours == theirs {
+        for (index, a_entry) in a.iter() {
+            let Some(b_entry) = b.get(index).filter(|_| index >= b.low_water) else { continue };
+            if a_entry == b_entry {
                 same_entries += 1;
                 reconverged |= first_differing.is_some();
                 continue;
             }
-            content_conflict |= ours.generation == theirs.generation;
+            content_conflict |= a_entry.generation == b_entry.generation;
             let committed_in = match (index <= a.high_water, index <= b.high_water) {
                 (true, true) => "both",
                 (true, false) => "a",
@@ -251,9 +254,9 @@ impl PartitionDiff {
             committed_conflict |= committed_in == "both";
             first_differing.get_or_insert(FirstDifference {
                 index: index.get(),
-                offset: ours.offset.min(theirs.offset).get(),
-                a_generation: ours.generation.get(),
-                b_generation: theirs.generation.get(),
+                offset: a_entry.offset.min(b_entry.offset).get(),
+                a_generation: a_entry.generation.get(),
+                b_generation: b_entry.generation.get(),
                 committed_in,
             });
         }
@@ -296,14 +299,14 @@ impl DiffOutput {
                 lines.push(format!("  {name} is damaged, what is damaged was not compared: {reason}"));
             }
         }
-        for p in &self.partitions {
+        for diff in &self.partitions {
             let mut line = format!(
                 "  partition {}: {}, {} entries the same",
-                PartitionId(p.partition),
-                p.outcome,
-                p.same_entries
+                PartitionId(diff.partition),
+                diff.outcome,
+                diff.same_entries
             );
-            if let Some(difference) = &p.first_differing {
+            if let Some(difference) = &diff.first_differing {
                 line += &format!(
                     "; they part at index {}, offset {}: generation {} in a, {} in b, known to be committed in {}",
                     difference.index,
@@ -313,11 +316,11 @@ impl DiffOutput {
                     difference.committed_in
                 );
             }
-            if let Some(reason) = p.reason {
+            if let Some(reason) = diff.reason {
                 line += &format!("; {reason}: this must not happen");
             }
             lines.push(line);
-            for (name, extent) in [("a", &p.a), ("b", &p.b)] {
+            for (name, extent) in [("a", &diff.a), ("b", &diff.b)] {
                 let entries = if extent.first == 0 {
                     "no entries".to_owned()
                 } else {

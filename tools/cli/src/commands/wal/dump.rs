@@ -1,8 +1,12 @@
 //! `tidelog wal dump`: prints every batch and record of a WAL, or a selection of them.
 //!
 //! The output contains everything that was written, in WAL order, including entries that were later truncated and
-//! records that were copied by a repair or a scrub. The command does not verify the WAL, but it fails when it reaches a
-//! position past which it cannot read.
+//! records that were copied by a repair or a scrub (the background check for corruption). The command does not verify
+//! the WAL, but it fails when it reaches a position past which it cannot read.
+//!
+//! A segment file contains batches, and a batch contains WAL records. A WAL record is either an *entry* of a
+//! partition's Raft log, or a *control record* with local state such as a vote. An LSN (log sequence number) is a byte
+//! position in the WAL as a whole.
 
 use super::selection::Selection;
 use super::verify::InvalidBatch;
@@ -39,7 +43,7 @@ pub(super) fn run(args: &DumpArgs) -> Result<Exit, Failure> {
         output: args.output.output,
         selection: args.selection.clone(),
         payload: args.payload,
-        pending: Vec::new(),
+        deferred_lines: Vec::new(),
     };
     for dir in find_wal_dirs(io.as_mut(), &args.dirs)? {
         let mut write_result = Ok(());
@@ -70,7 +74,7 @@ struct Dump {
     /// The encoding of payloads. `None` means a preview in text, and base64 in JSON.
     payload: Option<Encoding>,
     /// The lines of the current segment and batch, which are deferred until their first selected record.
-    pending: Vec<(NestingLevel, DumpLine)>,
+    deferred_lines: Vec<(NestingLevel, DumpLine)>,
 }
 
 /// The nesting level of a deferred line: segments contain batches.
@@ -88,12 +92,15 @@ enum DumpLine {
         file: String,
         shard: u32,
         node: u64,
+        /// The incarnation (the random id) of the data directory that wrote the segment.
         store: String,
         segment_seq: u64,
         base_lsn: u64,
         bytes: u64,
+        /// The WAL epoch, which increases each time the WAL is opened.
         epoch: u64,
     },
+    /// A file into which the live entries of old segments were rewritten.
     #[serde(rename = "sorted_file")]
     SortedSegment {
         file: String,
@@ -101,6 +108,7 @@ enum DumpLine {
         stored_bytes: u64,
         live_bytes: u64,
     },
+    /// A summary, which lists where the entries lie in the segment that starts at `base_lsn`.
     Summary {
         file: String,
         base_lsn: u64,
@@ -115,6 +123,7 @@ enum DumpLine {
         bytes: u32,
         records: u32,
         wall_ms: u64,
+        /// Whether the batch has a valid footer.
         footer: bool,
     },
     Record {
@@ -140,12 +149,14 @@ enum DumpLine {
         /// The fields of a control record.
         #[serde(flatten)]
         control: Option<Control>,
+        /// The session id and the sequence number of an idempotent append.
         session: Option<u64>,
         sequence: Option<u64>,
         payload_crc: u32,
         payload_bytes: u32,
         /// The payload of a data entry, in base64 by default.
         payload: Option<String>,
+        /// The payload as the text output shows it.
         #[serde(skip)]
         preview: String,
     },
@@ -178,6 +189,7 @@ enum Control {
     Moved {
         moved_records: u64,
     },
+    /// A replica has joined its partition, was removed from it, or has left it.
     Replica {
         added_by_index: u64,
         added_by_generation: u64,
@@ -189,6 +201,7 @@ enum Control {
         #[serde(rename = "begins_behind_generation")]
         begins_after_generation: u64,
     },
+    /// How far the shard has applied the catalog, the cluster's list of logs. This record belongs to no partition.
     CatalogMark {
         catalog_version: u64,
     },
@@ -225,6 +238,7 @@ impl Control {
 #[derive(Serialize)]
 #[serde(untagged)]
 enum StateChange {
+    /// The entry restores a part of a backup.
     Import {
         import: String,
     },
@@ -344,7 +358,7 @@ impl Dump {
     fn on_item(&mut self, item: &Item<'_>) -> std::io::Result<()> {
         match item {
             Item::Segment { file, header } => {
-                self.pending.clear();
+                self.deferred_lines.clear();
                 let line = DumpLine::Segment {
                     file: path_string(file),
                     shard: header.shard.get(),
@@ -358,7 +372,7 @@ impl Dump {
                 self.print_or_defer(NestingLevel::Segment, line)
             }
             &Item::SortedSegment { file, base, stored_bytes, live_bytes } => {
-                self.pending.clear();
+                self.deferred_lines.clear();
                 self.print_or_defer(
                     NestingLevel::Segment,
                     DumpLine::SortedSegment {
@@ -370,14 +384,14 @@ impl Dump {
                 )
             }
             Item::Summary { file, segment } => {
-                self.pending.clear();
+                self.deferred_lines.clear();
                 self.print_or_defer(
                     NestingLevel::Segment,
                     DumpLine::Summary { file: path_string(file), base_lsn: segment.get() },
                 )
             }
             Item::Batch { file, offset, header, footer } => {
-                self.pending.retain(|(level, _)| *level < NestingLevel::Batch);
+                self.deferred_lines.retain(|(level, _)| *level < NestingLevel::Batch);
                 let flags = [(FLAG_OPEN, "open"), (FLAG_DONE, "done"), (FLAG_MARKER, "marker")];
                 let line = DumpLine::Batch {
                     file: path_string(file),
@@ -399,7 +413,7 @@ impl Dump {
             }
             Item::Record { header, .. } if !self.selection.matches(header) => Ok(()),
             Item::Record { file, offset, lsn, header, payload } => {
-                for (_, line) in std::mem::take(&mut self.pending) {
+                for (_, line) in std::mem::take(&mut self.deferred_lines) {
                     self.print(&line)?;
                 }
                 let line = self.record_line(file, *offset, lsn.get(), header, payload);
@@ -414,7 +428,7 @@ impl Dump {
         if self.selection.is_unfiltered() {
             return self.print(&line);
         }
-        self.pending.push((level, line));
+        self.deferred_lines.push((level, line));
         Ok(())
     }
 
@@ -465,8 +479,8 @@ impl Dump {
             batch_format: header.batch.format,
             change: StateChange::from_header(header),
             control: Control::from_header(header),
-            session: session.map(|s| s.session.get()),
-            sequence: session.map(|s| s.sequence.get()),
+            session: session.map(|session| session.session.get()),
+            sequence: session.map(|session| session.sequence.get()),
             payload_crc: header.payload_crc,
             payload_bytes: header.payload_len,
             payload: encoded.filter(|_| header.kind == RecordKind::Data),
@@ -477,9 +491,9 @@ impl Dump {
 
 /// Returns the start of a payload, escaped so that it is safe to print on any terminal.
 fn preview(payload: &[u8]) -> String {
-    let shown = payload.get(..PREVIEW_BYTES).unwrap_or(payload);
-    let more = if shown.len() < payload.len() { "..." } else { "" };
-    format!("\"{}\"{more}", shown.escape_ascii())
+    let shown_bytes = payload.get(..PREVIEW_BYTES).unwrap_or(payload);
+    let more = if shown_bytes.len() < payload.len() { "..." } else { "" };
+    format!("\"{}\"{more}", shown_bytes.escape_ascii())
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -47,12 +47,15 @@ pub(super) fn replay_record(logs: &mut Logs, header: &RecordHeader) {
         RecordKind::Truncate => Entries::truncate(entries_of(logs), header.index),
         // Either a new replica starts or the old one is deleted, so the earlier entries no longer exist.
         RecordKind::Joined | RecordKind::Left => *entries_of(logs) = Entries::default(),
+        // The partition was deleted.
         RecordKind::Forget => drop(logs.remove(&header.partition)),
+        // The log restarts after this index, so all earlier entries are dropped.
         RecordKind::SnapshotPoint => {
             let low_water = header.index.next();
             let (high_water, last) = (header.index, header.index);
             *entries_of(logs) = Entries { high_water, low_water, last, ..Entries::default() };
         }
+        // The log already contains the entry at this index, so the entries after it are retained.
         RecordKind::KnownSnapshotPoint => {
             let entries: &mut Entries = entries_of(logs);
             entries.low_water = entries.low_water.max(header.index.next());
@@ -77,21 +80,22 @@ fn locate(index: Index) -> (u64, usize) {
 
 impl Entries {
     fn insert(&mut self, header: &RecordHeader) {
+        // The buffer has room for the header and its extension. An encoded header begins with its checksum.
         let mut bytes = [0; 2 * HEADER_BYTES];
         header.encode(&mut bytes);
-        let crc = bytes.first_chunk().map_or(0, |crc| u32::from_le_bytes(*crc));
+        let header_crc = bytes.first_chunk().map_or(0, |header_crc| u32::from_le_bytes(*header_crc));
         let fingerprint = EntryFingerprint {
             generation: header.generation,
             offset: header.offset,
             count: header.batch.count,
-            crcs: (crc, header.payload_crc),
+            crcs: (header_crc, header.payload_crc),
         };
         let (chunk, slot_index) = locate(header.index);
         let slots = self.chunks.entry(chunk).or_insert_with(|| Box::new([None; CHUNK_ENTRIES]));
         let Some(slot) = slots.get_mut(slot_index) else { return };
-        if slot
-            .is_some_and(|existing| existing.generation == fingerprint.generation && existing != fingerprint)
-        {
+        if slot.is_some_and(|existing_entry| {
+            existing_entry.generation == fingerprint.generation && existing_entry != fingerprint
+        }) {
             self.contradictions.push(header.index);
         }
         *slot = Some(fingerprint);
@@ -100,6 +104,7 @@ impl Entries {
 
     fn truncate(&mut self, last_retained: Index) {
         let (chunk, slot_index) = locate(last_retained.next());
+        // Drop the chunks that are removed entirely, and then clear the end of a partly retained chunk.
         drop(self.chunks.split_off(&(chunk + u64::from(slot_index > 0))));
         if slot_index > 0
             && let Some(slots) = self.chunks.get_mut(&chunk)
@@ -124,12 +129,12 @@ impl Entries {
 
     /// Iterates over all retained entries in index order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (Index, EntryFingerprint)> {
-        let first = self.low_water;
-        let all = self.chunks.iter().flat_map(|(chunk, slots)| {
+        let low_water = self.low_water;
+        let all_entries = self.chunks.iter().flat_map(|(chunk, slots)| {
             let first_index = chunk * CHUNK_ENTRIES as u64;
             (first_index..).zip(slots.iter()).filter_map(|(index, slot)| Some((Index(index), (*slot)?)))
         });
-        all.filter(move |(index, _)| *index >= first)
+        all_entries.filter(move |(index, _)| *index >= low_water)
     }
 
     /// Returns the first index that is present, or 0 if there is none.
@@ -165,11 +170,12 @@ mod tests {
         for index in 1..=3000 {
             replay_record(&mut logs, &entry(index, 1, 0));
         }
-        for (last_retained, remaining) in [(2500, 2500), (2048, 2048), (2047, 2047), (1000, 1000)] {
+        // Truncate within a chunk, and on both sides of the chunk boundary at index 2048.
+        for (last_retained, remaining_count) in [(2500, 2500), (2048, 2048), (2047, 2047), (1000, 1000)] {
             replay_record(&mut logs, &control(RecordKind::Truncate, last_retained));
             assert_eq!(
                 (indexes(&logs[&PartitionId(0)]).len(), logs[&PartitionId(0)].last),
-                (remaining, Index(last_retained))
+                (remaining_count, Index(last_retained))
             );
         }
         replay_record(&mut logs, &entry(1001, 2, 0));
@@ -183,6 +189,7 @@ mod tests {
         );
         assert_eq!((entries.high_water, entries.contradictions.len()), (Index(900), 0));
         assert_eq!(entries.get(Index(1001)).map(|fingerprint| fingerprint.generation), Some(Generation(2)));
+        // The same index and generation with another payload checksum is a contradiction.
         replay_record(&mut logs, &entry(1001, 2, 7));
         assert_eq!(logs[&PartitionId(0)].contradictions, [Index(1001)]);
         replay_record(&mut logs, &control(RecordKind::Forget, 0));

@@ -40,11 +40,12 @@ impl std::fmt::Display for CorruptHeaderCopy {
 }
 
 /// Returns the corrupt header copies of all segments in a directory. Files that cannot be read or have no intact copy
-/// are skipped, because the walk over the WAL reports those.
+/// are skipped, because the scan in the `inspection` module reports them.
 pub(super) fn find_corrupt_copies(io: &mut dyn Io, dir: &Path) -> Vec<CorruptHeaderCopy> {
     let pool = io.buffers();
     let mut fg = Foreground::new(io);
     let Ok(Output::Names(names)) = fg.run(Op::List { path: dir.to_owned() }) else { return Vec::new() };
+    // A `free-` file is a spare segment: it is preallocated, but not in use yet.
     let is_segment = |name: &String| name.ends_with(".wal") && !name.starts_with("free-");
     names
         .iter()
@@ -53,23 +54,26 @@ pub(super) fn find_corrupt_copies(io: &mut dyn Io, dir: &Path) -> Vec<CorruptHea
         .collect()
 }
 
+/// Returns a segment's corrupt header copy, if exactly one copy is corrupt. If both copies are valid but differ, the
+/// second counts as corrupt.
 fn check_segment(
     fg: &mut Foreground<'_>,
     pool: &BufferPool,
     file: PathBuf,
 ) -> Result<Option<CorruptHeaderCopy>, IoError> {
-    let Output::Opened { file: id, .. } = fg.run(Op::Open { path: file.clone(), mode: OpenMode::Read })?
+    let Output::Opened { file: file_id, .. } =
+        fg.run(Op::Open { path: file.clone(), mode: OpenMode::Read })?
     else {
         return Ok(None);
     };
     let mut copies = Vec::new();
     for offset in [0, PAGE_BYTES as u64] {
         let buffer = pool.take(PAGE_BYTES);
-        copies.push(match fg.run(Op::Read { file: id, offset, buffer }) {
+        copies.push(match fg.run(Op::Read { file: file_id, offset, buffer }) {
             Ok(Output::Read { buffer, bytes }) => {
                 match SegmentHeader::decode(buffer.get(..bytes).unwrap_or_default()) {
                     // A newer version wrote this header, so this version cannot validate it.
-                    Err(error) if error.is_newer() => return close(fg, id).map(|()| None),
+                    Err(error) if error.is_newer() => return close(fg, file_id).map(|()| None),
                     decoded => decoded.map_err(|error| error.to_string()),
                 }
             }
@@ -77,7 +81,7 @@ fn check_segment(
             Err(error) => Err(error.to_string()),
         });
     }
-    close(fg, id)?;
+    close(fg, file_id)?;
     Ok(match copies.as_slice() {
         [Err(reason), Ok(intact)] => {
             Some(CorruptHeaderCopy { file, offset: 0, reason: reason.clone(), intact: Box::new(*intact) })

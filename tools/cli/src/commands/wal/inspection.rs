@@ -64,10 +64,13 @@ impl Inspection {
     /// They need a separate description, because no corrupt batch reveals them any more.
     pub(super) fn earlier_losses(&self) -> Option<String> {
         let Report { lost, first_lost, findings, .. } = &self.report;
-        let first: Vec<_> =
+        let first_lost_texts: Vec<_> =
             first_lost.iter().map(|(id, index)| format!("partition {id} from entry {index} on")).collect();
         (*lost > 0 && !findings.iter().any(is_corruption)).then(|| {
-            format!("entries without their bytes since an earlier start: {lost} ({})", first.join(", "))
+            format!(
+                "entries without their bytes since an earlier start: {lost} ({})",
+                first_lost_texts.join(", ")
+            )
         })
     }
 
@@ -88,25 +91,26 @@ pub(super) fn is_corruption(finding: &Finding) -> bool {
     matches!(finding.classification, Classification::Corrupt | Classification::Unknown)
 }
 
-/// Scans the WAL of a shard repeatedly, until a scan finds no corruption or two consecutive scans agree.
+/// Scans the WAL of a shard repeatedly, until a scan finds no corruption or two consecutive scans find corruption at
+/// the same location.
 pub(super) fn inspect_wal(io: &mut dyn Io, dir: &Path, options: InspectOptions) -> Inspection {
     scan_until_stable(&mut || scan_once(io, dir, options))
 }
 
 fn scan_until_stable(scan: &mut dyn FnMut() -> Inspection) -> Inspection {
-    let mut last = scan();
+    let mut latest_scan = scan();
     for _ in 1..SCANS_MAX {
-        if !last.is_corrupt() && last.read_error().is_none() {
+        if !latest_scan.is_corrupt() && latest_scan.read_error().is_none() {
             break;
         }
-        let previous_locations = last.corrupt_locations();
-        last = scan();
-        let current_locations = last.corrupt_locations();
+        let previous_locations = latest_scan.corrupt_locations();
+        latest_scan = scan();
+        let current_locations = latest_scan.corrupt_locations();
         if previous_locations.intersection(&current_locations).next().is_some() {
             break;
         }
     }
-    last
+    latest_scan
 }
 
 fn scan_once(io: &mut dyn Io, dir: &Path, options: InspectOptions) -> Inspection {
@@ -116,9 +120,9 @@ fn scan_once(io: &mut dyn Io, dir: &Path, options: InspectOptions) -> Inspection
         if let Item::Record { header, .. } = item
             && header.kind.is_entry()
         {
-            let newest = (header.position(), header.offsets().end);
-            let end = last_entries.entry(header.partition).or_insert(newest);
-            *end = newest.max(*end);
+            let this_entry = (header.position(), header.offsets().end);
+            let last_entry = last_entries.entry(header.partition).or_insert(this_entry);
+            *last_entry = this_entry.max(*last_entry);
         }
     });
     match result {
@@ -149,10 +153,12 @@ mod tests {
         }
     }
 
-    fn run_scans(corruption: &[&[u64]]) -> (usize, Inspection) {
-        let mut remaining = corruption.iter();
+    /// Fakes a series of scans, each of which finds corruption at the given byte offsets. Returns the number of scans
+    /// that ran, and the final result.
+    fn run_scans(corrupt_offsets_by_scan: &[&[u64]]) -> (usize, Inspection) {
+        let mut remaining_scans = corrupt_offsets_by_scan.iter();
         let inspection = scan_until_stable(&mut || {
-            let findings = remaining
+            let findings = remaining_scans
                 .next()
                 .expect("no more scans than the test provides for")
                 .iter()
@@ -165,12 +171,12 @@ mod tests {
                 last_entries: BTreeMap::new(),
             }
         });
-        (corruption.len() - remaining.len(), inspection)
+        (corrupt_offsets_by_scan.len() - remaining_scans.len(), inspection)
     }
 
     #[test]
     fn corruption_requires_two_scans_to_agree() {
-        for (corruption, expected_scans, expected_corrupt) in [
+        for (corrupt_offsets_by_scan, expected_scans, expected_corrupt) in [
             (&[&[][..]][..], 1, false),
             (&[&[8192], &[8192]], 2, true),
             (&[&[8192], &[]], 2, false),
@@ -178,11 +184,11 @@ mod tests {
             (&[&[8192], &[12288], &[12288]], 3, true),
             (&[&[1], &[2], &[3], &[4], &[5], &[6]], 6, true),
         ] {
-            let (scans, inspection) = run_scans(corruption);
+            let (scans, inspection) = run_scans(corrupt_offsets_by_scan);
             assert_eq!(
                 (scans, inspection.is_corrupt()),
                 (expected_scans, expected_corrupt),
-                "{corruption:?}"
+                "{corrupt_offsets_by_scan:?}"
             );
         }
     }

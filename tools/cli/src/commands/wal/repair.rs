@@ -5,9 +5,10 @@
 //! up before it changes, and nothing that may have been committed is removed.
 //!
 //! **Repairs.** A corrupt copy of a segment header is rewritten from the other copy. If the WAL is intact, files that
-//! are not part of it are removed. A torn or suspect tail is left to the next startup, where each partition decides
-//! what to do with it. Corrupt entries are left as they are, because a running node fetches them from the other voters,
-//! which can prove that they are the right entries. A tool that sees only one disk cannot do that.
+//! are not part of it are removed. A tail that is torn (its write never completed) or suspect (it is either torn, or
+//! complete and corrupt) is left to the next startup, where each partition decides what to do with it. Corrupt entries
+//! are left as they are, because a running node fetches them from the other voters, which can prove that they are the
+//! right entries. A tool that sees only one disk cannot do that.
 //!
 //! **Failures.** A disk error aborts the repair. Every step before it was durable and safe on its own, and the backup
 //! has the original files.
@@ -41,9 +42,11 @@ pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
     let dirs = find_wal_dirs(io, std::slice::from_ref(&args.dir))?;
     // The user may have named a shard's directory. The identity file and the lock are always in its parent.
     let data_dir = match dirs.first() {
-        Some(shard) => {
-            shard.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new(".")).to_owned()
-        }
+        Some(shard_dir) => shard_dir
+            .parent()
+            .filter(|parent| !parent.as_os_str().is_empty())
+            .unwrap_or(Path::new("."))
+            .to_owned(),
         None => args.dir.clone(),
     };
     let _lock = if args.apply { Some(lock_data_dir(&data_dir)?) } else { None };
@@ -56,7 +59,7 @@ pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
             let parent = args.backup.as_deref().unwrap_or(&data_dir);
             let backup_dir = match &mut backup {
                 Some(backup_dir) => backup_dir,
-                none => none.insert(Backup::create(io, parent).map_err(backup_failure)?),
+                empty_slot => empty_slot.insert(Backup::create(io, parent).map_err(backup_failure)?),
             };
             plan.apply(io, &dir, backup_dir)?;
         }
@@ -93,7 +96,7 @@ fn backup_failure(error: IoError) -> Failure {
 #[derive(Serialize)]
 struct RepairPlan {
     dir: String,
-    /// `"add_cleanup_steps"` if there is nothing to do, `"planned"` or `"applied"` if there are steps, and `"damaged"`
+    /// `"sound"` if there is nothing to do, `"planned"` or `"applied"` if there are steps, and `"damaged"`
     /// if a problem remains that this command cannot repair.
     outcome: &'static str,
     steps: Vec<RepairStep>,
@@ -184,15 +187,15 @@ impl RepairPlan {
             plan.add_unrepaired("unknown", error.to_string(), UNKNOWN_LOSS_ADVICE);
         }
         if identity.is_some_and(Result::is_ok) && inspection.can_open() {
-            let startup = dry_run(io, dir)?;
-            for file in startup.corrupt_files.iter().filter(|file| file.is_required) {
+            let dry_run_report = dry_run(io, dir)?;
+            for file in dry_run_report.corrupt_files.iter().filter(|file| file.is_required) {
                 plan.add_unrepaired(
                     "snapshot",
                     format!("{}: {}", file.path.display(), file.reason),
                     CORRUPT_SNAPSHOT_ADVICE,
                 );
             }
-            if let Some(rejection) = startup.rejection {
+            if let Some(rejection) = dry_run_report.rejection {
                 plan.add_unrepaired("rejected", rejection.to_string(), REJECTED_ADVICE);
                 return Ok(RepairPlan { outcome: "damaged", ..plan });
             }
@@ -263,6 +266,7 @@ impl RepairPlan {
                 }
             }
         }
+        // Scan the WAL again, to report if it cannot be opened after the repair.
         let inspection = inspect_wal(io, dir, InspectOptions::default());
         for error in inspection.error.iter().chain(&inspection.report.open_error) {
             self.add_unrepaired("unknown", error.to_string(), "keep the directory and the backup");
@@ -312,7 +316,8 @@ impl std::fmt::Display for RepairStep {
     }
 }
 
-/// Whether the name is that of a segment file whose creation was interrupted.
+/// Whether the name is that of a segment file, or of a spare (a preallocated segment that is not in use yet), whose
+/// creation was interrupted.
 fn is_unfinished(name: &str) -> bool {
     let is_segment = |stem: &str| stem.len() == 16 && stem.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_spare =

@@ -16,9 +16,9 @@ const REJOIN_WARNING: &str =
 /// Whether these are the files of a local log. A local log that has lost its identity file is recognized by the `LOCK`
 /// file next to its segments.
 pub(super) fn is_local_log(names: &[String]) -> bool {
-    let has = |predicate: fn(&String) -> bool| names.iter().any(predicate);
-    has(|name| name.starts_with("local-1-"))
-        || has(|name| name == "LOCK") && has(|name| name.ends_with(".wal"))
+    let any_name = |predicate: fn(&String) -> bool| names.iter().any(predicate);
+    any_name(|name| name.starts_with("local-1-"))
+        || any_name(|name| name == "LOCK") && any_name(|name| name.ends_with(".wal"))
 }
 
 pub(super) fn run(args: &RepairArgs) -> Result<Exit, Failure> {
@@ -45,10 +45,13 @@ struct SalvageOutput {
     dir: String,
     /// `"sound"`, `"damaged"` or `"salvaged"`.
     outcome: &'static str,
+    /// The directory of the new log, or null if nothing was copied.
     into: Option<String>,
     lossless: bool,
+    /// The reason why the old log does not open, or null if it opens.
     #[serde(rename = "refusal")]
     rejection: Option<String>,
+    /// Whether writes with unknown content may be lost, so that any group may be in an older state than reported.
     may_be_outdated: bool,
     groups: Vec<SalvagedGroup>,
 }
@@ -56,9 +59,13 @@ struct SalvageOutput {
 #[derive(Serialize)]
 struct SalvagedGroup {
     group: u64,
+    /// The indexes of the entries that the salvage keeps.
     kept: Range<u64>,
+    /// The indexes of the entries that the salvage loses.
     lost: Range<u64>,
+    /// The keys that lost writes had set or removed.
     outdated_keys: Vec<String>,
+    /// Whether a lost write had truncated, purged or dropped the group, so that the removed data reappears.
     undoes_removal: bool,
 }
 
@@ -105,11 +112,12 @@ impl SalvagedGroup {
     }
 
     fn line(&self) -> String {
-        let entries = |range: &Range<u64>| {
+        let describe_entries = |range: &Range<u64>| {
             (!range.is_empty()).then(|| format!("entries {} to {}", range.start, range.end - 1))
         };
-        let mut parts = vec![format!("keeps {}", entries(&self.kept).as_deref().unwrap_or("no entries"))];
-        parts.extend(entries(&self.lost).map(|lost| format!("loses {lost}")));
+        let mut parts =
+            vec![format!("keeps {}", describe_entries(&self.kept).as_deref().unwrap_or("no entries"))];
+        parts.extend(describe_entries(&self.lost).map(|lost| format!("loses {lost}")));
         parts.extend(self.outdated_keys.iter().map(|key| format!("loses a change of the key \"{key}\"")));
         parts.extend(self.undoes_removal.then(|| "loses a truncation, a purge or a drop".to_owned()));
         format!("  group {}: {}", self.group, parts.join("; "))

@@ -131,7 +131,7 @@ impl Selection {
     pub(super) fn matches(&self, record: &RecordHeader) -> bool {
         record.kind != RecordKind::Pad
             && (self.partitions.is_empty()
-                || self.partitions.iter().any(|p| PartitionId(*p) == record.partition))
+                || self.partitions.iter().any(|partition| PartitionId(*partition) == record.partition))
             && (self.kinds.is_empty() || self.kinds.iter().any(|kind| kind.matches(record.kind)))
             && self.matches_range(record)
     }
@@ -176,7 +176,7 @@ mod tests {
             from: Some(5),
             to: Some(7),
         };
-        for (kind, partition, index, shown) in [
+        for (kind, partition, index, is_shown) in [
             (RecordKind::Data, 1, 5, true),
             (RecordKind::Noop, 2, 7, true),
             (RecordKind::Data, 3, 5, false),
@@ -186,7 +186,7 @@ mod tests {
         ] {
             assert_eq!(
                 selection.matches(&record(kind, partition, index)),
-                shown,
+                is_shown,
                 "{kind:?} {partition} {index}"
             );
         }
@@ -197,10 +197,10 @@ mod tests {
     #[test]
     fn truncation_matches_ranges_above_its_index() {
         let selection = Selection { from: Some(5), to: Some(7), ..Selection::default() };
-        for (last_retained, shown) in [(1, true), (4, true), (6, true), (7, false), (9, false)] {
+        for (last_retained, is_shown) in [(1, true), (4, true), (6, true), (7, false), (9, false)] {
             assert_eq!(
                 selection.matches(&record(RecordKind::Truncate, 1, last_retained)),
-                shown,
+                is_shown,
                 "keeps {last_retained}"
             );
         }

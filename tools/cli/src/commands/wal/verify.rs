@@ -4,8 +4,8 @@
 //! The exit code is 1 if data that may have been acknowledged is not intact, if its state is unknown, or if the WAL
 //! cannot be read. Other faults are listed but do not count as corruption: the leftovers of a crash (a torn or suspect
 //! tail, stray files), records that a later record made obsolete, and parts of which another copy is intact (a footer,
-//! one copy of a header). Because the node may be running, a fault counts as corruption only after two scans have found
-//! it.
+//! one copy of a header). A tail is *suspect* if one disk cannot tell whether its write was torn, or was complete and
+//! is corrupt. Because the node may be running, a fault counts as corruption only after two scans have found it.
 
 use super::headers::{CorruptHeaderCopy, find_corrupt_copies};
 use super::inspection::{Inspection, inspect_wal};
@@ -26,7 +26,7 @@ use tidelog_wal::{Classification, Finding};
 pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
     let mut io = open_io()?;
     let mut printer = Printer::new();
-    let mut corrupt = false;
+    let mut any_corrupt = false;
     let wal_dirs = find_wal_dirs(io.as_mut(), &args.dirs)?;
     for dir in &wal_dirs {
         let identity = load_wal_identity(io.as_mut(), dir)?;
@@ -39,15 +39,15 @@ pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
         // If the WAL or the identity file is unusable, the dry run would only repeat that error.
         let can_start = inspection.can_open() && matches!(identity, Some(Ok(_)));
         let startup = if can_start { dry_run(io.as_mut(), dir)? } else { DryRun::default() };
-        let identity = match identity {
+        let identity_problem = match identity {
             Some(Ok(file)) => describe_corrupt_copy(&file).map(|reason| {
                 format!("{reason}. The node uses the good copy, and writes both again when it starts")
             }),
             Some(Err(reason)) => Some(reason),
             None => is_in_data_dir(&args.dirs, dir).then(|| NO_IDENTITY.to_owned()),
         };
-        let output = VerifyOutput::new(dir, &inspection, corrupt_headers, identity, startup);
-        corrupt |= output.outcome == "damaged";
+        let output = VerifyOutput::new(dir, &inspection, corrupt_headers, identity_problem, startup);
+        any_corrupt |= output.outcome == "damaged";
         // Continue if the reader has closed the pipe, so that the exit code still covers all WALs.
         let write_result = match args.output.output {
             Output::Json => printer.object(&output),
@@ -56,7 +56,7 @@ pub(super) fn run(args: &VerifyArgs) -> Result<Exit, Failure> {
         ignore_broken_pipe(write_result.and_then(|()| printer.flush()))?;
     }
     args.dirs.iter().try_for_each(|dir| check_missing_shards(io.as_mut(), dir, &wal_dirs))?;
-    Ok(if corrupt { Exit::Failed } else { Exit::Success })
+    Ok(if any_corrupt { Exit::Failed } else { Exit::Success })
 }
 
 /// Fails if a data directory is missing the WAL directory of a shard that the node needs to start.
@@ -78,12 +78,15 @@ struct VerifyOutput {
     dir: String,
     /// `"ok"` or `"damaged"`.
     outcome: &'static str,
+    /// The newest WAL epoch whose recovery completed. Each open of the WAL begins an epoch.
     epoch: u64,
     segments: usize,
     batches: u64,
     records: u64,
     bytes: u64,
+    /// The number of spare segments, which are preallocated but not in use yet.
     spares: usize,
+    /// The segment files that are not part of the WAL, such as those of an interrupted recovery.
     left_over: Vec<String>,
     partitions: Vec<VerifiedPartition>,
     findings: Vec<InvalidBatch>,
@@ -119,6 +122,7 @@ struct VerifiedPartition {
     last: u64,
     /// The offset after the last entry, committed or not; null if that entry is corrupt or has been removed.
     end_offset: Option<u64>,
+    /// The generation of the last entry.
     generation: u64,
     /// The generation in the replica's hard state.
     promised: u64,
@@ -140,10 +144,12 @@ pub(super) struct InvalidBatch {
     reason: String,
     /// The ranges of records that the batch contained; empty if they are unknown.
     spans: Vec<Span>,
+    /// The finding as a line of text output.
     #[serde(skip)]
     text: String,
 }
 
+/// A range of one partition's records within a batch. `first` and `last` are indexes.
 #[derive(Serialize)]
 struct Span {
     partition: u64,
@@ -187,19 +193,19 @@ impl VerifyOutput {
         dir: &Path,
         inspection: &Inspection,
         corrupt_headers: Vec<CorruptHeaderCopy>,
-        identity: Option<String>,
+        identity_problem: Option<String>,
         startup: DryRun,
     ) -> VerifyOutput {
-        let wal_corrupt = inspection.is_corrupt() || identity.is_some();
-        let has_corrupt_file =
-            |is_needed| startup.corrupt_files.iter().any(|file| file.is_required == is_needed);
-        let corrupt = wal_corrupt || startup.rejection.is_some() || has_corrupt_file(true);
+        let wal_corrupt = inspection.is_corrupt() || identity_problem.is_some();
+        let has_corrupt_required_file = startup.corrupt_files.iter().any(|file| file.is_required);
+        let has_corrupt_optional_file = startup.corrupt_files.iter().any(|file| !file.is_required);
+        let corrupt = wal_corrupt || startup.rejection.is_some() || has_corrupt_required_file;
         let startup_error = inspection.rejections().next().map(ToString::to_string);
         let startup_error = startup_error.or(startup.rejection.as_ref().map(ToString::to_string));
         let startup_notes = [
-            (has_corrupt_file(true), CORRUPT_SNAPSHOT_ADVICE),
+            (has_corrupt_required_file, CORRUPT_SNAPSHOT_ADVICE),
             (
-                has_corrupt_file(false),
+                has_corrupt_optional_file,
                 "a corrupt file that is not needed loses nothing, because the node writes it again",
             ),
             (
@@ -245,14 +251,14 @@ impl VerifyOutput {
             footers_bad,
             headers_bad: corrupt_headers,
             startup_error,
-            identity,
+            identity: identity_problem,
             corrupt_files: startup
                 .corrupt_files
                 .into_iter()
-                .map(|it| CorruptFileLine {
-                    file: it.path.display().to_string(),
-                    reason: it.reason,
-                    needed: it.is_required,
+                .map(|file| CorruptFileLine {
+                    file: file.path.display().to_string(),
+                    reason: file.reason,
+                    needed: file.is_required,
                 })
                 .collect(),
             notes,
@@ -271,19 +277,23 @@ impl VerifyOutput {
             count(self.records, "record"),
             human_size(self.bytes),
         )];
-        for p in &self.partitions {
-            let entries = if p.last == 0 {
+        for partition in &self.partitions {
+            let entries = if partition.last == 0 {
                 "no entries".into()
             } else {
-                let end = p.end_offset.map_or(String::new(), |end| format!(", next offset {end}"));
-                format!("entries {}..={} (last of generation {}){end}", p.first, p.last, p.generation)
+                let end = partition.end_offset.map_or(String::new(), |end| format!(", next offset {end}"));
+                format!(
+                    "entries {}..={} (last of generation {}){end}",
+                    partition.first, partition.last, partition.generation
+                )
             };
-            let vote = p.vote.map_or(String::new(), |node| format!(", {}", super::describe_vote(node)));
+            let vote =
+                partition.vote.map_or(String::new(), |node| format!(", {}", super::describe_vote(node)));
             lines.push(format!(
                 "  partition {}: {entries}, promised generation {}{vote}, high-water hint {}",
-                tidelog_types::PartitionId(p.partition),
-                p.promised,
-                p.high_water
+                tidelog_types::PartitionId(partition.partition),
+                partition.promised,
+                partition.high_water
             ));
         }
         for path in &self.left_over {
@@ -311,7 +321,8 @@ impl VerifyOutput {
 /// Returns one explanation for each classification among the findings. `has_redundant_corruption` means that a footer
 /// or a header copy is corrupt, but its other copy is intact.
 fn explain_findings(findings: &[Finding], corrupt: bool, has_redundant_corruption: bool) -> Vec<String> {
-    let has = |classification| findings.iter().any(|finding| finding.classification == classification);
+    let has_finding =
+        |classification| findings.iter().any(|finding| finding.classification == classification);
     let mut notes = Vec::new();
     let mut add_note = |applies: bool, note: &str| {
         if applies {
@@ -319,15 +330,15 @@ fn explain_findings(findings: &[Finding], corrupt: bool, has_redundant_corruptio
         }
     };
     add_note(
-        has(Classification::Torn),
+        has_finding(Classification::Torn),
         "torn: this write was interrupted by a crash, or is in progress. It was not acknowledged, and the next start removes it",
     );
     add_note(
-        has(Classification::Suspect),
+        has_finding(Classification::Suspect),
         "suspect: this write was interrupted by a crash, or was complete and is damaged; one disk cannot tell. The next start copies it to `quarantine/`. A partition without other replicas then removes its entries, and the others fetch them. If nobody has them, `tidelog recover plan` names the entry",
     );
     add_note(
-        has(Classification::Superseded),
+        has_finding(Classification::Superseded),
         "superseded: damaged, but no longer needed, because later records replace it",
     );
     add_note(

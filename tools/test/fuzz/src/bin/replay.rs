@@ -20,6 +20,8 @@ impl Rng {
     }
 }
 
+/// Makes one to three random changes. Each flips a bit, sets a byte to a boundary value, truncates the input, inserts a
+/// byte, or overwrites up to eight bytes.
 fn mutate(input: &mut Vec<u8>, rng: &mut Rng) {
     for _ in 0..=rng.below(3) {
         let position = rng.below(input.len());
@@ -43,12 +45,13 @@ fn main() {
     for (name, target, cost) in TARGETS {
         let rounds = rounds / cost;
         let mut files: Vec<_> = std::fs::read_dir(corpus.join(name))
-            .expect("a corpus of that name")
-            .map(|entry| entry.expect("an entry").path())
+            .expect("each target has a corpus directory")
+            .map(|entry| entry.expect("the corpus directory can be listed").path())
             .collect();
         files.sort();
         assert!(!files.is_empty(), "the corpus of {name} is empty");
-        let inputs: Vec<Vec<u8>> = files.iter().map(|file| std::fs::read(file).expect("a file")).collect();
+        let inputs: Vec<Vec<u8>> =
+            files.iter().map(|file| std::fs::read(file).expect("a corpus file can be read")).collect();
         inputs.iter().for_each(|input| target(input));
         let mut rng = Rng(SplitMix64::seed_from_u64(1));
         for round in 0..rounds {
@@ -56,7 +59,7 @@ fn main() {
             mutate(&mut input, &mut rng);
             let mutated = input.clone();
             if std::panic::catch_unwind(|| target(&mutated)).is_err() {
-                std::fs::write("replay-input.bin", &input).expect("a file");
+                std::fs::write("replay-input.bin", &input).expect("the failing input can be saved");
                 eprintln!("{name}: failed in round {round}; the input is in replay-input.bin");
                 std::process::exit(1);
             }

@@ -22,7 +22,9 @@ use tidelog_types::{DirectoryKey, Generation, Index, Position, PrincipalId};
 
 fn main() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
-    let write = |name: String, bytes: &[u8]| std::fs::write(corpus.join(name), bytes).expect("a file");
+    let write = |name: String, bytes: &[u8]| {
+        std::fs::write(corpus.join(name), bytes).expect("the corpus is writable")
+    };
     for (doc_page, number, target) in [
         ("checkpoint", 0, "checkpoint"),
         ("checkpoint", 2, "checkpoint"),
@@ -33,11 +35,13 @@ fn main() {
         write(format!("{target}/{doc_page}-{number}"), &doc_example(doc_page, number));
     }
     (0..2).for_each(|number| write(format!("record/example-{number}"), &doc_example("record", number)));
+    // The `snapshot` target expands every 64 bytes of its input to a page.
     let page_prefixes: Vec<_> =
-        doc_example("snapshot", 0).chunks(4096).flat_map(|doc_page| doc_page[..64].to_vec()).collect();
+        doc_example("snapshot", 0).chunks(4096).flat_map(|page| page[..64].to_vec()).collect();
     write("snapshot/example-0".into(), &page_prefixes);
     write_peer_inputs(write);
     // A handshake, followed by frames in both directions. The `client` input then replays the client's last TLS record.
+    // The first byte selects who connects, and each step has four bytes. The `tls` target describes their meaning.
     let steps = [0, 1, 0, 1, 2, 3, 0, 1].map(|action| [action, 0, 16, 7]).concat();
     write("tls/stranger".into(), &[&[2], &steps[..]].concat());
     write("tls/node".into(), &[&[0], &steps[..]].concat());
@@ -62,8 +66,10 @@ fn main() {
     let fence = Fence { resource: ResourceId::numbered(7), token: 3 };
     let conditional = AppendOptions::new().expect(Offset(1)).fence(fence);
     let (partition, position) = (PartitionId(0), Offset(1).into());
-    let (name, expiry) =
-        ("backup".parse::<tidelog_types::CursorName>().expect("a name"), Some(Duration::from_secs(60)));
+    let (name, expiry) = (
+        "backup".parse::<tidelog_types::CursorName>().expect("the cursor name is valid"),
+        Some(Duration::from_secs(60)),
+    );
     let operate = |operation| Request::operate(partition, operation);
     let (from, to, consistency, wait_policy) =
         (Start::At(position), Some(Offset(20)), ConsistencyLevel::Local, Default::default());
@@ -94,13 +100,14 @@ fn main() {
         write(name.into(), &encoded);
         requests.extend(encoded);
     }
+    // A connection input begins with a mode (1: a client without permissions) and a chunk size.
     write("client_connection/log".into(), &[&[0, 50], &requests[..]].concat());
     write("client_connection/denied".into(), &[&[1, 0], &requests[..]].concat());
     let write_connection = |name: &str, requests: &[Request]| {
         let frames = (1..).zip(requests).flat_map(|(number, request)| encode_request(number, request));
         write(format!("client_connection/{name}"), &Vec::from_iter([0, 64].into_iter().chain(frames)));
     };
-    let (voters, address) = (vec![NodeId(1)], "10.0.0.2:7101".parse().expect("an address"));
+    let (voters, address) = (vec![NodeId(1)], "10.0.0.2:7101".parse().expect("the address is valid"));
     let query = Query::Accounts(PrincipalId::NONE).encode().into();
     write_connection(
         "admin",
@@ -143,6 +150,9 @@ fn main() {
     write("identity/formed".into(), &identity.encode());
     let (name, holder, ttl_ms) = (|| "jobs065-OqDsqVvp".to_owned(), || "a".to_owned(), 1000);
     let put = |lease| Command::Put { key: b"k".to_vec(), value: vec![1], expected: None, lease };
+    // Each command is paired with an event byte, which the `consistent_core` target interprets: 1 and 2 raise the
+    // generation, 3 replaces the command with a task assignment, and 4 restarts from a snapshot. Adding 64 or 128 makes
+    // the client `a` or `b` the command's author.
     let log = [
         (0, Command::Grant { resource: name(), holder: holder(), ttl_ms }),
         (0, Command::Join { group: name(), tasks: 1024, holder: holder(), ttl_ms }),
@@ -162,7 +172,7 @@ fn main() {
     ];
     let encode_entry = |(event, command): (u8, Command)| {
         let bytes = command.encode();
-        [vec![event, u8::try_from(bytes.len()).expect("short")], bytes].concat()
+        [vec![event, u8::try_from(bytes.len()).expect("a command's length fits in one byte")], bytes].concat()
     };
     let account = |change| Command::Account { name: "a".into(), change };
     let limits = [Quota::Keys, Quota::Leases, Quota::Logs, Quota::Partitions].map(|quota| (quota, Some(1)));
@@ -180,7 +190,7 @@ fn main() {
         "core",
         &commands_with_authors
             .each_ref()
-            .map(|(_, it)| Request::Write(Write::Command { command: it.encode().into() })),
+            .map(|(_, command)| Request::Write(Write::Command { command: command.encode().into() })),
     );
     let (mut core, mut saved) = (Core::bootstrap(vec![[1, 2, 3].map(NodeId).to_vec(); 2], 3), Vec::new());
     for (index, (_, command)) in (1..).zip(&commands_with_authors[..4]) {
@@ -195,7 +205,7 @@ fn main() {
 /// Writes the inputs for the messages that nodes exchange, and for the files in which nodes store what they learn about
 /// their peers.
 fn write_peer_inputs(write: impl Fn(String, &[u8])) {
-    let (key, address) = (Some(DirectoryKey([7; 32])), "db:7101".parse().expect("an address"));
+    let (key, address) = (Some(DirectoryKey([7; 32])), "db:7101".parse().expect("the address is valid"));
     let topology = tidelog_metadata::Topology { zone: "a".into(), host: "b".into(), shards: 1 };
     let registration = Registration { version: 1, address, topology, key };
     let allowlist =
@@ -215,6 +225,7 @@ fn write_peer_inputs(write: impl Fn(String, &[u8])) {
     write("frame/hello".into(), &encoded_hello);
     write("peer_connection/stranger".into(), &[&[0, 0], &encoded_hello[..]].concat());
     let message = |kind, code, payload| frame(kind, &[&[code][..], &[0; 63]].concat(), payload);
+    // The first two bytes select the established channel of node 2, and chunks of 100 bytes.
     let channel = [
         vec![1, 100],
         message(FrameKind::Messages, 4, 0),
@@ -230,22 +241,30 @@ fn write_peer_inputs(write: impl Fn(String, &[u8])) {
 /// offset.
 fn doc_example(doc_page: &str, number: usize) -> Vec<u8> {
     let path = format!("{}/../../../docs/formats/{doc_page}.md", env!("CARGO_MANIFEST_DIR"));
-    let (text, mut bytes) = (std::fs::read_to_string(path).expect("a page"), Vec::new());
-    for line in
-        text.split("```hex\n").nth(number + 1).expect("an example").lines().take_while(|it| *it != "```")
+    let (text, mut bytes) =
+        (std::fs::read_to_string(path).expect("the documentation page can be read"), Vec::new());
+    for line in text
+        .split("```hex\n")
+        .nth(number + 1)
+        .expect("the page has that many examples")
+        .lines()
+        .take_while(|line| *line != "```")
     {
-        let mut words = line.split_whitespace().map(|word| usize::from_str_radix(word, 16).expect("hex"));
-        bytes.resize(words.next().expect("an offset"), 0);
+        let mut words = line
+            .split_whitespace()
+            .map(|word| usize::from_str_radix(word, 16).expect("an example has only hexadecimal numbers"));
+        bytes.resize(words.next().expect("each line begins with an offset"), 0);
         bytes.extend(words.map(|byte| byte as u8));
     }
     bytes
 }
 
+/// Encodes a frame with valid header and metadata checksums, arbitrary header fields, and a payload of zeros.
 fn frame(kind: FrameKind, meta: &[u8], payload_len: u32) -> Vec<u8> {
     let mut padded = meta.to_vec();
     padded.resize(meta.len().next_multiple_of(HEADER_BYTES), 0);
     let header = FrameHeader {
-        meta_len: u32::try_from(meta.len()).expect("short"),
+        meta_len: u32::try_from(meta.len()).expect("the metadata's length fits in 32 bits"),
         meta_crc: if meta.is_empty() { 0 } else { crc32c::crc32c(&padded) },
         payload_len,
         ..FrameHeader::new(kind, [1, 2, 3, 4, 5])

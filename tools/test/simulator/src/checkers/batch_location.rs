@@ -5,7 +5,9 @@ use crate::wal_reader::{Batch, kind};
 /// The location of a batch, and the kinds of records in it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct BatchLocation {
+    /// The WAL epoch of the batch. Each open of the WAL begins an epoch.
     pub(crate) epoch: u64,
+    /// The LSN (byte position in the WAL) at which the batch begins. It ends before `end`.
     pub(crate) lsn: u64,
     pub(crate) end: u64,
     /// The offset of the footer. The padding before it, which no checksum covers, begins at `records_end`.
@@ -19,7 +21,7 @@ pub(crate) struct BatchLocation {
     pub(crate) checkpoint_end: bool,
     /// Whether the batch holds new entries.
     pub(crate) has_entries: bool,
-    /// Whether the batch holds moved entries.
+    /// Whether the batch holds moved entries, which are new copies of existing entries.
     pub(crate) has_moved_entries: bool,
     /// Whether the batch holds new entries and nothing else whose loss would matter.
     pub(crate) only_entries: bool,
@@ -28,8 +30,10 @@ pub(crate) struct BatchLocation {
 impl BatchLocation {
     pub(crate) fn of(batch: &Batch) -> BatchLocation {
         let find_record = |kinds: &[u8]| batch.records.iter().find(|r| kinds.contains(&r.kind));
-        let entries = batch.records.iter().filter(|r| r.kind < kind::FIRST_CONTROL).count() as u64;
-        let copies = find_record(&[kind::MOVED]).map_or(0, |r| r.index);
+        let entry_count = batch.records.iter().filter(|r| r.kind < kind::FIRST_CONTROL).count() as u64;
+        // Control records reuse the fields of an entry: `index` is the number of copies in a `MOVED` record, and
+        // `generation` is the checkpoint's position in a checkpoint record.
+        let moved_count = find_record(&[kind::MOVED]).map_or(0, |r| r.index);
         let is_entry_or_filler =
             |kind: u8| kind < kind::FIRST_CONTROL || matches!(kind, kind::HIGH_WATER | kind::PADDING);
         BatchLocation {
@@ -41,11 +45,11 @@ impl BatchLocation {
             checkpoint: find_record(&[kind::CHECKPOINT_CHUNK, kind::CHECKPOINT_END]).map(|r| r.generation),
             chunk_bytes: find_record(&[kind::CHECKPOINT_CHUNK]).map_or(0, |r| r.bytes),
             checkpoint_end: find_record(&[kind::CHECKPOINT_END]).is_some(),
-            has_entries: entries > copies,
-            has_moved_entries: copies > 0,
+            has_entries: entry_count > moved_count,
+            has_moved_entries: moved_count > 0,
             only_entries: !batch.ends_recovery
-                && copies == 0
-                && entries > 0
+                && moved_count == 0
+                && entry_count > 0
                 && batch.records.iter().all(|r| is_entry_or_filler(r.kind)),
         }
     }

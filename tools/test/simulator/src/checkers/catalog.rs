@@ -1,5 +1,8 @@
 //! Checks the creation, settings and deletion of logs during a run (invariants 20, 45, 46).
 //!
+//! The *catalog* is the list of logs, with their settings and partitions, in the consistent core's partition map. The
+//! first argument of `ensure` is the number of an invariant in `docs/INVARIANTS.md`.
+//!
 //! The checker learns the partitions from the nodes' partition maps, and the requested deletions from the clients. The
 //! disks show what was committed, and what remains of a deleted log.
 
@@ -38,11 +41,11 @@ pub(crate) struct CatalogChecker {
     live: Vec<u64>,
     created: BTreeMap<u64, CreatedPartition>,
     /// The versions of the map that were seen.
-    versions: BTreeSet<u64>,
+    seen_map_versions: BTreeSet<u64>,
     /// The desired settings in the consistent core, encoded as integers, by partition and settings version.
     desired_settings: BTreeMap<(u64, u64), [u64; 5]>,
     /// The log names with a deletion request in flight, once per request.
-    deleting: Vec<String>,
+    pending_deletion_names: Vec<String>,
     /// The logs that a client may have deleted, and those of them that it may have deleted by force.
     deletion_requested: BTreeSet<LogId>,
     force_requested: BTreeSet<LogId>,
@@ -69,9 +72,9 @@ impl CatalogChecker {
 
     /// Records that a client is about to delete a log by its name.
     pub(crate) fn record_deletion_by_name(&mut self, name: &str) {
-        self.deleting.push(name.to_owned());
-        let named = self.created.values().filter(|created| created.name == name);
-        self.deletion_requested.extend(named.map(|created| created.log));
+        self.pending_deletion_names.push(name.to_owned());
+        let named_partitions = self.created.values().filter(|created| created.name == name);
+        self.deletion_requested.extend(named_partitions.map(|created| created.log));
     }
 
     /// Records that a client is about to delete a log by its id.
@@ -89,21 +92,25 @@ impl CatalogChecker {
         succeeded: bool,
         commits: &Commits,
     ) -> CheckResult {
-        if let Some(at) = self.deleting.iter().position(|other| other == name) {
-            self.deleting.swap_remove(at);
+        if let Some(position) = self.pending_deletion_names.iter().position(|other| other == name) {
+            self.pending_deletion_names.swap_remove(position);
         }
-        let named =
-            self.created.iter().filter(|(_, it)| succeeded && it.name == name && it.seen_ns < requested_ns);
-        named
-            .filter(|(_, it)| !it.removed)
+        let named_partitions = self
+            .created
+            .iter()
+            .filter(|(_, created)| succeeded && created.name == name && created.seen_ns < requested_ns);
+        named_partitions
+            .filter(|(_, created)| !created.removed)
             .try_for_each(|(id, _)| self.check_deleted(*id, commits, "its deletion succeeded"))
     }
 
     /// Checks that a client has requested the deletion of a partition's log. `evidence` describes what suggests that
     /// the log is deleted.
     pub(crate) fn check_deletion_requested(&self, partition: u64, evidence: &str) -> CheckResult {
-        let requested =
-            self.created.get(&partition).is_some_and(|it| self.deletion_requested.contains(&it.log));
+        let requested = self
+            .created
+            .get(&partition)
+            .is_some_and(|created| self.deletion_requested.contains(&created.log));
         ensure(45, requested, || {
             format!("partition {partition}: {evidence}, but no client requested the deletion of its log")
         })
@@ -113,7 +120,8 @@ impl CatalogChecker {
     /// force.
     pub(super) fn check_deleted(&self, partition: u64, commits: &Commits, evidence: &str) -> CheckResult {
         self.check_deletion_requested(partition, evidence)?;
-        let forced = self.created.get(&partition).is_some_and(|it| self.force_requested.contains(&it.log));
+        let forced =
+            self.created.get(&partition).is_some_and(|created| self.force_requested.contains(&created.log));
         ensure(45, forced || commits.has_evidence(partition, |(kind, ..)| kind == kind::DELETE), || {
             format!("partition {partition}: {evidence}, but it has not committed its deletion")
         })
@@ -134,8 +142,8 @@ impl CatalogChecker {
     /// Records the partitions of a partition map. Checks that no partition id moves to another log or reappears, and
     /// that none disappears without a deletion.
     pub(super) fn observe_map(&mut self, map: &PartitionMap, now: u64, commits: &mut Commits) -> CheckResult {
-        let is_newest = self.versions.last() < Some(&map.version());
-        if !map.is_bootstrapped() || !self.versions.insert(map.version()) {
+        let is_newest = self.seen_map_versions.last() < Some(&map.version());
+        if !map.is_bootstrapped() || !self.seen_map_versions.insert(map.version()) {
             return Ok(());
         }
         for (id, entry) in map.entries() {
@@ -147,7 +155,8 @@ impl CatalogChecker {
             }
             let created = self.created.entry(id.0).or_insert_with(|| {
                 let name = map.log(entry.log).map(|log| log.name.to_string()).unwrap_or_default();
-                self.deletion_requested.extend(self.deleting.contains(&name).then_some(entry.log));
+                self.deletion_requested
+                    .extend(self.pending_deletion_names.contains(&name).then_some(entry.log));
                 commits.contents().record_created(id.0, entry.initial_replicas.len());
                 CreatedPartition {
                     log: entry.log,
@@ -190,6 +199,7 @@ impl CatalogChecker {
         ensure(45, !log.dropped, || {
             format!("{}: it has dropped the deleted partition, but has a replica again", context())
         })?;
+        // `((0, 0), true)` means that the disk had an initial replica, which has left its partition.
         let had_initial_replica = log.replica == ((0, 0), true) || self.wiped.contains(&(node, partition));
         ensure(20, !had_initial_replica || replica.member().added_at != Position::ZERO, || {
             format!("{}: it creates an initial replica for the second time", context())

@@ -23,23 +23,24 @@ impl Checkers {
                     process.replica(PartitionId(partition)).filter(|replica| replica.is_leader())?;
                 Some((replica.generation(), id, process, replica))
             };
-            let Some((_, id, process, leader)) = processes.filter_map(as_leader).max_by_key(|found| found.0)
+            let Some((_, id, process, leader)) =
+                processes.filter_map(as_leader).max_by_key(|(generation, ..)| *generation)
             else {
                 continue;
             };
             let snapshot_point = leader.watermarks().low_water.0.saturating_sub(1);
             let is_behind = |node: &u64| self.last_matching_index(*node, partition) < snapshot_point;
-            let behind: BTreeSet<u64> =
+            let lagging_nodes: BTreeSet<u64> =
                 leader.peers().iter().map(|node| node.0).filter(|node| is_behind(node)).collect();
             let status = process.status();
             let partition_status = status.iter().find(|status| status.partition.0 == partition);
-            let reported: BTreeSet<u64> = partition_status
+            let reported_nodes: BTreeSet<u64> = partition_status
                 .into_iter()
                 .flat_map(|status| status.needs_snapshot.iter().map(|node| node.0))
                 .collect();
-            if !behind.is_empty() || !reported.is_empty() {
+            if !lagging_nodes.is_empty() || !reported_nodes.is_empty() {
                 return Err(format!(
-                    "partition {partition}: leader {id} retains entries from {} on, and nodes {behind:?} do not catch up; it reports that {reported:?} need a snapshot",
+                    "partition {partition}: leader {id} retains entries from {} on, and nodes {lagging_nodes:?} do not catch up; it reports that {reported_nodes:?} need a snapshot",
                     snapshot_point + 1
                 ));
             }

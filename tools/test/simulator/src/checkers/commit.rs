@@ -1,5 +1,8 @@
 //! Reconstructs the committed log of each partition and checks it (invariants 4, 5, 6, 12, 21). A node's high-water
 //! mark is accepted only if the simulator's own model of the disks confirms it.
+//!
+//! The first argument of `ensure` and `violated` is the number of an invariant in `docs/INVARIANTS.md`. `R4` and `R15`
+//! are requirements in `docs/requirements.md`. A *fence* is a resource together with its holder's fencing token.
 
 use super::content::{CommittedEntry, Contents, EntryContent};
 use super::ledger::{Ledger, LedgerState, appends};
@@ -18,7 +21,8 @@ type Evidence = (u8, u64, [u64; 7]);
 
 #[derive(Debug, Default)]
 struct CommittedLog {
-    /// The index of the last entry that opened or used each session.
+    /// The index of the last entry that opened or used each session. A session's id is the index of the entry that
+    /// opened it.
     session_last_used: BTreeMap<u64, u64>,
     /// The sessions that an entry has ended, or that were reported to a client as expired.
     expired_sessions: BTreeSet<u64>,
@@ -69,7 +73,7 @@ impl Commits {
 
     /// Checks a message which notifies a replica that the entry `removed_by` removed it from its partition (invariant
     /// 15). The same entry may have removed the leader that committed it, so that leader's high-water mark may no
-    /// longer be observable.
+    /// longer be observable. `removed_by` is the entry's index and generation.
     pub(crate) fn check_removal_notice(
         &mut self,
         partition: u64,
@@ -83,8 +87,8 @@ impl Commits {
             self.get(partition, removed_by.0).is_some_and(|entry| entry.generation == removed_by.1);
         let members =
             self.logs.get(&partition).and_then(|log| log.members.range(..=removed_by.0).next_back());
-        // Without a committed membership change, the members are those of the bootstrap. In that case the entry that
-        // added the replica was truncated.
+        // Without a committed membership change, the members are those of the bootstrap, whose replica number is
+        // (0, 0). Any other replica then counts as removed, because the entry that added it was truncated.
         let is_removed = members.map_or(member.1 != (0, 0), |(_, members)| !members.contains(member));
         ensure(15, committed && is_removed, || {
             format!(
@@ -131,13 +135,14 @@ impl Commits {
 
     /// Whether a lost-quorum recovery began a new recovery epoch at `offset`.
     pub(crate) fn recovery_epoch_begins_at(&self, partition: u64, offset: u64) -> bool {
+        // Each recovery skips to a new block of 2^16 generations, so the high bits of a generation are its epoch.
         let recovery_epoch = |entry: &CommittedEntry| entry.generation >> 16;
         let entries = self.logs.get(&partition).map_or(&[][..], |log| &log.entries);
-        let before = std::iter::once(0).chain(entries.iter().map(recovery_epoch));
+        let previous_epochs = std::iter::once(0).chain(entries.iter().map(recovery_epoch));
         entries
             .iter()
-            .zip(before)
-            .any(|(entry, before)| entry.offset == offset && recovery_epoch(entry) > before)
+            .zip(previous_epochs)
+            .any(|(entry, previous_epoch)| entry.offset == offset && recovery_epoch(entry) > previous_epoch)
     }
 
     /// Checks that a record which a reader received matches the committed one.
@@ -171,8 +176,9 @@ impl Commits {
     /// 40, 46).
     pub(crate) fn check_replica_state(&self, node: u64, partition: u64, replica: &Replica) -> CheckResult {
         let (high_water, replica_log) = (replica.watermarks().high_water.0, replica.log());
-        let is_known = replica_log.unknown_from(Index(1)).is_none() && !replica.status().low_water_pending;
-        let Some(log) = self.logs.get(&partition).filter(|_| is_known) else { return Ok(()) };
+        let is_log_fully_known =
+            replica_log.unknown_from(Index(1)).is_none() && !replica.status().low_water_pending;
+        let Some(log) = self.logs.get(&partition).filter(|_| is_log_fully_known) else { return Ok(()) };
         let context = || format!("node {node} partition {partition}");
         let end = self.end_at(partition, high_water);
         // A snapshot point does not carry the end offset of the entry that it replaces. The replica learns it from the
@@ -210,13 +216,14 @@ impl Commits {
 
     /// Whether the log was sealed at `end`.
     pub(crate) fn is_sealed_at(&self, partition: u64, end: u64) -> bool {
-        self.has_evidence(partition, |(kind, at, _)| (kind, at) == (kind::SEAL, end))
+        self.has_evidence(partition, |(kind, entry_end, _)| (kind, entry_end) == (kind::SEAL, end))
     }
 
     /// Whether the records below `first` were removed for all replicas.
     pub(crate) fn is_trimmed_to(&self, partition: u64, first: u64) -> bool {
         first <= self.state(partition).map_or(0, |state| state.start)
             || self.has_evidence(partition, |(kind, _, extension)| {
+                // Word 1 of a log-start entry is the first offset that is retained.
                 kind == kind::LOG_START && first <= extension[1]
             })
     }
@@ -237,7 +244,8 @@ impl Commits {
     ) -> CheckResult {
         match error {
             RequestError::Mismatch { end } => {
-                let was_log_end = end.0 == 0 || self.has_evidence(partition, |(_, at, _)| at == end.0);
+                let was_log_end =
+                    end.0 == 0 || self.has_evidence(partition, |(_, entry_end, _)| entry_end == end.0);
                 ensure(21, was_log_end && expected.is_some_and(|expected| expected.offset != *end), || {
                     format!(
                         "partition {partition}: an append expected {expected:?}, but was rejected with the log end {end}; committed: {was_log_end}"
@@ -253,6 +261,7 @@ impl Commits {
                 if fence.is_none_or(|fence| fence.resource == ResourceId::WRITER) =>
             {
                 let was_acquired = self.has_evidence(partition, |(kind, _, extension)| {
+                    // Word 3 of a writer acquisition is its fencing token.
                     (kind, extension[3]) == (kind::ACQUIRE_WRITER, *newest)
                 });
                 ensure(21, was_acquired && fence != Some(Fence::writer(*newest)), || {
@@ -261,18 +270,24 @@ impl Commits {
                     )
                 })
             }
+            // Token 0 means that the lease on a named resource has ended.
             RequestError::TokenTooOld { newest: 0 } => {
                 ensure(21, fence.is_some_and(|fence| fence.resource.is_named()), || {
                     format!("partition {partition}: {fence:?} was rejected because its lease has ended")
                 })
             }
             RequestError::TokenTooOld { newest } => {
-                let highest = fence.map_or(0, |fence| self.highest_token(partition, fence.resource));
-                ensure(21, fence.is_some_and(|fence| fence.token < *newest) && *newest <= highest, || {
-                    format!(
-                        "partition {partition}: {fence:?} was rejected because the newest token is {newest}; the committed one is {highest}"
-                    )
-                })
+                let highest_committed_token =
+                    fence.map_or(0, |fence| self.highest_token(partition, fence.resource));
+                ensure(
+                    21,
+                    fence.is_some_and(|fence| fence.token < *newest) && *newest <= highest_committed_token,
+                    || {
+                        format!(
+                            "partition {partition}: {fence:?} was rejected because the newest token is {newest}; the committed one is {highest_committed_token}"
+                        )
+                    },
+                )
             }
             _ => Ok(()),
         }
@@ -355,31 +370,31 @@ impl Commits {
         append_id: AppendId,
         offset: u64,
     ) -> CheckResult {
-        let found =
+        let committed_entry =
             self.record(partition, offset).map(|(_, entry, _)| entry).filter(|entry| entry.offset == offset);
-        let is_other = |session, user_records| {
+        let is_other_append = |session, user_records| {
             session == Some(sequence) && appends(user_records).next() != Some(append_id)
         };
-        let is_confirmed = match found {
-            Some(entry) => is_other(entry.session, &entry.user_records),
+        let is_confirmed = match committed_entry {
+            Some(entry) => is_other_append(entry.session, &entry.user_records),
             None => self
                 .durable_on_quorum(partition)
-                .any(|it| it.offset == offset && is_other(it.session, &it.user_records)),
+                .any(|entry| entry.offset == offset && is_other_append(entry.session, &entry.user_records)),
         };
         ensure(21, is_confirmed, || {
             format!(
-                "partition {partition}: {sequence:?} of {append_id:?} was reported to be used at offset {offset}: {found:?}"
+                "partition {partition}: {sequence:?} of {append_id:?} was reported to be used at offset {offset}: {committed_entry:?}"
             )
         })
     }
 
-    /// Checks an advance of `node`'s high-water mark from `from`. `leading` is set if the node was the leader of its
-    /// generation both before and after the advance.
+    /// Checks an advance of `node`'s high-water mark from `previous_high_water`. `leading` is set if the node was the
+    /// leader of its generation both before and after the advance.
     pub(crate) fn check_high_water_advance(
         &mut self,
         node: u64,
         partition: u64,
-        from: u64,
+        previous_high_water: u64,
         replica: &Replica,
         leading: bool,
     ) -> CheckResult {
@@ -392,7 +407,7 @@ impl Commits {
                 format!("{} is not committed", context())
             });
         }
-        for index in from + 1..=high_water {
+        for index in previous_high_water + 1..=high_water {
             let Some(generation) = replica.log().generation_at(Index(index)).map(|g| g.0) else {
                 return violated(5, format!("{} is past the end of its log", context()));
             };
@@ -457,35 +472,35 @@ impl Commits {
     ) -> CheckResult {
         let Commits { contents, logs } = self;
         let log = logs.entry(partition).or_default();
-        if let Some(known) = usize::try_from(index - 1).ok().and_then(|at| log.entries.get(at)) {
-            return ensure(5, known.generation == generation, || {
+        if let Some(committed_entry) = usize::try_from(index - 1).ok().and_then(|at| log.entries.get(at)) {
+            return ensure(5, committed_entry.generation == generation, || {
                 format!(
                     "{}: committed entry {index} is of generation {generation}, but elsewhere of generation {}",
                     context(),
-                    known.generation
+                    committed_entry.generation
                 )
             });
         }
-        let found = contents.get(partition, generation, index);
-        let newest = log.members.last_key_value().map(|(_, members)| members);
-        let members = found.and_then(|content| content.members.as_ref()).or(newest);
+        let durable_content = contents.get(partition, generation, index);
+        let newest_members = log.members.last_key_value().map(|(_, members)| members);
+        let members = durable_content.and_then(|content| content.members.as_ref()).or(newest_members);
         let is_committed = |content: &&EntryContent| {
             contents.is_durable_on_quorum(partition, content, members.map(|m| &**m))
                 || contents.survived_recovery(partition, index, content)
         };
-        let Some(content) = found.filter(is_committed) else {
+        let Some(content) = durable_content.filter(is_committed) else {
             return violated(
                 6,
                 format!(
-                    "{}: entry {index} of generation {generation} was not durable at a majority of {members:?} (None: the initial members): {found:?}",
+                    "{}: entry {index} of generation {generation} was not durable at a majority of {members:?} (None: the initial members): {durable_content:?}",
                     context()
                 ),
             );
         };
-        let previous = log.entries.last().map_or(0, |e| e.generation);
-        ensure(3, content.prev_generation == previous, || {
+        let previous_generation = log.entries.last().map_or(0, |e| e.generation);
+        ensure(3, content.prev_generation == previous_generation, || {
             format!(
-                "{}: entry {index} follows generation {}, but the previous committed entry has generation {previous}",
+                "{}: entry {index} follows generation {}, but the previous committed entry has generation {previous_generation}",
                 context(),
                 content.prev_generation
             )
@@ -500,25 +515,26 @@ impl Commits {
         } else if matches!(content.kind, kind::SESSION_OPEN | kind::ACQUIRE_WRITER) {
             log.session_last_used.insert(index, index);
         }
-        if let (kind::NOOP, [ended @ (1..), ..]) | (kind::SESSION_OPEN, [_, _, _, ended @ (1..), ..]) =
-            (content.kind, content.extension)
+        // A no-op or the opening of a session can also end a session, whose id is then in the header extension.
+        if let (kind::NOOP, [ended_session @ (1..), ..])
+        | (kind::SESSION_OPEN, [_, _, _, ended_session @ (1..), ..]) = (content.kind, content.extension)
         {
-            log.expired_sessions.insert(ended);
+            log.expired_sessions.insert(ended_session);
         }
         if let Some(session) = content.session
-            && let Some(first) = log.sequences.insert(session, index)
+            && let Some(first_index) = log.sequences.insert(session, index)
         {
             return violated(
                 12,
-                format!("partition {partition}: {session:?} is committed at {first} and at {index}"),
+                format!("partition {partition}: {session:?} is committed at {first_index} and at {index}"),
             );
         }
         for append_id in appends(&content.user_records) {
-            if let Some(first) = log.appends.insert(append_id, index) {
+            if let Some(first_index) = log.appends.insert(append_id, index) {
                 return violated(
                     12,
                     format!(
-                        "partition {partition}: {append_id:?} was appended once and is committed at {first} and at {index}"
+                        "partition {partition}: {append_id:?} was appended once and is committed at {first_index} and at {index}"
                     ),
                 );
             }
@@ -531,30 +547,30 @@ impl Commits {
         log.ledger.apply(partition, &log.entries, content)?;
         // The ledger is checked first, because it has the stricter rule for a writer's fencing token.
         if let Some(fence) = content.fence {
-            let newest = CommittedLog::highest_token(&log.fences, fence.resource);
-            ensure(13, fence.token >= newest, || {
+            let newest_token = CommittedLog::highest_token(&log.fences, fence.resource);
+            ensure(13, fence.token >= newest_token, || {
                 format!(
-                    "partition {partition}: {fence:?} is committed at {index}, but token {newest} was committed earlier"
+                    "partition {partition}: {fence:?} is committed at {index}, but token {newest_token} was committed earlier"
                 )
             })?;
             log.fences.insert(fence);
         }
-        let first = match content.kind {
+        // The first index that the log retains after this entry, or 0 if the entry does not change the log start.
+        let first_index = match content.kind {
             kind::LOG_START => content.extension[0],
             kind::DELETE => index,
             _ => 0,
         };
-        if first > log.log_starts.last().map_or(1, |(_, first)| *first) {
-            log.log_starts.push((index, first));
+        if first_index > log.log_starts.last().map_or(1, |(_, first_index)| *first_index) {
+            log.log_starts.push((index, first_index));
         }
         if let Some(members) = &content.members {
             log.members.insert(index, Arc::clone(members));
         }
-        let previous = log.entries.last().map_or(0, |entry| entry.state_hash);
-        let state_hash = content
-            .user_records
-            .iter()
-            .fold(previous, |hash, user_record| crate::state_machine::extend_hash(hash, user_record.crc));
+        let previous_hash = log.entries.last().map_or(0, |entry| entry.state_hash);
+        let state_hash = content.user_records.iter().fold(previous_hash, |hash, user_record| {
+            crate::state_machine::extend_hash(hash, user_record.crc)
+        });
         log.entries.push(CommittedEntry {
             generation,
             kind: content.kind,
@@ -582,15 +598,19 @@ impl Commits {
         generation_at: impl Fn(u64) -> u64,
     ) -> CheckResult {
         let Some(log) = self.logs.get(&partition) else { return Ok(()) };
-        let earlier =
+        let earlier_commit_count =
             log.commit_generations.partition_point(|(_, commit_generation)| *commit_generation < generation);
-        let Some((required, _)) = earlier.checked_sub(1).and_then(|at| log.commit_generations.get(at)) else {
+        let Some((required_index, _)) =
+            earlier_commit_count.checked_sub(1).and_then(|at| log.commit_generations.get(at))
+        else {
             return Ok(());
         };
-        ensure(4, last >= *required, || {
-            format!("partition {partition}: its log ends at {last}, {required} entries were committed before")
+        ensure(4, last >= *required_index, || {
+            format!(
+                "partition {partition}: its log ends at {last}, {required_index} entries were committed before"
+            )
         })?;
-        let committed = log.entries.iter().take(usize::try_from(*required).unwrap_or(usize::MAX));
+        let committed = log.entries.iter().take(usize::try_from(*required_index).unwrap_or(usize::MAX));
         for (index, entry) in (1..).zip(committed) {
             ensure(4, generation_at(index) == entry.generation, || {
                 format!(
@@ -619,17 +639,19 @@ impl Commits {
         })
     }
 
-    /// Checks a state machine that had applied `previous` and was restored from a snapshot up to `index`.
+    /// Checks a state machine that had applied `previous_index` and was restored from a snapshot up to `index`.
     pub(crate) fn check_restored(
         &self,
         node: u64,
         partition: u64,
-        previous: u64,
+        previous_index: u64,
         index: u64,
         hash: u32,
     ) -> CheckResult {
         let context = || format!("node {node} partition {partition}: restored entries up to {index}");
-        ensure(11, previous <= index, || format!("{}, after it had applied {previous}", context()))?;
+        ensure(11, previous_index <= index, || {
+            format!("{}, after it had applied {previous_index}", context())
+        })?;
         ensure(6, index <= self.len(partition), || {
             format!("{}, {} are committed", context(), self.len(partition))
         })?;
@@ -639,12 +661,12 @@ impl Commits {
         })
     }
 
-    /// Checks that a state machine applied the committed entry `index` directly after `previous`. `records` has the offset
-    /// and the checksum of each record that it was given.
+    /// Checks that a state machine applied the committed entry `index` directly after `previous_index`, skipping only
+    /// entries without data. `records` has the offset and the checksum of each record that it was given.
     pub(crate) fn check_applied(
         &mut self,
         (node, partition): (u64, u64),
-        previous: u64,
+        previous_index: u64,
         (index, generation): (u64, u64),
         records: &[(u64, u32)],
     ) -> CheckResult {
@@ -667,10 +689,10 @@ impl Commits {
         ensure(5, entry.is_some_and(has_same_payloads), || {
             format!("{}, but the committed entry has different records", context())
         })?;
-        let skipped =
-            (previous + 1..index).find(|i| self.get(partition, *i).is_none_or(|e| e.kind == kind::DATA));
-        ensure(5, previous < index && skipped.is_none(), || {
-            format!("{} after {previous}: a gap, or out of order", context())
+        let skipped = (previous_index + 1..index)
+            .find(|i| self.get(partition, *i).is_none_or(|e| e.kind == kind::DATA));
+        ensure(5, previous_index < index && skipped.is_none(), || {
+            format!("{} after {previous_index}: a gap, or out of order", context())
         })
     }
 }
@@ -681,6 +703,7 @@ mod tests {
     use crate::payload::{FIRST_WRITER_ID, Label};
     use crate::wal_reader::Record;
 
+    /// Builds a data entry of partition 0 with one user record. `session` is a (session, sequence number) pair.
     fn record(
         index: u64,
         generation: u64,
@@ -714,6 +737,7 @@ mod tests {
         parts.iter().map(user_record).collect()
     }
 
+    /// Builds the model of a three-node cluster in which each record is durable on the listed nodes.
     fn stored(records: &[(Record, &[u64])]) -> Commits {
         let mut commits = Commits::new(3, &[1, 2, 3]);
         for (record, nodes) in records {
@@ -770,11 +794,11 @@ mod tests {
         };
         commit_second(record(2, 1, 1, Some((9, 2)), 2)).unwrap();
         assert_eq!(violated_invariant(commit_second(record(2, 1, 1, Some((9, 1)), 2))), 12);
-        let same = Record {
+        let same_append = Record {
             user_records: records_of_append(AppendId { client: 1, number: 1, random: 0 }, &[(0, 1)]),
             ..record(2, 1, 1, None, 1)
         };
-        assert_eq!(violated_invariant(commit_second(same)), 12);
+        assert_eq!(violated_invariant(commit_second(same_append)), 12);
     }
 
     #[test]
@@ -822,8 +846,11 @@ mod tests {
             .map(|violation| violation.invariant)
     }
 
-    fn control(kind: u8, first: &[u64]) -> Record {
-        let extension = std::array::from_fn(|at| first.get(at).copied().unwrap_or(0));
+    /// Builds an entry without user records, whose header extension begins with `words`. These are: for `LOG_START`,
+    /// the first index and offset; for `CURSOR`, the offset, the time to live and the name; for `SETTINGS`, the version
+    /// and the values, beginning with the retention age; and for `ACQUIRE_WRITER`, the fencing token as word 3.
+    fn control(kind: u8, words: &[u64]) -> Record {
+        let extension = std::array::from_fn(|at| words.get(at).copied().unwrap_or(0));
         Record { kind, generation: 1, prev_generation: 1, offset: 1, extension, ..Record::default() }
     }
 

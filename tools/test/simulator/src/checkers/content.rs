@@ -1,6 +1,9 @@
 //! Records the content of each (partition, generation, index) from the first disk on which it became durable, so that
 //! other copies can be compared with it (invariant 3). Also records every replica on which it was ever durable, for
-//! quorum checks (invariant 6).
+//! quorum checks (invariant 6). The invariants are listed in `docs/INVARIANTS.md`.
+//!
+//! A `Member` is a node together with a replica number: the index and generation of the entry that added the replica,
+//! or `(0, 0)` for an initial replica.
 
 use super::durable_log::{DurableLog, StoredEntry, UNKNOWN_HASH};
 use super::violation::{CheckResult, ensure, violated};
@@ -17,7 +20,9 @@ pub(crate) struct EntryContent {
     pub(crate) hash: u64,
     pub(crate) prev_generation: u64,
     pub(crate) timestamp: u64,
+    /// The session and the sequence number of a data entry.
     pub(crate) session: Option<(u64, u64)>,
+    /// The resource and the fencing token under which a data entry was appended.
     pub(crate) fence: Option<Fence>,
     /// The first offset, and the offset after the last record.
     pub(crate) offset: u64,
@@ -79,6 +84,7 @@ pub(crate) struct Contents {
     core_voters: usize,
     /// The number of initial voters of each partition that was created after the bootstrap.
     created_voters: BTreeMap<u64, usize>,
+    /// The entries, by (partition, generation, index).
     entries: FixedMap<(u64, u64, u64), EntryContent>,
     /// The (partition, member) pairs that a lost-quorum recovery made the sole voter.
     sole_survivors: BTreeSet<(u64, Member)>,
@@ -149,9 +155,9 @@ impl Contents {
     ) -> bool {
         match members {
             None => {
-                let denials = deniers.iter().filter(|(_, added)| *added == (0, 0)).count();
-                let initial = self.initial_voter_count(partition);
-                2 * (initial - denials.min(initial)) <= initial
+                let denials = deniers.iter().filter(|(_, replica_number)| *replica_number == (0, 0)).count();
+                let voter_count = self.initial_voter_count(partition);
+                2 * (voter_count - denials.min(voter_count)) <= voter_count
             }
             Some(members) => members.is_blocking_set(&|member| deniers.contains(member)),
         }
@@ -159,8 +165,8 @@ impl Contents {
 
     /// Returns the members in force at `index` of a log, or `None` for the initial members.
     pub(crate) fn members_at(&self, partition: u64, log: &DurableLog, index: u64) -> Option<Arc<Members>> {
-        let (at, generation) = log.membership_change_at(index)?;
-        self.get(partition, generation, at)?.members.clone()
+        let (change_index, generation) = log.membership_change_at(index)?;
+        self.get(partition, generation, change_index)?.members.clone()
     }
 
     /// Checks a membership change that became durable in `log` (invariant 15). The previous change must be committed,
@@ -182,18 +188,19 @@ impl Contents {
         };
         if let Some(next) = record.members.as_ref().filter(|members| members.is_forced) {
             // An operator declared the quorum lost, so the only voter must be a member that this entry adds.
-            let all_new = next.voters.iter().all(|(_, added)| *added == (index, generation));
+            let all_new =
+                next.voters.iter().all(|(_, replica_number)| *replica_number == (index, generation));
             return ensure(15, all_new && next.voters.len() == 1, || format!("{}: to {next:?}", context()));
         }
         let previous = self.members_at(partition, log, index - 1);
-        let is_committed = |at: u64, generation: u64| {
-            let members = self.members_at(partition, log, at);
-            let content = self.get(partition, generation, at);
+        let is_committed = |entry_index: u64, generation: u64| {
+            let members = self.members_at(partition, log, entry_index);
+            let content = self.get(partition, generation, entry_index);
             content.is_none_or(|content| self.is_durable_on_quorum(partition, content, members.as_deref()))
         };
-        if let Some((at, generation)) = log.membership_change_at(index - 1) {
-            ensure(15, is_committed(at, generation), || {
-                format!("{}, but the change at {at} was not committed", context())
+        if let Some((entry_index, generation)) = log.membership_change_at(index - 1) {
+            ensure(15, is_committed(entry_index, generation), || {
+                format!("{}, but the change at {entry_index} was not committed", context())
             })?;
         }
         let mut generation_start = index;
@@ -209,9 +216,9 @@ impl Contents {
         let is_valid_transition = match &previous {
             Some(previous) => previous.may_change_to(next),
             None => {
-                let initial = if next.outgoing.is_empty() { &next.voters } else { &next.outgoing };
-                initial.len() == self.initial_voter_count(partition)
-                    && initial.iter().all(|(_, added)| *added == (0, 0))
+                let old_voters = if next.outgoing.is_empty() { &next.voters } else { &next.outgoing };
+                old_voters.len() == self.initial_voter_count(partition)
+                    && old_voters.iter().all(|(_, replica_number)| *replica_number == (0, 0))
             }
         };
         ensure(15, is_valid_transition, || format!("{} from {previous:?} to {next:?}", context()))
@@ -237,10 +244,15 @@ impl Contents {
         }
     }
 
-    /// Records that `record` is durable on the replica `added` of `node`, and compares it with the other copies.
-    pub(crate) fn record_durable(&mut self, node: u64, added: ReplicaNumber, record: &Record) -> CheckResult {
+    /// Records that `record` is durable on a replica of `node`, and compares it with the other copies.
+    pub(crate) fn record_durable(
+        &mut self,
+        node: u64,
+        replica_number: ReplicaNumber,
+        record: &Record,
+    ) -> CheckResult {
         let key = (record.partition, record.generation, record.index);
-        let known = self.entries.entry(key).or_insert_with(|| EntryContent {
+        let content = self.entries.entry(key).or_insert_with(|| EntryContent {
             kind: record.kind,
             hash: record.hash,
             prev_generation: record.prev_generation,
@@ -256,12 +268,12 @@ impl Contents {
             durable_on_initial: 0,
             durable_on_added: Vec::new(),
         });
-        match (node, added) {
-            (_, (0, 0)) => known.durable_on_initial |= 1 << node,
-            member if known.durable_on_added.contains(&member) => {}
-            member => known.durable_on_added.push(member),
+        match (node, replica_number) {
+            (_, (0, 0)) => content.durable_on_initial |= 1 << node,
+            member if content.durable_on_added.contains(&member) => {}
+            member => content.durable_on_added.push(member),
         }
-        ensure(3, known.hash == record.hash, || {
+        ensure(3, content.hash == record.hash, || {
             format!(
                 "node {node} has different bytes at partition {} index {} generation {} than another disk",
                 record.partition, record.index, record.generation

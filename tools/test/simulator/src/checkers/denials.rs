@@ -17,7 +17,9 @@ use tidelog_types::{Generation, Index, Position};
 /// The first corrupt entry of an elected candidate when it was last observed. Only valid within one WAL epoch.
 #[derive(Clone, Copy, Debug)]
 struct ObservedCorruption {
+    /// Identifies the node's process and its WAL epoch, which begins each time the WAL is opened.
     run_id: (u64, u64),
+    /// The generation for which the candidate was elected.
     generation: Generation,
     entry: Position,
 }
@@ -28,6 +30,7 @@ type DenialKey = (u64, u64, Generation, Position);
 /// Tracks the candidates that are resolving corruption, and the denials that all replicas have sent.
 #[derive(Debug, Default)]
 pub(crate) struct DenialChecker {
+    /// The candidates that are resolving corruption, by (node, partition).
     resolving: BTreeMap<(u64, u64), ObservedCorruption>,
     /// The senders of each denial.
     denials: BTreeMap<DenialKey, BTreeSet<Member>>,
@@ -74,14 +77,16 @@ impl DenialChecker {
             self.truncated += u64::from(!still_has_entry);
             self.repaired += u64::from(still_has_entry && replica.is_leader());
             // The first truncated entry may be an earlier one whose corruption was only found in this tick.
-            let is_denied = |first: Index| {
-                let from = (node, partition, generation, Position::new(first, Generation(0)));
-                let to = (node, partition, generation, Position::new(first, Generation(u64::MAX)));
+            let is_denied = |first_truncated: Index| {
+                let lowest_key = (node, partition, generation, Position::new(first_truncated, Generation(0)));
+                let highest_key =
+                    (node, partition, generation, Position::new(first_truncated, Generation(u64::MAX)));
                 // Use the configuration in force at that entry, which is the entry's own if it is a membership change.
-                self.denials.range(from..=to).any(|((.., entry), deniers)| {
-                    let own_members = contents.get(partition, entry.generation.0, first.0);
-                    let own_members = own_members.and_then(|content| content.members.clone());
-                    let members = own_members.or_else(|| contents.members_at(partition, log, first.0));
+                self.denials.range(lowest_key..=highest_key).any(|((.., entry), deniers)| {
+                    let entry_members = contents.get(partition, entry.generation.0, first_truncated.0);
+                    let entry_members = entry_members.and_then(|content| content.members.clone());
+                    let members =
+                        entry_members.or_else(|| contents.members_at(partition, log, first_truncated.0));
                     contents.is_denied(partition, members.as_deref(), deniers)
                 })
             };

@@ -4,6 +4,11 @@
 //! Batches are applied in LSN order, because recovery may drop a batch that follows a gap. Each time a node reopens its
 //! WAL, a new WAL epoch begins: the batches before `prev_epoch_end` stay, and the batches that the recovery writes
 //! follow them. At the recovery's last batch, everything that was durable before must still be present.
+//!
+//! An LSN is a byte position in the WAL. An entry is *live* if it is at or above its partition's low-water mark. The
+//! WAL *releases* a file when it removes or reuses it. A *sorted segment* holds the live entries that a segment rewrite
+//! has copied out of older segments. A *snapshot point* is the entry after which a replica restarts its log. The first
+//! argument of `ensure` and `violated` is the number of an invariant in `docs/INVARIANTS.md`.
 
 use super::batch_location::BatchLocation;
 use super::content::Contents;
@@ -46,6 +51,7 @@ pub(crate) struct DiskChecker {
     next_lsn: u64,
     /// Durable batches that are waiting for an earlier batch to become durable, by LSN.
     out_of_order: BTreeMap<u64, Batch>,
+    /// All durable records in order, from which the logs are rebuilt when an epoch begins.
     written: Vec<WrittenRecord>,
     /// The batches of the WAL, in order.
     batches: Vec<BatchLocation>,
@@ -91,7 +97,7 @@ pub(crate) struct DiskChecker {
     pub(crate) completed_opens: u64,
 }
 
-static EMPTY: DurableLog = DurableLog::empty();
+static EMPTY_LOG: DurableLog = DurableLog::empty();
 
 /// Returns the node's new replica number if the record is a lost-quorum recovery that makes this node the remaining
 /// voter.
@@ -106,7 +112,7 @@ impl DiskChecker {
     }
 
     pub(crate) fn log(&self, partition: u64) -> &DurableLog {
-        self.logs.get(&partition).unwrap_or(&EMPTY)
+        self.logs.get(&partition).unwrap_or(&EMPTY_LOG)
     }
 
     pub(crate) fn epoch(&self) -> u64 {
@@ -153,7 +159,8 @@ impl DiskChecker {
     /// Returns the positions of up to two checkpoints that the newest batch references, the newer one first.
     pub(crate) fn referenced_checkpoints(&self) -> (Option<u64>, Option<u64>) {
         let checkpoint_of = |batch: u64| {
-            let location = self.batches.iter().rfind(|p| p.lsn == batch && p.checkpoint_end)?;
+            let location =
+                self.batches.iter().rfind(|location| location.lsn == batch && location.checkpoint_end)?;
             location.checkpoint
         };
         (checkpoint_of(self.checkpoint_refs.0), checkpoint_of(self.checkpoint_refs.1))
@@ -232,16 +239,16 @@ impl DiskChecker {
             if !(*moved && lsns.contains(lsn) && self.corrupt.contains(lsn)) {
                 continue;
             }
-            let is_older_copy = |w: &&WrittenRecord| {
-                let count = if kind::is_lost(w.record.kind) {
-                    w.record.count
+            let is_older_copy = |written: &&WrittenRecord| {
+                let count = if kind::is_lost(written.record.kind) {
+                    written.record.count
                 } else {
-                    u64::from(w.record.kind < kind::FIRST_CONTROL)
+                    u64::from(written.record.kind < kind::FIRST_CONTROL)
                 };
-                (w.record.partition, w.record.generation) == (record.partition, record.generation)
-                    && record.index.checked_sub(w.record.index).is_some_and(|delta| delta < count)
-                    && !lsns.contains(&w.lsn)
-                    && self.has_batch(w.lsn)
+                (written.record.partition, written.record.generation) == (record.partition, record.generation)
+                    && record.index.checked_sub(written.record.index).is_some_and(|delta| delta < count)
+                    && !lsns.contains(&written.lsn)
+                    && self.has_batch(written.lsn)
             };
             let has_sorted_copy = self
                 .sorted
@@ -417,7 +424,7 @@ impl DiskChecker {
             log.append_lost(
                 record,
                 batch,
-                self.logs_before_recovery.as_ref().and_then(|before| before.get(&partition)),
+                self.logs_before_recovery.as_ref().and_then(|logs| logs.get(&partition)),
             );
             return Ok(());
         }
@@ -428,11 +435,11 @@ impl DiskChecker {
             // A truncation that was in progress during a crash becomes visible only when the WAL is reopened.
             let previous_logs =
                 self.logs_before_recovery.as_ref().filter(|_| !self.known_truncations.contains(&record.hash));
-            if let Some(old) = previous_logs.map(|before| before.get(&partition).unwrap_or(&EMPTY)) {
-                let index = last_retained(old);
+            if let Some(old_log) = previous_logs.map(|logs| logs.get(&partition).unwrap_or(&EMPTY_LOG)) {
+                let index = last_retained(old_log);
                 let min_index = self.truncations.entry(partition).or_insert(index);
                 *min_index = index.min(*min_index);
-                if let Some(generation) = old.generation_at(index + 1) {
+                if let Some(generation) = old_log.generation_at(index + 1) {
                     self.pending_truncations.push(PendingTruncation {
                         partition,
                         index: index + 1,
@@ -468,6 +475,7 @@ impl DiskChecker {
 
     /// Checks that the node votes at most once per generation (invariant 1).
     fn check_vote(&mut self, record: &Record) -> CheckResult {
+        // In a hard state record, `index` is the node that was voted for, or 0 for no vote.
         let vote = self.votes.entry((record.partition, record.generation)).or_insert(record.index);
         if *vote == 0 {
             *vote = record.index;
@@ -487,105 +495,113 @@ impl DiskChecker {
             self.logs_before_recovery = Some(logs);
         } else {
             // The previous recovery did not complete, so its batches are discarded.
-            let discarded = self.epoch;
-            self.written.retain(|w| w.epoch != discarded);
-            self.batches.retain(|location| location.epoch != discarded);
+            let discarded_epoch = self.epoch;
+            self.written.retain(|written| written.epoch != discarded_epoch);
+            self.batches.retain(|location| location.epoch != discarded_epoch);
         }
         self.epoch = epoch;
         self.out_of_order.clear();
         self.sorted.on_reopen();
         (self.last_lsn, self.next_lsn) = (NO_BATCH, lsn);
         self.known_durable_lsn = 0;
-        let is_retained = |w: &&WrittenRecord| w.lsn < prev_epoch_end && !kind::is_derived(w.record.kind);
-        for w in self.written.iter().filter(is_retained) {
-            let log = self.logs.entry(w.record.partition).or_default();
-            let previous_log = self
-                .logs_before_recovery
-                .as_ref()
-                .and_then(|previous_log| previous_log.get(&w.record.partition));
-            if let Some(number) = recovered_replica_number(self.node, &w.record).filter(|_| !w.moved) {
+        let is_retained =
+            |written: &&WrittenRecord| written.lsn < prev_epoch_end && !kind::is_derived(written.record.kind);
+        for written in self.written.iter().filter(is_retained) {
+            let log = self.logs.entry(written.record.partition).or_default();
+            let previous_log =
+                self.logs_before_recovery.as_ref().and_then(|logs| logs.get(&written.record.partition));
+            if let Some(number) =
+                recovered_replica_number(self.node, &written.record).filter(|_| !written.moved)
+            {
                 log.replica.0 = number;
             }
-            match w.moved {
-                true => log.relocate(self.node, &w.record, w.lsn)?,
+            match written.moved {
+                true => log.relocate(self.node, &written.record, written.lsn)?,
                 // An entry that an earlier recovery marked as lost keeps its known hash.
-                false if kind::is_lost(w.record.kind) => log.append_lost(&w.record, w.lsn, previous_log),
-                false if w.record.kind == kind::SNAPSHOT_POINT => {
-                    let prefix = self.snapshot_prefixes.get(&w.record.hash).map_or(&[][..], Vec::as_slice);
-                    log.reset_to_snapshot_point(self.node, &w.record, prefix)?;
+                false if kind::is_lost(written.record.kind) => {
+                    log.append_lost(&written.record, written.lsn, previous_log)
                 }
-                false => log.apply(self.node, &w.record, w.lsn)?,
+                false if written.record.kind == kind::SNAPSHOT_POINT => {
+                    let prefix =
+                        self.snapshot_prefixes.get(&written.record.hash).map_or(&[][..], Vec::as_slice);
+                    log.reset_to_snapshot_point(self.node, &written.record, prefix)?;
+                }
+                false => log.apply(self.node, &written.record, written.lsn)?,
             }
         }
         self.retain_before = prev_epoch_end;
         self.truncations.clear();
         let is_truncation = |kind| matches!(kind, kind::TRUNCATE | kind::SNAPSHOT_POINT);
-        let truncation_records =
-            self.written.iter().filter(|w| w.lsn >= prev_epoch_end && is_truncation(w.record.kind));
-        self.known_truncations = truncation_records.map(|w| w.record.hash).collect();
+        let truncation_records = self
+            .written
+            .iter()
+            .filter(|written| written.lsn >= prev_epoch_end && is_truncation(written.record.kind));
+        self.known_truncations = truncation_records.map(|written| written.record.hash).collect();
         Ok(())
     }
 
     /// Checks, at the last batch of a recovery, that everything that was durable before is still present.
     fn finish_recovery(&mut self) -> CheckResult {
         let (epoch, end) = (self.epoch, self.retain_before);
-        self.written.retain(|w| w.epoch == epoch || w.lsn < end);
+        self.written.retain(|written| written.epoch == epoch || written.lsn < end);
         self.batches.retain(|location| location.epoch == epoch || location.lsn < end);
         self.completed_opens += 1;
         let Some(previous_logs) = self.logs_before_recovery.take() else { return Ok(()) };
-        for (partition, old) in &previous_logs {
-            let new = self.log(*partition);
-            ensure(45, new.dropped || !old.dropped, || {
+        for (partition, old_log) in &previous_logs {
+            let new_log = self.log(*partition);
+            ensure(45, new_log.dropped || !old_log.dropped, || {
                 format!(
                     "node {} partition {partition}: recovery brought the deleted partition back",
                     self.node
                 )
             })?;
-            if new.dropped {
+            if new_log.dropped {
                 continue;
             }
-            ensure(2, new.hard_state.0 >= old.hard_state.0, || {
+            // A hard state is a pair of generation and vote, where the vote 0 means none.
+            ensure(2, new_log.hard_state.0 >= old_log.hard_state.0, || {
                 format!(
                     "node {} partition {partition}: recovery forgot generation {}",
-                    self.node, old.hard_state.0
+                    self.node, old_log.hard_state.0
                 )
             })?;
-            let vote_preserved = new.hard_state.0 > old.hard_state.0
-                || old.hard_state.1 == 0
-                || new.hard_state.1 == old.hard_state.1;
+            let vote_preserved = new_log.hard_state.0 > old_log.hard_state.0
+                || old_log.hard_state.1 == 0
+                || new_log.hard_state.1 == old_log.hard_state.1;
             ensure(1, vote_preserved, || {
                 format!(
                     "node {} partition {partition}: recovery forgot the vote in generation {}",
-                    self.node, old.hard_state.0
+                    self.node, old_log.hard_state.0
                 )
             })?;
+            // Replicas are ordered by the generation and index of the entry that added them, then by having left.
             let replica_order = |log: &DurableLog| (log.replica.0.1, log.replica.0.0, log.replica.1);
-            ensure(15, replica_order(new) >= replica_order(old), || {
+            ensure(15, replica_order(new_log) >= replica_order(old_log), || {
                 format!(
                     "node {} partition {partition}: recovery produced replica {:?} (number, whether it left), which is older than {:?}",
-                    self.node, new.replica, old.replica
+                    self.node, new_log.replica, old_log.replica
                 )
             })?;
-            if new.replica != old.replica {
+            if new_log.replica != old_log.replica {
                 continue; // The replica was being removed when the process ended.
             }
             let required_last = self
                 .truncations
                 .get(partition)
-                .map_or(old.last(), |retained_end| old.last().min(*retained_end));
+                .map_or(old_log.last(), |last_retained| old_log.last().min(*last_retained));
             // A snapshot point also covers entries that were lost on this disk.
-            let lost: BTreeSet<u64> = if new.snapshot_index > old.snapshot_index {
-                old.lost_indexes().collect()
+            let lost: BTreeSet<u64> = if new_log.snapshot_index > old_log.snapshot_index {
+                old_log.lost_indexes().collect()
             } else {
                 BTreeSet::new()
             };
-            let retained_end = new.last() >= required_last
-                && new.hash(required_last, &lost) == old.hash(required_last, &lost);
-            ensure(8, retained_end, || {
+            let has_required_entries = new_log.last() >= required_last
+                && new_log.hash(required_last, &lost) == old_log.hash(required_last, &lost);
+            ensure(8, has_required_entries, || {
                 format!(
                     "node {} partition {partition}: recovery lost durable entries: {required_last} were there, now {}",
                     self.node,
-                    new.last()
+                    new_log.last()
                 )
             })?;
         }
@@ -597,6 +613,8 @@ impl DiskChecker {
 mod tests {
     use super::*;
 
+    /// Builds a record of partition 0. `index` is the vote in a `HARD_STATE` record (0 for none), and the number of
+    /// copies that follow in a `MOVED` record.
     fn record(kind: u8, index: u64, generation: u64, prev_generation: u64) -> Record {
         let hash = u64::from(kind) << 48 | generation << 32 | index;
         Record {
@@ -638,7 +656,7 @@ mod tests {
             wal
         }
 
-        fn batch(&mut self, done: bool, records: Vec<Record>) -> Batch {
+        fn batch(&mut self, ends_recovery: bool, records: Vec<Record>) -> Batch {
             let batch = Batch {
                 epoch: self.epoch,
                 lsn: self.next_lsn,
@@ -648,7 +666,7 @@ mod tests {
                 checkpoint_lsns: (0, 0),
                 footer: 512,
                 records_end: 512,
-                ends_recovery: done,
+                ends_recovery,
                 in_use: true,
                 records,
             };
@@ -723,8 +741,8 @@ mod tests {
         assert_eq!(violated_invariant(wal.open(durable_end, vec![entry(2, 1, 1)])), 8, "an entry is lost");
         let (mut wal, _) = setup();
         let hard_state = record(kind::HARD_STATE, 0, 1, 0);
-        let all = vec![hard_state, entry(1, 1, 0), entry(2, 1, 1), entry(3, 1, 1)];
-        assert_eq!(violated_invariant(wal.open(0, all)), 1, "the vote is lost");
+        let all_records = vec![hard_state, entry(1, 1, 0), entry(2, 1, 1), entry(3, 1, 1)];
+        assert_eq!(violated_invariant(wal.open(0, all_records)), 1, "the vote is lost");
     }
 
     #[test]
@@ -746,12 +764,12 @@ mod tests {
     fn older_copy_replaces_corrupt_repair() {
         let mut wal = TestWal::new();
         wal.write(vec![record(kind::HARD_STATE, 2, 1, 0), entry(1, 1, 0)]).unwrap();
-        let repair = wal.next_lsn;
+        let repair_lsn = wal.next_lsn;
         wal.write(vec![record(kind::MOVED, 1, 0, 0), entry(1, 1, 0)]).unwrap();
-        assert_eq!(violated_invariant(wal.disk.check_released_segment(repair..wal.next_lsn)), 10);
-        wal.disk.corrupt.insert(repair);
-        wal.disk.check_released_segment(repair..wal.next_lsn).unwrap();
-        assert_eq!(violated_invariant(wal.disk.check_released_segment(0..repair)), 10);
+        assert_eq!(violated_invariant(wal.disk.check_released_segment(repair_lsn..wal.next_lsn)), 10);
+        wal.disk.corrupt.insert(repair_lsn);
+        wal.disk.check_released_segment(repair_lsn..wal.next_lsn).unwrap();
+        assert_eq!(violated_invariant(wal.disk.check_released_segment(0..repair_lsn)), 10);
     }
 
     /// Regression (seed 7610115): a short segment was assumed to extend into the next one, whose file was missing.

@@ -2,6 +2,9 @@
 //!
 //! The module applies records in order and reports a violation for a record that does not follow from the previous
 //! ones. The `disk` module decides which records are durable and valid.
+//!
+//! An LSN (log sequence number) is a byte position in the WAL. A *snapshot point* is a record that lets a log begin
+//! after a given entry, without the entries up to it (see `docs/formats/record.md`).
 
 use super::violation::{CheckResult, ensure};
 use crate::members::ReplicaNumber;
@@ -43,7 +46,8 @@ pub(crate) struct DurableLog {
     pub(crate) dropped: bool,
     /// The first live entry. 0 and 1 both mean that all entries are live.
     pub(crate) low_water: u64,
-    /// The number of the replica, and whether it has left its partition.
+    /// The replica's number (the index and generation of the entry that added it), and whether it has left its
+    /// partition.
     pub(crate) replica: (ReplicaNumber, bool),
     /// The index and generation of each membership change.
     membership_changes: Vec<(u64, u64)>,
@@ -53,7 +57,7 @@ pub(crate) struct DurableLog {
 }
 
 impl DurableLog {
-    /// Returns the length of the common prefix of this log and `prefix`.
+    /// Returns the length of the common prefix of this log and `prefix`. A placeholder hash matches any other hash.
     pub(crate) fn common_prefix_len(&self, prefix: &[(StoredEntry, bool)]) -> u64 {
         let is_same = |(entry, (other, _)): &(&StoredEntry, &(StoredEntry, bool))| {
             let hashes_match = entry.hash == other.hash
@@ -63,7 +67,8 @@ impl DurableLog {
         self.entries.iter().zip(prefix).take_while(is_same).count() as u64
     }
 
-    /// Resets the log to a snapshot point that replaces the entries in `prefix`.
+    /// Resets the log to a snapshot point that replaces the entries in `prefix`. The flag of each entry says whether it
+    /// is a membership change.
     pub(crate) fn reset_to_snapshot_point(
         &mut self,
         node: u64,
@@ -77,7 +82,7 @@ impl DurableLog {
             )
         })?;
         self.entries = prefix.iter().map(|(entry, _)| *entry).collect();
-        let changes = (1..).zip(prefix).filter(|(_, (_, changes))| *changes);
+        let changes = (1..).zip(prefix).filter(|(_, (_, is_membership_change))| *is_membership_change);
         self.membership_changes = changes.map(|(index, (entry, _))| (index, entry.generation)).collect();
         (self.snapshot_index, self.low_water) = (record.index, record.index + 1);
         Ok(())
@@ -103,9 +108,9 @@ impl DurableLog {
     /// Returns the index before the first lost entry after `from`, or the last index if none is lost.
     pub(crate) fn last_intact_index(&self, from: u64) -> u64 {
         let skip = usize::try_from(from).unwrap_or(usize::MAX);
-        let lost =
+        let first_lost =
             (from + 1..).zip(self.entries.iter().skip(skip)).find(|(_, entry)| entry.hash == LOST_HASH);
-        lost.map_or(self.last(), |(index, _)| index - 1)
+        first_lost.map_or(self.last(), |(index, _)| index - 1)
     }
 
     /// The generation of an entry; 0 for index 0.
@@ -138,12 +143,12 @@ impl DurableLog {
         (1..).zip(&self.entries).filter(|(_, entry)| entry.hash == LOST_HASH).map(|(index, _)| index)
     }
 
-    /// Hashes the first `count` entries. For those in `lost`, only the generation counts.
+    /// Hashes the first `count` entries. For the indexes in `lost`, only the generation counts.
     pub(crate) fn hash(&self, count: u64, lost: &BTreeSet<u64>) -> u64 {
         let count = usize::try_from(count).unwrap_or(usize::MAX);
         (1..).zip(self.entries.iter().take(count)).fold(0, |hash, (index, entry)| {
-            let bytes = if lost.contains(&index) { LOST_HASH } else { entry.hash };
-            (hash.rotate_left(7) ^ bytes).wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ entry.generation
+            let entry_hash = if lost.contains(&index) { LOST_HASH } else { entry.hash };
+            (hash.rotate_left(7) ^ entry_hash).wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ entry.generation
         })
     }
 
@@ -152,8 +157,9 @@ impl DurableLog {
         let slot = record.index.checked_sub(1).and_then(|slot| usize::try_from(slot).ok());
         let entry = slot.and_then(|slot| self.entries.get_mut(slot));
         let existing = entry.as_ref().map(|e| (e.generation, e.hash));
-        let lost = entry.as_ref().is_some_and(|e| e.hash == LOST_HASH && e.generation == record.generation);
-        ensure(3, lost || existing == Some((record.generation, record.hash)), || {
+        let replaces_lost_entry =
+            entry.as_ref().is_some_and(|e| e.hash == LOST_HASH && e.generation == record.generation);
+        ensure(3, replaces_lost_entry || existing == Some((record.generation, record.hash)), || {
             format!(
                 "node {node} partition {}: entry {} of generation {} was moved; the log holds {existing:?} there",
                 record.partition, record.index, record.generation
@@ -170,10 +176,10 @@ impl DurableLog {
     pub(crate) fn append_lost(&mut self, record: &Record, batch: u64, previous_log: Option<&DurableLog>) {
         for index in record.index..record.index.saturating_add(record.count) {
             if index == self.last() + 1 {
-                let known = previous_log.and_then(|log| log.entry(index));
-                let known = known.filter(|entry| entry.generation == record.generation);
-                let hash = known.map_or(LOST_HASH, |entry| entry.hash);
-                let bytes = known.map_or(0, |entry| entry.bytes);
+                let previous_entry = previous_log.and_then(|log| log.entry(index));
+                let previous_entry = previous_entry.filter(|entry| entry.generation == record.generation);
+                let hash = previous_entry.map_or(LOST_HASH, |entry| entry.hash);
+                let bytes = previous_entry.map_or(0, |entry| entry.bytes);
                 self.entries.push(StoredEntry {
                     generation: record.generation,
                     hash,
@@ -208,6 +214,7 @@ impl DurableLog {
                 Ok(())
             }
             kind::LOW_WATER | kind::KNOWN_SNAPSHOT_POINT => {
+                // A low-water record names the first retained entry, and a snapshot point names the entry before it.
                 let first = record.index + u64::from(record.kind == kind::KNOWN_SNAPSHOT_POINT);
                 ensure(2, first >= self.low_water, || {
                     format!(
@@ -244,19 +251,20 @@ impl DurableLog {
             kind::JOINED | kind::LEFT => {
                 let replica = ((record.index, record.generation), record.kind == kind::LEFT);
                 let (old_generation, old_index) = (self.replica.0.1, self.replica.0.0);
-                let follows = match replica.1 {
+                // Only the current replica can leave, and only once. A replica that joins must have been added by a
+                // later entry than its predecessor.
+                let is_valid_successor = match replica.1 {
                     true => replica.0 == self.replica.0 && !self.replica.1,
                     false => (record.generation, record.index) > (old_generation, old_index),
                 };
-                ensure(15, follows, || {
+                ensure(15, is_valid_successor, || {
                     format!(
                         "node {node} partition {}: replica {replica:?} (number, whether it left) follows {:?}",
                         record.partition, self.replica
                     )
                 })?;
-                let DurableLog { hard_state, hard_state_lsn: promised_in, .. } = *self;
-                *self =
-                    DurableLog { hard_state, hard_state_lsn: promised_in, replica, ..DurableLog::default() };
+                let DurableLog { hard_state, hard_state_lsn, .. } = *self;
+                *self = DurableLog { hard_state, hard_state_lsn, replica, ..DurableLog::default() };
                 Ok(())
             }
             k if k < kind::FIRST_CONTROL => {

@@ -20,6 +20,8 @@ struct Leader {
 }
 
 impl Leader {
+    /// Returns the generation of the leader's entry at `index`. Entries after the log that it was elected with are its
+    /// own, so they have the `generation` that it leads.
     fn generation_at(&self, generation: u64, index: u64) -> u64 {
         if index > self.last {
             return generation;
@@ -32,9 +34,10 @@ impl Leader {
     }
 }
 
-/// The last observed state of a replica, within one WAL epoch.
+/// The last observed state of a replica, within one WAL epoch (the time from one opening of the WAL to the next).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 struct ObservedReplica {
+    /// The node's boot count and the WAL epoch.
     run_id: (u64, u64),
     /// The position of the entry that added the replica.
     added_at: Position,
@@ -50,11 +53,13 @@ type AckKey = (u64, u64, u64, Member);
 /// Elections of all partitions.
 #[derive(Debug, Default)]
 pub(crate) struct ElectionChecker {
+    /// The elected leaders, by (partition, generation).
     leaders: BTreeMap<(u64, u64), Leader>,
     /// The node that acted as leader, by (partition, generation).
     claims: BTreeMap<(u64, u64), u64>,
     /// The highest index acknowledged to each leader.
     acked: BTreeMap<AckKey, u64>,
+    /// The last observed state of each replica. This map and the next two are keyed by (node, partition).
     observed: BTreeMap<(u64, u64), ObservedReplica>,
     /// Each replica's generation before the tick being checked.
     previous_generations: BTreeMap<(u64, u64), u64>,
@@ -70,16 +75,16 @@ pub(crate) struct ElectionChecker {
 /// Finds the ranges of equal generation in a replica's log by binary search. Entries that the replica no longer retains
 /// are looked up in the disk model.
 fn generation_ranges(replica: &Replica, durable: &super::durable_log::DurableLog) -> Vec<(u64, u64)> {
-    let last = replica.watermarks().last.0;
+    let last_index = replica.watermarks().last.0;
     let generation_at = |index: u64| {
         let retained = replica.log().generation_at(Index(index)).map(|g| g.0);
         retained.or_else(|| durable.generation_at(index)).unwrap_or(0)
     };
     let mut ranges = Vec::new();
     let mut first = 1;
-    while first <= last {
+    while first <= last_index {
         let generation = generation_at(first);
-        let (mut low, mut high) = (first, last);
+        let (mut low, mut high) = (first, last_index);
         while low < high {
             let middle = low + (high - low).div_ceil(2);
             if generation_at(middle) == generation { low = middle } else { high = middle - 1 }
@@ -126,9 +131,9 @@ impl ElectionChecker {
         commits: &mut Commits,
     ) -> CheckResult {
         let (generation, watermarks) = (replica.generation().0, replica.watermarks());
-        let previous = self.observed.get(&(node, partition)).copied().filter(|s| s.run_id == run_id);
+        let previous = self.observed.get(&(node, partition)).copied().filter(|state| state.run_id == run_id);
         let added_at = replica.member().added_at;
-        let previous = previous.filter(|s| s.added_at == added_at);
+        let previous = previous.filter(|state| state.added_at == added_at);
         let current = ObservedReplica {
             run_id,
             added_at,
@@ -187,28 +192,29 @@ impl ElectionChecker {
                 durable.last_intact_index(watermarks.high_water.0)
             )
         })?;
-        let (believed, stored) = (
+        let (believed_generation, stored_generation) = (
             replica.log().generation_at(watermarks.durable).map(|g| g.0),
             durable.generation_at(watermarks.durable.0),
         );
         // While a snapshot point is being written, the watermarks still refer to the previous log.
-        let is_resetting = believed.is_none() && replica.status().low_water_pending;
-        ensure(9, believed == stored || is_resetting, || {
+        let is_resetting = believed_generation.is_none() && replica.status().low_water_pending;
+        ensure(9, believed_generation == stored_generation || is_resetting, || {
             format!(
-                "{} believes entry {} of generation {believed:?} durable, but the entry on its disk has generation {stored:?}",
+                "{} believes entry {} of generation {believed_generation:?} durable, but the entry on its disk has generation {stored_generation:?}",
                 label(),
                 watermarks.durable
             )
         })?;
         if !self.single_node
-            && previous.is_none_or(|b| b.high_water != watermarks.high_water.0)
+            && previous.is_none_or(|previous| previous.high_water != watermarks.high_water.0)
             && watermarks.high_water.0 > 0
         {
             // Entries below the low-water mark were committed when they were removed.
-            let removed = watermarks.low_water.0.saturating_sub(1);
-            let from = previous.map_or(removed, |b| b.high_water.max(removed));
+            let last_removed_index = watermarks.low_water.0.saturating_sub(1);
+            let from =
+                previous.map_or(last_removed_index, |previous| previous.high_water.max(last_removed_index));
             let led_generation = previous
-                .and_then(|b| b.leader_generation)
+                .and_then(|previous| previous.leader_generation)
                 .filter(|led_generation| replica.is_leader() && *led_generation == generation);
             commits.check_high_water_advance(node, partition, from, replica, led_generation.is_some())?;
         }
@@ -217,8 +223,8 @@ impl ElectionChecker {
                 .configuration()
                 .member(peer.node)
                 .map_or((0, 0), |member| replica_number(member.added_at));
-            let acked = (partition, generation, node, (peer.node.0, number));
-            let acked = self.acked.get(&acked).copied().unwrap_or(0);
+            let ack_key = (partition, generation, node, (peer.node.0, number));
+            let acked = self.acked.get(&ack_key).copied().unwrap_or(0);
             ensure(6, peer.matched.0 <= acked, || {
                 format!(
                     "{}: the leader of generation {generation} counts node {} up to {}; in that generation the node acknowledged only {acked}",
@@ -228,7 +234,9 @@ impl ElectionChecker {
                 )
             })?;
         }
-        if replica.is_leader() && previous.is_none_or(|b| b.leader_generation != Some(generation)) {
+        if replica.is_leader()
+            && previous.is_none_or(|previous| previous.leader_generation != Some(generation))
+        {
             self.on_elected(node, partition, replica, disk, commits)?;
         }
         Ok(())
@@ -260,15 +268,17 @@ impl ElectionChecker {
             .check_leader_completeness(partition, generation, leader.last, |index| {
                 leader.generation_at(generation, index)
             })
-            .map_err(|mut v| {
-                v.message = format!("leader {node} of generation {generation}: {}", v.message);
-                v
+            .map_err(|mut violation| {
+                violation.message =
+                    format!("leader {node} of generation {generation}: {}", violation.message);
+                violation
             })?;
         self.leaders.entry((partition, generation)).or_insert(leader);
         Ok(())
     }
 
     /// Checks that a leader transfers leadership only to a node that has acknowledged its entire log (invariant 28).
+    /// Transfer number 0 is exempt, because it marks an unplanned transfer after a stall of the leader's disk.
     pub(crate) fn check_transfer(
         &mut self,
         node: u64,
@@ -288,8 +298,8 @@ impl ElectionChecker {
         }
         self.transfers += 1;
         let partition = message.partition.0;
-        let acked = (partition, generation.0, node, (to, replica_number(message.replicas.to)));
-        let acked = self.acked.get(&acked).copied().unwrap_or(0);
+        let ack_key = (partition, generation.0, node, (to, replica_number(message.replicas.to)));
+        let acked = self.acked.get(&ack_key).copied().unwrap_or(0);
         let last = replica.watermarks().last.0;
         ensure(28, acked >= last, || {
             format!(
@@ -298,15 +308,15 @@ impl ElectionChecker {
         })
     }
 
-    /// Checks a message from `node` to `to` against the node's durable state `disk`. Entries up to `committed` may be
-    /// lost there.
+    /// Checks a message from `node` to `to` against the node's durable state `disk`. The bytes of entries up to the
+    /// commit index `committed_index` may be lost on that disk.
     pub(crate) fn check_sent(
         &mut self,
         node: u64,
         to: u64,
         message: &PeerMessage,
         disk: &DiskChecker,
-        committed: u64,
+        committed_index: u64,
     ) -> CheckResult {
         let partition = message.partition.0;
         let sender = (node, replica_number(message.replicas.from));
@@ -386,12 +396,12 @@ impl ElectionChecker {
             Message::Asserting(AssertingMessage::AppendReply { generation, matched, .. }) => {
                 check_generation_durable(*generation, "an acknowledgement")?;
                 self.record_ack((partition, generation.0, to, sender), *matched);
-                self.check_matched(node, partition, *generation, *matched, disk, committed)
+                self.check_matched(node, partition, *generation, *matched, disk, committed_index)
             }
             Message::Asserting(AssertingMessage::HeartbeatReply { generation, matched, .. }) => {
                 check_generation_durable(*generation, "a heartbeat response")?;
                 self.record_ack((partition, generation.0, to, sender), *matched);
-                self.check_matched(node, partition, *generation, *matched, disk, committed)
+                self.check_matched(node, partition, *generation, *matched, disk, committed_index)
             }
             Message::Asserting(AssertingMessage::AppendRejected { generation, .. }) => {
                 check_generation_durable(*generation, "an append rejection")
@@ -412,8 +422,10 @@ impl ElectionChecker {
         generation: Generation,
         matched: Index,
         disk: &DiskChecker,
-        committed: u64,
+        committed_index: u64,
     ) -> CheckResult {
+        // Corruption counts only if the replica knew of it before this tick. Otherwise the replica may have sent the
+        // acknowledgement before it found the corruption.
         if let Some((previous, Some(corrupt_index))) = self.first_corrupt.get(&(node, partition)) {
             ensure(9, *previous != Some(*corrupt_index) || matched < *corrupt_index, || {
                 format!(
@@ -422,13 +434,14 @@ impl ElectionChecker {
             })?;
         }
         let log = disk.log(partition);
-        let on_disk = log.generation_at(matched.0).filter(|_| matched.0 <= log.last_intact_index(committed));
+        let on_disk =
+            log.generation_at(matched.0).filter(|_| matched.0 <= log.last_intact_index(committed_index));
         let Some(disk_generation) = on_disk else {
             return violated(
                 9,
                 format!(
                     "node {node} acknowledged partition {partition} up to {matched}, its disk has {}",
-                    log.last_intact_index(committed)
+                    log.last_intact_index(committed_index)
                 ),
             );
         };

@@ -28,8 +28,11 @@ use tidelog_types::{AppendOptions, Fence, Offset, OffsetAndEpoch, Offsets, Recov
 pub(crate) struct AwaitedAppend {
     pub(crate) partition: u64,
     pub(crate) append_id: AppendId,
+    /// The session ID and the sequence number of an idempotent append.
     pub(crate) session: Option<(u64, u64)>,
+    /// The offset at which the log must end for a conditional append to succeed.
     pub(crate) expected: Option<OffsetAndEpoch>,
+    /// The resource and the fencing token that the append is sent with.
     pub(crate) fence: Option<Fence>,
     /// The highest index acknowledged to any client when the append was first submitted.
     pub(crate) acked_index: u64,
@@ -59,12 +62,14 @@ impl AwaitedAppend {
     /// Randomly gives the append an expected log end (the highest acknowledged one), a fence, both or neither. Some of
     /// the fencing tokens are deliberately stale.
     pub(crate) fn randomize_conditions(&mut self, history: &HistoryChecker) {
+        // Each choice uses different bits of the random number in the append's ID.
         let (random, acked_index) = (self.append_id.random, self.acked_index);
         let stale_by = u64::from(random / 32 % 8 == 0);
         let fence = Fence {
             resource: ResourceId::numbered(1 + random / 8 % 3),
             token: (2 + acked_index / 64).saturating_sub(stale_by),
         };
+        // The recovery epoch, which advances whenever a log may have lost its tail, is the generation divided by 2^16.
         let recovery_epoch =
             history.latest_acked(self.partition).map(|(_, generation)| RecoveryEpoch(generation >> 16));
         let end = OffsetAndEpoch {
@@ -134,7 +139,7 @@ pub(crate) struct HistoryChecker {
     acked_ends: BTreeMap<u64, u64>,
     /// The index and generation of each acknowledged append, by partition and append ID.
     acked: BTreeMap<(u64, AppendId), (u64, u64)>,
-    /// Session ids by (partition, key).
+    /// Session IDs by (partition, session key). A session's ID is the index of the entry that opened it.
     sessions: BTreeMap<(u64, u128), u64>,
     pub(crate) outcomes: Outcomes,
     /// The appends and linearizable reads of each partition, for the external linearizability checker.
@@ -181,9 +186,9 @@ impl HistoryChecker {
     fn acked_index_at(&self, partition: u64, now: u64, age_ns: u64) -> u64 {
         let Some(timeline) = self.ack_timeline.get(&partition) else { return 0 };
         // Staleness is measured by two clocks, which may drift in opposite directions.
-        let drift = age_ns / 1_000_000 * 2 * self.drift_ppm + 1000;
-        let cutoff = now.saturating_sub(age_ns.saturating_add(drift));
-        let count = timeline.partition_point(|(time, ..)| *time < cutoff);
+        let drift_ns = age_ns / 1_000_000 * 2 * self.drift_ppm + 1000;
+        let cutoff_ns = now.saturating_sub(age_ns.saturating_add(drift_ns));
+        let count = timeline.partition_point(|(time, ..)| *time < cutoff_ns);
         count.checked_sub(1).and_then(|last| timeline.get(last)).map_or(0, |(_, index, _)| *index)
     }
 
@@ -203,9 +208,9 @@ impl HistoryChecker {
         };
         commits.check_exposed(*partition, index, generation, &context)?;
         let entry = commits.get(*partition, index);
-        let committed = || entry.into_iter().flat_map(|entry| appends(&entry.user_records));
-        ensure(7, committed().any(|it| it == *append_id), || {
-            format!("{}; committed there is {:?}", context(), Vec::from_iter(committed()))
+        let committed_appends = || entry.into_iter().flat_map(|entry| appends(&entry.user_records));
+        ensure(7, committed_appends().any(|committed_id| committed_id == *append_id), || {
+            format!("{}; committed there is {:?}", context(), Vec::from_iter(committed_appends()))
         })?;
         let (Offsets { start, end }, entry_end) = (appended.offsets, entry.map_or(0, |entry| entry.end));
         // Only a non-idempotent, unconditional append of one record may share its entry with other appends.
@@ -217,8 +222,9 @@ impl HistoryChecker {
             let label = record.and_then(|record| record.label).map(|label| (label.append_id, label.parts));
             may_share && end == start.next() && label == Some((*append_id, 1))
         };
-        let owns_entry =
-            |entry: &CommittedEntry| (entry.offset, entry.end, committed().count()) == (start.0, end.0, 1);
+        let owns_entry = |entry: &CommittedEntry| {
+            (entry.offset, entry.end, committed_appends().count()) == (start.0, end.0, 1)
+        };
         ensure(40, entry.is_some_and(|entry| owns_entry(entry) || is_packed(entry)), || {
             format!("{} with the offsets {start}..{end}; committed there is {entry:?}", context())
         })?;
@@ -233,7 +239,7 @@ impl HistoryChecker {
             ensure(12, previous == (index, generation), || {
                 format!("{} and before that at {previous:?}", context())
             })?;
-        } else if committed().count() > 1 {
+        } else if committed_appends().count() > 1 {
             self.logs.entry(*partition).or_default().record_packed_append(*submitted_ns, self.now, index);
         } else {
             self.logs.entry(*partition).or_default().record_append(*submitted_ns, self.now, index);
@@ -242,17 +248,17 @@ impl HistoryChecker {
             format!("{}, though {acked_index} was acknowledged before it was submitted", context())
         })?;
         self.advance_acked(*partition, index, generation, entry_end);
-        let expected = self.expected_result(*partition, index, commits);
-        match (appended.result.as_ref().ok(), expected) {
-            (Some(reported), expected) => {
+        let expected_result = self.expected_result(*partition, index, commits);
+        match (appended.result.as_ref().ok(), expected_result) {
+            (Some(reported), expected_result) => {
                 self.outcomes.results += 1;
-                ensure(27, expected.as_deref() == Some(reported), || {
-                    let start = |bytes: &[u8]| (bytes.len(), bytes.get(..4).map(<[u8]>::to_vec));
+                ensure(27, expected_result.as_deref() == Some(reported), || {
+                    let summarize = |bytes: &[u8]| (bytes.len(), bytes.get(..4).map(<[u8]>::to_vec));
                     format!(
                         "{} with the result {:?}; the result of its entry is {:?} (length and first bytes)",
                         context(),
-                        start(reported),
-                        expected.as_deref().map(start)
+                        summarize(reported),
+                        expected_result.as_deref().map(summarize)
                     )
                 })
             }
@@ -283,15 +289,15 @@ impl HistoryChecker {
         let AwaitedAppend { partition, append_id, expected, acked_index, .. } = *append;
         let context =
             || format!("partition {partition}: {append_id:?} was acknowledged with the offsets {offsets}");
-        let Some((index, entry, first)) = commits.record(partition, offsets.start.0) else {
+        let Some((index, entry, first_record)) = commits.record(partition, offsets.start.0) else {
             let is_committed = commits
                 .durable_on_quorum(partition)
-                .any(|entry| appends(&entry.user_records).any(|it| it == append_id));
+                .any(|entry| appends(&entry.user_records).any(|committed_id| committed_id == append_id));
             return ensure(7, is_committed, || format!("{}, and is not committed", context()));
         };
-        let label = first.label.map(|label| (label.append_id, label.part, u64::from(label.parts)));
+        let label = first_record.label.map(|label| (label.append_id, label.part, u64::from(label.parts)));
         ensure(40, label == Some((append_id, 0, offsets.len())), || {
-            format!("{}; committed there is {first:?}", context())
+            format!("{}; committed there is {first_record:?}", context())
         })?;
         ensure(30, expected.is_none_or(|expected| expected.offset == offsets.start), || {
             format!("{}, but its expected end was {expected:?}", context())
@@ -305,10 +311,15 @@ impl HistoryChecker {
     }
 
     /// Checks that a log start reported to a reader is backed by a committed trim.
-    pub(crate) fn check_log_start(&self, partition: u64, first: u64, commits: &Commits) -> CheckResult {
-        ensure(42, commits.is_trimmed_to(partition, first), || {
+    pub(crate) fn check_log_start(
+        &self,
+        partition: u64,
+        start_offset: u64,
+        commits: &Commits,
+    ) -> CheckResult {
+        ensure(42, commits.is_trimmed_to(partition, start_offset), || {
             format!(
-                "partition {partition}: a response claims that the records below {first} are removed; committed is {:?}",
+                "partition {partition}: a response claims that the records below {start_offset} are removed; committed is {:?}",
                 commits.state(partition)
             )
         })
@@ -358,13 +369,13 @@ impl HistoryChecker {
         commits: &mut Commits,
         expiry_ms: u64,
     ) -> CheckResult {
-        let known = *self.sessions.entry((partition, key)).or_insert(session);
+        let previous_session = *self.sessions.entry((partition, key)).or_insert(session);
         commits.check_exposed(partition, session, generation, &|| {
             format!("partition {partition}: session {session} was opened")
         })?;
-        if known != session {
+        if previous_session != session {
             // A response about the older session may arrive late.
-            let (older, newer) = (known.min(session), known.max(session));
+            let (older, newer) = (previous_session.min(session), previous_session.max(session));
             let idle_ms = commits.session_idle_ms(partition, older, newer);
             ensure(12, idle_ms.is_some_and(|ms| ms >= expiry_ms), || {
                 format!(
@@ -405,12 +416,13 @@ impl HistoryChecker {
             commits.check_exposed(*partition, last.index, last.generation, &context)?;
         }
         for record in &records {
-            let committed = commits.get(*partition, record.index);
+            let committed_entry = commits.get(*partition, record.index);
             let is_committed = record.index == next_index
-                && committed.is_some_and(|e| e.generation == record.generation && e.hash == record.hash);
+                && committed_entry
+                    .is_some_and(|e| e.generation == record.generation && e.hash == record.hash);
             ensure(5, is_committed, || {
                 format!(
-                    "{} returned entry {} of generation {}, expected is {next_index}: {committed:?}",
+                    "{} returned entry {} of generation {}, expected is {next_index}: {committed_entry:?}",
                     context(),
                     record.index,
                     record.generation
@@ -441,37 +453,39 @@ impl HistoryChecker {
         page.records.iter().try_for_each(|record| commits.check_delivered(partition, record))?;
         let Page { next: OffsetAndEpoch { offset: next, .. }, bounds, .. } = *page;
         self.check_bounds(partition, min_index, bounds, commits)?;
-        let first = page.records.first().map_or(next, |record| record.offset);
+        let first_offset = page.records.first().map_or(next, |record| record.offset);
         let context = || {
             format!(
-                "partition {partition}: a read from {from:?} to {to:?} returned {first}..{next} of {bounds:?}"
+                "partition {partition}: a read from {from:?} to {to:?} returned {first_offset}..{next} of {bounds:?}"
             )
         };
         let timestamp_at =
             |offset: u64| commits.record(partition, offset).map(|(_, entry, _)| entry.timestamp);
         let is_past_limit = page.records.is_empty() && to.is_some_and(|to| to <= next);
         let starts_correctly = match from {
-            Start::At(position) => first == position.offset,
+            Start::At(position) => first_offset == position.offset,
             // The records may have been read before or after a later log start was committed.
             Start::First => {
-                first <= bounds.start || self.check_log_start(partition, first.0, commits).is_ok()
+                first_offset <= bounds.start
+                    || self.check_log_start(partition, first_offset.0, commits).is_ok()
             }
-            Start::End => first.0 >= commits.end_at(partition, min_index),
+            Start::End => first_offset.0 >= commits.end_at(partition, min_index),
             Start::Time(time) => {
-                let skips = first > bounds.start
-                    && timestamp_at(first.0 - 1).is_some_and(|previous| previous >= time.0);
-                (!skips || self.check_log_start(partition, first.0, commits).is_ok())
+                let skips_matching_record = first_offset > bounds.start
+                    && timestamp_at(first_offset.0 - 1).is_some_and(|previous| previous >= time.0);
+                (!skips_matching_record || self.check_log_start(partition, first_offset.0, commits).is_ok())
                     && page.records.first().is_none_or(|record| record.timestamp >= time)
             }
         };
         ensure(14, starts_correctly || is_past_limit, || {
-            let times = [first.0.checked_sub(1), Some(first.0)].map(|offset| timestamp_at(offset?));
+            let times =
+                [first_offset.0.checked_sub(1), Some(first_offset.0)].map(|offset| timestamp_at(offset?));
             format!(
                 "{}: it begins at the wrong offset. The timestamps before and at its start are {times:?}",
                 context()
             )
         })?;
-        let consecutive = page.records.iter().map(|record| record.offset.0).eq(first.0..next.0);
+        let consecutive = page.records.iter().map(|record| record.offset.0).eq(first_offset.0..next.0);
         let within_limit = page.records.is_empty() || next <= bounds.end.min(to.unwrap_or(next));
         ensure(40, consecutive && within_limit, || format!("{}: it has a gap, or goes too far", context()))
     }

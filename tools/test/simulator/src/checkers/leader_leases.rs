@@ -40,15 +40,16 @@ impl LeaderLeaseChecker {
             return Ok(());
         }
         *max_generation = generation;
-        for (&(_, other), &(boot_count, other_generation, until)) in
+        for (&(_, other_node), &(boot_count, other_generation, until)) in
             self.leases.range((partition, 0)..=(partition, u64::MAX))
         {
-            let process_ended = !world.is_up(other) || world.boot_count(other) != boot_count;
-            let is_safe = other_generation >= generation || process_ended || world.clock(other).now >= until;
+            let process_ended = !world.is_up(other_node) || world.boot_count(other_node) != boot_count;
+            let is_safe =
+                other_generation >= generation || process_ended || world.clock(other_node).now >= until;
             ensure(13, is_safe, || {
                 format!(
-                    "partition {partition}: node {node} was elected in generation {generation}, and node {other} has a lease of generation {other_generation} until {until:?}; its clock reads {:?}",
-                    world.clock(other).now
+                    "partition {partition}: node {node} was elected in generation {generation}, and node {other_node} has a lease of generation {other_generation} until {until:?}; its clock reads {:?}",
+                    world.clock(other_node).now
                 )
             })?;
         }

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 pub(crate) struct LeaseExpiryChecker {
     /// Whether clocks drift beyond the supported bound. A lease may then end early.
     excess_drift: bool,
+    /// The lifetime of each lease, by lease ID.
     leases: BTreeMap<u64, LeaseLifetime>,
 }
 
@@ -105,6 +106,8 @@ impl LeaseExpiryChecker {
 mod tests {
     use super::*;
 
+    /// Returns a checker that knows lease 7. The lease was requested at time 100 with a time to live of 1000, and
+    /// granted at 110. After the 1 % allowance for clock drift, it is valid until 1090.
     fn with_lease(excess_drift: bool) -> LeaseExpiryChecker {
         let mut lease_checker = LeaseExpiryChecker::new(excess_drift);
         lease_checker.record_renewal(7, 100, 1000, 110).unwrap();

@@ -56,6 +56,7 @@ impl LeasedKeyChecker {
             if *version <= self.version {
                 continue;
             }
+            // After a gap in the versions, any key may have changed unobserved.
             if std::mem::replace(&mut self.version, *version) + 1 != *version {
                 self.keys.clear();
             }
@@ -71,6 +72,8 @@ impl LeasedKeyChecker {
         Ok(())
     }
 
+    /// Checks the deletions of one version that no application requested. They must remove exactly the keys of one
+    /// lease, and that lease must have been allowed to end.
     fn check_lease_end(
         &mut self,
         deleted: &[Change],
@@ -80,13 +83,17 @@ impl LeasedKeyChecker {
         let removed: Vec<_> =
             deleted.iter().filter_map(|change| self.keys.remove_entry(&change.key)).collect();
         let (Some((key, lease)), version) = (removed.first(), self.version) else { return Ok(()) };
-        ensure(34, *lease != 0 && removed.iter().all(|(_, other)| other == lease), || {
+        ensure(34, *lease != 0 && removed.iter().all(|(_, other_lease)| other_lease == lease), || {
             let leases: Vec<u64> = removed.iter().map(|(_, lease)| *lease).collect();
             format!(
                 "version {version} deletes keys of the leases {leases:?}, but no application requested that"
             )
         })?;
-        let survivor = self.keys.iter().find(|(_, other)| *other == lease).map(|(key, _)| key.escape_ascii());
+        let survivor = self
+            .keys
+            .iter()
+            .find(|(_, other_lease)| *other_lease == lease)
+            .map(|(key, _)| key.escape_ascii());
         ensure(34, survivor.is_none(), || {
             let survivor: String = survivor.into_iter().flatten().map(char::from).collect();
             format!("version {version} deletes keys of lease {lease}, but not its key {survivor}")
@@ -111,11 +118,11 @@ impl LeasedKeyChecker {
                 .map_err(|violation| key_violation(key, &violation))?;
         }
         self.keys.iter().filter(|_| version == self.version).try_for_each(|(key, lease)| {
-            let found = listed.iter().find(|view| view.key == *key).map(|view| lease_of(&view.value));
-            ensure(34, found == Some(*lease), || {
+            let listed_lease = listed.iter().find(|view| view.key == *key).map(|view| lease_of(&view.value));
+            ensure(34, listed_lease == Some(*lease), || {
                 let key = key.escape_ascii();
                 format!(
-                    "at version {version}, key {key} has lease {lease} according to a watch, but {found:?} according to a listing"
+                    "at version {version}, key {key} has lease {lease} according to a watch, but {listed_lease:?} according to a listing"
                 )
             })
         })
@@ -148,6 +155,8 @@ mod tests {
             checker.apply_changes(&changes, &mut lease_expiry, now).map_err(|violation| violation.invariant)
         };
         assert_eq!(delete_at("ab", 990), Ok(()));
+        // In order: the lease ends early, one of its keys survives, an unleased key is deleted along with its keys,
+        // and only an unleased key is deleted.
         assert_eq!(
             [delete_at("ab", 500), delete_at("b", 990), delete_at("abc", 990), delete_at("c", 990)],
             [Err(34); 4]
@@ -161,6 +170,7 @@ mod tests {
         let listed = [KeyView { key, value: value.unwrap(), version: 1 }];
         assert!(checker.check_listing(3, &listed, &lease_expiry, 10).is_err(), "two keys are missing");
         lease_expiry.check_ended(5, 1000, "").unwrap();
+        // The checker has not seen version 9, so it checks only that the key's lease had not ended before the request.
         checker.check_listing(9, &listed, &lease_expiry, 999).unwrap();
         assert!(checker.check_listing(9, &listed, &lease_expiry, 1001).is_err());
     }

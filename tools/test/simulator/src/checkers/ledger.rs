@@ -3,6 +3,10 @@
 //!
 //! The model is written from `docs/formats/record.md` and shares no code with the product. Clients announce their trims
 //! and seals here before they send them, so that an entry which no client requested is detected.
+//!
+//! A *trim* removes the records below an offset, and a *seal* closes the log to further appends. A *cursor* is a named
+//! offset at or after which no record may be removed. A *writer acquisition* makes one client the log's only writer,
+//! and fences the previous writer with a higher fencing token.
 
 use super::content::{CommittedEntry, EntryContent};
 use super::violation::{CheckResult, ensure};
@@ -37,10 +41,11 @@ struct LedgerCursor {
     offset: u64,
     /// The replicated time at which it expires.
     expires_at: u64,
+    /// The fencing token that the cursor was set with, or 0 for none.
     token: u64,
 }
 
-static INITIAL: LedgerState = LedgerState {
+static INITIAL_STATE: LedgerState = LedgerState {
     start: 0,
     writer: None,
     sealed: None,
@@ -54,8 +59,8 @@ impl LedgerState {
     fn active_cursors(&self, now: u64) -> impl Iterator<Item = (CursorKey, (u64, u64))> {
         self.cursors
             .iter()
-            .filter(move |(_, it)| now < it.expires_at)
-            .map(|(name, it)| (*name, (it.offset, it.token)))
+            .filter(move |(_, cursor)| now < cursor.expires_at)
+            .map(|(name, cursor)| (*name, (cursor.offset, cursor.token)))
     }
 
     fn matches_replica(&self, replica: &Replica, now: u64) -> bool {
@@ -109,7 +114,7 @@ fn appends_are_complete(records: &[UserRecord]) -> bool {
 impl Ledger {
     /// The newest committed state.
     pub(crate) fn latest_state(&self) -> &LedgerState {
-        self.states.last().map_or(&INITIAL, |(_, state)| state)
+        self.states.last().map_or(&INITIAL_STATE, |(_, state)| state)
     }
 
     /// Records that a client is about to request a trim to the offset `trim`, or a seal if `trim` is `None`.
@@ -124,7 +129,7 @@ impl Ledger {
     /// Returns whether this trim or seal was requested by a client that is currently allowed to append.
     fn requested_by_writer(&self, trim: Option<u64>) -> bool {
         let LedgerState { writer, settings, .. } = *self.latest_state();
-        let needs_fence = settings.is_some_and(|(_, values)| values[4] & 1 == 1);
+        let needs_fence = settings.is_some_and(|(_, [.., flags])| flags & 1 == 1);
         self.unforced_requests.contains(&(trim, writer)) && (writer.is_some() || !needs_fence)
     }
 
@@ -132,7 +137,7 @@ impl Ledger {
     fn states_since(&self, index: u64) -> impl Iterator<Item = &LedgerState> {
         let (earlier, later) =
             self.states.split_at(self.states.partition_point(|(state_index, _)| *state_index <= index));
-        [earlier.last().map_or(&INITIAL, |(_, state)| state)]
+        [earlier.last().map_or(&INITIAL_STATE, |(_, state)| state)]
             .into_iter()
             .chain(later.iter().map(|(_, state)| state))
     }
@@ -219,6 +224,7 @@ impl Ledger {
                 })?;
                 state.settings = Some((a, [b, c, d, e, f]));
             }
+            // Only `CURSOR` entries reach the last two arms.
             _ if a == u64::MAX => drop(state.cursors.remove(&[c, d, e, f])),
             _ => {
                 ensure(42, (state.start..=end).contains(&a), || {
@@ -250,8 +256,8 @@ impl Ledger {
                 state.writer
             )
         })?;
-        if let Some((_, [_, _, _, record_bytes, flags])) = state.settings {
-            let fits = records.iter().all(|record| u64::from(record.len) <= record_bytes);
+        if let Some((_, [_, _, _, record_bytes_max, flags])) = state.settings {
+            let fits = records.iter().all(|record| u64::from(record.len) <= record_bytes_max);
             ensure(46, fits && (flags & 1 == 0 || fence.is_some()), || {
                 format!(
                     "{} has {fence:?} and {records:?}, which violates the settings {:?}",
@@ -263,10 +269,10 @@ impl Ledger {
         for AppendId { client, number, .. } in
             appends(records).filter(|append_id| append_id.client >= FIRST_WRITER_ID)
         {
-            let last = self.last_batches.insert(client, number).unwrap_or(0);
-            ensure(44, number == last + 1, || {
+            let last_number = self.last_batches.insert(client, number).unwrap_or(0);
+            ensure(44, number == last_number + 1, || {
                 format!(
-                    "{} has batch {number} of writer {client:x}, whose last one in the log was {last}",
+                    "{} has batch {number} of writer {client:x}, whose last one in the log was {last_number}",
                     context()
                 )
             })?;
@@ -283,20 +289,22 @@ impl Ledger {
         entry: &EntryContent,
         context: &dyn Fn() -> String,
     ) -> CheckResult {
+        // The entry names the first index and the first offset that the log retains.
         let (state, [index, offset, ..]) = (self.latest_state(), entry.extension);
-        let at = |index: u64| preceding.get(usize::try_from(index.checked_sub(1)?).ok()?);
-        let released = index.checked_sub(1).and_then(at).map_or(0, |last| last.end);
-        let is_inside = offset <= entry.offset && index <= preceding.len() as u64 + 1;
-        ensure(42, is_inside && released <= offset.max(state.start), || {
+        let entry_at = |index: u64| preceding.get(usize::try_from(index.checked_sub(1)?).ok()?);
+        let released_end_offset = index.checked_sub(1).and_then(entry_at).map_or(0, |last| last.end);
+        let is_within_log = offset <= entry.offset && index <= preceding.len() as u64 + 1;
+        ensure(42, is_within_log && released_end_offset <= offset.max(state.start), || {
             format!(
-                "{} starts the log at offset {offset}, and releases the records below {released}",
+                "{} starts the log at offset {offset}, and releases the records below {released_end_offset}",
                 context()
             )
         })?;
         if offset <= state.start || partition == tidelog_types::PartitionId::CORE.get() {
             return Ok(());
         }
-        let blocking_cursor = state.active_cursors(entry.timestamp).find(|(_, (at, _))| *at < offset);
+        let blocking_cursor =
+            state.active_cursors(entry.timestamp).find(|(_, (cursor_offset, _))| *cursor_offset < offset);
         ensure(42, blocking_cursor.is_none(), || {
             format!("{} starts the log at {offset}, past the cursor {blocking_cursor:?}", context())
         })?;

@@ -51,9 +51,11 @@ impl MapChecker {
         // The core catches its own panics, so they have to be detected from its failure reason.
         let failure =
             node.process.as_ref().and_then(|process| process.shards().find_map(Shard::core_failure));
-        let bug = failure
+        let unexpected_panic = failure
             .filter(|reason| reason.contains("panicked") && !reason.contains(crate::profile::INJECTED_PANIC));
-        ensure(17, bug.is_none(), || format!("the consistent core of node {} has failed: {bug:?}", node.id))?;
+        ensure(17, unexpected_panic.is_none(), || {
+            format!("the consistent core of node {} has failed: {unexpected_panic:?}", node.id)
+        })?;
         let Some(map) = MapChecker::map_of(node) else { return Ok(()) };
         let core = node.process.as_ref().and_then(|process| process.shard().replica(PartitionId::CORE));
         // In the simulator, a host never changes its name.
@@ -69,8 +71,8 @@ impl MapChecker {
         if previous == Some((incarnation, version)) {
             return Ok(());
         }
-        let regressed = previous.is_some_and(|(previous_incarnation, previous)| {
-            previous_incarnation == incarnation && version < previous
+        let regressed = previous.is_some_and(|(previous_incarnation, previous_version)| {
+            previous_incarnation == incarnation && version < previous_version
         });
         ensure(24, !regressed, || {
             format!("node {}: the map went back from {previous:?} to {version}", node.id)
@@ -85,8 +87,8 @@ impl MapChecker {
                 self.operator_moves.insert(id);
             }
         }
-        let (known, first_node) = self.versions.entry(version).or_insert_with(|| (map.clone(), node.id));
-        ensure(24, known == map, || {
+        let (first_map, first_node) = self.versions.entry(version).or_insert_with(|| (map.clone(), node.id));
+        ensure(24, first_map == map, || {
             format!("version {version} of the map differs between node {first_node} and node {}", node.id)
         })?;
         if self.versions.len() > VERSIONS_MAX {

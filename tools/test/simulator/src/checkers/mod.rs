@@ -3,7 +3,11 @@
 //!
 //! The checkers rely on the simulated disks, the messages between nodes and the responses to clients. They inspect a
 //! replica's own state only if there is no other evidence. They run after every tick of a node and are incremental, so
-//! a tick that changed nothing costs almost nothing.
+//! a tick that changed nothing costs almost nothing. A *tick* is one iteration of a node's event loop.
+//!
+//! A *WAL epoch* lasts from one opening of a shard's WAL to the next. A *snapshot point* is a record that lets a log
+//! begin after a given entry, without the entries up to it. A *hostile* member is a Byzantine one, which sends false
+//! messages.
 
 mod batch_location;
 mod catalog;
@@ -88,9 +92,11 @@ const BYTES_IN_FLIGHT_MAX: u64 = 256 << 20;
 /// All checkers of a run.
 pub(crate) struct Checkers {
     world: World,
+    /// Checks the catalog, which is the consistent core's list of logs and their settings.
     pub(crate) catalog: CatalogChecker,
     /// The partitions of which each node had a replica after its last tick.
     hosted: BTreeMap<u64, Vec<u64>>,
+    /// The configured limit on a leader's uncommitted entries, plus the entries reserved beyond that limit.
     uncommitted_max: u64,
     /// The maximum bytes of buffers that a node may hold for each of its shards.
     memory_max: usize,
@@ -101,7 +107,7 @@ pub(crate) struct Checkers {
     shards: BTreeMap<u64, u32>,
     elections: ElectionChecker,
     quiescence: QuiescenceChecker,
-    leases: LeaderLeaseChecker,
+    leader_leases: LeaderLeaseChecker,
     commits: Commits,
     pub(crate) history: HistoryChecker,
     retention: RetentionChecker,
@@ -123,8 +129,9 @@ pub(crate) struct Checkers {
     last_run_ids: BTreeMap<(u64, u32), (u64, u64)>,
 }
 
-/// The maximum lengths of a node's queues, from `docs/guarantees.md`, "Queues". At most (tickets in flight) × (members
-/// of a partition) responses wait for the disk, because only the newest of each kind is retained.
+/// The maximum lengths of a node's queues, from `docs/guarantees.md`, "Queues". At most (WAL writes in flight) ×
+/// (members of a partition) responses wait for the disk (`held_answers`), because only the newest of each kind is
+/// retained.
 const QUEUE_LIMITS: [(&str, usize); 8] = [
     ("peer_messages", 0),
     ("disk_reads", 64),
@@ -155,7 +162,7 @@ impl Checkers {
             quiescence: QuiescenceChecker::new(
                 u64::try_from(profile.election_timeout_max().as_nanos()).unwrap_or(u64::MAX),
             ),
-            leases: LeaderLeaseChecker::default(),
+            leader_leases: LeaderLeaseChecker::default(),
             commits: Commits::new(profile.replication, &profile.nodes),
             history: HistoryChecker::new(
                 profile.state_machines,
@@ -328,7 +335,8 @@ impl Checkers {
         self.elections.elections_won
     }
 
-    /// Returns how often a quiesced follower was observed after a tick.
+    /// Returns how often a quiesced follower (one that expects no heartbeats for its partition) was observed after a
+    /// tick.
     pub(crate) fn quiesced_observations(&self) -> u64 {
         self.quiescence.quiesced_observations
     }
@@ -377,6 +385,7 @@ impl Checkers {
             history,
             ..
         } = self;
+        // A hostile node has no disk model, and is not checked.
         if !disks.contains_key(&(id, 0)) {
             return Ok(());
         }
@@ -462,13 +471,14 @@ impl Checkers {
         if self.single_node.is_none() && !self.applied.is_empty() {
             hosted.iter().try_for_each(|partition| self.check_state_copies(node, *partition))?;
         }
+        // Also visit the partitions that the node has just stopped hosting, so that their leader leases are forgotten.
         let mut previously_hosted = self.hosted.remove(&id).unwrap_or_default();
         if previously_hosted == hosted {
             previously_hosted.clear();
         }
         for &partition in previously_hosted.iter().chain(&hosted).filter(|_| self.single_node.is_none()) {
             let replica = node.process.as_ref().and_then(|process| process.replica(PartitionId(partition)));
-            self.leases.observe(&self.world, id, partition, replica)?;
+            self.leader_leases.observe(&self.world, id, partition, replica)?;
             self.timestamps.observe(&self.world, partition, &self.commits)?;
         }
         self.hosted.insert(id, hosted);
@@ -477,9 +487,9 @@ impl Checkers {
 
     /// Resets the model of a node whose disk was replaced by an empty one.
     pub(crate) fn reset_disk(&mut self, id: u64) {
-        let shards = self.shards.get(&id).copied().unwrap_or(1);
+        let shard_count = self.shards.get(&id).copied().unwrap_or(1);
         self.catalog.record_wipe(id);
-        self.disks.extend((0..shards).map(|shard| ((id, shard), DiskChecker::new(id))));
+        self.disks.extend((0..shard_count).map(|shard| ((id, shard), DiskChecker::new(id))));
     }
 
     /// Feeds the node's newly durable batches and sorted segments to its disk models. Also called before and after a
@@ -570,7 +580,7 @@ impl Checkers {
             let MachineStep { partition, index, generation, payload_crc, kind, ends_batch, .. } =
                 batch[batch.len() - 1];
             let key = (node.id, partition);
-            let previous =
+            let previous_index =
                 self.applied.get(&key).filter(|(boot, _)| *boot == run_id.0).map_or(0, |(_, last)| *last);
             // The node itself validates an opened state against its log. The entries applied next must continue from
             // that state.
@@ -578,16 +588,23 @@ impl Checkers {
                 self.applied.insert(key, (run_id.0, index));
                 continue;
             }
-            let restored = kind == MachineStepKind::Installed;
+            let is_from_snapshot = kind == MachineStepKind::Installed;
             if self.single_node.is_some() {
-                ensure(5, if restored { previous <= index } else { previous < index }, || {
-                    format!("node {} partition {partition}: applied entry {index} after {previous}", node.id)
-                })?;
+                ensure(
+                    5,
+                    if is_from_snapshot { previous_index <= index } else { previous_index < index },
+                    || {
+                        format!(
+                            "node {} partition {partition}: applied entry {index} after {previous_index}",
+                            node.id
+                        )
+                    },
+                )?;
                 self.applied.insert(key, (run_id.0, index));
                 continue;
             }
-            if restored {
-                self.commits.check_restored(node.id, partition, previous, index, payload_crc)?;
+            if is_from_snapshot {
+                self.commits.check_restored(node.id, partition, previous_index, index, payload_crc)?;
                 self.applied.insert(key, (run_id.0, index));
                 continue;
             }
@@ -595,7 +612,7 @@ impl Checkers {
                 format!("node {} partition {partition}: applied only part of entry {index}", node.id)
             })?;
             let records: Vec<_> = batch.iter().map(|step| (step.offset, step.payload_crc)).collect();
-            self.commits.check_applied(key, previous, (index, generation), &records)?;
+            self.commits.check_applied(key, previous_index, (index, generation), &records)?;
             self.applied.insert(key, (run_id.0, index));
         }
         Ok(())
@@ -637,8 +654,13 @@ impl Checkers {
     ) -> Result<(), String> {
         for &partition in self.partitions() {
             let id = PartitionId(partition);
-            let replicas = nodes.clone().filter_map(|n| n.process.as_ref()?.replica(id).map(|r| (n.id, r)));
-            let leader = replicas.clone().filter(|(_, r)| r.is_leader()).max_by_key(|(_, r)| r.generation());
+            let replicas = nodes
+                .clone()
+                .filter_map(|node| node.process.as_ref()?.replica(id).map(|replica| (node.id, replica)));
+            let leader = replicas
+                .clone()
+                .filter(|(_, replica)| replica.is_leader())
+                .max_by_key(|(_, replica)| replica.generation());
             let Some((leader, leader_replica)) = leader else {
                 return Err(format!("partition {partition} has no leader"));
             };
@@ -648,7 +670,7 @@ impl Checkers {
             };
             for (node, replica) in replicas.filter(|(node, replica)| is_member(*node, replica)) {
                 if replica.generation() != leader_replica.generation()
-                    || replica.leader().map(|n| n.0) != Some(leader)
+                    || replica.leader().map(|node| node.0) != Some(leader)
                 {
                     return Err(format!(
                         "partition {partition}: node {node} (generation {}) does not follow leader {leader} (generation {})",
@@ -668,7 +690,7 @@ impl Checkers {
     ) -> Result<(), String> {
         self.check_caught_up(nodes.clone())?;
         for &partition in self.partitions() {
-            let committed = self.commits.len(partition);
+            let committed_index = self.commits.len(partition);
             // An entry whose bytes a disk never had may still be missing if no replica retains it. The replica must
             // then report it as corrupt.
             let lost: BTreeSet<u64> =
@@ -680,28 +702,28 @@ impl Checkers {
                 return Err(format!("partition {partition} has no leader"));
             };
             for node in nodes.clone() {
-                let found = replica_on(node)
+                let local_replica = replica_on(node)
                     .map(|replica| (replica, (node.id, replica_number(replica.member().added_at))));
                 let is_listed =
                     [&members.voters, &members.learners].into_iter().flatten().any(|(id, _)| *id == node.id);
-                let Some((replica, _)) = found.filter(|(_, member)| members.contains(member)) else {
-                    if found.is_some() || is_listed {
+                let Some((replica, _)) = local_replica.filter(|(_, member)| members.contains(member)) else {
+                    if local_replica.is_some() || is_listed {
                         return Err(format!(
                             "partition {partition}: node {} has the replica {:?}, the members are {members:?}",
                             node.id,
-                            found.map(|(_, member)| member)
+                            local_replica.map(|(_, member)| member)
                         ));
                     }
                     continue;
                 };
                 let Some(log) = self.log(node.id, partition) else { continue };
                 let watermarks = replica.watermarks();
-                if watermarks.high_water.0 != committed
-                    || watermarks.last.0 != committed
-                    || log.last() != committed
+                if watermarks.high_water.0 != committed_index
+                    || watermarks.last.0 != committed_index
+                    || log.last() != committed_index
                 {
                     return Err(format!(
-                        "partition {partition}: {committed} entries are committed; node {} has {} on disk, its last index is {} and its high-water mark is {}",
+                        "partition {partition}: {committed_index} entries are committed; node {} has {} on disk, its last index is {} and its high-water mark is {}",
                         node.id,
                         log.last(),
                         watermarks.last,
@@ -717,7 +739,7 @@ impl Checkers {
                         node.id
                     ));
                 }
-                hashes.entry(log.hash(committed, &lost)).or_insert(node.id);
+                hashes.entry(log.hash(committed_index, &lost)).or_insert(node.id);
             }
             if hashes.len() > 1 {
                 return Err(format!("partition {partition}: nodes {:?} differ by hash", hashes.values()));
@@ -768,8 +790,9 @@ impl Checkers {
 
 /// Reads the segment header of a file.
 fn read_segment_header(world: &World, node: u64, path: &str) -> Option<Segment> {
+    // The first two pages each hold a copy of the header.
     let bytes = world.durable_range(node, path, 0, 8192)?;
     wal_reader::items(&bytes)
         .into_iter()
-        .find_map(|item| if let Item::Segment(s) = item { Some(s) } else { None })
+        .find_map(|item| if let Item::Segment(header) = item { Some(header) } else { None })
 }

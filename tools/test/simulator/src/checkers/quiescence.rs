@@ -1,8 +1,8 @@
 //! Checks invariant 29: no follower stays quiesced without a leader.
 //!
 //! A quiesced follower expects no messages from its leader for as long as the leader's shard sends shard heartbeats,
-//! which cover all partitions of that shard at once. It must wake up when the leadership has ended. The checker learns
-//! which nodes lead by observing their own ticks.
+//! which cover all partitions of that shard at once. The follower must wake up when the leadership has ended. The
+//! checker learns which nodes lead by observing their own ticks.
 
 use super::{CheckResult, ensure};
 use std::collections::BTreeMap;
@@ -43,10 +43,10 @@ impl QuiescenceChecker {
             self.leaderless.remove(&key);
             return Ok(());
         };
-        let bound = LEADERLESS_TIMEOUTS_MAX * self.election_timeout_ns;
+        let leaderless_max_ns = LEADERLESS_TIMEOUTS_MAX * self.election_timeout_ns;
         let leadership = self.leaders.get(&(leader, partition));
         if leadership.is_some_and(|(generation, seen_at)| {
-            *generation == replica.generation().0 && now - seen_at < bound
+            *generation == replica.generation().0 && now - seen_at < leaderless_max_ns
         }) {
             self.quiesced_observations += 1;
             self.leaderless.remove(&key);
@@ -54,13 +54,14 @@ impl QuiescenceChecker {
         }
         // After a long gap between ticks, restart the timer: the node may have been paused, and cannot have noticed the
         // missing shard heartbeats yet.
-        let (since, last_tick) = self.leaderless.get(&key).copied().unwrap_or((now, now));
-        let since = if now - last_tick > self.election_timeout_ns / 2 { now } else { since };
-        self.leaderless.insert(key, (since, now));
-        ensure(29, now - since < bound, || {
+        let (leaderless_since, last_tick) = self.leaderless.get(&key).copied().unwrap_or((now, now));
+        let leaderless_since =
+            if now - last_tick > self.election_timeout_ns / 2 { now } else { leaderless_since };
+        self.leaderless.insert(key, (leaderless_since, now));
+        ensure(29, now - leaderless_since < leaderless_max_ns, || {
             format!(
                 "node {node} partition {partition}: for {} ms it has stayed quiesced under node {leader}, which does not lead generation {}",
-                (now - since) / 1_000_000,
+                (now - leaderless_since) / 1_000_000,
                 replica.generation()
             )
         })

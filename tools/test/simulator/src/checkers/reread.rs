@@ -3,7 +3,7 @@
 //!
 //! The reader is written from `docs/formats` and is simpler than WAL recovery: it accepts every intact batch that is at
 //! the position given in its header, regardless of any corruption around it. An entry that is in no batch must be in a
-//! sorted segment.
+//! sorted segment, which is a file into which a segment rewrite has copied live entries.
 
 use super::disk::DiskChecker;
 use super::violation::{CheckResult, ensure};
@@ -20,13 +20,14 @@ pub(crate) fn compare(
     disk: &DiskChecker,
     lost: &[(u64, u64, u64)],
 ) -> CheckResult {
+    // The generation and hash of each entry in the batches, by partition and index.
     let mut entries: BTreeMap<(u64, u64), (u64, u64)> = BTreeMap::new();
     let mut hard_states = BTreeMap::new();
     for batch in batches(world, id, shard) {
         let mut remaining_copies = 0;
         for record in batch.records {
-            let moved = remaining_copies > 0 && record.kind < kind::FIRST_CONTROL;
-            remaining_copies -= u64::from(moved);
+            let is_moved_copy = remaining_copies > 0 && record.kind < kind::FIRST_CONTROL;
+            remaining_copies -= u64::from(is_moved_copy);
             let key = (record.partition, record.index);
             match record.kind {
                 kind::MOVED => remaining_copies = record.index,
@@ -62,18 +63,22 @@ pub(crate) fn compare(
                 )
             })?;
         }
-        let newest = hard_states.get(&partition).copied().unwrap_or(log.hard_state);
+        let newest_hard_state = hard_states.get(&partition).copied().unwrap_or(log.hard_state);
         // Segments are released in any order, so the files may be left with an older hard state and a checkpoint.
-        let released = || {
+        let is_batch_released = || {
             !disk.has_batch(log.hard_state_lsn)
                 || wal_reader::segment_file(world, (id, shard), log.hard_state_lsn).is_none()
         };
-        ensure(2, newest == log.hard_state || newest < log.hard_state && released(), || {
-            format!(
-                "node {id} partition {partition}: the last hard state of its files is {newest:?}, {:?} became durable",
-                log.hard_state
-            )
-        })?;
+        ensure(
+            2,
+            newest_hard_state == log.hard_state || newest_hard_state < log.hard_state && is_batch_released(),
+            || {
+                format!(
+                    "node {id} partition {partition}: the last hard state of its files is {newest_hard_state:?}, {:?} became durable",
+                    log.hard_state
+                )
+            },
+        )?;
     }
     Ok(())
 }
@@ -105,13 +110,15 @@ fn batches(world: &World, id: u64, shard: u32) -> Vec<Batch> {
             }
         }
     }
-    // An epoch's first segment, which holds the last batch of its recovery, may have been released.
-    let used_epochs: BTreeSet<u64> = batches.iter().filter(|b| b.in_use).map(|b| b.epoch).collect();
+    // Each opening of the WAL begins an epoch, which counts only once its recovery has finished. The segment with the
+    // last batch of that recovery may have been released, so any later batch of the epoch serves as evidence too.
+    let used_epochs: BTreeSet<u64> =
+        batches.iter().filter(|batch| batch.in_use).map(|batch| batch.epoch).collect();
     // A batch of an older epoch is valid only if every later epoch retained it.
     batches.retain(|batch| {
-        let mut later =
+        let mut later_epoch_ends =
             prev_epoch_ends.range(batch.epoch + 1..).filter(|(epoch, _)| used_epochs.contains(epoch));
-        used_epochs.contains(&batch.epoch) && later.all(|(_, end)| batch.lsn < *end)
+        used_epochs.contains(&batch.epoch) && later_epoch_ends.all(|(_, end)| batch.lsn < *end)
     });
     batches.sort_by_key(|batch| (batch.epoch, batch.lsn));
     batches

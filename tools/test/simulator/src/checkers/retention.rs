@@ -3,6 +3,9 @@
 //! The low-water mark never decreases, even across crashes, and a node removes only entries that a durable snapshot or
 //! the log start covers. A replica's log start must be committed according to the disks, and a snapshot on which a node
 //! relies must be intact on its disk.
+//!
+//! The *log start* is replicated: it is the first entry that readers may still need. The *low-water mark* is local: it
+//! is the first entry that a replica still stores.
 
 use super::commit::Commits;
 use super::violation::{CheckResult, ensure, violated};
@@ -29,6 +32,7 @@ struct ObservedRetention {
 /// Holds the last observed retention state of every replica.
 #[derive(Debug, Default)]
 pub(crate) struct RetentionChecker {
+    /// The states, by node and partition.
     observed: BTreeMap<(u64, u64), ObservedRetention>,
     /// How often the committed log start of a replica advanced.
     pub(crate) log_start_advances: u64,
@@ -61,24 +65,24 @@ impl RetentionChecker {
         let log_start = replica.log_start();
         let (local_start, newest_start) =
             (commits.log_start(partition, watermarks.high_water.0), commits.log_start(partition, u64::MAX));
-        let committed = log_start_max(
+        let committed_start_max = log_start_max(
             local_start,
             newest_start,
             low_water.0.max(snapshot.index.0),
             replica.status().low_water_pending,
         );
-        ensure(10, log_start.0 <= committed, || {
+        ensure(10, log_start.0 <= committed_start_max, || {
             format!(
-                "{}: it believes that its log starts at {log_start}; according to the entries committed up to {} it starts at {committed}",
+                "{}: it believes that its log starts at {log_start}; according to the entries committed up to {} it starts at {committed_start_max}",
                 context(),
                 watermarks.high_water
             )
         })?;
         // A restarted replica has to learn again that its log start was committed.
-        let covered = snapshot.index.next().max(Index(newest_start));
-        ensure(10, low_water <= covered, || {
+        let first_uncovered_index = snapshot.index.next().max(Index(newest_start));
+        ensure(10, low_water <= first_uncovered_index, || {
             format!(
-                "{}: it retains entries from {low_water} on, but only those below {covered} are covered",
+                "{}: it retains entries from {low_water} on, but only those below {first_uncovered_index} are covered",
                 context()
             )
         })?;
@@ -120,9 +124,9 @@ impl RetentionChecker {
 /// A replica that accepted a snapshot point learns the log start before it receives the entry that set it. Its
 /// low-water mark reflects the snapshot point only once that is durable; until then, `low_water_pending` is set. A
 /// snapshot also contains the log start that was committed when it was taken, up to its own entry, and a restart may
-/// forget that commit. `covered` is the higher of the low-water mark and the snapshot's index.
-fn log_start_max(local_start: u64, newest_start: u64, covered: u64, low_water_pending: bool) -> u64 {
-    if low_water_pending { newest_start } else { local_start.max(covered.min(newest_start)) }
+/// forget that commit. `covered_index` is the higher of the low-water mark and the snapshot's index.
+fn log_start_max(local_start: u64, newest_start: u64, covered_index: u64, low_water_pending: bool) -> u64 {
+    if low_water_pending { newest_start } else { local_start.max(covered_index.min(newest_start)) }
 }
 
 /// Checks that a snapshot file's name and bytes are durable, and that it verifies from its first to its last byte.
@@ -161,6 +165,7 @@ mod tests {
     /// checker wrongly expected the low-water mark to advance in the same tick.
     #[test]
     fn pending_snapshot_point_reveals_committed_log_start() {
+        // The replica's own committed entries give the log start 1, and other replicas have committed the start 191.
         assert_eq!(log_start_max(1, 191, 1, false), 1, "no snapshot point");
         assert_eq!(log_start_max(1, 191, 1, true), 191);
         assert_eq!(log_start_max(1, 191, 191, false), 191);

@@ -25,6 +25,7 @@ const LOST_HASH: u64 = 0;
 /// The last observed state of one replica.
 #[derive(Debug, Default)]
 struct ObservedState {
+    /// The node's boot count and the WAL epoch, which advances whenever the WAL is opened.
     run_id: (u64, u64),
     /// The position of the entry that added the replica.
     added_at: Position,
@@ -32,7 +33,7 @@ struct ObservedState {
     low_water: u64,
     snapshot: Position,
     log_start: Index,
-    /// The high-water mark, last batch and epoch at the last check.
+    /// The high-water mark, last batch and WAL epoch at the last check.
     last_checked: (u64, u64, u64),
     /// The generation and hash of each durable entry at or below the high-water mark, from index 1 on.
     committed: Vec<(u64, u64)>,
@@ -41,6 +42,7 @@ struct ObservedState {
 /// Checks each honest node in isolation.
 #[derive(Debug, Default)]
 pub(crate) struct SingleNodeChecker {
+    /// The observed states, by node and partition.
     replicas: BTreeMap<(u64, u64), ObservedState>,
     /// The number of comparisons of an entry at or below a node's high-water mark with its earlier value.
     pub(crate) comparisons: u64,
@@ -93,10 +95,10 @@ impl SingleNodeChecker {
             })?;
         }
         observed.log_start = observed.log_start.max(replica.log_start());
-        let covered = snapshot.index.next().max(observed.log_start);
-        ensure(10, watermarks.low_water <= covered, || {
+        let first_uncovered_index = snapshot.index.next().max(observed.log_start);
+        ensure(10, watermarks.low_water <= first_uncovered_index, || {
             format!(
-                "{}: it retains entries from {} on, but only those below {covered} are covered",
+                "{}: it retains entries from {} on, but only those below {first_uncovered_index} are covered",
                 context(),
                 watermarks.low_water
             )
@@ -118,29 +120,31 @@ impl SingleNodeChecker {
         if std::mem::replace(&mut observed.last_checked, disk_state) == disk_state {
             return Ok(());
         }
-        let mut changed = None;
-        for (index, before) in
+        // Compare each committed entry's (generation, hash) with the recorded pair. A lost entry's hash is unknown, so
+        // it matches any hash, and is filled in once the entry is repaired.
+        let mut changed_entry = None;
+        for (index, recorded) in
             (1..).zip(&mut observed.committed).filter(|(index, _)| *index > log.snapshot_index)
         {
             let current = generation_and_hash(log, index);
-            let same = current.is_some_and(|current| {
-                current.0 == before.0
-                    && (current.1 == before.1 || current.1 == LOST_HASH || before.1 == LOST_HASH)
+            let is_unchanged = current.is_some_and(|current| {
+                current.0 == recorded.0
+                    && (current.1 == recorded.1 || current.1 == LOST_HASH || recorded.1 == LOST_HASH)
             });
-            if !same {
-                changed = Some((index, *before, current));
+            if !is_unchanged {
+                changed_entry = Some((index, *recorded, current));
                 break;
             }
-            if let Some((_, hash)) = current.filter(|_| before.1 == LOST_HASH) {
-                before.1 = hash;
+            if let Some((_, hash)) = current.filter(|_| recorded.1 == LOST_HASH) {
+                recorded.1 = hash;
             }
         }
         self.comparisons += observed.committed.len() as u64;
-        if let Some((index, before, current)) = changed {
+        if let Some((index, recorded, current)) = changed_entry {
             return violated(
                 8,
                 format!(
-                    "{}: entry {index} lies at or below its own high-water mark, and changed: (generation, hash) {before:?} became {current:?}",
+                    "{}: entry {index} lies at or below its own high-water mark, and changed: (generation, hash) {recorded:?} became {current:?}",
                     context()
                 ),
             );
@@ -150,18 +154,18 @@ impl SingleNodeChecker {
         // another one there.
         let durable_commit = high_water.min(watermarks.durable.0);
         while next <= durable_commit
-            && let Some(found) = generation_and_hash(log, next)
+            && let Some(on_disk) = generation_and_hash(log, next)
         {
-            let in_memory =
-                replica.log().generation_at(Index(next)).map_or(found.0, |generation| generation.0);
-            ensure(5, in_memory == found.0, || {
+            let generation_in_memory =
+                replica.log().generation_at(Index(next)).map_or(on_disk.0, |generation| generation.0);
+            ensure(5, generation_in_memory == on_disk.0, || {
                 format!(
-                    "{}: it considers entry {next} of generation {in_memory} committed, but the entry on its disk has generation {}",
+                    "{}: it considers entry {next} of generation {generation_in_memory} committed, but the entry on its disk has generation {}",
                     context(),
-                    found.0
+                    on_disk.0
                 )
             })?;
-            observed.committed.push(found);
+            observed.committed.push(on_disk);
             next += 1;
         }
         Ok(())

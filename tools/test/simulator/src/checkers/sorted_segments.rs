@@ -2,7 +2,9 @@
 //! release the segments that the entries came from.
 //!
 //! A sorted segment counts from the moment at which both its bytes and its name are durable until the WAL releases it.
-//! The model does not read checkpoints, so it does not know which copy of an entry the WAL uses.
+//! A checkpoint records the WAL's state, including the sorted segments that it uses. The model does not read
+//! checkpoints, so it does not know which copy of an entry the WAL uses. The *position* of a sorted segment is the
+//! number in its file name.
 
 use crate::wal_reader::{self, kind};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +25,7 @@ pub(crate) struct SortedSegment {
     /// The file's sequence number on its disk. Unlike the position of a file that no checkpoint ever listed, it is
     /// never reused.
     pub(crate) number: u64,
-    /// The byte range of each record, including the records of the summary.
+    /// The byte range of each record, including the records of the file's summary (the index of its entries).
     pub(crate) records: Vec<Range<u64>>,
     entries: BTreeSet<EntryKey>,
     /// The number of checkpoints that have become durable after this file.
@@ -46,12 +48,13 @@ impl SortedSegment {
 /// The sorted segments of one WAL.
 #[derive(Debug, Default)]
 pub(crate) struct SortedSegments {
+    /// The durable files, by position.
     files: BTreeMap<u64, SortedSegment>,
     /// The final paths of files whose bytes are durable but whose names are not yet, by position.
     awaiting_rename: BTreeMap<u64, String>,
-    /// The number of files that became durable. `rewrites` counts the groups in which they did, one per segment
-    /// rewrite.
+    /// The number of files that became durable.
     pub(crate) written: u64,
+    /// The number of segment rewrites. Files that become durable together count as one rewrite.
     pub(crate) rewrites: u64,
     /// The number of sorted segments that were released after another segment rewrite had copied their live entries.
     pub(crate) rewritten_again: u64,
@@ -69,8 +72,10 @@ impl SortedSegments {
         let written_before = self.written;
         for (position, path) in std::mem::take(&mut self.awaiting_rename) {
             let Some(bytes) = world.durable_contents(node, &path) else {
-                let is_same_file =
-                    |other: &str| wal_reader::sorted_or_unfinished(other).is_some_and(|it| it.1 == path);
+                // Keep waiting only while the file still exists under its temporary or its final name.
+                let is_same_file = |other: &str| {
+                    wal_reader::sorted_or_unfinished(other).is_some_and(|(_, final_path)| final_path == path)
+                };
                 if world.files(node).iter().any(|(other, _)| is_same_file(other)) {
                     self.awaiting_rename.insert(position, path);
                 }

@@ -8,8 +8,9 @@ use super::disk::DiskChecker;
 use crate::profile::Profile;
 use tidelog_sim::World;
 
-/// The number of segments allowed in addition to the retained entries: the active segment, the spare segments, the
-/// segments whose spans are in memory, and tolerated garbage.
+/// The number of segments allowed in addition to the retained entries: the active segment, the spare (preallocated
+/// or recycled) segments, the segments whose spans (the locations of their entries) are in memory, and tolerated
+/// garbage.
 const EXTRA_SEGMENTS: u64 = 12;
 /// The space allowed for the WAL after the two referenced checkpoints, in multiples of the checkpoint size.
 const EXTRA_CHECKPOINTS: u64 = 32;
@@ -24,20 +25,21 @@ const RETENTION_SLACK_BYTES: u64 = 1 << 20;
 /// The load under which a WAL's size is checked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Load {
+    /// No appends arrive.
     Paused,
     /// Appends continue. The WAL may exceed its size limit by `extra_segments` segments.
-    Appends {
-        extra_segments: u64,
-    },
+    Appends { extra_segments: u64 },
 }
 
 /// The space limits of a WAL.
 #[derive(Debug)]
 pub(crate) struct SpaceLimits {
     segment_bytes: u64,
+    /// The setting `wal.budget`: the bytes of unsorted segments above which the WAL starts a segment rewrite.
     budget: u64,
     /// The maximum number of bytes that a replica of the log `default` retains.
     retained_bytes_max: Option<u64>,
+    /// The number of partitions of the log `default`. They have the lowest partition IDs.
     partitions: u64,
 }
 
@@ -61,7 +63,7 @@ impl SpaceLimits {
     ) -> Result<(), String> {
         let directory = format!("/data/node/shard-{shard:04}/");
         let files = world.files(node);
-        let used: u64 =
+        let used_bytes: u64 =
             files.iter().filter(|(path, _)| path.starts_with(&directory)).map(|(_, bytes)| bytes).sum();
         let mut retained_bytes = 0;
         for (partition, log) in disk.logs() {
@@ -80,22 +82,22 @@ impl SpaceLimits {
                 retained_bytes += bytes;
             }
         }
-        let paused_max = retained_bytes
+        let paused_bytes_max = retained_bytes
             + retained_bytes / 4
             + EXTRA_SEGMENTS * self.segment_bytes
             + EXTRA_CHECKPOINTS * disk.checkpoint_bytes();
         let max_bytes = match load {
-            Load::Paused => paused_max,
+            Load::Paused => paused_bytes_max,
             Load::Appends { extra_segments } => self
                 .budget
                 .saturating_mul(EXTRA_BUDGETS)
-                .saturating_add(paused_max + extra_segments * self.segment_bytes),
+                .saturating_add(paused_bytes_max + extra_segments * self.segment_bytes),
         };
-        if used <= max_bytes {
+        if used_bytes <= max_bytes {
             return Ok(());
         }
         Err(format!(
-            "node {node} has a WAL of {used} bytes in {} files on its disk; it retains {retained_bytes} bytes of entries, so the limit is {max_bytes} ({load:?}, budget {})",
+            "node {node} has a WAL of {used_bytes} bytes in {} files on its disk; it retains {retained_bytes} bytes of entries, so the limit is {max_bytes} ({load:?}, budget {})",
             files.iter().filter(|(path, _)| path.starts_with(&directory)).count(),
             self.budget
         ))

@@ -17,7 +17,7 @@ const DETECTION_DELAY_NS: u64 = 3_000_000_000;
 /// Tracks which replicas have a usable copy of their state machine's state.
 #[derive(Debug, Default)]
 pub(super) struct StateCopyChecker {
-    /// The last time at which each replica was a usable copy.
+    /// The last time at which each replica was a usable copy, by partition and member.
     usable_at: BTreeMap<(u64, Member), u64>,
     /// The last change of each partition's voters that was checked.
     last_checked: BTreeMap<u64, Position>,
@@ -29,9 +29,11 @@ impl Checkers {
     /// Whether the state machine of a node, in this or an earlier process, has applied everything before the start of
     /// the node's retained log.
     pub(crate) fn has_state(&self, node: u64, partition: u64) -> bool {
-        let end = |index| self.commits.end_at(partition, index);
+        let end_offset_at = |index| self.commits.end_at(partition, index);
         let (applied, log) = (self.applied.get(&(node, partition)), self.log(node, partition));
-        applied.zip(log).is_some_and(|((_, index), log)| end(*index) >= end(log.low_water.saturating_sub(1)))
+        applied.zip(log).is_some_and(|((_, index), log)| {
+            end_offset_at(*index) >= end_offset_at(log.low_water.saturating_sub(1))
+        })
     }
 
     /// Records whether a node's copy is usable after a tick, and checks any change of the voters that the node has
@@ -42,9 +44,11 @@ impl Checkers {
         let (Some(replica), Some(log)) = (replica, self.log(node.id, partition)) else { return Ok(()) };
         let applied =
             self.applied.get(&(node.id, partition)).filter(|(boot, _)| *boot == node.run_id_of(0).0);
-        let end = |index| self.commits.end_at(partition, index);
+        let end_offset_at = |index| self.commits.end_at(partition, index);
         if log.last() >= replica.member().added_at.index.0
-            && applied.is_some_and(|(_, index)| end(*index) >= end(log.low_water.saturating_sub(1)))
+            && applied.is_some_and(|(_, index)| {
+                end_offset_at(*index) >= end_offset_at(log.low_water.saturating_sub(1))
+            })
         {
             self.copies.usable_at.insert((partition, replica.member()), now);
         }
@@ -57,33 +61,35 @@ impl Checkers {
         *replicas_min = (*replicas_min).min(map_entry.replicas as usize);
 
         let (members, configured_at) = (replica.configuration(), replica.log().configured_at());
-        let has_begun =
+        let has_begun_change =
             members.is_joint() && replica.is_leader() && configured_at.generation == replica.generation();
         // A log-only leader cannot know that the partition has a state machine until the catalog records it.
-        if !has_begun
+        if !has_begun_change
             || last_checked.insert(partition, configured_at) == Some(configured_at)
             || applied.is_none() && !map_entry.state_machines.has_state_machine
         {
             return Ok(());
         }
         let is_usable = |node: &NodeId| {
-            let seen = members.member(*node).and_then(|member| usable_at.get(&(partition, member)));
-            seen.is_some_and(|seen| now - seen <= DETECTION_DELAY_NS)
+            let last_usable_at = members.member(*node).and_then(|member| usable_at.get(&(partition, member)));
+            last_usable_at.is_some_and(|last_usable_at| now - last_usable_at <= DETECTION_DELAY_NS)
         };
         let is_from_dropped_replica = |node: NodeId| {
-            let is_dropped =
-                map.nodes().get(node).is_some_and(|it| it.forced || it.leaving && !self.world.is_up(node.0));
+            let is_dropped = map
+                .nodes()
+                .get(node)
+                .is_some_and(|record| record.forced || record.leaving && !self.world.is_up(node.0));
             is_dropped || map.is_lost(&map_entry.members, node)
         };
-        let before = members
+        let usable_before = members
             .outgoing()
             .iter()
             .filter(|node| is_usable(node) && !is_from_dropped_replica(**node))
             .count();
-        let after = members.voters().iter().filter(|node| is_usable(node)).count();
-        ensure(48, after >= before.min(*replicas_min).min(members.voters().len()), || {
+        let usable_after = members.voters().iter().filter(|node| is_usable(node)).count();
+        ensure(48, usable_after >= usable_before.min(*replicas_min).min(members.voters().len()), || {
             format!(
-                "partition {partition}: node {} goes from {before} usable copies of the state to {after}: {members:?}",
+                "partition {partition}: node {} goes from {usable_before} usable copies of the state to {usable_after}: {members:?}",
                 node.id
             )
         })

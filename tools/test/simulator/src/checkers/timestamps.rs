@@ -25,21 +25,23 @@ pub(crate) struct TimestampChecker {
 
 impl TimestampChecker {
     /// Returns how far the ceiling has risen since true time 0, in milliseconds. Simulated clocks run up to 50% fast,
-    /// and slewing adds another 5%.
+    /// and slewing (the gradual correction of replicated time) adds another 5%, so the ceiling rises at 8/5 of the rate
+    /// of true time.
     fn ceiling_rise_ms(world: &World) -> u64 {
         world.now() / 1_000_000 * 8 / 5
     }
 
     /// Raises the ceiling if a starting node will accept its wall clock.
     pub(crate) fn on_node_start(&mut self, world: &World, node: &Node) {
-        let name = |shard| if shard == 0 { "time".to_owned() } else { format!("time-{shard:04}") };
-        let has_file = |shard| world.read_raw(node.id, format!("/data/node/{}", name(shard))).is_some();
-        let step = world
+        let time_file_name = |shard| if shard == 0 { "time".to_owned() } else { format!("time-{shard:04}") };
+        let has_time_file =
+            |shard| world.read_raw(node.id, format!("/data/node/{}", time_file_name(shard))).is_some();
+        let step_ms = world
             .clock(node.id)
             .wall
             .0
             .saturating_sub(self.initial_ceiling_ms + Self::ceiling_rise_ms(world));
-        if u128::from(step) <= TIME_STEP_MAX.as_millis() || !(0..node.shards).all(has_file) {
+        if u128::from(step_ms) <= TIME_STEP_MAX.as_millis() || !(0..node.shards).all(has_time_file) {
             self.accept_clock(world, node.id);
         }
     }

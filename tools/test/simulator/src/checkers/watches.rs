@@ -13,7 +13,8 @@ use tidelog_metadata::Change;
 const HISTORY_BYTES: usize = 4 << 20;
 /// The number of changes that the change history retains.
 const HISTORY_CHANGES: u64 = 16_384;
-/// Versions continue from here after a recovery of the core.
+/// Versions continue from here after the core has recovered from a lost quorum, because the high 16 bits of a version
+/// are the recovery epoch.
 const FIRST_RECOVERED_VERSION: u64 = 1 << 48;
 
 /// A report of all changes in one version to the keys with `prefix`. Each change is the key and the checksum of its
@@ -39,11 +40,12 @@ impl VersionChanges {
 /// Compares all reports about each version.
 #[derive(Debug, Default)]
 pub(crate) struct WatchChecker {
+    /// The distinct reports about each version.
     versions: BTreeMap<u64, Vec<VersionChanges>>,
     /// The total bytes of the values that the simulated applications have sent.
     sent_bytes: usize,
     /// The number of versions that watches have covered.
-    pub(crate) covered: u64,
+    pub(crate) versions_covered: u64,
 }
 
 impl WatchChecker {
@@ -71,14 +73,15 @@ impl WatchChecker {
         ensure(35, from < next && next - from <= max_span, || {
             format!("a watch from version {from} is asked to resume at {next}")
         })?;
-        let mut rest = changes;
+        let mut remaining_changes = changes;
         for version in from..next {
-            let (current, later) = rest.split_at(rest.iter().take_while(|it| it.version == version).count());
-            rest = later;
-            ensure(35, !current.is_empty() || !prefix.is_empty(), || {
+            let (version_changes, later_changes) = remaining_changes
+                .split_at(remaining_changes.iter().take_while(|change| change.version == version).count());
+            remaining_changes = later_changes;
+            ensure(35, !version_changes.is_empty() || !prefix.is_empty(), || {
                 format!("a watch of all keys from version {from} to {next} is missing version {version}")
             })?;
-            let report = VersionChanges::new(prefix, current);
+            let report = VersionChanges::new(prefix, version_changes);
             let keys = || report.changes.iter().map(|(key, _)| key);
             let is_valid = |key: &Vec<u8>| {
                 key.starts_with(prefix.as_bytes()) && keys().filter(|other| *other == key).count() == 1
@@ -88,8 +91,8 @@ impl WatchChecker {
             })?;
             self.record_report(version, report)?;
         }
-        self.covered += next - from;
-        ensure(35, rest.is_empty(), || {
+        self.versions_covered += next - from;
+        ensure(35, remaining_changes.is_empty(), || {
             let versions: Vec<u64> = changes.iter().map(|change| change.version).collect();
             format!("a watch from version {from} to {next} got the versions {versions:?}")
         })
@@ -117,14 +120,14 @@ impl WatchChecker {
 
     /// Records a report about `version`, and checks that it agrees with all earlier reports.
     fn record_report(&mut self, version: u64, new: VersionChanges) -> CheckResult {
-        let known = self.versions.entry(version).or_default();
-        for old in known.iter() {
+        let earlier_reports = self.versions.entry(version).or_default();
+        for old in earlier_reports.iter() {
             ensure(35, old.shared_with(&new).eq(new.shared_with(old)), || {
                 format!("version {version} was {old:?}, and now it is {new:?}")
             })?;
         }
-        if !known.contains(&new) {
-            known.push(new);
+        if !earlier_reports.contains(&new) {
+            earlier_reports.push(new);
         }
         Ok(())
     }

@@ -19,10 +19,12 @@ pub(super) struct PendingKeyRequest {
 }
 
 impl Client {
-    /// Submits a random operation on the current key, unless the previous one is still pending.
+    /// Submits a random operation on the key that all clients currently use, unless this client's previous operation is
+    /// still pending.
     pub(super) fn submit_key_request(&mut self, nodes: &[u64], checkers: &mut Checkers) {
-        let busy = self.pending.values().any(|operation| matches!(operation, SentRequest::Key(_)));
-        if busy {
+        let has_pending_operation =
+            self.pending.values().any(|operation| matches!(operation, SentRequest::Key(_)));
+        if has_pending_operation {
             return;
         }
         let (key, version) = checkers.keys.key();
@@ -36,6 +38,7 @@ impl Client {
             )
         } else {
             is_delete = self.random.below(4) == 0;
+            // The client's ID and the request's tag make the value unique. The value 0 stands for an absent key.
             let new_value: Value = if is_delete { 0 } else { self.id << 32 | (self.last_tag + 1) };
             // Expect the newest version that any client has seen, or an absent key.
             let expected = match self.random.below(4) {
@@ -95,6 +98,7 @@ fn decode_outcome(result: &Result<Reply, Error>, is_delete: bool) -> Option<KeyO
         Err(error) if error.outcome() == Effect::NotDone => return Some(KeyOutcome::Failed),
         Err(_) => None,
     };
+    // The outer `Option` is `None` if no result arrived, and the inner one if the result could not be decoded.
     match result {
         None => Some(KeyOutcome::Unknown),
         Some(Some(Outcome::Done { version })) => Some(KeyOutcome::Changed((!is_delete).then_some(version))),

@@ -17,6 +17,7 @@ const RESOURCES: [&str; 2] = ["disk", "printer"];
 /// A lease that a client holds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HeldLease {
+    /// The leased resource and the fencing token, which is also the lease's ID.
     pub(crate) fence: Fence,
     ttl: Duration,
     /// The end of the lease, by the client's own clock.
@@ -53,7 +54,7 @@ impl Client {
             None => {
                 let resource = self.random.pick(&RESOURCES).copied().unwrap_or_default().into();
                 // Every request with this holder name uses the same duration, because otherwise a delayed request could
-                // shorten the lease.
+                // shorten the lease. The primes only scatter the durations between 1 and 2.5 seconds.
                 let ttl_ms = 1000
                     + u32::try_from((self.id * 7919 + self.revoked_leases * 104_729) % 1500).unwrap_or(0);
                 let ttl = Duration::from_millis(u64::from(ttl_ms));
@@ -94,7 +95,7 @@ impl Client {
         }
         let (now, expires_at) = (self.net.io.clock().now, sent_at.after(ttl - ttl / DRIFT_DIVISOR));
         let expires_at = expires_at.max(
-            self.held_lease.filter(|held| held.fence == fence).map_or(expires_at, |held| held.expires_at),
+            self.held_lease.filter(|lease| lease.fence == fence).map_or(expires_at, |lease| lease.expires_at),
         );
         self.held_lease = Some(HeldLease { fence, ttl, expires_at });
         let true_now = checkers.history.now;
@@ -109,7 +110,7 @@ impl Client {
             0 => {
                 Some(Fence { resource: ResourceId::named(self.random.below(3).into()), token: u64::MAX - 7 })
             }
-            1..=9 => self.held_lease.map(|holding| holding.fence),
+            1..=9 => self.held_lease.map(|lease| lease.fence),
             _ => None,
         }
     }

@@ -33,7 +33,8 @@ impl Client {
         }
     }
 
-    /// Requests a forced membership change, as an operator does in an emergency.
+    /// Requests a forced membership change, as an operator does in an emergency. `expected_config` is the index of
+    /// the configuration entry that the change replaces.
     pub(crate) fn change_members(
         &mut self,
         partition: u64,
@@ -48,7 +49,7 @@ impl Client {
         self.submit(request.forced(), SentRequest::MembershipChange);
     }
 
-    /// Requests a forced trim.
+    /// Requests a forced trim, which removes the records below the offset `before` regardless of the log's writer.
     pub(crate) fn trim(&mut self, partition: u64, before: u64) {
         let operation = Operation::Trim { before: Offset(before).into(), by: Authority::Force };
         let request = Request::operate(PartitionId(partition), operation);

@@ -52,18 +52,22 @@ impl Client {
 
     /// Picks a random start and end for a read. Both may be inside a batch.
     fn draw_range(&mut self, partition: u64, checkers: &Checkers) -> (Start, Option<Offset>) {
-        let end = checkers.history.acked_end(partition);
-        let first = if self.random.coin() { self.random.between((0, end)) } else { end.saturating_sub(10) };
-        let to = (self.random.below(4) == 0).then(|| Offset(first + self.random.below(40)));
+        let acked_end = checkers.history.acked_end(partition);
+        let start_offset = if self.random.coin() {
+            self.random.between((0, acked_end))
+        } else {
+            acked_end.saturating_sub(10)
+        };
+        let to = (self.random.below(4) == 0).then(|| Offset(start_offset + self.random.below(40)));
         match self.random.below(10) {
             0 => (Start::First, to),
             1 => (Start::End, None),
             2 | 3 => {
                 let spread_ms = if self.random.below(4) == 0 { 2_000 } else { 2 };
-                let time = checkers.timestamp(partition, first) + self.random.below(spread_ms);
+                let time = checkers.timestamp(partition, start_offset) + self.random.below(spread_ms);
                 (Start::Time(ReplicatedMs(time)), None)
             }
-            _ => (Offset(first).into(), to),
+            _ => (Offset(start_offset).into(), to),
         }
     }
 

@@ -19,7 +19,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug)]
 pub(super) struct SessionAppend {
     pub(super) append: AwaitedAppend,
-    /// The session ID as the client knows it. `append` has the ID that the log stores, which omits the recovery epoch.
+    /// The session ID as the client knows it. `append` has the ID that the log stores, which omits the recovery epoch
+    /// (the high bits, which advance whenever the log may have lost its tail).
     pub(super) session_id: SessionId,
     pub(super) payload: Batch,
     /// Whether the outcome of an earlier attempt is unknown.
@@ -29,6 +30,7 @@ pub(super) struct SessionAppend {
 /// A client's session in one partition.
 #[derive(Clone, Debug)]
 pub(super) struct Session {
+    /// The session's ID, or `None` until the session has been opened.
     pub(super) id: Option<SessionId>,
     /// Whether the request to open the session is in flight.
     pub(super) open_in_flight: bool,
@@ -143,6 +145,7 @@ impl Client {
         }
     }
 
+    /// Submits one attempt of a session append. Returns whether the client library accepted the request.
     pub(super) fn send_session_append(&mut self, entry: &SessionAppend) -> bool {
         let Some((_, sequence)) = entry.append.session else { return false };
         let session_ref = SessionRef { session: entry.session_id, sequence: Sequence(sequence) };
@@ -158,8 +161,11 @@ impl Client {
     pub(super) fn resend_acked(&mut self, partition: u64) {
         let Some(session) = self.sessions.get(&partition) else { return };
         let sequences: Vec<u64> = session.acked.keys().copied().collect();
-        if let Some(entry) = self.random.pick(&sequences).and_then(|s| session.acked.get(s)).cloned() {
-            // The real-time order was checked at the first acknowledgement.
+        if let Some(entry) =
+            self.random.pick(&sequences).and_then(|sequence| session.acked.get(sequence)).cloned()
+        {
+            // An `acked_index` of 0 disables the check of the real-time order, which was already done at the first
+            // acknowledgement.
             let append = AwaitedAppend { acked_index: 0, ..entry.append };
             self.send_session_append(&SessionAppend { append, outcome_unknown: true, ..entry });
         }
@@ -167,7 +173,7 @@ impl Client {
 
     /// Retries the appends without a definite outcome, in sequence order.
     pub(super) fn retry_session_appends(&mut self, now: Monotonic) {
-        self.parked_until = now.after(RETRY_DELAY);
+        self.next_retry_at = now.after(RETRY_DELAY);
         let mut retries = Vec::new();
         for session in self.sessions.values_mut() {
             // No append of the session may be in flight, or the sequences could be reordered.

@@ -18,17 +18,18 @@ const FLOOD_BYTES: u64 = 4_608 << 10;
 
 /// Puts, deletes and lists keys, and lists the leases.
 pub(super) struct KeyOwner {
+    /// Whether the applications write more than the change history retains.
     flood: bool,
     /// The bytes of large values that remain to be written.
-    large_bytes: u64,
-    /// The current lease and the previous one.
+    large_bytes_remaining: u64,
+    /// The current lease and the previous one, or 0 for none.
     leases: [u64; 2],
 }
 
 impl KeyOwner {
     pub(super) const fn new(apps: CoreAppProfile) -> KeyOwner {
-        let large_bytes = if apps.flood { FLOOD_BYTES } else { LARGE_BYTES } / apps.count;
-        KeyOwner { flood: apps.flood, large_bytes, leases: [0; 2] }
+        let large_bytes_remaining = if apps.flood { FLOOD_BYTES } else { LARGE_BYTES } / apps.count;
+        KeyOwner { flood: apps.flood, large_bytes_remaining, leases: [0; 2] }
     }
 
     pub(super) fn next_request(
@@ -40,19 +41,24 @@ impl KeyOwner {
         if let Some(lease) = lease.filter(|lease| *lease != self.leases[0]) {
             self.leases = [lease, self.leases[0]];
         }
-        let key =
-            |keys, random: &mut Random| format!("{LEASED_KEY_PREFIX}{}", random.below(keys)).into_bytes();
+        let key = |key_count, random: &mut Random| {
+            format!("{LEASED_KEY_PREFIX}{}", random.below(key_count)).into_bytes()
+        };
         let mut put = |key, lease: u64, bytes: u64, random: &mut Random| {
+            // The value begins with the lease's ID, from which the checker learns the lease of each key.
             let mut value = [lease.to_le_bytes(), random.bits().to_le_bytes()].concat();
             value.resize(bytes as usize, 0xAB);
             checkers.watches.record_put(value.len());
             Some(AppRequest::Command(Command::Put { key, value, expected: None, lease }))
         };
         // Large values are written only with a lease, which shows that the core is available.
-        if lease.is_some() && self.large_bytes > 0 && random.below(8) < if self.flood { 7 } else { 1 } {
+        if lease.is_some()
+            && self.large_bytes_remaining > 0
+            && random.below(8) < if self.flood { 7 } else { 1 }
+        {
             let max_bytes = VALUE_BYTES_MAX as u64;
             let bytes = if self.flood { max_bytes } else { random.between((max_bytes / 4, max_bytes)) };
-            self.large_bytes = self.large_bytes.saturating_sub(bytes);
+            self.large_bytes_remaining = self.large_bytes_remaining.saturating_sub(bytes);
             return put(b"large".to_vec(), 0, bytes, random);
         }
         match random.below(16) {

@@ -51,11 +51,12 @@ impl Member {
     }
 
     /// Returns the lease's time to live. It is constant for one member name, because otherwise a delayed request could
-    /// shorten the lease.
+    /// shorten the lease. The primes only scatter the durations between one and two seconds.
     const fn ttl_ms(&self) -> u64 {
         1000 + (self.id * 7919 + self.past_leases * 104_729) % 1000
     }
 
+    /// Forgets the current lease, so that the next request joins the group under a new name.
     fn leave(&mut self) {
         (self.lease, self.past_leases) = (None, self.past_leases + 1);
     }
@@ -76,19 +77,21 @@ impl Member {
                 ttl_ms,
             }));
         };
-        let (id, since_renewal) = (lease.id, now - lease.renewed_at);
+        let (id, ns_since_renewal) = (lease.id, now - lease.renewed_at);
         let command = match lease.end {
-            _ if now < lease.renew_until => (since_renewal >= ttl_ns / 3).then(|| Command::Renew(vec![id])),
+            _ if now < lease.renew_until => {
+                (ns_since_renewal >= ttl_ns / 3).then(|| Command::Renew(vec![id]))
+            }
             LeaseEnd::Revoke => {
                 checkers.lease_expiry.record_revoke(id);
                 self.leave();
                 Some(Command::Revoke(id))
             }
-            LeaseEnd::LateRenewal(delay) if since_renewal >= ttl_ns + delay => {
+            LeaseEnd::LateRenewal(delay) if ns_since_renewal >= ttl_ns + delay => {
                 lease.end = LeaseEnd::Expire;
                 Some(Command::Renew(vec![id]))
             }
-            LeaseEnd::Expire if since_renewal >= ttl_ns => {
+            LeaseEnd::Expire if ns_since_renewal >= ttl_ns => {
                 self.leave();
                 None
             }

@@ -16,6 +16,7 @@ pub(super) struct Watcher {
     /// Whether the watch always covers all keys.
     all_keys: bool,
     prefix: &'static str,
+    /// The version from which the next request asks for changes.
     from: u64,
     lagging: bool,
 }
@@ -32,8 +33,8 @@ impl Watcher {
 
     pub(super) fn next_request(&mut self, random: &mut Random) -> AppRequest {
         if !std::mem::take(&mut self.lagging) && random.below(if self.all_keys { 40 } else { 12 }) == 0 {
-            let rewind = if random.below(4) == 0 { self.from } else { random.below(60) };
-            self.from = self.from.saturating_sub(rewind).max(1);
+            let rewind_versions = if random.below(4) == 0 { self.from } else { random.below(60) };
+            self.from = self.from.saturating_sub(rewind_versions).max(1);
             self.prefix = random.pick(&PREFIXES).filter(|_| !self.all_keys).copied().unwrap_or("");
         }
         AppRequest::LongPoll(Query::Changes { prefix: self.prefix.into(), from: self.from })
@@ -51,8 +52,8 @@ impl Watcher {
                         checkers.history.now,
                     )?;
                 }
-                let bytes: usize = changes.iter().flat_map(|change| &change.value).map(Vec::len).sum();
-                (self.from, self.lagging) = (next, bytes >= LARGE_BYTES);
+                let value_bytes: usize = changes.iter().flat_map(|change| &change.value).map(Vec::len).sum();
+                (self.from, self.lagging) = (next, value_bytes >= LARGE_BYTES);
             }
             AppResponse::Query(QueryResponse::Compacted { first }) => {
                 checkers.watches.check_compacted(self.from, first)?;

@@ -1,5 +1,5 @@
 //! Injects corruption into sorted segments (the output files of segment rewrites) and into the summary files of
-//! segments.
+//! segments. A summary is the index of a segment's entries.
 //!
 //! Any corruption of a sorted segment counts against all of its entries, because a corrupt header hides the records
 //! after it. A summary may be corrupted at any time, because its segment holds the same information. In both cases, the
@@ -78,6 +78,7 @@ pub(super) struct CorruptFiles {
 }
 
 impl CorruptFiles {
+    /// Whether no sorted segment is corrupt. Summaries do not count, because they hold no entries.
     pub(super) fn is_empty(&self) -> bool {
         self.sorted.is_empty()
     }
@@ -94,7 +95,7 @@ impl CorruptFiles {
         (shard, file): (NodeShard, &SortedSegment),
         corruption: FileCorruption,
     ) -> Option<&'static str> {
-        // The last record belongs to the summary.
+        // The last record belongs to the summary at the end of the sorted segment.
         let record = if random.below(3) == 0 { file.records.last() } else { random.pick(&file.records) }?;
         // A second flip could undo the first.
         let applied =
@@ -136,18 +137,15 @@ impl CorruptFiles {
             let bytes = world.read_raw(shard.0, segment.replace(".wal", ".summary"));
             bytes.is_some_and(|bytes| wal_reader::summary_records(&bytes).is_some())
         };
-        let mut remaining: Vec<_> = self
-            .summaries
-            .iter()
-            .filter(|(shard_of, path)| !has_intact_summary(shard_of, path))
-            .cloned()
-            .collect();
+        let mut remaining: Vec<_> =
+            self.summaries.iter().filter(|(shard, path)| !has_intact_summary(shard, path)).cloned().collect();
         for (shard, disk) in checkers.disks() {
             let corrupt =
                 disk.sorted.iter().filter(|file| self.is_corrupt(shard, file) && !file.may_be_unlisted);
             remaining.extend(corrupt.map(|file| (shard, file.path.clone())));
         }
-        remaining.retain(|(shard, path)| world.files(shard.0).iter().any(|(other, _)| other == path));
+        remaining
+            .retain(|(shard, path)| world.files(shard.0).iter().any(|(other_path, _)| other_path == path));
         remaining
     }
 }

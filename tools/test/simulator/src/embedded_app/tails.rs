@@ -54,9 +54,9 @@ impl Tails {
         let mut cx = Context::from_waker(Waker::noop());
         for (checker, tail) in &mut self.tails {
             for _ in 0..RECORDS_PER_TICK_MAX {
-                let Poll::Ready(Some(next)) = tail.poll_next(&mut cx) else { break };
-                let failed = next.is_err();
-                self.records += u64::from(checker.check_event(next, checkers)?);
+                let Poll::Ready(Some(event)) = tail.poll_next(&mut cx) else { break };
+                let failed = event.is_err();
+                self.records += u64::from(checker.check_event(event, checkers)?);
                 if failed {
                     self.paused_until = now.after(ERROR_BACKOFF);
                     break;

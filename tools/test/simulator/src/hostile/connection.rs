@@ -1,4 +1,5 @@
-//! One connection of the hostile member, and the state of its handshake.
+//! One connection of the hostile (Byzantine) member, and the state of its handshake. In the handshake, each end sends
+//! an ID of its process and echoes the ID of the other end.
 
 use bytes::Bytes;
 use tidelog_io::ConnId;
@@ -14,7 +15,9 @@ pub(super) struct HostileConnection {
     pub(super) conn: Option<ConnId>,
     /// The node at its other end, once that is known.
     pub(super) peer: Option<u64>,
+    /// Whether the hostile member opened the connection, as opposed to accepting it.
     pub(super) dialled: bool,
+    /// The attempt number that the dialling end gave the connection, or 0 if there is none yet.
     pub(super) attempt: u64,
     /// The process ID that the hostile member claims, or 0 if it has not chosen one yet.
     local_process: u64,
@@ -29,6 +32,7 @@ pub(super) struct HostileConnection {
     /// Received bytes that have not been decoded yet.
     pub(super) recv_buffer: Vec<u8>,
     pub(super) send_queue: Vec<Bytes>,
+    /// Whether a send is in flight.
     pub(super) sending: bool,
 }
 

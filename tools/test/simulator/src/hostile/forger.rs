@@ -1,5 +1,9 @@
 //! Forges the messages of the hostile (Byzantine) member. It produces every kind of message, with fields that are close
 //! to the true values, at their limits or arbitrary, and also bytes that are not valid frames.
+//!
+//! A frame consists of a header, a *meta* section with one fixed-size slot per message, and a payload (see
+//! `docs/formats/wire.md`). A *hello* is the handshake message with which a node introduces itself. A *snapshot point*
+//! lets a log begin after a given entry, without the entries up to it.
 
 use bytes::Bytes;
 use tidelog::internal::transport::{PeerBody, SnapshotMessage};
@@ -22,6 +26,9 @@ const MESSAGES_MAX: u64 = 8;
 const FLOOD_MESSAGES_MAX: u64 = 1000;
 /// The number of message kinds. `FrameForger::message` defines them, and the constants below name some of them.
 const KIND_COUNT: u64 = 23;
+/// An append for which `FrameForger::append_frame` builds entries.
+const APPEND_WITH_ENTRIES: u64 = 3;
+const HEARTBEAT: u64 = 4;
 const ENTRIES_LOST: u64 = 15;
 const REMOVED: u64 = 16;
 /// The repair messages: a request for entries, the entries, and the response that they are missing.
@@ -81,7 +88,7 @@ impl Behaviours {
             kinds.push(ENTRIES_LOST);
         }
         if kinds.is_empty() {
-            kinds.push(4);
+            kinds.push(HEARTBEAT);
         }
         let impersonates = random.coin();
         if impersonates {
@@ -150,11 +157,12 @@ fn build_frame(kind: FrameKind, meta: &[u8], payload: &[u8]) -> Bytes {
     };
     let (meta_padded, payload_padded) = (padded(meta), padded(payload));
     let mut header = FrameHeader::new(kind, [0; 5]).encode();
-    let mut put = |at: usize, word: u32| {
-        if let Some(dest) = header.get_mut(at..at + 4) {
+    let mut put = |offset: usize, word: u32| {
+        if let Some(dest) = header.get_mut(offset..offset + 4) {
             dest.copy_from_slice(&word.to_le_bytes());
         }
     };
+    // The header has the meta length at offset 12, the meta checksum at 16, and the payload length at 20.
     put(12, u32::try_from(meta.len()).unwrap_or(0));
     put(16, if meta.is_empty() { 0 } else { crc32c::crc32c(&meta_padded) });
     put(20, u32::try_from(payload.len()).unwrap_or(0));
@@ -186,6 +194,7 @@ pub(super) fn decode_frame(kind: FrameKind, meta: &[u8], payload: Bytes) -> Vec<
 
 /// Returns random bytes, a partial frame, or a frame of an unexpected kind.
 pub(super) fn garbage(random: &mut Random) -> Bytes {
+    // The wire codes of frame kinds.
     let kinds = [1, 2, 3, 4, 5, 6, 7, 16, 17, 32, 33, 34, 35, 46, 48, 49, 50, 51, 52, 57];
     let kind =
         random.pick(&kinds).and_then(|code| FrameKind::from_code(*code)).unwrap_or(FrameKind::Keepalive);
@@ -197,16 +206,16 @@ pub(super) fn garbage(random: &mut Random) -> Bytes {
         }
         1 => {
             // Forge the meta and payload lengths.
-            for at in [12, 20] {
+            for offset in [12, 20] {
                 let length = if random.coin() { u32::MAX } else { random.below(1 << 23) as u32 };
-                if let Some(dest) = header.get_mut(at..at + 4) {
+                if let Some(dest) = header.get_mut(offset..offset + 4) {
                     dest.copy_from_slice(&length.to_le_bytes());
                 }
             }
         }
         2 => {
-            let (at, byte) = (random.between((8, 63)), random.below(256) as u8);
-            if let Some(dest) = usize::try_from(at).ok().and_then(|at| header.get_mut(at)) {
+            let (offset, byte) = (random.between((8, 63)), random.below(256) as u8);
+            if let Some(dest) = usize::try_from(offset).ok().and_then(|offset| header.get_mut(offset)) {
                 *dest = byte;
             }
         }
@@ -216,7 +225,7 @@ pub(super) fn garbage(random: &mut Random) -> Bytes {
     Bytes::copy_from_slice(&header)
 }
 
-/// Forges one field of a hello.
+/// Forges one field of a hello for the node `to`. With `impersonates`, the hello may claim another member's identity.
 pub(super) fn forge_hello(
     random: &mut Random,
     peer_hello: &mut PeerHello,
@@ -245,8 +254,10 @@ pub(super) fn forge_hello(
         }
         10 => hello.cluster_name = "another".into(),
         11 => {
-            let registration = hello.registration.iter_mut();
-            registration.for_each(|it| (it.version, it.address) = (random.bits(), it.address.with_port(9)));
+            hello.registration.iter_mut().for_each(|registration| {
+                (registration.version, registration.address) =
+                    (random.bits(), registration.address.with_port(9))
+            });
         }
         12 => {
             peer_hello.known_registration_version = random.bits();
@@ -260,7 +271,7 @@ pub(super) fn forge_hello(
                 .as_ref()
                 .map_or_else(Vec::new, |bootstrapped| bootstrapped.members.clone());
             let others: Vec<_> =
-                members.iter().filter(|m| Some(m.node.0) != to || random.below(8) == 0).collect();
+                members.iter().filter(|member| Some(member.node.0) != to || random.below(8) == 0).collect();
             if let Some(member) = random.pick(&others).filter(|_| impersonates) {
                 (hello.node, hello.incarnation) = (member.node, member.incarnation);
             }
@@ -327,8 +338,8 @@ impl FrameForger<'_> {
         if self.behaviours.races_hard_state && self.random.below(16) == 0 {
             return self.hard_state_race_frame();
         }
-        let kind = self.random.pick(&self.behaviours.kinds).copied().unwrap_or(4);
-        if kind == 3 {
+        let kind = self.random.pick(&self.behaviours.kinds).copied().unwrap_or(HEARTBEAT);
+        if kind == APPEND_WITH_ENTRIES {
             return self.append_frame();
         }
         if kind == FETCHED {
@@ -433,6 +444,7 @@ impl FrameForger<'_> {
         Position::new(index, Generation(generation))
     }
 
+    /// Draws the number of a heartbeat round, which a follower echoes in its reply.
     fn round(&mut self) -> u64 {
         let value = self.random.below(1000);
         self.perturb(value)
@@ -457,7 +469,7 @@ impl FrameForger<'_> {
             1 => {
                 Message::Immediate(ImmediateMessage::PreVoteReply { generation, granted: self.random.coin() })
             }
-            2 | 3 => {
+            2 | APPEND_WITH_ENTRIES => {
                 let (prev, high_water, round) = (self.position(), self.index(), self.round());
                 let count = if self.random.below(8) == 0 { self.perturb(1) } else { 0 };
                 Message::Immediate(ImmediateMessage::Append(Append {
@@ -469,7 +481,7 @@ impl FrameForger<'_> {
                     frees_space: false,
                 }))
             }
-            4 => Message::Immediate(ImmediateMessage::Heartbeat {
+            HEARTBEAT => Message::Immediate(ImmediateMessage::Heartbeat {
                 generation,
                 high_water: self.index(),
                 round: self.round(),
@@ -536,17 +548,12 @@ impl FrameForger<'_> {
                 return PeerBody::Repair(RepairMessage::FetchSnapshotPoint { removed: self.index() });
             }
             FETCH_SNAPSHOT => {
-                let (covered, target, min_index) =
+                let (covered, offset, min_index) =
                     (self.snapshot_position(), self.snapshot_offset(), self.index());
                 // A replica cannot detect a forged commit of an entry that it has, so this position uses generation 0,
                 // which matches no entry.
                 let committed = Position::new(min_index, Generation::ZERO);
-                return PeerBody::Snapshot(SnapshotMessage::Fetch {
-                    covered,
-                    offset: target,
-                    min_index,
-                    committed,
-                });
+                return PeerBody::Snapshot(SnapshotMessage::Fetch { covered, offset, min_index, committed });
             }
             NO_SNAPSHOT => return PeerBody::Snapshot(SnapshotMessage::Unavailable),
             // These messages normally have payloads, which only `payload_frame` adds.
@@ -595,12 +602,13 @@ impl FrameForger<'_> {
             return build_frame(FrameKind::Append, &message, &payload);
         }
         // The append appears twice in one frame, and the first copy may declare the wrong share of the payload.
-        let (second, payload_len) = (message, payload.len() as u64);
+        let (second_message, payload_len) = (message, payload.len() as u64);
         let share = if self.random.coin() { payload_len } else { self.random.below(3 * payload_len + 1) };
         set_share(&mut message, share as u32);
-        build_frame(FrameKind::Append, &[message, second].concat(), &payload.repeat(2))
+        build_frame(FrameKind::Append, &[message, second_message].concat(), &payload.repeat(2))
     }
 
+    /// Builds a repair response with forged entries.
     fn fetched_frame(&mut self) -> Bytes {
         let first = self.position();
         let prev = Position::new(Index(first.index.0.saturating_sub(1)), first.generation);
@@ -662,9 +670,9 @@ impl FrameForger<'_> {
 
     /// Returns encoded records that follow `prev`, and their count. Most are what a leader of `generation` would send.
     fn records(&mut self, prev: Position, generation: Generation) -> (Vec<u8>, u64) {
-        let (mut out, mut previous, mut timestamp) = (Vec::new(), prev, 0);
+        let (mut encoded, mut previous, mut timestamp) = (Vec::new(), prev, 0);
         let count = self.random.between((1, 4));
-        let mut end = self.replica.map_or(0, |replica| replica.log().end_at_least(prev.index).0);
+        let mut end_offset = self.replica.map_or(0, |replica| replica.log().end_at_least(prev.index).0);
         if self.behaviours.plausible || self.random.coin() {
             // Roughly the current time.
             timestamp = 1_000 * self.random.below(1 << 12);
@@ -683,8 +691,8 @@ impl FrameForger<'_> {
                 RecordKind::Configuration => (BatchHead::NONE, self.random_bytes(300)),
                 _ => (BatchHead::NONE, Vec::new()),
             };
-            let offset = if self.random.below(32) == 0 { self.perturb(end) } else { end };
-            end = offset.wrapping_add(batch.count.into());
+            let offset = if self.random.below(32) == 0 { self.perturb(end_offset) } else { end_offset };
+            end_offset = offset.wrapping_add(batch.count.into());
             let mut header = RecordHeader {
                 index,
                 generation: if malformed { self.generation() } else { generation },
@@ -705,18 +713,18 @@ impl FrameForger<'_> {
             if self.random.below(64) == 0 {
                 header.payload_crc ^= 1;
             }
-            let at = out.len();
-            out.resize(at + header.record_bytes(), 0);
-            if let Some(dest) = out.get_mut(at..) {
+            let record_start = encoded.len();
+            encoded.resize(record_start + header.record_bytes(), 0);
+            if let Some(dest) = encoded.get_mut(record_start..) {
                 header.encode(dest);
             }
-            let from = at + header.header_bytes();
-            if let Some(dest) = out.get_mut(from..from + payload.len()) {
+            let payload_start = record_start + header.header_bytes();
+            if let Some(dest) = encoded.get_mut(payload_start..payload_start + payload.len()) {
                 dest.copy_from_slice(&payload);
             }
             previous = Position::new(index, header.generation);
         }
-        (out, count)
+        (encoded, count)
     }
 
     /// Returns a batch. Occasionally its head does not match its payload.
@@ -760,6 +768,8 @@ impl FrameForger<'_> {
         }
     }
 
+    /// Draws the extension of a record's header: seven numbers whose meaning depends on `kind` (see
+    /// `docs/formats/record.md`).
     fn extension(&mut self, kind: RecordKind, index: Index, offset: u64) -> Option<Extension> {
         let mut random_word =
             || if self.random.below(4) == 0 { self.random.bits() } else { self.random.below(300) };

@@ -34,6 +34,10 @@ const RECORDED_HELLOS_MAX: usize = 32;
 /// The size of a receive buffer.
 const RECV_BYTES: usize = 64 << 10;
 
+/// The size of a frame's header, which is followed by the frame's metadata and then by its payload.
+const FRAME_HEADER_BYTES: usize = 64;
+
+// The kinds of I/O operations, as they are encoded in an `IoTag`.
 const LISTEN: u64 = 1;
 const ACCEPT: u64 = 2;
 const CONNECT: u64 = 3;
@@ -41,6 +45,7 @@ const RECEIVE: u64 = 4;
 const SEND: u64 = 5;
 const CLOSE: u64 = 6;
 
+/// Encodes the kind of an operation and the key of its connection, so that its completion can be matched to both.
 fn tag(op: u64, key: u64) -> IoTag {
     IoTag::net(op << 32 | key)
 }
@@ -48,7 +53,7 @@ fn tag(op: u64, key: u64) -> IoTag {
 /// The counters of a run's hostile member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct HostileCounters {
-    /// The number of channels that honest nodes accepted as a genuine member's.
+    /// The number of connections whose handshake an honest node completed, believing the peer to be a genuine member.
     pub(crate) channels: u64,
     /// Frames sent.
     pub(crate) frames: u64,
@@ -66,9 +71,12 @@ pub(crate) struct HostileMember {
     behaviours: Behaviours,
     /// The hello that an honest process of this node would send.
     hello: Hello,
-    others: Vec<(u64, SocketAddr)>,
+    /// The honest nodes, as (id, address).
+    honest_nodes: Vec<(u64, SocketAddr)>,
+    /// The number of partitions.
     partitions: u64,
     listener: Option<ListenerId>,
+    /// The connections, by a key that `next_key` allocates.
     connections: BTreeMap<u64, HostileConnection>,
     last_key: u64,
     /// Earlier hellos, each with its recipient.
@@ -85,7 +93,7 @@ impl HostileMember {
         world: &World,
         id: u64,
         (hello, partitions): (Hello, u64),
-        others: Vec<(u64, SocketAddr)>,
+        honest_nodes: Vec<(u64, SocketAddr)>,
         behaviours: Behaviours,
         random: Random,
     ) -> HostileMember {
@@ -100,7 +108,7 @@ impl HostileMember {
             behaviours,
             partitions,
             hello,
-            others,
+            honest_nodes,
             listener: None,
             connections: BTreeMap::new(),
             last_key: 0,
@@ -172,30 +180,30 @@ impl HostileMember {
         if self.connections.len() < CONNECTIONS_MAX && self.random.below(8) == 0 {
             self.dial();
         }
-        let established: Vec<u64> = self
+        let established_keys: Vec<u64> = self
             .connections
             .iter()
-            .filter(|(_, channel)| channel.is_established())
-            .map(|(n, _)| *n)
+            .filter(|(_, connection)| connection.is_established())
+            .map(|(key, _)| *key)
             .collect();
-        for channel in established {
-            if let Some(connection) = self.connections.get_mut(&channel) {
+        for key in established_keys {
+            if let Some(connection) = self.connections.get_mut(&key) {
                 self.counters.channels += u64::from(!std::mem::replace(&mut connection.counted, true));
             }
             for _ in 0..self.random.between((0, self.behaviours.frames_max)) {
-                if self.connections.get(&channel).is_some_and(HostileConnection::has_room) {
-                    self.send_random_frame(channel, cluster);
+                if self.connections.get(&key).is_some_and(HostileConnection::has_room) {
+                    self.send_random_frame(key, cluster);
                 }
             }
             if self.random.below(400) == 0 {
-                self.close(channel);
+                self.close(key);
             }
         }
     }
 
     /// Dials another node, usually only if no connection to it is established.
     fn dial(&mut self) {
-        let Some((to, address)) = self.random.pick(&self.others).copied() else { return };
+        let Some((to, address)) = self.random.pick(&self.honest_nodes).copied() else { return };
         let is_connected = self.connections.values().any(|connection| {
             connection.peer == Some(to) && (connection.is_established() || connection.conn.is_none())
         });
@@ -210,15 +218,15 @@ impl HostileMember {
     /// Sends the first frames on a dialled connection.
     fn start_handshake(&mut self, key: u64) {
         let Some(to) = self.connections.get(&key).and_then(|connection| connection.peer) else { return };
-        let recorded: Vec<Bytes> = self
+        let earlier_hellos: Vec<Bytes> = self
             .recorded_hellos
             .iter()
             .filter(|(node, _)| *node == to)
             .map(|(_, bytes)| bytes.clone())
             .collect();
-        if self.behaviours.replays_hellos && self.random.below(3) == 0 && !recorded.is_empty() {
+        if self.behaviours.replays_hellos && self.random.below(3) == 0 && !earlier_hellos.is_empty() {
             // Replay the hellos of an earlier connection.
-            recorded.into_iter().rev().take(2).for_each(|bytes| self.enqueue(key, bytes));
+            earlier_hellos.into_iter().rev().take(2).for_each(|bytes| self.enqueue(key, bytes));
             return;
         }
         self.send_hello(key);
@@ -269,7 +277,7 @@ impl HostileMember {
             }
             let frame: Vec<u8> = connection.recv_buffer.drain(..header.frame_bytes()).collect();
             let meta_len = usize::try_from(header.meta_len).unwrap_or(0);
-            let meta = frame.get(64..64 + meta_len).unwrap_or_default();
+            let meta = frame.get(FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + meta_len).unwrap_or_default();
             match header.kind {
                 FrameKind::Hello => {
                     let Ok(peer_hello) = PeerHello::decode(&header, meta) else { continue };
@@ -284,7 +292,7 @@ impl HostileMember {
                     }
                 }
                 FrameKind::Messages | FrameKind::Append => {
-                    let payload = Bytes::copy_from_slice(&frame[64 + header.meta_padded()..]);
+                    let payload = Bytes::copy_from_slice(&frame[FRAME_HEADER_BYTES + header.meta_padded()..]);
                     self.respond(key, forger::decode_frame(header.kind, meta, payload), cluster);
                 }
                 FrameKind::Rejected => return self.close(key),
@@ -319,7 +327,7 @@ impl HostileMember {
         self.counters.to_leaders += u64::from(is_leader);
         self.counters.to_followers += u64::from(!is_leader);
         let claimed_generation = self.claimed_generations.get(&partition.0).copied();
-        let tag = self
+        let cluster_tag = self
             .hello
             .bootstrapped
             .as_ref()
@@ -330,7 +338,7 @@ impl HostileMember {
             replica,
             partition,
             claimed_generation,
-            cluster_tag: tag,
+            cluster_tag,
         };
         let bytes = forger.random_frame();
         self.enqueue(key, bytes);
@@ -338,11 +346,11 @@ impl HostileMember {
 
     /// Pretends to lead the next generation of a partition from now on.
     fn pretend_to_lead(&mut self, partition: PartitionId, cluster: &Cluster) {
-        let replicas = self.others.iter().filter_map(|(node, _)| cluster.replica(*node, partition));
+        let replicas = self.honest_nodes.iter().filter_map(|(node, _)| cluster.replica(*node, partition));
         let max_generation = replicas.map(|replica| replica.generation().0).max().unwrap_or(0);
-        let claimed = self.claimed_generations.entry(partition.0).or_insert(0);
-        if *claimed < max_generation || self.random.below(50) == 0 {
-            *claimed = max_generation + 1;
+        let claimed_generation = self.claimed_generations.entry(partition.0).or_insert(0);
+        if *claimed_generation < max_generation || self.random.below(50) == 0 {
+            *claimed_generation = max_generation + 1;
         }
     }
 

@@ -1,5 +1,9 @@
 //! The administrative actions of a log owner (a simulated application): it creates, alters and deletes logs, and trims,
 //! seals and describes their partitions. Each response is checked against the committed entries.
+//!
+//! To *trim* a partition removes its records before an offset, and to *seal* it rejects all further appends. A *cursor*
+//! is a named offset that protects the records at and after it from removal. The first argument of `ensure` is the
+//! number of an invariant in `docs/INVARIANTS.md`.
 
 use super::{LOG_NAMES, OwnerEvent, OwnerState, reader, writer};
 use crate::checkers::ensure;
@@ -99,7 +103,8 @@ async fn delete(owner: &OwnerState, name: &'static str) {
         let Some(log) = open(owner, name).await.map(|log| log.id()) else { return };
         owner
             .check(move |checkers| {
-                checkers.catalog.record_deletion_by_id(log, true);
+                let force = true;
+                checkers.catalog.record_deletion_by_id(log, force);
                 Ok(())
             })
             .await;
@@ -134,12 +139,12 @@ async fn delete(owner: &OwnerState, name: &'static str) {
 
 /// Changes one setting. If that succeeds, every partition must have committed the change.
 async fn alter(owner: &OwnerState, name: &'static str) {
-    let (change, nodes) = (LogChange::new(), owner.profile.nodes.len() as u64);
+    let (change, node_count) = (LogChange::new(), owner.profile.nodes.len() as u64);
     let bytes = Some(owner.between(SIZE_LIMIT_BYTES));
     let change = match owner.below(7) {
         0 => change.partitions(owner.between((1, PARTITIONS_MAX.into())) as u32),
         // With fewer replicas, the only remaining copy might be corrupt.
-        1 => change.replicas(owner.between((nodes.min(3), nodes)) as u32),
+        1 => change.replicas(owner.between((node_count.min(3), node_count)) as u32),
         2 => change.retention_age(owner.one_in(2).then(|| random_age(owner))),
         3 => change.retention_bytes(bytes.filter(|_| owner.one_in(2))),
         4 => change.quota(bytes.filter(|_| owner.profile.disk_bytes.is_some() || owner.one_in(2))),
@@ -151,6 +156,8 @@ async fn alter(owner: &OwnerState, name: &'static str) {
     owner
         .check(move |checkers| {
             info.partitions.iter().try_for_each(|id| {
+                // In a settings entry, word 0 is the version and words 1 to 5 are the settings. A higher version means
+                // that a later change has superseded this one.
                 let has_settings = |(kind, _, words): (u8, u64, [u64; 7])| {
                     kind == kind::SETTINGS && (words[0] > info.version || words[1..6] == settings_words)
                 };
@@ -166,28 +173,30 @@ async fn alter(owner: &OwnerState, name: &'static str) {
     owner.count_event(OwnerEvent::Altered);
 }
 
-/// Picks a random authority for a request: forced, none, the current writer's fencing token, or a stale token.
+/// Picks a random authority, with which a request proves that it may change a partition that has an exclusive writer:
+/// forced, none, the current writer's fencing token, or a stale token.
 async fn random_authority(owner: &OwnerState, id: u64) -> Authority {
-    let writer =
-        owner.check(move |checkers| Ok(checkers.commits_mut().state(id).and_then(|it| it.writer))).await;
+    let writer_token = owner
+        .check(move |checkers| Ok(checkers.commits_mut().state(id).and_then(|state| state.writer)))
+        .await;
     match owner.below(6) {
         0 => Authority::None,
-        1 => writer.map(|token| Fence::writer(token - 1)).into(),
-        2 | 3 => writer.map(Fence::writer).into(),
+        1 => writer_token.map(|token| Fence::writer(token - 1)).into(),
+        2 | 3 => writer_token.map(Fence::writer).into(),
         _ => Authority::Force,
     }
 }
 
 async fn trim(owner: &OwnerState, partition: &Partition) {
-    let (id, before) = (partition.id().0, owner.random_offset(partition).await);
+    let (id, trim_offset) = (partition.id().0, owner.random_offset(partition).await);
     let authority = random_authority(owner, id).await;
     owner
         .check(move |checkers| {
-            checkers.commits_mut().ledger(id).announce(Some(before.0), authority);
+            checkers.commits_mut().ledger(id).announce(Some(trim_offset.0), authority);
             Ok(())
         })
         .await;
-    let bounds = match partition.trim_with(authority, before).await {
+    let bounds = match partition.trim_with(authority, trim_offset).await {
         Ok(bounds) => bounds,
         Err(error) => return owner.check_error(id, error).await,
     };
@@ -195,13 +204,13 @@ async fn trim(owner: &OwnerState, partition: &Partition) {
         .check(move |checkers| {
             let (history, commits) = checkers.history_and_commits();
             history.check_bounds(id, 0, bounds, commits)?;
-            ensure(42, bounds.start >= before && commits.is_trimmed_to(id, before.0), || {
+            ensure(42, bounds.start >= trim_offset && commits.is_trimmed_to(id, trim_offset.0), || {
                 format!(
-                    "partition {id}: a trim to {before} succeeded with {bounds:?}; committed is {:?}",
+                    "partition {id}: a trim to {trim_offset} succeeded with {bounds:?}; committed is {:?}",
                     commits.state(id)
                 )
             })?;
-            Ok(commits.record(id, before.0).is_some_and(|(_, entry, _)| entry.offset < before.0))
+            Ok(commits.record(id, trim_offset.0).is_some_and(|(_, entry, _)| entry.offset < trim_offset.0))
         })
         .await;
     owner.count_event(if is_inside_batch { OwnerEvent::TrimmedInsideBatch } else { OwnerEvent::Trimmed });
@@ -246,6 +255,7 @@ async fn update_cursor(owner: &OwnerState, partition: &Partition) {
     }
     let name: CursorName = name.parse().expect("the name is valid");
     owner.check(move |checkers| {
+        // In a cursor entry, word 0 is the offset and words 2 to 5 are the name.
         let sets_cursor = |(kind, _, words): (u8, u64, [u64; 7])| {
             kind == kind::CURSOR && words[0] == offset.0 && words[2..6] == name.pack().to_words()
         };
@@ -273,7 +283,7 @@ async fn describe(owner: &OwnerState, partition: &Partition) {
     }
 }
 
-/// Requests that the core move a replica between two random nodes. The core rejects many such moves.
+/// Requests that the consistent core move a replica between two random nodes. It rejects many such moves.
 async fn move_replica(owner: &OwnerState, partition: PartitionId) {
     let node = || NodeId(owner.pick(&owner.profile.nodes).unwrap_or(1));
     if owner.client.consistent_core().move_replica(partition, node(), node()).await.is_ok() {

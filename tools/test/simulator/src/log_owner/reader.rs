@@ -25,7 +25,7 @@ pub(super) async fn read(owner: &OwnerState, partition: &Partition) {
     let (id, from) = (partition.id().0, owner.random_offset(partition).await);
     let (min_index, submitted_ns) =
         owner.check(move |checkers| Ok((checkers.history.acked_index(id), checkers.history.now))).await;
-    let awaited = AwaitedRead {
+    let awaited_read = AwaitedRead {
         partition: id,
         from: from.into(),
         to: None,
@@ -38,7 +38,7 @@ pub(super) async fn read(owner: &OwnerState, partition: &Partition) {
             owner
                 .check(move |checkers| {
                     let (history, commits) = checkers.history_and_commits();
-                    history.check_page(&awaited, &page, commits)
+                    history.check_page(&awaited_read, &page, commits)
                 })
                 .await;
             owner.count_event(OwnerEvent::Read);
@@ -71,8 +71,8 @@ pub(super) async fn follow_default(owner: Rc<OwnerState>) {
 /// Tails a partition from a random position until its log is sealed or deleted.
 async fn tail(owner: &OwnerState, partition: &Partition) {
     let id = partition.id().0;
-    let end = owner.check(move |checkers| Ok(checkers.history.acked_end(id))).await;
-    let from = draw_start(&mut owner.random.borrow_mut(), end);
+    let acked_end = owner.check(move |checkers| Ok(checkers.history.acked_end(id))).await;
+    let from = draw_start(&mut owner.random.borrow_mut(), acked_end);
     let checker = owner.check(move |checkers| Ok(TailChecker::new(id, from, checkers))).await;
     let (checker, mut tail) =
         (Rc::new(RefCell::new(checker)), with_random_target(owner, partition).tail(from));
@@ -85,7 +85,7 @@ async fn tail(owner: &OwnerState, partition: &Partition) {
             Err(TailError::Failed(error)) => *error == RequestError::LogDeleted,
             other => matches!(other, Ok(TailEvent::Sealed { .. })),
         };
-        let (failed, checker) = (next.is_err(), checker.clone());
+        let (is_error, checker) = (next.is_err(), checker.clone());
         // The task does not wait for the result of the check, so that it can consume many records in one poll.
         owner
             .checks
@@ -94,7 +94,7 @@ async fn tail(owner: &OwnerState, partition: &Partition) {
         if is_last {
             return owner.count_event(OwnerEvent::TailEnded);
         }
-        if failed {
+        if is_error {
             owner.sleep((1, 20)).await;
         }
     }

@@ -56,10 +56,11 @@ async fn open_writer(
     owner
         .check(move |checkers| {
             let (catalog, commits) = checkers.catalog_and_commits();
-            let found = commits.has_evidence(id, |(kind, offset, words)| {
+            // In the entry that acquires the writer, word 3 is the writer's fencing token.
+            let is_committed = commits.has_evidence(id, |(kind, offset, words)| {
                 (kind, offset, words[3]) == (kind::ACQUIRE_WRITER, end.0, fence.token)
             });
-            ensure(44, found, || {
+            ensure(44, is_committed, || {
                 format!(
                     "partition {id}: no committed entry at offset {end} acquires the writer with {fence:?}"
                 )
@@ -75,8 +76,9 @@ async fn open_writer(
 pub(super) async fn write(owner: &OwnerState) {
     let Some(partition) = owner.pick_partition() else { return };
     let id = partition.id().0;
-    let current_token =
-        owner.check(move |checkers| Ok(checkers.commits_mut().state(id).and_then(|it| it.writer))).await;
+    let current_token = owner
+        .check(move |checkers| Ok(checkers.commits_mut().state(id).and_then(|state| state.writer)))
+        .await;
     let options = match owner.below(6) {
         0 | 1 if current_token.is_none() => WriterOptions::shared(),
         // Both owners may choose the same token, or a token that is not higher than the current one.
@@ -99,11 +101,11 @@ pub(super) async fn write(owner: &OwnerState) {
             .await;
         let expected = (in_flight.is_empty() && (number > 1 || fence.is_some()) && owner.one_in(4))
             .then(|| writer.end_at());
-        let sending = match expected {
+        let send_future = match expected {
             Some(end) => writer.send_expecting(end, append_id.batch(random_payload_len(owner))),
             None => writer.send(append_id.batch(random_payload_len(owner))),
         };
-        let Ok(outcome) = sending.await else { break };
+        let Ok(outcome) = send_future.await else { break };
         in_flight.push_back((AwaitedAppend { expected, fence, ..base_append }, outcome));
         if owner.one_in(3) {
             owner.sleep((0, 40)).await;
@@ -134,7 +136,7 @@ async fn check_outcomes(owner: &OwnerState, in_flight: &mut VecDeque<(AwaitedApp
                     .await;
                 owner.count_event(OwnerEvent::Written);
             }
-            // The error describes the batch that failed first.
+            // The reason in this error belongs to the batch that failed first, so only its outcome is checked.
             Err(error) if has_failed => {
                 if error.outcome() == tidelog::Outcome::NotDone {
                     owner
@@ -156,14 +158,14 @@ async fn check_outcomes(owner: &OwnerState, in_flight: &mut VecDeque<(AwaitedApp
 /// Verifies that every partition of the existing logs is usable, by acquiring its writer and reading from it.
 pub(super) async fn verify_partitions(owner: &OwnerState) {
     for name in LOG_NAMES {
-        let mut verified = 0;
+        let mut partition_number = 0;
         loop {
             match owner.client.cluster().open_log(name).await {
                 Ok(log) => {
-                    let Some(partition) = log.get_partition(verified) else { break };
+                    let Some(partition) = log.get_partition(partition_number) else { break };
                     if open_writer(owner, &partition, WriterOptions::exclusive()).await.is_ok() {
                         reader::read(owner, &partition).await;
-                        verified += 1;
+                        partition_number += 1;
                         continue;
                     }
                 }

@@ -17,7 +17,7 @@ impl Run {
     /// first node keeps its address, so that every node's seed list has at least one correct entry.
     pub(super) fn randomize_node_config(&mut self, id: u64) {
         let is_bootstrapped =
-            |node: &u64| read_identity(self, *node).is_some_and(|it| it.bootstrapped.is_some());
+            |node: &u64| read_identity(self, *node).is_some_and(|identity| identity.bootstrapped.is_some());
         if !self.cluster.node_configs.randomize
             || self.fault_free
             || !self.profile.nodes.iter().all(is_bootstrapped)
@@ -46,7 +46,8 @@ impl Run {
         self.cluster.node_configs.randomize = false;
         for id in std::mem::take(&mut self.cluster.node_configs.zones).into_keys() {
             if self.world.is_up(id) && !self.impostors.contains_key(&id) {
-                self.terminate(id, false);
+                let power_lost = false;
+                self.terminate(id, power_lost);
             }
         }
     }
@@ -63,6 +64,7 @@ impl Run {
         Ok(())
     }
 
+    /// Checks that every node and the core have the currently configured address and zone of each node.
     pub(super) fn check_registrations(&self) -> Result<(), String> {
         let (configs, nodes) = (&self.cluster.node_configs, &self.profile.nodes);
         for &id in nodes.iter().filter(|_| nodes.len() > 1) {
@@ -70,19 +72,21 @@ impl Run {
             let expected = Some((configs.address(&self.world, id), zone));
             for other in nodes {
                 let process = self.cluster.nodes.get(other).and_then(|node| node.process.as_ref());
-                let known =
+                let node_view =
                     process.and_then(|process| process.shard().addresses().node_registration(NodeId(id)));
-                let known = known.map(|known| {
-                    (known.registration.address.clone(), known.registration.topology.zone.clone())
+                let node_view = node_view.map(|entry| {
+                    (entry.registration.address.clone(), entry.registration.topology.zone.clone())
                 });
-                if known != expected {
-                    return Err(format!("node {id} registers {expected:?}, and node {other} has {known:?}"));
+                if node_view != expected {
+                    return Err(format!(
+                        "node {id} registers {expected:?}, and node {other} has {node_view:?}"
+                    ));
                 }
             }
-            let recorded = self.leader_map().and_then(|map| map.registration(NodeId(id)));
-            let recorded = recorded.map(|it| (it.address, it.topology.zone));
-            if recorded != expected {
-                return Err(format!("node {id} registers {expected:?}, and the core has {recorded:?}"));
+            let core_view = self.leader_map().and_then(|map| map.registration(NodeId(id)));
+            let core_view = core_view.map(|registration| (registration.address, registration.topology.zone));
+            if core_view != expected {
+                return Err(format!("node {id} registers {expected:?}, and the core has {core_view:?}"));
             }
         }
         Ok(())
@@ -91,16 +95,17 @@ impl Run {
     /// Removes a node that the cluster can do without, and then lets its ID join again with an empty disk.
     pub(super) fn remove_and_rejoin_node(&mut self) -> CheckResult {
         let nodes = self.profile.nodes.clone();
-        let can_spare = self.profile.can_add_nodes() && nodes.len() > self.profile.replication;
+        let can_remove_node = self.profile.can_add_nodes() && nodes.len() > self.profile.replication;
         // A node that holds a copy of a state machine's state cannot leave if only log-only nodes could replace it.
-        let log_only =
+        let log_only_nodes =
             Vec::from_iter(nodes.iter().copied().filter(|id| self.profile.machine_profile.is_log_only(*id)));
-        let candidates = if log_only.is_empty() || nodes.len() - log_only.len() > self.profile.replication {
-            &nodes
-        } else {
-            &log_only
-        };
-        let Some(&id) = self.random.pick(candidates).filter(|_| can_spare) else { return Ok(()) };
+        let candidates =
+            if log_only_nodes.is_empty() || nodes.len() - log_only_nodes.len() > self.profile.replication {
+                &nodes
+            } else {
+                &log_only_nodes
+            };
+        let Some(&id) = self.random.pick(candidates).filter(|_| can_remove_node) else { return Ok(()) };
         let mut catch_up = CatchUpDeadline::new(self);
         while !self.leader_map().is_some_and(|map| map.has_left(NodeId(id))) {
             ensure(39, catch_up.has_time_left(self, &nodes), || {

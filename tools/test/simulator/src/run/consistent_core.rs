@@ -1,5 +1,9 @@
 //! Checks the consistent core in the fault-free phase. Once operator commands stop, every partition must settle on the
 //! nodes that the partition map assigns to it.
+//!
+//! The *partition map* is the core's record of where each partition's replicas belong, and a *move* transfers a replica
+//! to another node. Operators can *drain* a node, which moves all of its replicas away, and *freeze* the map, which
+//! suspends automatic balancing.
 
 use super::{Run, SECOND};
 use crate::checkers::{CheckResult, MapChecker, ensure, violated};
@@ -64,18 +68,19 @@ impl Run {
         }
         let (started_at, version) = (self.world.now(), self.checkers.watches.latest_version());
         let deadline = started_at + SERVE_MAX_NS;
-        let ended =
+        let leases_ended =
             self.run_until(deadline, |run| run.checkers.lease_expiry.overdue(started_at).is_empty())?;
-        ensure(32, ended, || {
+        ensure(32, leases_ended, || {
             format!(
                 "leases {:?} are not renewed, and do not end",
                 self.checkers.lease_expiry.overdue(started_at)
             )
         })?;
-        let assigned = self.run_until(deadline, |run| run.checkers.tasks.all_assigned())?;
-        ensure(33, assigned, || "the group has members, but some tasks get no holder".into())?;
-        let delivered = self.run_until(deadline, |run| run.checkers.leased_keys.version() >= version)?;
-        ensure(35, delivered, || {
+        let tasks_assigned = self.run_until(deadline, |run| run.checkers.tasks.all_assigned())?;
+        ensure(33, tasks_assigned, || "the group has members, but some tasks get no holder".into())?;
+        let changes_delivered =
+            self.run_until(deadline, |run| run.checkers.leased_keys.version() >= version)?;
+        ensure(35, changes_delivered, || {
             format!(
                 "a watch stays at version {}, but the latest version is {version}",
                 self.checkers.leased_keys.version()
@@ -95,9 +100,9 @@ impl Run {
     /// Checks that all partitions have settled, and reverts any remaining operator commands.
     pub(super) fn check_settled(&mut self) -> Result<(), String> {
         let map = self.leader_map().ok_or("the core has no leader")?;
-        let unavailable: Vec<NodeId> =
+        let unavailable_nodes: Vec<NodeId> =
             map.nodes().iter().map(|(node, _)| node).filter(|node| !map.accepts_replicas(*node)).collect();
-        for node in &unavailable {
+        for node in &unavailable_nodes {
             self.workload.send_core_command(&Command::Drain { node: *node, drained: false });
         }
         if map.is_frozen() {
@@ -110,9 +115,9 @@ impl Run {
             self.workload
                 .send_core_command(&Command::SetClusterSettings { heal_after_ms, disk_high_percent: None });
         }
-        if !unavailable.is_empty() || map.is_frozen() || map.settings() != defaults {
+        if !unavailable_nodes.is_empty() || map.is_frozen() || map.settings() != defaults {
             return Err(format!(
-                "{unavailable:?} do not accept replicas, or an operator command is not reverted yet"
+                "{unavailable_nodes:?} do not accept replicas, or an operator command is not reverted yet"
             ));
         }
         if let Some((partition, request)) = map.move_requests().next() {
@@ -149,17 +154,19 @@ impl Run {
                 self.profile.nodes.iter().filter(|node| !self.profile.machine_profile.is_log_only(**node))
             {
                 let shards = self.profile.shards_of(node);
-                let group = loads.entry((shards, partition.get() % u64::from(shards))).or_default();
-                *group.entry(node).or_default() += usize::from(entry.members.voters.contains(&NodeId(node)));
+                let voters_by_node = loads.entry((shards, partition.get() % u64::from(shards))).or_default();
+                *voters_by_node.entry(node).or_default() +=
+                    usize::from(entry.members.voters.contains(&NodeId(node)));
             }
         }
         // Balancing does not fill a small disk beyond its watermark.
         let has_room = |node: &u64| {
             map.nodes().disk(NodeId(*node)).is_none_or(|disk| disk.report.usage.used_percent < 50)
         };
-        let is_balanced = |group: &BTreeMap<u64, usize>| {
-            let min_load = group.iter().filter(|(node, _)| has_room(node)).map(|(_, load)| load).min();
-            min_load.is_none_or(|min_load| group.values().all(|load| *load <= min_load + 1))
+        let is_balanced = |voters_by_node: &BTreeMap<u64, usize>| {
+            let min_load =
+                voters_by_node.iter().filter(|(node, _)| has_room(node)).map(|(_, load)| load).min();
+            min_load.is_none_or(|min_load| voters_by_node.values().all(|load| *load <= min_load + 1))
         };
         loads
             .values()
@@ -202,12 +209,13 @@ mod tests {
             from: NodeId(1),
             to: NodeId(4),
         });
+        // The map first assigns the replica to node 4, and then drops it again when the move is cancelled.
         for has_replicas in [true, false] {
             let deadline = run.world.now() + SETTLE_MAX_NS;
-            let reached = |run: &mut Run| {
+            let has_expected_state = |run: &mut Run| {
                 run.leader_map().is_some_and(|map| map.has_replicas_on(NodeId(4)) == has_replicas)
             };
-            assert!(run.run_until(deadline, reached).unwrap(), "{:?}", run.leader_map());
+            assert!(run.run_until(deadline, has_expected_state).unwrap(), "{:?}", run.leader_map());
         }
     }
 
@@ -224,7 +232,7 @@ mod tests {
             run.boot(4).unwrap();
             admit_to_core(&mut run, 4);
             run.settle_map().unwrap();
-            assert!(run.checkers.maps.moves() >= 4, "a fourth node gets 18 / 4 replicas");
+            assert!(run.checkers.maps.moves() >= 4, "the fourth node gets at least 4 of the 18 replicas");
 
             run.workload.send_core_command(&Command::Drain { node: NodeId(2), drained: true });
             let is_drained = |run: &mut Run| {
@@ -263,9 +271,10 @@ mod tests {
         let mut run = run_with_empty_node(65, 6);
         // Leaderships are balanced from now on, and node 3 comes back last. The moves wait for node 4.
         run.cluster.profile.leader_transfers = true;
-        run.terminate(4, false);
+        let power_lost = false;
+        run.terminate(4, power_lost);
         for id in 1..=3 {
-            run.terminate(id, false);
+            run.terminate(id, power_lost);
             run.boot(id).unwrap();
             run.run_until(run.world.now() + SECOND, |_| false).unwrap();
         }
@@ -279,7 +288,7 @@ mod tests {
             "{:?}",
             run.leader_map()
         );
-        run.terminate(3, false);
+        run.terminate(3, power_lost);
         run.run_until(run.world.now() + SECOND, |_| false).unwrap();
         run.boot(3).unwrap();
         run.run_until(run.world.now() + 3 * SECOND, |_| false).unwrap();
@@ -307,7 +316,8 @@ mod tests {
             }
             let (id, delay) = (run.random.between((1, 4)), run.random.between((0, SECOND / 2)));
             run.run_until(run.world.now() + delay, |_| false).unwrap();
-            run.terminate(id, true);
+            let power_lost = true;
+            run.terminate(id, power_lost);
             run.run_until(run.world.now() + delay, |_| false).unwrap();
             run.boot(id).unwrap();
             run.run_until(run.world.now() + SECOND, |_| false).unwrap();

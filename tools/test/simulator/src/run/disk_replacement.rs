@@ -17,15 +17,16 @@ const UNDER_LOAD_NS: u64 = 20 * SECOND;
 /// The interval between two requests.
 const RETRY_INTERVAL_NS: u64 = SECOND / 8;
 /// The range of the time after which the new node is interrupted.
-const INTERRUPTED_NS: (u64, u64) = (SECOND / 50, 2 * SECOND);
+const INTERRUPTION_DELAY_NS: (u64, u64) = (SECOND / 50, 2 * SECOND);
 
 /// The deadline for nodes with new disks to catch up. It is extended while they keep receiving entries.
 pub(super) struct CatchUpDeadline {
     deadline: u64,
+    /// The time beyond which progress no longer extends `deadline`.
     hard_deadline: u64,
     pause_clients_at: u64,
     /// The highest sum of the nodes' last indexes that was seen so far.
-    progress: u64,
+    last_index_sum: u64,
 }
 
 impl CatchUpDeadline {
@@ -36,7 +37,7 @@ impl CatchUpDeadline {
             deadline,
             hard_deadline: deadline + 9 * NO_PROGRESS_MAX_NS,
             pause_clients_at,
-            progress: 0,
+            last_index_sum: 0,
         }
     }
 
@@ -51,9 +52,10 @@ impl CatchUpDeadline {
             let run = &run;
             (0..run.profile.partitions).filter_map(move |p| run.cluster.replica(*id, PartitionId(p)))
         });
-        let progress = replicas.map(|replica| replica.watermarks().last.0).sum::<u64>();
-        if progress > self.progress {
-            (self.progress, self.deadline) = (progress, self.hard_deadline.min(now + NO_PROGRESS_MAX_NS));
+        let last_index_sum = replicas.map(|replica| replica.watermarks().last.0).sum::<u64>();
+        if last_index_sum > self.last_index_sum {
+            (self.last_index_sum, self.deadline) =
+                (last_index_sum, self.hard_deadline.min(now + NO_PROGRESS_MAX_NS));
         }
         now < self.deadline
     }
@@ -86,17 +88,17 @@ impl Run {
     /// Admits a node that is waiting on a new disk, as an operator would, and waits until it has its replicas. In the
     /// meantime, the node sometimes crashes or loses its disk.
     pub(super) fn admit_replacement(&mut self, id: u64) -> CheckResult {
-        let mut interruptions = self.random.below(3);
-        let mut next_interruption = self.world.now() + self.random.between(INTERRUPTED_NS);
+        let mut interruptions_left = self.random.below(3);
+        let mut next_interruption_at = self.world.now() + self.random.between(INTERRUPTION_DELAY_NS);
         let mut catch_up = CatchUpDeadline::new(self);
         while let Err(reason) = self.try_admit(&[id]) {
             ensure(39, catch_up.has_time_left(self, &[id]), || {
                 format!("node {id} has a new disk, and {reason}: {}", self.cluster.describe().join("; "))
             })?;
             self.run_until(self.world.now() + RETRY_INTERVAL_NS, |_| false)?;
-            if interruptions > 0 && self.world.now() >= next_interruption {
-                interruptions -= 1;
-                next_interruption = self.world.now() + self.random.between(INTERRUPTED_NS);
+            if interruptions_left > 0 && self.world.now() >= next_interruption_at {
+                interruptions_left -= 1;
+                next_interruption_at = self.world.now() + self.random.between(INTERRUPTION_DELAY_NS);
                 if self.random.coin() {
                     self.wipe_and_restart(id)?;
                 } else {
@@ -139,11 +141,8 @@ impl Run {
             if directory.is_none() || map.directory(NodeId(id)) != directory {
                 if !self.workload.is_changing_members() {
                     let address = self.world.address(id, crate::profile::PORT);
-                    self.workload.admit(
-                        id,
-                        address,
-                        map.has_replicas_on(NodeId(id)) || !self.is_new_to_core(id),
-                    );
+                    let replaces_directory = map.has_replicas_on(NodeId(id)) || !self.is_new_to_core(id);
+                    self.workload.admit(id, address, replaces_directory);
                 }
                 return Err(format!("node {id} is not admitted"));
             }
@@ -156,8 +155,8 @@ impl Run {
 
     /// Whether no leader of the core has the node as a member.
     fn is_new_to_core(&self, id: u64) -> bool {
-        let mut cores =
+        let mut core_replicas =
             self.profile.nodes.iter().filter_map(|node| self.cluster.replica(*node, PartitionId::CORE));
-        !cores.any(|core| core.is_leader() && core.configuration().member(NodeId(id)).is_some())
+        !core_replicas.any(|core| core.is_leader() && core.configuration().member(NodeId(id)).is_some())
     }
 }

@@ -24,19 +24,19 @@ impl Run {
         let is_eligible = !self.profile.state_machines
             && self.lost_entries.is_empty()
             && self.cluster.corrupt_entries().is_empty();
-        let Some(committed) =
-            replicas.iter().map(|it| it.watermarks().high_water.0).min().filter(|_| is_eligible)
+        let Some(committed_index) =
+            replicas.iter().map(|replica| replica.watermarks().high_water.0).min().filter(|_| is_eligible)
         else {
             return Ok(());
         };
-        let end = replicas.iter().map(|it| it.end_offset().0).max().unwrap_or(0);
+        let end_offset = replicas.iter().map(|replica| replica.end_offset().0).max().unwrap_or(0);
         let Run { atlas, world, checkers, .. } = self;
-        let mut corrupt =
+        let mut try_corrupt =
             |index| atlas.corrupt_every_copy(world, checkers, (partition, index), RecordPart::Payload);
-        let Some(_) = (1..=committed)
+        let Some(_) = (1..=committed_index)
             .rev()
             .take(CANDIDATES_MAX)
-            .find_map(&mut corrupt)
+            .find_map(&mut try_corrupt)
             .filter(|copies| !copies.is_empty())
         else {
             return Ok(());
@@ -44,15 +44,15 @@ impl Run {
         *self.fault_counts.entry(FAULT_NAME).or_insert(0) += 1;
 
         // Either the scrubber or the next WAL recovery finds the corruption.
-        let pause = self.random.below(3 * SECOND);
-        self.run_until(self.world.now() + pause, |_| false)?;
+        let pause_ns = self.random.below(3 * SECOND);
+        self.run_until(self.world.now() + pause_ns, |_| false)?;
         for _ in 0..2 {
             for node in self.cluster.running_nodes() {
                 self.restart(node)?;
             }
             self.wait_for_progress()?;
         }
-        self.trim(partition, end)?;
+        self.trim(partition, end_offset)?;
         self.wait_for_repairs()
     }
 
@@ -60,22 +60,23 @@ impl Run {
     fn restart(&mut self, node: u64) -> CheckResult {
         self.cluster.stop(node);
         for is_up in [false, true] {
-            let done = self.run_until(self.world.now() + STEP_MAX_NS, |run| {
+            let reached_state = self.run_until(self.world.now() + STEP_MAX_NS, |run| {
                 run.cluster.running_nodes().contains(&node) == is_up
             })?;
-            ensure(18, done, || format!("node {node} does not restart"))?;
+            ensure(18, reached_state, || format!("node {node} does not restart"))?;
         }
         Ok(())
     }
 
-    fn trim(&mut self, partition: u64, before: u64) -> CheckResult {
-        self.checkers.commits_mut().ledger(partition).forced_trims.insert(before);
+    /// Removes the records before `trim_offset`, and repeats the request until the trim is committed.
+    fn trim(&mut self, partition: u64, trim_offset: u64) -> CheckResult {
+        self.checkers.commits_mut().ledger(partition).forced_trims.insert(trim_offset);
         let deadline = self.world.now() + STEP_MAX_NS;
-        while self.checkers.commits_mut().ledger(partition).latest_state().start < before {
+        while self.checkers.commits_mut().ledger(partition).latest_state().start < trim_offset {
             ensure(18, self.world.now() < deadline, || {
-                format!("partition {partition} cannot be trimmed to {before}")
+                format!("partition {partition} cannot be trimmed to {trim_offset}")
             })?;
-            self.workload.trim(partition, before);
+            self.workload.trim(partition, trim_offset);
             self.run_until(self.world.now() + SECOND / 2, |_| false)?;
         }
         Ok(())

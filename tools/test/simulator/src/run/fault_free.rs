@@ -25,6 +25,8 @@ const STAY_SMALL_NS: u64 = 5 * SECOND;
 const STAY_SMALL_EXTRA_SEGMENTS: u64 = 3;
 /// The time limit for a WAL to shrink after the clients have paused. It notices a pause after five seconds.
 const PAUSED_SHRINK_MAX_NS: u64 = 20 * SECOND;
+/// The number of new appends that each partition must acknowledge to count as making progress.
+pub(super) const PROGRESS_ACKS: u64 = 3;
 /// The interval between two checks for remaining corruption or of disk usage.
 const POLL_INTERVAL_NS: u64 = SECOND / 4;
 
@@ -44,13 +46,13 @@ impl Run {
         // A node that was opening its WAL on a slow disk comes back only when that has finished.
         self.ticked_nodes.clear();
         let deadline = self.world.now() + WAL_OPEN_MAX_NS;
-        let nodes = self.profile.nodes.len();
-        let all_back = self.run_until(deadline, move |run| run.ticked_nodes.len() == nodes)?;
+        let node_count = self.profile.nodes.len();
+        let all_back = self.run_until(deadline, move |run| run.ticked_nodes.len() == node_count)?;
         ensure(18, all_back, || format!("only nodes {:?} came back", self.ticked_nodes))?;
         // Wait for operations that were stalled when the faults ended.
         self.run_until(self.world.now() + self.schedule.stall_max_ns(), |_| false)?;
-        let timeout = u64::try_from(self.cluster.leaderless_timeout().as_nanos()).unwrap_or(SECOND);
-        let deadline = self.world.now() + timeout;
+        let timeout_ns = u64::try_from(self.cluster.leaderless_timeout().as_nanos()).unwrap_or(SECOND);
+        let deadline = self.world.now() + timeout_ns;
         let has_leaders =
             self.run_until(deadline, |run| run.checkers.check_leaders(run.cluster.nodes.values()).is_ok())?;
         match self.checkers.check_leaders(self.cluster.nodes.values()) {
@@ -74,14 +76,14 @@ impl Run {
 
     /// Checks that new appends are acknowledged in every partition.
     pub(super) fn wait_for_progress(&mut self) -> CheckResult {
-        let target: Vec<u64> = self.workload.acked().iter().map(|acked| acked + 3).collect();
-        let timeout = u64::try_from(self.cluster.leaderless_timeout().as_nanos()).unwrap_or(SECOND);
-        let deadline = self.world.now() + timeout + 10 * SECOND;
-        let reached = move |run: &mut Run| {
-            run.workload.acked().iter().zip(&target).all(|(count, target)| count >= target)
+        let target_acks: Vec<u64> = self.workload.acked().iter().map(|acked| acked + PROGRESS_ACKS).collect();
+        let timeout_ns = u64::try_from(self.cluster.leaderless_timeout().as_nanos()).unwrap_or(SECOND);
+        let deadline = self.world.now() + timeout_ns + 10 * SECOND;
+        let has_progressed = move |run: &mut Run| {
+            run.workload.acked().iter().zip(&target_acks).all(|(count, target_acks)| count >= target_acks)
         };
-        let done = self.run_until(deadline, reached)?;
-        ensure(18, done, || {
+        let progressed = self.run_until(deadline, has_progressed)?;
+        ensure(18, progressed, || {
             format!(
                 "no progress after the faults ended: acknowledged by partition {:?}",
                 self.workload.acked()
@@ -94,28 +96,30 @@ impl Run {
     pub(super) fn wait_for_repairs(&mut self) -> CheckResult {
         let deadline = self.world.now() + REPAIR_MAX_NS;
         loop {
-            let known = self.cluster.repairable_corruption();
-            let unrepaired = self.atlas.unrepaired_entries(&self.checkers);
+            let detected_corruption = self.cluster.repairable_corruption();
+            let unrepaired_entries = self.atlas.unrepaired_entries(&self.checkers);
             let is_repairable =
                 |entry: &(u64, u64, u64)| self.cluster.is_repairable(entry.0, entry.1, entry.2);
-            let (repairable, mut lost): (Vec<_>, Vec<_>) = unrepaired.into_iter().partition(is_repairable);
+            let (repairable_entries, mut unrepairable_entries): (Vec<_>, Vec<_>) =
+                unrepaired_entries.into_iter().partition(is_repairable);
             let checkpoints = self.atlas.corrupt_checkpoints(&self.checkers);
             let headers = self.atlas.corrupt_headers(&self.world);
-            lost.extend(self.cluster.corrupt_entries().into_iter().filter(|entry| !is_repairable(entry)));
+            unrepairable_entries
+                .extend(self.cluster.corrupt_entries().into_iter().filter(|entry| !is_repairable(entry)));
             // A file with an entry that no replica can repair cannot be replaced.
             let mut files = self.atlas.corrupt_files(&self.world, &self.checkers);
-            files.retain(|(shard, _)| lost.iter().all(|(node, ..)| *node != shard.0));
-            if known.is_empty()
-                && repairable.is_empty()
+            files.retain(|(shard, _)| unrepairable_entries.iter().all(|(node, ..)| *node != shard.0));
+            if detected_corruption.is_empty()
+                && repairable_entries.is_empty()
                 && checkpoints.is_empty()
                 && headers.is_empty()
                 && files.is_empty()
             {
-                self.lost_entries = lost;
+                self.lost_entries = unrepairable_entries;
                 break;
             }
             if self.world.now() >= deadline {
-                let examples: Vec<_> = repairable
+                let examples: Vec<_> = repairable_entries
                     .iter()
                     .take(8)
                     .map(|entry_id| self.describe_corrupt_entry(*entry_id))
@@ -123,18 +127,18 @@ impl Run {
                 return violated(
                     18,
                     format!(
-                        "(node, partition, corrupt entries) {known:?} are known and not repaired; {} entries are in corrupt ranges: {examples:?}; \
+                        "(node, partition, corrupt entries) {detected_corruption:?} are known and not repaired; {} entries are in corrupt ranges: {examples:?}; \
                          corrupt checkpoints (node, position) {checkpoints:?} are still referenced; the headers {headers:?} and the files {files:?} have not been rewritten",
-                        repairable.len()
+                        repairable_entries.len()
                     ),
                 );
             }
             self.run_until(self.world.now() + POLL_INTERVAL_NS, |_| false)?;
         }
         if self.atlas.is_untouched() && self.read_errors() == 0 {
-            let found = self.cluster.scrub_findings();
-            ensure(8, found.is_empty(), || {
-                format!("corruption was reported although none was injected: {found:?}")
+            let findings = self.cluster.scrub_findings();
+            ensure(8, findings.is_empty(), || {
+                format!("corruption was reported although none was injected: {findings:?}")
             })?;
         }
         Ok(())
@@ -144,11 +148,11 @@ impl Run {
     /// it must also stay that small, and when the clients pause it must shrink further.
     pub(super) fn check_wal_space(&mut self) -> CheckResult {
         // A replica may at any moment release all entries that it retained for peers or until a snapshot. The WAL then
-        // needs time to shrink again, once for each partition.
-        let mut retries = self.profile.partitions;
+        // needs time to shrink again, so one retry is allowed for each partition.
+        let mut retries_left = self.profile.partitions;
         while let Err(reason) = self.shrink_and_monitor()? {
-            ensure(25, retries > 0, || format!("a WAL grew again after it had shrunk: {reason}"))?;
-            retries -= 1;
+            ensure(25, retries_left > 0, || format!("a WAL grew again after it had shrunk: {reason}"))?;
+            retries_left -= 1;
         }
         self.workload.set_paused(true);
         self.wait_for_shrink(Load::Paused, PAUSED_SHRINK_MAX_NS)?;
@@ -183,31 +187,41 @@ impl Run {
     /// Describes a corrupt entry and its copies on other nodes.
     fn describe_corrupt_entry(&self, (node, partition, index): (u64, u64, u64)) -> String {
         let entry = self.checkers.log(node, partition).and_then(|log| log.entry(index).copied());
-        let others: Vec<_> = self
+        let other_copies: Vec<_> = self
             .checkers
             .disks()
             .filter(|(other, disk)| other.0 != node && disk.log(partition).last() > 0)
             .map(|(other, disk)| {
                 let log = disk.log(partition);
-                let same = log.entry(index).map(|e| e.generation) == entry.map(|e| e.generation);
-                let corrupt = log.entry(index).is_some_and(|e| {
-                    self.atlas.has_corrupt_copy((other, disk), (partition, index, e.hash), e)
+                let has_same_generation = log.entry(index).map(|other_entry| other_entry.generation)
+                    == entry.map(|entry| entry.generation);
+                let is_corrupt = log.entry(index).is_some_and(|other_entry| {
+                    self.atlas.has_corrupt_copy(
+                        (other, disk),
+                        (partition, index, other_entry.hash),
+                        other_entry,
+                    )
                 });
-                format!("node {other:?}: low-water {}, same {same}, corrupt {corrupt}", log.low_water)
+                format!(
+                    "node {other:?}: low-water {}, same {has_same_generation}, corrupt {is_corrupt}",
+                    log.low_water
+                )
             })
             .collect();
         let scrub_status = self.cluster.describe_scrub(node, partition);
-        format!("node {node} ({scrub_status}) partition {partition} index {index} at {entry:?}, {others:?}")
+        format!(
+            "node {node} ({scrub_status}) partition {partition} index {index} at {entry:?}, {other_copies:?}"
+        )
     }
 
     /// Stops new requests and checks that all replicas converge.
     pub(super) fn wait_for_convergence(&mut self) -> CheckResult {
         self.workload.stop();
-        let timeout = u64::try_from(self.cluster.leaderless_timeout().as_nanos()).unwrap_or(SECOND);
-        let deadline = self.world.now() + timeout + 30 * SECOND;
+        let timeout_ns = u64::try_from(self.cluster.leaderless_timeout().as_nanos()).unwrap_or(SECOND);
+        let deadline = self.world.now() + timeout_ns + 30 * SECOND;
         let idle = self.run_until(deadline, |run| run.workload.is_idle() && run.cluster.apps_are_idle())?;
         ensure(18, idle, || "requests have no response, although there are no faults".into())?;
-        let deadline = self.world.now() + timeout;
+        let deadline = self.world.now() + timeout_ns;
         let converged =
             self.run_until(deadline, |run| run.checkers.check_converged(run.cluster.nodes.values()).is_ok())?;
         match self.checkers.check_converged(self.cluster.nodes.values()) {

@@ -22,7 +22,8 @@ pub(super) enum Focus {
     LostMajority,
     /// Leaderships are transferred while nodes fail.
     Transfers,
-    /// Followers lag so far that they must catch up from a snapshot point.
+    /// Followers lag so far that they must catch up from a snapshot point: the last entry before the leader's retained
+    /// log, together with the state at that entry.
     LaggingFollowers,
     /// Disks are corrupted.
     Corruption,
@@ -59,6 +60,7 @@ impl Focus {
             let (count, tasks) = (random.between((2, 3)), random.between((1, 8)) as u32);
             profile.core_apps = CoreAppProfile { count, tasks, flood: self == Focus::KeyFlood };
         }
+        // Each of these draws uses its own random stream, so that it does not change the other draws of the seed.
         profile.draw_failing_core(&mut Random::new(random.clone().bits() ^ 0xC04E));
         profile.draw_machine_profile(&mut Random::new(random.clone().bits() ^ 0x57A7));
         profile.draw_tuning(&mut Random::new(random.clone().bits() ^ 0x7E5E));

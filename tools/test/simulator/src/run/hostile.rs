@@ -13,6 +13,7 @@
 //! a leader it can claim that a node lost acknowledged entries, which excludes the node until an operator readmits it.
 //! The run readmits such nodes as an operator would.
 
+use super::fault_free::PROGRESS_ACKS;
 use super::{ALARM_BOOT, Run, SECOND, identity};
 use crate::checkers::{CheckResult, ensure};
 use crate::hostile::{Behaviours, HostileCounters, HostileMember};
@@ -34,18 +35,18 @@ pub(super) struct HostilePhaseCounters {
     /// The number of runs that had a hostile member.
     pub(super) runs: u64,
     /// Partitions that acknowledged appends again.
-    resumed: u64,
+    resumed_partitions: u64,
     /// Partitions whose replicas were made to contradict each other, or to miss entries that another replica has
     /// removed.
-    diverged: u64,
+    diverged_partitions: u64,
     /// Nodes that were made to believe that they lost acknowledged entries.
-    excluded: u64,
+    excluded_nodes: u64,
     /// Nodes that were restarted during this phase.
     restarts: u64,
     /// 1 if a node with an empty disk replaced the hostile member.
     replaced_by_empty_disk: u64,
     /// How often a node's committed entry was compared with its earlier value.
-    compared: u64,
+    compared_entries: u64,
 }
 
 impl HostilePhaseCounters {
@@ -53,12 +54,12 @@ impl HostilePhaseCounters {
         [
             ("liar: a member lies", self.runs),
             ("liar: channels", self.sent.channels),
-            ("liar: partitions that went on", self.resumed),
-            ("liar: partitions that it divided", self.diverged),
-            ("liar: nodes that it excluded", self.excluded),
+            ("liar: partitions that went on", self.resumed_partitions),
+            ("liar: partitions that it divided", self.diverged_partitions),
+            ("liar: nodes that it excluded", self.excluded_nodes),
             ("liar: nodes restarted", self.restarts),
             ("liar: replaced by an empty disk", self.replaced_by_empty_disk),
-            ("liar: committed entries compared", self.compared),
+            ("liar: committed entries compared", self.compared_entries),
         ]
     }
 }
@@ -79,8 +80,8 @@ impl Run {
         self.cluster.reap_process(hostile_id);
         self.checkers.check_acked_committed()?;
         self.checkers.mark_hostile(hostile_id);
-        let others = self.profile.addresses(&self.world).into_iter();
-        let others = others
+        let honest_addresses = self.profile.addresses(&self.world).into_iter();
+        let honest_addresses = honest_addresses
             .filter(|(node, _)| node.0 != hostile_id)
             .map(|(node, address)| (node.0, address))
             .collect();
@@ -91,7 +92,7 @@ impl Run {
             &self.world,
             hostile_id,
             (hello, self.profile.partitions),
-            others,
+            honest_addresses,
             behaviours,
             random,
         ));
@@ -108,8 +109,8 @@ impl Run {
         let restarts = self.random.below(RESTARTS_MAX + 1);
         for _ in 0..restarts {
             let now = self.world.now();
-            let at = now + self.random.between((0, (end_at.saturating_sub(now)) / 2));
-            self.run_until(at, |_| false)?;
+            let restart_at = now + self.random.between((0, (end_at.saturating_sub(now)) / 2));
+            self.run_until(restart_at, |_| false)?;
             let honest_nodes: Vec<u64> =
                 self.cluster.running_nodes().into_iter().filter(|id| *id != hostile_id).collect();
             let Some(id) = self.random.pick(&honest_nodes).copied() else { continue };
@@ -138,16 +139,18 @@ impl Run {
             if id == hostile_id || !is_excluded {
                 continue;
             }
-            self.hostile_counters.excluded += 1;
+            self.hostile_counters.excluded_nodes += 1;
             self.world.kill(id);
             self.cluster.reap_process(id);
             self.checkers.read_disk(id)?;
             let mut io = self.world.boot(id);
-            let lifted = tidelog::internal::adoption::adopt(&mut io, Path::new("/data/node"), true, true);
+            let (apply, lift_exclusion) = (true, true);
+            let readmission =
+                tidelog::internal::adoption::adopt(&mut io, Path::new("/data/node"), apply, lift_exclusion);
             drop(io);
             self.world.kill(id);
-            ensure(20, lifted.is_ok(), || {
-                format!("node {id} was excluded by the hostile member: {lifted:?}")
+            ensure(20, readmission.is_ok(), || {
+                format!("node {id} was excluded by the hostile member: {readmission:?}")
             })?;
             self.boot(id)?;
         }
@@ -162,38 +165,39 @@ impl Run {
     }
 
     /// Checks that the honest nodes acknowledge new appends in every partition, provided that the replicas of each can
-    /// still agree. If those of one partition cannot, its pending appends hold memory that other appends wait for, so
-    /// the other partitions then only need to elect a leader.
+    /// still agree. If the replicas of one partition cannot agree, its pending appends hold memory that other appends
+    /// wait for, so the other partitions then only need to elect a leader.
     fn wait_for_honest_progress(&mut self, active_ns: u64) -> CheckResult {
         // Let the operations in progress finish first.
         self.run_until(self.world.now() + SECOND, |_| false)?;
         let ack_target: Vec<Option<u64>> = (0..)
             .zip(self.workload.acked())
-            .map(|(partition, acked)| self.can_agree(partition).then_some(acked + 3))
+            .map(|(partition, acked)| self.can_agree(partition).then_some(acked + PROGRESS_ACKS))
             .collect();
-        self.hostile_counters.resumed = ack_target.iter().flatten().count() as u64;
-        self.hostile_counters.diverged = ack_target.len() as u64 - self.hostile_counters.resumed;
+        self.hostile_counters.resumed_partitions = ack_target.iter().flatten().count() as u64;
+        self.hostile_counters.diverged_partitions =
+            ack_target.len() as u64 - self.hostile_counters.resumed_partitions;
         let timeout = u64::try_from(self.cluster.leaderless_timeout().as_nanos()).unwrap_or(SECOND);
         let deadline = self.world.now() + timeout + 10 * SECOND + active_ns;
-        let expected = ack_target.clone();
-        let any_diverged = self.hostile_counters.diverged > 0;
-        let reached = move |run: &mut Run| {
-            (0..).zip(run.workload.acked().iter().zip(&expected)).all(|(partition, (count, ack_target))| {
-                match ack_target {
+        let expected_acks = ack_target.clone();
+        let any_diverged = self.hostile_counters.diverged_partitions > 0;
+        let has_progressed = move |run: &mut Run| {
+            (0..).zip(run.workload.acked().iter().zip(&expected_acks)).all(
+                |(partition, (count, ack_target))| match ack_target {
                     Some(_) if any_diverged => run.has_leader(partition),
                     Some(ack_target) => count >= ack_target,
                     None => true,
-                }
-            })
+                },
+            )
         };
-        let done = self.run_until(deadline, reached)?;
-        ensure(18, done, || {
+        let progressed = self.run_until(deadline, has_progressed)?;
+        ensure(18, progressed, || {
             format!(
                 "the hostile member has stopped, but the other nodes make no progress: acknowledged by partition {:?}, expected {ack_target:?}",
                 self.workload.acked()
             )
         })?;
-        self.hostile_counters.compared = self.checkers.single_node_comparisons();
+        self.hostile_counters.compared_entries = self.checkers.single_node_comparisons();
         self.lost_entries = self.atlas.unrepaired_entries(&self.checkers);
         self.lost_entries.extend(self.cluster.corrupt_entries());
         Ok(())
@@ -215,9 +219,9 @@ impl Run {
             .into_iter()
             .filter_map(|node| Some((self.cluster.replica(node, id)?, self.checkers.log(node, partition)?)))
             .collect();
-        let end = |log: &crate::checkers::DurableLog| (log.generation_at(log.last()), log.last());
+        let last_position = |log: &crate::checkers::DurableLog| (log.generation_at(log.last()), log.last());
         // A hostile leader can seal or delete a partition, acquire its writer, or give it settings that reject appends.
-        let rejects = |replica: &tidelog_consensus::Replica| {
+        let rejects_appends = |replica: &tidelog_consensus::Replica| {
             let state = replica.log().newest_state();
             let tidelog_types::LogSettings { retention_age_ms, retention_bytes, .. } = state.settings();
             let defaults =
@@ -227,13 +231,19 @@ impl Run {
                 || state.writer().is_some()
                 || state.settings() != defaults
         };
-        !replicas.iter().any(|(replica, _)| rejects(replica))
+        !replicas.iter().any(|(replica, _)| rejects_appends(replica))
             && replicas.iter().all(|(_, candidate)| {
-                replicas.iter().filter(|(_, log)| end(log) <= end(candidate)).all(|(replica, log)| {
-                    let can_catch_up = candidate.low_water <= log.last() + 1;
-                    can_catch_up
-                        && crate::checkers::has_same_prefix(candidate, log, replica.watermarks().high_water.0)
-                })
+                replicas.iter().filter(|(_, log)| last_position(log) <= last_position(candidate)).all(
+                    |(replica, log)| {
+                        let can_catch_up = candidate.low_water <= log.last() + 1;
+                        can_catch_up
+                            && crate::checkers::has_same_prefix(
+                                candidate,
+                                log,
+                                replica.watermarks().high_water.0,
+                            )
+                    },
+                )
             })
     }
 }
@@ -244,18 +254,21 @@ mod tests {
 
     #[test]
     fn honest_nodes_survive_hostile_member() {
-        let (mut channels, mut frames, mut resumed) = (0, 0, 0);
+        let (mut channels, mut frames, mut resumed_partitions) = (0, 0, 0);
         for seed in 41..44 {
             let mut run = Run::warmed_up(seed, |profile| profile.has_hostile_member = true);
             run.run_hostile_phase().unwrap();
             run.stop_all().unwrap();
             run.checkers.finish(&run.lost_entries).unwrap();
-            assert!(run.hostile_counters.compared > 0);
+            assert!(run.hostile_counters.compared_entries > 0);
             channels += run.hostile_counters.sent.channels;
             frames += run.hostile_counters.sent.frames;
-            resumed += run.hostile_counters.resumed;
+            resumed_partitions += run.hostile_counters.resumed_partitions;
         }
-        assert!(channels > 5 && frames > 500 && resumed > 0, "{channels} {frames} {resumed}");
+        assert!(
+            channels > 5 && frames > 500 && resumed_partitions > 0,
+            "{channels} {frames} {resumed_partitions}"
+        );
     }
 
     /// Sends every repair and snapshot message, with out-of-range fields, to every role.
@@ -269,7 +282,7 @@ mod tests {
             run.run_hostile_phase().unwrap();
             run.stop_all().unwrap();
             run.checkers.finish(&run.lost_entries).unwrap();
-            assert!(run.hostile_counters.compared > 0);
+            assert!(run.hostile_counters.compared_entries > 0);
             to_followers += run.hostile_counters.sent.to_followers;
             to_leaders += run.hostile_counters.sent.to_leaders;
         }
@@ -286,12 +299,12 @@ mod tests {
         });
         // Take down each node in turn until the cluster has made progress without it. Each holds the first replica of
         // some partition.
-        for down in 1..=5 {
-            run.world.kill(down);
-            run.cluster.reap_process(down);
+        for down_node in 1..=5 {
+            run.world.kill(down_node);
+            run.cluster.reap_process(down_node);
             run.run_until(run.world.now() + SECOND, |_| false).unwrap();
             run.wait_for_progress().unwrap();
-            run.boot(down).unwrap();
+            run.boot(down_node).unwrap();
             run.run_until(run.world.now() + 2 * SECOND, |_| false).unwrap();
         }
     }

@@ -2,8 +2,11 @@
 //! wiped), and crashes during the bootstrap.
 //!
 //! A node that lost acknowledged entries must neither vote nor acknowledge (invariant 20). This is checked from its
-//! messages and from whether it starts at all. While a machine has a disk that is not its own, the disk models do not
-//! track it.
+//! messages and from whether it starts at all. While a machine has a disk that is not its own, it is an *impostor*, and
+//! the checkers' models of the disks do not track it.
+//!
+//! An *incarnation* is the random id that a data directory gets when it is created. The *bootstrap* is the first
+//! start of the cluster, in which the initial members record each other's incarnations.
 
 use super::{ALARM_BOOT, Run, SECOND};
 use crate::checkers::{CheckResult, ensure, violated};
@@ -73,9 +76,9 @@ impl Run {
             }
         }
         if self.random.below(3) == 0 {
-            let at = self.random.between((1, SECOND / 50));
+            let wipe_at = self.random.between((1, SECOND / 50));
             let victim = self.random.pick(&self.profile.nodes).copied().unwrap_or(1);
-            self.world.set_alarm(at, super::ALARM_WIPE + victim);
+            self.world.set_alarm(wipe_at, super::ALARM_WIPE + victim);
         }
         Ok(())
     }
@@ -98,14 +101,14 @@ impl Run {
             return Ok(());
         }
         self.count_fault(InjectedFault::WipeInitialMember);
-        let original = self.world.disk_image(id);
+        let original_image = self.world.disk_image(id);
         if self.world.is_up(id) {
             self.terminate(id, true);
         }
         // The other nodes may not have noticed the crash yet. If they bootstrap with the node's old incarnation, it
         // needs its original disk back.
         self.world.wipe(id);
-        self.impostors.insert(id, Impostor::Wiped(original));
+        self.impostors.insert(id, Impostor::Wiped(original_image));
         Ok(())
     }
 
@@ -126,33 +129,33 @@ impl Run {
             return Ok(());
         }
         self.count_fault(fault);
-        let original = self.world.disk_image(id);
+        let original_image = self.world.disk_image(id);
         match fault {
             InjectedFault::DuplicateDirectory => {
                 let duplicate_id = DUPLICATE_ID_OFFSET + id;
                 self.world.wipe(duplicate_id);
-                self.world.restore_image_as_copy(duplicate_id, &original);
+                self.world.restore_image_as_copy(duplicate_id, &original_image);
                 let exit = self.cluster.boot_duplicate(id, duplicate_id);
                 check_copy_rejected(id, &exit)
             }
             InjectedFault::CopyDirectory => {
                 self.terminate(id, false);
                 self.checkers.read_disk(id)?;
-                let original = self.world.disk_image(id);
-                self.world.restore_image_as_copy(id, &original);
+                let original_image = self.world.disk_image(id);
+                self.world.restore_image_as_copy(id, &original_image);
                 let exit = self.start_process(id, None);
                 self.cluster.reap_process(id);
                 self.world.kill(id);
                 drop(self.world.take_durable(id));
-                self.world.restore_image(id, &original);
+                self.world.restore_image(id, &original_image);
                 check_copy_rejected(id, &exit)
             }
             _ => {
                 self.terminate(id, true);
                 self.checkers.read_disk(id)?;
-                let original = self.world.disk_image(id);
+                let original_image = self.world.disk_image(id);
                 self.world.wipe(id);
-                self.impostors.insert(id, Impostor::Wiped(original));
+                self.impostors.insert(id, Impostor::Wiped(original_image));
                 let delay = self.random.between(WIPED_NS);
                 self.world.set_alarm(self.world.now() + delay, super::ALARM_WIPE + id);
                 Ok(())
@@ -185,14 +188,14 @@ impl Run {
     }
 
     /// Cuts a node's power if it is running, and starts it on an earlier state of its disk.
-    pub(super) fn start_on_older_disk(&mut self, id: u64, older: &DiskImage) -> CheckResult {
+    pub(super) fn start_on_older_disk(&mut self, id: u64, older_image: &DiskImage) -> CheckResult {
         if self.world.is_up(id) {
             self.world.crash(id);
             self.cluster.reap_process(id);
             self.checkers.read_disk(id)?;
         }
         self.impostors.insert(id, Impostor::RolledBack(self.world.disk_image(id)));
-        self.world.restore_image(id, older);
+        self.world.restore_image(id, older_image);
         self.count_fault(InjectedFault::RollBackDisk);
         let exit = self.start_process(id, None);
         ensure(20, exit.is_none(), || {
@@ -222,10 +225,10 @@ impl Run {
             return Ok(());
         }
         let page = self.world.durable_range(id, Path::new("/data/node/identity"), 0, PAGE_BYTES);
-        let durable = page
+        let is_durable = page
             .and_then(|page| Identity::decode(&page).ok())
-            .is_some_and(|found| found.bootstrapped.is_some());
-        ensure(9, durable, || {
+            .is_some_and(|identity| identity.bootstrapped.is_some());
+        ensure(9, is_durable, || {
             format!("node {id} runs replicas, and its disk may forget that the cluster was bootstrapped")
         })
     }
@@ -241,19 +244,21 @@ impl Run {
         match impostor {
             Impostor::Wiped(_) if bootstrapped => {
                 // Before the others have bootstrapped, it is an initial member like any other.
-                let known = self.profile.nodes.iter().filter(|other| **other != id);
-                let known =
-                    known.filter_map(|other| read_identity(self, *other)?.bootstrapped).collect::<Vec<_>>();
+                let other_nodes = self.profile.nodes.iter().filter(|other| **other != id);
+                let bootstrap_records = other_nodes
+                    .filter_map(|other| read_identity(self, *other)?.bootstrapped)
+                    .collect::<Vec<_>>();
                 let incarnation = read_identity(self, id).map(|identity| identity.incarnation);
-                let is_member = known.iter().all(|bootstrapped| {
-                    bootstrapped.members.iter().any(|m| Some(m.incarnation) == incarnation)
+                let is_member = bootstrap_records.iter().all(|bootstrapped| {
+                    bootstrapped.members.iter().any(|member| Some(member.incarnation) == incarnation)
                 });
                 ensure(20, is_member, || format!("node {id} was wiped, but participates"))?;
                 self.impostors.remove(&id);
                 Ok(())
             }
             Impostor::Wiped(_) => {
-                // The others bootstrapped with its old incarnation.
+                // A wiped node that has not bootstrapped must stay silent. If the others bootstrapped with its old
+                // incarnation, it can never take part, so it gets its original disk back.
                 let first_message = sent.first().map(|(_, message)| format!("{message:?}"));
                 ensure(20, first_message.is_none(), || {
                     format!("node {id} was wiped, but sent {first_message:?}")
@@ -294,7 +299,7 @@ impl Run {
         incarnation.is_some()
             && bootstrapped
                 .flat_map(|bootstrapped| bootstrapped.members)
-                .any(|m| m.node.0 == id && Some(m.incarnation) == incarnation)
+                .any(|member| member.node.0 == id && Some(member.incarnation) == incarnation)
     }
 
     /// Whether the cluster bootstrapped with another incarnation of this node.
@@ -302,7 +307,10 @@ impl Run {
         let incarnation = read_identity(self, id).map(|identity| identity.incarnation);
         let others = self.profile.nodes.iter().filter(|other| **other != id);
         others.filter_map(|other| read_identity(self, *other)?.bootstrapped).any(|bootstrapped| {
-            bootstrapped.members.iter().any(|m| m.node.0 == id && Some(m.incarnation) != incarnation)
+            bootstrapped
+                .members
+                .iter()
+                .any(|member| member.node.0 == id && Some(member.incarnation) != incarnation)
         })
     }
 
@@ -312,15 +320,17 @@ impl Run {
     pub(super) fn check_disk_rollback(&mut self) -> CheckResult {
         let partitions = (0..self.profile.partitions).map(PartitionId).collect::<Vec<_>>();
         let is_leader = |run: &Run, id: u64| {
-            partitions.iter().any(|p| run.cluster.replica(id, *p).is_some_and(|replica| replica.is_leader()))
+            partitions.iter().any(|partition| {
+                run.cluster.replica(id, *partition).is_some_and(|replica| replica.is_leader())
+            })
         };
         let voter_count = |run: &Run, id: u64| {
             partitions
                 .iter()
-                .filter(|p| {
-                    run.cluster.replica(id, **p).is_some_and(|r| {
-                        r.configuration().voters().len() > 2
-                            && r.configuration().voters().contains(&NodeId(id))
+                .filter(|partition| {
+                    run.cluster.replica(id, **partition).is_some_and(|replica| {
+                        replica.configuration().voters().len() > 2
+                            && replica.configuration().voters().contains(&NodeId(id))
                     })
                 })
                 .count()
@@ -333,25 +343,29 @@ impl Run {
         self.world.crash(id);
         self.cluster.reap_process(id);
         self.checkers.read_disk(id)?;
-        let older = self.world.disk_image(id);
+        let older_image = self.world.disk_image(id);
         self.boot(id)?;
         let rejoin_deadline =
             self.world.now() + u64::try_from(self.cluster.leaderless_timeout().as_nanos()).unwrap_or(SECOND);
         self.run_until(rejoin_deadline, |run| {
             run.checkers.check_leaders(run.cluster.nodes.values()).is_ok()
         })?;
-        let marks_before: Vec<_> = partitions
+        let high_water_marks_before: Vec<_> = partitions
             .iter()
-            .map(|p| self.cluster.replica(id, *p).map(|r| r.watermarks().high_water))
+            .map(|partition| {
+                self.cluster.replica(id, *partition).map(|replica| replica.watermarks().high_water)
+            })
             .collect();
         self.wait_for_progress()?;
         let settled_at = self.world.now() + SECOND;
         self.run_until(settled_at, |_| false)?;
-        let marks_after: Vec<_> = partitions
+        let high_water_marks_after: Vec<_> = partitions
             .iter()
-            .map(|p| self.cluster.replica(id, *p).map(|r| r.watermarks().high_water))
+            .map(|partition| {
+                self.cluster.replica(id, *partition).map(|replica| replica.watermarks().high_water)
+            })
             .collect();
-        if marks_before == marks_after {
+        if high_water_marks_before == high_water_marks_after {
             return Ok(()); // The node has acknowledged nothing since.
         }
         self.world.crash(id);
@@ -366,14 +380,14 @@ impl Run {
                 self.boot(other)?;
             }
         }
-        self.start_on_older_disk(id, &older)?;
+        self.start_on_older_disk(id, &older_image)?;
         let timeout = self.profile.election_timeout * 10 + Duration::from_secs(5);
         let deadline = self.world.now() + u64::try_from(timeout.as_nanos()).unwrap_or(SECOND);
-        let excluded = move |run: &mut Run| {
+        let is_excluded = move |run: &mut Run| {
             let process = run.cluster.nodes.get(&id).and_then(|node| node.process.as_ref());
             process.and_then(|process| process.node().identity()?.excluded).is_some()
         };
-        let detected = self.run_until(deadline, excluded)?;
+        let detected = self.run_until(deadline, is_excluded)?;
         self.restore_disk_and_reboot(id);
         if !detected {
             return violated(20, format!("node {id} runs on an older disk, and the others do not notice"));

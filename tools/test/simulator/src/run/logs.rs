@@ -1,5 +1,6 @@
 //! Checks the logs of the [log owners](crate::log_owner) in the fault-free phase: every creation, change and deletion
-//! completes, and nothing remains of a deleted log (invariants 45, 46).
+//! completes, and nothing remains of a deleted log (invariants 45, 46). The *catalog* is the consistent core's list of
+//! logs and their settings.
 
 use super::{Run, SECOND};
 use crate::checkers::{CheckResult, ensure, is_created, violated};
@@ -37,11 +38,13 @@ impl Run {
     }
 
     fn wait_for_owners(&mut self, work: &str) -> CheckResult {
-        let idle = |run: &mut Run| run.workload.owners_are_idle();
-        let finished = idle(self) || self.run_until(self.world.now() + STEP_MAX_NS, idle)?;
+        let owners_are_idle = |run: &mut Run| run.workload.owners_are_idle();
+        let finished =
+            owners_are_idle(self) || self.run_until(self.world.now() + STEP_MAX_NS, owners_are_idle)?;
         ensure(18, finished, || format!("there are no faults, but the log owners do not complete {work}"))
     }
 
+    /// Runs until `check` passes, and reports a violation of `invariant` if that takes longer than `STEP_MAX_NS`.
     fn poll_until(&mut self, invariant: u8, check: impl Fn(&mut Run) -> Result<(), String>) -> CheckResult {
         let deadline = self.world.now() + STEP_MAX_NS;
         while let Err(reason) = check(self) {
@@ -68,20 +71,23 @@ impl Run {
                     replicas: Some(replicas),
                     settings: log.settings,
                 };
-                self.checkers.catalog.record_deletion_by_id(log.id, false);
+                let force = false;
+                self.checkers.catalog.record_deletion_by_id(log.id, force);
                 let command = match self.random.coin() {
                     true => Command::alter_log(log.id, None, spec),
-                    false => Command::DeleteLog { log: log.id, force: false },
+                    false => Command::DeleteLog { log: log.id, force },
                 };
                 self.workload.send_core_command(&command);
                 return Err(format!("{log:?} keeps its number of replicas"));
             }
             for id in log.partitions.iter() {
-                let desired = map.desired_state(id).map(|state| (state.version, state.settings.to_words()));
-                let committed = self.checkers.commits_mut().state(id.0).and_then(|state| state.settings);
-                if committed != desired {
+                let desired_settings =
+                    map.desired_state(id).map(|state| (state.version, state.settings.to_words()));
+                let committed_settings =
+                    self.checkers.commits_mut().state(id.0).and_then(|state| state.settings);
+                if committed_settings != desired_settings {
                     return Err(format!(
-                        "partition {id} has the settings {committed:?}, and the core wants {desired:?}"
+                        "partition {id} has the settings {committed_settings:?}, and the core wants {desired_settings:?}"
                     ));
                 }
             }

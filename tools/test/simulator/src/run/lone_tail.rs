@@ -16,27 +16,27 @@ impl Run {
             return false;
         };
         let voters = self.cluster.voters(leader, partition);
-        let follows = |id: &u64| self.cluster.leader_of(*id, partition) == Some(leader);
-        if voters.len() < 3 || !voters.iter().all(follows) {
+        let follows_leader = |id: &u64| self.cluster.leader_of(*id, partition) == Some(leader);
+        if voters.len() < 3 || !voters.iter().all(follows_leader) {
             return false;
         }
         *self.fault_counts.entry(InjectedFault::LoneTail.name()).or_insert(0) += 1;
-        let tail = LoneTailFault::draw(
+        let fault = LoneTailFault::draw(
             &mut self.random,
             self.world.now(),
             &voters,
             leader,
             self.profile.election_timeout,
         );
-        for (node, other) in tail.partitioned_pairs() {
+        for (node, other) in fault.partitioned_pairs() {
             // Otherwise the data in transit would reach the other nodes when the link heals.
             self.world.break_connections(node, other);
             self.world.partition(node, other);
         }
-        for (n, (_, at)) in (0..).zip(tail.stages()) {
-            self.world.set_alarm(at, ALARM_LONE_TAIL + n);
+        for (stage_index, (_, at)) in (0..).zip(fault.stages()) {
+            self.world.set_alarm(at, ALARM_LONE_TAIL + stage_index);
         }
-        self.lone_tail = Some(tail);
+        self.lone_tail = Some(fault);
         true
     }
 
@@ -47,15 +47,16 @@ impl Run {
             .is_some_and(|batch| batch.only_entries)
     }
 
-    pub(super) fn advance_lone_tail(&mut self, script: lone_tail_fault::TailStage) -> CheckResult {
-        let Some(tail) = self.lone_tail.clone() else { return Ok(()) };
-        let leader = tail.leader;
-        match script {
-            lone_tail_fault::TailStage::CrashLeader => match tail.torn_after_ops {
+    /// Executes one stage of the fault in progress.
+    pub(super) fn advance_lone_tail(&mut self, stage: lone_tail_fault::TailStage) -> CheckResult {
+        let Some(fault) = self.lone_tail.clone() else { return Ok(()) };
+        let leader = fault.leader;
+        match stage {
+            lone_tail_fault::TailStage::CrashLeader => match fault.torn_after_ops {
                 _ if !self.world.is_up(leader) => {}
-                // A moment later, the WAL may end with a batch that holds only entries.
+                // Only a batch that holds nothing but entries may be corrupted, so check again a moment later.
                 None if !self.last_batch_has_only_entries(leader)
-                    && self.world.now() < tail.leader_crash_deadline() =>
+                    && self.world.now() < fault.leader_crash_deadline() =>
                 {
                     self.world
                         .set_alarm(self.world.now() + lone_tail_fault::POLL_INTERVAL_NS, ALARM_LONE_TAIL);
@@ -73,19 +74,19 @@ impl Run {
                 }
             },
             lone_tail_fault::TailStage::CrashFollowers => {
-                for id in tail.connected_followers.iter().chain([&leader]) {
+                for id in fault.connected_followers.iter().chain([&leader]) {
                     if self.world.is_up(*id) {
                         self.terminate(*id, true);
                     }
                 }
             }
             lone_tail_fault::TailStage::ReconnectLeader => {
-                for other in &tail.others {
+                for other in &fault.others {
                     self.world.heal(leader, *other);
                 }
             }
             lone_tail_fault::TailStage::HealNetwork => {
-                for (node, other) in tail.partitioned_pairs() {
+                for (node, other) in fault.partitioned_pairs() {
                     self.world.heal(node, other);
                 }
                 self.lone_tail = None;

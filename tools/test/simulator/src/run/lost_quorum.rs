@@ -14,7 +14,7 @@ use tidelog_net::client::admin::{
 };
 use tidelog_types::{PartitionId, filled};
 
-/// The time limit for finding a moment at which the node has every committed entry.
+/// The time limit for finding a moment at which the surviving node has every committed entry.
 const UP_TO_DATE_MAX_NS: u64 = 2 * SECOND;
 /// The time limit for every partition to recover.
 const RECOVERY_MAX_NS: u64 = 60 * SECOND;
@@ -22,6 +22,7 @@ const RECOVERY_MAX_NS: u64 = 60 * SECOND;
 const RETRY_INTERVAL_NS: u64 = SECOND / 8;
 
 impl Run {
+    /// Runs the trial, if the profile allows it.
     pub(super) fn lose_majority(&mut self) -> CheckResult {
         let nodes = self.profile.nodes.clone();
         if !self.profile.can_lose_majority() {
@@ -34,35 +35,35 @@ impl Run {
         let is_up_to_date = move |run: &mut Run| {
             with_core(run.checkers.partitions()).all(|partition| {
                 let replica = run.cluster.replica(survivor, PartitionId(partition));
-                let settled = replica.is_some_and(|replica| {
+                let is_healthy = replica.is_some_and(|replica| {
                     let voters = replica.configuration().voters().len();
                     !replica.configuration().is_joint() && voters == 3 && replica.log().corrupt_entries() == 0
                 });
-                let committed = if partition == core {
+                let commit_index = if partition == core {
                     run.core_high_water()
                 } else {
                     run.checkers.committed_index(partition)
                 };
-                settled && replica.map(|r| r.watermarks().durable.0) >= Some(committed)
+                is_healthy && replica.map(|replica| replica.watermarks().durable.0) >= Some(commit_index)
             })
         };
         if !self.run_until(self.world.now() + UP_TO_DATE_MAX_NS, is_up_to_date)? {
             return Ok(()); // The node was never up to date in all partitions at once.
         }
-        let lost: Vec<u64> = nodes.iter().copied().filter(|id| *id != survivor).collect();
-        for id in &lost {
+        let lost_nodes: Vec<u64> = nodes.iter().copied().filter(|id| *id != survivor).collect();
+        for id in &lost_nodes {
             self.crash_and_wipe(*id)?;
         }
 
         self.recover_quorum()?;
-        for id in &lost {
+        for id in &lost_nodes {
             self.boot(*id)?;
         }
         let mut catch_up = CatchUpDeadline::new(self);
-        while let Err(reason) = self.try_admit(&lost) {
-            ensure(18, catch_up.has_time_left(self, &lost), || {
+        while let Err(reason) = self.try_admit(&lost_nodes) {
+            ensure(18, catch_up.has_time_left(self, &lost_nodes), || {
                 format!(
-                    "nodes {lost:?} do not become voters again: {reason}: {}",
+                    "nodes {lost_nodes:?} do not become voters again: {reason}: {}",
                     self.cluster.describe().join("; ")
                 )
             })?;
@@ -110,12 +111,16 @@ impl Run {
         let survey = filled!(Survey { statuses, unreachable: lost.clone() });
         let plan = RecoveryPlan::new(survey, None).map_err(|error| error.to_string())?;
         // Also count the missing voters, because a leader does not notice immediately that it has lost its quorum.
-        let serves =
-            |p: &&PartitionPlan| p.outcome == RecoveryOutlook::Works && 2 * p.missing.len() < p.voters.len();
-        let Some(stuck) = plan.partitions.iter().find(|p| !serves(p)) else { return Ok(()) };
+        let serves = |partition: &&PartitionPlan| {
+            partition.outcome == RecoveryOutlook::Works
+                && 2 * partition.missing.len() < partition.voters.len()
+        };
+        let Some(stuck_partition) = plan.partitions.iter().find(|partition| !serves(partition)) else {
+            return Ok(());
+        };
         let consent = Consent { lost, plan: Some(plan.id.clone()) };
         *in_progress = Some(plan.accept(&consent).map_err(|error| error.to_string())?);
-        Err(format!("{stuck:?}"))
+        Err(format!("{stuck_partition:?}"))
     }
 
     /// Returns the highest index of the consistent core that some replica knows to be committed.

@@ -2,7 +2,7 @@
 //!
 //! Nodes join as learners, become voters when the leader allows it, and leave again. Each request carries the
 //! configuration that the leader had a moment ago as its expected configuration. Some requests arrive late, and some
-//! deliberately expect the wrong one.
+//! deliberately expect the wrong one. A configuration is identified by the index of its entry in the log.
 
 use super::{ALARM_CHANGE_MEMBERS, Run, SECOND};
 use crate::checkers::{CheckResult, ensure};
@@ -37,20 +37,21 @@ impl Run {
         let (config, expected_config) = (replica.configuration(), replica.log().configured_at().index.0);
         let ids = |nodes: &[NodeId]| nodes.iter().map(|node| node.0).collect::<Vec<u64>>();
         let (mut voters, mut learners) = (ids(config.voters()), ids(config.learners()));
-        let at_minimum = voters.len() <= self.profile.replication.clamp(2, 3);
+        let has_minimum_voters = voters.len() <= self.profile.replication.clamp(2, 3);
         if learners.contains(&node) {
             learners.retain(|other| *other != node);
             if self.random.below(8) != 0 {
                 // The learner replaces a voter, or is added to the voters.
-                if !at_minimum || self.random.coin() {
-                    let removed = usize::try_from(self.random.below(voters.len() as u64)).unwrap_or(0);
-                    voters.remove(removed);
+                if !has_minimum_voters || self.random.coin() {
+                    let removed_index = usize::try_from(self.random.below(voters.len() as u64)).unwrap_or(0);
+                    voters.remove(removed_index);
                 }
                 voters.push(node);
             }
         } else if !voters.contains(&node) {
             learners.push(node);
-        } else if !at_minimum || self.profile.replication > 2 && voters.len() > 2 && self.random.below(3) == 0
+        } else if !has_minimum_voters
+            || self.profile.replication > 2 && voters.len() > 2 && self.random.below(3) == 0
         {
             voters.retain(|other| *other != node);
             if self.random.below(4) == 0 {
@@ -75,7 +76,7 @@ impl Run {
         if !self.profile.membership_changes || self.undecided {
             return Ok(());
         }
-        let changing = |run: &Run| {
+        let is_change_pending = |run: &Run| {
             let leader =
                 |partition| run.cluster.replica(run.checkers.leader(partition)?, PartitionId(partition));
             let mut partitions = 0..run.profile.partitions;
@@ -89,7 +90,7 @@ impl Run {
                     })
                 })
         };
-        let settled = self.run_until(self.world.now() + SETTLE_NS, |run| !changing(run))?;
-        ensure(15, settled || !changing(self), || "a membership change does not complete".into())
+        let settled = self.run_until(self.world.now() + SETTLE_NS, |run| !is_change_pending(run))?;
+        ensure(15, settled || !is_change_pending(self), || "a membership change does not complete".into())
     }
 }

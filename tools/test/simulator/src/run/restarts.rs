@@ -11,7 +11,7 @@ use crate::node::ProcessExit;
 use crate::wal_reader;
 
 /// One of this many batches at the end of a WAL is corrupted. After a clean stop, a WAL ends with a checkpoint's chunk,
-/// its end record and a sync marker.
+/// its end record and a sync marker, which records that the earlier batches were fsynced.
 const LAST_BATCHES: usize = 4;
 
 /// The name of this fault in reports.
@@ -21,10 +21,10 @@ impl Run {
     /// Schedules two power losses for a node, so that two recoveries encounter the corruption that it has just
     /// suffered.
     pub(super) fn schedule_two_restarts(&mut self, id: u64) {
-        let first = self.world.now() + self.random.below(SECOND / 100);
-        self.world.set_alarm(first, ALARM_POWER_LOSS + id);
+        let first_crash_at = self.world.now() + self.random.below(SECOND / 100);
+        self.world.set_alarm(first_crash_at, ALARM_POWER_LOSS + id);
         self.world.set_alarm(
-            first + self.schedule.downtime_ns.1 + self.random.below(SECOND / 4),
+            first_crash_at + self.schedule.downtime_ns.1 + self.random.below(SECOND / 4),
             ALARM_POWER_LOSS + id,
         );
     }
@@ -48,6 +48,7 @@ impl Run {
         Ok(())
     }
 
+    /// Flips a bit in one of the last batches of the WAL of shard 0. Returns `None` if nothing could be corrupted.
     fn corrupt_trailing_batch(&mut self, id: u64) -> Option<()> {
         let batches = self.checkers.disk((id, 0))?.batches();
         let batch = *self.random.pick(&batches[batches.len().saturating_sub(LAST_BATCHES)..])?;

@@ -108,8 +108,11 @@ struct Scenario {
     world: World,
     run: Rc<RefCell<Run>>,
     clients: RefCell<BTreeMap<u64, ClientProcess>>,
+    /// The highest client ID that is in use.
     last_client: Cell<u64>,
+    /// The nodes and clients that are paused.
     paused: RefCell<BTreeSet<u64>>,
+    /// The nodes that are partitioned from all other nodes.
     isolated: RefCell<BTreeSet<u64>>,
 }
 
@@ -118,7 +121,8 @@ impl Scenario {
         let world = World::new(seed);
         let last_client = Cell::new(FIRST_CLIENT_ID + profile.clients);
         let mut run = Run::new(world.clone(), profile, Schedule::none(), Random::new(seed));
-        // Without injected faults, a node that exits by itself is a violation. No node restarts automatically.
+        // `fault_free` makes it a violation if a node fails by itself. Together with `shutting_down`, it also keeps
+        // nodes from being restarted automatically.
         (run.fault_free, run.shutting_down) = (true, true);
         run.workload.start();
         let (run, clients, paused, isolated) =
@@ -141,18 +145,18 @@ impl Scenario {
                 run.stop_all()?;
             }
             // A kill can tear a write, and the node may have stopped before it fetched these entries again.
-            let mut torn = run.lost_entries.clone();
+            let mut torn_entries = run.lost_entries.clone();
             for ((node, _), disk) in run.checkers.disks() {
                 for (partition, log) in disk.logs() {
-                    torn.extend(log.lost_indexes().map(|index| (node, partition, index)));
+                    torn_entries.extend(log.lost_indexes().map(|index| (node, partition, index)));
                 }
             }
-            run.checkers.finish(&torn)
+            run.checkers.finish(&torn_entries)
         });
     }
 
-    #[track_caller]
     /// Runs `action` on the underlying run, and panics if it reports a violation.
+    #[track_caller]
     fn run_checked(&self, action: impl FnOnce(&mut Run) -> CheckResult) {
         client::checked(&self.run, action);
     }
@@ -208,19 +212,20 @@ impl Scenario {
         self.wait_until(WAIT_TIMEOUT, "the load makes progress", || load.successes() >= target);
     }
 
-    /// Runs for `time`, or until `done`. Returns whether `done` ended it.
+    /// Runs for `time`, or until `is_done` returns true. Returns whether `is_done` ended it.
     #[track_caller]
-    fn advance(&self, time: Duration, mut done: impl FnMut() -> bool) -> bool {
-        let deadline = u64::try_from((self.now() + time).as_nanos()).expect("less than 500 years");
-        while !done() {
+    fn advance(&self, time: Duration, mut is_done: impl FnMut() -> bool) -> bool {
+        let deadline =
+            u64::try_from((self.now() + time).as_nanos()).expect("the deadline in nanoseconds fits in a u64");
+        while !is_done() {
             self.clients.borrow().values().for_each(ClientProcess::wake_if_needed);
-            let step = self.world.step_until(deadline);
+            let event = self.world.step_until(deadline);
             self.run.borrow_mut().checkers.history.now = self.world.now();
             let mut clients = self.clients.borrow_mut();
             clients.values().for_each(ClientProcess::set_time);
-            match step {
+            match event {
                 Some(SimEvent::Tick(id)) if let Some(client) = clients.get_mut(&id) => client.tick(),
-                Some(step) => self.run_checked(|run| run.handle_event(step)),
+                Some(event) => self.run_checked(|run| run.handle_event(event)),
                 None => return false,
             }
         }
@@ -289,7 +294,8 @@ impl Scenario {
         self.paused.borrow_mut().remove(&id);
         if self.clients.borrow_mut().remove(&id).is_none() {
             self.run_checked(|run| {
-                run.terminate(id, false);
+                let power_lost = false;
+                run.terminate(id, power_lost);
                 run.checkers.read_disk(id)
             });
         }
@@ -304,7 +310,8 @@ impl Scenario {
     fn crash(&self, node: u64) {
         self.paused.borrow_mut().remove(&node);
         self.run_checked(|run| {
-            run.terminate(node, true);
+            let power_lost = true;
+            run.terminate(node, power_lost);
             run.checkers.read_disk(node)
         });
     }
@@ -488,7 +495,7 @@ impl Scenario {
         self.wait_until(WAIT_TIMEOUT, "the partition has a leader", || {
             self.current_leader(partition).is_some()
         });
-        self.current_leader(partition).expect("no time has passed")
+        self.current_leader(partition).expect("the leader cannot change while no simulated time passes")
     }
 
     /// The leader of a partition, if it has committed in its generation and the members follow it. Nodes that are
@@ -499,11 +506,12 @@ impl Scenario {
         let reachable = run.cluster.nodes.keys().filter(|id| !paused.contains(id) && !isolated.contains(id));
         let replicas = reachable.filter_map(|id| Some((NodeId(*id), run.cluster.replica(*id, partition)?)));
         let (id, leader) = replicas.clone().find(|(_, replica)| replica.is_leader())?;
-        let committed =
+        let has_committed =
             leader.log().generation_at(leader.watermarks().high_water) == Some(leader.generation());
         let mut members = replicas.filter(|(node, _)| leader.configuration().member(*node).is_some());
-        let followed = members.all(|(_, r)| (r.leader(), r.generation()) == (Some(id), leader.generation()));
-        (committed && followed).then_some(id.0)
+        let is_followed = members
+            .all(|(_, replica)| (replica.leader(), replica.generation()) == (Some(id), leader.generation()));
+        (has_committed && is_followed).then_some(id.0)
     }
 
     /// Waits until a partition has a leader, and returns its generation.

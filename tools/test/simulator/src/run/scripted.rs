@@ -1,5 +1,10 @@
 //! Scripted runs, in which the test injects every fault explicitly, to cover situations that must be reached reliably.
 //! They use the same code, client load and checkers as the randomised runs.
+//!
+//! Durations given as plain numbers are milliseconds. The nodes have one shard, so `(id, 0)` names the WAL of node
+//! `id`, and `log(0)` is the log of partition 0 in it. A batch is *known durable* if a later batch records that it was
+//! fsynced. A *snapshot point* is the position at which a replica restarts its log when the leader has removed the
+//! entries that it is missing.
 
 use super::*;
 use crate::wal_reader::{self, Item, kind};
@@ -18,6 +23,7 @@ mod rolled_back;
 mod segment_rewrites;
 mod shard_heartbeats;
 
+/// One millisecond in nanoseconds, the unit of simulated time.
 const MILLI: u64 = 1_000_000;
 const PARTITION: PartitionId = PartitionId(0);
 
@@ -85,8 +91,8 @@ impl ScriptedRun {
         self.run.cluster.replica(id, PARTITION).expect("the node is up")
     }
 
-    /// Runs for `ms` milliseconds, or until `done`. Returns whether `done` ended it.
-    fn run_until(&mut self, ms: u64, mut done: impl FnMut(&ScriptedRun) -> bool) -> bool {
+    /// Runs for `ms` milliseconds, or until `is_done`. Returns whether `is_done` ended it.
+    fn run_until(&mut self, ms: u64, mut is_done: impl FnMut(&ScriptedRun) -> bool) -> bool {
         let deadline = self.run.world.now() + ms * MILLI;
         while let Some(step) = self.run.world.step_until(deadline) {
             if let SimEvent::Tick(id) = step
@@ -114,7 +120,7 @@ impl ScriptedRun {
             } else {
                 self.run.handle_event(step).unwrap();
             }
-            if done(self) {
+            if is_done(self) {
                 return true;
             }
         }
@@ -133,10 +139,10 @@ impl ScriptedRun {
         let links = [(lagging, leader), (lagging, other)];
         self.partition_links(&links);
         let last = self.replica(lagging).watermarks().last;
-        let removed = self.run_until(60_000, |script| {
+        let are_entries_removed = self.run_until(60_000, |script| {
             [leader, other].iter().all(|id| script.replica(*id).watermarks().low_water > last.next().next())
         });
-        assert!(removed, "{:?}", self.run.cluster.describe());
+        assert!(are_entries_removed, "{:?}", self.run.cluster.describe());
         self.heal_links(&links);
         (leader, lagging, other)
     }
@@ -208,7 +214,8 @@ impl ScriptedRun {
         assert!(records.iter().any(is_entry), "{records:?}");
         let preceding_bytes: u64 =
             records.iter().take_while(|record| !is_entry(record)).map(|record| record.bytes).sum();
-        assert!(self.run.world.flip_bit(id, path, batch - base_lsn + 128 + preceding_bytes + 64));
+        let record_offset = batch - base_lsn + wal_reader::BATCH_HEADER_BYTES as u64 + preceding_bytes;
+        assert!(self.run.world.flip_bit(id, path, record_offset + wal_reader::RECORD_HEADER_BYTES as u64));
         self.run.atlas.record_corrupt_batch((id, 0), batch);
     }
 
@@ -230,69 +237,83 @@ fn followers(leader: u64) -> (u64, u64) {
     (others.next().unwrap(), others.next().unwrap())
 }
 
+/// An isolated leader writes entries that reach no follower, crashes, and finds them corrupt. It cannot know whether
+/// they were committed, so it may truncate them only after both followers have denied having them.
 #[test]
 fn lost_tail_is_truncated_when_no_follower_has_it() {
-    let (mut script, (timeout, old_generation, old_leader, first, second, lost)) =
-        ScriptedRun::find_seed(11..31, |script| {
-            let timeout = u64::try_from(script.run.profile.election_timeout.as_millis()).unwrap();
-            let old_leader = script.leader();
-            let (first, second) = followers(old_leader);
-            let old_generation = script.replica(old_leader).generation();
-            script.partition_links(&[(old_leader, first), (old_leader, second), (first, second)]);
-            script.run_for(timeout / 2);
-            let lost = script.lose_tail(old_leader)?;
-            assert_eq!(lost.generation, old_generation);
-            script.crash(second);
-            // Wait until the follower drops the channel. Otherwise the dead process's data would arrive when the link
-            // heals.
-            script.run_for(20 * timeout);
-            script.run.boot(old_leader).unwrap();
-            // Skip seeds in which an interrupted write left another suspect batch, or in which another node has the lost
-            // entry.
-            let only_on_leader = [first, second]
-                .iter()
-                .all(|id| Index(script.run.checkers.disk((*id, 0)).unwrap().log(0).last()) < lost.index);
-            (only_on_leader && script.has_lost(old_leader, lost)).then_some((
-                timeout,
-                old_generation,
-                old_leader,
-                first,
-                second,
-                lost,
-            ))
-        });
+    let (
+        mut script,
+        (election_timeout_ms, old_generation, old_leader, first_follower, second_follower, lost_entry),
+    ) = ScriptedRun::find_seed(11..31, |script| {
+        let election_timeout_ms = u64::try_from(script.run.profile.election_timeout.as_millis()).unwrap();
+        let old_leader = script.leader();
+        let (first_follower, second_follower) = followers(old_leader);
+        let old_generation = script.replica(old_leader).generation();
+        script.partition_links(&[
+            (old_leader, first_follower),
+            (old_leader, second_follower),
+            (first_follower, second_follower),
+        ]);
+        script.run_for(election_timeout_ms / 2);
+        let lost_entry = script.lose_tail(old_leader)?;
+        assert_eq!(lost_entry.generation, old_generation);
+        script.crash(second_follower);
+        // Wait until the follower drops the channel. Otherwise the dead process's data would arrive when the link
+        // heals.
+        script.run_for(20 * election_timeout_ms);
+        script.run.boot(old_leader).unwrap();
+        // Skip seeds in which an interrupted write left another suspect batch, or in which another node has the lost
+        // entry.
+        let only_on_leader = [first_follower, second_follower]
+            .iter()
+            .all(|id| Index(script.run.checkers.disk((*id, 0)).unwrap().log(0).last()) < lost_entry.index);
+        (only_on_leader && script.has_lost(old_leader, lost_entry)).then_some((
+            election_timeout_ms,
+            old_generation,
+            old_leader,
+            first_follower,
+            second_follower,
+            lost_entry,
+        ))
+    });
 
     // The old leader reaches one follower, which elects it and responds that it does not have the lost entry. One such
     // denial is not enough.
-    script.heal_links(&[(old_leader, first)]);
+    script.heal_links(&[(old_leader, first_follower)]);
     assert!(
-        script.run_until(8 * timeout, |script| script.replica(old_leader).status().resolving_corruption),
+        script.run_until(8 * election_timeout_ms, |script| script
+            .replica(old_leader)
+            .status()
+            .resolving_corruption),
         "the old leader is elected"
     );
-    script.run_for(8 * timeout);
-    let only_on_leader = |sent: &&SentRepair| {
-        sent.from == first
+    script.run_for(8 * election_timeout_ms);
+    // A denial counts only if the follower's durable generation is later than that of the lost entry.
+    let is_denial_by_first = |sent: &&SentRepair| {
+        sent.from == first_follower
             && matches!(sent.repair, RepairMessage::Missing { corrupt: false, durable_generation: durable, .. } if durable > old_generation)
     };
-    assert!(script.repairs.iter().any(|sent| only_on_leader(&sent)), "{:?}", script.repairs);
+    assert!(script.repairs.iter().any(|sent| is_denial_by_first(&sent)), "{:?}", script.repairs);
     assert!(
         script.replica(old_leader).log().corrupt_entries() > 0 && !script.replica(old_leader).is_leader()
     );
-    assert_eq!(script.replica(old_leader).log().last(), lost);
+    assert_eq!(script.replica(old_leader).log().last(), lost_entry);
+    // The counts are (truncations, repairs), and neither has happened yet.
     assert_eq!(script.run.checkers.corruption_resolutions(), (0, 0));
 
     // The second follower returns and reaches only the old leader, so no other node can be elected.
-    script.run.boot(second).unwrap();
-    script.heal_links(&[(old_leader, second)]);
+    script.run.boot(second_follower).unwrap();
+    script.heal_links(&[(old_leader, second_follower)]);
     assert!(
-        script.run_until(20 * timeout, |script| script.run.checkers.corruption_resolutions().0 > 0),
+        script
+            .run_until(20 * election_timeout_ms, |script| script.run.checkers.corruption_resolutions().0 > 0),
         "{:?}",
         script.repairs
     );
     let generation = script.replica(old_leader).generation();
     assert!(script.replica(old_leader).is_leader(), "the truncation makes its log intact");
     assert_eq!(script.replica(old_leader).log().corrupt_entries(), 0);
-    assert_ne!(script.replica(old_leader).log().generation_at(lost.index), Some(lost.generation));
+    assert_ne!(script.replica(old_leader).log().generation_at(lost_entry.index), Some(lost_entry.generation));
     // The entry was requested from both followers in one tick, and both denied having it in the generation of the
     // election. The first may have done so before the second came back.
     let fetches: Vec<(u64, u64)> = script
@@ -301,68 +322,78 @@ fn lost_tail_is_truncated_when_no_follower_has_it() {
         .filter(|sent| sent.from == old_leader && matches!(sent.repair, RepairMessage::Fetch { .. }))
         .map(|sent| (sent.tick, sent.to))
         .collect();
-    let last = fetches.last().expect("the old leader has sent a fetch").0;
+    let last_fetch_tick = fetches.last().expect("the old leader has sent a fetch").0;
     let mut recipients: Vec<u64> =
-        fetches.iter().filter(|(tick, _)| *tick == last).map(|(_, to)| *to).collect();
+        fetches.iter().filter(|(tick, _)| *tick == last_fetch_tick).map(|(_, to)| *to).collect();
     recipients.sort_unstable();
-    assert_eq!(recipients, [first, second], "{fetches:?}");
+    assert_eq!(recipients, [first_follower, second_follower], "{fetches:?}");
     let denies = |follower: u64| {
         script.repairs.iter().any(|sent| {
             sent.from == follower && matches!(sent.repair, RepairMessage::Missing { corrupt: false, durable_generation: durable, .. } if durable == generation)
         })
     };
-    assert!(denies(first) && denies(second), "{:?}", script.repairs);
-    script.heal_links(&[(first, second)]);
+    assert!(denies(first_follower) && denies(second_follower), "{:?}", script.repairs);
+    script.heal_links(&[(first_follower, second_follower)]);
     script.finish();
 }
 
+/// The leader's last entries are corrupt, and the only follower that has them is down. They may be committed, so the
+/// leader must wait for that follower and repair them, however often the other follower denies having them.
 #[test]
 fn lost_committed_tail_waits_for_replica_that_has_it() {
-    let (mut script, (timeout, old_leader, has_tail, missing_tail, lost)) =
-        ScriptedRun::find_seed(12..32, |script| {
-            let timeout = u64::try_from(script.run.profile.election_timeout.as_millis()).unwrap();
-            let old_leader = script.leader();
-            let (missing_tail, has_tail) = followers(old_leader);
-            script.partition_links(&[(old_leader, missing_tail), (has_tail, missing_tail)]);
-            script.run_for(timeout / 2);
-            let lost = script.lose_tail(old_leader)?;
-            script.run_for(20);
-            script.crash(has_tail);
-            let is_replicated =
-                lost.index <= Index(script.run.checkers.disk((has_tail, 0)).unwrap().log(0).last());
-            script.run.boot(old_leader).unwrap();
-            // Use a seed in which the follower has the lost entry and no interrupted write left a trace.
-            (is_replicated && script.has_lost(old_leader, lost)).then_some((
-                timeout,
-                old_leader,
-                has_tail,
-                missing_tail,
-                lost,
-            ))
-        });
+    let (
+        mut script,
+        (election_timeout_ms, old_leader, follower_with_tail, follower_without_tail, lost_entry),
+    ) = ScriptedRun::find_seed(12..32, |script| {
+        let election_timeout_ms = u64::try_from(script.run.profile.election_timeout.as_millis()).unwrap();
+        let old_leader = script.leader();
+        let (follower_without_tail, follower_with_tail) = followers(old_leader);
+        script.partition_links(&[
+            (old_leader, follower_without_tail),
+            (follower_with_tail, follower_without_tail),
+        ]);
+        script.run_for(election_timeout_ms / 2);
+        let lost_entry = script.lose_tail(old_leader)?;
+        script.run_for(20);
+        script.crash(follower_with_tail);
+        let is_replicated = lost_entry.index
+            <= Index(script.run.checkers.disk((follower_with_tail, 0)).unwrap().log(0).last());
+        script.run.boot(old_leader).unwrap();
+        // Use a seed in which the follower has the lost entry and no interrupted write left a trace.
+        (is_replicated && script.has_lost(old_leader, lost_entry)).then_some((
+            election_timeout_ms,
+            old_leader,
+            follower_with_tail,
+            follower_without_tail,
+            lost_entry,
+        ))
+    });
 
     // The old leader is elected and requests the entry. The follower that it can reach keeps responding that it does
     // not have it.
-    script.heal_links(&[(old_leader, missing_tail)]);
+    script.heal_links(&[(old_leader, follower_without_tail)]);
     assert!(
-        script.run_until(8 * timeout, |script| script.replica(old_leader).status().resolving_corruption),
+        script.run_until(8 * election_timeout_ms, |script| script
+            .replica(old_leader)
+            .status()
+            .resolving_corruption),
         "the old leader is elected"
     );
-    script.run_for(20 * timeout);
-    assert!(script.repairs.iter().any(|sent| sent.from == missing_tail
+    script.run_for(20 * election_timeout_ms);
+    assert!(script.repairs.iter().any(|sent| sent.from == follower_without_tail
         && matches!(sent.repair, RepairMessage::Missing { corrupt: false, .. })));
     assert_eq!(
         (script.replica(old_leader).log().last(), script.replica(old_leader).is_leader()),
-        (lost, false)
+        (lost_entry, false)
     );
 
-    script.run.boot(has_tail).unwrap();
-    script.heal_links(&[(old_leader, has_tail)]);
+    script.run.boot(follower_with_tail).unwrap();
+    script.heal_links(&[(old_leader, follower_with_tail)]);
     let is_repaired = |script: &ScriptedRun| script.replica(old_leader).log().corrupt_entries() == 0;
-    assert!(script.run_until(20 * timeout, is_repaired), "{:?}", script.repairs);
-    assert_eq!(script.replica(old_leader).log().generation_at(lost.index), Some(lost.generation));
+    assert!(script.run_until(20 * election_timeout_ms, is_repaired), "{:?}", script.repairs);
+    assert_eq!(script.replica(old_leader).log().generation_at(lost_entry.index), Some(lost_entry.generation));
     assert_eq!(script.run.checkers.corruption_resolutions().0, 0, "nothing was truncated");
-    script.heal_links(&[(has_tail, missing_tail)]);
+    script.heal_links(&[(follower_with_tail, follower_without_tail)]);
     script.finish();
 }
 
@@ -370,31 +401,33 @@ fn lost_committed_tail_waits_for_replica_that_has_it() {
 #[ignore = "a search: `.ci/long` runs it"]
 fn unrepairable_entry_does_not_block_other_repairs() {
     // One entry is corrupted on every node, and two later ones on one node only.
-    let (mut script, (committed, unrepairable)) = ScriptedRun::find_seed(13..33, |script| {
-        let committed = script.run.checkers.commits();
-        let mut indexes = (committed / 4..committed / 2).filter(|_| committed > 300);
-        let unrepairable =
+    let (mut script, (committed_entries, unrepairable_index)) = ScriptedRun::find_seed(13..33, |script| {
+        let committed_entries = script.run.checkers.commits();
+        let mut indexes = (committed_entries / 4..committed_entries / 2).filter(|_| committed_entries > 300);
+        let unrepairable_index =
             indexes.find(|index| [1, 2, 3].iter().all(|id| script.is_corruptible(*id, *index)));
-        let unrepairable = unrepairable.filter(|_| {
-            [committed / 2, committed * 3 / 4].iter().all(|candidate| script.is_corruptible(1, *candidate))
+        let unrepairable_index = unrepairable_index.filter(|_| {
+            [committed_entries / 2, committed_entries * 3 / 4]
+                .iter()
+                .all(|candidate| script.is_corruptible(1, *candidate))
         });
-        unrepairable.map(|unrepairable| (committed, unrepairable))
+        unrepairable_index.map(|unrepairable_index| (committed_entries, unrepairable_index))
     });
     for id in [1, 2, 3] {
-        script.corrupt_entry(id, unrepairable);
+        script.corrupt_entry(id, unrepairable_index);
     }
-    script.corrupt_entry(1, committed / 2);
-    script.corrupt_entry(1, committed * 3 / 4);
+    script.corrupt_entry(1, committed_entries / 2);
+    script.corrupt_entry(1, committed_entries * 3 / 4);
     let is_corrupt_everywhere = |script: &ScriptedRun, index| {
         [1, 2, 3].iter().all(|id| script.replica(*id).log().corrupt_from(Index(index)) == Some(Index(index)))
     };
-    let found = |script: &ScriptedRun| is_corrupt_everywhere(script, unrepairable);
-    assert!(script.run_until(60_000, found), "scrubbing finds it on every node");
+    let is_found_everywhere = |script: &ScriptedRun| is_corrupt_everywhere(script, unrepairable_index);
+    assert!(script.run_until(60_000, is_found_everywhere), "scrubbing finds the corrupt entry on every node");
     script.run_for(60_000);
-    let remaining = script.run.cluster.corrupt_entries();
+    let still_corrupt = script.run.cluster.corrupt_entries();
     assert!(
-        remaining.iter().all(|(_, _, index)| is_corrupt_everywhere(&script, *index)),
-        "{unrepairable} is lost, but some of {remaining:?} could have been repaired"
+        still_corrupt.iter().all(|(_, _, index)| is_corrupt_everywhere(&script, *index)),
+        "{unrepairable_index} is lost, but some of {still_corrupt:?} could have been repaired"
     );
     assert!(
         script
@@ -413,12 +446,13 @@ fn idle_session_expiry_is_backed_by_an_entry() {
         profile.session_expiry = std::time::Duration::from_millis(400);
         profile.shared_sessions = false;
     });
+    // Returns (first uses of a session after an idle period, rejections because of an expired session).
     let counts = |script: &ScriptedRun| {
         (script.run.workload.first_uses_after_idle(), script.run.workload.rejections()[0])
     };
-    let seen = script.run_until(60_000, |script| counts(script).0 >= 5 && counts(script).1 >= 5);
+    let saw_enough = script.run_until(60_000, |script| counts(script).0 >= 5 && counts(script).1 >= 5);
     assert!(
-        seen,
+        saw_enough,
         "first uses of a session after an idle period, and expiry rejections: {:?}",
         counts(&script)
     );
@@ -437,9 +471,9 @@ fn lagging_replica_catches_up_from_snapshot_point() {
     assert!(script.run.checkers.snapshot_point_restarts() > 0);
     script.crash(other);
     script.run_for(2_000);
-    let committed = script.run.checkers.commits();
+    let committed_entries = script.run.checkers.commits();
     script.run_for(5_000);
-    assert!(script.run.checkers.commits() > committed, "{:?}", script.run.cluster.describe());
+    assert!(script.run.checkers.commits() > committed_entries, "{:?}", script.run.cluster.describe());
     script.finish();
 }
 
@@ -455,8 +489,8 @@ fn feature_level_rises_only_after_all_nodes_are_upgraded() {
         script.crash(id);
         script.run.cluster.upgraded.insert(id);
         script.run.boot(id).unwrap();
-        let opened = |script: &ScriptedRun| script.run.cluster.replica(id, PARTITION).is_some();
-        assert!(script.run_until(10_000, opened), "it opens its WAL");
+        let has_opened_wal = |script: &ScriptedRun| script.run.cluster.replica(id, PARTITION).is_some();
+        assert!(script.run_until(10_000, has_opened_wal), "it opens its WAL");
         script.run_for(2_000);
         if id < 3 {
             script.run.workload.raise_feature_level(id);
@@ -503,11 +537,11 @@ fn snapshot_point_is_installed_atomically() {
     let (mut old_logs, mut new_logs) = (0, 0);
     while (old_logs < 2 || new_logs < 2) && old_logs + new_logs < 30 {
         script.partition_links(&links);
-        let removed = script.run_until(60_000, |script| {
+        let are_entries_removed = script.run_until(60_000, |script| {
             let last = script.replica(lagging).watermarks().last;
             [leader, other].iter().all(|id| script.replica(*id).watermarks().low_water > last.next().next())
         });
-        assert!(removed, "{:?}", script.run.cluster.describe());
+        assert!(are_entries_removed, "{:?}", script.run.cluster.describe());
         let last = script.replica(lagging).watermarks().last;
         script.heal_links(&links);
         // This cluster takes no snapshots, so `snapshot_mark_pending` means that a snapshot point is being written.
@@ -519,18 +553,22 @@ fn snapshot_point_is_installed_atomically() {
             script.replica(lagging).watermarks().low_water <= last.next(),
             "the snapshot point must not take effect before it is durable"
         );
+        // Crash either at once or a millisecond later, so that the write is sometimes durable and sometimes not.
         script.run_for(script.ticks % 2);
         script.crash(lagging);
         script.run.boot(lagging).unwrap();
-        let opened = |script: &ScriptedRun| script.run.cluster.replica(lagging, PARTITION).is_some();
-        assert!(script.run_until(10_000, opened), "it opens its WAL");
+        let has_opened_wal = |script: &ScriptedRun| script.run.cluster.replica(lagging, PARTITION).is_some();
+        assert!(script.run_until(10_000, has_opened_wal), "it opens its WAL");
         *(if script.replica(lagging).watermarks().low_water > last.next() {
             &mut new_logs
         } else {
             &mut old_logs
         }) += 1;
     }
-    assert!(old_logs > 1 && new_logs > 1, "{old_logs} {new_logs}");
+    assert!(
+        old_logs > 1 && new_logs > 1,
+        "the old log survived {old_logs} times, and the new log {new_logs} times"
+    );
     script.run.wait_for_progress().unwrap();
     script.run.wait_for_catch_up().unwrap();
     script.finish();
@@ -580,9 +618,9 @@ fn lagging_state_machine_installs_snapshot_despite_crashes() {
     // The follower now forms a quorum with one other node.
     script.crash(other);
     script.run_for(2_000);
-    let committed = script.run.checkers.commits();
+    let committed_entries = script.run.checkers.commits();
     script.run_for(5_000);
-    assert!(script.run.checkers.commits() > committed, "{:?}", script.run.cluster.describe());
+    assert!(script.run.checkers.commits() > committed_entries, "{:?}", script.run.cluster.describe());
     script.finish();
 }
 
@@ -595,7 +633,9 @@ fn small_disk_suffices_when_no_follower_lags() {
     for _ in 0..6 {
         let written = [1, 2, 3].map(|id| script.run.world.disk_written(id));
         let keeps_writing = script.run_until(120_000, |script| {
-            (1..).zip(written).all(|(id, before)| script.run.world.disk_written(id) > before + disk_bytes)
+            (1..)
+                .zip(written)
+                .all(|(id, bytes_before)| script.run.world.disk_written(id) > bytes_before + disk_bytes)
         });
         assert!(keeps_writing, "{:?}", script.run.cluster.describe());
         script.run.wait_for_progress().unwrap();
@@ -614,7 +654,7 @@ fn lagging_replica_with_full_disk_receives_log_start() {
     let leader = script.leader();
     let full_node = leader % 3 + 1;
     let is_long = |script: &ScriptedRun| script.replica(full_node).log().bytes_from(Index(1)) > 8 << 20;
-    assert!(script.run_until(120_000, is_long), "its log grows");
+    assert!(script.run_until(120_000, is_long), "the follower's log grows to 8 MiB");
     script.run.world.set_capacity(full_node, Some(script.run.world.disk_used(full_node)));
     let is_full = |script: &ScriptedRun| {
         let process = script.run.cluster.nodes[&full_node].process.as_ref();
@@ -632,7 +672,10 @@ fn lagging_replica_with_full_disk_receives_log_start() {
     // free.
     let stays_full = (0..8).any(|_| {
         script.run.workload.set_paused(false);
-        assert!(script.run_until(120_000, |script| is_full(script) && lag(script) > 30), "it fills up");
+        assert!(
+            script.run_until(120_000, |script| is_full(script) && lag(script) > 30),
+            "the follower's disk fills up"
+        );
         script.run.workload.set_paused(true);
         script.run_for(5_000);
         is_full(&script) && lag(&script) > 30
@@ -667,20 +710,22 @@ fn lagging_replica_with_full_disk_receives_log_start() {
 #[test]
 #[ignore = "a search: `.ci/long` runs it"]
 fn missing_or_truncated_segment_is_detected() {
-    let (mut script, mut detected) = (ScriptedRun::new(9), 0);
+    let (mut script, mut detected_losses) = (ScriptedRun::new(9), 0);
     for (round, fault) in (0..8)
         .flat_map(|round| [(round, InjectedFault::LoseSegment), (round, InjectedFault::TruncateSegment)])
     {
-        let before = script.run.segments.counts();
+        let counts_before = script.run.segments.counts();
         script.run.inject_segment_loss(fault, round % 3 + 1).unwrap();
         if fault == InjectedFault::LoseSegment {
-            let after = script.run.segments.counts();
-            assert_ne!(after, before, "a segment was lost, and the start was checked");
-            detected += u64::from(after[1] == before[1]);
+            let counts_after = script.run.segments.counts();
+            assert_ne!(counts_after, counts_before, "a segment was lost, and the start was checked");
+            // Counter 1 counts the starts that were missing nothing. Any other outcome means that the loss was
+            // detected.
+            detected_losses += u64::from(counts_after[1] == counts_before[1]);
         }
         script.run_for(3_000);
     }
-    let [_, _, reported] = script.run.segments.counts();
-    assert!(detected > 4 && reported.1 > 0, "{detected}: {:?}", script.run.segments);
+    let [_, _, corruption_reported] = script.run.segments.counts();
+    assert!(detected_losses > 4 && corruption_reported.1 > 0, "{detected_losses}: {:?}", script.run.segments);
     script.finish();
 }

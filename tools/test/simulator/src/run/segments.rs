@@ -8,8 +8,8 @@
 //! original disk is restored. As at every start, the offline tools first predict the outcome of the recovery
 //! ([`crate::open_prediction`]).
 //!
-//! Where the [fault atlas](crate::corruption) permits it, an old file is also removed permanently. The node must then
-//! start, and its peers must repair it.
+//! The [fault atlas](crate::corruption) tracks injected faults, and allows only those that the cluster can repair.
+//! Where it permits, an old file is also removed permanently. The node must then start, and its peers must repair it.
 //!
 //! The newest segment is never removed. As long as the next segment has not been prepared, a WAL cannot distinguish
 //! that loss from a power loss before the file got its name (`docs/formats/segment.md`).
@@ -52,7 +52,7 @@ impl Run {
             return Ok(());
         }
         let original_disk = self.world.disk_image(id);
-        let Some(missing) = self.remove_or_truncate_segment(fault, id) else { return Ok(()) };
+        let Some(lost_lsns) = self.remove_or_truncate_segment(fault, id) else { return Ok(()) };
         *self.fault_counts.entry(fault.name()).or_insert(0) += 1;
         let exit = self.start_process(id, None);
         let result = match exit {
@@ -61,7 +61,7 @@ impl Run {
                 self.segments.start_failed += 1;
                 Ok(())
             }
-            None => self.check_recovered_wal(id, &missing),
+            None => self.check_recovered_wal(id, &lost_lsns),
         };
         self.cluster.reap_process(id);
         self.world.kill(id);
@@ -74,11 +74,11 @@ impl Run {
     /// Crashes a node, and permanently removes an old segment, a sorted segment or a summary file.
     pub(super) fn lose_file(&mut self, id: u64) -> CheckResult {
         if self.crash_before_file_loss(id)? {
-            let Run { atlas, world, checkers, random, profile, fault_counts: dealt, .. } = self;
+            let Run { atlas, world, checkers, random, profile, fault_counts, .. } = self;
             let shard = (id, random.below(profile.shards_of(id).into()) as u32);
             if let Some(name) = atlas.remove_file(world, checkers, random, shard) {
                 for name in [name, InjectedFault::LoseFile.name()] {
-                    *dealt.entry(name).or_insert(0) += 1;
+                    *fault_counts.entry(name).or_insert(0) += 1;
                 }
             }
         }
@@ -106,29 +106,36 @@ impl Run {
             wal_reader::files_of(&self.world, id, 0).into_iter().filter_map(parse_segment).collect();
         files.sort_unstable();
         if fault == InjectedFault::LoseSegment {
+            // The loss of the newest segment cannot be detected (see the module comment).
             files.pop();
         }
         // Half of the time, pick a segment with live entries.
         let disk = self.checkers.disk((id, 0))?;
-        let has_live_entries = |base: u64, bytes: u64| {
-            disk.logs()
-                .any(|(_, log)| log.live_entries().any(|(_, e)| (base..base + bytes).contains(&e.batch)))
+        let has_live_entries = |base_lsn: u64, bytes: u64| {
+            disk.logs().any(|(_, log)| {
+                log.live_entries().any(|(_, entry)| (base_lsn..base_lsn + bytes).contains(&entry.batch))
+            })
         };
-        let live_files: Vec<_> =
-            files.iter().filter(|(base, _, bytes)| has_live_entries(*base, *bytes)).cloned().collect();
+        let live_files: Vec<_> = files
+            .iter()
+            .filter(|(base_lsn, _, bytes)| has_live_entries(*base_lsn, *bytes))
+            .cloned()
+            .collect();
         let candidates = if self.random.coin() && !live_files.is_empty() { &live_files } else { &files };
-        let (base, path, bytes) = self.random.pick(candidates).cloned()?;
+        let (base_lsn, path, bytes) = self.random.pick(candidates).cloned()?;
         if fault == InjectedFault::LoseSegment {
-            self.world.remove(id, &path).then_some(base..base + bytes)
+            self.world.remove(id, &path).then_some(base_lsn..base_lsn + bytes)
         } else {
             let remaining_bytes = self.random.below(bytes);
-            self.world.truncate(id, &path, remaining_bytes).then_some(base + remaining_bytes..base + bytes)
+            self.world
+                .truncate(id, &path, remaining_bytes)
+                .then_some(base_lsn + remaining_bytes..base_lsn + bytes)
         }
     }
 
     /// Checks a recovered WAL. Each replica must have its hard state. It must also have every committed entry that was
     /// on the disk, or else know that the entry is corrupt.
-    fn check_recovered_wal(&mut self, id: u64, missing: &Range<u64>) -> CheckResult {
+    fn check_recovered_wal(&mut self, id: u64, lost_lsns: &Range<u64>) -> CheckResult {
         let Some(disk) = self.checkers.disk((id, 0)) else { return Ok(()) };
         let shard = self.cluster.nodes.get(&id).and_then(|node| Some(node.process.as_ref()?.shard()));
         // On a disk without space for another segment, the WAL is opened later.
@@ -137,7 +144,9 @@ impl Run {
         let mut lost_live_entry = false;
         for (partition, log) in disk.logs() {
             let Some(replica) = shard.replica(PartitionId(partition)) else { continue };
-            let context = || format!("node {id} partition {partition}, whose log is missing {missing:x?}");
+            let context = || format!("node {id} partition {partition}, whose log is missing {lost_lsns:x?}");
+            // A hard state is (generation, vote), with 0 for no vote. The generation must not go backwards, and a vote
+            // must not change within its generation.
             let hard_state = (replica.generation().0, replica.status().vote.map_or(0, |node| node.0));
             let hard_state_intact = hard_state.0 > log.hard_state.0
                 || hard_state.0 == log.hard_state.0
@@ -167,8 +176,9 @@ impl Run {
                         watermarks.last
                     )
                 })?;
-                let is_sorted = disk.sorted.containing((partition, index, entry.hash)).next().is_some();
-                let is_missing = missing.contains(&entry.batch) && !entry.lost && !is_sorted;
+                // An entry that a segment rewrite has copied to a sorted segment survives the loss of its original.
+                let has_sorted_copy = disk.sorted.containing((partition, index, entry.hash)).next().is_some();
+                let is_missing = lost_lsns.contains(&entry.batch) && !entry.lost && !has_sorted_copy;
                 lost_live_entry |= is_missing;
                 ensure(
                     8,

@@ -14,23 +14,27 @@ fn write_error_recovers_only_the_failed_shard() {
     let mut failures_by_shard = [0; 2];
     for seed in 1..=12 {
         let mut run = Run::warmed_up(seed, |profile| profile.use_shards(2));
-        let (before, boots) = (epochs(&run), run.cluster.nodes[&1].boots);
+        let (epochs_before, boots) = (epochs(&run), run.cluster.nodes[&1].boots);
         run.world.fail_next(1, DiskFault::WriteError);
-        let limit = run.world.now() + 10 * SECOND;
-        assert!(run.run_until(limit, |run| epochs(run) != before).unwrap(), "seed {seed}: no write failed");
-        let after = epochs(&run);
-        let changed: Vec<usize> = (0..2).filter(|shard| before[*shard] != after[*shard]).collect();
-        assert_eq!((changed.len(), run.cluster.nodes[&1].boots), (1, boots), "seed {seed}");
-        failures_by_shard[changed[0]] += 1;
-        let committed = run.checkers.commits();
-        let limit = run.world.now() + 10 * SECOND;
+        let deadline = run.world.now() + 10 * SECOND;
+        assert!(
+            run.run_until(deadline, |run| epochs(run) != epochs_before).unwrap(),
+            "seed {seed}: no write failed"
+        );
+        let epochs_after = epochs(&run);
+        let reopened_shards: Vec<usize> =
+            (0..2).filter(|shard| epochs_before[*shard] != epochs_after[*shard]).collect();
+        assert_eq!((reopened_shards.len(), run.cluster.nodes[&1].boots), (1, boots), "seed {seed}");
+        failures_by_shard[reopened_shards[0]] += 1;
+        let commits_before = run.checkers.commits();
+        let deadline = run.world.now() + 10 * SECOND;
         let has_leaders = |run: &mut Run| run.checkers.check_leaders(run.cluster.nodes.values()).is_ok();
         assert!(
-            run.run_until(limit, has_leaders).unwrap(),
+            run.run_until(deadline, has_leaders).unwrap(),
             "seed {seed}: all partitions have a leader again"
         );
-        assert!(run.run_until(limit, |run| run.checkers.commits() > committed).unwrap());
-        assert_eq!(epochs(&run), after, "seed {seed}: no other WAL was reopened");
+        assert!(run.run_until(deadline, |run| run.checkers.commits() > commits_before).unwrap());
+        assert_eq!(epochs(&run), epochs_after, "seed {seed}: no other WAL was reopened");
     }
     assert!(
         failures_by_shard.iter().all(|count| *count > 0),

@@ -44,6 +44,7 @@ impl Run {
             return Ok(());
         }
         let partition = self.random.below(self.profile.partitions);
+        // Stall a leader in three of four runs, and a random node otherwise.
         let leader = self.checkers.leader(partition).filter(|_| self.random.below(4) != 0);
         let Some(node) = leader.or_else(|| self.random.pick(&self.profile.nodes).copied()) else {
             return Ok(());
@@ -73,6 +74,7 @@ impl Run {
         self.stalls_survived += 1;
         self.workload.stop_appenders();
         self.world.resume_disk(node);
+        // A factor of 1 restores the normal speed.
         self.world.slow_disk(node, 1);
         // Let the node catch up before anything else is checked.
         self.run_until(self.world.now() + 2 * nanos(self.ack_gap_max()) + SECOND, |_| false)?;
@@ -84,21 +86,27 @@ impl Run {
         self.profile.stall_timeout() + self.profile.election_timeout_max() * ELECTION_TIMEOUTS
     }
 
+    /// Runs for `duration`, and checks that every partition acknowledges an append at least once per `ack_gap_max`.
+    /// `node` and `is_slow` only describe the fault in the violation's message.
     fn check_acks_continue(&mut self, duration: Duration, node: u64, is_slow: bool) -> CheckResult {
         let deadline = self.world.now() + nanos(duration);
-        let gap = self.ack_gap_max();
+        let gap_max = self.ack_gap_max();
         while self.world.now() < deadline {
-            let before = self.workload.acked_to_appenders().to_vec();
+            let acked_before = self.workload.acked_to_appenders().to_vec();
             let started_at = self.world.now();
             let all_acked = |run: &mut Run| {
-                run.workload.acked_to_appenders().iter().zip(&before).all(|(now, earlier)| now > earlier)
+                run.workload
+                    .acked_to_appenders()
+                    .iter()
+                    .zip(&acked_before)
+                    .all(|(now, earlier)| now > earlier)
             };
-            let acked = self.run_until(started_at + nanos(gap), all_acked)?;
+            let acked = self.run_until(started_at + nanos(gap_max), all_acked)?;
             ensure(18, acked, || {
                 format!(
-                    "the disk of node {node} {}, there is no other fault, and within {} ms some partition acknowledged nothing: {before:?}, then {:?}; {:?}",
+                    "the disk of node {node} {}, there is no other fault, and within {} ms some partition acknowledged nothing: {acked_before:?}, then {:?}; {:?}",
                     if is_slow { "crawls" } else { "hangs" },
-                    gap.as_millis(),
+                    gap_max.as_millis(),
                     self.workload.acked_to_appenders(),
                     self.workload.describe()
                 )
@@ -128,8 +136,11 @@ mod tests {
             run.workload.add_appender(node, run.profile.stall_timeout() * 2, &mut run.random);
             run.world.slow_disk(node, factor);
             let violation = run.check_acks_continue(2 * run.ack_gap_max(), node, true).err()?;
-            let (states, nodes) = (run.profile.machine_profile, run.cluster.describe());
-            Some(format!("seed {seed}, {factor} times slower, {states:?}: {}; {nodes:?}", violation.message))
+            let (machine_profile, nodes) = (run.profile.machine_profile, run.cluster.describe());
+            Some(format!(
+                "seed {seed}, {factor} times slower, {machine_profile:?}: {}; {nodes:?}",
+                violation.message
+            ))
         };
         let failures: Vec<String> = (1..=crate::run::test_rounds()).filter_map(failure).collect();
         assert!(failures.is_empty(), "{}", failures.join("\n"));
@@ -143,9 +154,9 @@ mod tests {
         let (mut stalls, mut clusters) = (0, 0);
         for seed in 1..=2 * crate::run::test_rounds() {
             let mut run = Run::warmed_up(seed, |_| {});
-            let longest = nanos(run.profile.stall_timeout()) / 2;
-            let shortest = 50_000_000;
-            if longest <= shortest {
+            let stall_max_ns = nanos(run.profile.stall_timeout()) / 2;
+            let stall_min_ns = 50_000_000;
+            if stall_max_ns <= stall_min_ns {
                 continue;
             }
             clusters += 1;
@@ -153,17 +164,17 @@ mod tests {
                 let leader = run.checkers.leader(0).unwrap();
                 (leader, run.cluster.replica(leader, PartitionId(0)).unwrap().generation())
             };
-            let before = leadership(&run);
+            let leadership_before = leadership(&run);
             let end = run.world.now() + 30 * SECOND;
             while run.world.now() < end {
                 let node = run.profile.nodes[run.random.below(run.profile.nodes.len() as u64) as usize];
-                let stall = run.random.between((shortest, longest));
+                let stall = run.random.between((stall_min_ns, stall_max_ns));
                 run.world.hang_disk(node, Duration::from_nanos(stall));
                 let pause = run.random.between((10_000_000, 500_000_000));
                 run.run_until(run.world.now() + stall + pause, |_| false).unwrap();
                 stalls += 1;
             }
-            assert_eq!(leadership(&run), before, "seed {seed}, after {stalls} stalls");
+            assert_eq!(leadership(&run), leadership_before, "seed {seed}, after {stalls} stalls");
         }
         assert!(stalls > 20 * clusters && clusters > 0, "{stalls} stalls in {clusters} clusters");
     }

@@ -28,7 +28,8 @@ pub(super) enum FaultTrigger {
     Transfer,
     /// A new leader has committed nothing of its own generation. The fault hits that leader.
     NewLeader,
-    /// A created partition has not committed its first settings. The fault hits any of its replicas.
+    /// A partition that was created after the bootstrap has not committed its first settings. The fault hits any of its
+    /// replicas.
     Creation,
     /// A leader has an uncommitted trim, seal, writer acquisition, cursor or settings change. The fault hits that
     /// leader.
@@ -48,6 +49,7 @@ impl FaultTrigger {
         FaultTrigger::Deletion,
     ];
 
+    /// The name under which reports count this trigger's faults.
     const fn name(self) -> &'static str {
         match self {
             FaultTrigger::JointConfiguration => "ambush: a joint configuration",
@@ -65,6 +67,7 @@ impl FaultTrigger {
         let (is_leader, high_water) = (replica.is_leader(), || replica.watermarks().high_water);
         let (this_node, state, newest_state) =
             (Some(replica.member().node.0), replica.state(), replica.log().newest_state());
+        // `state` reflects the committed entries, and `newest_state` also the uncommitted ones.
         let is_triggered = match self {
             // Trigger with some probability on each tick, so that the fault can hit any step of the process.
             FaultTrigger::Creation => {
@@ -99,12 +102,15 @@ impl FaultTrigger {
 pub(super) struct TriggeredFaults {
     /// The enabled triggers, each with its number of remaining faults.
     triggers: Vec<(FaultTrigger, u64)>,
+    /// The simulated time in nanoseconds before which no fault is injected.
     cooldown_until: u64,
+    /// The number of faults injected so far, indexed by trigger.
     injected: [u64; FaultTrigger::ALL.len()],
 }
 
 impl TriggeredFaults {
-    /// Enables a random subset of the triggers, which always includes `required`.
+    /// Enables a random subset of the triggers, which always includes `required`. The number of faults for each trigger
+    /// grows with `seconds`, the length of the run.
     pub(super) fn draw(required: Option<FaultTrigger>, seconds: u64, random: &mut Random) -> TriggeredFaults {
         let mut triggers = Vec::new();
         for trigger in FaultTrigger::ALL {
@@ -127,13 +133,13 @@ impl TriggeredFaults {
         if world.now() < self.cooldown_until {
             return;
         }
-        for (trigger, remaining) in self.triggers.iter_mut().filter(|(_, remaining)| *remaining > 0) {
+        for (trigger, faults_left) in self.triggers.iter_mut().filter(|(_, faults_left)| *faults_left > 0) {
             let Some(process) = cluster.nodes.get(&id).and_then(|node| node.process.as_ref()) else { return };
             let victim =
                 |partition| trigger.victim(partition, process.replica(PartitionId(partition))?, random);
             let victim = process.partitions().find_map(victim);
             if let Some(victim) = victim {
-                *remaining -= 1;
+                *faults_left -= 1;
                 self.injected[*trigger as usize] += 1;
                 self.cooldown_until = world.now() + random.between(COOLDOWN_NS);
                 return inject_fault(victim, cluster, world, random);

@@ -90,7 +90,9 @@ impl SimProcess {
     /// Whether any shard has received a message since its last tick. This must be polled, because there are no threads
     /// to wake each other.
     pub(super) fn has_new_messages(&self) -> bool {
-        self.shards.iter().any(|it| it.node.shard().pending_messages() > it.pending_messages)
+        self.shards
+            .iter()
+            .any(|sim_shard| sim_shard.node.shard().pending_messages() > sim_shard.pending_messages)
     }
 
     /// Runs one tick of each shard. Returns the deadline for the next tick, or `None` if all shards have stopped.
@@ -105,11 +107,12 @@ impl SimProcess {
             }
             shard.pending_messages = shard.node.shard().pending_messages();
         }
-        if self.shards.iter().all(|it| it.has_stopped) {
+        if self.shards.iter().all(|sim_shard| sim_shard.has_stopped) {
             return Ok(None);
         }
-        let has_work =
-            |it: &SimShard| !it.has_stopped && (it.node.has_pending_events() || it.io.has_completions());
+        let has_work = |sim_shard: &SimShard| {
+            !sim_shard.has_stopped && (sim_shard.node.has_pending_events() || sim_shard.io.has_completions())
+        };
         if self.has_new_messages() || self.shards.iter().any(has_work) {
             next_tick = self.now();
         }

@@ -16,8 +16,8 @@ use tidelog_testing::{Random, Subject, TestCluster, simulate};
 
 const PARTITION: PartitionId = PartitionId(0);
 
-#[derive(Clone, Copy, PartialEq)]
 /// A bug that is deliberately injected into the state machine.
+#[derive(Clone, Copy, PartialEq)]
 enum Bug {
     None,
     DependsOnNode,
@@ -53,6 +53,8 @@ impl SumMachine {
 
     fn store(&self, at: Applied) -> io::Result<()> {
         let (mut file, bytes) = (self.file()?, [&self.sum.to_le_bytes()[..], &at.to_bytes()].concat());
+        // With this bug, the 8 bytes of the sum and the position are separate writes, and a crash can fall between
+        // them.
         let first_write_len = if self.bug == Bug::PositionNotWrittenAtomically { 8 } else { bytes.len() };
         [&bytes[..first_write_len], &bytes[first_write_len..]]
             .into_iter()
@@ -143,6 +145,7 @@ impl Subject for Bug {
 fn correct_state_machine_survives_every_kind_of_fault() {
     let seeds = std::env::var("TIDELOG_TEST_ROUNDS").map_or(1, |rounds| rounds.parse().unwrap());
     let report = simulate(Bug::None, 0..3 * seeds).unwrap();
+    // The simulation has eight kinds of faults, and each must have occurred.
     assert!(report.faults.len() == 8 && report.installs > 3 && report.states_compared > 500, "{report:?}");
 }
 
@@ -208,6 +211,7 @@ fn lost_or_corrupt_state_is_rebuilt_in_idle_cluster() {
         let root = tempfile::tempdir().unwrap();
         let mut cluster = sum_cluster(root.path(), 3, 1);
         append_and_flush(&mut cluster, &[1, 2, 3], 10);
+        // Pick a follower.
         let node = cluster.leader(PARTITION).0 % 3 + 1;
         cluster.kill(NodeId(node));
         std::fs::write(root.path().join(node.to_string()), content).unwrap();
@@ -241,18 +245,18 @@ fn new_cluster_rejects_state_from_old_cluster() {
 fn state_moves_with_replica_off_drained_node_and_back() {
     let root = tempfile::tempdir().unwrap();
     let mut cluster = sum_cluster(root.path(), 4, 5);
-    let (admin, first) = (Admin::new(cluster.client()), cluster.leader(PARTITION));
+    let (admin, drained_node) = (Admin::new(cluster.client()), cluster.leader(PARTITION));
     append_and_flush(&mut cluster, &[], 10);
-    assert_eq!(cluster.run(admin.drain(first, false)).unwrap().movable_replicas, Some(0));
-    let others: Vec<u64> = (1..=4).filter(|node| *node != first.0).collect();
+    assert_eq!(cluster.run(admin.drain(drained_node, false)).unwrap().movable_replicas, Some(0));
+    let others: Vec<u64> = (1..=4).filter(|node| *node != drained_node.0).collect();
     append_and_flush(&mut cluster, &others, 10);
     assert!(matches!(
         cluster.run(admin.check_removal(NodeId(others[0]))).unwrap(),
         RemovalCheck::TooFewNodes { replicas: 3, .. }
     ));
-    cluster.run(admin.undrain(first)).unwrap();
+    cluster.run(admin.undrain(drained_node)).unwrap();
     cluster.run(admin.remove(NodeId(others[0]), false)).unwrap();
-    assert_eq!(sum_on(&mut cluster, first.0), "20");
+    assert_eq!(sum_on(&mut cluster, drained_node.0), "20");
 }
 
 #[test]
@@ -284,8 +288,10 @@ fn writer_receives_every_result_across_failovers() {
             std::fs::write(&block_marker, "").unwrap();
             let sends = Vec::from_iter((0..500).map(|_| writer.try_send(vec![1]).unwrap()));
             cluster.run_for(Duration::from_millis(200));
-            let committed = cluster.run(log.describe()).unwrap().bounds.end.0 - 500 * round;
-            assert_eq!(committed, if round == 0 { 8 } else { 256 });
+            let committed_in_round = cluster.run(log.describe()).unwrap().bounds.end.0 - 500 * round;
+            // Without results, the writer stops at its limit of entries in flight. The limit is 8 at first, and 256
+            // once the writer knows that the log has a state machine.
+            assert_eq!(committed_in_round, if round == 0 { 8 } else { 256 });
             if round % 2 == 0 {
                 cluster.kill(leader)
             } else {

@@ -1,5 +1,8 @@
 //! Tests in which all three nodes lose power while their disks are writing. The segments are tiny, because every WAL
 //! recovery reads an entire segment.
+//!
+//! With the setting `replication.leader_first`, a leader sends an entry only after its own copy is durable. An entry
+//! that is torn on the followers is then always intact on the leader.
 
 use super::*;
 use std::collections::VecDeque;
@@ -14,6 +17,7 @@ use tidelog_testing::internal::{SimNodes, SimProcess, net_options};
 const NODES: [u64; 3] = [1, 2, 3];
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// A three-node cluster, with the appends that were sent to it.
 struct Harness {
     world: World,
     nodes: SimNodes,
@@ -41,7 +45,7 @@ impl Harness {
         let config =
             Config::builder("test").node(node, "/data").set("node.create", true).set("node.shards", 1);
         let config =
-            NODES.iter().fold(config, |it, id| it.initial_member(*id, self.world.address(*id, 7100)));
+            NODES.iter().fold(config, |config, id| config.initial_member(*id, self.world.address(*id, 7100)));
         let config = config
             .set("cluster.partitions", 1)
             .set("cluster.replication", 3)
@@ -78,10 +82,9 @@ impl Harness {
 
     fn leader(&mut self) -> Option<(u64, LocalReplica)> {
         self.run_until(TIMEOUT, |nodes| {
-            let (id, process) = nodes
-                .running
-                .iter()
-                .find(|(_, it)| it.node().shard().replica(PARTITION).is_some_and(|it| it.is_leader()))?;
+            let (id, process) = nodes.running.iter().find(|(_, process)| {
+                process.node().shard().replica(PARTITION).is_some_and(|replica| replica.is_leader())
+            })?;
             Some((*id, process.handles.as_ref()?.replica(PARTITION)))
         })
     }
@@ -114,9 +117,14 @@ impl Harness {
         let Some((_, log)) = self.leader() else {
             let watermarks = NODES
                 .map(|id| self.nodes.running[&id].node().shard().replica(PARTITION).unwrap().watermarks());
-            let max_intact = watermarks.iter().map(|it| it.intact).max().unwrap();
+            // `intact` is the last index before a replica's first corrupt entry.
+            let max_intact = watermarks.iter().map(|marks| marks.intact).max().unwrap();
             assert!(
-                watermarks.iter().filter(|it| it.intact == max_intact && it.last > max_intact).count() >= 2,
+                watermarks
+                    .iter()
+                    .filter(|marks| marks.intact == max_intact && marks.last > max_intact)
+                    .count()
+                    >= 2,
                 "the replicas should have recovered on their own: {watermarks:?}"
             );
             return true;
@@ -162,7 +170,8 @@ fn write_torn_on_two_replicas_needs_operator_unless_leader_first() {
 #[test]
 #[ignore = "randomized search"]
 fn power_loss_at_any_moment_loses_no_acknowledged_record() {
-    let power_losses = 100 * std::env::var("TIDELOG_TEST_ROUNDS").map_or(1, |it| it.parse::<u64>().unwrap());
+    let power_losses =
+        100 * std::env::var("TIDELOG_TEST_ROUNDS").map_or(1, |rounds| rounds.parse::<u64>().unwrap());
     for leader_first in ["off", "on"] {
         let stuck_seeds = Vec::from_iter((0..power_losses).filter(|seed| {
             let (mut harness, writers) = (Harness::new(*seed, leader_first), [1, 16, 64][*seed as usize % 3]);

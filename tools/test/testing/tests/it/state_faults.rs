@@ -37,8 +37,8 @@ fn assert_no_campaign(cluster: &mut TestCluster, nodes: &[u64]) {
 fn cluster_with_lagging_node(root: &Path, start: u64) -> TestCluster {
     let mut cluster = sum_cluster(root, 3, 6);
     append_and_flush(&mut cluster, &[], 9);
-    let tenth = cluster.run(cluster.client().partition_by_id(PARTITION).append(vec![1])).unwrap().index;
-    cluster.until(|cluster| (watermarks(cluster, 3).applied >= tenth).then_some(()));
+    let tenth_index = cluster.run(cluster.client().partition_by_id(PARTITION).append(vec![1])).unwrap().index;
+    cluster.until(|cluster| (watermarks(cluster, 3).applied >= tenth_index).then_some(()));
     assert_ne!(cluster.leader(PARTITION), NodeId(3));
     cluster.kill(NodeId(3));
     append_and_flush(&mut cluster, &[], 5);
@@ -48,7 +48,7 @@ fn cluster_with_lagging_node(root: &Path, start: u64) -> TestCluster {
 }
 
 /// Builds a cluster of two voters with ten records, whose follower is killed before it learns of the last commit. Also
-/// returns the leader's id.
+/// returns the leader's id. The ids are 1 and 2, so the follower is `3 - leader`.
 fn cluster_with_unannounced_commit(root: &Path) -> (TestCluster, u64) {
     let mut cluster = sum_cluster(root, 2, 7);
     append_and_flush(&mut cluster, &[1, 2], 9);
@@ -81,7 +81,7 @@ fn lost_state_is_rebuilt_from_leader_that_applied_less() {
 fn replica_without_state_acknowledges_new_leader_but_not_new_appends() {
     let root = tempfile::tempdir().unwrap();
     let (mut cluster, leader) = cluster_with_unannounced_commit(root.path());
-    let (last, snapshot) =
+    let (last_applied, snapshot_blocker) =
         (watermarks(&cluster, leader).applied, block_call(root.path(), leader, "snapshot"));
     cluster.kill(NodeId(leader));
     lose_state(&mut cluster, root.path(), 3 - leader);
@@ -90,8 +90,9 @@ fn replica_without_state_acknowledges_new_leader_but_not_new_appends() {
     let append = cluster.replica(NodeId(leader), PARTITION).append(vec![1]);
     cluster.run_for(2 * SECOND);
     let Watermarks { high_water, durable, .. } = watermarks(&cluster, leader);
-    assert!(last < high_water && high_water < durable, "{last}, {high_water}, {durable}");
-    drop(snapshot);
+    // The new leader's first entry has committed, but the append is only durable on the leader.
+    assert!(last_applied < high_water && high_water < durable, "{last_applied}, {high_water}, {durable}");
+    drop(snapshot_blocker);
     cluster.run(append).unwrap();
     assert_eq!(sum_on(&mut cluster, 3 - leader), "11");
 }
@@ -102,13 +103,13 @@ fn two_lost_states_are_rebuilt_from_lagging_node() {
     let root = tempfile::tempdir().unwrap();
     let mut cluster = cluster_with_lagging_node(root.path(), 5);
     assert!([1, 2].into_iter().all(|node| watermarks(&cluster, node).low_water > Index(1)));
-    let flushes = [1, 2].map(|node| block_call(root.path(), node, "flush"));
+    let flush_blockers = [1, 2].map(|node| block_call(root.path(), node, "flush"));
     (1..=2).for_each(|node| lose_state(&mut cluster, root.path(), node));
     cluster.start(NodeId(3));
     // The installed states are not flushed yet, so a power loss could still lose them.
     assert_no_campaign(&mut cluster, &[1, 2]);
     assert!(root.path().join("1").exists() && root.path().join("2").exists());
-    drop(flushes);
+    drop(flush_blockers);
     assert_eq!([1, 2, 3].map(|node| sum_on(&mut cluster, node)), ["15"; 3]);
 }
 
@@ -116,17 +117,17 @@ fn two_lost_states_are_rebuilt_from_lagging_node() {
 fn replica_possibly_missing_state_does_not_campaign_before_open() {
     let root = tempfile::tempdir().unwrap();
     let mut cluster = cluster_with_lagging_node(root.path(), 14);
-    let snapshots = [1, 2].map(|node| block_call(root.path(), node, "snapshot"));
+    let snapshot_blockers = [1, 2].map(|node| block_call(root.path(), node, "snapshot"));
     cluster.start(NodeId(3));
     cluster.run_for(5 * SECOND);
     let Watermarks { flushed, low_water, .. } = watermarks(&cluster, 3);
     assert!(flushed.next() < low_water, "the replica has a snapshot point but no snapshot");
     cluster.kill(NodeId(3));
     cluster.isolate(NodeId(3));
-    let open = block_call(root.path(), 3, "open");
+    let open_blocker = block_call(root.path(), 3, "open");
     cluster.start(NodeId(3));
     assert_no_campaign(&mut cluster, &[3]);
-    drop((snapshots, open));
+    drop((snapshot_blockers, open_blocker));
     cluster.heal();
     assert_eq!(sum_on(&mut cluster, 3), "15");
 }
@@ -141,6 +142,7 @@ fn follower_rejects_state_that_diverges_from_its_log() {
     cluster.kill(node);
     let mut state = SumMachine { bug: Bug::None, path: root.path().join(node.to_string()), sum: 0 };
     let Ok(Stored::At(mut at)) = state.open() else { panic!("the state has records") };
+    // Make the state claim an entry that the log never had.
     at.position.index = Index(1_000);
     state.store(at).unwrap();
     let leader = cluster.leader(PARTITION);
@@ -157,8 +159,9 @@ fn leader_with_stalled_state_machine_transfers_leadership() {
     let mut cluster = sum_cluster_with(root.path(), 3, 9, &[("replication.balance_after", "1h")]);
     append_and_flush(&mut cluster, &[], 1);
     let old_leader = cluster.leader(PARTITION);
-    let _apply = block_call(root.path(), old_leader.0, "apply");
+    let _apply_blocker = block_call(root.path(), old_leader.0, "apply");
     let append = cluster.replica(old_leader, PARTITION).append(vec![1]);
+    // The leader tolerates a state machine that makes no progress for about ten seconds.
     cluster.run_for(9 * SECOND);
     assert_eq!(cluster.leader(PARTITION), old_leader);
     cluster.run_for(3 * SECOND);

@@ -1,10 +1,13 @@
-//! Tests of the session lifecycle on a single voter: closing, eviction and writer acquisition.
+//! Tests of the session lifecycle on a single voter: closing, eviction and writer acquisition (a client takes
+//! exclusive write access, which opens a session and fences all earlier writers).
 
 use super::*;
 
 const HOUR_MS: u64 = 3_600_000;
+/// The capacity of the session table, in the type of a session key.
 const MAX: u128 = SESSIONS_MAX as u128;
-const RANDOM: SessionTerms = SessionTerms::random(8);
+/// The terms of a session that may be evicted, with a window of eight requests in flight.
+const RANDOM_KEY_TERMS: SessionTerms = SessionTerms::random(8);
 
 /// A leader that commits each entry immediately.
 struct Partition {
@@ -50,11 +53,11 @@ impl Partition {
     }
 
     /// Opens a session for each key directly, bypassing the search for a free slot, which would take most of a test's
-    /// time.
-    fn open_many(&mut self, keys: core::ops::Range<u128>, terms: SessionTerms, evicts: bool) {
+    /// time. With `evicts_previous`, each session evicts the session that the preceding entry opened.
+    fn open_many(&mut self, keys: core::ops::Range<u128>, terms: SessionTerms, evicts_previous: bool) {
         let mut effects = Effects::default();
         for key in keys {
-            let evicts = evicts.then_some(SessionId(self.replica.log().last().index.0));
+            let evicts = evicts_previous.then_some(SessionId(self.replica.log().last().index.0));
             let control = Control::Session { key: SessionKey(key), expiry_ms: HOUR_MS, terms, evicts };
             self.replica.append_control_entry(self.clock, control_entry(control), &mut effects);
         }
@@ -101,10 +104,10 @@ fn closed_session_rejects_appends_and_late_close_spares_successor() {
 #[test]
 fn full_table_evicts_longest_idle_unnamed_session() {
     let mut log = Partition::new();
-    let [named, busy, idle] = [(0, SessionTerms::NAMED), (1, RANDOM), (2, RANDOM)]
+    let [named, busy, idle] = [(0, SessionTerms::NAMED), (1, RANDOM_KEY_TERMS), (2, RANDOM_KEY_TERMS)]
         .map(|(key, terms)| log.open(key, terms).unwrap());
     assert_eq!([named, busy, idle].map(|session| log.append(session, 1, 0)), [Ok(0), Ok(1), Ok(2)]);
-    log.open_many(3..MAX, RANDOM, false);
+    log.open_many(3..MAX, RANDOM_KEY_TERMS, false);
     log.append(busy, 2, 0).unwrap();
     let newest = log.open(MAX, SessionTerms::NAMED).unwrap();
     for _ in 0..2 {
@@ -127,7 +130,7 @@ fn evicted_key_of_unspecified_kind_cannot_reopen_until_expiry() {
     for _ in 0..2 {
         assert_eq!(log.open(0, SessionTerms::NAMED), Err(Rejection::SessionExpired));
         assert!(
-            matches!(log.open(2 * MAX, RANDOM), Err(Rejection::SessionsFull { .. })),
+            matches!(log.open(2 * MAX, RANDOM_KEY_TERMS), Err(Rejection::SessionsFull { .. })),
             "no more keys can be retired"
         );
         log.restart();
@@ -136,27 +139,29 @@ fn evicted_key_of_unspecified_kind_cannot_reopen_until_expiry() {
     assert!(log.open(0, default_terms).is_ok());
 }
 
+/// The writer is acquired although the table is full. It then appends through an ordinary session, the only evictable
+/// kind in the table, and that session must not be evicted either.
 #[test]
 fn writer_session_always_has_room_and_is_never_evicted() {
     let mut log = Partition::new();
-    let renewed = log.open(0, RANDOM).unwrap();
+    let writer_second_session = log.open(0, RANDOM_KEY_TERMS).unwrap();
     log.open_many(1..MAX, SessionTerms::NAMED, false);
     let writer = log.acquire_writer(MAX).unwrap();
-    log.append(renewed, 1, writer.token).unwrap();
-    assert!(matches!(log.open(MAX + 1, RANDOM), Err(Rejection::SessionsFull { .. })));
+    log.append(writer_second_session, 1, writer.token).unwrap();
+    assert!(matches!(log.open(MAX + 1, RANDOM_KEY_TERMS), Err(Rejection::SessionsFull { .. })));
     assert_eq!(log.append(session_of(writer), 1, writer.token), Ok(1));
 }
 
 #[test]
 fn fenced_writer_session_ends_but_still_deduplicates_retries() {
     let mut log = Partition::new();
-    let old = session_of(log.acquire_writer(1).unwrap());
-    log.append(old, 1, 1).unwrap();
+    let fenced_session = session_of(log.acquire_writer(1).unwrap());
+    log.append(fenced_session, 1, 1).unwrap();
     log.acquire_writer(2).unwrap();
     log.restart();
-    assert_eq!(log.append(old, 1, 1), Ok(0));
-    assert_eq!(log.append(old, 2, 1), Err(Rejection::TokenTooOld { newest: 2 }));
-    assert_eq!(log.append(old, 2, 2), Err(Rejection::SessionExpired));
+    assert_eq!(log.append(fenced_session, 1, 1), Ok(0));
+    assert_eq!(log.append(fenced_session, 2, 1), Err(Rejection::TokenTooOld { newest: 2 }));
+    assert_eq!(log.append(fenced_session, 2, 2), Err(Rejection::SessionExpired));
 }
 
 #[test]
@@ -166,10 +171,17 @@ fn retried_writer_acquisition_gets_no_token_after_session_ends() {
     log.close(99, sessions[99]);
     let rejected = Err(Rejection::TokenTooOld { newest: 100 });
     for _ in 0..2 {
-        assert_eq!([0, 99].map(|key| log.acquire_writer(key)), [rejected; 2], "superseded, and closed");
+        assert_eq!(
+            [0, 99].map(|key| log.acquire_writer(key)),
+            [rejected; 2],
+            "session 0 is superseded, and session 99 is closed"
+        );
         log.restart();
     }
-    assert!(log.replica.log().sessions().len() <= 16);
+    assert!(
+        log.replica.log().sessions().len() <= 16,
+        "only the sessions of the newest acquisitions are retained"
+    );
     log.clock = clock(HOUR_MS + 1);
-    assert_eq!(log.acquire_writer(98), rejected, "expired");
+    assert_eq!(log.acquire_writer(98), rejected, "session 98 has expired");
 }

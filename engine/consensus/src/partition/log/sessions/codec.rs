@@ -1,4 +1,7 @@
 //! Encodes the session table for snapshots and checkpoints. `docs/formats/snapshot.md` specifies the fields.
+//!
+//! An entry is *unknown* if it was corrupt before this replica read it. A *writer acquisition* takes exclusive write
+//! access to the partition, and also opens a session. A request's *digest* is its checksum, record count and offset.
 
 use super::fences::Fences;
 use super::keys::{INVALID, SessionKeys, put_key, take_key};
@@ -25,11 +28,11 @@ pub(super) const RESULT_BYTES: usize = 8 * 4;
 /// Appends the index and the count of each sequence range. Sequence numbers that belong to unknown entries are written
 /// as a range with index 0.
 fn put_ranges(out: &mut Vec<u8>, session: &Session) {
-    let (mut next, mut ranges) = (session.last_pruned + 1, Vec::new());
+    let (mut next_sequence, mut ranges) = (session.last_pruned + 1, Vec::new());
     for range in &session.ranges {
-        ranges.extend((range.sequence > next).then(|| [0, range.sequence - next]));
+        ranges.extend((range.sequence > next_sequence).then(|| [0, range.sequence - next_sequence]));
         ranges.push([range.index, range.count]);
-        next = range.end();
+        next_sequence = range.end();
     }
     put_u64(out, ranges.len() as u64);
     ranges.into_iter().flatten().for_each(|number| put_u64(out, number));
@@ -50,7 +53,7 @@ fn take_timestamps(
     last: Index,
 ) -> Result<TimestampIndex, DecodeError> {
     let mut previous: Option<(u64, u64)> = None;
-    (0..input.count(16)?)
+    (0..input.count(TIMESTAMP_BYTES)?)
         .map(|_| {
             let (index, timestamp) = (input.number()?, input.number()?);
             let is_ascending = previous.is_none_or(|(previous_index, previous_timestamp)| {
@@ -103,6 +106,7 @@ impl Sessions {
                 put_u64(out, digest.map_or(0, |digest| digest.offset.0));
             }
         }
+        // Flags for the optional sections: bit 0 for the fencing tokens, and bit 1 for the retired session keys.
         put_u64(out, u64::from(!self.fences.is_empty()) | u64::from(self.keys.has_retired()) << 1);
         if !self.fences.is_empty() {
             self.fences.encode(out);
@@ -126,9 +130,11 @@ impl Sessions {
         let last = last.max(table.pruned_to);
         table.timestamps = take_timestamps(input, 1, last)?;
         let mut previous_id = 0;
-        for _ in 0..input.count(48)? {
+        const SESSION_BYTES_MIN: usize = 48;
+        for _ in 0..input.count(SESSION_BYTES_MIN)? {
             let id = input.number()?;
             let (flags, key) = (input.number()?, take_key(input)?);
+            // `encode_after` lists the values of both kinds.
             let (open_kind, end_kind) = (flags & 0xff, flags >> 8 & 0xff);
             let terms = SessionTerms::from_word(flags >> 16).ok_or(INVALID)?;
             let mut session = Session { key: (open_kind > 0).then_some(key), terms, ..Session::default() };
@@ -156,17 +162,18 @@ impl Sessions {
             previous_id = id;
             table.sessions.insert(SessionId(id), session);
         }
-        let sections @ 0..4 = input.number()? else { return Err(INVALID) };
-        if sections & 1 != 0 {
+        let section_flags @ 0..4 = input.number()? else { return Err(INVALID) };
+        if section_flags & 1 != 0 {
             table.fences = Fences::decode(input, last)?.into();
         }
-        if sections & 2 != 0 {
+        if section_flags & 2 != 0 {
             table.keys = SessionKeys::decode(input)?.into();
         }
         table.rebuild_key_map();
         if table.find_key_conflict().is_some() { Err(INVALID) } else { Ok(table) }
     }
 
+    /// Decodes the output of `put_ranges` for the session `id`.
     fn take_ranges(
         &self,
         input: &mut NumberReader<'_>,
@@ -174,15 +181,16 @@ impl Sessions {
         last_pruned: u64,
         last: Index,
     ) -> Result<VecDeque<SequenceRange>, DecodeError> {
-        let strict = self.unknown.is_empty();
+        let is_fully_known = self.unknown.is_empty();
         let mut ranges = VecDeque::new();
         // The sequence number and the index that follow the previous range.
         let mut end = (last_pruned.checked_add(1).ok_or(INVALID)?, id.checked_add(1).ok_or(INVALID)?);
-        for _ in 0..input.count(16)? {
+        const RANGE_BYTES: usize = 16;
+        for _ in 0..input.count(RANGE_BYTES)? {
             let range = SequenceRange { sequence: end.0, index: input.number()?, count: input.number()? };
             let range_end = (range.sequence.checked_add(range.count), range.index.checked_add(range.count));
             let (Some(sequence), Some(index)) = range_end else { return Err(INVALID) };
-            if range.index == 0 && !strict {
+            if range.index == 0 && !is_fully_known {
                 end.0 = sequence;
                 continue;
             }
@@ -198,20 +206,23 @@ impl Sessions {
 
 fn take_digests(
     input: &mut NumberReader<'_>,
-    retained: u64,
+    retained_requests: u64,
 ) -> Result<VecDeque<Option<RequestDigest>>, DecodeError> {
-    let count = input.count(16)?;
-    // The bound is the number of retained requests, because uncommitted requests may exceed the final limit.
-    if count as u64 > retained {
+    const DIGEST_BYTES: usize = 16;
+    let count = input.count(DIGEST_BYTES)?;
+    // The bound is the number of retained requests, because uncommitted requests may exceed `RETRY_WINDOW`.
+    if count as u64 > retained_requests {
         return Err(INVALID);
     }
     (0..count)
         .map(|_| {
-            let [packed, offset] = input.numbers()?;
-            let half = |half: u64| u32::try_from(half & u64::from(u32::MAX)).unwrap_or(0);
-            match NonZeroU32::new(half(packed >> 32)) {
-                Some(count) => Ok(Some(RequestDigest { tag: half(packed), count, offset: Offset(offset) })),
-                None if packed == 0 && offset == 0 => Ok(None),
+            let [count_and_tag, offset] = input.numbers()?;
+            let low_half = |word: u64| u32::try_from(word & u64::from(u32::MAX)).unwrap_or(0);
+            match NonZeroU32::new(low_half(count_and_tag >> 32)) {
+                Some(count) => {
+                    Ok(Some(RequestDigest { tag: low_half(count_and_tag), count, offset: Offset(offset) }))
+                }
+                None if count_and_tag == 0 && offset == 0 => Ok(None),
                 None => Err(INVALID),
             }
         })

@@ -1,8 +1,11 @@
 //! Makes room for a new session: chooses the session to evict, and the new session's idle timeout.
 //!
 //! Only the leader decides. The entry that opens the session carries both decisions, so every replica applies the same
-//! ones. Sessions of writer acquisitions do not count against the limit, because only the newest of them can append,
-//! and [`super::pruning`] bounds the others.
+//! decisions. A *writer acquisition* (a client takes exclusive write access) also opens a session. Those sessions do
+//! not count against the limit, because only the newest of them can append, and [`super::pruning`] bounds the others.
+//!
+//! Evicting a session whose key is of unspecified kind *retires* the key: the key cannot open a session for a while
+//! ([`super::keys`]). The number of retired keys is limited, and so is the number of these evictions.
 
 use super::keys::EVICTED_KEYS_MAX;
 use super::session::Session;
@@ -20,7 +23,7 @@ pub(crate) struct SessionSlot {
     /// The session that must be evicted to free the slot.
     pub(crate) evicts: Option<SessionId>,
     /// The number of open sessions that can never be evicted.
-    pinned: usize,
+    pinned_count: usize,
 }
 
 impl SessionSlot {
@@ -39,30 +42,35 @@ impl SessionSlot {
         has_writer: bool,
         quota_key: Option<SessionKey>,
     ) -> Result<SessionSlot, Rejection> {
+        // A table that is less than half full needs no eviction and no shorter timeout, so skip the scan.
         if table.len() < SESSIONS_MAX / 2 {
             return Ok(SessionSlot::default());
         }
-        let (mut named, mut unspecified, mut random, mut retired) =
+        let (mut named_count, mut unspecified_count, mut random_count, mut retired_count) =
             (0, 0usize, 0, table.keys.evicted_count(now));
-        for session in table.sessions.values().filter(|it| it.acquisition.is_none() && !it.is_expired(now)) {
+        for session in table
+            .sessions
+            .values()
+            .filter(|session| session.acquisition.is_none() && !session.is_expired(now))
+        {
             match session.terms.key {
                 _ if session.ended_by.is_some() => {
-                    retired += usize::from(session.key_retired_until().is_some())
+                    retired_count += usize::from(session.key_retired_until().is_some())
                 }
-                KeyKind::Named => named += 1,
-                KeyKind::Unspecified => unspecified += 1,
-                KeyKind::Random | KeyKind::Producer => random += 1,
+                KeyKind::Named => named_count += 1,
+                KeyKind::Unspecified => unspecified_count += 1,
+                KeyKind::Random | KeyKind::Producer => random_count += 1,
             }
         }
-        let retirable_keys = EVICTED_KEYS_MAX.saturating_sub(retired);
-        let pinned = named + unspecified.saturating_sub(retirable_keys);
+        let retirable_keys = EVICTED_KEYS_MAX.saturating_sub(retired_count);
+        let pinned_count = named_count + unspecified_count.saturating_sub(retirable_keys);
         let is_over_quota = |key: &SessionKey| table.count_for_owner(*key, now) >= SESSIONS_MAX / 2;
-        let owner = quota_key.filter(is_over_quota).map(PrincipalId::of_session);
-        if owner.is_none() && named + unspecified + random < SESSIONS_MAX {
-            return Ok(SessionSlot { evicts: None, pinned });
+        let over_quota_owner = quota_key.filter(is_over_quota).map(PrincipalId::of_session);
+        if over_quota_owner.is_none() && named_count + unspecified_count + random_count < SESSIONS_MAX {
+            return Ok(SessionSlot { evicts: None, pinned_count });
         }
         // A writer whose first session has expired continues in an ordinary session. Nobody else can append, so the
-        // newest request identifies that session.
+        // newest request identifies that session, which must not be evicted.
         let writer_last_request =
             has_writer.then(|| table.sessions.values().filter_map(Session::last_request).max()).flatten();
         let is_evictable = |session: &Session| match session.terms.key {
@@ -73,19 +81,22 @@ impl SessionSlot {
                 session.uses.last().is_some_and(|last_used| last_used.0 + PRODUCER_RETENTION_MS <= now.0)
             }
         };
-        let matches_owner = |it: &Session| owner.is_none() || it.key.map(PrincipalId::of_session) == owner;
+        let matches_owner = |session: &Session| {
+            over_quota_owner.is_none() || session.key.map(PrincipalId::of_session) == over_quota_owner
+        };
         let open_sessions = || {
-            table
-                .sessions
-                .iter()
-                .filter(|(_, it)| it.acquisition.is_none() && it.is_open(now) && matches_owner(it))
+            table.sessions.iter().filter(|(_, session)| {
+                session.acquisition.is_none() && session.is_open(now) && matches_owner(session)
+            })
         };
         let last_uses = open_sessions()
-            .filter(|(_, it)| is_evictable(it))
-            .map(|(id, it)| (it.last_request().unwrap_or(Index(id.0)), *id));
+            .filter(|(_, session)| is_evictable(session))
+            .map(|(id, session)| (session.last_request().unwrap_or(Index(id.0)), *id));
         match last_uses.filter(|(last_used, _)| Some(*last_used) != writer_last_request).min() {
-            Some((last_used, id)) if last_used <= high_water => Ok(SessionSlot { evicts: Some(id), pinned }),
-            // The session's client is still waiting for a response.
+            Some((last_used, id)) if last_used <= high_water => {
+                Ok(SessionSlot { evicts: Some(id), pinned_count })
+            }
+            // Even the longest-idle session has an uncommitted entry, so its client is still waiting for a response.
             Some(_) => Err(Rejection::Busy),
             None => {
                 let first_expiry = open_sessions().filter_map(|(_, session)| session.expires_at()).min();
@@ -97,12 +108,13 @@ impl SessionSlot {
     }
 
     /// Returns the session's idle timeout in milliseconds. The timeout is `configured` until half of [`SESSIONS_MAX`]
-    /// sessions are pinned, and then shrinks in proportion to the remaining slots. A client that pins every slot it can
-    /// therefore blocks others for a minute, not for the whole configured time.
+    /// sessions are pinned (not evictable), and then shrinks in proportion to the remaining slots. A client that pins
+    /// every slot it can therefore blocks others for a minute, not for the whole configured time.
     pub(crate) fn expiry_ms(self, configured: Duration) -> u64 {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let (free, half) = (SESSIONS_MAX.saturating_sub(self.pinned) as u128, SESSIONS_MAX as u128 / 2);
-        let scaled_ms = u128::from(ms(configured)) * free.min(half) / half;
+        let (free_slots, half_of_slots) =
+            (SESSIONS_MAX.saturating_sub(self.pinned_count) as u128, SESSIONS_MAX as u128 / 2);
+        let scaled_ms = u128::from(ms(configured)) * free_slots.min(half_of_slots) / half_of_slots;
         u64::try_from(scaled_ms).unwrap_or(u64::MAX).max(ms(configured.min(REDUCED_EXPIRY_MIN)))
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! The holder of a resource has a fencing token, and every later holder gets a higher one. An entry may carry its
 //! writer's token, and from then on the log accepts no entry with a lower token for that resource. A holder that is
-//! unaware of its successor is therefore rejected here, regardless of its clock.
+//! unaware of its successor is therefore rejected here, regardless of its clock. A *fence* is the pair of a resource
+//! and a token.
 //!
 //! The tokens are a function of the log, including its uncommitted tail, so a truncation rolls them back. For that
 //! purpose, each change that may still be rolled back is recorded. Some committed changes are retained too, because a
@@ -13,6 +14,8 @@
 //! which raises its *floor* to the highest evicted token. Before a token at or below the floor is admitted for a
 //! resource that is not in the table, the consistent core must confirm that it is the newest token. Replicas therefore
 //! need not evict the same resources.
+//!
+//! An entry is *unknown* if it was corrupt before this replica read it. Its fence is inserted once it is repaired.
 
 use super::SessionFault;
 use crate::codec::{DecodeError, NumberReader, put_u64};
@@ -20,8 +23,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tidelog_types::memory::ConstDefault;
 use tidelog_types::{Fence, Index, ResourceId};
 
-/// The maximum number of fenced resources in a partition. Each takes 24 bytes in every snapshot point of the log, which
-/// must fit into one record.
+/// The maximum number of fenced resources in a partition. Each takes 24 bytes in the metadata of every snapshot,
+/// which must fit into one record.
 pub const FENCES_MAX: usize = 16 << 10;
 pub use tidelog_types::limits::NUMBERED_FENCES_MAX;
 const _: () =
@@ -77,16 +80,18 @@ impl Fences {
             return;
         }
         let uncommitted = self.raises.iter().filter(|raise| raise.index > high_water);
-        let pinned: BTreeSet<ResourceId> = uncommitted.map(|raise| raise.resource).collect();
-        let evictable =
-            self.tokens.range(ResourceId::NAMED_MIN..).filter(|(resource, _)| !pinned.contains(resource));
+        let pinned_resources: BTreeSet<ResourceId> = uncommitted.map(|raise| raise.resource).collect();
+        let evictable = self
+            .tokens
+            .range(ResourceId::NAMED_MIN..)
+            .filter(|(resource, _)| !pinned_resources.contains(resource));
         let mut tokens: Vec<u64> = evictable.map(|(_, token)| *token).collect();
         if !tokens.is_empty() {
-            let half = tokens.len() / 2;
-            self.floor = self.floor.max(*tokens.select_nth_unstable(half).1);
+            let median_slot = tokens.len() / 2;
+            self.floor = self.floor.max(*tokens.select_nth_unstable(median_slot).1);
             let (tokens, floor) = (&mut self.tokens, self.floor);
             tokens.retain(|resource, token| {
-                !resource.is_named() || *token > floor || pinned.contains(resource)
+                !resource.is_named() || *token > floor || pinned_resources.contains(resource)
             });
             self.raises.retain(|raise| tokens.contains_key(&raise.resource));
         }
@@ -114,12 +119,12 @@ impl Fences {
     /// back. Returns the index of the last dropped change.
     pub(super) fn prune_history(&mut self, high_water: Index) -> Index {
         let prune_to = Index(high_water.0.saturating_sub(HISTORY_ENTRIES));
-        let mut last = Index::ZERO;
+        let mut last_dropped_index = Index::ZERO;
         while let Some(raise) = self.raises.front().filter(|raise| raise.index <= prune_to) {
-            last = raise.index;
+            last_dropped_index = raise.index;
             self.raises.pop_front();
         }
-        last
+        last_dropped_index
     }
 
     /// Rolls back the changes of the entries above `keep`.
@@ -192,16 +197,16 @@ impl Fences {
         }
     }
 
-    /// Adds the changes after `end` from `later`, the fences of a longer log. Returns false if those changes contradict
-    /// this table.
-    pub(super) fn extend_from(&mut self, later: &Fences, end: Index) -> bool {
-        let changes = later.changes();
-        // The tokens of `later` before all its recorded changes.
-        let mut initial_tokens = later.tokens.clone();
+    /// Adds the changes after `end` from `longer_log`, the fences of a longer log. Returns false if those changes
+    /// contradict this table.
+    pub(super) fn extend_from(&mut self, longer_log: &Fences, end: Index) -> bool {
+        let changes = longer_log.changes();
+        // The tokens of `longer_log` before all its recorded changes.
+        let mut initial_tokens = longer_log.tokens.clone();
         initial_tokens.extend(changes.iter().rev().map(|(raise, _)| (raise.resource, raise.previous_token)));
         for (resource, token) in initial_tokens {
-            // `self` may have evicted a higher token. `later` has evicted nothing that `self` does not know about,
-            // because nothing is evicted while there are unknown entries.
+            // `self` may have evicted a higher token. `longer_log` has evicted nothing that `self` does not know
+            // about, because nothing is evicted while there are unknown entries.
             let is_reliable = !resource.is_named() || token > self.floor;
             if is_reliable && token > self.newest(resource) {
                 self.tokens.insert(resource, token);
@@ -220,6 +225,7 @@ impl Fences {
     /// Evicts tokens until at most [`FENCES_MAX`] are committed. This is needed because a follower may have evicted
     /// fewer tokens than its leader.
     pub(super) fn enforce_limit(&mut self, high_water: Index) {
+        // Each call evicts only half of the evictable tokens, so repeat until a call removes nothing.
         let mut previous_len = usize::MAX;
         while self.tokens.len() < core::mem::replace(&mut previous_len, self.tokens.len()) {
             self.evict(FENCES_MAX, high_water);
@@ -251,22 +257,24 @@ impl Fences {
     /// If the bytes are not valid.
     pub(super) fn decode(input: &mut NumberReader<'_>, last: Index) -> Result<Fences, DecodeError> {
         let mut fences = Fences { floor: input.number()?, ..Fences::default() };
-        let mut previous = None;
-        for _ in 0..input.count(24)? {
+        const TOKEN_BYTES: usize = 24;
+        const RAISE_BYTES: usize = 32;
+        let mut previous_resource = None;
+        for _ in 0..input.count(TOKEN_BYTES)? {
             let (resource, token) = (take_resource(input)?, input.number()?);
-            if previous >= Some(resource) || token == 0 {
+            if previous_resource >= Some(resource) || token == 0 {
                 return Err(INVALID);
             }
-            previous = Some(resource);
+            previous_resource = Some(resource);
             fences.tokens.insert(resource, token);
         }
-        for _ in 0..input.count(32)? {
-            let (index, resource, previous) =
+        for _ in 0..input.count(RAISE_BYTES)? {
+            let (index, resource, previous_token) =
                 (Index(input.number()?), take_resource(input)?, input.number()?);
             if index > last || fences.raises.back().is_some_and(|raise| raise.index >= index) {
                 return Err(INVALID);
             }
-            fences.raises.push_back(TokenRaise { index, resource, previous_token: previous });
+            fences.raises.push_back(TokenRaise { index, resource, previous_token });
         }
         let is_increasing =
             fences.changes().iter().all(|(raise, new_token)| raise.previous_token < *new_token);

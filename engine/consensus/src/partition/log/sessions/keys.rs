@@ -2,7 +2,8 @@
 //!
 //! A retired key cannot open a session. Otherwise a retried writer acquisition would obtain a second fencing token, and
 //! the client of an evicted session could restart at sequence number 1 without noticing. Only committed entries retire
-//! a key, so a truncation never affects retired keys.
+//! a key, so a truncation never affects retired keys. (A *writer acquisition* gives a client exclusive write access to
+//! the partition, and also opens a session.)
 
 use super::session::Session;
 use crate::codec::{DecodeError, NumberReader, put_u64};
@@ -64,7 +65,7 @@ impl SessionKeys {
         self.evicted.values().filter(|until| now < **until).count()
     }
 
-    /// Retires the key of a session that leaves the table, if the session requires that.
+    /// Retires the key of a session that leaves the table, unless [`Session::key_retired_until`] returns `None`.
     pub(super) fn retire(&mut self, session: &Session) {
         if let (Some(key), Some(until)) = (session.key, session.key_retired_until()) {
             let retired =
@@ -88,9 +89,10 @@ impl SessionKeys {
             [(&mut self.evicted, EVICTED_KEYS_MAX), (&mut self.acquisitions, ACQUISITION_KEYS_MAX)]
         {
             retired.retain(|_, until| now < *until);
-            if let Some(excess @ 1..) = retired.len().checked_sub(limit) {
-                let mut by_time: Vec<_> = retired.iter().map(|(key, until)| (*until, *key)).collect();
-                for (_, key) in by_time.select_nth_unstable(excess).0 {
+            if let Some(excess_count @ 1..) = retired.len().checked_sub(limit) {
+                let mut keys_by_retirement_end: Vec<_> =
+                    retired.iter().map(|(key, until)| (*until, *key)).collect();
+                for (_, key) in keys_by_retirement_end.select_nth_unstable(excess_count).0 {
                     retired.remove(key);
                 }
             }
@@ -111,7 +113,8 @@ impl SessionKeys {
     pub(super) fn decode(input: &mut NumberReader<'_>) -> Result<SessionKeys, DecodeError> {
         let mut keys = SessionKeys::default();
         for retired in [&mut keys.evicted, &mut keys.acquisitions] {
-            for _ in 0..input.count(24)? {
+            const RETIRED_KEY_BYTES: usize = 24;
+            for _ in 0..input.count(RETIRED_KEY_BYTES)? {
                 let key = take_key(input)?;
                 if retired.last_key_value().is_some_and(|(previous, _)| *previous >= key) {
                     return Err(INVALID);
@@ -123,7 +126,8 @@ impl SessionKeys {
     }
 }
 
+/// Retires `key` until the time `until`, unless it is already retired for longer.
 fn extend_retirement(retired: &mut RetiredKeys, key: SessionKey, until: ReplicatedMs) {
-    let current = retired.entry(key).or_insert(until);
-    *current = until.max(*current);
+    let current_until = retired.entry(key).or_insert(until);
+    *current_until = until.max(*current_until);
 }

@@ -52,18 +52,20 @@ use tidelog_types::{
 use timestamps::{HISTORY_ENTRIES, TimestampIndex};
 
 /// The maximum number of sequence ranges retained per session. A session that is the only writer needs one range. If
-/// its appends are interleaved with others, this is the number of its newest requests whose retries get the original
-/// index.
+/// its appends are interleaved with those of other sessions, each append needs a range of its own, so only retries of
+/// this many of its newest requests get the original index.
 pub const SEQUENCE_RANGES_MAX: usize = 1024;
 /// The number of a session's newest requests whose retries get the original index.
 pub const RETRY_WINDOW: usize = 4096;
 /// The maximum number of open sessions in a partition, not counting those of writer acquisitions. At the limit, the
 /// leader evicts a session for a new one or rejects the request. Entries that are already in a log are always accepted.
 pub const SESSIONS_MAX: usize = 4096;
-/// Finished sessions are dropped once per this many opened sessions.
-const SWEEP_EVERY: usize = 64;
-/// The in-memory table prunes cached results at each request whose index is a multiple of this prime.
-const PRUNE_EVERY: u64 = 4093;
+/// A *sweep* drops the finished sessions. It runs when a session is opened while the table's size is a multiple of this
+/// number.
+const SWEEP_INTERVAL_SESSIONS: usize = 64;
+/// The in-memory table prunes the results that it caches for retries at each request whose index is a multiple of this
+/// prime.
+const PRUNE_INTERVAL_ENTRIES: u64 = 4093;
 
 /// A range of consecutive sequence numbers whose entries have consecutive indexes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -180,7 +182,11 @@ pub(crate) struct Sessions {
 impl Sessions {
     /// Returns the session that is open under `key` at time `now`.
     pub(crate) fn find_by_key(&self, key: SessionKey, now: ReplicatedMs) -> Option<SessionId> {
-        self.keys.newest.get(&key).copied().filter(|id| self.sessions.get(id).is_some_and(|s| s.is_open(now)))
+        self.keys
+            .newest
+            .get(&key)
+            .copied()
+            .filter(|id| self.sessions.get(id).is_some_and(|session| session.is_open(now)))
     }
 
     /// Whether `key`, which has no open session, is retired at time `now` and so must not open a new one. See [`keys`].
@@ -276,7 +282,7 @@ impl Sessions {
         session.index_of(sequence).map_or(SequenceStatus::TooOld, SequenceStatus::At)
     }
 
-    /// Returns the digest of a request that is in the log, if the digest is still retained.
+    /// Returns the digest (checksum, record count and offset) of a request in the log, if the digest is still retained.
     pub(crate) fn digest(&self, request: SessionRef) -> Option<RequestDigest> {
         self.sessions.get(&request.session)?.digest(request.sequence.0)
     }
@@ -337,6 +343,7 @@ impl Sessions {
         Ok(())
     }
 
+    /// Adds the session that `entry` opens, and ends the session that it evicts, if any.
     fn open(
         &mut self,
         key_and_expiry: (SessionKey, u64),
@@ -349,7 +356,7 @@ impl Sessions {
         {
             return Err(SessionFault::KeyInUse { session });
         }
-        if self.sessions.len().is_multiple_of(SWEEP_EVERY) {
+        if self.sessions.len().is_multiple_of(SWEEP_INTERVAL_SESSIONS) {
             self.sweep(high_water);
         }
         let index = entry.position.index;
@@ -369,7 +376,8 @@ impl Sessions {
             && self.unknown.first_from(Index(id.0)).is_none_or(|(first, _)| first > index)
     }
 
-    /// Ends the session that the entry closes or evicts, unless this table has already dropped it.
+    /// Ends the session that the entry closes or evicts, unless this table has already dropped it. If an unknown entry
+    /// opened the session, a placeholder records its end.
     fn end_session(&mut self, entry: &EntryMeta) {
         let (index, is_eviction) = (entry.position.index, entry.control.session().is_some());
         if let Some(id) = entry.control.ended_session().filter(|id| id.0 < index.0)
@@ -405,7 +413,7 @@ impl Sessions {
         session.uses.prune(high_water);
         let last_pruned_index = session.prune_excess(ranges_max, high_water);
         self.pruned_to = self.pruned_to.max(last_pruned_index);
-        if index.0.is_multiple_of(PRUNE_EVERY) {
+        if index.0.is_multiple_of(PRUNE_INTERVAL_ENTRIES) {
             self.prune_results(Index(high_water.0.saturating_sub(HISTORY_ENTRIES)), Index::ZERO);
         }
         Ok(())
@@ -446,10 +454,11 @@ impl Sessions {
         if self.keys.newest.len() == self.sessions.len() {
             return None;
         }
-        let keyed = self.sessions.iter().filter_map(|(id, session)| Some((session.key?, *id, session)));
-        let mut keyed: Vec<_> = keyed.collect();
-        keyed.sort_unstable_by_key(|(key, id, _)| (*key, *id));
-        keyed.windows(2).find_map(|pair| {
+        let sessions_with_key =
+            self.sessions.iter().filter_map(|(id, session)| Some((session.key?, *id, session)));
+        let mut sessions_with_key: Vec<_> = sessions_with_key.collect();
+        sessions_with_key.sort_unstable_by_key(|(key, id, _)| (*key, *id));
+        sessions_with_key.windows(2).find_map(|pair| {
             let [(key, id, older), (newer_key, newer_id, newer)] = pair else { return None };
             // The timestamp at which the newer session was opened may have been pruned. Its first known use is then
             // even later.
@@ -466,10 +475,10 @@ impl Sessions {
         let is_last_use_known = |(id, session): (&SessionId, &Session)| {
             id.0 > index.0 || session.expiry_ms == 0 || session.uses.at(index).is_some()
         };
-        // Expired sessions can be dropped only if the time is known.
-        let is_bounded = self.len() <= SESSIONS_MAX || self.timestamps.at(index).is_some();
+        // An oversized table must drop its expired sessions, which is possible only if the time at `index` is known.
+        let is_size_bounded = self.len() <= SESSIONS_MAX || self.timestamps.at(index).is_some();
         (is_prefix_known
-            && is_bounded
+            && is_size_bounded
             && self.pruned_to <= index
             && self.sessions.iter().all(is_last_use_known))
         .then(|| {
@@ -607,7 +616,7 @@ mod tests {
     #[test]
     fn rejected_entry_leaves_table_unchanged() {
         let mut sessions = table_from(&[open(1, 7), data(2, 1, 1)]);
-        let before = sessions.clone();
+        let table_before = sessions.clone();
         let duplicate = sessions.apply(&data(3, 1, 1), Index::ZERO);
         assert_eq!(
             duplicate,
@@ -622,7 +631,7 @@ mod tests {
             sessions.apply(&open(3, 7), Index::ZERO),
             Err(SessionFault::KeyInUse { session: SessionId(1) })
         );
-        assert_eq!(sessions, before);
+        assert_eq!(sessions, table_before);
     }
 
     #[test]
@@ -647,22 +656,23 @@ mod tests {
     #[test]
     fn requests_outside_retry_window_are_too_old() {
         let mut sessions = table_from(&[open(1, 1)]);
-        let last = RETRY_WINDOW as u64 + 100;
-        for i in 1..=last {
+        let last_sequence = RETRY_WINDOW as u64 + 100;
+        for i in 1..=last_sequence {
             sessions.apply(&EntryMeta { payload_crc: 5, ..data(1 + i, 1, i) }, Index(1 + i)).unwrap();
         }
-        let digest =
-            |table: &Sessions, sequence| table.digest(request(1, sequence)).map(|it| (it.tag, it.offset.0));
+        let digest = |table: &Sessions, sequence| {
+            table.digest(request(1, sequence)).map(|digest| (digest.tag, digest.offset.0))
+        };
         assert_eq!((status(&sessions, 1, 99), digest(&sessions, 99)), (SequenceStatus::TooOld, None));
         assert_eq!(
             (status(&sessions, 1, 101), digest(&sessions, 101)),
             (SequenceStatus::At(Index(102)), Some((5, 101)))
         );
         let mut truncated = sessions.clone();
-        truncated.truncate(Index(last - 50));
-        assert_eq!(status(&truncated, 1, last - 50), SequenceStatus::Next);
-        assert_eq!(status(&truncated, 1, last - 51), SequenceStatus::At(Index(last - 50)));
-        assert_eq!(digest(&truncated, last - 51), Some((5, last - 51)));
+        truncated.truncate(Index(last_sequence - 50));
+        assert_eq!(status(&truncated, 1, last_sequence - 50), SequenceStatus::Next);
+        assert_eq!(status(&truncated, 1, last_sequence - 51), SequenceStatus::At(Index(last_sequence - 50)));
+        assert_eq!(digest(&truncated, last_sequence - 51), Some((5, last_sequence - 51)));
     }
 
     #[test]
@@ -691,6 +701,8 @@ mod tests {
             let mut log: Vec<EntryMeta> = Vec::new();
             let mut sessions = Sessions::default();
             let mut now = 0;
+            // Action 0 truncates, 1 opens a session, 2 appends a no-op, 8 advances the time, 3 appends a request that
+            // skips a sequence number, and the others append a session's next request.
             for (action, number) in steps {
                 let index = log.len() as u64 + 1;
                 let next = match action {
@@ -698,7 +710,7 @@ mod tests {
                         let keep = (log.len() as u64).saturating_sub(number);
                         log.truncate(keep as usize);
                         sessions.truncate(Index(keep));
-                        now = log.last().map_or(0, |e| e.timestamp.0);
+                        now = log.last().map_or(0, |logged| logged.timestamp.0);
                         None
                     }
                     1 => Some(open(index, u128::from(number))),
@@ -708,10 +720,10 @@ mod tests {
                         None
                     }
                     _ => {
-                        let ids: Vec<u64> = log.iter().filter(|e| e.control.session().is_some()).map(|e| e.position.index.0).collect();
+                        let ids: Vec<u64> = log.iter().filter(|logged| logged.control.session().is_some()).map(|logged| logged.position.index.0).collect();
                         ids.get(number as usize % ids.len().max(1)).map(|id| {
-                            let used = log.iter().filter(|e| e.session.is_some_and(|s| s.session.0 == *id)).count() as u64;
-                            data(index, *id, used + 1 + u64::from(action == 3))
+                            let request_count = log.iter().filter(|logged| logged.session.is_some_and(|request| request.session.0 == *id)).count() as u64;
+                            data(index, *id, request_count + 1 + u64::from(action == 3))
                         })
                     }
                 };
@@ -719,13 +731,13 @@ mod tests {
                     let next = EntryMeta {
                         timestamp: ReplicatedMs(now), control: with_expiry(&next, 10 + number), payload_crc: index as u32, ..next
                     };
-                    let is_same_session = |e: &EntryMeta| next.session.is_some_and(|s| {
-                        s.session.0 == e.position.index.0 || e.session.is_some_and(|o| o.session == s.session)
+                    let is_same_session = |logged: &EntryMeta| next.session.is_some_and(|request| {
+                        request.session.0 == logged.position.index.0 || logged.session.is_some_and(|other| other.session == request.session)
                     });
-                    let is_alive = log.iter().rfind(|e| is_same_session(e)).map(|used| {
-                        let id = next.session.map_or(0, |s| s.session.0);
+                    let is_alive = log.iter().rfind(|logged| is_same_session(logged)).map(|last_use| {
+                        let id = next.session.map_or(0, |request| request.session.0);
                         let open_entry = log[id as usize - 1];
-                        now < used.timestamp.0 + open_entry.control.session().unwrap().1
+                        now < last_use.timestamp.0 + open_entry.control.session().unwrap().1
                     });
                     let is_applied = sessions.apply(&next, Index::ZERO).is_ok();
                     prop_assert!(!is_applied || is_alive != Some(false), "{next:?} was applied after its session expired");
@@ -734,12 +746,12 @@ mod tests {
                     }
                 }
                 prop_assert_eq!(&sessions, &table_from(&log));
-                for e in &log {
-                    if let Some(request) = e.session {
-                        let index = e.position.index;
+                for logged in &log {
+                    if let Some(request) = logged.session {
+                        let index = logged.position.index;
                         let last_used = sessions.sessions[&request.session].uses.last().unwrap();
                         prop_assert_eq!(sessions.sequence_status(request, last_used, None), SequenceStatus::At(index));
-                        prop_assert_eq!(sessions.digest(request), Some(RequestDigest::of(e)));
+                        prop_assert_eq!(sessions.digest(request), Some(RequestDigest::of(logged)));
                     }
                 }
                 let mut bytes = Vec::new();

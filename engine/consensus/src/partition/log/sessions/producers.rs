@@ -15,20 +15,20 @@ impl Sessions {
     ///
     /// # Errors
     /// If the producer has an open session of a later epoch.
-    pub(crate) fn earlier_epoch(
+    pub(crate) fn session_of_earlier_epoch(
         &self,
         key: SessionKey,
         now: ReplicatedMs,
     ) -> Result<Option<SessionId>, Rejection> {
-        let epochs = self.keys.newest.range(SessionKey(key.0 & !EPOCH_MASK)..=SessionKey(key.0 | EPOCH_MASK));
-        match epochs
-            .rev()
-            .find(|(_, id)| self.sessions.get(id).is_some_and(|it| it.is_producer() && it.is_open(now)))
-        {
-            Some((later, _)) if *later > key => {
-                Err(Rejection::TokenTooOld { newest: (later.0 & EPOCH_MASK) as u64 })
+        let epoch_sessions =
+            self.keys.newest.range(SessionKey(key.0 & !EPOCH_MASK)..=SessionKey(key.0 | EPOCH_MASK));
+        match epoch_sessions.rev().find(|(_, id)| {
+            self.sessions.get(id).is_some_and(|session| session.is_producer() && session.is_open(now))
+        }) {
+            Some((later_key, _)) if *later_key > key => {
+                Err(Rejection::TokenTooOld { newest: (later_key.0 & EPOCH_MASK) as u64 })
             }
-            earlier => Ok(earlier.map(|(_, id)| *id)),
+            earlier_session => Ok(earlier_session.map(|(_, id)| *id)),
         }
     }
 
@@ -41,16 +41,19 @@ impl Sessions {
         count: u32,
     ) -> SessionRef {
         let sequence = self.sessions.get(&id).and_then(|session| {
+            // The tag of a batch's digest is the producer's sequence number of its first record. Kafka's sequence
+            // numbers wrap around at 2^31.
             let is_next = match session.digests.back() {
-                Some(Some(last)) => {
-                    last.tag.wrapping_add(last.count.get()) % (1 << 31) == producer_sequence.first
+                Some(Some(last_digest)) => {
+                    last_digest.tag.wrapping_add(last_digest.count.get()) % (1 << 31)
+                        == producer_sequence.first
                 }
                 _ => producer_sequence.may_start_session && session.next_sequence() == 1,
             };
             let is_first_attempt = |sequence: &u64| {
-                session
-                    .digest(*sequence)
-                    .is_some_and(|it| (it.tag, it.count.get()) == (producer_sequence.first, count))
+                session.digest(*sequence).is_some_and(|digest| {
+                    (digest.tag, digest.count.get()) == (producer_sequence.first, count)
+                })
             };
             if is_next {
                 Some(session.next_sequence())

@@ -5,12 +5,15 @@
 //!
 //! Replicas prune at different times. That is safe, because no later entry depends on what was pruned: a dropped
 //! session accepts no appends, and a session that has lost cached results still knows its next sequence number.
+//!
+//! A *writer acquisition* gives a client exclusive write access, and also opens a session. An entry is *unknown* if it
+//! was corrupt before this replica read it. A *retired* key cannot open another session for a while ([`super::keys`]).
 
 use super::codec::{ACQUISITION_BYTES, RESULT_BYTES, SESSION_BYTES, TABLE_BYTES, TIMESTAMP_BYTES};
 use super::fences::Fences;
 use super::keys::SessionKeys;
 use super::timestamps::HISTORY_ENTRIES;
-use super::timestamps::HISTORY_ENTRIES_UNUSED;
+use super::timestamps::HISTORY_ENTRIES_MIN;
 use super::{RETRY_WINDOW, SESSIONS_MAX, Sessions};
 use core::cmp::Reverse;
 use tidelog_types::memory::ConstDefault;
@@ -45,7 +48,7 @@ impl Sessions {
             self.sessions.is_empty() && self.pruned_to == Index::ZERO && self.unknown.is_empty();
         self.timestamps.prune_retaining(
             high_water,
-            if never_had_session { HISTORY_ENTRIES_UNUSED } else { HISTORY_ENTRIES },
+            if never_had_session { HISTORY_ENTRIES_MIN } else { HISTORY_ENTRIES },
         );
     }
 
@@ -59,7 +62,7 @@ impl Sessions {
 
     /// The maximum encoded size of a [pruned](Self::pruned) table whose entries are all committed and known.
     pub(crate) const BYTES_MAX: usize = TABLE_BYTES
-        + (1 + HISTORY_ENTRIES_UNUSED as usize) * TIMESTAMP_BYTES
+        + (1 + HISTORY_ENTRIES_MIN as usize) * TIMESTAMP_BYTES
         + SESSIONS_MAX * SESSION_BYTES
         + ACQUISITIONS_RETAINED * (SESSION_BYTES + ACQUISITION_BYTES)
         + RESULTS_MAX * RESULT_BYTES
@@ -72,7 +75,7 @@ impl Sessions {
         self.sweep(high_water);
         self.prune_results(high_water, removed_to);
         self.sessions.values_mut().for_each(|session| session.uses.prune_retaining(high_water, 0));
-        self.timestamps.prune_retaining(high_water, HISTORY_ENTRIES_UNUSED);
+        self.timestamps.prune_retaining(high_water, HISTORY_ENTRIES_MIN);
         if let Some(fences) = self.fences.allocated_mut() {
             self.pruned_to = self.pruned_to.max(fences.prune_history(high_water));
             if self.unknown.is_empty() {
@@ -82,13 +85,13 @@ impl Sessions {
         self
     }
 
-    /// Appends the encoding of the [pruned](Self::pruned) table. An unused table is encoded without cloning it, because
-    /// each checkpoint contains the tables of all partitions.
+    /// Appends the encoding of the [pruned](Self::pruned) table. A table without sessions, fencing tokens and retired
+    /// keys is encoded without cloning it, because each checkpoint contains the tables of all partitions.
     pub(crate) fn encode_pruned(&self, high_water: Index, removed_to: Index, out: &mut Vec<u8>) {
         let is_unused = self.sessions.is_empty() && self.fences.is_empty() && !self.keys.has_retired();
         if is_unused {
             // Only the log's timestamps can be pruned, which needs no copy of the table.
-            self.encode_after(self.timestamps.prunable_count(high_water, HISTORY_ENTRIES_UNUSED), out);
+            self.encode_after(self.timestamps.prunable_count(high_water, HISTORY_ENTRIES_MIN), out);
         } else {
             self.clone().pruned(high_water, removed_to).encode(out);
         }
@@ -97,9 +100,11 @@ impl Sessions {
     /// Drops the sessions that the entries up to `high_water` prove to be finished, and retires their keys.
     pub(super) fn sweep(&mut self, high_water: Index) {
         let now = self.time_at(high_water).unwrap_or_default();
-        let committed =
-            self.sessions.iter().filter(|(id, it)| id.0 <= high_water.0 && it.acquisition.is_some());
-        let mut acquisitions: Vec<SessionId> = committed.map(|(id, _)| *id).collect();
+        let committed_acquisitions = self
+            .sessions
+            .iter()
+            .filter(|(id, session)| id.0 <= high_water.0 && session.acquisition.is_some());
+        let mut acquisitions: Vec<SessionId> = committed_acquisitions.map(|(id, _)| *id).collect();
         acquisitions.sort_unstable();
         let last_dropped_acquisition = acquisitions.into_iter().nth_back(ACQUISITIONS_RETAINED);
         let count_before = self.sessions.len();
@@ -123,36 +128,40 @@ impl Sessions {
         }
     }
 
-    /// Prunes the cached results up to the entry `committed`: first the results that their clients have already
+    /// Prunes the cached results up to the entry `committed_index`: first the results that their clients have already
     /// received, and then the oldest results beyond [`RESULTS_MAX`].
-    pub(super) fn prune_results(&mut self, committed: Index, removed_to: Index) {
+    pub(super) fn prune_results(&mut self, committed_index: Index, removed_to: Index) {
+        // For each session: the number of results that it could use, and the number that it has been granted so far.
         let mut shares = Vec::new();
         for session in self.sessions.values_mut() {
-            session.uses.prune(committed);
-            let next = session.next_sequence_as_of(committed);
-            let useful = match session.terms.window {
-                0 => next.saturating_sub(session.next_sequence_as_of(removed_to)).max(REMOVED_RESULTS_MAX),
+            session.uses.prune(committed_index);
+            let next_sequence = session.next_sequence_as_of(committed_index);
+            // A client retries only the requests in its window. A window of 0 means that the client declared none.
+            let useful_results = match session.terms.window {
+                0 => next_sequence
+                    .saturating_sub(session.next_sequence_as_of(removed_to))
+                    .max(REMOVED_RESULTS_MAX),
                 window => window.into(),
             };
-            let demand = useful.min(next - 1 - session.last_pruned);
+            let demand = useful_results.min(next_sequence - 1 - session.last_pruned);
             shares.push((session, demand, 0));
         }
         shares.sort_unstable_by_key(|(session, ..)| Reverse(session.last_request()));
-        let mut remaining = RESULTS_MAX as u64;
-        for round in ROUND_LIMITS {
+        let mut remaining_budget = RESULTS_MAX as u64;
+        for round_limit in ROUND_LIMITS {
             for (_, demand, granted) in &mut shares {
-                // The in-memory table may have more sessions than a pruned one. The first round covers those too.
-                let increment = (round.min(*demand) - *granted).min(if round == RESULTS_GUARANTEED {
-                    round
-                } else {
-                    remaining
-                });
-                (*granted, remaining) = (*granted + increment, remaining.saturating_sub(increment));
+                // The first round ignores the budget, because the in-memory table may have more sessions than a pruned
+                // table, and each of them is guaranteed its results.
+                let increment = (round_limit.min(*demand) - *granted)
+                    .min(if round_limit == RESULTS_GUARANTEED { round_limit } else { remaining_budget });
+                (*granted, remaining_budget) =
+                    (*granted + increment, remaining_budget.saturating_sub(increment));
             }
         }
         for (session, _, granted) in shares {
-            self.pruned_to =
-                self.pruned_to.max(session.prune_below(session.next_sequence_as_of(committed) - granted));
+            self.pruned_to = self
+                .pruned_to
+                .max(session.prune_below(session.next_sequence_as_of(committed_index) - granted));
         }
     }
 }

@@ -1,4 +1,7 @@
 //! A single client session: its key, the time of its last use, and the log index of each of its requests.
+//!
+//! A *writer acquisition* gives a client exclusive write access to the partition, and also opens a session. An entry is
+//! *unknown* if it was corrupt before this replica read it.
 
 use super::timestamps::TimestampIndex;
 use super::{RETRY_WINDOW, SequenceRange};
@@ -47,6 +50,7 @@ pub(super) struct Session {
     pub(super) expiry_ms: u64,
     /// If a writer acquisition opened the session, its fencing token and the log's end offset at that point.
     pub(super) acquisition: Option<(u64, Offset)>,
+    /// What the client declared when it opened the session: the kind of its key, and its window of requests in flight.
     pub(super) terms: SessionTerms,
     pub(super) ended_by: Option<SessionEnd>,
     /// The timestamps of the entries that opened and used the session.
@@ -97,7 +101,7 @@ impl Session {
     }
 
     /// Returns the time until which the key must not open a new session once this session is finished, or `None` if the
-    /// key need not be retired.
+    /// key may be reused immediately. [`super::keys`] explains why keys are *retired* in this way.
     pub(super) fn key_retired_until(&self) -> Option<ReplicatedMs> {
         let expiry = self.expires_at().unwrap_or(ReplicatedMs(u64::MAX));
         if self.acquisition.is_some() {
@@ -119,23 +123,26 @@ impl Session {
     /// Returns the next sequence number as of the entry `index`: the number after the last request that is pruned, or
     /// is at or before `index`.
     pub(super) fn next_sequence_as_of(&self, index: Index) -> u64 {
-        let after = self.ranges.partition_point(|range| range.index <= index.0);
-        let range = after.checked_sub(1).and_then(|i| self.ranges.get(i));
+        let next_slot = self.ranges.partition_point(|range| range.index <= index.0);
+        let range = next_slot.checked_sub(1).and_then(|i| self.ranges.get(i));
         range
             .map_or(self.last_pruned + 1, |range| range.sequence + range.count.min(index.0 - range.index + 1))
     }
 
     /// Whether the entry that opened the session and all retained requests are known.
     pub(super) fn is_complete(&self) -> bool {
-        let mut next = self.last_pruned + 1;
+        let mut expected_sequence = self.last_pruned + 1;
         self.key.is_some()
-            && self.ranges.iter().all(|range| core::mem::replace(&mut next, range.end()) == range.sequence)
+            && self
+                .ranges
+                .iter()
+                .all(|range| core::mem::replace(&mut expected_sequence, range.end()) == range.sequence)
     }
 
     /// Returns the index of the entry with this sequence number.
     pub(super) fn index_of(&self, sequence: u64) -> Option<Index> {
-        let after = self.ranges.partition_point(|range| range.sequence <= sequence);
-        let range = after.checked_sub(1).and_then(|i| self.ranges.get(i))?;
+        let next_slot = self.ranges.partition_point(|range| range.sequence <= sequence);
+        let range = next_slot.checked_sub(1).and_then(|i| self.ranges.get(i))?;
         (sequence < range.end()).then(|| Index(range.index + (sequence - range.sequence)))
     }
 
@@ -164,7 +171,7 @@ impl Session {
         }
     }
 
-    /// Appends `count` unknown digests.
+    /// Appends `count` empty digest slots, for the sequence numbers of unknown entries.
     pub(super) fn skip_digests(&mut self, count: u64) {
         match usize::try_from(count) {
             Ok(count) if count < RETRY_WINDOW => self.digests.extend(core::iter::repeat_n(None, count)),
@@ -187,7 +194,7 @@ impl Session {
 
     /// Rolls back all entries above `keep`.
     pub(super) fn truncate(&mut self, keep: Index) {
-        let previous_next = self.next_sequence();
+        let next_sequence_before = self.next_sequence();
         while let Some(range) = self.ranges.back_mut().filter(|range| range.last_index() > keep.0) {
             if range.index > keep.0 {
                 self.ranges.pop_back();
@@ -195,8 +202,9 @@ impl Session {
                 range.count = keep.0 - range.index + 1;
             }
         }
-        let removed = usize::try_from(previous_next - self.next_sequence()).unwrap_or(usize::MAX);
-        self.digests.truncate(self.digests.len().saturating_sub(removed));
+        let removed_count =
+            usize::try_from(next_sequence_before - self.next_sequence()).unwrap_or(usize::MAX);
+        self.digests.truncate(self.digests.len().saturating_sub(removed_count));
         self.uses.truncate(keep);
         self.ended_by.take_if(|ending| ending.index > keep);
     }
@@ -204,41 +212,46 @@ impl Session {
     /// Prunes the sequence numbers below `first`, which must be committed. Returns the index of the last pruned
     /// request.
     pub(super) fn prune_below(&mut self, first: u64) -> Index {
-        let mut last = Index::ZERO;
+        let mut last_pruned_index = Index::ZERO;
         while let Some(range) = self.ranges.front_mut().filter(|range| range.sequence < first) {
             let prune_count = range.count.min(first - range.sequence);
             (range.sequence, range.index, range.count) =
                 (range.sequence + prune_count, range.index + prune_count, range.count - prune_count);
             self.last_pruned = range.sequence - 1;
-            last = Index(range.index - 1);
+            last_pruned_index = Index(range.index - 1);
             if range.count == 0 {
                 self.ranges.pop_front();
             }
         }
-        let retained = usize::try_from(self.next_sequence() - 1 - self.last_pruned).unwrap_or(usize::MAX);
-        self.digests.drain(..self.digests.len().saturating_sub(retained));
+        let retained_count =
+            usize::try_from(self.next_sequence() - 1 - self.last_pruned).unwrap_or(usize::MAX);
+        self.digests.drain(..self.digests.len().saturating_sub(retained_count));
         self.digests.shrink_to(4 * self.digests.len());
         self.ranges.shrink_to(4 * self.ranges.len());
-        last
+        last_pruned_index
     }
 
-    /// Prunes the oldest committed requests that exceed the limits. Returns the index of the last pruned request.
+    /// Prunes the oldest committed requests while the session has more than `ranges_max` ranges or [`RETRY_WINDOW`]
+    /// requests. Returns the index of the last pruned request.
     #[inline]
     pub(super) fn prune_excess(&mut self, ranges_max: usize, high_water: Index) -> Index {
-        let (mut last, newest) = (Index::ZERO, self.next_sequence() - 1);
-        while self.ranges.len() > ranges_max || newest - self.last_pruned > RETRY_WINDOW as u64 {
-            let retained = newest - self.last_pruned;
+        let (mut last_pruned_index, newest_sequence) = (Index::ZERO, self.next_sequence() - 1);
+        while self.ranges.len() > ranges_max || newest_sequence - self.last_pruned > RETRY_WINDOW as u64 {
+            let retained_count = newest_sequence - self.last_pruned;
             let range_count = self.ranges.len();
             let Some(range) = self.ranges.front_mut().filter(|range| range.index <= high_water.0) else {
                 break;
             };
-            let committed = range.count.min(high_water.0 - range.index + 1);
-            let unknown = range.sequence - 1 - self.last_pruned;
-            let excess = retained.saturating_sub(RETRY_WINDOW as u64).saturating_sub(unknown);
-            let prune_count = if range_count > ranges_max && committed == range.count {
-                committed
+            let committed_count = range.count.min(high_water.0 - range.index + 1);
+            // The sequence numbers between `last_pruned` and this range belong to unknown entries. Pruning any part of
+            // the range drops them too.
+            let unknown_count = range.sequence - 1 - self.last_pruned;
+            let excess_count =
+                retained_count.saturating_sub(RETRY_WINDOW as u64).saturating_sub(unknown_count);
+            let prune_count = if range_count > ranges_max && committed_count == range.count {
+                committed_count
             } else {
-                excess.min(committed)
+                excess_count.min(committed_count)
             };
             if prune_count == 0 {
                 break;
@@ -246,14 +259,14 @@ impl Session {
             (range.sequence, range.index, range.count) =
                 (range.sequence + prune_count, range.index + prune_count, range.count - prune_count);
             self.last_pruned = range.sequence - 1;
-            last = Index(range.index - 1);
+            last_pruned_index = Index(range.index - 1);
             if range.count == 0 {
                 self.ranges.pop_front();
             }
         }
-        while self.digests.len() as u64 > newest - self.last_pruned {
+        while self.digests.len() as u64 > newest_sequence - self.last_pruned {
             self.digests.pop_front();
         }
-        last
+        last_pruned_index
     }
 }

@@ -7,13 +7,14 @@
 use std::collections::VecDeque;
 use tidelog_types::{Index, ReplicatedMs};
 
-/// The number of entries below the high-water mark whose timestamps are retained, so that the table can be
+/// The number of entries below the high-water mark whose timestamps are retained, so that the session table can be
 /// reconstructed that far back. A snapshot needs this, because the applied entries may lag slightly behind the
-/// committed ones.
+/// committed entries.
 pub(super) const HISTORY_ENTRIES: u64 = 1024;
-/// Like `HISTORY_ENTRIES`, but for a log that has never had a session. Such a log needs no old timestamps, and
-/// otherwise thousands of partitions would each retain 16 KiB of them, in memory and in every checkpoint.
-pub(super) const HISTORY_ENTRIES_UNUSED: u64 = 4;
+/// Like `HISTORY_ENTRIES`, but for a saved table and for a log that has never had a session. Neither needs old
+/// timestamps, and otherwise thousands of partitions would each retain 16 KiB of them, in memory and in every
+/// checkpoint.
+pub(super) const HISTORY_ENTRIES_MIN: u64 = 4;
 
 /// The entries at which the timestamp increased, with their timestamps. Both indexes and timestamps ascend.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -40,33 +41,36 @@ impl TimestampIndex {
     /// Returns the last increase at or before `index`.
     #[inline]
     pub(super) fn at(&self, index: Index) -> Option<(Index, ReplicatedMs)> {
-        if let Some(newest) = self.0.back().filter(|(i, _)| *i <= index) {
+        if let Some(newest) = self.0.back().filter(|(entry_index, _)| *entry_index <= index) {
             return Some(*newest);
         }
-        let after = self.0.partition_point(|(i, _)| *i <= index);
-        after.checked_sub(1).and_then(|i| self.0.get(i)).copied()
+        let next_slot = self.0.partition_point(|(entry_index, _)| *entry_index <= index);
+        next_slot.checked_sub(1).and_then(|slot| self.0.get(slot)).copied()
     }
 
     /// Records the timestamp of the entry `index`, which is usually the newest one.
     #[inline]
     pub(super) fn record(&mut self, index: Index, timestamp: ReplicatedMs) {
         match self.0.back() {
-            Some((last, newest)) if *last < index && *newest >= timestamp => {}
-            Some((last, _)) if *last >= index => self.record_out_of_order(index, timestamp),
+            Some((last_index, newest_timestamp)) if *last_index < index && *newest_timestamp >= timestamp => {
+            }
+            Some((last_index, _)) if *last_index >= index => self.record_out_of_order(index, timestamp),
             _ => self.0.push_back((index, timestamp)),
         }
     }
 
+    /// Records the timestamp of a repaired entry, which lies at or before the last recorded increase.
     fn record_out_of_order(&mut self, index: Index, timestamp: ReplicatedMs) {
-        let i = self.0.partition_point(|(i, _)| *i < index);
-        let is_redundant = i
+        let slot = self.0.partition_point(|(entry_index, _)| *entry_index < index);
+        let is_redundant = slot
             .checked_sub(1)
             .and_then(|previous| self.0.get(previous))
             .is_some_and(|(_, earlier)| *earlier >= timestamp);
-        match self.0.get_mut(i) {
+        match self.0.get_mut(slot) {
             _ if is_redundant => {}
+            // The increase that was attributed to a later entry already happened at this entry.
             Some(following) if following.1 <= timestamp => following.0 = index,
-            _ => self.0.insert(i, (index, timestamp)),
+            _ => self.0.insert(slot, (index, timestamp)),
         }
     }
 

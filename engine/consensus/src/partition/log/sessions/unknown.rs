@@ -13,8 +13,8 @@ use super::{SEQUENCE_RANGES_MAX, SequenceRange, SessionFault, Sessions, resource
 use crate::raft::log::index_set::IndexSet;
 use tidelog_types::{EntryMeta, Index, Sequence, SessionId, SessionRef};
 
-/// The maximum number of digests that are merged for one session. It exceeds the number of requests that can be
-/// uncommitted.
+/// The maximum number of digests (the checksums and offsets of requests) that are merged for one session. It exceeds
+/// the number of requests that can be uncommitted.
 const MERGED_DIGESTS_MAX: u64 = 1 << 17;
 
 impl Sessions {
@@ -56,12 +56,15 @@ impl Sessions {
         if let Some(fence) = resource_fence(entry) {
             self.fences.validate(index, pruned_to, fence)?;
         }
-        let touched =
-            [Some(SessionId(index.0)), entry.session.map(|it| it.session), entry.control.ended_session()];
-        let backup = touched.map(|id| id.map(|id| (id, self.sessions.get(&id).cloned())));
+        let affected_ids = [
+            Some(SessionId(index.0)),
+            entry.session.map(|request| request.session),
+            entry.control.ended_session(),
+        ];
+        let sessions_before = affected_ids.map(|id| id.map(|id| (id, self.sessions.get(&id).cloned())));
         if let Err(fault) = self.resolve_sessions(entry) {
             self.unknown.insert(index, index);
-            backup.into_iter().flatten().for_each(|(id, session)| self.restore_session(id, session));
+            sessions_before.into_iter().flatten().for_each(|(id, session)| self.restore_session(id, session));
             self.rebuild_key_map();
             return Err(fault);
         }
@@ -94,11 +97,11 @@ impl Sessions {
                     return Err(SessionFault::Unknown { session: id });
                 }
                 let session = self.sessions.entry(id).or_default();
-                let previous_next = session.next_sequence();
+                let next_sequence_before = session.next_sequence();
                 session.insert_sequence(sequence.0, index.0, id.0).map_err(|expected| {
                     SessionFault::Sequence { session: id, expected: Sequence(expected), found: sequence }
                 })?;
-                session.skip_digests(session.next_sequence() - previous_next);
+                session.skip_digests(session.next_sequence() - next_sequence_before);
                 session.set_digest(sequence.0, RequestDigest::of(entry));
                 session.uses.record(index, entry.timestamp);
             }
@@ -107,22 +110,25 @@ impl Sessions {
         self.end_session(entry);
         // Two sessions with the same key are known to conflict only when the last unknown entry between them is
         // resolved.
-        let has_neighbour = self.unknown.contains(index.prev()) || self.unknown.contains(index.next());
-        if (entry.control.session().is_some() || !has_neighbour)
+        let has_unknown_neighbour =
+            self.unknown.contains(index.prev()) || self.unknown.contains(index.next());
+        if (entry.control.session().is_some() || !has_unknown_neighbour)
             && let Some(session) = self.find_key_conflict()
         {
             return Err(SessionFault::KeyInUse { session });
         }
         // Once the whole log is known, all tolerated gaps must be filled.
         if self.unknown.is_empty()
-            && let Some((id, incomplete)) = self.sessions.iter().find(|(_, session)| !session.is_complete())
+            && let Some((id, incomplete_session)) =
+                self.sessions.iter().find(|(_, session)| !session.is_complete())
         {
-            let next = Sequence(incomplete.next_sequence());
+            let next = Sequence(incomplete_session.next_sequence());
             return Err(SessionFault::Sequence { session: *id, expected: next, found: next });
         }
         Ok(())
     }
 
+    /// Rolls a session back to `backup`, or removes the session if it did not exist before.
     fn restore_session(&mut self, id: SessionId, backup: Option<Session>) {
         match backup {
             Some(backup) => drop(self.sessions.insert(id, backup)),
@@ -229,8 +235,9 @@ impl Session {
         }
         let mut merged = self.clone();
         for range in other.ranges.iter().filter(|range| range.last_index() > end.0) {
-            let skip = end.next().0.saturating_sub(range.index);
-            let (sequence, index, count) = (range.sequence + skip, range.index + skip, range.count - skip);
+            let skipped_count = end.next().0.saturating_sub(range.index);
+            let (sequence, index, count) =
+                (range.sequence + skipped_count, range.index + skipped_count, range.count - skipped_count);
             if sequence < merged.next_sequence() {
                 return false;
             }
@@ -239,14 +246,15 @@ impl Session {
                 _ => merged.ranges.push_back(SequenceRange { sequence, index, count }),
             }
         }
-        let oldest = if self.digests.is_empty() {
+        let oldest_digest_sequence = if self.digests.is_empty() {
             other.first_digest_sequence()
         } else {
             self.first_digest_sequence()
         };
-        let first =
-            oldest.max(merged.next_sequence().saturating_sub(MERGED_DIGESTS_MAX)).max(merged.last_pruned + 1);
-        merged.digests = (first..merged.next_sequence())
+        let first_merged_sequence = oldest_digest_sequence
+            .max(merged.next_sequence().saturating_sub(MERGED_DIGESTS_MAX))
+            .max(merged.last_pruned + 1);
+        merged.digests = (first_merged_sequence..merged.next_sequence())
             .map(|sequence| other.digest(sequence).or(self.digest(sequence)))
             .collect();
         *self = merged;
@@ -306,12 +314,12 @@ mod tests {
     use proptest::prelude::*;
     use tidelog_types::{Control, Fence, RecordKind, ReplicatedMs, ResourceId};
 
-    /// Returns the table of `log` in which the entries at the indexes `lost` are unknown.
-    fn table_with_unknown(log: &[EntryMeta], lost: &[u64]) -> Sessions {
+    /// Returns the table of `log` in which the entries at `unknown_indexes` are unknown.
+    fn table_with_unknown(log: &[EntryMeta], unknown_indexes: &[u64]) -> Sessions {
         let mut sessions = Sessions::default();
         for entry in log {
             let index = entry.position.index;
-            if lost.contains(&index.0) {
+            if unknown_indexes.contains(&index.0) {
                 sessions.append_unknown(index, index);
             } else {
                 sessions.apply(entry, Index::ZERO).unwrap();
@@ -351,13 +359,13 @@ mod tests {
         );
         let mut sessions = sessions;
         sessions.resolve_entry(&log[0], Index::ZERO).unwrap();
-        let before = sessions.clone();
+        let table_before = sessions.clone();
         let gap = sessions.resolve_entry(&entry(2, RecordKind::Noop), Index::ZERO);
         assert!(
             matches!(gap, Err(SessionFault::Sequence { .. })),
             "then sequence 1 would be missing: {gap:?}"
         );
-        assert_eq!(sessions, before);
+        assert_eq!(sessions, table_before);
         sessions.resolve_entry(&log[1], Index::ZERO).unwrap();
         sessions.apply(&log[3], Index::ZERO).unwrap();
         assert_eq!(sessions, table_from(&log));
@@ -370,9 +378,9 @@ mod tests {
             [&[open(1, 8), data(2, 1, 1)][..], &[open(1, 7)], &[open(1, 7), entry(2, RecordKind::Noop)]]
         {
             let mut sessions = table_with_unknown(&log, &[2]);
-            let before = sessions.clone();
+            let table_before = sessions.clone();
             assert!(!sessions.resolve_prefix(&table_from(other), Index(2), Index::ZERO), "{other:?}");
-            assert_eq!(sessions, before);
+            assert_eq!(sessions, table_before);
         }
     }
 
@@ -381,23 +389,26 @@ mod tests {
         proptest::collection::vec((0u8..10, 0u64..8), 1..60).prop_map(|steps| {
             let mut log: Vec<EntryMeta> = Vec::new();
             let mut sessions = Sessions::default();
+            // Actions 0 and 1 open a session, 2 appends a no-op, 8 closes a session, 9 evicts a session, and the others
+            // append a request.
             for (action, number) in steps {
                 let index = log.len() as u64 + 1;
                 let ids: Vec<u64> = log
                     .iter()
-                    .filter(|e| e.control.session().is_some())
-                    .map(|e| e.position.index.0)
+                    .filter(|logged| logged.control.session().is_some())
+                    .map(|logged| logged.position.index.0)
                     .collect();
-                let victim = ids
+                let session_to_end = ids
                     .get(number as usize % ids.len().max(1))
                     .map(|id| SessionId(*id))
                     .filter(|id| sessions.sessions[id].ended_by.is_none());
                 let next = match action {
-                    8 | 9 if victim.is_some() => {
+                    8 | 9 if session_to_end.is_some() => {
                         let (key, terms) =
                             (tidelog_types::SessionKey(u128::from(index % 8)), Default::default());
-                        let eviction = Control::Session { key, expiry_ms: 0, terms, evicts: victim };
-                        let control = victim.filter(|_| action == 8).map_or(eviction, Control::SessionClose);
+                        let eviction = Control::Session { key, expiry_ms: 0, terms, evicts: session_to_end };
+                        let control =
+                            session_to_end.filter(|_| action == 8).map_or(eviction, Control::SessionClose);
                         crate::partition::fixtures::with_control(control, entry(index, RecordKind::Noop))
                     }
                     0 | 1 => open(index, u128::from(number)),
@@ -405,13 +416,15 @@ mod tests {
                     _ if ids.is_empty() => entry(index, RecordKind::Data),
                     _ => {
                         let id = ids[number as usize % ids.len()];
-                        let is_of_session = |e: &&EntryMeta| e.session.is_some_and(|s| s.session.0 == id);
+                        let is_of_session = |logged: &&EntryMeta| {
+                            logged.session.is_some_and(|request| request.session.0 == id)
+                        };
                         data(index, id, log.iter().filter(is_of_session).count() as u64 + 1)
                     }
                 };
                 let next = EntryMeta {
                     timestamp: ReplicatedMs(index / 4 * number.max(1))
-                        .max(log.last().map_or(ReplicatedMs(0), |e| e.timestamp)),
+                        .max(log.last().map_or(ReplicatedMs(0), |logged| logged.timestamp)),
                     control: with_expiry(&next, if number % 2 == 0 { 20 } else { 0 }),
                     payload_crc: index as u32,
                     fence: (next.kind == RecordKind::Data && number % 3 == 0).then_some(Fence {
@@ -451,43 +464,43 @@ mod tests {
         #[test]
         fn resolving_all_entries_restores_table(
             log in any_log(),
-            lost in proptest::collection::vec(1u64..60, 1..12),
+            unknown_indexes in proptest::collection::vec(1u64..60, 1..12),
             repaired_early in 0usize..12,
-            truncated in proptest::option::of(0u64..60),
+            truncate_after in proptest::option::of(0u64..60),
         ) {
             let mut log = log;
-            let mut lost: Vec<u64> = lost.into_iter().filter(|i| *i <= log.len() as u64).collect();
-            let mut sessions = table_with_unknown(&log, &lost);
-            for index in lost.drain(..repaired_early.min(lost.len())) {
+            let mut unknown_indexes: Vec<u64> = unknown_indexes.into_iter().filter(|i| *i <= log.len() as u64).collect();
+            let mut sessions = table_with_unknown(&log, &unknown_indexes);
+            for index in unknown_indexes.drain(..repaired_early.min(unknown_indexes.len())) {
                 sessions.resolve_entry(&log[index as usize - 1], Index::ZERO).unwrap();
             }
-            if let Some(keep) = truncated.filter(|keep| *keep <= log.len() as u64) {
+            if let Some(keep) = truncate_after.filter(|keep| *keep <= log.len() as u64) {
                 log.truncate(keep as usize);
                 sessions.truncate(Index(keep));
-                lost.retain(|i| *i <= keep);
+                unknown_indexes.retain(|i| *i <= keep);
             }
-            for index in lost {
+            for index in unknown_indexes {
                 sessions.resolve_entry(&log[index as usize - 1], Index::ZERO).unwrap();
             }
             prop_assert_eq!(sessions, table_from(&log));
         }
 
         /// After any evictions, losses, repairs and truncations, either the table has a resource's true token, or it
-        /// has none and the true token is at most the floor.
+        /// has none and the true token is at most the floor (the highest evicted token).
         #[test]
         fn table_never_reports_stale_token(
             log in any_fenced_log(),
-            lost in proptest::collection::vec(1u64..40, 0..6),
+            unknown_indexes in proptest::collection::vec(1u64..40, 0..6),
             evictions in proptest::collection::vec((1usize..40, 0u64..20), 0..8),
             keep in 0u64..40,
             end in 0usize..40,
             resources_max in 0usize..3,
         ) {
             let mut log = log;
-            let build = |log: &[EntryMeta], lost: &[u64]| {
+            let build = |log: &[EntryMeta], unknown_indexes: &[u64]| {
                 let (mut table, mut high_water) = (Sessions::default(), Index::ZERO);
                 for (entry_index, entry) in (1..).zip(log) {
-                    if lost.contains(&entry_index) {
+                    if unknown_indexes.contains(&entry_index) {
                         table.append_unknown(Index(entry_index), Index(entry_index));
                     } else {
                         table.apply(entry, high_water).unwrap();
@@ -508,10 +521,10 @@ mod tests {
             };
             // The table of a prefix resolves the entries lost in it.
             let end = end.min(log.len());
-            let (mut table, mut high_water) = build(&log, &lost);
+            let (mut table, mut high_water) = build(&log, &unknown_indexes);
             let (prefix_table, _) = build(&log[..end], &[]);
             prop_assert!(table.resolve_prefix(&prefix_table, Index(end as u64), Index::ZERO));
-            for index in lost.iter().filter(|index| **index > end as u64 && **index <= log.len() as u64) {
+            for index in unknown_indexes.iter().filter(|index| **index > end as u64 && **index <= log.len() as u64) {
                 table.resolve_entry(&log[*index as usize - 1], Index::ZERO).unwrap();
             }
             prop_assert!(property_holds(&table, &log), "{table:?}");
@@ -534,12 +547,12 @@ mod tests {
         #[test]
         fn pruning_at_any_index_leaves_same_sessions_open(
             log in any_log(),
-            lost in proptest::collection::vec(1u64..60, 0..4),
+            unknown_indexes in proptest::collection::vec(1u64..60, 0..4),
             (end, pruned_at) in (0usize..60, 0usize..60),
         ) {
             let (end, pruned_at, last) = (end.min(log.len()), pruned_at.min(log.len()), Index(log.len() as u64));
             let pruned = |table: Sessions, index: usize| table.pruned(Index(index as u64), Index::ZERO);
-            let (mut table, mut bytes) = (pruned(table_with_unknown(&log, &lost), pruned_at), Vec::new());
+            let (mut table, mut bytes) = (pruned(table_with_unknown(&log, &unknown_indexes), pruned_at), Vec::new());
             table.encode(&mut bytes);
             prop_assert_eq!(&Sessions::decode(&mut NumberReader::new(&bytes), last, table.unknown.clone()).unwrap(), &table);
             prop_assert!(table.resolve_prefix(&pruned(table_from(&log[..end]), end), Index(end as u64), Index::ZERO));
@@ -556,15 +569,15 @@ mod tests {
         #[test]
         fn resolving_prefix_and_later_entries_restores_table(
             log in any_log(),
-            lost in proptest::collection::vec(1u64..60, 1..12),
+            unknown_indexes in proptest::collection::vec(1u64..60, 1..12),
             end in 0usize..60,
         ) {
             let end = end.min(log.len());
-            let mut sessions = table_with_unknown(&log, &lost);
+            let mut sessions = table_with_unknown(&log, &unknown_indexes);
             prop_assert!(sessions.resolve_prefix(&table_from(&log[..end]), Index(end as u64), Index::ZERO));
             let first = sessions.unknown().first_from(Index(1));
             prop_assert!(first.is_none_or(|(first, _)| first > Index(end as u64)));
-            for index in lost.into_iter().filter(|i| *i > end as u64 && *i <= log.len() as u64) {
+            for index in unknown_indexes.into_iter().filter(|i| *i > end as u64 && *i <= log.len() as u64) {
                 sessions.resolve_entry(&log[index as usize - 1], Index::ZERO).unwrap();
             }
             prop_assert_eq!(sessions, table_from(&log));

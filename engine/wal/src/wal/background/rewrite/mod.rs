@@ -6,6 +6,9 @@
 //! [`planner`] selects the job, and [`throttle`] limits its speed. A job has one read and one write in flight, and does
 //! a bounded amount of work per tick. A failed write abandons only the job, and a source file that cannot be opened is
 //! skipped.
+//!
+//! A *spare* is a preallocated file that is waiting to become a segment, and the *surplus* is the spares beyond those
+//! that an idle WAL needs. Disk space is *tight* when a full set of preallocated segments would no longer fit.
 
 mod corrupt_sources;
 pub(crate) mod output;
@@ -50,6 +53,7 @@ enum Job {
 struct Schedule {
     /// The inputs of the last planning attempt, or `None` if another attempt is needed even if they are unchanged.
     last_inputs: Option<(TableVersion, RewriteConditions)>,
+    /// The time of the last planning attempt, or of the last failure of a job.
     planned_at: Monotonic,
     /// The time at which appends will count as paused, if that would change the plan.
     pause_at: Option<Monotonic>,
@@ -145,10 +149,12 @@ impl Rewriter {
         ])
     }
 
+    /// Whether the segments in which many partitions are interleaved take more than twice their budget.
     fn is_far_behind(core: &WalCore) -> bool {
         core.files.totals().unsorted_bytes / 2 > core.options.interleaved_budget
     }
 
+    /// Whether the rewrite ignores the throttle.
     fn is_urgent(core: &WalCore) -> bool {
         core.is_tight() || Self::is_far_behind(core)
     }
@@ -190,7 +196,8 @@ impl Rewriter {
         match last_inputs {
             _ if !has_sources && !core.allocator.has_surplus() => None,
             None => Some(planned_at.after(backoff.unwrap_or_default())),
-            Some((last_inputs, _)) if last_inputs.files != version.files => Some(planned_at),
+            // A file got a summary or was removed, so plan again immediately.
+            Some((last_version, _)) if last_version.files != version.files => Some(planned_at),
             Some(last_inputs) if last_inputs != (version, self.conditions(core)) => {
                 Some(planned_at.after(PLAN_INTERVAL))
             }
@@ -212,12 +219,12 @@ impl Rewriter {
         self.corrupt_sources.forget_released(core);
         candidates.retain(|(base, _)| !(conditions.is_tight() && self.corrupt_sources.contains(*base)));
         let totals = core.files.totals();
-        let aggressive = RewriteConditions { is_aggressive: true, ..conditions };
-        let current = if is_paused { aggressive } else { conditions };
-        let recount_candidate = candidates
-            .iter()
-            .find(|(_, file)| file.is_estimated && (current.reclaims_eagerly || current.is_tight()));
-        if let Some(plan) = current.plan(&candidates, totals) {
+        let aggressive_conditions = RewriteConditions { is_aggressive: true, ..conditions };
+        let current_conditions = if is_paused { aggressive_conditions } else { conditions };
+        let recount_candidate = candidates.iter().find(|(_, file)| {
+            file.is_estimated && (current_conditions.reclaims_eagerly || current_conditions.is_tight())
+        });
+        if let Some(plan) = current_conditions.plan(&candidates, totals) {
             tracing::debug!(
                 sources = plan.sources.len(),
                 plan.level,
@@ -225,15 +232,16 @@ impl Rewriter {
                 "segment rewrite started"
             );
             self.job = Some(Job::Rewrite(Box::new(SegmentRewrite::new(plan))));
-        } else if let Some(&(base, _)) = recount_candidate.filter(|_| current.is_aggressive) {
+        } else if let Some(&(base, _)) = recount_candidate.filter(|_| current_conditions.is_aggressive) {
             self.job = Some(Job::Recount(Box::new(Recount::new(core, base))));
         }
         let awaits_pause = self.job.is_none()
             && !is_paused
             && (recount_candidate.is_some()
                 || core.allocator.has_surplus()
-                || aggressive.plan(&candidates, totals).is_some());
-        // If filling a spare does not help either, the next attempt trusts the reported free space again.
+                || aggressive_conditions.plan(&candidates, totals).is_some());
+        // After a job ran out of space, the planner may only overwrite a spare. If that yields no job either, another
+        // attempt follows, which trusts the reported free space again.
         let has_no_work = self.job.is_none() && !std::mem::take(&mut self.schedule.is_out_of_space);
         self.schedule.last_inputs = has_no_work.then(|| (core.files.version(), conditions));
         (self.schedule.planned_at, self.schedule.pause_at) =
@@ -243,7 +251,7 @@ impl Rewriter {
     }
 
     /// Does one tick's work, and returns the read that the job needs next, if any. No checkpoint has been started at or
-    /// after `next_checkpoint`.
+    /// after the LSN `next_checkpoint`.
     pub(crate) fn advance(
         &mut self,
         core: &mut WalCore,
@@ -256,7 +264,7 @@ impl Rewriter {
             self.plan_next_job(core);
         }
         self.run_job(core, next_checkpoint);
-        self.submit(core, io);
+        self.submit_next_write(core, io);
         let read = self.next_read().filter(|_| may_read && now >= self.next_read_at(core));
         if let Some(read) = &read {
             self.is_reading = true;
@@ -298,8 +306,10 @@ impl Rewriter {
                 Some(Job::Recount(recount)) => Progress::Needs(recount.step(core, &mut budget)),
                 None => return,
             };
+            // A corrupt entry keeps its file alive. On a tight disk, copying the other entries would then use up space
+            // and free none, so the rewrite is abandoned.
             if let Some(Job::Rewrite(rewrite)) = &mut self.job
-                && let Some((base, entries)) = rewrite.corrupt.take()
+                && let Some((base, entries)) = rewrite.corrupt_entries.take()
                 && core.is_tight()
                 && self.corrupt_sources.insert(core, base, entries)
             {
@@ -338,7 +348,7 @@ impl Rewriter {
         (schedule.planned_at, self.job) = (core.clock.now, None);
     }
 
-    fn submit(&mut self, core: &mut WalCore, io: &mut dyn Io) {
+    fn submit_next_write(&mut self, core: &mut WalCore, io: &mut dyn Io) {
         if !core.failed
             && self.writer.has_next()
             && core.clock.now >= self.next_write_at(core)
@@ -357,8 +367,8 @@ impl Rewriter {
         let bytes = match result {
             Ok(bytes) => bytes,
             Err(error) => {
-                // Skip only if the source itself is inaccessible. If only its summary is, the segment is scanned
-                // instead.
+                // Skip the source only if the file itself is inaccessible. Any other failure is passed on as empty
+                // bytes, so an inaccessible summary (the on-disk index) makes the job scan the segment instead.
                 if matches!(&error, ReadError::Io(error) if is_access_error(error))
                     && name::segment_of(extent) == extent
                     && let Some(Job::Rewrite(rewrite)) = &mut self.job
@@ -386,7 +396,7 @@ impl Rewriter {
         if self.progress == Progress::AwaitsWriter {
             self.progress = Progress::Needs(Need::Step);
         }
-        self.submit(core, io);
+        self.submit_next_write(core, io);
         Ok(())
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! The partitions are divided by id into *ranges* that fit one file each. Small partitions get ranges of their own,
 //! whose files are merged by later rewrites. Each range collects records in a buffer. When the buffer is full, its
-//! records are appended to the range's file, ordered by partition. When the file is full, its summary is appended, and
-//! the range continues in a new file.
+//! records are appended to the range's file, ordered by partition. When the file is full, its *summary* (an index with
+//! one *span* for each run of consecutive entries) is appended, and the range continues in a new file.
 //!
 //! Partitions of equal size would fill all buffers at the same moment, so each range's first buffer has a different
 //! length, which staggers the writes.
@@ -26,9 +26,9 @@ use tidelog_types::{FixedMap, Index, Lsn, PartitionId};
 pub(crate) const RANGES_MAX: usize = 32;
 /// A partition is small if its bytes are less than the segment size divided by this number.
 const SMALL_PARTITION_DIVISOR: u64 = 64;
-/// Maximum total bytes of all buffers, followed by the limits for a single buffer. Together, the buffers take at most
-/// half a segment.
+/// Maximum total bytes of all buffers. If half a segment is less than this, that is the limit instead.
 const BUFFERS_BYTES_MAX: u64 = 32 << 20;
+/// The minimum and maximum bytes of a single buffer.
 const BUFFER_BYTES: std::ops::RangeInclusive<u64> = 16 << 10..=8 << 20;
 /// Maximum number of runs in a buffer, because they are all sorted in one tick.
 const BUFFER_RUNS_MAX: usize = 16 << 10;
@@ -41,8 +41,10 @@ const WRITE_BYTES_MAX: usize = 1 << 20;
 #[derive(Clone, Copy, Debug)]
 struct EntryRun {
     partition: PartitionId,
+    /// The base LSN of the source file.
     source: Lsn,
     span: SummarySpan,
+    /// The log offset and timestamp after the run's last entry.
     after: Boundary,
 }
 
@@ -76,20 +78,21 @@ struct PartitionRange {
     buffer: Vec<u8>,
     /// The number of bytes by which the first buffer is shorter than later ones.
     stagger_bytes: usize,
-    buffered: Vec<EntryRun>,
-    /// The base LSN of the current file once it exists, followed by the runs written to it and their total bytes.
+    buffered_runs: Vec<EntryRun>,
+    /// The base LSN of the current file, once it exists.
     base: Option<Lsn>,
-    written: Vec<EntryRun>,
+    /// The runs that were written to the current file.
+    written_runs: Vec<EntryRun>,
     written_bytes: u64,
 }
 
 impl PartitionRange {
     /// The length that the file would have after appending the buffer and one more run of `extra_bytes`.
     fn projected_len(&self, extra_bytes: usize) -> u64 {
-        let spans = (self.written.len() + self.buffered.len() + 1) as u64;
+        let span_count = (self.written_runs.len() + self.buffered_runs.len() + 1) as u64;
         self.written_bytes
             + (self.buffer.len() + extra_bytes + PAGE_BYTES) as u64
-            + spans * SUMMARY_BYTES_PER_SPAN
+            + span_count * SUMMARY_BYTES_PER_SPAN
     }
 }
 
@@ -116,11 +119,14 @@ enum PendingFlush {
 pub(super) struct SortedOutput {
     range_by_partition: FixedMap<PartitionId, u8>,
     ranges: Vec<PartitionRange>,
+    /// The position in `ranges` of the range that needs a flush, and the kind of flush.
     pending_flush: Option<(usize, PendingFlush)>,
     file_bytes_max: u64,
     buffer_bytes: usize,
+    /// The number of times that the entries in the small partitions' output files have been merged.
     level: u8,
-    /// Whether the only output file is a spare segment, which is not taken until it is needed.
+    /// Whether the only output file is a spare (a preallocated, unused segment file), which is overwritten. The spare
+    /// is not taken from the allocator until the first write.
     fills_spare: bool,
     pub(super) files: Vec<SortedSegment>,
 }
@@ -136,16 +142,17 @@ impl SortedOutput {
     ) -> SortedOutput {
         let (mut range_by_partition, mut ranges) = (FixedMap::default(), Vec::new());
         let is_small = |bytes: u64| bytes * SMALL_PARTITION_DIVISOR < segment_bytes && !fills_spare;
+        // The small partitions are assigned first, and leave at least one range for the others.
         for (has_small_partitions, ranges_max) in
             [(true, RANGES_MAX - 1), (false, if fills_spare { 1 } else { RANGES_MAX })]
         {
-            let mut filled = None;
+            let mut range_bytes = None;
             for &(id, bytes) in sizes.iter().filter(|(_, bytes)| is_small(*bytes) == has_small_partitions) {
-                // The sizes are estimates, and the summary needs room too.
-                let fits = |filled: &u64| {
-                    filled + bytes <= segment_bytes - segment_bytes / 32 || ranges.len() >= ranges_max
+                // Leave 1/32 of the file free, because the sizes are estimates and the summary needs room too.
+                let fits = |range_bytes: &u64| {
+                    range_bytes + bytes <= segment_bytes - segment_bytes / 32 || ranges.len() >= ranges_max
                 };
-                filled = filled.filter(fits).map(|filled| filled + bytes).or_else(|| {
+                range_bytes = range_bytes.filter(fits).map(|range_bytes| range_bytes + bytes).or_else(|| {
                     ranges.push(PartitionRange { has_small_partitions, ..PartitionRange::default() });
                     Some(bytes)
                 });
@@ -154,8 +161,8 @@ impl SortedOutput {
         }
         let bytes_per_range = (segment_bytes / 2).min(BUFFERS_BYTES_MAX) / ranges.len().max(1) as u64;
         let buffer_bytes = bytes_per_range.clamp(*BUFFER_BYTES.start(), *BUFFER_BYTES.end()) as usize;
-        let step = buffer_bytes / ranges.len().max(1);
-        ranges.iter_mut().enumerate().for_each(|(i, range)| range.stagger_bytes = i * step);
+        let stagger_step_bytes = buffer_bytes / ranges.len().max(1);
+        ranges.iter_mut().enumerate().for_each(|(i, range)| range.stagger_bytes = i * stagger_step_bytes);
         let (pending_flush, files) = (None, Vec::new());
         SortedOutput {
             range_by_partition,
@@ -181,8 +188,8 @@ impl SortedOutput {
 
     /// The number of runs in memory.
     pub(super) fn run_count(&self) -> usize {
-        let open: usize = self.ranges.iter().map(|range| range.written.len()).sum();
-        open + self.files.iter().map(|file| file.runs.len()).sum::<usize>()
+        let unfinished_runs: usize = self.ranges.iter().map(|range| range.written_runs.len()).sum();
+        unfinished_runs + self.files.iter().map(|file| file.runs.len()).sum::<usize>()
     }
 
     /// Copies a record from the file at `source`. Returns `false`, without copying it, if a flush is needed first.
@@ -191,16 +198,16 @@ impl SortedOutput {
             *self
                 .range_by_partition
                 .get(&header.partition)
-                .expect("the survey saw every partition with a ref to a source"),
+                .expect("every partition with entries in a source file must have an output range"),
         );
         let range = &mut self.ranges[range_index];
-        let overflows = range.projected_len(bytes.len()) > self.file_bytes_max;
+        let overflows_file = range.projected_len(bytes.len()) > self.file_bytes_max;
         let is_buffer_full = range.stagger_bytes + range.buffer.len() + bytes.len() > self.buffer_bytes
-            || range.buffered.len() == BUFFER_RUNS_MAX;
-        if !range.buffer.is_empty() && (overflows || is_buffer_full) {
+            || range.buffered_runs.len() == BUFFER_RUNS_MAX;
+        if !range.buffer.is_empty() && (overflows_file || is_buffer_full) {
             range.stagger_bytes = 0;
             self.pending_flush = Some((range_index, PendingFlush::Buffer(0)));
-        } else if overflows && range.base.is_some() {
+        } else if overflows_file && range.base.is_some() {
             self.pending_flush = Some((range_index, PendingFlush::File { is_full: true }));
         } else {
             let (len, offset) = (bytes.len() as u32, range.buffer.len() as u64); // bounded by the record size
@@ -216,7 +223,7 @@ impl SortedOutput {
                 before,
             };
             EntryRun { partition: header.partition, source, span, after: Boundary::after(header) }
-                .append_to(&mut range.buffered);
+                .append_to(&mut range.buffered_runs);
             range.buffer.reserve_exact(self.buffer_bytes.saturating_sub(range.buffer.len()));
             range.buffer.extend_from_slice(bytes);
         }
@@ -225,20 +232,21 @@ impl SortedOutput {
 
     /// Schedules the next flush after the last record has been copied. Returns `false` once all files are finished.
     pub(super) fn schedule_final_flush(&mut self) -> bool {
-        let unfinished =
+        let unfinished_range =
             self.ranges.iter().position(|range| !range.buffer.is_empty() || range.base.is_some());
-        self.pending_flush = unfinished.map(|range_index| match self.ranges[range_index].buffer.is_empty() {
-            true => (range_index, PendingFlush::File { is_full: false }),
-            false => (range_index, PendingFlush::Buffer(0)),
-        });
-        unfinished.is_some()
+        self.pending_flush =
+            unfinished_range.map(|range_index| match self.ranges[range_index].buffer.is_empty() {
+                true => (range_index, PendingFlush::File { is_full: false }),
+                false => (range_index, PendingFlush::Buffer(0)),
+            });
+        unfinished_range.is_some()
     }
 
     /// Does part of the pending flush, with a single write.
     pub(super) fn step(&mut self, core: &mut WalCore, writer: &mut FileWriter, budget: &mut usize) {
         match self.pending_flush.take() {
-            Some((range_index, PendingFlush::Buffer(from))) => {
-                self.flush_buffer(range_index, from, core, writer, budget)
+            Some((range_index, PendingFlush::Buffer(first_run))) => {
+                self.flush_buffer(range_index, first_run, core, writer, budget)
             }
             Some((range_index, PendingFlush::File { is_full })) => {
                 self.finish_file(range_index, is_full, core, writer);
@@ -267,7 +275,7 @@ impl SortedOutput {
     fn flush_buffer(
         &mut self,
         range_index: usize,
-        from: usize,
+        first_run: usize,
         core: &mut WalCore,
         writer: &mut FileWriter,
         budget: &mut usize,
@@ -275,24 +283,24 @@ impl SortedOutput {
         let base = self.ranges[range_index].base.unwrap_or_else(|| self.begin_file(core, writer));
         let range = &mut self.ranges[range_index];
         range.base = Some(base);
-        if from == 0 {
-            range.buffered.sort_unstable_by_key(|run| (run.partition, run.span.first));
+        if first_run == 0 {
+            range.buffered_runs.sort_unstable_by_key(|run| (run.partition, run.span.first));
         }
-        let (mut to, mut bytes, bytes_max) = (from, 0, WRITE_BYTES_MAX.min(*budget));
-        while let Some(run) = range.buffered.get(to).filter(|_| bytes < bytes_max) {
+        let (mut end_run, mut bytes, bytes_max) = (first_run, 0, WRITE_BYTES_MAX.min(*budget));
+        while let Some(run) = range.buffered_runs.get(end_run).filter(|_| bytes < bytes_max) {
             let span = SummarySpan { offset: range.written_bytes, ..run.span };
-            EntryRun { span, ..*run }.append_to(&mut range.written);
+            EntryRun { span, ..*run }.append_to(&mut range.written_runs);
             range.written_bytes += u64::from(span.bytes);
-            (to, bytes) = (to + 1, bytes + span.bytes as usize);
+            (end_run, bytes) = (end_run + 1, bytes + span.bytes as usize);
         }
         let bytes_of = |run: &EntryRun| &range.buffer[run.span.offset as usize..][..run.span.bytes as usize];
-        writer.append(base, range.buffered[from..to].iter().map(bytes_of));
+        writer.append(base, range.buffered_runs[first_run..end_run].iter().map(bytes_of));
         *budget = budget.saturating_sub(bytes);
-        if to < range.buffered.len() {
-            self.pending_flush = Some((range_index, PendingFlush::Buffer(to)));
+        if end_run < range.buffered_runs.len() {
+            self.pending_flush = Some((range_index, PendingFlush::Buffer(end_run)));
         } else {
             range.buffer.clear();
-            range.buffered.clear();
+            range.buffered_runs.clear();
         }
     }
 
@@ -305,29 +313,30 @@ impl SortedOutput {
     ) {
         let range = &mut self.ranges[range_index];
         let Some(base) = range.base.take() else { return };
-        let (mut written, entry_bytes) =
-            (std::mem::take(&mut range.written), std::mem::take(&mut range.written_bytes));
-        written.sort_by_key(|run| (run.partition, run.span.first));
+        let (mut written_runs, entry_bytes) =
+            (std::mem::take(&mut range.written_runs), std::mem::take(&mut range.written_bytes));
+        written_runs.sort_by_key(|run| (run.partition, run.span.first));
         let mut spans = PartitionSpans::default();
-        for runs in written.chunk_by(|a, b| a.partition == b.partition) {
+        for runs in written_runs.chunk_by(|a, b| a.partition == b.partition) {
             spans.add(runs[0].partition, runs.iter().map(|run| run.span));
         }
+        // A sorted segment has the segment sequence number 0, and its summary follows its entries.
         let (records, chunks) = spans.encode(&core.options, (base, 0), base.plus(entry_bytes));
         writer.finish(base, &records);
-        let used = (entry_bytes + records.len() as u64).next_multiple_of(PAGE_BYTES as u64);
-        let length = if self.fills_spare { used.max(self.file_bytes_max) } else { used };
-        core.stats.rewrite_written_bytes += used;
-        core.space.deduct(if self.fills_spare { 0 } else { used });
-        let layout = match (written.first(), written.last()) {
+        let used_bytes = (entry_bytes + records.len() as u64).next_multiple_of(PAGE_BYTES as u64);
+        let file_bytes = if self.fills_spare { used_bytes.max(self.file_bytes_max) } else { used_bytes };
+        core.stats.rewrite_written_bytes += used_bytes;
+        core.space.deduct(if self.fills_spare { 0 } else { used_bytes });
+        let layout = match (written_runs.first(), written_runs.last()) {
             (Some(first), Some(last)) if range.has_small_partitions => {
                 Layout::SmallPartitions { level: self.level, first: first.partition, last: last.partition }
             }
             _ => Layout::Sorted,
         };
         // The unused part of a spare counts as garbage, unless nothing more would have fitted.
-        let capacity = if self.fills_spare && !is_full { length } else { entry_bytes };
+        let capacity = if self.fills_spare && !is_full { file_bytes } else { entry_bytes };
         let file = SegmentFile {
-            end: base.plus(length),
+            end: base.plus(file_bytes),
             written_end: base.plus(entry_bytes),
             epoch: core.epoch,
             summary: Some(chunks),
@@ -339,17 +348,17 @@ impl SortedOutput {
             },
             ..SegmentFile::default()
         };
-        self.files.push(SortedSegment { base, file, runs: copied_runs(&written) });
+        self.files.push(SortedSegment { base, file, runs: copied_runs(&written_runs) });
     }
 }
 
 /// Merges adjacent runs whose entries are consecutive and from the same source. The input is in ascending order, and
 /// the result is in descending order.
-fn copied_runs(written: &[EntryRun]) -> Vec<(PartitionId, CopiedRange)> {
+fn copied_runs(written_runs: &[EntryRun]) -> Vec<(PartitionId, CopiedRange)> {
     let continues = |a: &EntryRun, b: &EntryRun| {
         (a.partition, a.source, a.next_index()) == (b.partition, b.source, b.span.first)
     };
-    let joined = written.chunk_by(continues).rev().map(|runs| {
+    let merged_runs = written_runs.chunk_by(continues).rev().map(|runs| {
         let (first, last) = (runs[0], runs[runs.len() - 1]);
         let bytes = runs.iter().map(|run| run.span.bytes).sum();
         let (source, before, after) = (first.source, first.span.before, last.after);
@@ -365,5 +374,5 @@ fn copied_runs(written: &[EntryRun]) -> Vec<(PartitionId, CopiedRange)> {
             },
         )
     });
-    joined.collect()
+    merged_runs.collect()
 }

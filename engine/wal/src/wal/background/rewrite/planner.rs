@@ -1,7 +1,10 @@
 //! Chooses the source files of the next segment rewrite, using only the statistics in the segment table.
 //!
 //! An *interleaved* segment mixes the entries of many partitions, and a *small-partition file* is a sorted segment that
-//! holds only small partitions. The first of these triggers that applies selects the sources:
+//! holds only small partitions. Its *merge level* is the number of times that its entries have been merged. *Garbage*
+//! is the space in a file that live entries do not use, and a *spare* is a preallocated, unused segment file.
+//!
+//! The first of these triggers that applies selects the sources:
 //!
 //! | Trigger | Sources |
 //! |---|---|
@@ -44,8 +47,8 @@ pub(super) struct RewriteConditions {
     pub(super) available_bytes: u64,
     /// Whether a spare segment is available to be overwritten instead of creating a new file.
     pub(super) has_spare: bool,
-    /// Whether there are surplus spares, which are deleted when appends pause. They appear some time after their files
-    /// were reclaimed.
+    /// Whether there are more spares than an idle WAL needs. These are deleted when appends pause. The flag is among
+    /// the conditions because such spares appear only some time after their files have left the segment table.
     pub(super) has_surplus: bool,
 }
 
@@ -68,6 +71,7 @@ pub(super) struct RewritePlan {
     pub(super) fills_spare: bool,
 }
 
+/// The base LSN and the statistics of a file that could be rewritten.
 type Candidate = (Lsn, SegmentStats);
 
 impl RewriteConditions {
@@ -79,6 +83,7 @@ impl RewriteConditions {
     /// Plans the next rewrite from the segment table's `candidates`, which are in ascending order.
     pub(super) fn plan(&self, candidates: &[Candidate], totals: Totals) -> Option<RewritePlan> {
         let with_health = |health| candidates.iter().copied().filter(move |(_, file)| file.health == health);
+        // Nothing can be copied from a missing file, so its rewrite needs no disk space.
         let missing =
             with_health(Health::Missing).map(|(base, file)| (base, SegmentStats { live_bytes: 0, ..file }));
         self.plan_prefix(missing, 0)
@@ -89,14 +94,18 @@ impl RewriteConditions {
             .or_else(|| self.plan_merge(candidates))
     }
 
-    /// Plans a rewrite of the longest prefix of `files` for which there is disk space. Older entries are read first.
+    /// Plans a rewrite of the longest prefix of `files` for which there is disk space. `level` is the merge level of
+    /// the output. Sorted segments are read first, because they hold the older entries.
     fn plan_prefix(&self, files: impl Iterator<Item = Candidate>, level: u8) -> Option<RewritePlan> {
-        let (mut bytes, bytes_max) = (0, self.available_bytes.min(SEGMENTS_MAX * self.segment_bytes));
-        let fitting = files.take(SOURCES_MAX).take_while(|(_, file)| {
-            bytes += file.live_bytes;
-            bytes <= bytes_max || bytes == file.live_bytes && bytes <= self.available_bytes
+        let (mut copied_bytes, bytes_max) = (0, self.available_bytes.min(SEGMENTS_MAX * self.segment_bytes));
+        let fitting_files = files.take(SOURCES_MAX).take_while(|(_, file)| {
+            copied_bytes += file.live_bytes;
+            // The first file may exceed `SEGMENTS_MAX` on its own, as long as the disk has room for it.
+            copied_bytes <= bytes_max
+                || copied_bytes == file.live_bytes && copied_bytes <= self.available_bytes
         });
-        let mut sources: Vec<_> = fitting.map(|(base, _)| Source { base, skipped_partition: None }).collect();
+        let mut sources: Vec<_> =
+            fitting_files.map(|(base, _)| Source { base, skipped_partition: None }).collect();
         sources.sort_by_key(|source| (!is_sorted(source.base), source.base));
         (!sources.is_empty()).then_some(RewritePlan { sources, level, fills_spare: false })
     }
@@ -132,43 +141,51 @@ impl RewriteConditions {
         }
         // Under load, interleaved segments are exempt, because their recent entries may be trimmed soon anyway.
         let is_exempt = |file: &SegmentStats| !self.is_aggressive && file.is_interleaved();
-        let exempt = candidates.iter().filter(|(_, file)| is_exempt(file));
-        let (live, mut garbage) = exempt
-            .fold((totals.live_bytes, totals.garbage_bytes), |(live, garbage), (_, file)| {
-                (live - file.live_bytes, garbage - file.garbage_bytes())
-            });
-        let slack = SLACK_SEGMENTS * self.segment_bytes
+        let exempt_files = candidates.iter().filter(|(_, file)| is_exempt(file));
+        let (live_bytes, mut garbage_bytes) = exempt_files.fold(
+            (totals.live_bytes, totals.garbage_bytes),
+            |(live_bytes, garbage_bytes), (_, file)| {
+                (live_bytes - file.live_bytes, garbage_bytes - file.garbage_bytes())
+            },
+        );
+        let slack_bytes = SLACK_SEGMENTS * self.segment_bytes
             + if self.is_aggressive { 0 } else { self.interleaved_budget / 2 };
-        let tolerated = self.pressure.garbage_max(live, slack);
-        if garbage <= tolerated {
+        let tolerated_bytes = self.pressure.garbage_max(live_bytes, slack_bytes);
+        if garbage_bytes <= tolerated_bytes {
             return None;
         }
-        let copy_ratio_max = self.pressure.copy_ratio_max(live);
+        let copy_ratio_max = self.pressure.copy_ratio_max(live_bytes);
         let is_worthwhile = |(_, file): &Candidate| file.costs_less_than(copy_ratio_max) && !is_exempt(file);
-        let mut worthwhile: Vec<_> = candidates.iter().copied().filter(is_worthwhile).collect();
-        worthwhile.sort_by_key(|(_, file)| (file.live_bytes << 16) / file.capacity_bytes);
+        let mut worthwhile_files: Vec<_> = candidates.iter().copied().filter(is_worthwhile).collect();
+        // Put the emptiest files first. The key is the live fraction as a fixed-point number.
+        worthwhile_files.sort_by_key(|(_, file)| (file.live_bytes << 16) / file.capacity_bytes);
         // Continue until the garbage is down to half the limit, so that rewrites are few and large.
-        let selected = worthwhile.iter().copied().take_while(|(_, file)| {
-            let garbage_before = garbage;
-            garbage -= file.garbage_bytes();
-            garbage_before > tolerated / 2
+        let selected_files = worthwhile_files.iter().copied().take_while(|(_, file)| {
+            let garbage_before = garbage_bytes;
+            garbage_bytes -= file.garbage_bytes();
+            garbage_before > tolerated_bytes / 2
         });
-        self.plan_prefix(selected, 0).or_else(|| self.plan_into_spare(&worthwhile))
+        self.plan_prefix(selected_files, 0).or_else(|| self.plan_into_spare(&worthwhile_files))
     }
 
     /// Plans a rewrite into a spare segment, if the live entries of `files` would fit in fewer segments than they
     /// occupy now.
     fn plan_into_spare(&self, files: &[Candidate]) -> Option<RewritePlan> {
-        let (live, occupied) = files
+        let (live_bytes, occupied_bytes) = files
             .iter()
             .fold((0, 0), |sum, (_, file)| (sum.0 + file.live_bytes, sum.1 + file.capacity_bytes));
-        let needed = (live + live / 64).next_multiple_of(self.segment_bytes);
+        // Allow 1/64 on top of the entries, because the output also needs room for its summary (the on-disk index).
+        let needed_bytes = (live_bytes + live_bytes / 64).next_multiple_of(self.segment_bytes);
         let sources = files
             .iter()
             .take(SOURCES_MAX)
             .map(|&(base, _)| Source { base, skipped_partition: None })
             .collect();
-        (self.has_spare && occupied > needed).then_some(RewritePlan { sources, level: 0, fills_spare: true })
+        (self.has_spare && occupied_bytes > needed_bytes).then_some(RewritePlan {
+            sources,
+            level: 0,
+            fills_spare: true,
+        })
     }
 
     fn plan_merge(&self, candidates: &[Candidate]) -> Option<RewritePlan> {
@@ -202,6 +219,7 @@ mod tests {
     use crate::segment::name::SORTED_START;
 
     const INTERLEAVED: Layout = Layout::Interleaved { dominant: None };
+    /// A WAL under load, on a disk with plenty of room.
     const LOADED: RewriteConditions = RewriteConditions {
         segment_bytes: 100,
         interleaved_budget: 1000,
@@ -234,14 +252,15 @@ mod tests {
                 },
             )
         };
-        let (all, mut totals): (Vec<_>, _) = ((0..).zip(files).map(file).collect(), Totals::default());
-        all.iter().for_each(|(_, file)| totals.replace(Totals::default(), file.totals()));
+        let (all_files, mut totals): (Vec<_>, _) = ((0..).zip(files).map(file).collect(), Totals::default());
+        all_files.iter().for_each(|(_, file)| totals.replace(Totals::default(), file.totals()));
         let includes_dense =
             conditions.pressure.rewrites_dense_files(totals.live_bytes, totals.garbage_bytes);
         let is_considered = |(_, file): &Candidate| includes_dense || file.is_candidate();
-        conditions.plan(&Vec::from_iter(all.into_iter().filter(is_considered)), totals)
+        conditions.plan(&Vec::from_iter(all_files.into_iter().filter(is_considered)), totals)
     }
 
+    /// The sources that `plan` selects, as their positions in `files`.
     fn sources(conditions: RewriteConditions, files: impl IntoIterator<Item = (Layout, u64)>) -> Vec<u64> {
         plan(conditions, files)
             .iter()
@@ -258,13 +277,17 @@ mod tests {
             sources(RewriteConditions { available_bytes: 200, ..LOADED }, [(INTERLEAVED, 95); 11]),
             [0, 1]
         );
-        assert_eq!(sources(FULL, [(INTERLEAVED, 95); 11]), [], "it would free nothing");
+        assert_eq!(
+            sources(FULL, [(INTERLEAVED, 95); 11]),
+            [],
+            "a full disk allows only rewrites that free space"
+        );
         assert_eq!(sources(PAUSED, [(Layout::Sorted, 80); 1000]), []);
         let dominant = Some(PartitionId(7));
-        let skipped = |live| {
+        let skipped_partition_at = |live| {
             plan(LOADED, [(Layout::Interleaved { dominant }, live); 11]).unwrap().sources[0].skipped_partition
         };
-        assert_eq!((skipped(90), skipped(70)), (dominant, None));
+        assert_eq!((skipped_partition_at(90), skipped_partition_at(70)), (dominant, None));
     }
 
     #[test]
@@ -309,8 +332,11 @@ mod tests {
         let small_file = |level, first| {
             (Layout::SmallPartitions { level, first: PartitionId(first), last: PartitionId(first + 9) }, 100)
         };
+        // Disjoint partition ranges.
         assert_eq!(plan(LOADED, (0..64).map(|i| small_file(0, i * 10))), None);
+        // The same range, but only fifteen files on each level.
         assert_eq!(plan(LOADED, (0..30).map(|i| small_file(i % 2, 0))), None);
+        // The sixteen files with an even `i` share partitions and level 2.
         let merge = plan(LOADED, (0..31).map(|i| small_file(2, i % 2 * 10 + i % 3))).unwrap();
         assert_eq!((merge.sources.len(), merge.level), (16, 3));
     }

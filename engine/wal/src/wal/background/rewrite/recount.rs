@@ -1,4 +1,4 @@
-//! Recomputes the live bytes of a file from its summary.
+//! Recomputes the live bytes of a file from its summary, the on-disk index that lists its spans of entries.
 //!
 //! The index keeps a byte count in each ref, which maps a range of one partition's entries to a file. When a ref loses
 //! entries, its count is reduced in proportion. If record sizes are uneven, a file can then look full although it is
@@ -18,7 +18,7 @@ pub(super) struct Recount {
     base: Lsn,
     loader: SpanLoader,
     /// The bytes counted so far for each ref, keyed by its partition and first index.
-    bytes: BTreeMap<(PartitionId, Index), u32>,
+    bytes_by_ref: BTreeMap<(PartitionId, Index), u32>,
 }
 
 impl Recount {
@@ -28,7 +28,7 @@ impl Recount {
         Recount {
             base,
             loader: SpanLoader::new(Source { base, skipped_partition: None }),
-            bytes: BTreeMap::new(),
+            bytes_by_ref: BTreeMap::new(),
         }
     }
 
@@ -40,7 +40,7 @@ impl Recount {
         let need = self.loader.step(core, budget, &mut |LiveSpan { partition, span, first, last }| {
             let refs = core.partitions.get(partition).map_or(&[][..], |log| &log.refs);
             if let Some(segment_ref) = refs[..refs.partition_point(|r| r.first <= first)].last() {
-                let bytes = self.bytes.entry((partition, segment_ref.first)).or_default();
+                let bytes = self.bytes_by_ref.entry((partition, segment_ref.first)).or_default();
                 *bytes =
                     bytes.saturating_add(prorate(span.record_bytes, last.0 + 1 - first.0, span.count.into()));
             }
@@ -50,12 +50,13 @@ impl Recount {
             return Need::Nothing;
         }
         if need == Need::Nothing {
-            for (&(partition, first), &bytes) in &self.bytes {
+            for (&(partition, first), &bytes) in &self.bytes_by_ref {
                 if let Some(log) = core.partitions.get_mut(partition)
                     && let Ok(i) = log.refs.binary_search_by_key(&first, |r| r.first)
                     && log.refs[i].segment == self.base
                 {
-                    log.resize_ref(i, bytes, false, &mut core.files);
+                    let is_estimated = false;
+                    log.resize_ref(i, bytes, is_estimated, &mut core.files);
                 }
             }
         }

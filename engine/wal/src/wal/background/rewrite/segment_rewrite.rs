@@ -4,7 +4,8 @@
 //!
 //! 1. *Survey*: add up the refs to find how many bytes each partition has in the sources.
 //! 2. *Copy*: read the sources one after another, and buffer their records and append them to the output.
-//! 3. *Sync*: append a summary to each output file, and fsync the files and the directory.
+//! 3. *Finish* and *Sync*: append a summary (the on-disk index) to each output file, and fsync the files and the
+//!    directory.
 //! 4. *Switch*: point the index at each copy, if its ref still points to the source.
 //! 5. *Report*: report entries as corrupt if the index still locates them in a source that was read completely.
 //!
@@ -33,11 +34,13 @@ use tidelog_types::{Index, Lsn, PartitionId};
 const PARTITION_COST: usize = 256;
 const REF_COST: usize = 16;
 const SWITCH_COST: usize = 1024;
-/// A rewrite starts no further source once it has this many runs in memory. Each run takes 72 bytes.
+/// A rewrite starts no further source once it has this many runs (ranges of consecutive copied entries) in memory. Each
+/// run takes 72 bytes.
 const RUNS_MAX: usize = 1 << 19;
 /// The number of queued write operations at which the rewrite waits for the writer.
 const BACKLOG_MAX: usize = 2;
 
+/// The stages that the module comment describes. `next` is the partition at which a stage resumes.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "there is only one rewrite, and it is boxed")]
 enum Stage {
@@ -67,7 +70,7 @@ pub(super) struct SegmentRewrite {
     tracked_sources: BTreeMap<Lsn, Option<PartitionId>>,
     stage: Stage,
     /// The entries that the last step could not copy, with their source.
-    pub(super) corrupt: Option<(Lsn, CorruptEntries)>,
+    pub(super) corrupt_entries: Option<(Lsn, CorruptEntries)>,
     /// The number of entries that were reported as corrupt, and the number of corrupt files that were read completely.
     pub(super) lost_entries: u64,
     pub(super) repaired_files: u64,
@@ -83,7 +86,7 @@ impl SegmentRewrite {
             completed_sources: 0,
             tracked_sources,
             stage,
-            corrupt: None,
+            corrupt_entries: None,
             lost_entries: 0,
             repaired_files: 0,
         }
@@ -159,7 +162,7 @@ impl SegmentRewrite {
                 writer.commit();
                 for SortedSegment { base, file, .. } in files.iter_mut() {
                     core.files.insert(*base, std::mem::take(file));
-                    // Pin the file, because no ref points to it yet.
+                    // Pin the file. No ref points to it yet, so it could otherwise be reclaimed.
                     core.files.acquire(*base);
                 }
                 self.stage = Stage::Switch(std::mem::take(files));
@@ -202,6 +205,7 @@ impl SegmentRewrite {
             Some(span_loader) => {
                 let was_scanning = span_loader.is_scanning();
                 let need = span_loader.step(core, budget, &mut |live| reader.add(live));
+                // A scan yields all spans again, so drop the spans that came from the summary.
                 if span_loader.is_scanning() && !was_scanning {
                     *reader = RecordReader::default();
                 }
@@ -215,10 +219,11 @@ impl SegmentRewrite {
                 reader.step(Owner::of(&core.options), base, budget, &mut |record| output.copy(base, record))
             }
         };
-        self.corrupt = reader.corrupt.take().map(|entries| (base, entries));
+        self.corrupt_entries = reader.corrupt_entries.take().map(|entries| (base, entries));
         if need == Need::Nothing
             && let Stage::Copy { output, .. } = std::mem::replace(&mut self.stage, Stage::Sync(Vec::new()))
         {
+            // If the output is full, the source may have been copied only in part.
             self.completed_sources += usize::from(!output.is_full());
             self.begin_source(output);
             return Need::Step;
@@ -249,18 +254,19 @@ impl SegmentRewrite {
             return None;
         }
         let mut corrupt_ranges = Vec::new();
-        let resume_at = visit_refs(core, &self.tracked_sources, next, budget, |partition, log, corrupt| {
-            let Some((mut first, last, _)) =
-                log.next_range_in(corrupt.segment, corrupt.first, Index(u64::MAX))
-            else {
-                return;
-            };
-            while let Some(generation) = log.generation_at(first).filter(|_| first <= last) {
-                let last = log.last_of_generation(first, last);
-                corrupt_ranges.push((corrupt.segment, partition, first, last, generation));
-                first = last.next();
-            }
-        });
+        let resume_at =
+            visit_refs(core, &self.tracked_sources, next, budget, |partition, log, corrupt_ref| {
+                let Some((mut first, last, _)) =
+                    log.next_range_in(corrupt_ref.segment, corrupt_ref.first, Index(u64::MAX))
+                else {
+                    return;
+                };
+                while let Some(generation) = log.generation_at(first).filter(|_| first <= last) {
+                    let last = log.last_of_generation(first, last);
+                    corrupt_ranges.push((corrupt_ref.segment, partition, first, last, generation));
+                    first = last.next();
+                }
+            });
         for (base, partition, first, last, generation) in corrupt_ranges {
             let reason =
                 "its record is corrupt, or the file is missing or belongs to another data directory".into();
@@ -293,6 +299,7 @@ fn switch_next(core: &mut WalCore, files: &mut Vec<SortedSegment>, next_checkpoi
     if core.partitions.get_mut(partition).is_some_and(|log| log.switch_to_copy(&run, *base, &mut core.files))
         && let Some(source) = core.files.get_mut(run.source)
     {
+        // Checkpoints that were started before this switch still point to the source.
         source.needed_until = source.needed_until.max(next_checkpoint);
     }
     true

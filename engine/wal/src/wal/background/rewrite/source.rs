@@ -1,5 +1,6 @@
 //! Reads a source file of a segment rewrite: `SpanLoader` first finds the spans of its live entries, and `RecordReader`
-//! then reads their records. A *span* locates consecutive entries of one partition in the file.
+//! then reads their records. A *span* locates consecutive entries of one partition in the file. The file's *summary*
+//! lists its spans, in chunks that are verified separately.
 //!
 //! Neither type does I/O itself. Each returns the bytes that it needs next, and works in steps that are bounded by a
 //! budget. A record is copied only from a span that the index still points to, and only if it is intact and belongs to
@@ -132,17 +133,19 @@ impl SpanLoader {
             return Need::Read { base, extent, bytes };
         }
         let chunks = file.summary.as_deref().unwrap_or_default();
-        let record = match (chunks.get(self.next_chunk), &self.loaded) {
+        let chunk_payload = match (chunks.get(self.next_chunk), &self.loaded) {
             (None, _) if !chunks.is_empty() => return Need::Nothing,
             (None, _) => None,
             (Some(chunk), Some((from, bytes))) => {
+                // If the read began at this chunk's page, reading again would not return more. Verification then
+                // fails if the bytes are short.
                 let is_loaded = from.0 + PAGE > chunk.lsn.0 || chunk.end().0 <= from.0 + bytes.len() as u64;
                 if !is_loaded {
                     self.loaded = None;
                     return Need::Step;
                 }
-                let rest = bytes.get((chunk.lsn.0 - from.0) as usize..).unwrap_or_default(); // within a read
-                chunk.verify(rest, core.options.incarnation, base)
+                let chunk_bytes = bytes.get((chunk.lsn.0 - from.0) as usize..).unwrap_or_default(); // within a read
+                chunk.verify(chunk_bytes, core.options.incarnation, base)
             }
             (Some(chunk), None) => {
                 let ends = chunks.iter().skip(self.next_chunk).map(|next| next.end());
@@ -151,7 +154,7 @@ impl SpanLoader {
                 return Need::read_pages(summary_file, chunk.lsn, end.unwrap_or(chunk.end()));
             }
         };
-        match record {
+        match chunk_payload {
             Some(payload) => {
                 *budget = budget.saturating_sub(payload.len() * SUMMARY_COST);
                 let _ = crate::format::visit_summary(payload, &mut |partition, span| {
@@ -172,7 +175,7 @@ impl SpanLoader {
     }
 }
 
-/// An intact record, with the offset and time boundary before it.
+/// An intact record. `before` bounds the log offsets and timestamps of the entries before it, for use in searches.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LiveRecord<'r> {
     pub(super) header: &'r RecordHeader,
@@ -199,20 +202,20 @@ pub(super) struct RecordReader {
     reads: VecDeque<VecDeque<LiveSpan>>,
     loaded: Option<LoadedExtent>,
     /// The number of failed attempts of the next read.
-    failures: u8,
+    failed_attempts: u8,
     /// The first entries that were skipped as corrupt since the caller last took this field.
-    pub(super) corrupt: Option<CorruptEntries>,
+    pub(super) corrupt_entries: Option<CorruptEntries>,
 }
 
 impl RecordReader {
-    pub(super) fn add(&mut self, live: LiveSpan) {
-        self.windows.entry(live.span.lsn.0 / WINDOW_BYTES).or_default().push(live);
+    pub(super) fn add(&mut self, live_span: LiveSpan) {
+        self.windows.entry(live_span.span.lsn.0 / WINDOW_BYTES).or_default().push(live_span);
     }
 
     /// Delivers the result of the requested read. `bytes` is empty if the extent was unreadable.
     pub(super) fn on_read(&mut self, from: Lsn, bytes: Bytes) {
         if !bytes.is_empty() {
-            self.failures = 0;
+            self.failed_attempts = 0;
             self.loaded =
                 Some(LoadedExtent { from, verified: vec![false; bytes.len() / RECORD_ALIGN], bytes });
             return;
@@ -223,12 +226,14 @@ impl RecordReader {
         if spans.len() > 1 {
             self.reads.push_front(spans.split_off(spans.len() / 2));
             self.reads.push_front(spans);
-        } else if self.failures < IO_RETRIES_MAX {
-            self.failures += 1;
+        } else if self.failed_attempts < IO_RETRIES_MAX {
+            self.failed_attempts += 1;
             self.reads.push_front(spans);
         } else {
-            self.failures = 0;
-            self.corrupt = self.corrupt.or(spans.front().map(|live| live.corrupt_through(live.last)));
+            self.failed_attempts = 0;
+            self.corrupt_entries = self
+                .corrupt_entries
+                .or(spans.front().map(|live_span| live_span.corrupt_through(live_span.last)));
         }
     }
 
@@ -242,17 +247,18 @@ impl RecordReader {
         copy: &mut dyn FnMut(LiveRecord<'_>) -> bool,
     ) -> Need {
         let Some(spans) = self.reads.front_mut() else { return self.plan_reads(budget) };
-        let (end, Some(live)) = (
-            spans.iter().filter(|_| self.loaded.is_none()).map(|live| live.span.end()).max(),
+        // The end of the read is computed only while the read has yet to be requested.
+        let (end, Some(live_span)) = (
+            spans.iter().filter(|_| self.loaded.is_none()).map(|live_span| live_span.span.end()).max(),
             spans.front_mut(),
         ) else {
             (self.loaded, _) = (None, self.reads.pop_front());
             return Need::Step;
         };
         let Some(loaded) = &mut self.loaded else {
-            return Need::read_pages(base, live.span.lsn, end.unwrap_or(live.span.end()));
+            return Need::read_pages(base, live_span.span.lsn, end.unwrap_or(live_span.span.end()));
         };
-        if loaded.copy_span(owner, live, &mut self.corrupt, budget, copy) {
+        if loaded.copy_span(owner, live_span, &mut self.corrupt_entries, budget, copy) {
             spans.pop_front();
         }
         Need::Step
@@ -262,69 +268,71 @@ impl RecordReader {
     fn plan_reads(&mut self, budget: &mut usize) -> Need {
         let Some((_, mut spans)) = self.windows.pop_first() else { return Need::Nothing };
         *budget = budget.saturating_sub(spans.len() * ITEM_COST);
-        spans.sort_by_key(|live| live.span.lsn);
+        spans.sort_by_key(|live_span| live_span.span.lsn);
         let mut end = Lsn(0);
-        for live in spans {
+        for live_span in spans {
             match self.reads.back_mut() {
-                Some(read) if live.span.lsn.0 <= end.0 + GAP_MAX => read.push_back(live),
-                _ => self.reads.push_back([live].into()),
+                Some(read) if live_span.span.lsn.0 <= end.0 + GAP_MAX => read.push_back(live_span),
+                _ => self.reads.push_back([live_span].into()),
             }
-            end = end.max(live.span.end());
+            end = end.max(live_span.span.end());
         }
         Need::Step
     }
 }
 
 impl LoadedExtent {
-    /// Offers the live records of a span to `copy`. Returns `false` if `copy` rejected a record, in which case `live`
-    /// is advanced to begin with that record.
+    /// Offers the live records of a span to `copy`. Returns `false` if `copy` rejected a record, in which case
+    /// `live_span` is advanced to begin with that record.
     fn copy_span(
         &mut self,
         owner: Owner,
-        live: &mut LiveSpan,
-        corrupt: &mut Option<CorruptEntries>,
+        live_span: &mut LiveSpan,
+        corrupt_entries: &mut Option<CorruptEntries>,
         budget: &mut usize,
         copy: &mut dyn FnMut(LiveRecord<'_>) -> bool,
     ) -> bool {
-        let LiveSpan { partition, span, .. } = *live;
+        let LiveSpan { partition, span, .. } = *live_span;
         let mut offset = (span.lsn.0 - self.from.0) as usize; // within the read
         let end = self.bytes.len().min(offset + span.bytes as usize);
-        let mut boundary = if live.first == span.first { span.before } else { Boundary::UNKNOWN };
-        while live.first <= live.last {
-            let rest = self.bytes.get(offset..end).unwrap_or_default();
+        let mut boundary = if live_span.first == span.first { span.before } else { Boundary::UNKNOWN };
+        while live_span.first <= live_span.last {
+            let remaining_bytes = self.bytes.get(offset..end).unwrap_or_default();
             let (Some(raw_header), Some(verified)) =
-                (TrustedHeader::at(rest), self.verified.get_mut(offset / RECORD_ALIGN))
+                (TrustedHeader::at(remaining_bytes), self.verified.get_mut(offset / RECORD_ALIGN))
             else {
                 break;
             };
-            let is_next = raw_header.is_entry_at(partition, Position::new(live.first, span.generation));
-            let intact = if is_next { RecordHeader::decode_record(rest).ok() } else { None };
-            let intact = intact.filter(|(header, _)| owner.owns_entry(header));
+            let is_next_entry =
+                raw_header.is_entry_at(partition, Position::new(live_span.first, span.generation));
+            let intact_record =
+                if is_next_entry { RecordHeader::decode_record(remaining_bytes).ok() } else { None };
+            let intact_record = intact_record.filter(|(header, _)| owner.owns_entry(header));
             // A corrupt header makes the records after it impossible to locate.
-            *verified = *verified || intact.is_some() || RecordHeader::decode(rest).is_ok();
+            *verified = *verified || intact_record.is_some() || RecordHeader::decode(remaining_bytes).is_ok();
             if !*verified {
                 break;
             }
-            if let Some((header, _)) = &intact {
+            if let Some((header, _)) = &intact_record {
                 let (bytes, before) =
-                    (&rest[..header.record_bytes()], Boundary::before(header).tighter(boundary));
+                    (&remaining_bytes[..header.record_bytes()], Boundary::before(header).tighter(boundary));
                 if !copy(LiveRecord { header, bytes, before }) {
-                    live.span = LookupSpan { before, ..span.rest_from(live.first, before) };
+                    live_span.span = LookupSpan { before, ..span.rest_from(live_span.first, before) };
                     return false;
                 }
                 *budget = budget.saturating_sub(bytes.len() + ITEM_COST);
             }
-            if is_next {
-                if intact.is_none() {
-                    corrupt.get_or_insert(live.corrupt_through(live.first));
+            if is_next_entry {
+                if intact_record.is_none() {
+                    corrupt_entries.get_or_insert(live_span.corrupt_through(live_span.first));
                 }
-                boundary = intact.map_or(Boundary::UNKNOWN, |(header, _)| Boundary::after(&header));
-                live.first = live.first.next();
+                boundary = intact_record.map_or(Boundary::UNKNOWN, |(header, _)| Boundary::after(&header));
+                live_span.first = live_span.first.next();
             }
             offset += raw_header.record_bytes();
         }
-        if live.first <= live.last {
-            corrupt.get_or_insert(live.corrupt_through(live.last));
+        if live_span.first <= live_span.last {
+            corrupt_entries.get_or_insert(live_span.corrupt_through(live_span.last));
         }
         true
     }

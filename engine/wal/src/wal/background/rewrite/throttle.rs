@@ -2,8 +2,9 @@
 //! behind.
 //!
 //! A rewrite may read twice as fast as the WAL writes, and always at least at [`RATE_MIN`]. It is not throttled while
-//! the WAL is idle or while the rewrite is urgent. When the interleaved segments exceed twice their budget, the same
-//! ratio throttles appends, as long as the rewrite makes progress.
+//! the WAL is idle, or while the rewrite is *urgent* because the disk is nearly full or the rewrite is far behind.
+//! *Far behind* means that the segments in which many partitions are interleaved exceed twice their budget. The same
+//! ratio then throttles appends, as long as the rewrite makes progress.
 //!
 //! A rewrite writes an entire buffer between two reads, and a batch's fsync waits for everything that the device has
 //! accepted before it. Writes are therefore throttled separately, at twice the rates of reads.
@@ -16,7 +17,8 @@ use tidelog_types::limits::BATCH_BYTES_MAX;
 const RATE_MIN: u64 = 16 << 20;
 /// The bytes that a rewrite may read for each byte of foreground writes.
 const READ_RATIO: i64 = 2;
-/// The maximum read credit in bytes that a rewrite can accumulate. From half of this, appends may be stalled.
+/// The maximum read credit in bytes that a rewrite can accumulate. Once it has half of this unused, it is not keeping
+/// up, and appends may be stalled.
 const READ_CREDIT_MAX: i64 = 2 * READ_RATIO * BATCH_BYTES_MAX as i64;
 /// The minimum work budget of one tick, in bytes. After a large batch, the budget is twice that batch's size.
 const TICK_BYTES_MIN: usize = 256 << 10;
@@ -150,6 +152,7 @@ mod tests {
         throttle.record_traffic(MIB as u64, second(1));
         (2..10).for_each(|n| throttle.record_traffic(4096, second(n)));
         assert_eq!(throttle.paused_from(), second(6));
+        // Together, these writes reach `TRICKLE_BYTES`.
         (0..64).for_each(|_| throttle.record_traffic(4096, second(10)));
         assert_eq!(throttle.paused_from(), second(15));
     }
@@ -157,6 +160,8 @@ mod tests {
     #[test]
     fn reads_run_at_twice_the_traffic_or_minimum_rate() {
         let mut throttle = Throttle::new(Monotonic(0));
+        // At the minimum rate of 16 MiB/s, a read of 1 MiB delays the next read by 62.5 ms. Half a MiB of foreground
+        // writes earns the credit for that read, and so lifts the delay.
         throttle.record_read(MIB, Monotonic(0));
         assert_eq!(throttle.next_read_at(), Monotonic(62_500_000));
         throttle.record_traffic(MIB as u64 / 4, Monotonic(1));
@@ -168,6 +173,8 @@ mod tests {
     #[test]
     fn writes_run_at_four_times_traffic_without_accumulating_credit() {
         let mut throttle = Throttle::new(Monotonic(0));
+        // Only the last batch counts, and earns half of the write's 1 MiB. The next write therefore waits 31.25 ms
+        // (the minimum rate of 32 MiB/s), until one more batch earns the other half.
         (0..99).for_each(|_| throttle.record_traffic(MIB as u64 / 8, Monotonic(0)));
         throttle.record_write(MIB, Monotonic(0));
         assert_eq!(throttle.next_write_at(), Monotonic(31_250_000));
@@ -178,6 +185,7 @@ mod tests {
     #[test]
     fn appends_stall_only_while_lagging_rewrite_makes_progress() {
         let mut throttle = Throttle::new(Monotonic(0));
+        // The fourth MiB of foreground writes brings the unused read credit to half of `READ_CREDIT_MAX`.
         throttle.record_traffic(3 * MIB as u64, Monotonic(1));
         assert_eq!(throttle.stall_appends_until(), None);
         throttle.record_traffic(MIB as u64, Monotonic(2));

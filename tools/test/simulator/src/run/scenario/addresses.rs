@@ -1,8 +1,15 @@
 //! Address changes. Each node registers its own address and zone with the consistent core. In these scenarios the nodes
 //! know each other only by host name.
+//!
+//! A *seed* is an address through which a starting node finds the cluster, and an *incarnation* is the random id of a
+//! data directory.
 
 use super::*;
 use crate::node_configs::NodeConfigs;
+
+/// Values for the `replace` argument of an admission: the node is either new, or replaces its earlier data directory.
+const ADD: bool = false;
+const REPLACE: bool = true;
 
 fn host_names(profile: &mut Profile) {
     (profile.host_names, profile.later_nodes) = (true, vec![4]);
@@ -27,16 +34,17 @@ fn change_host_name(s: &Scenario, node: u64) {
 /// Waits until all nodes and the consistent core have the current registration of every node.
 #[track_caller]
 fn wait_for_registrations(s: &Scenario) {
-    let known = || s.run.borrow().check_registrations();
-    s.advance(secs(30), || known().is_ok());
-    known().unwrap();
+    let check = || s.run.borrow().check_registrations();
+    s.advance(secs(30), || check().is_ok());
+    check().unwrap();
     // The nodes write their address files in the background.
     s.run_for(secs(1));
 }
 
+/// Starts a new node on an empty disk, and admits it to the cluster.
 fn join(s: &Scenario, node: u64) {
     s.start_joining(node);
-    s.admit(node, false).unwrap();
+    s.admit(node, ADD).unwrap();
 }
 
 /// Returns the number of partitions in which a node is a voter with its admitted data directory, or 0 while a replica
@@ -44,10 +52,10 @@ fn join(s: &Scenario, node: u64) {
 fn voter_count(s: &Scenario, node: u64) -> usize {
     let (node, count) = (NodeId(node), Cell::new(0));
     s.map_satisfies(|map| {
-        let voting = map
+        let voter_entries = map
             .entries()
-            .filter(|(_, it)| it.members.voters.contains(&node) && !map.is_lost(&it.members, node));
-        count.set(if map.move_requests().next().is_none() { voting.count() } else { 0 });
+            .filter(|(_, entry)| entry.members.voters.contains(&node) && !map.is_lost(&entry.members, node));
+        count.set(if map.move_requests().next().is_none() { voter_entries.count() } else { 0 });
         true
     });
     count.get()
@@ -82,14 +90,16 @@ fn one_seed_suffices_after_all_nodes_and_addresses_change() {
         for node in s.nodes() {
             s.wipe(node);
             s.start(node);
-            s.admit(node, true).unwrap();
+            s.admit(node, REPLACE).unwrap();
             s.wait_until(WAIT_TIMEOUT, "the node has its replica again", || voter_count(s, node) == 1);
             s.wait_for_convergence();
         }
         wait_for_registrations(s);
         s.nodes().into_iter().for_each(|node| s.stop(node));
         s.nodes().into_iter().for_each(|node| change_host_name(s, node));
-        with_node_configs(s, |it| it.seeds = [2, 3].map(|node| (node, vec![it.address(&s.world, 1)])).into());
+        with_node_configs(s, |configs| {
+            configs.seeds = [2, 3].map(|node| (node, vec![configs.address(&s.world, 1)])).into()
+        });
         s.start_all();
         wait_for_registrations(s);
         // Nodes 2 and 3 have learned each other's addresses, and remember them across a restart.
@@ -106,9 +116,10 @@ fn nodes_reconnect_after_swapping_addresses() {
         wait_for_registrations(s);
         s.nodes().into_iter().for_each(|node| s.stop(node));
         for node in s.nodes() {
-            let old = with_node_configs(s, |it| it.address(&s.world, node)).to_string();
+            let old_address = with_node_configs(s, |configs| configs.address(&s.world, node)).to_string();
             change_host_name(s, node);
-            s.world.set_host_name(old.split_once(':').unwrap().0, Some(node % 3 + 1));
+            // Each node's old host name now resolves to the next node.
+            s.world.set_host_name(old_address.split_once(':').unwrap().0, Some(node % 3 + 1));
         }
         s.start_all();
         wait_for_registrations(s);
@@ -123,7 +134,10 @@ fn initial_member_accepts_seed_from_join_flag() {
         wait_for_registrations(s);
         s.nodes().into_iter().for_each(|node| s.stop(node));
         s.nodes().into_iter().for_each(|node| change_host_name(s, node));
-        with_node_configs(s, |it| it.seeds = [2, 3].map(|node| (node, vec![it.address(&s.world, 1)])).into());
+        with_node_configs(s, |configs| {
+            configs.seeds = [2, 3].map(|node| (node, vec![configs.address(&s.world, 1)])).into()
+        });
+        // Nodes in this set are started with `--join`.
         s.run.borrow_mut().cluster.joined.extend([2, 3]);
         s.start_all();
         s.run.borrow_mut().cluster.joined.clear();
@@ -139,16 +153,17 @@ fn repeatedly_rejoining_node_id_gets_replicas() {
     scenario_with(host_names_and(with_partitions(4)), |s| {
         join(s, 4);
         let incarnation = || super::super::identity::read_identity(&s.run.borrow(), 4).unwrap().incarnation;
+        // Incarnations are random, so repeat until a new one has been both higher and lower than its predecessor.
         let (mut increased, mut decreased) = (false, false);
         while !(increased && decreased) {
             s.wait_until(WAIT_TIMEOUT, "the node has its share of the replicas", || voter_count(s, 4) == 3);
-            let before = incarnation();
+            let old_incarnation = incarnation();
             s.remove(4);
             s.wipe(4);
             s.start(4);
-            s.admit(4, false).unwrap();
+            s.admit(4, ADD).unwrap();
             (increased, decreased) =
-                (increased || incarnation() > before, decreased || incarnation() < before);
+                (increased || incarnation() > old_incarnation, decreased || incarnation() < old_incarnation);
         }
         s.wait_until(WAIT_TIMEOUT, "the node has its share of the replicas", || voter_count(s, 4) == 3);
     });
@@ -158,14 +173,14 @@ fn repeatedly_rejoining_node_id_gets_replicas() {
 #[test]
 fn new_node_gets_replicas_only_from_its_own_zone() {
     scenario_with(host_names_and(with_partitions(6)), |s| {
-        with_node_configs(s, |it| {
-            it.zones = [(1, "a"), (2, "b"), (3, "c"), (4, "a")].map(|(n, z)| (n, z.into())).into()
+        with_node_configs(s, |configs| {
+            configs.zones = [(1, "a"), (2, "b"), (3, "c"), (4, "a")].map(|(n, z)| (n, z.into())).into()
         });
         s.nodes().into_iter().for_each(|node| s.stop(node));
         s.start_all();
         wait_for_registrations(s);
         s.start_joining(4);
-        let request = ClientRequest::admit(NodeId(4), s.address(4), false);
+        let request = ClientRequest::admit(NodeId(4), s.address(4), ADD);
         let operator = s.client();
         drop(operator.repeat(ms(100), async move |operator| operator.request(request.clone()).await));
         s.wait_until(WAIT_TIMEOUT, "the node has half of its zone's replicas", || {
@@ -185,11 +200,11 @@ fn node_is_admitted_with_its_advertised_address() {
     scenario_with(host_names_and(two_shards), |s| {
         s.wipe(3);
         s.start(3);
-        s.retry_request(ClientRequest::admit(NodeId(3), s.world.address(3, PORT + 1), true)).unwrap();
-        let advertised = with_node_configs(s, |it| it.address(&s.world, 3));
-        assert!(
-            s.map_satisfies(|map| map.registration(NodeId(3)).is_some_and(|it| it.address == advertised))
-        );
+        s.retry_request(ClientRequest::admit(NodeId(3), s.world.address(3, PORT + 1), REPLACE)).unwrap();
+        let advertised_address = with_node_configs(s, |configs| configs.address(&s.world, 3));
+        assert!(s.map_satisfies(|map| {
+            map.registration(NodeId(3)).is_some_and(|registration| registration.address == advertised_address)
+        }));
         s.wait_until(WAIT_TIMEOUT, "the node has its replicas again", || voter_count(s, 3) == 2);
     });
 }

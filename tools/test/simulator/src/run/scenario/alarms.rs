@@ -1,4 +1,5 @@
-//! Alarms: each fault is reported on the right node and on no other, and the alarm clears when its cause ends.
+//! Alarms, which are the problems that a node lists in its status. Each fault is reported on the right node and on no
+//! other, and the alarm clears when its cause ends.
 
 use super::*;
 use tidelog::status::AlarmKind::{self, ClockSkew, DiskLow, DiskSlow, NodeSlow, PeerUnreachable};
@@ -11,10 +12,10 @@ impl Scenario {
                 .alarms
                 .into_iter()
                 // Simulated clients have no certificates, so nodes that have one must accept plaintext connections.
-                .filter(|it| {
-                    !(it.kind == AlarmKind::AcceptsPlaintext && self.run.borrow().profile.certificates)
+                .filter(|alarm| {
+                    !(alarm.kind == AlarmKind::AcceptsPlaintext && self.run.borrow().profile.certificates)
                 })
-                .map(move |it| (node, it.kind, it.peer.map_or(0, NodeId::get)))
+                .map(move |alarm| (node, alarm.kind, alarm.peer.map_or(0, NodeId::get)))
         };
         self.nodes().into_iter().flat_map(alarms_of).collect()
     }
@@ -39,13 +40,14 @@ fn one_way_network_partition_raises_alarm_on_both_nodes() {
 
 #[test]
 fn mostly_paused_node_reports_only_itself_as_slow() {
-    for period in [100, 1000] {
+    for period_ms in [100, 1000] {
         scenario(|s| {
-            for _ in 0..12_000 / period {
+            // For twelve seconds, node 3 runs only during the last tenth of each period.
+            for _ in 0..12_000 / period_ms {
                 s.pause(3);
-                s.run_for(ms(period * 9 / 10));
+                s.run_for(ms(period_ms * 9 / 10));
                 s.resume(3);
-                s.run_for(ms(period / 10));
+                s.run_for(ms(period_ms / 10));
             }
             assert_eq!(
                 Vec::from_iter(s.alarms().into_iter().filter(|(.., peer)| *peer != 3)),
@@ -72,13 +74,13 @@ fn clock_skew_raises_alarm_on_skewed_node_only() {
 #[test]
 fn slow_disk_raises_alarm_without_stalling() {
     scenario(|s| {
-        let (client, slow) = (s.client(), s.others(s.leader(P0))[0]);
+        let (client, slow_node) = (s.client(), s.others(s.leader(P0))[0]);
         for _ in 0..50 {
-            s.world.hang_disk(slow, ms(150));
+            s.world.hang_disk(slow_node, ms(150));
             s.wait(client.append(P0)).unwrap();
             s.run_for(ms(200));
         }
-        assert_eq!((s.alarms(), s.status(slow).stalls), (vec![(slow, DiskSlow, 0)], 0));
+        assert_eq!((s.alarms(), s.status(slow_node).stalls), (vec![(slow_node, DiskSlow, 0)], 0));
         s.assert_alarms_clear();
     });
 }
@@ -89,8 +91,8 @@ fn nearly_full_disk_is_reported_while_appends_succeed() {
     scenario(|s| {
         let (client, node) = (s.client(), s.leader(P0));
         s.run_for(secs(5));
-        let used: u64 = s.world.files(node).iter().map(|(_, bytes)| bytes).sum();
-        s.world.set_capacity(node, Some(used + (64 << 10)));
+        let used_bytes: u64 = s.world.files(node).iter().map(|(_, bytes)| bytes).sum();
+        s.world.set_capacity(node, Some(used_bytes + (64 << 10)));
         s.run_for(secs(8));
         assert_eq!(s.alarms(), [(node, DiskLow, 0)]);
         s.wait(client.append(P0)).unwrap();
@@ -102,20 +104,20 @@ fn nearly_full_disk_is_reported_while_appends_succeed() {
 #[test]
 fn partitions_are_counted_as_under_replicated_and_then_as_leaderless() {
     scenario_with(two_shards, |s| {
-        let counts = |nodes: &[u64]| {
+        let under_replicated_and_leaderless = |nodes: &[u64]| {
             s.run_for(secs(10));
             let replica_counts =
                 nodes.iter().flat_map(|node| s.status(*node).reports).map(|report| report.replicas);
-            replica_counts.fold((0, 0), |(under_replicated, leaderless), it| {
-                (under_replicated + it.under_replicated, leaderless + it.leaderless)
+            replica_counts.fold((0, 0), |(under_replicated, leaderless), counts| {
+                (under_replicated + counts.under_replicated, leaderless + counts.leaderless)
             })
         };
         let partitions = s.status(1).partitions.len() as u64;
         s.kill(3);
-        assert_eq!(counts(&[1, 2]), (partitions, 0));
+        assert_eq!(under_replicated_and_leaderless(&[1, 2]), (partitions, 0));
         s.kill(2);
-        assert_eq!(counts(&[1]), (0, partitions));
+        assert_eq!(under_replicated_and_leaderless(&[1]), (0, partitions));
         [2, 3].into_iter().for_each(|node| s.start(node));
-        assert_eq!(counts(&[1, 2, 3]), (0, 0));
+        assert_eq!(under_replicated_and_leaderless(&[1, 2, 3]), (0, 0));
     });
 }

@@ -45,10 +45,11 @@ struct Shared {
     id: u64,
     world: World,
     /// Tasks that have not been polled yet.
-    spawned: RefCell<Vec<BoxedTask>>,
+    spawned_tasks: RefCell<Vec<BoxedTask>>,
     /// The earliest time at which a sleeping task must wake up.
     wake_at: Cell<Option<Monotonic>>,
-    appends: Cell<u64>,
+    /// The number of appends sent so far, which also numbers them.
+    append_count: Cell<u64>,
 }
 
 /// The simulated process of a client. Dropping it ends the process.
@@ -62,8 +63,8 @@ impl ClientProcess {
     pub(super) fn start(id: u64, run: &Rc<RefCell<Run>>, options: ClientOptions) -> (ClientProcess, Client) {
         let world = run.borrow().world.clone();
         let driver = Driver::new(Box::new(world.boot(id)), options);
-        let (spawned, wake_at, appends) = Default::default();
-        let shared = Rc::new(Shared { id, world, spawned, wake_at, appends });
+        let (spawned_tasks, wake_at, append_count) = Default::default();
+        let shared = Rc::new(Shared { id, world, spawned_tasks, wake_at, append_count });
         let client = Client { handle: driver.client().clone(), run: run.clone(), shared: shared.clone() };
         (ClientProcess { driver, tasks: Vec::new(), shared }, client)
     }
@@ -74,7 +75,7 @@ impl ClientProcess {
 
     /// Schedules a tick if there are new requests or tasks.
     pub(super) fn wake_if_needed(&self) {
-        if self.driver.has_work() || !self.shared.spawned.borrow().is_empty() {
+        if self.driver.has_work() || !self.shared.spawned_tasks.borrow().is_empty() {
             self.shared.world.wake(self.shared.id);
         }
     }
@@ -84,23 +85,23 @@ impl ClientProcess {
         // Tasks have no wakers. Whenever a task completes, all tasks are polled again, because one may be waiting for
         // it.
         loop {
-            self.tasks.append(&mut self.shared.spawned.borrow_mut());
-            let (before, mut cx) = (self.tasks.len(), Context::from_waker(Waker::noop()));
+            self.tasks.append(&mut self.shared.spawned_tasks.borrow_mut());
+            let (task_count_before, mut cx) = (self.tasks.len(), Context::from_waker(Waker::noop()));
             self.tasks.retain_mut(|task| task.as_mut().poll(&mut cx).is_pending());
-            if self.tasks.len() == before {
+            if self.tasks.len() == task_count_before {
                 break;
             }
         }
         let timer = self.driver.client().cluster().backend().clock().next_timer();
-        let next = [deadline, timer, self.shared.wake_at.take()].into_iter().flatten().min();
-        self.shared.world.sleep_until(self.shared.id, next);
+        let next_tick_at = [deadline, timer, self.shared.wake_at.take()].into_iter().flatten().min();
+        self.shared.world.sleep_until(self.shared.id, next_tick_at);
     }
 }
 
 impl Drop for ClientProcess {
     fn drop(&mut self) {
         // Tasks hold handles to the shared state, so they must be dropped to break the reference cycle.
-        self.shared.spawned.take();
+        self.shared.spawned_tasks.take();
     }
 }
 
@@ -146,7 +147,7 @@ impl Client {
         options: AppendOptions,
         text: &str,
     ) -> Task<Result<Appended, Error>> {
-        let number = self.shared.appends.replace(self.shared.appends.get() + 1);
+        let number = self.shared.append_count.replace(self.shared.append_count.get() + 1);
         let append_id = AppendId { client: self.id(), number, random: 0 };
         let append = AwaitedAppend {
             session: options.session.map(|at| (at.session.without_recovery_epoch().0, at.sequence.0)),
@@ -178,20 +179,20 @@ impl Client {
         target: Target,
     ) -> Task<Result<Page, Error>> {
         let history = &self.run.borrow().checkers.history;
-        let index_min = match consistency {
+        let min_index = match consistency {
             ConsistencyLevel::Local => 0,
             ConsistencyLevel::Stale(staleness_max) => history
                 .acked_index_before(partition.0, staleness_max.as_nanos().try_into().unwrap_or(u64::MAX)),
             ConsistencyLevel::Session(token) => token.position.index.0,
             _ => history.acked_index(partition.0),
         };
-        let (requested_ns, linearizable) = (history.now, consistency.is_linearizable());
+        let (submitted_ns, linearizable) = (history.now, consistency.is_linearizable());
         let read = AwaitedRead {
             partition: partition.0,
             from: from.into(),
             to: None,
-            min_index: index_min,
-            submitted_ns: requested_ns,
+            min_index,
+            submitted_ns,
             linearizable,
         };
         let response = self.request(ClientRequest::read(partition, from.., consistency).at(target));
@@ -229,7 +230,7 @@ impl Client {
     pub(super) fn spawn<T: 'static>(&self, future: impl Future<Output = T> + 'static) -> Task<T> {
         let result = Rc::new(RefCell::new(None));
         let task = Task(result.clone());
-        self.shared.spawned.borrow_mut().push(Box::pin(async move {
+        self.shared.spawned_tasks.borrow_mut().push(Box::pin(async move {
             result.replace(Some(future.await));
         }));
         task

@@ -1,4 +1,8 @@
 //! Commands that the state machine of the consistent core cannot apply.
+//!
+//! The simulator injects a bug that makes the state machine panic on a *poisoned* command, which is one that contains
+//! the word `poison`. The core on that node then *stalls* at the command's entry, until it fetches the state from a
+//! peer or an operator skips the entry.
 
 use super::*;
 use tidelog_metadata::{Command, Query};
@@ -23,7 +27,7 @@ fn assert_keys_on_all_nodes(s: &Scenario, client: &Client, expected: &[&str]) {
     for node in s.nodes() {
         let list = Query::List { prefix: Vec::new(), after: None };
         let tidelog_metadata::QueryResponse::Keys { keys, .. } = query_node(s, client, node, &list) else {
-            panic!()
+            panic!("the response to a list query has no keys")
         };
         let keys: Vec<_> = keys.into_iter().map(|view| String::from_utf8(view.key).unwrap()).collect();
         assert_eq!(keys, expected, "node {node}");
@@ -47,8 +51,8 @@ fn operator_skips_entry_that_no_node_can_apply() {
         let error = s.wait(core.skip_entry(Index(1))).unwrap_err();
         assert!(error.to_string().contains("has not failed at entry 1"), "{error}");
         let put = |key: &str| client.spawn(core.put(key, "1"));
-        for failed in [put("poison"), put("poison too"), put("lost")] {
-            assert!(s.wait(failed).is_err());
+        for failing_put in [put("poison"), put("poison too"), put("lost")] {
+            assert!(s.wait(failing_put).is_err());
         }
         s.wait_until(WAIT_TIMEOUT, "the node stalls", || stalled_at(s, 1).is_some());
         let entry = stalled_at(s, 1).unwrap();
@@ -172,9 +176,9 @@ fn random_commands_yield_same_state_after_restart() {
         assert!(leases.len() > 5, "{leases:?}");
         let queries = [Query::Leases(0), Query::List { prefix: Vec::new(), after: None }];
         let state_of = |node| queries.each_ref().map(|query| query_node(s, &client, node, query));
-        let before = state_of(1);
+        let state_before = state_of(1);
         s.kill_all();
         s.start_all();
-        (1..=3).for_each(|node| assert_eq!(state_of(node), before, "node {node}"));
+        (1..=3).for_each(|node| assert_eq!(state_of(node), state_before, "node {node}"));
     });
 }

@@ -1,4 +1,9 @@
 //! A committed entry that is corrupt on every replica, so that no replica can repair it.
+//!
+//! If only the payload is corrupt, the replicas still know the entry's effect on the partition's state (sessions,
+//! fencing tokens and cursors). If its header is corrupt, that effect may be unknown, and an operator must then run a
+//! recovery that skips the entry. A *cursor* is a named offset that protects the records at and after it from removal.
+//! A WAL batch is *known durable* once a later batch records that it was fsynced.
 
 use super::*;
 use crate::corruption::RecordPart;
@@ -31,26 +36,27 @@ fn append(s: &Scenario, id: PartitionId, records: usize) -> Appended {
     let last =
         (0..records).map(|_| s.wait(client.append_with(id, AppendOptions::new(), &text)).unwrap()).last();
     s.kill(client.id());
-    last.expect("a record")
+    last.expect("at least one record is appended")
 }
 
 /// Appends more records, so that the entry's batch is known durable, and corrupts all copies of the entry.
-fn age_and_corrupt(s: &Scenario, id: PartitionId, index: Index, part: RecordPart) {
+fn append_more_and_corrupt(s: &Scenario, id: PartitionId, index: Index, part: RecordPart) {
     append(s, id, 12);
     corrupt_all_copies(s, id, index, part);
 }
 
 fn corrupt_all_copies(s: &Scenario, id: PartitionId, index: Index, part: RecordPart) {
     s.run_for(secs(1));
-    let Run { atlas, world, checkers, lost_entries: lost, .. } = &mut *s.run.borrow_mut();
+    let Run { atlas, world, checkers, lost_entries, .. } = &mut *s.run.borrow_mut();
     let nodes = atlas
         .corrupt_every_copy(world, checkers, (id.0, index.0), part)
         .expect("its batches are known durable");
-    lost.extend(nodes.into_iter().map(|node| (node, id.0, index.0)));
+    lost_entries.extend(nodes.into_iter().map(|node| (node, id.0, index.0)));
 }
 
-fn until_corrupt_entries(s: &Scenario, id: PartitionId, count: u64) {
-    let has_count = |node: u64| s.replica(node, id).is_some_and(|it| it.log().corrupt_entries() == count);
+fn wait_for_corrupt_entry_count(s: &Scenario, id: PartitionId, count: u64) {
+    let has_count =
+        |node: u64| s.replica(node, id).is_some_and(|replica| replica.log().corrupt_entries() == count);
     s.wait_until(WAIT_TIMEOUT, "every replica has the expected number of corrupt entries", || {
         s.nodes().into_iter().all(has_count)
     });
@@ -64,17 +70,18 @@ fn power_cycle_all(s: &Scenario) {
 
 /// Trims the log, and waits until every replica has removed the entry `corrupt`.
 fn trim_past(s: &Scenario, id: PartitionId, corrupt: &Appended) {
-    let before = corrupt.offsets.end;
-    s.run.borrow_mut().checkers.commits_mut().ledger(id.0).forced_trims.insert(before.0);
+    let trim_offset = corrupt.offsets.end;
+    s.run.borrow_mut().checkers.commits_mut().ledger(id.0).forced_trims.insert(trim_offset.0);
     s.leader(id);
-    s.wait(s.client().partition(id).trim(before)).unwrap();
-    until_removed(s, id, corrupt);
-    assert!(is_readable(s, id, before), "the next record is intact");
+    s.wait(s.client().partition(id).trim(trim_offset)).unwrap();
+    wait_until_removed(s, id, corrupt);
+    assert!(is_readable(s, id, trim_offset), "the next record is intact");
 }
 
-fn until_removed(s: &Scenario, id: PartitionId, corrupt: &Appended) {
-    let is_removed =
-        |node: u64| s.replica(node, id).is_some_and(|it| it.watermarks().low_water > corrupt.position.index);
+fn wait_until_removed(s: &Scenario, id: PartitionId, corrupt: &Appended) {
+    let is_removed = |node: u64| {
+        s.replica(node, id).is_some_and(|replica| replica.watermarks().low_water > corrupt.position.index)
+    };
     s.wait_until(WAIT_TIMEOUT, "every replica has removed the entry", || {
         s.nodes().into_iter().all(is_removed)
     });
@@ -90,23 +97,26 @@ fn corrupt_record_blocks_neither_appends_nor_a_trim() {
     for (found_by_scrub, restarts) in [(true, 0), (true, 2), (false, 1), (false, 2)] {
         let configure = |profile: &mut Profile| _ = found_by_scrub.then(|| profile.scrub_often());
         on_one_and_three_nodes(configure, |s, id| {
-            let target = append(s, id, 5);
-            age_and_corrupt(s, id, target.position.index, RecordPart::Payload);
+            let corrupt_append = append(s, id, 5);
+            append_more_and_corrupt(s, id, corrupt_append.position.index, RecordPart::Payload);
             if found_by_scrub {
-                until_corrupt_entries(s, id, 1);
+                wait_for_corrupt_entry_count(s, id, 1);
             }
             for _ in 0..restarts {
                 power_cycle_all(s);
                 append(s, id, 1);
-                assert!(!is_readable(s, id, target.offsets.start), "a corrupt record is never served");
+                assert!(
+                    !is_readable(s, id, corrupt_append.offsets.start),
+                    "a corrupt record is never served"
+                );
                 assert!(is_readable(s, id, Offset::ZERO), "earlier records are served");
             }
             append(s, id, 1);
-            trim_past(s, id, &target);
+            trim_past(s, id, &corrupt_append);
             for _ in 0..2 {
                 power_cycle_all(s);
                 append(s, id, 1);
-                until_corrupt_entries(s, id, 0);
+                wait_for_corrupt_entry_count(s, id, 0);
             }
         });
     }
@@ -118,14 +128,14 @@ fn retention_by_size_and_by_age_removes_a_corrupt_record() {
         [LogChange::new().retention_bytes(Some(64 << 10)), LogChange::new().retention_age(Some(secs(1)))];
     for change in changes {
         on_one_and_three_nodes(Profile::scrub_often, |s, id| {
-            let target = append(s, id, 5);
+            let corrupt_append = append(s, id, 5);
             append(s, id, 100);
-            age_and_corrupt(s, id, target.position.index, RecordPart::Payload);
+            append_more_and_corrupt(s, id, corrupt_append.position.index, RecordPart::Payload);
             power_cycle_all(s);
-            until_corrupt_entries(s, id, 1);
+            wait_for_corrupt_entry_count(s, id, 1);
             s.leader(CORE);
             s.wait(s.client().handle.cluster().alter_log("wal", change.clone())).unwrap();
-            until_removed(s, id, &target);
+            wait_until_removed(s, id, &corrupt_append);
         });
     }
 }
@@ -142,21 +152,21 @@ fn session_and_fence_of_a_corrupt_record_stay_in_force() {
             let session = s.wait(client.partition(id).open_session(SessionKey(1))).unwrap();
             let idempotent = AppendOptions::new().session(SessionRef { session, sequence: Sequence(1) });
             let send = |options| s.wait(s.client().partition(id).append_with(options, "once"));
-            let target = send(idempotent.fence(fence(5))).unwrap();
-            age_and_corrupt(s, id, target.position.index, part);
+            let corrupt_append = send(idempotent.fence(fence(5))).unwrap();
+            append_more_and_corrupt(s, id, corrupt_append.position.index, part);
             if part == RecordPart::Header {
-                until_corrupt_entries(s, id, 1);
+                wait_for_corrupt_entry_count(s, id, 1);
             }
             for _ in 0..2 {
                 power_cycle_all(s);
                 s.leader(id);
                 assert_eq!(
                     send(idempotent.fence(fence(5))).unwrap().offsets,
-                    target.offsets,
+                    corrupt_append.offsets,
                     "the retry is a duplicate"
                 );
-                let stale = send(AppendOptions::new().fence(fence(4)));
-                assert_eq!(stale, Err(Error::Rejected(RequestError::TokenTooOld { newest: 5 })));
+                let stale_result = send(AppendOptions::new().fence(fence(4)));
+                assert_eq!(stale_result, Err(Error::Rejected(RequestError::TokenTooOld { newest: 5 })));
             }
         });
     }
@@ -170,11 +180,11 @@ fn entry_with_unknown_effect_prevents_leadership() {
         |s, id| {
             let index = append(s, id, 5).position.index.next();
             s.wait(s.client().partition(id).set_cursor("reader", Offset(1))).unwrap();
-            age_and_corrupt(s, id, index, RecordPart::Header);
+            append_more_and_corrupt(s, id, index, RecordPart::Header);
             for _ in 0..2 {
                 power_cycle_all(s);
-                let leads = |node: u64| s.replica(node, id).is_some_and(|it| it.is_leader());
-                s.assert_throughout(secs(3), "no replica leads", || !s.nodes().into_iter().any(leads));
+                let is_leading = |node: u64| s.replica(node, id).is_some_and(|replica| replica.is_leader());
+                s.assert_throughout(secs(3), "no replica leads", || !s.nodes().into_iter().any(is_leading));
             }
         },
     );
@@ -191,10 +201,10 @@ fn recovery_skips_a_committed_entry_with_an_unknown_effect() {
                 let session = s.wait(s.client().partition(id).open_session(SessionKey(1))).unwrap();
                 let idempotent = AppendOptions::new().session(SessionRef { session, sequence: Sequence(1) });
                 let send = || s.wait(s.client().partition(id).append_with(idempotent, "once"));
-                let target = send().unwrap();
+                let corrupt_append = send().unwrap();
                 // Later batches record that the entry's batch was fsynced, whichever log they belong to.
                 append(s, if is_last { P0 } else { id }, 12);
-                corrupt_all_copies(s, id, target.position.index, RecordPart::Header);
+                corrupt_all_copies(s, id, corrupt_append.position.index, RecordPart::Header);
                 power_cycle_all(s);
                 s.run_for(secs(10)); // The replicas first request the entry from each other.
                 recovery::allow_data_loss(s);
@@ -209,22 +219,25 @@ fn recovery_skips_a_committed_entry_with_an_unknown_effect() {
                     s.leader(id);
                     s.wait(s.client().partition(id).append("later")).unwrap()
                 };
-                let first = append();
-                assert!(first.offsets.start >= target.offsets.end, "no offset is used twice");
+                let first_later_append = append();
+                assert!(
+                    first_later_append.offsets.start >= corrupt_append.offsets.end,
+                    "no offset is used twice"
+                );
                 for _ in 0..2 {
                     s.run_for(secs(10));
                     power_cycle_all(s);
                     append();
-                    assert!(!is_readable(target.offsets.start), "the corrupt record is never served");
-                    assert!(is_readable(Offset::ZERO) && is_readable(first.offsets.start));
-                    assert!(is_last || is_readable(target.offsets.end), "later records are retained");
+                    assert!(!is_readable(corrupt_append.offsets.start), "the corrupt record is never served");
+                    assert!(is_readable(Offset::ZERO) && is_readable(first_later_append.offsets.start));
+                    assert!(is_last || is_readable(corrupt_append.offsets.end), "later records are retained");
                     assert_eq!(send(), Err(Error::Rejected(RequestError::SessionExpired)));
                 }
                 s.wait(s.client().partition(id).delete_cursor("tidelog-recovery")).unwrap();
-                s.wait(s.client().partition(id).trim(first.offsets.end)).unwrap();
-                until_removed(s, id, &first);
+                s.wait(s.client().partition(id).trim(first_later_append.offsets.end)).unwrap();
+                wait_until_removed(s, id, &first_later_append);
                 power_cycle_all(s);
-                until_corrupt_entries(s, id, 0);
+                wait_for_corrupt_entry_count(s, id, 0);
             },
         );
     }
@@ -239,18 +252,21 @@ fn skip_can_be_repeated_after_trim_and_immediate_crash() {
         let create = |name| s.wait(s.client().handle.cluster().create_log(name, LogOptions::until_trimmed()));
         let [id, other] = ["wal", "other"].map(|name| create(name).unwrap().partition(0).id());
         // The corruption of the other log delays the checkpoint.
-        let [target, other_target] = [id, other].map(|id| append(s, id, 5));
+        let [corrupt_append, other_corrupt_append] = [id, other].map(|id| append(s, id, 5));
         append(s, other, 12);
-        age_and_corrupt(s, id, target.position.index, RecordPart::Header);
-        corrupt_all_copies(s, other, other_target.position.index, RecordPart::Payload);
+        append_more_and_corrupt(s, id, corrupt_append.position.index, RecordPart::Header);
+        corrupt_all_copies(s, other, other_corrupt_append.position.index, RecordPart::Payload);
         power_cycle_all(s);
         recovery::allow_data_loss(s);
         recovery::apply(s, []).unwrap();
         s.wait(s.client().partition(id).delete_cursor("tidelog-recovery")).unwrap();
-        s.wait(s.client().partition(id).trim(target.offsets.end)).unwrap();
-        until_removed(s, id, &target);
+        s.wait(s.client().partition(id).trim(corrupt_append.offsets.end)).unwrap();
+        wait_until_removed(s, id, &corrupt_append);
         power_cycle_all(s);
-        assert!(s.replica(1, id).is_none_or(|it| !it.is_leader()), "no checkpoint has saved the recovery");
+        assert!(
+            s.replica(1, id).is_none_or(|replica| !replica.is_leader()),
+            "no checkpoint has saved the recovery"
+        );
         recovery::apply(s, []).unwrap();
         s.leader(id);
         s.wait(s.client().partition(id).append("later")).unwrap();
@@ -267,12 +283,12 @@ fn records_survive_the_loss_of_the_cursor_that_protected_them() {
             s.wait(s.client().partition(id).set_cursor("reader", Offset::ZERO)).unwrap();
             let short_retention = LogChange::new().retention_age(Some(secs(1)));
             s.wait(s.client().handle.cluster().alter_log("wal", short_retention)).unwrap();
-            age_and_corrupt(s, id, index, RecordPart::Header);
+            append_more_and_corrupt(s, id, index, RecordPart::Header);
             power_cycle_all(s);
             s.run_for(secs(10));
             recovery::allow_data_loss(s);
             recovery::apply(s, []).unwrap();
-            let start = || s.replica(s.leader(id), id).expect("it leads").state().start();
+            let start = || s.replica(s.leader(id), id).expect("the leader has a replica").state().start();
             s.run_for(secs(10));
             assert_eq!(start(), Offset::ZERO);
             s.wait(s.client().partition(id).delete_cursor("tidelog-recovery")).unwrap();
@@ -293,26 +309,28 @@ fn skip_is_rejected_at_cursor_limit() {
         for reader in 0..tidelog_types::limits::CURSORS_MAX {
             s.wait(client.partition(id).set_cursor(&format!("reader-{reader}"), Offset(1))).unwrap();
         }
-        age_and_corrupt(s, id, append(s, id, 5).position.index, RecordPart::Header);
+        append_more_and_corrupt(s, id, append(s, id, 5).position.index, RecordPart::Header);
         power_cycle_all(s);
         s.run_for(secs(10));
         recovery::apply_until_blocked(s, "the recovery needs one more");
-        assert!(s.replica(1, id).is_none_or(|it| !it.is_leader()));
+        assert!(s.replica(1, id).is_none_or(|replica| !replica.is_leader()));
     });
 }
 
 #[test]
 fn state_machine_survives_corruption_of_applied_record() {
+    // `on_disk` is the number of replicas out of four that keep their state on disk: here none, and then all.
     for on_disk in [0, 4] {
         let configure = |profile: &mut Profile| {
             profile.scrub_often();
             (profile.state_machines, profile.machine_profile.on_disk) = (true, on_disk);
         };
         on_one_and_three_nodes(configure, |s, id| {
-            let target = append(s, id, 5);
-            age_and_corrupt(s, id, target.position.index, RecordPart::Payload);
+            let corrupt_append = append(s, id, 5);
+            append_more_and_corrupt(s, id, corrupt_append.position.index, RecordPart::Payload);
             let is_covered = |node: u64| {
-                s.replica(node, id).is_some_and(|it| it.log().snapshot().index >= target.position.index)
+                s.replica(node, id)
+                    .is_some_and(|replica| replica.log().snapshot().index >= corrupt_append.position.index)
             };
             s.wait_until(WAIT_TIMEOUT, "a snapshot covers the record", || {
                 s.nodes().into_iter().all(is_covered)
@@ -321,7 +339,7 @@ fn state_machine_survives_corruption_of_applied_record() {
                 power_cycle_all(s);
                 assert!(append(s, id, 3).result.is_ok());
             }
-            trim_past(s, id, &target);
+            trim_past(s, id, &corrupt_append);
         });
     }
 }

@@ -1,4 +1,7 @@
 //! Reclaiming disk space: after a deletion on full disks, while a node is offline, and when a file cannot be deleted.
+//!
+//! All logs of a shard share its WAL segments. The space of a deleted log is therefore freed by a *segment rewrite*,
+//! which copies the entries that are still needed out of the old segments.
 
 use super::*;
 use tidelog::status::AlarmKind;
@@ -45,7 +48,8 @@ fn deleting_one_of_ten_logs_frees_a_full_disk() {
         }
         s.kill(writer.id());
         assert!(is_full(s, 1));
-        s.run.borrow_mut().checkers.catalog.record_deletion_by_id(logs[0].id(), false);
+        let force = false;
+        s.run.borrow_mut().checkers.catalog.record_deletion_by_id(logs[0].id(), force);
         s.wait(cluster.delete_log(logs[0].name())).unwrap();
         s.wait_until(secs(10), "space is freed", || !is_full(s, 1));
         // The deleted log filled three segments, and at least half of that space must be reclaimed.
@@ -61,20 +65,20 @@ fn offline_node_does_not_fill_small_disks() {
     scenario_with(
         |profile| profile.set_retention_bytes(256 << 10),
         |s| {
-            let (client, text, offline) = (s.client(), "x".repeat(50_000), s.others(s.leader(P0))[0]);
+            let (client, text, offline_node) = (s.client(), "x".repeat(50_000), s.others(s.leader(P0))[0]);
             s.wait(client.append(P0)).unwrap();
             s.wait_for_convergence();
-            s.kill(offline);
-            let online = s.others(offline);
-            online.iter().for_each(|node| limit_disk(s, *node, 12));
+            s.kill(offline_node);
+            let online_nodes = s.others(offline_node);
+            online_nodes.iter().for_each(|node| limit_disk(s, *node, 12));
             s.run_for(secs(5));
             for _ in 0..500 {
                 s.wait(client.append_with(P0, AppendOptions::new(), &text)).unwrap();
                 s.assert_throughout(ms(30), "no disk is full", || {
-                    !online.iter().any(|node| is_full(s, *node))
+                    !online_nodes.iter().any(|node| is_full(s, *node))
                 });
             }
-            s.start(offline);
+            s.start(offline_node);
             s.wait_for_convergence();
         },
     );
@@ -94,13 +98,14 @@ fn undeletable_file_raises_alarm_until_fixed() {
             s.world.files(1).into_iter().filter(|(path, _)| crate::wal_reader::segment_base(path).is_some());
         let (file, _) = segments.max().unwrap();
         assert!(s.world.set_access(1, &file, FileAccess::Immutable));
-        let alarm = || s.status(1).alarms.into_iter().find(|it| it.kind == AlarmKind::FileInaccessible);
+        let file_alarm =
+            || s.status(1).alarms.into_iter().find(|alarm| alarm.kind == AlarmKind::FileInaccessible);
         (0..150).for_each(|_| _ = s.wait(client.append_with(P0, AppendOptions::new(), &text)).unwrap());
         s.run_for(secs(12));
-        assert!(alarm().is_some_and(|it| it.text.contains(&file)), "{:?}", s.world.files(1));
+        assert!(file_alarm().is_some_and(|alarm| alarm.text.contains(&file)), "{:?}", s.world.files(1));
         assert!(s.world.set_access(1, &file, FileAccess::Full));
         s.run_for(secs(12));
-        assert_eq!(alarm(), None);
+        assert_eq!(file_alarm(), None);
         assert!(s.world.files(1).iter().all(|(path, _)| *path != file));
     });
 }

@@ -1,5 +1,5 @@
-//! Leaders of idle partitions. They send no per-partition heartbeats, so they hear from their followers only through
-//! the heartbeats between shards.
+//! Leaders of idle partitions. They are *quiesced*, which means that they send no per-partition heartbeats, so they
+//! hear from their followers only through the heartbeats between shards.
 
 use super::*;
 
@@ -10,14 +10,14 @@ fn idle_leaders_survive_connection_reset_between_last_two_nodes() {
     scenario_with(with_partitions(4), |s| {
         s.kill(3);
         let generations = || Vec::from_iter(s.partitions().into_iter().map(|id| s.generation(id)));
-        let before = generations();
+        let generations_before = generations();
         for _ in 0..3 {
             s.run_for(secs(3));
             s.world.break_connections(1, 2);
             let all_have_leaders = || s.partitions().into_iter().all(|id| s.current_leader(id).is_some());
             s.assert_throughout(secs(2), "every partition has its leader", all_have_leaders);
         }
-        assert_eq!(generations(), before);
+        assert_eq!(generations(), generations_before);
     });
 }
 
@@ -37,10 +37,10 @@ fn quiesced_leader_steps_down_when_disk_hangs() {
         let _backlog = Vec::from_iter((0..40).map(|_| busy_client.partition(P0).append(vec![7; 64 << 10])));
         s.run_for(ms(100));
         let profile = s.run.borrow().profile.clone();
-        let bound = profile.stall_timeout() + 4 * profile.election_timeout;
+        let failover_time_max = profile.stall_timeout() + 4 * profile.election_timeout;
         // A smaller record would fit in the rest of the WAL batch, and so would reach the replica and wake it.
         let append = || client.partition(IDLE).append(vec![8; 128 << 10]);
-        s.wait_within(bound, async { while append().await.is_err() {} });
+        s.wait_within(failover_time_max, async { while append().await.is_err() {} });
         s.world.resume_disk(leader);
         s.wait_for_convergence();
     });

@@ -21,9 +21,9 @@ fn clients_can_write_to_core_only_through_commands() {
             other => panic!("{other:?}"),
         };
         let drain = Command::Drain { node: NodeId(1), drained: true }.encode();
-        let past_last = PartitionId(2);
-        let error = rejection(ClientRequest::append(past_last, drain.clone()));
-        assert_eq!(error, RequestError::NoSuchPartition(past_last));
+        let missing_partition = PartitionId(2);
+        let error = rejection(ClientRequest::append(missing_partition, drain.clone()));
+        assert_eq!(error, RequestError::NoSuchPartition(missing_partition));
         let conditional = AppendOptions::new().expect(Offset(1));
         for request in [
             ClientRequest::append(CORE, drain.clone()),
@@ -55,6 +55,7 @@ fn unreplicated_cluster_has_consistent_core() {
         let configure = |profile: &mut Profile| (profile.nodes, profile.replication) = (nodes.clone(), 1);
         scenario_with(configure, |s| {
             let core = s.client().core();
+            // A put returns the key's new version.
             assert_eq!(s.wait(core.put("a", "1")), Ok(1));
             s.nodes().into_iter().for_each(|node| s.crash(node));
             s.start_all();
@@ -92,14 +93,15 @@ fn keys_survive_core_failover_and_cluster_restart() {
         assert_eq!(s.wait(core.delete("other")), Ok(4));
         s.nodes().into_iter().for_each(|node| s.crash(node));
         s.start_all();
-        let listed = s.wait(core.list("")).unwrap();
-        let listed: Vec<_> = listed.iter().map(|key| (&key.key[..], &key.value[..], key.version)).collect();
-        assert_eq!(listed, [(&b"jobs/limit"[..], &b"20"[..], 1), (b"jobs/owner", b"worker 7", 2)]);
+        let listed_keys = s.wait(core.list("")).unwrap();
+        let listed_keys: Vec<_> =
+            listed_keys.iter().map(|key| (&key.key[..], &key.value[..], key.version)).collect();
+        assert_eq!(listed_keys, [(&b"jobs/limit"[..], &b"20"[..], 1), (b"jobs/owner", b"worker 7", 2)]);
     });
 }
 
 fn decode_u64(value: &[u8]) -> u64 {
-    u64::from_le_bytes(value.try_into().expect("a number"))
+    u64::from_le_bytes(value.try_into().expect("the value has eight bytes"))
 }
 
 /// Four clients increment one key by compare-and-set while the core's leader is killed. No two updates may replace the
@@ -108,10 +110,10 @@ fn decode_u64(value: &[u8]) -> u64 {
 fn no_update_is_lost_when_core_leader_dies() {
     /// Returns the version that the update replaced, the new version, and the new value.
     async fn increment(client: &Client) -> Result<(u64, u64, u64), ()> {
-        let before = client.core().get("counter").await.unwrap().unwrap();
-        let next = decode_u64(&before.value) + 1;
-        match client.core().put_if("counter", next.to_le_bytes(), before.version).await {
-            Ok(Ok(version)) => Ok((before.version, version, next)),
+        let current_entry = client.core().get("counter").await.unwrap().unwrap();
+        let next = decode_u64(&current_entry.value) + 1;
+        match client.core().put_if("counter", next.to_le_bytes(), current_entry.version).await {
+            Ok(Ok(version)) => Ok((current_entry.version, version, next)),
             Ok(Err(_)) | Err(_) => Err(()),
         }
     }
@@ -128,10 +130,13 @@ fn no_update_is_lost_when_core_leader_dies() {
         let mut changes: Vec<_> = results.into_iter().flatten().collect();
         changes.sort_unstable_by_key(|(_, version, _)| *version);
         // An update with an unknown outcome may lie between two acknowledged updates.
-        let follows = |a: &(u64, u64, u64), b: &(u64, u64, u64)| a.1 <= b.0 && b.0 < b.1 && a.2 < b.2;
-        assert!(changes.is_sorted_by(follows), "{changes:?}");
-        let last = decode_u64(&s.wait(core.get("counter")).unwrap().unwrap().value);
-        assert!(last >= changes.len() as u64, "{last} after {} changes", changes.len());
+        // Each change is (replaced version, new version, new value).
+        let is_in_order = |earlier: &(u64, u64, u64), later: &(u64, u64, u64)| {
+            earlier.1 <= later.0 && later.0 < later.1 && earlier.2 < later.2
+        };
+        assert!(changes.is_sorted_by(is_in_order), "{changes:?}");
+        let final_value = decode_u64(&s.wait(core.get("counter")).unwrap().unwrap().value);
+        assert!(final_value >= changes.len() as u64, "{final_value} after {} changes", changes.len());
     });
 }
 
@@ -215,10 +220,10 @@ fn run_with_lost_response<T: 'static>(
 ) -> T {
     s.wait_for_moves();
     let leader = s.leader(CORE);
-    let last = |node| s.replica(node, CORE).map(|replica| replica.watermarks().last);
-    let (before, task) = (last(leader), client.spawn(command));
+    let last_index = |node| s.replica(node, CORE).map(|replica| replica.watermarks().last);
+    let (index_before, task) = (last_index(leader), client.spawn(command));
     s.wait_until(WAIT_TIMEOUT, "a follower has the command", || {
-        s.others(leader).into_iter().any(|node| last(node) > before)
+        s.others(leader).into_iter().any(|node| last_index(node) > index_before)
     });
     s.pause(client.id());
     s.kill(leader);
@@ -233,25 +238,27 @@ fn run_with_lost_response<T: 'static>(
 #[test]
 fn command_with_unknown_outcome_never_overwrites_later_one() {
     scenario(|s| {
-        let (first, other) = (s.client(), || s.client().core());
+        let (first_client, other_core) = (s.client(), || s.client().core());
         let is_unknown = |result: Result<u64, Error>| matches!(result, Err(Error::Unknown { .. }));
-        for change in [first.core().put("k", "early"), first.core().delete("k")] {
-            let result =
-                run_with_lost_response(s, &first, change, || _ = s.wait(other().put("k", "late")).unwrap());
-            assert_eq!(s.wait(other().get("k")).unwrap().unwrap().value, b"late");
+        for change in [first_client.core().put("k", "early"), first_client.core().delete("k")] {
+            let result = run_with_lost_response(s, &first_client, change, || {
+                _ = s.wait(other_core().put("k", "late")).unwrap()
+            });
+            assert_eq!(s.wait(other_core().get("k")).unwrap().unwrap().value, b"late");
             assert!(is_unknown(result));
         }
-        let result = run_with_lost_response(s, &first, first.core().set_balancing(false), || {
-            _ = s.wait(other().set_balancing(true)).unwrap()
-        });
-        assert!(is_unknown(result) && s.wait(other().is_balancing()).unwrap());
+        let result =
+            run_with_lost_response(s, &first_client, first_client.core().set_balancing(false), || {
+                _ = s.wait(other_core().set_balancing(true)).unwrap()
+            });
+        assert!(is_unknown(result) && s.wait(other_core().is_balancing()).unwrap());
 
-        let cluster = first.handle.cluster();
+        let cluster = first_client.handle.cluster();
         s.wait(cluster.create_log("wal", LogOptions::until_trimmed())).unwrap();
         s.run_for(secs(2));
         let limit = |bytes| LogChange::new().record_bytes_max(Some(bytes));
         let alter = async move { cluster.alter_log("wal", limit(1000)).await.map(|log| log.info().version) };
         let alter_again = || _ = s.wait(s.client().handle.cluster().alter_log("wal", limit(2000))).unwrap();
-        assert!(is_unknown(run_with_lost_response(s, &first, alter, alter_again)));
+        assert!(is_unknown(run_with_lost_response(s, &first_client, alter, alter_again)));
     });
 }

@@ -32,36 +32,38 @@ fn follower_receives_commit_and_snapshot_point_in_one_tick() {
     scenario_with(configure, |s| {
         let leader = s.leader(P0);
         let (client, follower) = (s.client_of(&[leader]), s.others(leader)[0]);
-        let watermarks = |node| s.replica(node, P0).expect("it runs").watermarks();
-        let in_one_tick = |_| {
+        let watermarks = |node| s.replica(node, P0).expect("the node is running").watermarks();
+        let both_arrive_in_one_tick = |_| {
             s.wait_for_convergence();
-            let before = watermarks(follower).high_water;
+            let high_water_before = watermarks(follower).high_water;
 
             // The follower's acknowledgement is delayed, so that older heartbeats fill its first receive. The heartbeat
             // that commits the entry then waits in the socket, together with the snapshot point.
-            let first = client.append(P0);
-            s.wait_until(secs(1), "the follower receives the entry", || watermarks(follower).last > before);
+            let first_append = client.append(P0);
+            s.wait_until(secs(1), "the follower receives the entry", || {
+                watermarks(follower).last > high_water_before
+            });
             s.world.partition_one_way(follower, leader);
-            s.wait(first).unwrap();
+            s.wait(first_append).unwrap();
             s.run_for(ms(200));
             s.pause(follower);
             s.run_for(secs(2));
             s.heal();
             s.run_for(secs(3));
-            while watermarks(leader).low_water < Index(before.0 + 100) {
+            while watermarks(leader).low_water < Index(high_water_before.0 + 100) {
                 s.wait(client.append_with(P0, AppendOptions::new(), &"x".repeat(500))).unwrap();
             }
             s.run_for(secs(2));
             s.resume(follower);
 
             s.wait_until(secs(1), "the follower's high-water mark rises", || {
-                watermarks(follower).high_water > before
+                watermarks(follower).high_water > high_water_before
             });
             let high_water = watermarks(follower).high_water;
-            s.replica(follower, P0).expect("it runs").log().generation_at(high_water).is_none()
+            s.replica(follower, P0).expect("the node is running").log().generation_at(high_water).is_none()
         };
         // The simulated network may split the buffered bytes across several receives, so try several times.
-        assert!((0..10).any(in_one_tick), "the snapshot point always arrived in a later tick");
+        assert!((0..10).any(both_arrive_in_one_tick), "the snapshot point always arrived in a later tick");
         s.wait_for_convergence();
     });
 }
@@ -78,13 +80,14 @@ fn follower_catches_up_when_snapshot_transfer_outlasts_retention() {
         let leader = s.leader(P0);
         let follower = s.others(leader)[0];
         let watermarks = |node| s.replica(node, P0).map(|replica| replica.watermarks());
-        let last = watermarks(follower).expect("it runs").last;
+        let follower_last_index = watermarks(follower).expect("the node is running").last;
         s.kill(follower);
         let text = "x".repeat(4 << 10);
         let append = async move |client: &Client| client.append_with(P0, AppendOptions::new(), &text).await;
         let _load = s.client().repeat(ms(10), append);
-        let has_removed =
-            |node| watermarks(node).is_some_and(|watermarks| watermarks.low_water > last.next());
+        let has_removed = |node| {
+            watermarks(node).is_some_and(|watermarks| watermarks.low_water > follower_last_index.next())
+        };
         s.wait_until(WAIT_TIMEOUT, "the other nodes remove entries that the follower is missing", || {
             s.others(follower).into_iter().all(has_removed)
         });
@@ -92,15 +95,16 @@ fn follower_catches_up_when_snapshot_transfer_outlasts_retention() {
         s.start(follower);
         s.world.slow_disk(follower, 300);
         s.wait_until(secs(20), "the follower catches up", || {
-            let leader = s.replica(leader, P0).expect("it runs");
-            let nearly_caught_up = Index(leader.watermarks().last.0.saturating_sub(30)).max(last.next());
+            let leader = s.replica(leader, P0).expect("the node is running");
+            let nearly_caught_up =
+                Index(leader.watermarks().last.0.saturating_sub(30)).max(follower_last_index.next());
             leader.followers().any(|peer| peer.node.0 == follower && peer.matched >= nearly_caught_up)
         });
     });
 }
 
 /// Regression test (seed 773079969): a snapshot point has no offset, so the read barrier returned an offset from the
-/// log before the snapshot point.
+/// log before the snapshot point. A read barrier is a read that waits until the replica has applied a given entry.
 #[test]
 fn read_barrier_satisfied_by_snapshot_point_returns_later_offset() {
     scenario_with(Profile::limit_follower_lag, |s| {
@@ -108,7 +112,7 @@ fn read_barrier_satisfied_by_snapshot_point_returns_later_offset() {
         let (client, follower) = (s.client(), s.others(leader)[0]);
         s.isolate(follower);
         let appended = s.wait(client.append(P0)).unwrap();
-        let low_water = || s.replica(leader, P0).expect("it runs").watermarks().low_water;
+        let low_water = || s.replica(leader, P0).expect("the node is running").watermarks().low_water;
         while low_water() <= appended.position.index.next() {
             s.wait(client.append_with(P0, AppendOptions::new(), &"x".repeat(2000))).unwrap();
         }
@@ -131,15 +135,15 @@ fn replica_with_corrupt_snapshot_point_reports_no_stale_end() {
         let (client, follower) = (s.client_of(&[leader]), s.others(leader)[0]);
         let watermarks = |node| s.replica(node, P0).map(|replica| replica.watermarks());
         s.isolate(follower);
-        let first = s.wait(client.append(P0)).unwrap().position.index;
-        while watermarks(leader).expect("it runs").low_water <= first.next() {
+        let first_index = s.wait(client.append(P0)).unwrap().position.index;
+        while watermarks(leader).expect("the node is running").low_water <= first_index.next() {
             s.wait(client.append_with(P0, AppendOptions::new(), &"x".repeat(2000))).unwrap();
         }
         // The connection may still buffer all the entries that the leader has removed.
         s.world.break_connections(leader, follower);
         s.heal();
         let snapshot_mark_pending =
-            || s.replica(follower, P0).expect("it runs").status().snapshot_mark_pending;
+            || s.replica(follower, P0).expect("the node is running").status().snapshot_mark_pending;
         s.wait_until(WAIT_TIMEOUT, "the follower receives a snapshot point", snapshot_mark_pending);
         s.isolate(follower);
         s.run_for(secs(1));
@@ -148,7 +152,7 @@ fn replica_with_corrupt_snapshot_point_reports_no_stale_end() {
         let files = wal_reader::files_of(&s.world, follower, 0).into_iter();
         let mut items = files
             .flat_map(|(path, _)| wal_reader::items(&s.world.durable_contents(follower, &path).unwrap()));
-        let batch = items.find_map(|item| match item {
+        let batch_lsn = items.find_map(|item| match item {
             Item::Batch(batch) if batch.records.iter().any(|record| record.kind == kind::SNAPSHOT_POINT) => {
                 Some(batch.lsn)
             }
@@ -157,13 +161,13 @@ fn replica_with_corrupt_snapshot_point_reports_no_stale_end() {
         super::recovery::corrupt_first_record(
             s,
             follower,
-            batch.expect("the snapshot point is written"),
+            batch_lsn.expect("the snapshot point is written"),
             kind::SNAPSHOT_POINT,
         );
         s.start(follower);
         s.isolate(follower);
         s.wait_until(WAIT_TIMEOUT, "the follower opens its WAL", || watermarks(follower).is_some());
-        assert!(watermarks(follower).expect("it runs").high_water > first);
+        assert!(watermarks(follower).expect("the node is running").high_water > first_index);
 
         let read_end = || {
             s.wait(client.request(probe_read(
@@ -176,10 +180,10 @@ fn replica_with_corrupt_snapshot_point_reports_no_stale_end() {
         let rejection = read_end().unwrap_err().to_string();
         assert!(rejection.contains("is damaged on this node"), "{rejection}");
         s.heal();
-        let last = s.wait(client.append(P0)).unwrap();
+        let last_append = s.wait(client.append(P0)).unwrap();
         s.wait_for_convergence();
         assert!(
-            matches!(read_end(), Ok(Reply::Records(response)) if response.bounds.end == last.offsets.end)
+            matches!(read_end(), Ok(Reply::Records(response)) if response.bounds.end == last_append.offsets.end)
         );
     });
 }

@@ -1,5 +1,5 @@
 //! Leases, fencing tokens and task groups, with clients that pause, die and restart, and a consistent core that loses
-//! its leader.
+//! its leader. A task group divides numbered tasks among its members, each of which holds a lease.
 
 use super::*;
 use tidelog_metadata::Command;
@@ -17,8 +17,8 @@ fn append(s: &Scenario, client: &Client, partition: PartitionId, fence: Fence) -
 }
 
 /// The rejection that an append gets once a later lease holder has appended with the token of `later`.
-fn fenced_by(later: Fence) -> Result<(), Error> {
-    Err(Error::Rejected(RequestError::TokenTooOld { newest: later.token }))
+fn fenced_by(later_fence: Fence) -> Result<(), Error> {
+    Err(Error::Rejected(RequestError::TokenTooOld { newest: later_fence.token }))
 }
 
 /// Regression test: a revoked lease holder could trim the log that it had sealed, because its successor could not
@@ -26,9 +26,11 @@ fn fenced_by(later: Fence) -> Result<(), Error> {
 #[test]
 fn superseded_holder_cannot_trim_sealed_log() {
     scenario(|s| {
-        let (client, next) = (s.client(), s.client());
+        // `client` holds the lease first, and seals the log. Its successor never appends.
+        let (client, successor_client) = (s.client(), s.client());
         let lease = s.wait(client.core().lease("disk", HOUR)).unwrap().unwrap();
         append(s, &client, P0, lease.fence()).unwrap();
+        // Tell the checkers to expect a seal.
         s.run
             .borrow_mut()
             .checkers
@@ -36,8 +38,8 @@ fn superseded_holder_cannot_trim_sealed_log() {
             .ledger(P0.0)
             .announce(None, tidelog::writes::Authority::Force);
         let end = s.wait(client.partition(P0).seal_with(lease.fence())).unwrap().end;
-        s.wait(next.core().revoke(lease.token())).unwrap();
-        let successor = s.wait(next.core().lease("disk", HOUR)).unwrap().unwrap();
+        s.wait(successor_client.core().revoke(lease.token())).unwrap();
+        let successor = s.wait(successor_client.core().lease("disk", HOUR)).unwrap().unwrap();
         s.run_for(secs(1));
         let trimmed = s.wait(client.partition(P0).trim_with(lease.fence(), end));
         assert_eq!(trimmed.map(drop), fenced_by(successor.fence()));
@@ -50,6 +52,7 @@ fn superseded_holder_cannot_trim_sealed_log() {
 fn disconnected_member_loses_tasks_when_lease_expires() {
     scenario(|s| {
         let core = s.client().core();
+        // The group has one task, and the member's lease lasts one second.
         let mut member = s.wait(core.join("jobs", 1, secs(1))).unwrap();
         assert!(matches!(s.wait(member.next_event()), Ok(TaskEvent::Assigned(_))));
         s.kill_all();
@@ -128,12 +131,13 @@ fn watch_reports_all_keys_deleted_by_lease_expiry() {
             for put in (0..1024).map(put).collect::<Vec<_>>() {
                 s.wait(put).unwrap();
             }
+            // Keep all five leases alive while the keys are written. `renew` returns the leases that have ended.
             assert_eq!(s.wait(core.renew(leases.clone())), Ok(Vec::new()));
         }
-        let (mut watch, mut deleted) = (core.watch("", 1), BTreeSet::new());
-        while deleted.len() < 5 * 1024 {
+        let (mut watch, mut deleted_keys) = (core.watch("", 1), BTreeSet::new());
+        while deleted_keys.len() < 5 * 1024 {
             let change = s.wait(watch.next()).unwrap();
-            assert!(change.value.is_some() || deleted.insert(change.key), "a key is deleted once");
+            assert!(change.value.is_some() || deleted_keys.insert(change.key), "a key is deleted once");
         }
     });
 }
@@ -144,36 +148,37 @@ fn expired_lease_holder_is_fenced() {
         let client = s.client();
         let core = client.core();
         let grant = |holder, ttl| s.wait(core.grant("printer", holder, ttl)).unwrap();
-        let first = grant("a", HOUR).unwrap();
+        let first_fence = grant("a", HOUR).unwrap();
         assert_eq!(grant("b", secs(1)).unwrap_err().holder, "a");
-        append(s, &client, P0, first).unwrap();
-        assert_eq!(s.wait(core.put_leased("printers/a", "ready", first.token)), Ok(1));
+        append(s, &client, P0, first_fence).unwrap();
+        assert_eq!(s.wait(core.put_leased("printers/a", "ready", first_fence.token)), Ok(1));
 
         // The holder shortens its lease and does not renew it. The next client gets the resource, and the leased key is
         // deleted.
         let shortened_at = s.now();
-        assert_eq!(grant("a", secs(2)), Ok(first));
+        assert_eq!(grant("a", secs(2)), Ok(first_fence));
         s.wait_within(secs(3), core.wait_until_free("printer")).unwrap();
         assert!(s.now() >= shortened_at + secs(2), "the lease lasts for its full duration");
-        let second = grant("b", HOUR).unwrap();
-        assert!(second.token > first.token);
+        let second_fence = grant("b", HOUR).unwrap();
+        assert!(second_fence.token > first_fence.token);
         assert_eq!(s.wait(core.list("")), Ok(Vec::new()));
-        assert_eq!(s.wait(core.renew([first.token])), Ok(vec![first.token]));
+        // `renew` returns the tokens of the leases that have already ended.
+        assert_eq!(s.wait(core.renew([first_fence.token])), Ok(vec![first_fence.token]));
 
-        append(s, &client, P0, second).unwrap();
-        assert_eq!(append(s, &client, P0, first), fenced_by(second));
+        append(s, &client, P0, second_fence).unwrap();
+        assert_eq!(append(s, &client, P0, first_fence), fenced_by(second_fence));
         // A token that was never granted does not fence the holder.
-        let forged = append(s, &client, P0, Fence { token: u64::MAX, ..second });
+        let forged = append(s, &client, P0, Fence { token: u64::MAX, ..second_fence });
         assert!(matches!(forged, Err(Error::Busy { reason: BusyReason::NotGranted, .. })), "{forged:?}");
-        append(s, &client, P0, second).unwrap();
+        append(s, &client, P0, second_fence).unwrap();
         assert_eq!(s.wait(core.resource("scanner")), Ok(None));
 
         // The next leader of the core knows the lease.
         s.kill(s.leader(CORE));
         let listed = s.wait(core.leases()).unwrap();
         let listed: Vec<_> = listed.into_iter().map(|lease| (lease.lease, lease.claim)).collect();
-        assert_eq!(listed, [(second.token, Claim::Resource("printer".into()))]);
-        s.wait(core.revoke(second.token)).unwrap();
+        assert_eq!(listed, [(second_fence.token, Claim::Resource("printer".into()))]);
+        s.wait(core.revoke(second_fence.token)).unwrap();
         assert_eq!(s.wait(core.leases()), Ok(Vec::new()));
     });
 }
@@ -188,20 +193,21 @@ fn fencing_works_while_core_is_unavailable() {
     scenario_with(five_nodes, |s| {
         let has_replica =
             |node, partition| s.status(node).partitions.iter().any(|p| p.partition.0 == partition);
+        // Pick a partition that keeps its majority when only nodes 4 and 5 are left.
         let partition = PartitionId((0..8).find(|p| has_replica(4, *p) && has_replica(5, *p)).unwrap());
         let client = s.client();
         let core = client.core();
-        let first = s.wait(core.grant("printer", "a", secs(1))).unwrap().unwrap();
-        append(s, &client, partition, first).unwrap();
+        let first_fence = s.wait(core.grant("printer", "a", secs(1))).unwrap().unwrap();
+        append(s, &client, partition, first_fence).unwrap();
         s.wait(core.wait_until_free("printer")).unwrap();
-        let second = s.wait(core.grant("printer", "b", HOUR)).unwrap().unwrap();
-        append(s, &client, partition, second).unwrap();
+        let second_fence = s.wait(core.grant("printer", "b", HOUR)).unwrap().unwrap();
+        append(s, &client, partition, second_fence).unwrap();
 
         (1..=3).for_each(|node| s.kill(node));
         let client = s.client_of(&[4, 5]);
-        assert_eq!(s.wait(client.core().resource("printer")), Ok(Some(second.resource)));
-        assert_eq!(append(s, &client, partition, second), Ok(()));
-        assert_eq!(append(s, &client, partition, first), fenced_by(second));
+        assert_eq!(s.wait(client.core().resource("printer")), Ok(Some(second_fence.resource)));
+        assert_eq!(append(s, &client, partition, second_fence), Ok(()));
+        assert_eq!(append(s, &client, partition, first_fence), fenced_by(second_fence));
         assert!(s.wait(client.core().put("a", "1")).is_err(), "the core has no majority");
     });
 }
@@ -259,7 +265,7 @@ fn leases_are_renewed_until_no_node_responds() {
 fn leader_changes_do_not_keep_lease_alive() {
     scenario(|s| {
         let (core, ttl) = (s.client().core(), secs(10));
-        let renewed = s.wait(core.lease("kept", ttl)).unwrap().unwrap();
+        let renewed_lease = s.wait(core.lease("kept", ttl)).unwrap().unwrap();
         let started_at = s.now();
         s.wait(core.grant("job", "dead", ttl)).unwrap().unwrap();
         while s.wait(core.leases()).unwrap().len() == 2 {
@@ -270,7 +276,7 @@ fn leader_changes_do_not_keep_lease_alive() {
             s.start(leader);
         }
         assert!(s.now() - started_at >= ttl, "the lease lasts for its full duration");
-        assert_eq!(s.wait(core.renew([renewed.token()])), Ok(Vec::new()));
+        assert_eq!(s.wait(core.renew([renewed_lease.token()])), Ok(Vec::new()));
     });
 }
 
@@ -302,9 +308,9 @@ fn watch_continues_when_core_leader_dies() {
             }
         }
         s.run_for(secs(1));
-        let seen: Vec<_> = changes.take().into_iter().map(Result::unwrap).collect();
-        assert!(seen.is_sorted_by(|a, b| a.version < b.version), "{seen:?}");
-        let values: Vec<u8> = seen.into_iter().map(|change| change.value.unwrap()[0]).collect();
+        let seen_changes: Vec<_> = changes.take().into_iter().map(Result::unwrap).collect();
+        assert!(seen_changes.is_sorted_by(|a, b| a.version < b.version), "{seen_changes:?}");
+        let values: Vec<u8> = seen_changes.into_iter().map(|change| change.value.unwrap()[0]).collect();
         assert_eq!(values, Vec::from_iter(0..40));
     });
 }
@@ -330,6 +336,7 @@ fn watch_fails_over_from_isolated_node() {
     });
 }
 
+/// The number of parts of the job that the workers share. Each part is one task of a task group.
 const PARTS: u32 = 12;
 
 /// Returns the sorted numbers of the parts of the job whose results are in the log.
@@ -342,14 +349,18 @@ async fn completed_parts(client: &Client) -> Vec<u32> {
     parts
 }
 
-/// A worker that follows the protocol of `net/server/examples/worker_pool`. `busy` is set while it works on a part.
+/// A worker that follows the protocol of `net/server/examples/worker_pool`. When it is assigned a part, it first
+/// appends "begins", which fences the part's previous worker. Then it does the work, unless the log already has the
+/// result. `busy` is set while it works on a part.
 async fn run_worker(client: Client, busy: Rc<Cell<bool>>) {
     let session = client.partition(P0).open_session(SessionKey(client.id().into())).await.unwrap();
+    // The session deduplicates appends that the client retries.
     let mut sequence = 1;
     // Returns false if the part has since been assigned to another worker.
     let mut append = async |task: HeldTask, text: &str| {
-        let next = SessionRef { session, sequence: Sequence(sequence) };
-        match client.append_with(P0, AppendOptions::new().fence(task.fence).session(next), text).await {
+        let session_ref = SessionRef { session, sequence: Sequence(sequence) };
+        match client.append_with(P0, AppendOptions::new().fence(task.fence).session(session_ref), text).await
+        {
             Ok(_) => sequence += 1,
             Err(Error::Rejected(RequestError::TokenTooOld { .. })) => return false,
             Err(error) => panic!("{error}"),
@@ -357,9 +368,9 @@ async fn run_worker(client: Client, busy: Rc<Cell<bool>>) {
         true
     };
     loop {
-        let mut pool = client.core().join("job", PARTS, secs(1)).await.unwrap();
+        let mut membership = client.core().join("job", PARTS, secs(1)).await.unwrap();
         loop {
-            match pool.next_event().await.unwrap() {
+            match membership.next_event().await.unwrap() {
                 TaskEvent::Assigned(task) => {
                     if append(task, "begins").await && !completed_parts(&client).await.contains(&task.number)
                     {
@@ -369,11 +380,11 @@ async fn run_worker(client: Client, busy: Rc<Cell<bool>>) {
                         append(task, &task.number.to_string()).await;
                     }
                 }
-                TaskEvent::ReleaseRequested(task) => pool.release_task(task).await.unwrap(),
+                TaskEvent::ReleaseRequested(task) => membership.release_task(task).await.unwrap(),
                 _ => break,
             }
             if completed_parts(&client).await.len() >= PARTS as usize {
-                return pool.leave().await.unwrap();
+                return membership.leave().await.unwrap();
             }
         }
     }
@@ -391,24 +402,31 @@ fn each_part_of_job_is_completed_exactly_once() {
                 (client.id(), client.spawn(run_worker(client.clone(), Rc::clone(&busy))), busy)
             };
             let (paused_id, paused_worker, busy) = start_worker();
-            let mut others = vec![start_worker(), start_worker()];
+            let mut other_workers = vec![start_worker(), start_worker()];
             s.wait_until(WAIT_TIMEOUT, "the first worker begins a part", || busy.get());
             s.pause(paused_id);
-            s.wait_until(WAIT_TIMEOUT, "the second worker begins a part", || others[0].2.get());
+            s.wait_until(WAIT_TIMEOUT, "the second worker begins a part", || {
+                let (_, _, is_second_busy) = &other_workers[0];
+                is_second_busy.get()
+            });
             if kill_worker {
-                s.kill(others.remove(0).0);
-                others.push(start_worker());
+                s.kill(other_workers.remove(0).0);
+                other_workers.push(start_worker());
             } else {
                 let leader = s.leader(CORE);
                 s.kill(leader);
                 s.start(leader);
             }
-            others.into_iter().for_each(|(_, worker, _)| s.wait(worker));
-            let (reader, all) = (s.client(), Vec::from_iter(0..PARTS));
-            assert_eq!(s.wait(completed_parts(&reader)), all);
+            other_workers.into_iter().for_each(|(_, worker, _)| s.wait(worker));
+            let (reader, all_parts) = (s.client(), Vec::from_iter(0..PARTS));
+            assert_eq!(s.wait(completed_parts(&reader)), all_parts);
             s.resume(paused_id);
             s.wait(paused_worker);
-            assert_eq!(s.wait(completed_parts(&reader)), all, "the worker that was paused changes nothing");
+            assert_eq!(
+                s.wait(completed_parts(&reader)),
+                all_parts,
+                "the worker that was paused changes nothing"
+            );
         });
     }
 }

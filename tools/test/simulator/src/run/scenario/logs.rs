@@ -1,4 +1,9 @@
 //! Logs that are created, written and deleted while nodes are offline, restart or lose their disks.
+//!
+//! The *catalog* is the consistent core's list of logs and their partitions, of which each node caches a copy. A
+//! *snapshot point* is the position at which a replica restarts its log when the leader has removed the entries that
+//! it is missing. The checkers reject a trim or a seal that they do not expect, so the tests announce each in advance
+//! through `forced_trims` and `forced_seal`.
 
 use super::*;
 use tidelog_net::client::logs::LogChange;
@@ -6,10 +11,12 @@ use tidelog_net::client::reads::{Start, TailError, TailEvent};
 use tidelog_net::client::writes::AppendOptions;
 use tidelog_net::client::{Batch, Log, LogOptions};
 
+/// Creates the log named "wal".
 fn create(s: &Scenario, client: &Client, options: LogOptions) -> Log {
     s.wait(client.handle.cluster().create_log("wal", options)).unwrap()
 }
 
+/// Tells the checkers to expect the deletion of the log, and deletes it without force.
 fn delete(s: &Scenario, client: &Client, log: &Log) {
     s.run.borrow_mut().checkers.catalog.record_deletion_by_id(log.id(), false);
     s.wait(client.handle.cluster().delete_log(log.name())).unwrap();
@@ -63,18 +70,19 @@ fn offline_node_drops_deleted_log_and_never_recreates_it() {
 #[test]
 fn handles_of_deleted_log_never_reach_recreated_log() {
     scenario(|s| {
-        let (client, deleted) = (s.client(), Error::Rejected(RequestError::LogDeleted));
+        let (client, deleted_error) = (s.client(), Error::Rejected(RequestError::LogDeleted));
         let log = create(s, &client, LogOptions::until_trimmed());
-        let old = log.partition(0);
-        let (mut writer, mut tail) = (s.wait(old.acquire_writer()).unwrap(), old.tail(Start::First));
+        let old_partition = log.partition(0);
+        let (mut writer, mut tail) =
+            (s.wait(old_partition.acquire_writer()).unwrap(), old_partition.tail(Start::First));
         assert!(matches!(s.wait(tail.next()), Some(Ok(TailEvent::CaughtUp { .. }))));
         delete(s, &client, &log);
         let new = create(s, &client, LogOptions::until_trimmed()).partition(0);
         assert_eq!(s.wait(client.append(new.id())).unwrap().offsets.start, Offset::ZERO);
 
-        assert_eq!(s.wait(tail.next()), Some(Err(TailError::Failed(deleted.clone()))));
-        assert_eq!(s.wait(writer.try_send("late").unwrap()), Err(deleted.clone()));
-        assert_eq!(s.wait(old.append("late")), Err(deleted));
+        assert_eq!(s.wait(tail.next()), Some(Err(TailError::Failed(deleted_error.clone()))));
+        assert_eq!(s.wait(writer.try_send("late").unwrap()), Err(deleted_error.clone()));
+        assert_eq!(s.wait(old_partition.append("late")), Err(deleted_error));
         assert_eq!(s.wait(new.describe()).unwrap().bounds.end, Offset(1));
     });
 }
@@ -84,18 +92,18 @@ fn handles_of_deleted_log_never_reach_recreated_log() {
 #[test]
 fn log_lookup_ignores_stale_catalog_of_isolated_node() {
     scenario(|s| {
-        let stale = s.others(s.leader(CORE))[0];
-        let client = s.client_of(&s.others(stale));
-        let old = create(s, &client, LogOptions::until_trimmed());
+        let stale_node = s.others(s.leader(CORE))[0];
+        let client = s.client_of(&s.others(stale_node));
+        let old_log = create(s, &client, LogOptions::until_trimmed());
         s.wait_for_convergence();
-        s.isolate(stale);
+        s.isolate(stale_node);
         let lookup = || {
-            let log = s.wait(s.client_of(&[stale]).handle.cluster().open_log_cached("wal")).unwrap();
+            let log = s.wait(s.client_of(&[stale_node]).handle.cluster().open_log_cached("wal")).unwrap();
             (log.id(), log.partition_count())
         };
         s.wait(client.handle.cluster().alter_log("wal", LogChange::new().partitions(2))).unwrap();
-        assert_eq!(lookup(), (old.id(), 2));
-        delete(s, &client, &old);
+        assert_eq!(lookup(), (old_log.id(), 2));
+        delete(s, &client, &old_log);
         let new = create(s, &client, LogOptions::until_trimmed());
         assert_eq!(lookup(), (new.id(), 1));
         s.run_for(secs(1));
@@ -109,33 +117,33 @@ fn log_lookup_ignores_stale_catalog_of_isolated_node() {
 #[test]
 fn stale_catalog_never_reports_live_log_as_deleted_or_missing() {
     scenario(|s| {
-        let stale = s.others(s.leader(CORE))[0];
-        let client = s.client_of(&s.others(stale));
-        let old = create(s, &client, LogOptions::until_trimmed());
+        let stale_node = s.others(s.leader(CORE))[0];
+        let client = s.client_of(&s.others(stale_node));
+        let old_log = create(s, &client, LogOptions::until_trimmed());
         s.wait_for_convergence();
-        s.isolate(stale);
-        delete(s, &client, &old);
+        s.isolate(stale_node);
+        delete(s, &client, &old_log);
         let new = create(s, &client, LogOptions::until_trimmed());
         s.wait(client.handle.cluster().create_log("later", LogOptions::until_trimmed())).unwrap();
-        s.others(stale).into_iter().for_each(|node| s.crash(node));
+        s.others(stale_node).into_iter().for_each(|node| s.crash(node));
 
         // The node stays isolated, because packets that are still in flight could update its catalog.
         let new_client = s.client();
         let cluster = new_client.handle.cluster();
-        let cached = s.wait(cluster.open_log_cached("wal")).unwrap();
-        assert_eq!((cached.id(), cached.uses_cached_catalog()), (old.id(), true));
-        let missing = s.wait(cluster.clone().within(secs(3)).open_log_cached("later")).unwrap_err();
-        assert!(missing.is_transient(), "{missing}");
+        let cached_log = s.wait(cluster.open_log_cached("wal")).unwrap();
+        assert_eq!((cached_log.id(), cached_log.uses_cached_catalog()), (old_log.id(), true));
+        let lookup_error = s.wait(cluster.clone().within(secs(3)).open_log_cached("later")).unwrap_err();
+        assert!(lookup_error.is_transient(), "{lookup_error}");
 
         s.heal();
         s.start_all();
         s.wait_for_convergence();
         wait_for_cleanup(s);
-        let (partition, stale) = (cached.partition(0), Error::StaleCatalog);
-        assert_eq!(s.wait(partition.describe()), Err(stale.clone()));
-        assert_eq!(s.wait(partition.append("late")), Err(stale.clone()));
-        assert_eq!(s.wait(partition.acquire_writer()).err(), Some(stale.clone()));
-        assert_eq!(s.wait(partition.tail(Start::First).next()), Some(Err(TailError::Failed(stale))));
+        let (partition, stale_error) = (cached_log.partition(0), Error::StaleCatalog);
+        assert_eq!(s.wait(partition.describe()), Err(stale_error.clone()));
+        assert_eq!(s.wait(partition.append("late")), Err(stale_error.clone()));
+        assert_eq!(s.wait(partition.acquire_writer()).err(), Some(stale_error.clone()));
+        assert_eq!(s.wait(partition.tail(Start::First).next()), Some(Err(TailError::Failed(stale_error))));
         assert_eq!(s.wait(cluster.open_log_cached("wal")).unwrap().id(), new.id());
         assert!(matches!(s.wait(cluster.open_log_cached("never")), Err(Error::NoSuchLog { .. })));
     });
@@ -165,6 +173,8 @@ fn wiped_node_does_not_bootstrap_existing_partition_again() {
     });
 }
 
+/// A follower is offline while the writer, the quota and a cursor are set and all 100 records are trimmed. The entries
+/// that carried these changes are gone, so the follower can learn them only from the snapshot point.
 #[test]
 fn partition_state_survives_full_trim_and_replicates_by_snapshot_point() {
     scenario_with(Profile::limit_follower_lag, |s| {
@@ -182,7 +192,7 @@ fn partition_state_survives_full_trim_and_replicates_by_snapshot_point() {
         s.run.borrow_mut().checkers.commits_mut().ledger(id.0).forced_trims.insert(100);
         s.wait(writer.trim(Offset(100))).unwrap();
         s.run_for(secs(3));
-        let before = s.wait(partition.describe()).unwrap();
+        let description_before = s.wait(partition.describe()).unwrap();
 
         s.start(lagging);
         s.wait_for_convergence();
@@ -190,13 +200,21 @@ fn partition_state_survives_full_trim_and_replicates_by_snapshot_point() {
         s.kill_all();
         s.start_all();
         s.make_leader(lagging, id);
-        let after = s.wait(partition.describe()).unwrap();
-        assert_eq!((after.bounds, after.settings), (before.bounds, before.settings));
-        assert_eq!((after.writer_token, after.cursors.len()), (before.writer_token, 1));
+        let description_after = s.wait(partition.describe()).unwrap();
+        assert_eq!(
+            (description_after.bounds, description_after.settings),
+            (description_before.bounds, description_before.settings)
+        );
+        assert_eq!(
+            (description_after.writer_token, description_after.cursors.len()),
+            (description_before.writer_token, 1)
+        );
         assert_eq!(s.wait(writer.try_send("next").unwrap()).unwrap().offsets.start, Offset(100));
     });
 }
 
+/// A commit hint is a WAL record that stores the high-water mark, and is written only from time to time.
+///
 /// Regression test: the low-water mark became durable before any commit hint that covered the trim. The restarted
 /// leader could not send a snapshot point until it had committed an entry, and that commit needed the replica that was
 /// waiting for the snapshot point.
@@ -226,7 +244,7 @@ fn leader_sends_snapshot_point_after_crash_right_after_trim() {
             append(); // This append writes a commit hint, which delays the next hint.
             s.run.borrow_mut().checkers.commits_mut().ledger(id.0).forced_trims.insert(10);
             s.wait(partition.trim(Offset(10))).unwrap();
-            let low_water = || s.replica(leader, id).expect("it runs").watermarks().low_water;
+            let low_water = || s.replica(leader, id).expect("the leader is running").watermarks().low_water;
             s.wait_until(WAIT_TIMEOUT, "entries are removed", || low_water().0 > 10);
             s.others(lagging).into_iter().for_each(|node| s.crash(node));
             [leader, lagging].into_iter().for_each(|node| s.start(node));
@@ -249,35 +267,37 @@ fn repair_below_trim_retains_records_covered_by_snapshot() {
         let partition = create(s, &client, LogOptions::until_trimmed()).partition(0);
         let (id, corrupt_node) = (partition.id(), s.others(s.leader(partition.id()))[0]);
         let append = || s.wait(client.append_with(id, AppendOptions::new(), &"x".repeat(1500))).unwrap();
-        let watermarks = |node| s.replica(node, id).expect("it runs").watermarks();
+        let watermarks = |node| s.replica(node, id).expect("the node is running").watermarks();
         s.run_for(secs(1));
-        let first = append().position.index;
+        let first_index = append().position.index;
         (1..20).for_each(|_| _ = append());
         s.wait_for_convergence();
         s.kill(corrupt_node);
-        let batch = s.run.borrow().checkers.log(corrupt_node, id.0).unwrap().entry(first.0).unwrap().batch;
+        let batch =
+            s.run.borrow().checkers.log(corrupt_node, id.0).unwrap().entry(first_index.0).unwrap().batch;
         super::recovery::corrupt_data_record(s, corrupt_node, batch);
 
         s.run.borrow_mut().checkers.commits_mut().ledger(id.0).forced_trims.insert(10);
         s.wait(partition.trim(Offset(10))).unwrap();
         for node in s.others(corrupt_node) {
             s.wait_until(WAIT_TIMEOUT, "the trim is applied", || {
-                watermarks(node).high_water.0 > first.0 + 19
+                watermarks(node).high_water.0 > first_index.0 + 19
             });
             let target = tidelog_net::reads::Target::Node(NodeId(node));
             s.wait(client.request(ClientRequest::snapshot(id, target))).unwrap();
-            s.wait_until(WAIT_TIMEOUT, "the entry is removed", || watermarks(node).low_water > first);
+            s.wait_until(WAIT_TIMEOUT, "the entry is removed", || watermarks(node).low_water > first_index);
         }
         s.start(corrupt_node);
         s.wait_until(WAIT_TIMEOUT, "the corrupt entry is dropped", || {
-            watermarks(corrupt_node).low_water > first
+            watermarks(corrupt_node).low_water > first_index
         });
         s.wait_for_convergence();
-        assert!(watermarks(corrupt_node).low_water <= first.plus(10), "{:?}", watermarks(corrupt_node));
+        assert!(watermarks(corrupt_node).low_water <= first_index.plus(10), "{:?}", watermarks(corrupt_node));
     });
 }
 
-/// Regression test: the leader has reached its limit of uncommitted entries, and they span several messages.
+/// Regression test: the followers' disks are full, so nothing commits. The leader has reached its limit of uncommitted
+/// entries, and they span several messages. A trim that comes after all of them must still free space on the followers.
 #[test]
 fn trim_after_long_uncommitted_tail_frees_full_followers() {
     for one_is_down in [false, true] {
@@ -302,8 +322,10 @@ fn trim_after_long_uncommitted_tail_frees_full_followers() {
                 s.run_for(ms(50));
             }
             s.kill(writer.id());
-            let committed = watermarks().high_water;
-            s.assert_throughout(secs(17), "nothing is committed", || watermarks().high_water == committed);
+            let high_water_when_full = watermarks().high_water;
+            s.assert_throughout(secs(17), "nothing is committed", || {
+                watermarks().high_water == high_water_when_full
+            });
 
             let cursor_deletion = partition.delete_cursor("consumer");
             s.run_for(ms(100));
@@ -324,27 +346,28 @@ fn followers_retain_trimmed_entries_only_for_lagging_replica() {
         let partition = create(s, &client, LogOptions::until_trimmed()).partition(0);
         let (id, leader) = (partition.id(), s.leader(partition.id()));
         let (follower, offline) = (s.others(leader)[0], s.others(leader)[1]);
-        let low_water = |node| s.replica(node, id).map_or(Index::ZERO, |it| it.watermarks().low_water);
+        let low_water =
+            |node| s.replica(node, id).map_or(Index::ZERO, |replica| replica.watermarks().low_water);
         let append_and_trim = |end| {
             let last = (0..10).map(|_| s.wait(client.append(id)).unwrap().position.index).last().unwrap();
             s.run.borrow_mut().checkers.commits_mut().ledger(id.0).forced_trims.insert(end);
             s.wait(partition.trim(Offset(end))).unwrap();
             last
         };
-        let first = append_and_trim(10);
+        let first_round_last_index = append_and_trim(10);
         s.wait_until(secs(2), "all replicas release the entries", || {
-            (1..=3).all(|node| low_water(node) >= first)
+            (1..=3).all(|node| low_water(node) >= first_round_last_index)
         });
 
         s.kill(offline);
         let first_missing = s.replica(leader, id).unwrap().watermarks().last.next();
-        let second = append_and_trim(20);
+        let second_round_last_index = append_and_trim(20);
         s.assert_throughout(secs(5), "the follower retains the entries", || {
             low_water(follower) <= first_missing
         });
         s.start(offline);
         s.wait_until(secs(5), "all replicas release the entries", || {
-            (1..=3).all(|node| low_water(node) >= second)
+            (1..=3).all(|node| low_water(node) >= second_round_last_index)
         });
     });
 }
@@ -364,6 +387,8 @@ fn retention_can_be_set_when_every_disk_is_full() {
     });
 }
 
+/// Fills every disk with one log, and asserts that appends succeed again after `free_space`. Runs on a single node, and
+/// then on three nodes.
 fn assert_frees_space_on_full_disks(free_space: fn(&Scenario, &Client, &Log)) {
     for configure in [single_node, |_: &mut Profile| {}] {
         scenario_with(configure, |s| {
@@ -441,6 +466,7 @@ fn assert_deletion_frees_full_follower(puts: usize, follows_core: bool) {
             (0..60).for_each(|_| _ = append());
         }
         delete(s, &client, &log);
+        // `None` while the replica exists. Afterwards, whether the node's own partition map shows the deletion.
         let removal_is_in_map = || {
             let run = s.run.borrow();
             let shard = run.cluster.nodes[&full_node].process.as_ref().unwrap().shard();
@@ -456,6 +482,8 @@ fn assert_deletion_frees_full_follower(puts: usize, follows_core: bool) {
     });
 }
 
+/// The retention in a node's configuration file applies only at the bootstrap, so a shorter value at a later start must
+/// not expire any record.
 #[test]
 fn stale_retention_in_node_config_removes_nothing() {
     scenario(|s| {
@@ -473,14 +501,14 @@ fn stale_retention_in_node_config_removes_nothing() {
 #[test]
 fn handle_discovers_partitions_added_by_another_client() {
     scenario(|s| {
-        let old = create(s, &s.client(), LogOptions::until_trimmed());
+        let old_log = create(s, &s.client(), LogOptions::until_trimmed());
         for count in [4, 9] {
             s.run_for(secs(3));
             let new = s
                 .wait(s.client().handle.cluster().alter_log("wal", LogChange::new().partitions(count)))
                 .unwrap();
             s.run_for(ms(1200));
-            assert!((0..100).all(|key| old.partition_for([key]).id() == new.partition_for([key]).id()));
+            assert!((0..100).all(|key| old_log.partition_for([key]).id() == new.partition_for([key]).id()));
         }
     });
 }
@@ -488,17 +516,17 @@ fn handle_discovers_partitions_added_by_another_client() {
 #[test]
 fn seal_covers_undiscovered_partitions_and_prevents_new_ones() {
     scenario(|s| {
-        let (other, client) = (s.client().handle.cluster(), s.client());
-        let grow = |count| s.wait(other.alter_log("wal", LogChange::new().partitions(count)));
-        let old = create(s, &client, LogOptions::until_trimmed().replicas(1));
+        let (other_cluster_handle, client) = (s.client().handle.cluster(), s.client());
+        let grow = |count| s.wait(other_cluster_handle.alter_log("wal", LogChange::new().partitions(count)));
+        let old_log = create(s, &client, LogOptions::until_trimmed().replicas(1));
         for id in grow(3).unwrap().info().partitions.iter() {
             s.run.borrow_mut().checkers.commits_mut().ledger(id.0).forced_seal = true;
         }
-        assert_eq!(old.partition_count(), 1, "the handle has not discovered the new partitions yet");
-        let ends = s.wait(old.seal()).unwrap().all().unwrap();
+        assert_eq!(old_log.partition_count(), 1, "the handle has not discovered the new partitions yet");
+        let ends = s.wait(old_log.seal()).unwrap().all().unwrap();
         assert!(ends.len() == 3 && ends.iter().all(|bounds| bounds.sealed));
         // The rejection does not depend on a response from any partition.
-        s.kill(s.leader(old.partition(0).id()));
+        s.kill(s.leader(old_log.partition(0).id()));
         assert!(matches!(grow(4), Err(Error::Log(tidelog_metadata::LogRejection::Sealed { .. }))));
     });
 }

@@ -1,4 +1,8 @@
 //! Membership changes: nodes that join, leave or replace a lost data directory, and replicas that move between nodes.
+//!
+//! The *map* is the consistent core's partition map, which records where each partition's replicas are. It identifies
+//! a node's data directory by its *incarnation*, an id that changes when the directory is wiped. `s.admit(node, true)`
+//! admits a node as the replacement of its lost directory, and `s.admit(node, false)` admits it as a new member.
 
 use super::*;
 use tidelog_metadata::MoveReason;
@@ -73,19 +77,20 @@ pub(super) fn find_wait_status(s: &Scenario, kind: &str) -> WaitStatus {
     panic!("no node lists a wait of the kind {kind}");
 }
 
-/// Two of three voters are replaced, and the leader is killed at each step. The former voters delete their replicas.
+/// Two of three voters are replaced, and the leader is killed at each configuration change of each move. The former
+/// voters delete their replicas.
 #[test]
 fn partition_moves_under_load_while_leaders_are_killed() {
     scenario_with(with_nodes(5), |s| {
-        let ((old, new), load) = (freeze_placement(s), s.start_appending(ms(5)));
-        for (from, to) in old.iter().copied().zip(new.iter().copied()) {
+        let ((old_voters, free_nodes), load) = (freeze_placement(s), s.start_appending(ms(5)));
+        for (from, to) in old_voters.iter().copied().zip(free_nodes.iter().copied()) {
             let mut last_configuration = s.configuration(P0);
             s.wait(s.client().core().move_replica(P0, NodeId(from), NodeId(to))).unwrap();
             while s.voters(P0).contains(&from) {
                 let leader = s.leader(P0);
                 s.wait_until(WAIT_TIMEOUT, "the move takes its next step", || {
-                    s.replica(leader, P0).is_none_or(|it| {
-                        !it.is_leader() || it.log().configured_at().index > last_configuration
+                    s.replica(leader, P0).is_none_or(|replica| {
+                        !replica.is_leader() || replica.log().configured_at().index > last_configuration
                     })
                 });
                 s.kill(leader);
@@ -97,12 +102,15 @@ fn partition_moves_under_load_while_leaders_are_killed() {
         }
         s.wait(load.finish());
         s.wait_until(WAIT_TIMEOUT, "the old replicas are removed", || {
-            old[..2].iter().all(|node| !s.has_replica(*node, P0))
+            old_voters[..2].iter().all(|node| !s.has_replica(*node, P0))
         });
         s.kill_all();
         s.start_all();
-        assert_eq!(BTreeSet::from_iter(s.voters(P0)), BTreeSet::from([old[2], new[0], new[1]]));
-        assert!(old[..2].iter().all(|node| !s.has_replica(*node, P0)));
+        assert_eq!(
+            BTreeSet::from_iter(s.voters(P0)),
+            BTreeSet::from([old_voters[2], free_nodes[0], free_nodes[1]])
+        );
+        assert!(old_voters[..2].iter().all(|node| !s.has_replica(*node, P0)));
         s.wait_for_convergence();
     });
 }
@@ -113,38 +121,42 @@ fn partition_moves_under_load_while_leaders_are_killed() {
 fn leader_with_stale_map_does_not_execute_cancelled_move() {
     for leads_from_start in [false, true] {
         scenario_with(with_nodes(4), |s| {
-            let (old, new) = freeze_placement(s);
-            let (stale, other, from, to) = (old[0], old[1], old[2], new[0]);
+            let (old_voters, free_nodes) = freeze_placement(s);
+            let (stale_node, other_voter, from, to) =
+                (old_voters[0], old_voters[1], old_voters[2], free_nodes[0]);
             s.make_leader(
-                s.voters(CORE).into_iter().find(|node| *node != stale).expect("three voters"),
+                s.voters(CORE)
+                    .into_iter()
+                    .find(|node| *node != stale_node)
+                    .expect("the core has three voters"),
                 CORE,
             );
-            s.make_leader(if leads_from_start { stale } else { other }, P0);
+            s.make_leader(if leads_from_start { stale_node } else { other_voter }, P0);
             // The new replica cannot catch up for now.
             s.run.borrow().cluster.nodes[&to].drop_messages_of(Some(P0));
             let core = s.client().core();
             s.wait(core.move_replica(P0, NodeId(from), NodeId(to))).unwrap();
             s.wait_until(WAIT_TIMEOUT, "the learner is in the map", || {
-                s.node_map_satisfies(stale, |map| {
+                s.node_map_satisfies(stale_node, |map| {
                     map.entry(P0).is_some_and(|entry| entry.members.contains(NodeId(to)))
                 })
             });
-            s.run.borrow().cluster.nodes[&stale].drop_messages_of(Some(CORE));
+            s.run.borrow().cluster.nodes[&stale_node].drop_messages_of(Some(CORE));
             s.wait(core.cancel_move(P0)).unwrap();
             s.run.borrow().cluster.nodes[&to].drop_messages_of(None);
             if !leads_from_start {
                 s.wait_for_moves();
-                s.make_leader(stale, P0);
+                s.make_leader(stale_node, P0);
             }
             s.assert_throughout(secs(10), "the voters stay", || {
-                s.run.borrow().cluster.voters(stale, 0) == old
+                s.run.borrow().cluster.voters(stale_node, 0) == old_voters
             });
-            assert!(s.node_map_satisfies(stale, |map| {
+            assert!(s.node_map_satisfies(stale_node, |map| {
                 map.move_request(P0).is_some_and(|request| request.reason == MoveReason::Operator)
             }));
-            s.run.borrow().cluster.nodes[&stale].drop_messages_of(None);
+            s.run.borrow().cluster.nodes[&stale_node].drop_messages_of(None);
             s.wait_for_moves();
-            assert_eq!(s.voters(P0), old);
+            assert_eq!(s.voters(P0), old_voters);
         });
     }
 }
@@ -244,8 +256,8 @@ fn replacement_right_after_power_loss_admits_new_directory() {
         s.crash(3);
         s.wipe(3);
         s.start(3);
-        let early = s.wait(operator.request(ClientRequest::admit(NodeId(3), s.address(3), true)));
-        assert!(early.is_err() && s.status(1).connected.contains(&NodeId(3)), "{early:?}");
+        let early_response = s.wait(operator.request(ClientRequest::admit(NodeId(3), s.address(3), true)));
+        assert!(early_response.is_err() && s.status(1).connected.contains(&NodeId(3)), "{early_response:?}");
         s.heal();
         s.admit(3, true).unwrap();
         assert!(s.map_satisfies(|map| map.directory(NodeId(3)).is_some()));
@@ -275,11 +287,11 @@ fn node_wiped_during_replacement_is_replaced_again() {
 #[test]
 fn one_of_four_voters_is_replaced_and_votes_again() {
     scenario_with(with_nodes(4), |s| {
-        let (old, new) = freeze_placement(s);
-        reconfigure(s, &old, &new, false).unwrap();
+        let (old_voters, free_nodes) = freeze_placement(s);
+        reconfigure(s, &old_voters, &free_nodes, false).unwrap();
         reconfigure(s, &[1, 2, 3, 4], &[], false).unwrap();
         s.wait_until(WAIT_TIMEOUT, "the map has four voters", || {
-            s.map_satisfies(|map| map.entry(P0).is_some_and(|it| it.members.voters.len() == 4))
+            s.map_satisfies(|map| map.entry(P0).is_some_and(|entry| entry.members.voters.len() == 4))
         });
         restart_wiped(s, 3);
         s.admit(3, true).unwrap();
@@ -320,23 +332,26 @@ fn all_initial_members_are_replaced_one_by_one() {
 fn replacement_waits_for_leaderless_partitions() {
     let configure = |profile: &mut Profile| (profile.nodes, profile.partitions) = (vec![1, 2, 3, 4, 5], 8);
     scenario_with(configure, |s| {
-        let (old, _) = freeze_placement(s);
+        let (old_voters, _) = freeze_placement(s);
         s.wait_until(WAIT_TIMEOUT, "five nodes vote in the core", || {
             s.run.borrow().cluster.voters(1, CORE.0).len() == 5
         });
         s.run_for(secs(1));
-        let (down, lost) = (old[0], old[1]);
+        let (down_node, wiped_node) = (old_voters[0], old_voters[1]);
         let has_both_voters =
-            |partition: &PartitionId| old[..2].iter().all(|node| s.voters(*partition).contains(node));
-        let leaderless = (0..8).map(PartitionId).filter(has_both_voters).count() as u64;
-        s.kill(down);
-        restart_wiped(s, lost);
-        s.admit(lost, true).unwrap();
+            |partition: &PartitionId| old_voters[..2].iter().all(|node| s.voters(*partition).contains(node));
+        let leaderless_count = (0..8).map(PartitionId).filter(has_both_voters).count() as u64;
+        s.kill(down_node);
+        restart_wiped(s, wiped_node);
+        s.admit(wiped_node, true).unwrap();
         assert!(find_wait_status(s, "move_idle").waited_ms >= 10_000);
-        assert_eq!(s.wait(s.client().core().progress(NodeId(lost))).unwrap().lost_partitions, leaderless);
-        s.start(down);
-        wait_replaced(s, lost);
-        assert_eq!(s.voters(P0), old);
+        assert_eq!(
+            s.wait(s.client().core().progress(NodeId(wiped_node))).unwrap().lost_partitions,
+            leaderless_count
+        );
+        s.start(down_node);
+        wait_replaced(s, wiped_node);
+        assert_eq!(s.voters(P0), old_voters);
     });
 }
 
@@ -386,8 +401,8 @@ fn going_below_replication_factor_requires_force() {
         assert_eq!(find_wait_status(s, "balancing_off").command, "tidelog partition balance on");
         let core = s.client().core();
         s.wait(core.set_balancing(true)).unwrap();
-        s.wait_until(WAIT_TIMEOUT, "three voters", || {
-            s.map_satisfies(|map| map.entry(P0).is_some_and(|it| it.members.voters.len() == 3))
+        s.wait_until(WAIT_TIMEOUT, "the partition has three voters again", || {
+            s.map_satisfies(|map| map.entry(P0).is_some_and(|entry| entry.members.voters.len() == 3))
         });
 
         s.wait(core.remove(NodeId(3))).unwrap();
@@ -404,24 +419,27 @@ fn going_below_replication_factor_requires_force() {
 #[test]
 fn status_suggests_command_for_blocked_move_and_replacement() {
     scenario_with(with_nodes(4), |s| {
-        let ((old, new), core) = (freeze_placement(s), s.client().core());
-        s.run.borrow().cluster.nodes[&new[0]].drop_messages_of(Some(P0));
-        s.wait(core.move_replica(P0, NodeId(old[0]), NodeId(new[0]))).unwrap();
+        let ((old_voters, free_nodes), core) = (freeze_placement(s), s.client().core());
+        s.run.borrow().cluster.nodes[&free_nodes[0]].drop_messages_of(Some(P0));
+        s.wait(core.move_replica(P0, NodeId(old_voters[0]), NodeId(free_nodes[0]))).unwrap();
         let wait = find_wait_status(s, "move");
-        assert_eq!(wait.waits_for, format!("node {} to catch up with the log", new[0]));
+        assert_eq!(wait.waits_for, format!("node {} to catch up with the log", free_nodes[0]));
         assert_eq!(wait.command, "tidelog partition cancel 0");
         s.wait(core.cancel_move(P0)).unwrap();
         s.wait_for_moves();
-        s.run.borrow().cluster.nodes[&new[0]].drop_messages_of(None);
+        s.run.borrow().cluster.nodes[&free_nodes[0]].drop_messages_of(None);
 
-        restart_wiped(s, old[0]);
-        request_replacement(s, old[0]);
-        s.kill(old[0]);
-        assert_eq!(find_wait_status(s, "node_away").command, format!("tidelog member remove {}", old[0]));
-        s.remove(old[0]);
+        restart_wiped(s, old_voters[0]);
+        request_replacement(s, old_voters[0]);
+        s.kill(old_voters[0]);
+        assert_eq!(
+            find_wait_status(s, "node_away").command,
+            format!("tidelog member remove {}", old_voters[0])
+        );
+        s.remove(old_voters[0]);
         s.run_for(secs(1));
-        assert_eq!(s.voters(P0), s.others(old[0]));
-        assert!(s.others(old[0]).into_iter().all(|node| s.status(node).waits.is_empty()));
+        assert_eq!(s.voters(P0), s.others(old_voters[0]));
+        assert!(s.others(old_voters[0]).into_iter().all(|node| s.status(node).waits.is_empty()));
     });
 }
 

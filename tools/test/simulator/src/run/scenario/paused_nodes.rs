@@ -11,9 +11,9 @@ use tidelog_net::reads::Target;
 fn paused_first_node_leaves_time_to_try_others() {
     scenario(|s| {
         let leader = s.leader(P0);
-        let (paused, other) = (s.others(leader)[0], s.others(leader)[1]);
+        let (paused, other_follower) = (s.others(leader)[0], s.others(leader)[1]);
         s.pause(paused);
-        for nodes in [[paused, leader, other], [paused, other, leader]] {
+        for nodes in [[paused, leader, other_follower], [paused, other_follower, leader]] {
             for timeout in [ms(500), secs(1), secs(2)] {
                 let response = s.wait(s.client_with(s.options(&nodes).timeout(timeout)).append(P0));
                 assert!(response.is_ok(), "{nodes:?} within {timeout:?}: {response:?}");
@@ -36,9 +36,10 @@ fn paused_leader_fails_only_a_few_appends() {
             let errors: Vec<_> = (0..40).filter_map(|_| s.wait(client.append(P0)).err()).collect();
             assert!(errors.len() <= 4, "{errors:#?}");
             for error in errors.iter().map(ToString::to_string) {
-                let names_both = error.contains(&s.address(leader).to_string()) && error.contains("500 ms");
+                let names_node_and_timeout =
+                    error.contains(&s.address(leader).to_string()) && error.contains("500 ms");
                 assert!(
-                    names_both && !error.contains("None"),
+                    names_node_and_timeout && !error.contains("None"),
                     "the error names the node and the timeout: {error}"
                 );
             }
@@ -53,23 +54,24 @@ fn appends_in_flight_to_paused_leader_do_not_block_failover() {
     scenario(|s| {
         let options = s.options(&s.nodes()).timeout(secs(60)).in_flight_max(64);
         let (client, leader) = (s.client_with(options.clone()), s.leader(P0));
-        let outcomes = || {
+        // Sends 64 appends at once. Returns `None` for each success, and the outcome of each failure.
+        let append_64 = || {
             let appends: Vec<_> = (0..64).map(|_| client.append(P0)).collect();
             Vec::from_iter(
                 appends.into_iter().map(|append| s.wait(append).err().map(|error| error.outcome())),
             )
         };
-        assert_eq!(outcomes(), [None; 64]);
+        assert_eq!(append_64(), [None; 64]);
         s.pause(leader);
         let paused_at = s.now();
-        assert_eq!(outcomes(), [Some(Outcome::Unknown); 64]);
-        assert_eq!(outcomes(), [None; 64]);
+        assert_eq!(append_64(), [Some(Outcome::Unknown); 64]);
+        assert_eq!(append_64(), [None; 64]);
         assert!(
             s.now() - paused_at < options.link_timeout,
             "the client does not wait for the connection to time out"
         );
         s.resume(leader);
-        assert_eq!(outcomes(), [None; 64]);
+        assert_eq!(append_64(), [None; 64]);
         s.wait_for_convergence();
     });
 }

@@ -20,9 +20,11 @@ fn dropped_writers_and_closed_sessions_free_their_slots() {
             s.wait(s.wait(log.writer()).unwrap().close()).unwrap();
             let session = s.wait(log.open_session(key)).unwrap();
             s.wait(log.close_session(key, session)).unwrap();
-            let late = log.append_once(SessionRef { session, sequence: Sequence(1) }, "late");
-            assert_eq!(s.wait(late), Err(RequestError::SessionExpired.into()));
+            let append_after_close = log.append_once(SessionRef { session, sequence: Sequence(1) }, "late");
+            assert_eq!(s.wait(append_after_close), Err(RequestError::SessionExpired.into()));
         }
+        // Two open writers use up the connection's sessions. A third is rejected, but acquiring the log's exclusive
+        // writer still succeeds.
         let _writers = [(); 2].map(|()| s.wait(log.writer()).unwrap());
         assert!(matches!(s.wait(log.writer()), Err(Error::Rejected(RequestError::SessionsFull { .. }))));
         s.wait(log.acquire_writer()).unwrap();

@@ -1,4 +1,4 @@
-//! Reads at every consistency level on every node, and tails, while leaders fail.
+//! Reads at every consistency level on every node, and tails (streaming reads that follow a log), while leaders fail.
 
 use super::*;
 use tidelog_net::client::ConsistencyLevel;
@@ -57,7 +57,8 @@ fn expired_read_times_out_even_if_leader_steps_down() {
             || ClientRequest::read(P0, .., ConsistencyLevel::Linearizable).at(Target::Node(NodeId(leader)));
         let reads =
             Vec::from_iter((40..200).map(|n| client.request(read().with_bytes_max(64).within(ms(10 * n)))));
-        // The pauses delay every tick, so that some read has expired before each one.
+        // The reads time out 10 ms apart. The pauses delay every tick of the leader by more than that, so some read has
+        // expired before each tick, including the tick in which the leader steps down.
         for _ in 0..60 {
             s.pause(leader);
             s.run_for(ms(36));
@@ -107,19 +108,19 @@ fn tail_continues_when_leader_is_killed() {
         let (writer, leader) = (s.client(), s.leader(P0));
         let append = || Some(s.wait(writer.append(P0)).unwrap().index);
         // `None` stands for the tail's `CaughtUp` event.
-        let mut expected = vec![append(), append(), None];
+        let mut expected_indexes = vec![append(), append(), None];
         let tail = s.client_of(&[leader]).tail(P0, Start::First, Target::Leader);
         s.wait_for_progress(&tail, 3);
 
         s.kill(leader);
         s.leader(P0);
-        expected.extend([append(), append()]);
+        expected_indexes.extend([append(), append()]);
         s.start(leader);
-        expected.push(append());
-        s.wait_until(secs(5), "the tail has every record", || tail.successes() >= expected.len());
+        expected_indexes.push(append());
+        s.wait_until(secs(5), "the tail has every record", || tail.successes() >= expected_indexes.len());
         let index = |event| if let TailEvent::Record(record) = event { Some(record.index) } else { None };
-        let seen: Vec<_> = tail.take().into_iter().map(|event| index(event.unwrap())).collect();
-        assert_eq!(seen, expected);
+        let seen_indexes: Vec<_> = tail.take().into_iter().map(|event| index(event.unwrap())).collect();
+        assert_eq!(seen_indexes, expected_indexes);
     });
 }
 
@@ -143,8 +144,8 @@ fn reads_are_linearizable_while_leaders_pause_and_die() {
         let reads = || readers.iter().map(Load::successes).sum::<usize>();
         s.pause_and_kill_leaders(P0, || {
             writers.iter().for_each(|writer| s.wait_for_progress(writer, 5));
-            let target = reads() + 20;
-            s.wait_until(WAIT_TIMEOUT, "reads succeed", || reads() >= target);
+            let target_read_count = reads() + 20;
+            s.wait_until(WAIT_TIMEOUT, "reads succeed", || reads() >= target_read_count);
         });
         readers.iter().for_each(|reader| s.wait_for_progress(reader, 5));
     });
@@ -154,12 +155,13 @@ fn reads_are_linearizable_while_leaders_pause_and_die() {
 #[test]
 fn tails_never_block_appends_and_are_cancelled_on_drop() {
     scenario_with(with_partitions(2), |s| {
-        const OTHER: PartitionId = PartitionId(1);
+        const OTHER_PARTITION: PartitionId = PartitionId(1);
         let leader = s.leader(P0);
-        s.make_leader(leader, OTHER);
+        s.make_leader(leader, OTHER_PARTITION);
         let client = s.client_with(s.options(&[leader]).in_flight_max(4200));
-        let next = Start::from(s.wait(client.append(P0)).unwrap().offsets.end);
-        let parked = || {
+        let log_end = Start::from(s.wait(client.append(P0)).unwrap().offsets.end);
+        // The number of reads that wait on the leader for new records.
+        let parked_reads = || {
             let bounds = s.status(leader).bounds;
             bounds
                 .into_iter()
@@ -167,20 +169,25 @@ fn tails_never_block_appends_and_are_cancelled_on_drop() {
                 .expect("the status lists this bound")
                 .used
         };
-        let live_tail = client.tail(P0, next, Target::Leader);
-        let mut tails = Vec::from_iter((0..4199).map(|_| client.partition(P0).tail(next)));
+        // Open 4,200 tails in all, more than the 4,096 requests that a node allows a connection to have in flight.
+        let live_tail = client.tail(P0, log_end, Target::Leader);
+        let mut tails = Vec::from_iter((0..4199).map(|_| client.partition(P0).tail(log_end)));
         for _ in 0..20 {
             for tail in &mut tails {
                 while tail.poll_next(&mut Context::from_waker(Waker::noop())).is_ready() {}
             }
             s.run_for(ms(50));
         }
-        assert_eq!(parked(), 4095, "the last request slot of the connection stays free for cancellations");
-        s.wait_within(ms(100), client.append(OTHER)).unwrap();
+        assert_eq!(
+            parked_reads(),
+            4095,
+            "the last request slot of the connection stays free for cancellations"
+        );
+        s.wait_within(ms(100), client.append(OTHER_PARTITION)).unwrap();
 
         drop(tails);
         s.run_for(secs(2));
-        assert_eq!(parked(), 1);
+        assert_eq!(parked_reads(), 1);
         live_tail.take();
         let index = s.wait(client.append(P0)).unwrap().index;
         s.run_for(ms(100));

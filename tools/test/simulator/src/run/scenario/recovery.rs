@@ -1,6 +1,7 @@
 //! Partitions that cannot recover by themselves, for example after the loss of a majority, and the recovery planner
 //! that an operator uses for them. Each such recovery begins a new recovery epoch, which makes generations, fencing
-//! tokens and versions jump past any that were lost.
+//! tokens and versions jump past any that were lost. A *survivor* is a replica that remains after the loss. The plan
+//! chooses one survivor, which continues the partition as its only voter until the others are added again.
 
 use super::members::raw_ids;
 use super::*;
@@ -38,7 +39,7 @@ fn wait_status(s: &Scenario, node: u64) -> tidelog::status::WaitStatus {
 }
 
 fn voters(s: &Scenario, partition: PartitionId) -> Vec<u64> {
-    raw_ids(&replica_status(s, s.leader(partition), partition).expect("it leads").voters)
+    raw_ids(&replica_status(s, s.leader(partition), partition).expect("the leader has a replica").voters)
 }
 
 /// Builds the recovery plan for all partitions, after giving leaders without a majority time to step down.
@@ -91,13 +92,16 @@ pub(super) fn apply_until_blocked(s: &Scenario, reason: &str) {
 /// Tells the checkers that acknowledged records are about to be lost on purpose. From now on, they check each node only
 /// in isolation.
 pub(super) fn allow_data_loss(s: &Scenario) {
+    // No node has the id 0, so this switches the checkers' mode without exempting any node.
     s.run.borrow_mut().checkers.mark_hostile(0);
 }
 
+/// Appends a record to the first partition, and returns the index of its entry.
 fn append_index(s: &Scenario) -> Index {
     append_record(s).index
 }
 
+/// Appends a record to the first partition. After [`allow_data_loss`], the append bypasses the checkers.
 fn append_record(s: &Scenario) -> tidelog::Appended {
     s.leader(P0);
     let client = s.client_of(&running_nodes(s));
@@ -105,16 +109,20 @@ fn append_record(s: &Scenario) -> tidelog::Appended {
     if is_checked { s.wait(client.append(P0)) } else { s.wait(client.partition(P0).append("a")) }.unwrap()
 }
 
-fn until_committed(s: &Scenario, nodes: &[u64], partition: PartitionId, index: u64) {
-    let knows = |node: &u64| replica_status(s, *node, partition).is_some_and(|p| p.high_water.0 >= index);
-    s.wait_until(WAIT_TIMEOUT, "the nodes know that the entry is committed", || nodes.iter().all(knows));
+/// Waits until the high-water mark of each of `nodes` has reached `index`.
+fn wait_until_committed(s: &Scenario, nodes: &[u64], partition: PartitionId, index: u64) {
+    let knows_commit =
+        |node: &u64| replica_status(s, *node, partition).is_some_and(|p| p.high_water.0 >= index);
+    s.wait_until(WAIT_TIMEOUT, "the nodes know that the entry is committed", || {
+        nodes.iter().all(knows_commit)
+    });
 }
 
 /// Changes the first partition to these members. New voters are added as learners first.
 fn reconfigure(s: &Scenario, voters: &[u64], learners: &[u64]) {
     let (client, deadline) = (s.client_of(&running_nodes(s)), s.now() + WAIT_TIMEOUT);
     loop {
-        let status = replica_status(s, s.leader(P0), P0).expect("it leads");
+        let status = replica_status(s, s.leader(P0), P0).expect("the leader has a replica");
         let (current_voters, current_learners) = (raw_ids(&status.voters), raw_ids(&status.learners));
         if (&current_voters[..], &current_learners[..]) == (voters, learners)
             && status.high_water >= status.configuration
@@ -145,7 +153,7 @@ fn commit_record_on_three_nodes(s: &Scenario) -> Index {
     reconfigure(s, &[1, 2, 3], &[]);
     wait_for_partition_maps(s);
     let index = append_index(s);
-    until_committed(s, &[1, 2, 3], P0, index.0);
+    wait_until_committed(s, &[1, 2, 3], P0, index.0);
     index
 }
 
@@ -163,7 +171,8 @@ fn recover_from_node_1(s: &Scenario) {
     apply(s, [2, 3]).unwrap();
 }
 
-/// Does what `tidelog node adopt` does.
+/// Does what `tidelog node adopt` does: accepts a copied or moved data directory as the node's own. `is_older` declares
+/// that the directory is an older copy, such as a restored backup, which skips more recovery epochs than a move does.
 fn adopt(s: &Scenario, node: u64, is_older: bool) {
     let dir = std::path::Path::new("/data/node");
     tidelog::internal::adoption::adopt(&mut s.world.boot(node), dir, true, is_older).unwrap();
@@ -185,7 +194,7 @@ fn wait_for_partition_maps(s: &Scenario) {
 fn tear_write(s: &Scenario, leader: u64) -> u64 {
     let client = s.client_of(&[leader]);
     let index = s.wait(client.partition(P0).append("whole")).unwrap().index.0 + 1;
-    until_committed(s, &running_nodes(s), P0, index - 1);
+    wait_until_committed(s, &running_nodes(s), P0, index - 1);
     s.run_for(ms(20));
     running_nodes(s).into_iter().filter(|node| *node != leader).for_each(|node| s.kill(node));
     drop(client.partition(P0).append("torn"));
@@ -193,27 +202,28 @@ fn tear_write(s: &Scenario, leader: u64) -> u64 {
     s.wait_until(secs(1), "the leader writes the record", || batch().is_some());
     s.kill(client.id());
     s.crash(leader);
-    corrupt_data_record(s, leader, batch().expect("it is written"));
+    corrupt_data_record(s, leader, batch().expect("the leader has written the record"));
     index
 }
 
 /// Corrupts the first data record of a batch.
-pub(super) fn corrupt_data_record(s: &Scenario, node: u64, batch: u64) {
-    corrupt_first_record(s, node, batch, kind::DATA);
+pub(super) fn corrupt_data_record(s: &Scenario, node: u64, batch_lsn: u64) {
+    corrupt_first_record(s, node, batch_lsn, kind::DATA);
 }
 
 /// Flips a bit in the payload of the first record of `kind` in the WAL batch at LSN `batch`.
-pub(super) fn corrupt_first_record(s: &Scenario, node: u64, batch: u64, kind: u8) {
-    let (path, base) = crate::wal_reader::segment_file(&s.world, (node, 0), batch).unwrap();
+pub(super) fn corrupt_first_record(s: &Scenario, node: u64, batch_lsn: u64, kind: u8) {
+    let (path, base_lsn) = crate::wal_reader::segment_file(&s.world, (node, 0), batch_lsn).unwrap();
     let items = wal_reader::items_at(&s.world.durable_contents(node, &path).unwrap());
     let records = items.into_iter().find_map(|(_, item)| match item {
-        Item::Batch(found) if found.lsn == batch => Some(found.records),
+        Item::Batch(found) if found.lsn == batch_lsn => Some(found.records),
         _ => None,
     });
     let preceding_bytes: u64 =
         records.unwrap().iter().take_while(|record| record.kind != kind).map(|record| record.bytes).sum();
-    assert!(s.world.flip_bit(node, path, batch - base + 128 + preceding_bytes + 64));
-    s.run.borrow_mut().atlas.record_corrupt_batch((node, 0), batch);
+    let record_offset = batch_lsn - base_lsn + wal_reader::BATCH_HEADER_BYTES as u64 + preceding_bytes;
+    assert!(s.world.flip_bit(node, path, record_offset + wal_reader::RECORD_HEADER_BYTES as u64));
+    s.run.borrow_mut().atlas.record_corrupt_batch((node, 0), batch_lsn);
 }
 
 /// Regression test: the partition never got a leader, and the plan said that it needed no recovery.
@@ -221,7 +231,7 @@ pub(super) fn corrupt_first_record(s: &Scenario, node: u64, batch: u64, kind: u8
 fn torn_write_with_lost_node_is_reported_and_dropped() {
     scenario(|s| {
         s.make_leader(1, P0);
-        let torn = tear_write(s, 1);
+        let torn_index = tear_write(s, 1);
         s.wipe(3);
         [1, 2].into_iter().for_each(|node| s.start(node));
         s.assert_throughout(secs(8), "no replica knows whether the entry was committed", || {
@@ -230,9 +240,12 @@ fn torn_write_with_lost_node_is_reported_and_dropped() {
         let partition_plan = first_partition_plan(s);
         assert_eq!(
             (partition_plan.outcome, partition_plan.kept_to),
-            (RecoveryOutlook::Undecidable, torn - 1)
+            (RecoveryOutlook::Undecidable, torn_index - 1)
         );
-        assert_eq!(partition_plan.corrupt_entry.map(|entry| (entry.node, entry.index)), Some((1, torn)));
+        assert_eq!(
+            partition_plan.corrupt_entry.map(|entry| (entry.node, entry.index)),
+            Some((1, torn_index))
+        );
         assert_eq!([1, 2].map(|node| wait_status(s, node).kind), ["entry", "leader"]);
         assert!(wait_status(s, 1).waited_ms >= 8_000 && wait_status(s, 1).command == "tidelog recover plan");
         assert!(apply(s, []).unwrap_err().reason.contains("the members 3 do not answer"));
@@ -259,15 +272,15 @@ fn single_voter_truncates_torn_write_automatically() {
                 s.kill(2);
             }
             allow_data_loss(s);
-            let before = s.generation(P0);
-            let torn = tear_write(s, 1);
+            let generation_before = s.generation(P0);
+            let torn_index = tear_write(s, 1);
             s.start_all();
             assert_eq!(
                 append_index(s).0,
-                torn + 1,
+                torn_index + 1,
                 "the record follows the first entry of the new generation"
             );
-            assert!(s.generation(P0) > before + Generation::PER_RECOVERY_EPOCH);
+            assert!(s.generation(P0) > generation_before + Generation::PER_RECOVERY_EPOCH);
         });
     }
 }
@@ -278,15 +291,15 @@ fn core_recovers_with_remaining_nodes() {
     scenario_with(with_nodes(4), |s| {
         commit_record_on_three_nodes(s);
         let core_voters = voters(s, CORE);
-        let lost = Nodes::from([core_voters[0], core_voters[1]]);
-        lost.iter().for_each(|node| s.wipe(*node));
+        let lost_nodes = Nodes::from([core_voters[0], core_voters[1]]);
+        lost_nodes.iter().for_each(|node| s.wipe(*node));
         let core = plan(s).partitions.pop().unwrap();
         assert_eq!(
             (core.outcome, core.node),
             (RecoveryOutlook::Recoverable, Some(core_voters[2])),
             "{core:?}"
         );
-        apply(s, lost.clone()).unwrap();
+        apply(s, lost_nodes.clone()).unwrap();
         let status = replica_status(s, s.leader(CORE), CORE).unwrap();
         assert_eq!(status.voters.len() + status.learners.len(), 2, "{status:?}");
         let core = s.client_of(&running_nodes(s)).core();
@@ -304,7 +317,7 @@ fn recovery_rejects_replica_removed_while_offline() {
         commit_record_on_three_nodes(s);
         s.kill(1);
         reconfigure(s, &[4, 5, 6], &[]);
-        let later_append = append_index(s);
+        let later_index = append_index(s);
         wait_for_partition_maps(s);
         (2..=6).for_each(|node| s.kill(node));
         s.start(1);
@@ -321,7 +334,7 @@ fn recovery_rejects_replica_removed_while_offline() {
                 .contains("partition 0: the members 4,5,6 do not answer either")
         );
         (4..=6).for_each(|node| s.start(node));
-        assert!(append_index(s) > later_append);
+        assert!(append_index(s) > later_index);
     });
 }
 
@@ -333,14 +346,14 @@ fn survivor_unknown_to_chosen_replica_gets_new_replica() {
         commit_record_on_three_nodes(s);
         s.kill(1);
         reconfigure(s, &[2, 3, 4], &[]);
-        let later_append = append_index(s);
+        let later_index = append_index(s);
         wait_for_partition_maps(s);
         [2, 3].into_iter().for_each(|node| s.kill(node));
         s.start(1);
         assert_eq!(first_partition_plan(s).node, Some(4));
         apply(s, [2, 3]).unwrap();
         assert_eq!(voters(s, P0), [1, 4]);
-        until_committed(s, &[1], P0, later_append.0);
+        wait_until_committed(s, &[1], P0, later_index.0);
     });
 }
 
@@ -350,8 +363,8 @@ fn survivor_unknown_to_chosen_replica_gets_new_replica() {
 fn second_survivor_retains_its_log() {
     scenario_with(five_replicas, |s| {
         s.wait(s.client().core().set_balancing(false)).unwrap();
-        let before = append_index(s);
-        until_committed(s, &s.nodes(), P0, before.0);
+        let index_before_loss = append_index(s);
+        wait_until_committed(s, &s.nodes(), P0, index_before_loss.0);
         s.run_for(secs(2));
         (3..=5).for_each(|node| s.kill(node));
         let mut recovery = accept(s, [3, 4, 5]).unwrap();
@@ -362,17 +375,18 @@ fn second_survivor_retains_its_log() {
             s.run_for(ms(200));
             assert!(s.now() < WAIT_TIMEOUT);
         }
-        let other = 3 - s.leader(P0);
-        assert_eq!(first_partition_plan(s).unpromoted, Nodes::from([other]));
+        // The recovery is interrupted here. One of the nodes 1 and 2 leads, and the other is still a learner.
+        let other_survivor = 3 - s.leader(P0);
+        assert_eq!(first_partition_plan(s).unpromoted, Nodes::from([other_survivor]));
         apply(s, [3, 4, 5]).unwrap();
         assert_eq!(voters(s, P0), [1, 2]);
-        let added_at = s.replica(other, P0).map(|replica| replica.member().added_at.index);
+        let added_at = s.replica(other_survivor, P0).map(|replica| replica.member().added_at.index);
         assert_eq!(added_at, Some(Index::ZERO), "it is the replica that the partition was bootstrapped with");
         for node in [1, 2] {
             s.kill(node);
             s.start(node);
         }
-        assert!(append_index(s) > before);
+        assert!(append_index(s) > index_before_loss);
     });
 }
 
@@ -386,6 +400,7 @@ fn prepared_survivor_waits_for_recovery_until_released() {
         let status = || replica_status(s, 1, P0).expect("node 1 has a replica");
         s.wait_until(WAIT_TIMEOUT, "the replica reports that it is leaderless", || status().leaderless);
         let promised_generation = status().generation.plus_recovery_epochs(2);
+        // Prepare node 1 for a recovery by node 4, which never happens. Node 1 then ignores the old majority.
         let prepare = ClientRequest::prepare_recovery(P0, NodeId(1), promised_generation, NodeId(4));
         s.wait(s.client_of(&[1]).request(prepare)).unwrap();
         s.kill(1);
@@ -400,7 +415,7 @@ fn prepared_survivor_waits_for_recovery_until_released() {
         assert_eq!(wait_status(s, 1).kind, "recovery");
         assert_eq!(first_partition_plan(s).stranded, Nodes::from([1]));
         apply(s, []).unwrap();
-        until_committed(s, &[1], P0, later_append.index.0);
+        wait_until_committed(s, &[1], P0, later_append.index.0);
     });
 }
 
@@ -415,16 +430,19 @@ fn lost_session_is_not_confused_with_later_session() {
         let open = |key| s.wait(client.open_session(SessionKey(key))).unwrap();
         // Open the session after the indexes that the recovery will write.
         (0..10).for_each(|_| _ = s.wait(client.append("lost")).unwrap());
-        let lost = open(0);
+        let lost_session = open(0);
         recover_from_node_1(s);
 
-        let later = (1..).map(open).find(|later| later.without_recovery_epoch() >= lost).unwrap();
-        assert_eq!(later.without_recovery_epoch(), lost, "it was opened at the same index");
+        let later_session = (1..)
+            .map(open)
+            .find(|later_session| later_session.without_recovery_epoch() >= lost_session)
+            .unwrap();
+        assert_eq!(later_session.without_recovery_epoch(), lost_session, "it was opened at the same index");
         let append =
             |session| s.wait(client.append_once(SessionRef { session, sequence: Sequence(1) }, "same"));
-        let first = append(later).unwrap();
-        assert_eq!(append(later).unwrap().position, first.position);
-        assert_eq!(append(lost), Err(Error::Rejected(RequestError::SessionExpired)));
+        let first = append(later_session).unwrap();
+        assert_eq!(append(later_session).unwrap().position, first.position);
+        assert_eq!(append(lost_session), Err(Error::Rejected(RequestError::SessionExpired)));
     });
 }
 
@@ -438,14 +456,14 @@ fn unreachable_node_missing_from_maps_blocks_recovery() {
         s.run_for(secs(2));
         reconfigure(s, &[1, 2, 6], &[]);
         assert_eq!(s.current_leader(CORE), None);
-        let later_append = append_index(s);
+        let later_index = append_index(s);
         [1, 2, 6].into_iter().for_each(|node| s.kill(node));
         (3..=5).for_each(|node| s.start(node));
         s.leader(CORE);
         assert_eq!(first_partition_plan(s).unreachable, Nodes::from([1, 2, 6]));
         assert!(apply(s, [1, 2]).unwrap_err().reason.contains("the nodes 6 do not answer either"));
         s.start_all();
-        assert!(append_index(s) > later_append);
+        assert!(append_index(s) > later_index);
     });
 }
 
@@ -464,7 +482,7 @@ fn recovery_epoch_exceeds_directory_move_that_survivor_missed() {
         s.start(1);
         // The new recovery epoch deposes the old leader, and leaves the outcome of its commands unknown.
         s.wait_until(WAIT_TIMEOUT, "the new recovery epoch reaches node 2", || {
-            s.replica(2, CORE).is_some_and(|it| it.generation().0 >= Generation::PER_RECOVERY_EPOCH)
+            s.replica(2, CORE).is_some_and(|replica| replica.generation().0 >= Generation::PER_RECOVERY_EPOCH)
         });
         let lost_version = s.wait(s.client().core().put("a", "lost")).unwrap();
         assert!(s.generation(CORE) >= Generation::PER_RECOVERY_EPOCH);
@@ -523,7 +541,7 @@ fn two_restores_of_one_backup_assign_different_ids() {
         let cluster = s.client().handle.cluster();
         s.nodes().into_iter().for_each(|node| s.stop(node));
         let copies = Vec::from_iter(s.nodes().into_iter().map(|node| (node, s.world.disk_image(node))));
-        let [lost, live] = ["lost", "live"].map(|name| {
+        let [lost_partition, live_partition] = ["lost", "live"].map(|name| {
             running_nodes(s).into_iter().for_each(|node| s.stop(node));
             for (node, copy) in &copies {
                 s.world.restore_image(*node, copy);
@@ -534,9 +552,9 @@ fn two_restores_of_one_backup_assign_different_ids() {
             s.leader(CORE);
             s.wait(cluster.create_log(name, LogOptions::until_trimmed())).unwrap().partition(0)
         });
-        s.wait(live.append("own")).unwrap();
-        assert!(s.wait(lost.within(secs(1)).append("foreign")).is_err());
-        assert_eq!(s.wait(live.describe()).unwrap().bounds.end, Offset(1));
+        s.wait(live_partition.append("own")).unwrap();
+        assert!(s.wait(lost_partition.within(secs(1)).append("foreign")).is_err());
+        assert_eq!(s.wait(live_partition.describe()).unwrap().bounds.end, Offset(1));
     });
 }
 
@@ -551,9 +569,14 @@ fn tail_ahead_of_recovered_log_reports_divergence() {
         let mut tail = client.tail(Start::First);
         while matches!(s.wait(tail.next()).unwrap().unwrap(), TailEvent::Record(_)) {}
         recover_from_node_1(s);
-        let first = append_record(s).offsets.start;
-        assert_eq!(s.wait_within(secs(10), tail.next()), Some(Err(TailError::Diverged { next: first })));
-        assert!(matches!(s.wait(tail.next()), Some(Ok(TailEvent::Record(record))) if record.offset == first));
+        let first_new_offset = append_record(s).offsets.start;
+        assert_eq!(
+            s.wait_within(secs(10), tail.next()),
+            Some(Err(TailError::Diverged { next: first_new_offset }))
+        );
+        assert!(
+            matches!(s.wait(tail.next()), Some(Ok(TailEvent::Record(record))) if record.offset == first_new_offset)
+        );
     });
 }
 
@@ -562,23 +585,23 @@ fn tail_ahead_of_recovered_log_reports_divergence() {
 fn tail_from_lost_offset_fails_before_and_after_recovery() {
     scenario(|s| {
         make_node_1_lag(s);
-        let saved = append_record(s).offsets;
+        let lost_offsets = append_record(s).offsets;
         [2, 3].into_iter().for_each(|node| s.kill(node));
         s.start(1);
         let client = s.client();
-        let mut early_tail = client.partition(P0).tail(saved.end);
+        let mut early_tail = client.partition(P0).tail(lost_offsets.end);
         let mut cx = Context::from_waker(Waker::noop());
         s.assert_throughout(secs(3), "the tail waits for a leader", || {
             early_tail.poll_next(&mut cx).is_pending()
         });
         apply(s, [2, 3]).unwrap();
 
-        let mut late_tail = client.partition(P0).tail(saved.end);
-        let beyond_end = RequestError::BeyondEnd { requested: saved.end, end: saved.start };
+        let mut late_tail = client.partition(P0).tail(lost_offsets.end);
+        let beyond_end = RequestError::BeyondEnd { requested: lost_offsets.end, end: lost_offsets.start };
         assert_eq!(s.wait(late_tail.next()), Some(Err(Error::Rejected(beyond_end).into())));
         assert_eq!(s.wait(late_tail.next()), None);
         (0..2).for_each(|_| _ = append_index(s));
-        assert_eq!(s.wait(early_tail.next()), Some(Err(TailError::Diverged { next: saved.start })));
+        assert_eq!(s.wait(early_tail.next()), Some(Err(TailError::Diverged { next: lost_offsets.start })));
     });
 }
 
@@ -614,16 +637,16 @@ fn recovered_partition_does_not_apply_disabled_retention() {
         let (client, id) = (s.client(), log.partition(0).id());
         let last = (0..10).map(|_| s.wait(client.append(id)).unwrap()).last().unwrap();
         let survivor = s.others(s.leader(id))[0];
-        until_committed(s, &[survivor], id, last.position.index.0);
+        wait_until_committed(s, &[survivor], id, last.position.index.0);
         s.run.borrow().cluster.nodes[&survivor].drop_messages_of(Some(id));
         s.wait(cluster.alter_log("kept", LogChange::new().retention_age(None))).unwrap();
         s.run_for(secs(1));
         allow_data_loss(s);
-        let lost = s.others(survivor);
-        lost.iter().for_each(|node| s.kill(*node));
+        let lost_nodes = s.others(survivor);
+        lost_nodes.iter().for_each(|node| s.kill(*node));
         s.run.borrow().cluster.nodes[&survivor].drop_messages_of(None);
         s.run_for(secs(10));
-        apply(s, [lost[0], lost[1]]).unwrap();
+        apply(s, [lost_nodes[0], lost_nodes[1]]).unwrap();
         s.run_for(secs(3));
         let bounds = s.wait(s.client().partition(id).describe()).unwrap().bounds;
         assert_eq!((bounds.start.0, bounds.end.0), (0, 10));
@@ -647,13 +670,14 @@ fn recovery_suspends_retention_until_operator_resumes_it() {
         s.start(3);
         s.run_for(secs(10));
         apply(s, [1, 2]).unwrap();
-        let start = || {
+        // Waits for longer than the retention age, and returns the log's first offset.
+        let log_start_after_wait = || {
             s.run_for(secs(10));
             s.wait(cluster().partition_by_id(id).describe()).unwrap().bounds.start.0
         };
-        assert_eq!(start(), 0);
+        assert_eq!(log_start_after_wait(), 0);
         s.wait(cluster().alter_log("kept", LogChange::new().resume_retention())).unwrap();
-        assert_eq!(start(), 10);
+        assert_eq!(log_start_after_wait(), 10);
     });
 }
 
@@ -708,12 +732,15 @@ fn orphan_partitions_become_normal_log_once_named() {
         assert!(matches!(s.wait(cluster.open_log("orders")), Err(Error::NoSuchLog { .. })));
         assert!(s.wait(admin.name_orphans("default", 0, &orphans)).is_err(), "another log has this name");
         for _ in 0..2 {
-            let named = s.wait(admin.name_orphans("orders", 0, &orphans)).unwrap();
-            assert_eq!((&named.partitions, named.settings), (&log.info().partitions, log.info().settings));
+            let named_log = s.wait(admin.name_orphans("orders", 0, &orphans)).unwrap();
+            assert_eq!(
+                (&named_log.partitions, named_log.settings),
+                (&log.info().partitions, log.info().settings)
+            );
         }
         assert_eq!(plan(s).orphans, []);
         s.wait_until(WAIT_TIMEOUT, "a new replica has the record", || {
-            replica_status(s, 3, id).is_some_and(|it| it.end.0 == 1)
+            replica_status(s, 3, id).is_some_and(|status| status.end.0 == 1)
         });
         s.wait(cluster.delete_log("orders")).unwrap();
         s.wait_until(WAIT_TIMEOUT, "the replicas are removed", || {

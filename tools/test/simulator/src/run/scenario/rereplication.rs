@@ -19,8 +19,8 @@ fn two_drives(hosts: u64) -> impl Fn(&mut Profile) {
 }
 
 fn admit_later_nodes(s: &Scenario) {
-    let later = s.run.borrow().profile.later_nodes.clone();
-    for node in later {
+    let later_nodes = s.run.borrow().profile.later_nodes.clone();
+    for node in later_nodes {
         s.start_joining(node);
         s.admit(node, false).unwrap();
     }
@@ -30,7 +30,7 @@ fn admit_later_nodes(s: &Scenario) {
 fn enable_rereplication(s: &Scenario, delay: Duration) {
     let nodes = s.nodes();
     s.wait_until(WAIT_TIMEOUT, "every node has replicas", || {
-        s.map_satisfies(|map| nodes.iter().all(|it| map.has_replicas_on(NodeId(*it))))
+        s.map_satisfies(|map| nodes.iter().all(|node| map.has_replicas_on(NodeId(*node))))
     });
     while s.advance(secs(3), || s.map_satisfies(|map| map.move_requests().next().is_some())) {
         s.wait_for_moves();
@@ -60,10 +60,11 @@ fn wait_until_rereplicated(s: &Scenario, node: u64) {
 
 /// Starts a client that appends to all data partitions round-robin.
 fn appending_to_all(s: &Scenario, pause: Duration) -> Load<Result<Appended, Error>> {
-    let (count, mut next) = (s.partitions().len() as u64 - 1, 0);
+    // `partitions()` includes the consistent core, which takes no appends.
+    let (data_partitions, mut append_count) = (s.partitions().len() as u64 - 1, 0);
     s.client().repeat(pause, async move |client| {
-        next += 1;
-        client.append(PartitionId(next % count)).await
+        append_count += 1;
+        client.append(PartitionId(append_count % data_partitions)).await
     })
 }
 
@@ -79,6 +80,7 @@ fn failed_wiped_and_rolled_back_drives_are_rereplicated() {
         let host = node % 3;
         for round in 0..2 {
             s.run_for(ms(random.below(1000)));
+            // The drive fails for good, is wiped, or is rolled back to an older image.
             match (s.world.seed() + round) % 3 {
                 0 => s.crash(node),
                 1 => {
@@ -120,6 +122,8 @@ impl Scenario {
     }
 }
 
+/// Nodes 3 and 6 form one of three zones. The loss of a whole zone is not re-replicated, and neither is a node in
+/// maintenance until its maintenance period ends.
 #[test]
 fn isolated_zone_and_maintenance_move_no_data() {
     let configure = |profile: &mut Profile| {
@@ -127,17 +131,17 @@ fn isolated_zone_and_maintenance_move_no_data() {
     };
     scenario_with(configure, |s| {
         enable_rereplication(s, REREPLICATE_AFTER);
-        let (before, core) = (move_count(s), s.client_of(&[1, 2]).core());
+        let (moves_before, core) = (move_count(s), s.client_of(&[1, 2]).core());
         [3, 6].into_iter().for_each(|node| s.isolate(node));
         s.assert_throughout(REREPLICATE_AFTER + DETECTION_TIME, "a zone is not re-replicated", || {
-            move_count(s) == before
+            move_count(s) == moves_before
         });
         assert!(find_wait_status(s, "healing_held").waits_for.contains("too many are away"));
         s.heal();
         s.wait(core.set_maintenance(vec![NodeId(4)], secs(40))).unwrap();
         s.stop(4);
         s.assert_throughout(secs(40), "a node in maintenance is not re-replicated", || {
-            move_count(s) == before
+            move_count(s) == moves_before
         });
         wait_until_rereplicated(s, 4);
     });

@@ -5,9 +5,10 @@ use super::*;
 use tidelog_net::client::writes::AppendOptions;
 use tidelog_net::reads::Target;
 
-const LAST: PartitionId = PartitionId(2);
-const ALL: [PartitionId; 3] = [P0, PartitionId(1), LAST];
+const LAST_PARTITION: PartitionId = PartitionId(2);
+const ALL_PARTITIONS: [PartitionId; 3] = [P0, PartitionId(1), LAST_PARTITION];
 
+/// Configures three partitions whose state machines all keep their state on disk (`on_disk` counts out of four).
 fn states_on_disk(profile: &mut Profile) {
     profile.limit_follower_lag();
     (profile.partitions, profile.state_machines, profile.machine_profile.on_disk) = (3, true, 4);
@@ -23,9 +24,10 @@ fn make_node_3_need_snapshot(s: &Scenario, partitions: &[PartitionId]) {
     let client = s.client();
     for &partition in partitions {
         s.leader(partition);
-        let first = s.wait(client.append(partition)).unwrap().position.index;
-        let low_water = |node| s.replica(node, partition).expect("it runs").watermarks().low_water;
-        while low_water(1).min(low_water(2)) <= first.next() {
+        let first_missing_index = s.wait(client.append(partition)).unwrap().position.index;
+        let low_water =
+            |node| s.replica(node, partition).expect("the node is running").watermarks().low_water;
+        while low_water(1).min(low_water(2)) <= first_missing_index.next() {
             s.wait(client.append_with(partition, AppendOptions::new(), &"x".repeat(2000))).unwrap();
         }
     }
@@ -34,7 +36,8 @@ fn make_node_3_need_snapshot(s: &Scenario, partitions: &[PartitionId]) {
 /// Whether the state machine of node 3 has caught up. The high-water mark does not show this, because it also rises
 /// when the replica receives only a snapshot point (the log's new start) without the state.
 fn has_caught_up(s: &Scenario, partition: PartitionId) -> bool {
-    let applied = |node| s.status(node).partitions.iter().find(|it| it.partition == partition)?.applied;
+    let applied =
+        |node| s.status(node).partitions.iter().find(|status| status.partition == partition)?.applied;
     applied(3) >= applied(1)
 }
 
@@ -49,12 +52,12 @@ fn restart_and_catch_up(s: &Scenario, partition: PartitionId) {
 #[test]
 fn failing_snapshot_fetches_do_not_starve_other_partitions() {
     scenario_with(states_on_disk, |s| {
-        make_node_3_need_snapshot(s, &ALL);
-        for partition in &ALL[..2] {
+        make_node_3_need_snapshot(s, &ALL_PARTITIONS);
+        for partition in &ALL_PARTITIONS[..2] {
             [1, 2].into_iter().for_each(|node| fail_snapshots(s, node, *partition));
         }
-        restart_and_catch_up(s, LAST);
-        assert!(!ALL[..2].iter().any(|partition| has_caught_up(s, *partition)));
+        restart_and_catch_up(s, LAST_PARTITION);
+        assert!(!ALL_PARTITIONS[..2].iter().any(|partition| has_caught_up(s, *partition)));
     });
 }
 
@@ -75,17 +78,19 @@ fn constant_snapshot_requests_do_not_starve_other_partitions() {
     scenario_with(configure, |s| {
         let snapshot = |partition| ClientRequest::snapshot(partition, Target::Node(NodeId(1)));
         s.world.slow_disk(1, 30);
-        let loads = [P0, P0, ALL[1], ALL[1]].map(|partition| {
+        // Four clients keep requesting snapshots of the first two partitions. A request for the third must be served
+        // before any of them completes more than two further requests.
+        let loads = [P0, P0, ALL_PARTITIONS[1], ALL_PARTITIONS[1]].map(|partition| {
             s.client().repeat(ms(1), async move |client: &Client| {
                 client.append(partition).await?;
                 client.request(snapshot(partition)).await
             })
         });
         let client = s.client();
-        s.wait(client.append(LAST)).unwrap();
+        s.wait(client.append(LAST_PARTITION)).unwrap();
         s.wait_for_progress(&loads[0], 3);
-        let before = loads[0].successes();
-        s.wait(client.request(snapshot(LAST))).unwrap();
-        assert!(loads[0].successes() <= before + 2);
+        let snapshots_before = loads[0].successes();
+        s.wait(client.request(snapshot(LAST_PARTITION))).unwrap();
+        assert!(loads[0].successes() <= snapshots_before + 2);
     });
 }

@@ -8,7 +8,8 @@ use tidelog_net::client::logs::LogChange;
 use tidelog_net::client::status::PartitionStatus;
 use tidelog_net::reads::Target;
 
-/// Makes the nodes from id `first` onwards log-only, and retains entries only briefly for an offline replica.
+/// Makes the nodes from id `first` onwards log-only, and retains entries only briefly for an offline replica. On the
+/// other nodes, about half of the state machines keep their state on disk.
 fn log_only_from(first: u64) -> impl Fn(&mut Profile) {
     move |profile| {
         profile.limit_follower_lag();
@@ -24,13 +25,14 @@ fn create_log(s: &Scenario, name: &str) -> PartitionId {
     s.wait_until(WAIT_TIMEOUT, "all nodes know of the state machine", || {
         s.nodes().into_iter().all(|node| {
             s.node_map_satisfies(node, |map| {
-                map.entry(id).is_some_and(|it| it.state_machines.has_state_machine)
+                map.entry(id).is_some_and(|entry| entry.state_machines.has_state_machine)
             })
         })
     });
     id
 }
 
+/// Appends five records, and trims the log up to its end.
 fn append_and_trim(s: &Scenario, id: PartitionId) {
     let client = s.client();
     let end = (0..5).map(|_| s.wait(client.append(id)).unwrap().offsets.end).max().unwrap();
@@ -50,17 +52,22 @@ fn create_single_copy(s: &Scenario, name: &str) -> (PartitionId, u64) {
     append_and_trim(s, id);
     let node = s.leader(id);
     s.wait(client.request(ClientRequest::snapshot(id, Target::Node(NodeId(node))))).unwrap();
-    until_trimmed(s, node, id);
+    wait_until_trimmed(s, node, id);
     (id, node)
 }
 
 fn status(s: &Scenario, node: u64, id: PartitionId) -> PartitionStatus {
-    s.status(node).partitions.into_iter().find(|it| it.partition == id).expect("a replica")
+    s.status(node)
+        .partitions
+        .into_iter()
+        .find(|status| status.partition == id)
+        .expect("the node has a replica of the partition")
 }
 
-fn until_trimmed(s: &Scenario, node: u64, id: PartitionId) {
+/// Waits until the node has removed the entries of the first [`append_and_trim`] from its log.
+fn wait_until_trimmed(s: &Scenario, node: u64, id: PartitionId) {
     s.wait_until(WAIT_TIMEOUT, "the trimmed entries are removed", || {
-        s.replica(node, id).is_some_and(|it| it.watermarks().low_water.0 > 5)
+        s.replica(node, id).is_some_and(|replica| replica.watermarks().low_water.0 > 5)
     });
 }
 
@@ -72,6 +79,7 @@ fn assert_has_state(s: &Scenario, node: u64, id: PartitionId) {
     assert!((0..3).any(|_| s.wait(client.append(id)).unwrap().result.is_ok()));
 }
 
+/// Restarts `node`, which then runs state machines only if its id is below `first_log_only`.
 fn restart_with_log_only_from(s: &Scenario, node: u64, first_log_only: u64) {
     s.stop(node);
     s.run.borrow_mut().cluster.profile.machine_profile.log_only_from = Some(first_log_only);
@@ -114,13 +122,14 @@ fn move_waits_for_state_machine_that_cannot_open() {
     scenario_with(log_only_from(4), |s| {
         let (id, from) = create_single_copy(s, "kv");
         let (to, core) = (s.others(from)[0], s.client().core());
-        let set_stops = |stops| s.run.borrow().cluster.nodes[&to].journal.set_stops_partition(stops);
-        set_stops(true);
+        let set_state_machine_fails =
+            |fails| s.run.borrow().cluster.nodes[&to].journal.set_stops_partition(fails);
+        set_state_machine_fails(true);
         s.wait(core.move_replica(id, NodeId(from), NodeId(to))).unwrap();
         let waits_for = find_wait_status(s, "move").waits_for;
         assert!(waits_for.contains(&format!("the state machine on node {to} has stopped")), "{waits_for}");
         assert_eq!(s.voters(id), [from]);
-        set_stops(false);
+        set_state_machine_fails(false);
         restart_with_log_only_from(s, to, 4);
         assert_has_state(s, to, id);
     });
@@ -143,13 +152,16 @@ fn leader_with_stopped_state_machine_yields_to_deprioritized_disk() {
         }
         s.wait(load.finish());
         s.make_leader(1, id);
-        let set_stops = |stops| s.run.borrow().cluster.nodes[&1].journal.set_stops_partition(stops);
-        set_stops(true);
+        let set_state_machine_fails =
+            |fails| s.run.borrow().cluster.nodes[&1].journal.set_stops_partition(fails);
+        set_state_machine_fails(true);
         s.wait(client.append(id)).unwrap();
-        s.wait_until(WAIT_TIMEOUT, "another node leads", || s.current_leader(id).is_some_and(|it| it != 1));
+        s.wait_until(WAIT_TIMEOUT, "another node leads", || {
+            s.current_leader(id).is_some_and(|leader| leader != 1)
+        });
         s.wait(client.append(id)).unwrap();
         assert_eq!(health(s.leader(id)), tidelog_consensus::DiskHealth::Deprioritized);
-        set_stops(false);
+        set_state_machine_fails(false);
         restart_with_log_only_from(s, 1, 4);
     });
 }
@@ -191,7 +203,7 @@ fn log_only_replicas_retain_entries_missing_from_last_state() {
         assert_eq!(status(s, 2, id).low_water_held_by, "state");
         s.start(1);
         assert_has_state(s, 1, id);
-        [2, 3].into_iter().for_each(|node| until_trimmed(s, node, id));
+        [2, 3].into_iter().for_each(|node| wait_until_trimmed(s, node, id));
     });
 }
 
@@ -202,7 +214,7 @@ fn log_only_snapshot_point_precedes_all_retained_entries() {
     scenario_with(log_only_from(2), |s| {
         let id = create_log(s, "kv");
         append_and_trim(s, id);
-        [2, 3].into_iter().for_each(|node| until_trimmed(s, node, id));
+        [2, 3].into_iter().for_each(|node| wait_until_trimmed(s, node, id));
         s.kill(1);
         append_and_trim(s, id);
         let leader = s.replica(s.leader(id), id).unwrap();

@@ -1,5 +1,6 @@
 //! Replicated time, from which records get their timestamps, when wall clocks jump. In these scenarios, nodes adopt
-//! steps of up to twenty minutes without an operator.
+//! steps of up to twenty minutes without an operator. A running node *slews*: its time runs at most 5% faster or
+//! slower until it matches the wall clock. A starting node adopts a forward step at once.
 
 use super::*;
 use crate::profile::TIME_STEP_MAX;
@@ -30,6 +31,7 @@ impl Scenario {
                 .wait(client.read(partition, offset, ConsistencyLevel::Linearizable, Target::Leader))
                 .unwrap();
             let (timestamp, wall) = (read.records[0].timestamp.0, self.world.clock(1).wall.0);
+            // Round the difference in milliseconds to the nearest second.
             (timestamp.cast_signed() - wall.cast_signed() + 500).div_euclid(1000)
         };
         let skews = Vec::from_iter(self.partitions().into_iter().filter(|id| *id != CORE).map(skew));
@@ -38,10 +40,10 @@ impl Scenario {
     }
 
     /// Returns the nodes whose status suggests the `accept-time` command.
-    fn waiting_for_time(&self) -> Vec<u64> {
-        let waits =
+    fn nodes_awaiting_time_acceptance(&self) -> Vec<u64> {
+        let is_waiting =
             |node: &u64| self.status(*node).waits.iter().any(|wait| wait.command.ends_with("accept-time"));
-        self.nodes().into_iter().filter(waits).collect()
+        self.nodes().into_iter().filter(is_waiting).collect()
     }
 
     fn accept_time(&self, node: u64) {
@@ -69,10 +71,10 @@ fn brief_one_year_clock_jump_has_no_effect() {
     on_one_and_three_nodes(|s| {
         s.step_clocks(YEAR_MS);
         s.run_for(secs(2));
-        assert_eq!((s.seconds_ahead(), s.waiting_for_time()), (-YEAR_MS / 1000, s.nodes()));
+        assert_eq!((s.seconds_ahead(), s.nodes_awaiting_time_acceptance()), (-YEAR_MS / 1000, s.nodes()));
         s.step_clocks(-YEAR_MS);
         s.run_for(secs(2));
-        assert_eq!((s.seconds_ahead(), s.waiting_for_time()), (0, vec![]));
+        assert_eq!((s.seconds_ahead(), s.nodes_awaiting_time_acceptance()), (0, vec![]));
         s.restart_all(|| ());
         assert_eq!(s.seconds_ahead(), 0);
     });
@@ -83,7 +85,7 @@ fn large_clock_step_at_startup_waits_for_operator() {
     on_one_and_three_nodes(|s| {
         s.restart_all(|| s.step_clocks(YEAR_MS));
         s.restart_all(|| ());
-        assert_eq!(s.waiting_for_time(), s.nodes());
+        assert_eq!(s.nodes_awaiting_time_acceptance(), s.nodes());
         let skew = s.seconds_ahead();
         assert!((-YEAR_MS / 1000 - 10..=-YEAR_MS / 1000).contains(&skew), "{skew}");
         s.run_for(secs(10));
@@ -91,9 +93,9 @@ fn large_clock_step_at_startup_waits_for_operator() {
 
         s.nodes().into_iter().for_each(|node| s.accept_time(node));
         s.run_for(secs(1));
-        assert_eq!((s.seconds_ahead(), s.waiting_for_time()), (0, vec![]));
+        assert_eq!((s.seconds_ahead(), s.nodes_awaiting_time_acceptance()), (0, vec![]));
         s.restart_all(|| ());
-        assert_eq!((s.seconds_ahead(), s.waiting_for_time()), (0, vec![]));
+        assert_eq!((s.seconds_ahead(), s.nodes_awaiting_time_acceptance()), (0, vec![]));
     });
 }
 
@@ -102,7 +104,8 @@ fn small_clock_step_is_slewed_live_and_adopted_at_startup() {
     on_one_and_three_nodes(|s| {
         s.step_clocks(10 * MINUTE_MS);
         s.run_for(secs(40));
-        assert_eq!((s.seconds_ahead(), s.waiting_for_time()), (2 - 600, vec![]));
+        // The clocks stepped by 600 s, of which slewing at 5% has made up 2 s in 40 s.
+        assert_eq!((s.seconds_ahead(), s.nodes_awaiting_time_acceptance()), (2 - 600, vec![]));
         s.restart_all(|| ());
         assert_eq!(s.seconds_ahead(), 0);
 
@@ -121,7 +124,7 @@ fn log_idle_beyond_step_limit_restarts_without_operator() {
     scenario_with(single_node, |s| {
         s.run_for(TIME_STEP_MAX + secs(60));
         s.restart_all(|| ());
-        assert_eq!((s.seconds_ahead(), s.waiting_for_time()), (0, vec![]));
+        assert_eq!((s.seconds_ahead(), s.nodes_awaiting_time_acceptance()), (0, vec![]));
     });
 }
 
@@ -135,8 +138,8 @@ fn offline_node_adopts_clock_step_accepted_by_others() {
         s.run_for(secs(2));
         assert_eq!(s.seconds_ahead(), 0);
         s.start(3);
-        assert_eq!(s.waiting_for_time(), [3]);
+        assert_eq!(s.nodes_awaiting_time_acceptance(), [3]);
         s.run_for(secs(3));
-        assert!(s.waiting_for_time().is_empty());
+        assert!(s.nodes_awaiting_time_acceptance().is_empty());
     });
 }

@@ -27,16 +27,17 @@ fn make_leader_of_all(s: &Scenario, node: u64) {
 #[test]
 fn leadership_is_transferred_on_request() {
     scenario_with(with_partitions(3), |s| {
-        let (target, before) = (s.others(s.leader(P0))[0], s.generation(P0));
+        let (target, generation_before) = (s.others(s.leader(P0))[0], s.generation(P0));
         let load = s.start_appending(Duration::ZERO);
-        assert_eq!(s.make_leader(target, P0), before + 1, "there was one election");
+        assert_eq!(s.make_leader(target, P0), generation_before + 1, "there was one election");
         assert_all_acknowledged(s, load);
         assert_eq!(s.leader(P0), target);
-        assert_eq!(s.make_leader(target, P0), before + 1, "a second request changes nothing");
+        assert_eq!(s.make_leader(target, P0), generation_before + 1, "a second request changes nothing");
 
         make_leader_of_all(s, target);
         assert!(s.partitions().into_iter().all(|partition| s.leader(partition) == target));
 
+        // The cluster has no node 9.
         let (reason, message) = transfer_rejection(s, 9);
         assert_eq!(reason, TransferReason::NotVoter);
         assert!(message.contains("node 9 is no voter of the partition"), "{message}");
@@ -66,13 +67,17 @@ fn node_transfers_leadership_before_shutdown() {
         let generations = || s.partitions().into_iter().map(|p| s.generation(p)).collect::<Vec<_>>();
         let transfers = || s.run.borrow().checkers.transfers();
         let load = s.start_appending(Duration::ZERO);
-        let (before, transfers_before, stopped_at) = (generations(), transfers(), s.now());
+        let (generations_before, transfers_before, stopped_at) = (generations(), transfers(), s.now());
         s.stop(1);
+        // There are five transfers: four data partitions and the consistent core.
         assert!(
             transfers() >= transfers_before + 5,
             "the node asked a successor in each partition to campaign"
         );
-        assert_eq!(generations(), before.iter().map(|before| before + 1).collect::<Vec<_>>());
+        assert_eq!(
+            generations(),
+            generations_before.iter().map(|generation| generation + 1).collect::<Vec<_>>()
+        );
         assert!(s.now() - stopped_at < s.run.borrow().profile.election_timeout, "no election timed out");
         assert_all_acknowledged(s, load);
     });

@@ -17,6 +17,7 @@ fn node_may_exit_in_fault_free_period_for_earlier_failure() {
         script.run_for(1_000);
         assert!(script.run_until(10_000, is_writing), "the node writes a batch");
         script.run.world.fail_next(node, DiskFault::WriteError);
+        // The third failure makes the node exit. Pause it, so that the exit falls into the fault-free period.
         if failures == 3 {
             script.run.world.pause(node, Duration::from_secs(60));
         }
@@ -42,6 +43,7 @@ fn earlier_failure_does_not_excuse_unrelated_exit() {
     script.run.begin_fault_free_phase().unwrap();
     let result =
         script.run.on_process_exit(1, ProcessExit::Failed("sync /data/node: input/output error".into()));
+    // An unexplained exit is reported under invariant 17.
     assert_eq!(result.unwrap_err().invariant, 17);
 }
 
@@ -60,11 +62,12 @@ fn read_of_dropped_entries_is_not_retried_every_tick() {
     let leader = script.leader();
     let (lagging, _) = followers(leader);
     script.run.world.pause(lagging, Duration::from_secs(3));
-    let next = |script: &ScriptedRun| {
+    let follower_next_index = |script: &ScriptedRun| {
         script.replica(leader).followers().find(|peer| peer.node == NodeId(lagging)).unwrap().next
     };
     let log_start_is_past_follower = |script: &ScriptedRun| {
-        script.replica(leader).status().low_water_pending && script.replica(leader).log_start() > next(script)
+        script.replica(leader).status().low_water_pending
+            && script.replica(leader).log_start() > follower_next_index(script)
     };
     assert!(script.run_until(3_000, log_start_is_past_follower), "{:?}", script.run.cluster.describe());
     script.run.world.hang_disk(leader, Duration::from_secs(60));
@@ -72,8 +75,8 @@ fn read_of_dropped_entries_is_not_retried_every_tick() {
     // The follower has everything that it was sent, and waits for an entry that the leader's replica still counts but
     // its WAL has dropped.
     assert!(script.replica(leader).is_leader() && log_start_is_past_follower(&script));
-    assert_eq!(script.replica(lagging).watermarks().last.next(), next(&script));
-    assert!(script.replica(leader).watermarks().low_water <= next(&script));
+    assert_eq!(script.replica(lagging).watermarks().last.next(), follower_next_index(&script));
+    assert!(script.replica(leader).watermarks().low_water <= follower_next_index(&script));
     script.run.world.resume_disk(leader);
     script.run.wait_for_catch_up().unwrap();
 }
@@ -86,6 +89,7 @@ fn earlier_failure_does_not_excuse_mispredicted_start() {
     script.run.world.fail_next(1, DiskFault::WriteError);
     assert!(script.run_until(30_000, |script| script.run.world.fault_counts()["write error"] == 1));
     let result = script.run.on_process_exit(2, ProcessExit::Mispredicted("the log ends elsewhere".into()));
+    // Invariant 23: the offline tools and a starting node must agree about a data directory.
     assert_eq!(result.unwrap_err().invariant, 23);
 }
 
@@ -108,11 +112,12 @@ fn tools_report_a_corrupt_snapshot_that_replaces_the_log() {
         profile.limit_follower_lag();
         profile.state_machines = true;
     });
-    let is_replaced = |script: &ScriptedRun| {
+    // Whether node 1 has removed entries, so that it depends on its snapshot.
+    let snapshot_replaces_log = |script: &ScriptedRun| {
         let log = script.replica(1).log();
         log.snapshot_point().index > Index::ZERO && log.snapshot().index >= log.snapshot_point().index
     };
-    assert!(script.run_until(60_000, is_replaced));
+    assert!(script.run_until(60_000, snapshot_replaces_log));
     script.crash(1);
     let (world, options) = (&script.run.world, script.run.profile.options(1, &script.run.world));
     let dry_run = || tidelog::internal::directory::DryRun::for_shard(&mut world.boot(1), &options);

@@ -4,6 +4,11 @@
 
 use super::*;
 
+/// The number of the invariant that a lease has at most one valid holder (`docs/INVARIANTS.md`).
+const SINGLE_LEASE_HOLDER: u8 = 13;
+/// The number of the invariant that a read is no staler than its consistency level allows.
+const NO_STALE_READS: u8 = 14;
+
 /// Clients keep reading from an isolated leader while the other nodes elect a new one. The old leader's clock loses
 /// `drift_ppm` parts per million, and the other clocks gain as much. `declared_ppm` is the drift that the nodes assume.
 /// Returns the numbers of the violated invariants.
@@ -48,6 +53,7 @@ fn read_from_isolated_leader(seed: u64, drift_ppm: i64, declared_ppm: u32) -> Ve
 #[test]
 fn lease_expires_before_next_election_within_declared_drift() {
     for seed in 1..=3 * test_rounds() {
+        // The clocks drift by 10%, exactly as much as the nodes assume.
         let violations = read_from_isolated_leader(seed, 100_000, 100_000);
         assert!(violations.is_empty(), "seed {seed}: {violations:?}");
     }
@@ -60,15 +66,22 @@ fn drift_beyond_declared_bound_causes_stale_reads() {
     // Whether a client reads from the old leader at the right moment depends on the seed.
     let mut stale_runs = 0;
     for seed in 1..=120 * test_rounds() {
+        // The clocks drift by 40%, but the nodes assume only 0.1%.
         let seed_violations = read_from_isolated_leader(seed, 400_000, 1000);
-        stale_runs += u64::from(seed_violations.contains(&14));
+        stale_runs += u64::from(seed_violations.contains(&NO_STALE_READS));
         violations.extend(seed_violations);
         if seed >= 3 * test_rounds() && stale_runs > 0 {
             println!("clients saw stale reads in {stale_runs} of {seed} runs");
             break;
         }
     }
-    assert!(violations.contains(&13), "a leader was elected while another one had a lease: {violations:?}");
-    assert!(violations.contains(&14), "a client saw stale records: {violations:?}");
-    assert!(violations.iter().all(|invariant| [13, 14].contains(invariant)), "{violations:?}");
+    assert!(
+        violations.contains(&SINGLE_LEASE_HOLDER),
+        "a leader was elected while another one had a lease: {violations:?}"
+    );
+    assert!(violations.contains(&NO_STALE_READS), "a client saw stale records: {violations:?}");
+    assert!(
+        violations.iter().all(|invariant| [SINGLE_LEASE_HOLDER, NO_STALE_READS].contains(invariant)),
+        "{violations:?}"
+    );
 }

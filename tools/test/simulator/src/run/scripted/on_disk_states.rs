@@ -3,6 +3,11 @@
 use super::*;
 use crate::state_machine::MachineProfile;
 
+/// A snapshot file above this size contains a full state, which the simulated state machine pads to this many bytes.
+const FULL_STATE_BYTES: u64 = 700_000;
+/// A snapshot file below this size contains no copy of the state.
+const WITHOUT_STATE_BYTES_MAX: u64 = 100_000;
+
 /// Starts a cluster whose state machines store their state on disk, and which soon removes entries that a follower is
 /// missing.
 fn cluster_with_on_disk_states() -> ScriptedRun {
@@ -15,8 +20,8 @@ fn cluster_with_on_disk_states() -> ScriptedRun {
 
 /// Waits until the node has applied and flushed everything that the cluster has committed by now.
 fn wait_for_catch_up(script: &mut ScriptedRun, node: u64) {
-    let committed = (1..=3).map(|id| script.replica(id).watermarks().high_water).max().unwrap();
-    let has_flushed = |script: &ScriptedRun| script.replica(node).log().snapshot().index > committed;
+    let committed_index = (1..=3).map(|id| script.replica(id).watermarks().high_water).max().unwrap();
+    let has_flushed = |script: &ScriptedRun| script.replica(node).log().snapshot().index > committed_index;
     assert!(script.run_until(60_000, has_flushed), "{:?}", script.run.cluster.describe());
 }
 
@@ -60,18 +65,20 @@ fn fail_snapshot_install(script: &mut ScriptedRun, node: u64) -> [(u64, u64); 2]
     links
 }
 
+/// The sender never writes its state to a snapshot file, and the receiver keeps the file only until it has flushed the
+/// installed state.
 #[test]
 fn on_disk_state_transfer_leaves_no_extra_copy() {
     let mut script = cluster_with_on_disk_states();
     let (node, _) = followers(script.leader());
     let links = isolate_until_snapshot_needed(&mut script, node);
     let has_arrived = |script: &ScriptedRun| {
-        assert!(links.iter().all(|(_, sender)| largest_snapshot(script, *sender) < 100_000));
-        largest_snapshot(script, node) > 700_000
+        assert!(links.iter().all(|(_, sender)| largest_snapshot(script, *sender) < WITHOUT_STATE_BYTES_MAX));
+        largest_snapshot(script, node) > FULL_STATE_BYTES
     };
     assert!(script.run_until(30_000, has_arrived));
     wait_for_catch_up(&mut script, node);
-    assert!(script.run_until(10_000, |script| largest_snapshot(script, node) < 100_000));
+    assert!(script.run_until(10_000, |script| largest_snapshot(script, node) < WITHOUT_STATE_BYTES_MAX));
 }
 
 #[test]
@@ -92,6 +99,6 @@ fn lost_state_is_rebuilt_from_peer() {
     script.crash(node);
     script.run.cluster.nodes[&node].journal.wipe();
     script.run.boot(node).unwrap();
-    assert!(script.run_until(30_000, |script| largest_snapshot(script, node) > 700_000));
+    assert!(script.run_until(30_000, |script| largest_snapshot(script, node) > FULL_STATE_BYTES));
     wait_for_catch_up(&mut script, node);
 }

@@ -10,22 +10,30 @@ fn entries_leader_cannot_apply_are_acknowledged_without_result() {
     let mut scripts =
         (15..35).map(|seed| ScriptedRun::with_profile(seed, |profile| profile.state_machines = true));
     let found = scripts.find_map(|mut script| {
-        let (leader, before) = (script.leader(), script.run.checkers.history.outcomes);
+        let (leader, outcomes_before) = (script.leader(), script.run.checkers.history.outcomes);
         script.run.world.hang_disk(leader, Duration::from_secs(60));
-        let is_ahead = |watermarks: tidelog_consensus::Watermarks| watermarks.high_water > watermarks.durable;
+        let commits_ahead_of_disk =
+            |watermarks: tidelog_consensus::Watermarks| watermarks.high_water > watermarks.durable;
         script.run_for(100);
-        is_ahead(script.replica(leader).watermarks()).then_some((script, leader, before))
+        commits_ahead_of_disk(script.replica(leader).watermarks()).then_some((
+            script,
+            leader,
+            outcomes_before,
+        ))
     });
-    let (mut script, leader, before) =
+    let (mut script, leader, outcomes_before) =
         found.expect("in one of these clusters the followers commit entries that the leader has not written");
-    assert!(before.results > 0);
+    assert!(outcomes_before.results > 0);
     assert!(
         script.run_until(30_000, |script| !script.replica(leader).is_leader()),
         "the leader transfers its leadership"
     );
     script.run_for(50);
-    let after = script.run.checkers.history.outcomes;
-    assert!(after.without_result > before.without_result, "{before:?}, {after:?}");
+    let outcomes_after = script.run.checkers.history.outcomes;
+    assert!(
+        outcomes_after.without_result > outcomes_before.without_result,
+        "{outcomes_before:?}, {outcomes_after:?}"
+    );
     script.run.world.resume_disk(leader);
     script.finish();
 }

@@ -9,20 +9,21 @@ use super::*;
 fn records_lost_by_undetected_rollback_are_reported() {
     let mut script = ScriptedRun::new(5);
     let leader = script.leader();
-    let (victim, other) = followers(leader);
+    let (victim, third_node) = followers(leader);
     let old_image = script.run.world.disk_image(victim);
     script.run_for(500);
-    script.crash(other);
+    script.crash(third_node);
     script.run_for(3000);
-    let last_on_other = Index(script.run.checkers.log(other, 0).unwrap().last());
+    let last_on_third_node = Index(script.run.checkers.log(third_node, 0).unwrap().last());
     let lost_index = script.replica(leader).watermarks().high_water;
     let generation = script.replica(leader).generation();
-    assert!(lost_index > last_on_other, "two nodes have committed records without the third");
+    assert!(lost_index > last_on_third_node, "two nodes have committed records without the third");
     script.run_for(3000);
     script.crash(leader);
     script.crash(victim);
     let original_disk = script.run.world.disk_image(victim);
     script.run.world.restore_image(victim, &old_image);
+    // Record that the node runs on a directory that is not its real one.
     script.run.impostors.insert(victim, Impostor::RolledBack(original_disk));
 
     // The third node has seen nothing that contradicts the image, so it is elected. The checkers report that election.
@@ -33,9 +34,9 @@ fn records_lost_by_undetected_rollback_are_reported() {
             violations.extend(script.run.handle_event(step).err().map(|violation| violation.invariant));
         }
     };
-    [victim, other].into_iter().for_each(|id| script.run.boot(id).unwrap());
+    [victim, third_node].into_iter().for_each(|id| script.run.boot(id).unwrap());
     run_for(&mut script, 5000);
-    assert!(script.replica(other).is_leader(), "{:?}", script.run.cluster.describe());
+    assert!(script.replica(third_node).is_leader(), "{:?}", script.run.cluster.describe());
 
     // The node that still has the records retains them, and reports the contradiction in its status.
     script.run.boot(leader).unwrap();

@@ -22,9 +22,13 @@ fn peers_repair_corrupt_or_missing_old_files() {
         for round in 0..6 {
             script.run.inject_corruption();
             script.run.lose_file(round % 3 + 1).unwrap();
-            let other = (round + 1) % 3 + 1;
+            let crashing_node = (round + 1) % 3 + 1;
             let (ops_ahead, moment) = Schedule::draw_crash_point(&mut script.run.random, 1_000);
-            script.run.world.crash_at(other, script.run.world.disk_ops(other) + ops_ahead, moment);
+            script.run.world.crash_at(
+                crashing_node,
+                script.run.world.disk_ops(crashing_node) + ops_ahead,
+                moment,
+            );
             script.run_for(1_500);
         }
         assert!(script.run.fault_counts[InjectedFault::LoseFile.name()] > 0, "seed {seed}");
@@ -38,6 +42,7 @@ fn segment_rewrites_keep_wal_small() {
         let mut script = with_constant_rewrites(seed);
         script.run_for(6_000);
         script.run.check_wal_space().unwrap();
+        // The first counter is the number of segment rewrites.
         assert!(script.run.checkers.rewrite_counts()[0].1 > 0, "seed {seed}");
         script.finish();
     }

@@ -1,5 +1,5 @@
-//! Scripted runs with quiesced replicas, which rely on the heartbeats between shards instead of per-partition
-//! heartbeats.
+//! Scripted runs with quiesced replicas: followers that expect no messages from their leader. They rely on the
+//! heartbeats between shards instead of per-partition heartbeats.
 
 use super::*;
 use std::task::{Context, Poll, Waker};
@@ -13,27 +13,28 @@ fn replica_with_uncommitted_removal_learns_leader_stepped_down() {
     script.run.workload.send_core_command(&Command::Freeze(true));
     script.run_for(2000);
     let leader = script.leader();
-    let (remaining, removed) = followers(leader);
+    let (remaining_voter, removed_node) = followers(leader);
     let change_members = |script: &mut ScriptedRun, learners: &[u64]| {
-        let expected = script.replica(leader).log().configured_at().index.0;
+        let current_configuration = script.replica(leader).log().configured_at().index.0;
         script.run.workload.change_members(
             0,
-            expected,
-            &[leader.min(remaining), leader.max(remaining)],
+            current_configuration,
+            &[leader.min(remaining_voter), leader.max(remaining_voter)],
             learners,
         );
     };
-    change_members(&mut script, &[removed]);
+    change_members(&mut script, &[removed_node]);
     script.run_for(2000);
     assert!(script.leader() == leader && script.replica(leader).configuration().voters().len() == 2);
 
-    script.run.world.hang_disk(remaining, Duration::from_secs(60));
+    // The other voter's disk hangs, so the learner's removal is appended but cannot commit.
+    script.run.world.hang_disk(remaining_voter, Duration::from_secs(60));
     change_members(&mut script, &[]);
     assert!(script.run_until(1000, |script| script.replica(leader).peers().len() == 1));
-    assert!(script.replica(removed).status().quiesced);
-    script.partition_links(&[(leader, remaining)]);
+    assert!(script.replica(removed_node).status().quiesced);
+    script.partition_links(&[(leader, remaining_voter)]);
     assert!(script.run_until(3000, |script| !script.replica(leader).is_leader()));
-    assert!(script.run_until(100, |script| !script.replica(removed).status().quiesced));
+    assert!(script.run_until(100, |script| !script.replica(removed_node).status().quiesced));
 }
 
 /// A majority has responded to the leader's latest shard heartbeat. Then the leader is isolated, and a read arrives.

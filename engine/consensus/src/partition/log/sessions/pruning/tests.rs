@@ -1,3 +1,6 @@
+//! Tests of the bounds on the session table's size. A *cached result* is the index and offsets with which the table
+//! answers the retry of a request.
+
 use super::super::keys::{ACQUISITION_KEYS_MAX, EVICTED_KEYS_MAX};
 use super::super::tests::{data, entry, status};
 use super::super::{FENCES_MAX, SequenceStatus};
@@ -5,6 +8,9 @@ use super::*;
 use tidelog_types::{
     Control, EntryMeta, Fence, RecordKind, ReplicatedMs, ResourceId, SessionKey, SessionTerms,
 };
+
+/// An idle timeout that no test reaches.
+const LONG_EXPIRY_MS: u64 = 1 << 40;
 
 /// A session table whose entries are committed only when it is saved. Each entry has a later timestamp than the
 /// previous one.
@@ -35,9 +41,15 @@ impl Harness {
         })
     }
 
+    /// Opens a session whose client has up to `window` requests in flight (0 means no limit), and returns its ID.
     fn open(&mut self, window: u16, evicts: Option<u64>) -> u64 {
         let terms = SessionTerms { window, ..SessionTerms::default() };
-        self.control(|key| Control::Session { key, expiry_ms: 1 << 40, terms, evicts: evicts.map(SessionId) })
+        self.control(|key| Control::Session {
+            key,
+            expiry_ms: LONG_EXPIRY_MS,
+            terms,
+            evicts: evicts.map(SessionId),
+        })
     }
 
     /// Appends for the sessions in round-robin order, so that each request has a sequence range of its own.
@@ -47,7 +59,7 @@ impl Harness {
         }
     }
 
-    /// Prunes the table, and returns its encoded size in bytes.
+    /// Prunes the table of a log whose entries up to `removed_to` are removed, and returns its encoded size in bytes.
     fn save(&mut self, removed_to: u64) -> usize {
         self.sessions = self.sessions.clone().pruned(Index(self.last_index), Index(removed_to));
         let mut bytes = Vec::new();
@@ -64,22 +76,24 @@ impl Harness {
     }
 }
 
-/// Regression test: after bursts of 2,000 producers, a snapshot point no longer fit into one message, and a follower
-/// never caught up.
+/// Regression test: after bursts of 2,000 producers, a snapshot's metadata no longer fit into one message, and a
+/// follower never caught up. The test fills every part of the table to its limit: retired keys, sessions, cached
+/// results and fencing tokens.
 #[test]
 fn largest_table_encodes_to_exactly_bytes_max() {
     let mut table = Harness::default();
-    let mut last = None;
+    let mut last_session = None;
     for token in 1..(ACQUISITION_KEYS_MAX + 100) as u64 {
-        table.control(|key| Control::AcquireWriter { key, expiry_ms: 1 << 40, token, window: 0 });
+        table.control(|key| Control::AcquireWriter { key, expiry_ms: LONG_EXPIRY_MS, token, window: 0 });
         if token <= EVICTED_KEYS_MAX as u64 + 1 {
-            last = Some(table.open(0, last));
+            last_session = Some(table.open(0, last_session));
         }
         if token % 1000 == 0 {
             table.save(0);
         }
     }
-    let sessions = Vec::from_iter(last.into_iter().chain((1..SESSIONS_MAX).map(|_| table.open(0, None))));
+    let sessions =
+        Vec::from_iter(last_session.into_iter().chain((1..SESSIONS_MAX).map(|_| table.open(0, None))));
     for token in 1..=FENCES_MAX as u64 {
         // The in-memory table retains the history of its newest entries, so those must include both appends and fences.
         if token == FENCES_MAX as u64 - 8 {
@@ -92,7 +106,8 @@ fn largest_table_encodes_to_exactly_bytes_max() {
     assert_eq!([sessions[1], sessions[SESSIONS_MAX - 1]].map(|id| table.cached_results(id, 8)), [5, 8]);
     let fence = Some(Fence { resource: ResourceId::named(0), token: 1 << 20 });
     table.push(|index| EntryMeta { fence, ..entry(index, RecordKind::Data) });
-    assert!(table.save(0) < Sessions::BYTES_MAX, "a follower has evicted fewer tokens than its leader");
+    // A follower may exceed the limit on tokens, because it may have evicted fewer of them than its leader.
+    assert!(table.save(0) < Sessions::BYTES_MAX, "saving evicts the excess tokens");
 }
 
 /// Regression test: the checkpoints of 300 writers took 720 MiB for 1 MiB of records.
@@ -107,6 +122,8 @@ fn acknowledged_and_removed_results_are_pruned_first() {
     assert_eq!(sessions.map(|id| table.cached_results(id, 1000)), [8, 256]);
 }
 
+/// A session with a window of 2 appends 20 requests and is closed, but only the first 10 requests (up to index 11) are
+/// committed. After the truncation, the session is open again and can answer the retries of its window.
 #[test]
 fn pruning_retains_everything_truncation_may_roll_back() {
     let mut table = Harness::default();
