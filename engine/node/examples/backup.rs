@@ -2,7 +2,7 @@
 //! records that have not been copied yet: neither a trim nor retention removes a record at or after a cursor. The
 //! cursor expires automatically if the backup process dies.
 //!
-//! `cargo run --release -p tidelog --example backup -- /tmp/log /tmp/copy`
+//! `cargo run --release -p tidelog-node --example backup -- /tmp/log /tmp/copy`
 
 use std::fs::File;
 use std::io::{BufWriter, Write};

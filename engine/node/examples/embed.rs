@@ -1,7 +1,7 @@
 //! A key-value store that survives restarts, on one partition and without a network. A `put` returns the previous value
 //! of the key, because the state machine's result is returned to the caller that appended the entry.
 //!
-//! `cargo run --release -p tidelog --example embed -- /tmp/store colour=red colour=blue shape=round`
+//! `cargo run --release -p tidelog-node --example embed -- /tmp/store colour=red colour=blue shape=round`
 
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read};

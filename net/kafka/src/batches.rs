@@ -6,7 +6,7 @@
 use crate::wire::messages::produce::RecordError;
 use crate::wire::{Code, Rejection, put_varint};
 use bytes::{Buf, BufMut, Bytes};
-use tidelog::Batch;
+use tidelog_node::Batch;
 use tidelog_protocol::Records;
 use tidelog_protocol::kafka::{KafkaBatch, KafkaBatchError};
 use tidelog_types::record::records_in_buffers;

@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tidelog::reads::Target;
-use tidelog::{Error, NodeId, Partition, PartitionId, Pending};
 use tidelog_metadata::PartitionMap;
+use tidelog_node::reads::Target;
+use tidelog_node::{Error, NodeId, Partition, PartitionId, Pending};
 use tidelog_protocol::{Host, PartitionRoute, Read, Reply, Request, Routes};
 
 /// A polling round lasts this long, plus `INTERVAL_PER_PROBE` for each probe. It lasts four times as long while no

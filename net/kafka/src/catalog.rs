@@ -3,8 +3,8 @@
 
 use crate::wire::Code;
 use std::sync::Arc;
-use tidelog::PartitionId;
 use tidelog_metadata::{LogInfo, LogState, PartitionMap};
+use tidelog_node::PartitionId;
 
 /// The node's copy of the cluster's logs and their partitions.
 pub(crate) struct Catalog {

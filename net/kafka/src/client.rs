@@ -11,10 +11,10 @@ use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tidelog::{Error, PartitionId, RequestError};
 use tidelog_connection::VerifiedIdentity;
 use tidelog_metadata::{LogInfo, PermissionKind};
 use tidelog_net::internal::{Pool, PortClient};
+use tidelog_node::{Error, PartitionId, RequestError};
 use tidelog_protocol::Request;
 use tidelog_types::{Monotonic, PrincipalId};
 

@@ -24,9 +24,9 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tidelog::config::KafkaSection;
 use tidelog_connection::{ByteLayer, VerifiedIdentity, is_tls_handshake};
 use tidelog_net::internal::Pool;
+use tidelog_node::config::KafkaSection;
 
 /// The maximum size of a Produce request (the same as in Kafka), and of any other request.
 const PRODUCE_BYTES_MAX: usize = 100 << 20;

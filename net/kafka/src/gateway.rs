@@ -8,11 +8,11 @@ use crate::node::{LocalNode, Time};
 use futures_util::future::{LocalBoxFuture, join};
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard};
-use tidelog::Cluster;
-use tidelog::config::Config;
-use tidelog::internal::engine::Handles;
 use tidelog_connection::LayerFactory;
 use tidelog_net::internal::PortGate;
+use tidelog_node::Cluster;
+use tidelog_node::config::Config;
+use tidelog_node::internal::engine::Handles;
 
 /// The Kafka broker of one node. Call [`Self::run`] once, and [`Self::serve`] for each connection, on any threads.
 pub struct Gateway {

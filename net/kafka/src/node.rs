@@ -8,11 +8,11 @@ use crate::catalog::Catalog;
 use futures_util::future::{Either, LocalBoxFuture, select};
 use std::pin::pin;
 use std::time::Duration;
-use tidelog::config::KafkaSection;
-use tidelog::embedded::Role;
-use tidelog::internal::engine::Handles;
-use tidelog::{Cluster, LocalReplica, NodeId, PartitionId};
 use tidelog_metadata::{Query, QueryResponse};
+use tidelog_node::config::KafkaSection;
+use tidelog_node::embedded::Role;
+use tidelog_node::internal::engine::Handles;
+use tidelog_node::{Cluster, LocalReplica, NodeId, PartitionId};
 use tidelog_types::{Generation, Monotonic};
 
 /// How long a request waits for the consistent core before it falls back to a possibly stale catalog.

@@ -9,8 +9,8 @@ use std::net::{SocketAddr, TcpListener, ToSocketAddrs};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tidelog::Engine;
-use tidelog::config::{Config, SecurityMode};
+use tidelog_node::Engine;
+use tidelog_node::config::{Config, SecurityMode};
 use tokio::net::TcpStream;
 
 /// The backoff after a failed `accept`.

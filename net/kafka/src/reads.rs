@@ -2,7 +2,7 @@
 
 use crate::wire::Code;
 use std::time::Duration;
-use tidelog::{ConsistencyLevel, Error, Partition, Pending};
+use tidelog_node::{ConsistencyLevel, Error, Partition, Pending};
 use tidelog_protocol::{Read, Records, Reply, Request, Start, WaitPolicy};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 

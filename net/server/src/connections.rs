@@ -15,9 +15,9 @@ use bytes::Bytes;
 use core::time::Duration;
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
-use tidelog::internal::transport::TransportEvent;
 use tidelog_connection::{Inbound, Pipe, Slab, SlabKey, VerifiedIdentity};
 use tidelog_io::{BufferList, ConnId, Io};
+use tidelog_node::internal::transport::TransportEvent;
 use tidelog_types::Monotonic;
 use tidelog_types::limits::PAGE_BYTES;
 

@@ -5,10 +5,10 @@
 //! process's other descriptors, which it cannot count.
 
 use crate::options::Limits;
-use tidelog::EngineError;
-use tidelog::config::{Config, KafkaSection, Origin};
-use tidelog::internal::Options;
 use tidelog_io::Limit;
+use tidelog_node::EngineError;
+use tidelog_node::config::{Config, KafkaSection, Origin};
+use tidelog_node::internal::Options;
 
 /// Descriptors for the io_uring instance, listener, lock file, snapshots and standard streams, and for the application.
 const OTHER_DESCRIPTORS: u64 = 96;

@@ -4,9 +4,9 @@
 use crate::connections::{ConnectionRole, Connections, NetContext};
 use crate::wire::{FrameHeader, FrameKind};
 use std::net::SocketAddr;
-use tidelog::internal::transport::TransportEvent;
 use tidelog_connection::{NetOp, SlabKey, io_tag};
 use tidelog_io::{BufferPool, Completion, ConnId, Io, IoTag, Op, Output, Wait, Waker};
+use tidelog_node::internal::transport::TransportEvent;
 use tidelog_types::Clock;
 
 /// An I/O backend that only records the submitted operations.

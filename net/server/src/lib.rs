@@ -1,6 +1,6 @@
 //! Runs a node of a Tidelog cluster inside an application. [`open`] and [`open_with`] return its [`Engine`].
 //!
-//! This crate re-exports all of [`tidelog`], whose front page introduces the API, as well as the [`client`]. So it is
+//! This crate re-exports all of [`tidelog_node`], whose front page introduces the API, as well as the [`client`]. So it is
 //! the only dependency that the application needs.
 //!
 //! # Examples
@@ -74,8 +74,8 @@ pub mod internal {
 }
 
 pub use open::{hosted, open, open_with};
-pub use tidelog::*;
 pub use tidelog_client as client;
 #[doc(hidden)]
 pub use tidelog_client::wire::{ClientCore, ClientRequest};
 pub use tidelog_client::{Client, ClientOptions};
+pub use tidelog_node::*;

@@ -12,10 +12,10 @@ use crate::wire::{self, FrameKind, PeerHello, RejectionCode, WireError};
 use core::time::Duration;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
-use tidelog::EngineError;
-use tidelog::internal::transport::QueueLevel;
 use tidelog_connection::{Inbound, NODE_PROTOCOL, NetOp, SlabKey, io_tag, is_tls_handshake};
 use tidelog_io::{Foreground, Io, IoError, IoErrorKind, ListenerId, Op, Output};
+use tidelog_node::EngineError;
+use tidelog_node::internal::transport::QueueLevel;
 use tidelog_types::{Address, Monotonic};
 
 /// The maximum number of attempts to listen on an address that is in use, and the interval between attempts.

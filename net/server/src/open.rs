@@ -4,15 +4,15 @@ use crate::descriptors;
 use crate::options::{Limits, NetOptions, Security, Tls};
 use crate::transport::{NetTransport, insecure_address_error};
 use std::sync::Arc;
-use tidelog::config::{Config, SecurityMode};
-use tidelog::embedded::MachineFactory;
-use tidelog::embedded::no_machines;
-use tidelog::hosting::{Opening, UnstartedShard};
-use tidelog::internal::engine::MakeTransport;
-use tidelog::{Engine, EngineError, Error};
 use tidelog_client::{Client, ClientOptions};
 use tidelog_connection::LayerFactory;
 use tidelog_io::descriptor_limit;
+use tidelog_node::config::{Config, SecurityMode};
+use tidelog_node::embedded::MachineFactory;
+use tidelog_node::embedded::no_machines;
+use tidelog_node::hosting::{Opening, UnstartedShard};
+use tidelog_node::internal::engine::MakeTransport;
+use tidelog_node::{Engine, EngineError, Error};
 
 /// The number of urgent (record-free) messages per partition that may be queued to one peer. The queue must have room
 /// for as many partitions as can exist, because a partition whose messages were always dropped could never keep a
@@ -25,7 +25,7 @@ const URGENT_MESSAGES_PER_PARTITION: usize = 4;
 /// The handles of [`Engine::cluster`] reach every log of the cluster. A request that this node cannot serve is
 /// forwarded through a client, whose thread starts with the first such request.
 ///
-/// The data directory must exist ([`tidelog::init`]), unless `node.create` is set or the node joins a running cluster.
+/// The data directory must exist ([`tidelog_node::init`]), unless `node.create` is set or the node joins a running cluster.
 ///
 /// # Errors
 /// If the data directory or the certificates cannot be used, the WAL cannot be recovered, the address is in use or not
@@ -64,7 +64,7 @@ pub fn open_with(config: Config, machines: MachineFactory) -> Result<Engine, Eng
 }
 
 /// Prepares a node like [`open_with`], but lets the application run the shards on its own threads. See
-/// [`Engine::hosted`] and [`tidelog::hosting::Shard`]. Each shard serves its peers and clients whenever the application
+/// [`Engine::hosted`] and [`tidelog_node::hosting::Shard`]. Each shard serves its peers and clients whenever the application
 /// ticks it.
 ///
 /// # Errors
@@ -131,7 +131,7 @@ fn enable_forwarding(engine: &Engine, tls: Option<&Tls>, started_as_single_node:
 /// does not read the WAL.
 pub fn preflight_errors(config: &Config) -> Vec<EngineError> {
     let security = load_security(config);
-    let engine_errors = tidelog::internal::engine::startup_errors(
+    let engine_errors = tidelog_node::internal::engine::startup_errors(
         config,
         &transport_factory(config, security.clone().unwrap_or_default()),
     );

@@ -3,9 +3,9 @@
 use core::time::Duration;
 use std::path::PathBuf;
 use std::sync::Arc;
-use tidelog::internal::Options;
-use tidelog::internal::transport::REJECTED_CONNECTIONS_MAX;
 use tidelog_connection::LayerFactory;
+use tidelog_node::internal::Options;
+use tidelog_node::internal::transport::REJECTED_CONNECTIONS_MAX;
 use tidelog_types::{Address, NodeId};
 
 /// The network limits of one shard.

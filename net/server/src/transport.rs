@@ -18,17 +18,17 @@ use crate::peers::PeerNetwork;
 use core::time::Duration;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tidelog::EngineError;
-use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::transport::{
-    ClientRef, ClientTransport, MembershipTransport, PeerMessage, PeerShard, PeerTransport, QueueLevel,
-    ShardHeartbeat, Transport, TransportEvent, Work,
-};
-use tidelog::internal::wal_epochs::PeerEpochs;
 use tidelog_connection::{NetOp, SlabKey, parse_io_tag};
 use tidelog_io::{Completion, Foreground, Io, IoError, Op};
 use tidelog_metadata::PartitionMap;
+use tidelog_node::EngineError;
+use tidelog_node::internal::address_book::AddressBook;
+use tidelog_node::internal::bootstrap::Hello;
+use tidelog_node::internal::transport::{
+    ClientRef, ClientTransport, MembershipTransport, PeerMessage, PeerShard, PeerTransport, QueueLevel,
+    ShardHeartbeat, Transport, TransportEvent, Work,
+};
+use tidelog_node::internal::wal_epochs::PeerEpochs;
 use tidelog_protocol::{Response, Traffic};
 use tidelog_types::{Address, DirectoryKey, Monotonic, NodeId, PartitionId, filled};
 

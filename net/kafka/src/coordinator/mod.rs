@@ -17,8 +17,8 @@ use records::{GroupRecord, PARTITIONS, StoredGroup, partition_of_group, read_gro
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
-use tidelog::writes::WriterOptions;
-use tidelog::{Error, LocalReplica, Offset, Writer};
+use tidelog_node::writes::WriterOptions;
+use tidelog_node::{Error, LocalReplica, Offset, Writer};
 use tidelog_types::{Generation, LogName, PrincipalId};
 
 /// The interval at which a coordinator expires sessions, and at which a node checks which partitions it leads.
@@ -84,7 +84,7 @@ impl Coordinators {
                     // Dropping the groups wakes the waiting members, which then get `NOT_COORDINATOR`.
                     *lock(&coordinator.table) = None;
                 }
-                Err(error) if error.retry() == tidelog::Retry::No => {
+                Err(error) if error.retry() == tidelog_node::Retry::No => {
                     tracing::warn!(partition = index, %error, "the consumer groups cannot be loaded");
                     node.time.sleep(WRITE_TIMEOUT).await;
                 }
@@ -242,7 +242,7 @@ impl Coordinator {
         self.with_table(|table| {
             (table.log.writer.fence().map(|fence| fence.token) == current_token)
                 .then_some(())
-                .ok_or(tidelog::RequestError::FenceRequired.into())
+                .ok_or(tidelog_node::RequestError::FenceRequired.into())
         })
     }
 }

@@ -6,8 +6,8 @@ use crate::wire::{Decoder, Topic, Wire};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tidelog::errors::InvalidReason;
-use tidelog::{ConsistencyLevel, Partition, RequestError};
+use tidelog_node::errors::InvalidReason;
+use tidelog_node::{ConsistencyLevel, Partition, RequestError};
 use tidelog_protocol::Start;
 use tidelog_types::{LogId, PrincipalId, ReplicatedMs};
 
@@ -60,10 +60,10 @@ impl Commit {
     /// Returns the offset at which the group resumes in `log`. A restore may have ended the log below the committed
     /// offset. Records appended since then are all newer than the commit, so the offset is lowered to the first such
     /// record.
-    pub fn resume_offset(&self, log: LogId, partition: &Partition) -> tidelog::Pending<i64> {
+    pub fn resume_offset(&self, log: LogId, partition: &Partition) -> tidelog_node::Pending<i64> {
         let (offset, from) = (self.offset, Start::Time(ReplicatedMs(self.time_ms + 1)));
         let first_newer = (log != self.log).then(|| read(partition, from, 1, ConsistencyLevel::Linearizable));
-        tidelog::Pending::from_future(async move {
+        tidelog_node::Pending::from_future(async move {
             let Some(first_newer) = first_newer else { return Ok(offset) };
             Ok(offset.min(first_newer.await?.offsets.start.0.cast_signed()))
         })
@@ -179,9 +179,9 @@ impl StoredGroup {
 ///
 /// # Errors
 /// Fails if the read fails, a coordinator trims the log during the read, or a record cannot be decoded.
-pub fn read_groups(partition: &Partition) -> tidelog::Pending<BTreeMap<String, StoredGroup>> {
+pub fn read_groups(partition: &Partition) -> tidelog_node::Pending<BTreeMap<String, StoredGroup>> {
     let (mut groups, mut reader) = (BTreeMap::<String, StoredGroup>::new(), partition.read(..));
-    tidelog::Pending::from_future(async move {
+    tidelog_node::Pending::from_future(async move {
         while let Some(record) = reader.next().await.transpose()? {
             match postcard::from_bytes::<(String, GroupRecord)>(&record.payload) {
                 Ok((group, GroupRecord::Deleted)) => drop(groups.remove(&group)),

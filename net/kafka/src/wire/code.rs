@@ -1,8 +1,8 @@
 //! Kafka's error codes, and the mapping from the engine's errors to them.
 
 use super::{Decoder, Encoder, Wire};
-use tidelog::errors::{BusyReason, LogRejection, UnavailableReason};
-use tidelog::{Error, Outcome, RequestError};
+use tidelog_node::errors::{BusyReason, LogRejection, UnavailableReason};
+use tidelog_node::{Error, Outcome, RequestError};
 
 /// A Kafka error code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

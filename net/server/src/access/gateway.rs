@@ -8,9 +8,9 @@ use super::{AccessGate, Caller, CallerPermissions, Rank, metadata_not_ready, tru
 use crate::accounts::{AccountId, Accounts, Pool, PoolUsage};
 use crate::audit::Audit;
 use std::net::SocketAddr;
-use tidelog::internal::engine::CatalogView;
 use tidelog_connection::VerifiedIdentity;
 use tidelog_metadata::PermissionKind;
+use tidelog_node::internal::engine::CatalogView;
 use tidelog_protocol::{Cost, Request, RequestError};
 use tidelog_types::{Monotonic, PrincipalId};
 

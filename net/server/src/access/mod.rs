@@ -18,11 +18,11 @@ use requirements::{GrantSubject, Requirement};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tidelog::internal::peer_allowlist::PeerAllowlist;
 use tidelog_connection::VerifiedIdentity;
 use tidelog_metadata::{
     Account, AccountChange, Command, Grant, PartitionLifecycle, PartitionMap, PermissionKind, Query, Quota,
 };
+use tidelog_node::internal::peer_allowlist::PeerAllowlist;
 use tidelog_protocol::{
     AuditPolicy, BusyReason, Cost, Operation, Read, Request, RequestError, UnavailableReason, Write,
 };

@@ -30,11 +30,11 @@ use core::time::Duration;
 use counters::ClientCounters;
 use pending::{Cancelled, PendingRequest};
 use std::collections::BTreeMap;
-use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::transport::{ClientRef, QueueLevel, TransportEvent, Work};
 use tidelog_connection::{KeyMap, Pipe, SlabKey};
 use tidelog_metadata::{Outcome, Quota};
+use tidelog_node::internal::address_book::AddressBook;
+use tidelog_node::internal::bootstrap::Hello;
+use tidelog_node::internal::transport::{ClientRef, QueueLevel, TransportEvent, Work};
 use tidelog_protocol::frame::padded;
 use tidelog_protocol::{
     AdmissionPool, BusyReason, Cost, Operation, Reply, Request, RequestError, Response,
@@ -576,7 +576,7 @@ impl ClientServer {
     }
 
     /// Charges further work for a request, and returns whether the shard may do that work.
-    /// See [`ClientTransport::charge`](tidelog::internal::transport::ClientTransport::charge).
+    /// See [`ClientTransport::charge`](tidelog_node::internal::transport::ClientTransport::charge).
     pub(crate) fn charge(&mut self, client_ref: ClientRef, work: Work) -> bool {
         let (key, now) = (SlabKey(client_ref.connection), self.accounts.now);
         let Some(client) = self.clients.get_mut(key) else {
@@ -741,7 +741,7 @@ impl ClientServer {
 
     // --- throttling --------------------------------------------------------------------------------------
 
-    /// See [`ClientTransport::throttled_for`](tidelog::internal::transport::ClientTransport::throttled_for).
+    /// See [`ClientTransport::throttled_for`](tidelog_node::internal::transport::ClientTransport::throttled_for).
     pub(crate) fn throttled_for(&self, key: SlabKey) -> Duration {
         self.clients.get(key).map_or(Duration::ZERO, |client| client.throttled_time)
     }

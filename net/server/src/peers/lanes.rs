@@ -15,9 +15,9 @@ use crate::wire::{
 };
 use bytes::Bytes;
 use std::collections::VecDeque;
-use tidelog::internal::transport::{PeerBody, PeerMessage, ShardHeartbeat};
 use tidelog_connection::{SEND_BUFFERS_MAX, SEND_BYTES_MAX, SendBuffer};
 use tidelog_io::BufferList;
+use tidelog_node::internal::transport::{PeerBody, PeerMessage, ShardHeartbeat};
 use tidelog_types::limits::{APPEND_BYTES_MAX, LARGE_PAYLOAD_BYTES};
 use tidelog_types::memory::RETAINED_QUEUE_CAPACITY;
 

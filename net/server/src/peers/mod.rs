@@ -35,17 +35,17 @@ use probes::{PROBE_INTERVAL, PROBE_INTERVAL_CONNECTED, ProbePurpose, Probes, on_
 use std::collections::BTreeMap;
 use std::iter::once_with;
 use std::ops::Bound;
-use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::bootstrap::{
+use tidelog_connection::{Inbound, KeyMap, NetOp, SlabKey, VerifiedIdentity, close_stray, io_tag};
+use tidelog_io::{BufferList, Io, IoError, IoErrorKind, Op, Output};
+use tidelog_node::internal::address_book::AddressBook;
+use tidelog_node::internal::bootstrap::{
     Hello, HelloOutcome, HelloRejected, validate_hello, validate_introduction,
 };
-use tidelog::internal::transport::{
+use tidelog_node::internal::transport::{
     AddressUpdate, DiscoveredNode, NotFound, PeerMessage, PeerShard, QueueLevel, ReportedExclusion,
     ShardHeartbeat, TransportEvent, owner, share_partition,
 };
-use tidelog::internal::wal_epochs::{Contradiction, PeerEpochs};
-use tidelog_connection::{Inbound, KeyMap, NetOp, SlabKey, VerifiedIdentity, close_stray, io_tag};
-use tidelog_io::{BufferList, Io, IoError, IoErrorKind, Op, Output};
+use tidelog_node::internal::wal_epochs::{Contradiction, PeerEpochs};
 use tidelog_types::limits::APPEND_BYTES_MAX;
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId, ShardId};
 use trust::Trust;

@@ -10,10 +10,10 @@ use crate::options::Limits;
 use crate::wire::{PeerHello, WireError};
 use core::time::Duration;
 use std::collections::BTreeMap;
-use tidelog::internal::address_book::AddressBook;
-use tidelog::internal::bootstrap::Hello;
-use tidelog::internal::transport::{PeerShard, ReplicaPair};
 use tidelog_connection::{SlabKey, jittered};
+use tidelog_node::internal::address_book::AddressBook;
+use tidelog_node::internal::bootstrap::Hello;
+use tidelog_node::internal::transport::{PeerShard, ReplicaPair};
 use tidelog_types::{Address, Monotonic, NodeId, PartitionId, Position, ShardId};
 
 /// The maximum number of connects in flight to a peer's first address, so that a hanging connect does not delay the
@@ -322,7 +322,7 @@ fn keeps_outbound_connection(local: &Hello, peer: &Hello) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tidelog::internal::bootstrap::BootstrapRecord;
+    use tidelog_node::internal::bootstrap::BootstrapRecord;
     use tidelog_types::{ClusterId, Incarnation};
 
     const ELECTION_TIMEOUT: Duration = Duration::from_millis(500);

@@ -5,7 +5,7 @@
 use crate::connections::NetContext;
 use core::time::Duration;
 use std::collections::BTreeMap;
-use tidelog::internal::transport::{NotFound, TransportEvent};
+use tidelog_node::internal::transport::{NotFound, TransportEvent};
 use tidelog_types::{Address, Monotonic, NodeId};
 
 /// The maximum number of connects in flight for probes of nodes to admit.

@@ -3,9 +3,9 @@
 //! the public key whose possession the node proves after the TLS handshake. A stolen certificate is thus not enough.
 
 use core::time::Duration;
-use tidelog::internal::bootstrap::{Hello, HelloRejected};
-use tidelog::internal::peer_allowlist::PeerAllowlist;
 use tidelog_connection::VerifiedIdentity;
+use tidelog_node::internal::bootstrap::{Hello, HelloRejected};
+use tidelog_node::internal::peer_allowlist::PeerAllowlist;
 use tidelog_types::{Monotonic, NodeId};
 
 /// How long an invitation is valid. A rejected node dials again within seconds.

@@ -2,11 +2,11 @@
 //! nonce*, a random value that changes with every start of the process. The identity includes the *incarnation*, the
 //! random id of the node's data directory.
 
-use tidelog::config::SHARDS_MAX;
-use tidelog::internal::bootstrap::{BootstrapRecord, Hello};
-use tidelog::internal::peer_allowlist::KNOWN_NODES_MAX;
-use tidelog::internal::peer_allowlist::PeerAllowlist;
-use tidelog::internal::wal_epochs::EPOCH_HISTORY_MAX;
+use tidelog_node::config::SHARDS_MAX;
+use tidelog_node::internal::bootstrap::{BootstrapRecord, Hello};
+use tidelog_node::internal::peer_allowlist::KNOWN_NODES_MAX;
+use tidelog_node::internal::peer_allowlist::PeerAllowlist;
+use tidelog_node::internal::wal_epochs::EPOCH_HISTORY_MAX;
 use tidelog_protocol::frame::{FrameHeader, FrameKind, WireError, put_frame};
 use tidelog_types::{Address, NodeId, envelope};
 

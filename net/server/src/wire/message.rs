@@ -11,10 +11,10 @@
 //! payload bytes that are its records. The last append gets the rest of the payload.
 
 use bytes::Bytes;
-use tidelog::internal::transport::{PeerBody, ReplicaPair, SnapshotMessage};
 use tidelog_consensus::{
     Append, AssertingMessage, DiskHealth, DiskState, ImmediateMessage, Message, RepairMessage,
 };
+use tidelog_node::internal::transport::{PeerBody, ReplicaPair, SnapshotMessage};
 use tidelog_protocol::frame::WireError;
 use tidelog_types::{Generation, Incarnation, Index, PartitionId, Position, WallMs};
 

@@ -3,10 +3,10 @@
 
 use super::message::{decode_health, health_code};
 use core::time::Duration;
-use tidelog::internal::transport::{
+use tidelog_consensus::DiskState;
+use tidelog_node::internal::transport::{
     ENDED_LEADERSHIPS_MAX, LEADER_WATERMARKS_MAX, LeaderWatermarks, ShardHeartbeat,
 };
-use tidelog_consensus::DiskState;
 use tidelog_protocol::frame::{FrameHeader, META_BYTES_MAX, Reader, WireError};
 use tidelog_types::{Generation, Index, PartitionId, WallMs};
 

@@ -1,0 +1,146 @@
+//! Tidelog: an embeddable replicated write-ahead log. An acknowledged record is durable on a quorum (a majority) of its
+//! replicas.
+//!
+//! | Your application is | Its only dependency | Entry point |
+//! |---|---|---|
+//! | a single node | `tidelog` | [`Engine::open`] |
+//! | a node of a cluster | `tidelog-net`, which re-exports all of this crate | `tidelog_net::open` |
+//! | a client of a cluster | `tidelog-client`, which has the same handles | `tidelog_client::connect` |
+//! | its own Raft implementation, which needs only a local log | `tidelog-local` | `LocalLog::open` |
+//!
+//! Each call returns a [`Pending`] result. Block on it with `.wait()`, or `.await` it on any executor.
+//! `tidelog-testing` provides simulated clusters for tests, and `simulate`, which searches for bugs in a state machine.
+//!
+//! # 1. Append and read
+//! A [`Log`] has partitions. A [`Partition`] numbers its records by [`Offset`], from 0 and without gaps.
+//! ```
+//! use tidelog::{Batch, Config, Engine, LogOptions};
+//! # let dir = tempfile::tempdir()?;
+//! let engine = Engine::open(Config::single(dir.path()))?;
+//! let orders = engine.cluster().create_log("orders", LogOptions::until_trimmed()).wait()?.partition(0);
+//! let appended = orders.append(Batch::from_iter(["two apples", "three pears"])).wait()?; // both or none
+//! assert_eq!(orders.read(appended.offsets).wait()?[1].payload, "three pears");
+//! engine.close()?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # 2. The WAL of a database
+//! A [`Writer`] appends in order and exactly once, even across failovers. Acquiring the writer fences all earlier
+//! writers. A [`Token`] is a position in the log that the application can store.
+//! ```
+//! # let dir = tempfile::tempdir()?;
+//! # let engine = tidelog::Engine::open(tidelog::Config::single(dir.path()))?;
+//! # let orders = engine.cluster().open_log("default").wait()?.partition(0);
+//! let mut writer = orders.acquire_writer().wait()?;
+//! let sent = writer.send("put a 1").wait()?; // waits for buffer space
+//! sent.wait()?; // waits until it is durable
+//! let checkpoint = writer.token().to_string(); // store this with the flushed database, then trim
+//! writer.trim(writer.end()).wait()?;
+//! writer.send("put b 2").wait()?.wait()?;
+//!
+//! // After a crash:
+//! let writer = orders.acquire_writer().wait()?;
+//! let replay = orders.read_from(orders.resolve(checkpoint.parse()?)?).until(writer.end()).wait()?;
+//! assert_eq!(replay[0].payload, "put b 2");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # 3. A queue
+//! A [tail](Partition::tail) follows the log. A cursor stores the consumer's progress (like a committed offset in
+//! Kafka), and protects the unread records from being trimmed.
+//! ```
+//! # let dir = tempfile::tempdir()?;
+//! # let engine = tidelog::Engine::open(tidelog::Config::single(dir.path()))?;
+//! # let orders = engine.cluster().open_log("default").wait()?.partition(0);
+//! orders.append("two apples").wait()?;
+//! let from = orders.cursor("billing").wait()?.unwrap_or_default();
+//! for event in orders.tail(from) {
+//!     let tidelog::reads::TailEvent::Record(record) = event? else { break }; // it has caught up
+//!     orders.set_cursor("billing", record.end()).wait()?;
+//! }
+//! assert_eq!(orders.cursor("billing").wait()?, Some(tidelog::Offset(1)));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # 4. A replicated state machine
+//! Every replica applies the records to its [`StateMachine`], and the sender gets the result. [`state_machine`]
+//! describes the rules for state that is stored on disk.
+//! ```
+//! use tidelog::{Config, ConsistencyLevel, Engine, LogOptions, state_machine::*};
+//!
+//! struct Count(u64);
+//!
+//! impl StateMachine for Count {
+//!     fn apply(&mut self, batch: &[Entry], results: &mut Results) -> Result<()> {
+//!         for entry in batch {
+//!             self.0 += entry.records().count() as u64;
+//!             results.set(entry, self.0.to_string());
+//!         }
+//!         Ok(())
+//!     }
+//!     fn query(&self, _: &[u8], answer: &mut Vec<u8>) -> bool {
+//!         answer.extend(self.0.to_string().bytes());
+//!         true
+//!     }
+//!     fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+//!         Ok(Box::new(std::io::Cursor::new(self.0.to_string())))
+//!     }
+//!     fn install(&mut self, _: Applied, snapshot: &mut dyn std::io::Read) -> Result<()> {
+//!         self.0 = std::io::read_to_string(snapshot)?.parse()?;
+//!         Ok(())
+//!     }
+//! }
+//!
+//! # let dir = tempfile::tempdir()?;
+//! let machines = tidelog::machines(|name| (name.log.as_str() == "visits").then_some(Count(0)));
+//! let engine = Engine::open_with(Config::single(dir.path()), machines)?;
+//! let visits = engine.cluster().create_log("visits", LogOptions::until_trimmed()).wait()?.partition(0);
+//! let appended = visits.writer().wait()?.send("Ada").wait()?.wait()?;
+//! assert_eq!(appended.result?, "1");
+//! assert_eq!(visits.query("", ConsistencyLevel::Linearizable).wait()?, "1");
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # 5. Conditions and errors
+//! [`Error::outcome`] returns whether a request took effect, and [`Error::retry`] whether to retry it.
+//! ```
+//! use tidelog::{Offset, Outcome, Retry, writes::AppendOptions};
+//! # let dir = tempfile::tempdir()?;
+//! # let engine = tidelog::Engine::open(tidelog::Config::single(dir.path()))?;
+//! # let orders = engine.cluster().open_log("default").wait()?.partition(0);
+//! let if_first = AppendOptions::new().expect(Offset(0));
+//! orders.append_with(if_first, "mine").wait()?;
+//! let error = orders.append_with(if_first, "no, mine").wait().unwrap_err();
+//! assert_eq!((error.outcome(), error.retry()), (Outcome::NotDone, Retry::No));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+#[doc(inline)]
+pub use tidelog_client::connect;
+#[doc(inline)]
+pub use tidelog_net::{hosted, open, open_with};
+#[doc(inline)]
+pub use tidelog_node::*;
+
+/// The remote client: its options, the administration of a cluster, and the cluster's metadata store.
+///
+/// [`connect`] is enough for an application that only uses logs. A [`Client`](client::Client) also changes the members
+/// of the cluster ([`Admin`](client::Admin)), and reaches its keys and leases
+/// ([`ConsistentCore`](client::ConsistentCore)).
+pub mod client {
+    #[cfg(feature = "tls")]
+    #[doc(inline)]
+    pub use tidelog_client::tls;
+    #[doc(inline)]
+    pub use tidelog_client::{
+        Admin, BackEnd, BackEndError, Client, ClientOptions, ConsistentCore, admin, coordination,
+        permissions, placement, wire,
+    };
+}
+
+/// Runs the examples of the guide and the README as doctests. `pages` contains links to those documents, so that the
+/// package includes them.
+#[cfg(doctest)]
+#[doc = include_str!("../pages/embedding.txt")]
+#[doc = include_str!("../pages/readme.txt")]
+pub struct Guide;
