@@ -32,7 +32,7 @@ for id in 1 2 3 4; do
     echo $! >/tmp/$id.pid
 done
 until [ "$(grep -l event /tmp/?.log | wc -l)" = 4 ]; do sleep 1; done
-for id in 2 3 4; do tidelog member add $id --address 127.0.0.1:7${id}01 --timeout 3min --cluster 127.0.0.1:7101; done
+for id in 2 3 4; do tidelog node add $id --address 127.0.0.1:7${id}01 --timeout 3min --cluster 127.0.0.1:7101; done
 tidelog log create load --partitions 4 --replicas 1
 append() { for partition in 0 1 2 3; do yes $(seq -s . 300) | head -n 4000 | tidelog append --log load --partition $partition --timeout $1 >/dev/null; done; }
 # The buffers are the memory that the load adds. Other threads of the process, such as the admin port's, are not pinned.

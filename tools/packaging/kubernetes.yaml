@@ -142,7 +142,7 @@ spec:
         resources:
           requests: { storage: 50Gi }
 ---
-# Only this pod has the admin's key: kubectl exec deployment/tidelog-admin -- tidelog cluster health
+# Only this pod has the admin's key: kubectl exec deployment/tidelog-admin -- tidelog health
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -554,7 +554,7 @@ impl PartitionMap {
         };
         if let MoveReason::Replaced(node) = request.reason {
             return Err(Outcome::Rejected(format!(
-                "partition {partition} gets its lost replica on node {node} back. To give the node up, use `tidelog member remove {node}`"
+                "partition {partition} gets its lost replica on node {node} back. To give the node up, use `tidelog node remove {node}`"
             )));
         }
         let (from, confirmed) =

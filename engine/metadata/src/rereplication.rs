@@ -1,19 +1,19 @@
 //! Automatic re-replication: the counters that decide when the cluster gives up on a node that stays offline, and the
 //! holds that prevent it from doing so.
 //!
-//! The cluster setting `--heal-after` is divided into 15 intervals. In each interval, the consistent core's leader
+//! The cluster setting `--rereplicate-after` is divided into 15 intervals. In each interval, the consistent core's leader
 //! commits which nodes were offline. The absence counters of those nodes increase, and all others decrease. While a
 //! node's counter is 15, the node counts as drained, so ordinary moves recreate its replicas elsewhere. It then gets no
 //! replicas until its counter is back at 0. Because the counters are part of the core's state, they survive elections,
 //! and they also catch a flapping node that is offline in most intervals.
 //!
 //! A [`RereplicationHold`] caps a counter at 10, so that when the hold ends, the last nodes to return still have a
-//! third of `--heal-after`.
+//! third of `--rereplicate-after`.
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The number of intervals in `--heal-after`, and so the maximum of an absence counter.
+/// The number of intervals in `--rereplicate-after`, and so the maximum of an absence counter.
 const ABSENCES_MAX: u8 = 15;
 /// The maximum of an absence counter while a hold applies.
 const ABSENCES_ON_HOLD_MAX: u8 = 10;

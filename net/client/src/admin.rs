@@ -82,7 +82,7 @@ impl RecoveryError {
     }
 }
 
-/// The administrative API of a cluster. The commands `tidelog member`, `tidelog node` and `tidelog recover` are built
+/// The administrative API of a cluster. The commands `tidelog node`, `tidelog partition` and `tidelog recover` are built
 /// on it.
 ///
 /// # Examples

@@ -1,14 +1,16 @@
 //! The command-line interface: commands, flags and examples. Scripts rely on them, so they must stay stable.
 
+mod help;
+mod legacy;
+
 use crate::commands::{
     access, append, backup, bench, cluster, config, cursor, debug, demo, dev, doctor, group, init, keys,
-    leader, leases, log, manual, member, node, pki, read, serve, snapshot, status, tail, top, tune, wal,
+    leases, log, manual, member, node, pki, read, serve, snapshot, status, tail, top, tune, wal,
 };
 use crate::failure::{Exit, Failure};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-/// Tidelog, a replicated write-ahead log: run nodes, append and read records, inspect
-/// and repair data, measure.
+/// Tidelog, a replicated write-ahead log
 #[derive(Parser, Debug)]
 #[command(
     name = "tidelog",
@@ -31,16 +33,14 @@ fn after_help() -> String {
     ];
     let missing = Vec::from_iter(features.iter().filter(|(_, is_built)| !is_built).map(|(name, _)| *name));
     let mut help = String::from(
-        "Examples:\n  tidelog demo\n  tidelog dev\n\n\
-         Results go to stdout, errors and logs to stderr. Set the environment variable TIDELOG_LOG=info to see \
-         more of the log. `tidelog COMMAND --help` explains a command and shows examples.\n\n\
-         Exit codes: 0 success, 1 failure, 2 wrong usage or configuration.",
+        "Example: tidelog dev, and in another terminal: echo hello | tidelog append\n\n\
+         `tidelog COMMAND -h` shows the common flags and examples, and --help all flags.\n\
+         Kafka's words work too: topic (log), produce (append) and consume (tail).\n\
+         Exit codes: 0 success, 1 failure, 2 wrong usage or configuration.\n\
+         Errors and logs go to stderr. Set TIDELOG_LOG=info to see more.",
     );
     if !missing.is_empty() {
-        help += &format!(
-            "\n\nFeatures that this build lacks: {}. Build with `--features full` for all.",
-            missing.join(", ")
-        );
+        help += &format!("\nFeatures that this build lacks: {} (see `--features full`).", missing.join(", "));
     }
     help
 }
@@ -48,132 +48,121 @@ fn after_help() -> String {
 impl Cli {
     /// Parses this process's arguments. If that prints help or an error, the process exits.
     pub(crate) fn from_process_args() -> Cli {
-        let matches = with_unwrapped_examples(Cli::command()).get_matches();
+        let matches = help::lay_out(Cli::command()).get_matches();
         Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit())
     }
 }
 
-/// Moves the examples of each command into its help template, where lines are not wrapped. A wrapped example would fail
-/// when pasted into a shell.
-fn with_unwrapped_examples(command: clap::Command) -> clap::Command {
-    let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-    let (examples, notes) = help.split_once("\n\n").unwrap_or((&help, ""));
-    let template_start = "{about-with-newline}\n{usage-heading} {usage}\n\n{all-args}";
-    command
-        .help_template(format!("{template_start}\n\n{examples}{{after-help}}"))
-        .after_help(notes.to_owned())
-        .mut_subcommands(with_unwrapped_examples)
-}
-
 #[derive(Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Run three nodes on this machine under load, kill the leader half-way, and
-    /// check that no record was lost
+    /// Kill a leader under load, and check every record
     #[command(after_help = demo::EXAMPLES)]
     Demo(demo::Args),
-    /// Run a cluster on this machine until Ctrl-C, to try commands and applications against it
+    /// Run a cluster on this machine until Ctrl-C
     #[command(after_help = dev::EXAMPLES)]
     Dev(dev::Args),
-    /// Create the data directory of a node of a new cluster
+    /// Check whether the cluster is healthy, and why not
+    #[command(after_help = cluster::health::EXAMPLES)]
+    Health(cluster::health::Args),
+    /// Create the data directory of a node
     #[command(after_help = init::EXAMPLES)]
     Init(init::Args),
-    /// Run one node in the foreground, until SIGTERM or SIGINT
+    /// Run a node in the foreground
     #[command(after_help = serve::EXAMPLES)]
     Serve(serve::Args),
-    /// Create, alter, list, describe, trim, seal and delete logs
-    #[command(subcommand, after_help = log::EXAMPLES)]
+    /// Create, list, alter, trim and delete logs
+    #[command(subcommand, alias = "topic", after_help = log::EXAMPLES)]
     Log(log::Command),
-    /// Append records from a file or from standard input, and report the outcome of each
-    #[command(after_help = append::EXAMPLES)]
+    /// Append records from standard input or a file
+    #[command(alias = "produce", after_help = append::EXAMPLES)]
     Append(append::Args),
-    /// Read the committed records of a partition
+    /// Print the records of a log
     #[command(after_help = read::READ_EXAMPLES)]
     Read(read::Args),
-    /// Follow a partition: print committed records, and each new one when it is committed
-    #[command(after_help = tail::EXAMPLES)]
+    /// Follow a log, and print each new record
+    #[command(alias = "consume", after_help = tail::EXAMPLES)]
     Tail(tail::Args),
-    /// Set, list and delete cursors: named offsets that keep records from being removed
+    /// Manage named offsets that retain records
     #[command(subcommand, after_help = cursor::EXAMPLES)]
     Cursor(cursor::Command),
-    /// Show the consumer groups of Kafka clients, with their members and lag
+    /// Show Kafka consumer groups and their lag
     #[command(subcommand, after_help = group::EXAMPLES)]
     Group(group::Command),
-    /// Show a summary of the cluster, or every replica in detail
+    /// Show the state of the nodes and their replicas
     #[command(after_help = status::EXAMPLES)]
     Status(status::Args),
-    /// Watch rates, latencies, lag and disks by node and shard, and the busiest logs
+    /// Watch rates, latencies, lag and disks
     #[command(after_help = top::EXAMPLES)]
     Top(top::Args),
     /// Collect diagnostics for a bug report
     #[command(subcommand, after_help = debug::EXAMPLES)]
     Debug(debug::Command),
-    /// Let nodes join and leave the cluster; list and change the members of a partition
-    #[command(subcommand, after_help = member::EXAMPLES)]
-    Member(member::Command),
-    /// Show the placement and moves of partitions; change all members of a partition at once
+    /// Show and move replicas and leaders
     #[command(subcommand, after_help = member::partitions::EXAMPLES)]
     Partition(member::partitions::Command),
-    /// Get, set, delete, list and watch keys in the cluster's consistent key-value store
-    #[command(subcommand, after_help = keys::EXAMPLES)]
-    Core(keys::Command),
-    /// Grant, renew, revoke and list leases on resources; run a command under a lease
+    /// Get, put and watch keys in the metadata store
+    #[command(subcommand, alias = "core", after_help = keys::EXAMPLES)]
+    Kv(keys::Command),
+    /// Acquire leases, or run a command under a lease
     #[command(subcommand, after_help = leases::LEASE_EXAMPLES)]
     Lease(leases::LeaseCommand),
-    /// Distribute tasks over a group of running applications
+    /// Distribute tasks over a group of applications
     #[command(subcommand, after_help = leases::TASK_EXAMPLES)]
     Task(leases::TaskCommand),
-    /// Check the health of a cluster, raise its feature level, or confirm a step of its clocks
+    /// Change cluster settings, or finalize an upgrade
     #[command(subcommand, after_help = cluster::EXAMPLES)]
     Cluster(cluster::Command),
-    /// Recover partitions that have permanently lost their quorum
+    /// Recover from the permanent loss of a quorum
     #[command(subcommand, after_help = member::recover::EXAMPLES)]
     Recover(member::recover::Command),
-    /// Transfer the leadership of partitions to another node
-    #[command(subcommand, after_help = leader::EXAMPLES)]
-    Leader(leader::Command),
-    /// Create, list and verify backups, in a directory or in S3
+    /// Create, list, verify and prune backups
     #[command(subcommand, after_help = backup::EXAMPLES)]
     Backup(backup::Command),
-    /// Restore a backup into a new cluster, or one of its logs into any cluster
+    /// Restore a backup, or one log from it
     #[command(after_help = backup::RESTORE_EXAMPLES)]
     Restore(backup::RestoreArgs),
     /// Take snapshots of state machines
     #[command(subcommand, after_help = snapshot::EXAMPLES)]
     Snapshot(snapshot::Command),
-    /// Inspect, verify, compare and repair the WAL in a data directory
+    /// Inspect, verify and repair a data directory
     #[command(subcommand, after_help = wal::EXAMPLES)]
     Wal(wal::Command),
-    /// List the nodes; drain or undrain a node, or let it adopt a data directory that was moved
+    /// List, add, drain, replace and remove nodes
     #[command(subcommand, after_help = node::EXAMPLES)]
     Node(node::Command),
-    /// Write, check, show and explain the configuration of a node
+    /// Write, check and explain a node's configuration
     #[command(subcommand, after_help = config::EXAMPLES)]
     Config(config::Command),
-    /// Create a certificate authority, and certificates for nodes and clients
+    /// Create a CA and certificates for mTLS
     #[command(subcommand, after_help = pki::EXAMPLES)]
     Pki(pki::Command),
-    /// Grant, revoke and list the permissions of clients
+    /// Grant and revoke the permissions of clients
     #[command(subcommand, after_help = access::ACL_EXAMPLES)]
     Acl(access::AclCommand),
-    /// Limit the connections, the traffic and the durable state of clients
+    /// Limit the resources that a client may use
     #[command(subcommand, after_help = access::QUOTA_EXAMPLES)]
     Quota(access::QuotaCommand),
     /// Measure throughput and latency
     #[command(subcommand, after_help = bench::EXAMPLES)]
     Bench(bench::Command),
-    /// Measure which values of the configuration suit a disk, and write them to a profile
+    /// Find the settings that suit a disk
     #[command(after_help = tune::EXAMPLES)]
     Tune(tune::Args),
-    /// Check whether this host is fit for a node: kernel, io_uring, direct I/O, limits,
-    /// latency of durable writes
+    /// Check whether this host is fit to run a node
     #[command(after_help = doctor::EXAMPLES)]
     Doctor(doctor::Args),
-    /// Print the script with which a shell completes commands and flags
+    /// Print a completion script for a shell
     #[command(after_help = manual::COMPLETIONS_EXAMPLES)]
     Completions(manual::CompletionsArgs),
-    /// Write the manual pages of all commands
+    /// Write the manual pages
     #[command(after_help = manual::MAN_EXAMPLES)]
     Man(manual::ManArgs),
+    /// The former name of commands that are now under `node` and `partition`
+    #[command(subcommand, hide = true)]
+    Member(legacy::MemberCommand),
+    /// The former name of a command that is now under `partition`
+    #[command(subcommand, hide = true)]
+    Leader(legacy::LeaderCommand),
 }
 
 impl Command {
@@ -187,7 +176,7 @@ impl Command {
     }
 
     pub(crate) fn run(self) -> Result<Exit, Failure> {
-        match self {
+        match legacy::translate(self) {
             Command::Demo(args) => demo::run(args),
             Command::Dev(args) => dev::run(&args),
             Command::Completions(args) => manual::completions(&args, Cli::command()),
@@ -203,14 +192,13 @@ impl Command {
             Command::Status(args) => status::run(args),
             Command::Top(args) => top::run(args),
             Command::Debug(command) => debug::run(command),
-            Command::Member(command) => member::run(command),
+            Command::Health(args) => cluster::health::run(&args),
             Command::Partition(command) => member::partitions::run(command),
-            Command::Core(command) => keys::run(command),
+            Command::Kv(command) => keys::run(command),
             Command::Lease(command) => leases::run(command),
             Command::Task(command) => leases::run_task(command),
             Command::Cluster(command) => cluster::run(command),
             Command::Recover(command) => member::recover::run(command),
-            Command::Leader(command) => leader::run(command),
             Command::Node(command) => node::run(command),
             Command::Backup(command) => backup::run(command),
             Command::Restore(args) => backup::restore(args),
@@ -223,6 +211,7 @@ impl Command {
             Command::Tune(args) => tune::run(&args),
             Command::Doctor(args) => doctor::run(args),
             Command::Snapshot(command) => snapshot::run(command),
+            Command::Member(_) | Command::Leader(_) => unreachable!("legacy commands have been translated"),
         }
     }
 }
@@ -259,8 +248,7 @@ mod tests {
         fn check_examples(command: &clap::Command, path: &str) {
             let help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
             assert!(help.contains("Example") && help.contains(path), "{path}: {help:?}");
-            let narrow_help =
-                with_unwrapped_examples(command.clone()).term_width(40).render_help().to_string();
+            let narrow_help = help::lay_out(command.clone()).term_width(40).render_help().to_string();
             // The examples are the indented lines.
             for line in help.lines().filter(|line| line.starts_with("  ")) {
                 assert!(
@@ -304,7 +292,12 @@ mod tests {
                 } else if command.has_subcommands()
                     && word.chars().all(|c| c.is_ascii_lowercase() || c == '-')
                 {
-                    let Some(subcommand) = command.find_subcommand(word) else { return true };
+                    // Hidden commands and aliases count as unknown, so that nothing recommends a former spelling.
+                    let mut visible =
+                        command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
+                    let Some(subcommand) = visible.find(|subcommand| subcommand.get_name() == word) else {
+                        return true;
+                    };
                     command = subcommand;
                 }
             }
@@ -312,8 +305,10 @@ mod tests {
         };
         // Test the check itself first.
         assert!(
-            is_unknown("member add --partition 0")
-                && is_unknown("member promote")
+            is_unknown("node add --voters 0")
+                && is_unknown("node promote")
+                && is_unknown("member list")
+                && is_unknown("core get")
                 && !is_unknown("serve --join A")
         );
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");

@@ -77,7 +77,7 @@ fn advice_for(kind: &str) -> &'static str {
         "corrupt_entries" => "Start a node that has an intact copy. Otherwise run `tidelog recover plan`.",
         "awaiting_repair" => "Start all nodes, and check again after ten election timeouts.",
         "node_down" => {
-            "Start it, or restart it if it hangs. If it is lost for good, run `tidelog member replace` or `tidelog member remove`."
+            "Start it, or restart it if it hangs. If it is lost for good, run `tidelog node replace` or `tidelog node remove`."
         }
         "under_replicated" => "Stop no further node until the replicas have caught up.",
         "state_missing" => {
@@ -272,8 +272,8 @@ impl Health {
         let shown_count = if self.findings.len() > max_lines { max_lines - 1 } else { max_lines };
         let format_finding = |finding: &Finding| format!("  {finding}. {}", finding.advice);
         let omitted = self.findings.len().checked_sub(shown_count).filter(|omitted| *omitted > 0);
-        let omitted = omitted
-            .map(|omitted| format!("  {omitted} more findings: see `tidelog cluster health --output json`"));
+        let omitted =
+            omitted.map(|omitted| format!("  {omitted} more findings: see `tidelog health --output json`"));
         self.findings.iter().take(shown_count).map(format_finding).chain(omitted).collect()
     }
 }

@@ -288,7 +288,7 @@ mod tests {
         assert!(may_have_slow_nodes(&reports));
     }
 
-    /// Regression: `cluster raise` waited for an initial member that had been removed.
+    /// Regression: `cluster finalize-upgrade` waited for an initial member that had been removed.
     #[test]
     fn removed_node_is_not_required() {
         // Nodes 3 and 4 have been removed. Node 3 still runs with an outdated configuration, and node 4 is down. The

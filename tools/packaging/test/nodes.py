@@ -168,9 +168,9 @@ def pods():
         nodes.append(start(n))
         wait_for(probe(n, 'startup'))
         assert (status(probe(n, 'liveness')), status(probe(n, 'readiness'))) == (200, 503)
-        sh(f'tidelog member {member_command} --timeout 2min >&2')
+        sh(f'tidelog node {member_command} --timeout 2min >&2')
         wait_for(probe(n, 'readiness'))
-    assert sh('tidelog read --node 3 --level linearizable') == sh('seq 1000')
+    assert sh('tidelog read --node 3 --consistency linearizable') == sh('seq 1000')
     job = yaml.safe_load((PACKAGING / 'kubernetes-backup.yaml').read_text())['spec']['jobTemplate']['spec']['template']['spec']['containers'][0]
     subprocess.run(job['command'], check=True, env=environment(job) | {'DESTINATION': 'backups'})
     assert '1000 records' in sh('tidelog backup verify --from backups')

@@ -30,7 +30,7 @@ impl PartitionMap {
             || self.has_left(node)
     }
 
-    /// Whether the node counts as drained only because it has been offline for `--heal-after`, so that its replicas are
+    /// Whether the node counts as drained only because it has been offline for `--rereplicate-after`, so that its replicas are
     /// re-replicated automatically.
     pub fn is_auto_drained(&self, node: NodeId) -> bool {
         self.nodes

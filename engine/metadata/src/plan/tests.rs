@@ -314,7 +314,7 @@ fn partition_is_not_moved_while_replica_is_replaced() {
     assert!(planned[0].voters.contains(&lost_node) && planned[0].voters.len() == 3);
 }
 
-/// Regression: `tidelog member replace` made the loads look uneven, and partitions with two voters were moved to
+/// Regression: `tidelog node replace` made the loads look uneven, and partitions with two voters were moved to
 /// balance them.
 #[test]
 fn replacing_node_does_not_trigger_rebalancing() {

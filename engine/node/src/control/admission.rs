@@ -73,7 +73,7 @@ impl Admission {
     /// Admits the node at an address to the cluster, and sets `action` if a step is due. The core completes the
     /// admission in the background; until the node is a member of the core, the request is rejected as retryable. `map`
     /// is the state of the replica `core`, or `None` while that state is being restored. `replace` allows a new data
-    /// directory to take the place of an existing member's directory (`tidelog member replace`).
+    /// directory to take the place of an existing member's directory (`tidelog node replace`).
     pub(crate) fn admit(
         &mut self,
         now: Monotonic,
@@ -111,7 +111,7 @@ impl Admission {
         let is_joining = map.joining().any(|other| other == node);
         if replace && !is_member && !is_joining && !map.has_replicas_on(node) {
             let reason = format!(
-                "node {node} is no member of the cluster: `tidelog member add {node} --address {address}` adds it"
+                "node {node} is no member of the cluster: `tidelog node add {node} --address {address}` adds it"
             );
             return reject(false, reason);
         }
@@ -223,7 +223,7 @@ impl Admission {
         };
         if has_other_directory && !replace && connected_directory != Some(incarnation) {
             return Err(permanent_error(format!(
-                "node {node} is a member with another data directory. If that is lost, `tidelog member replace {node}` gives its place to the new one"
+                "node {node} is a member with another data directory. If that is lost, `tidelog node replace {node}` gives its place to the new one"
             )));
         }
         Ok(DirectoryRegistration { node, incarnation, joined: true, registration })
@@ -306,7 +306,7 @@ pub(crate) fn check_members(
     let new_members = || all_members().filter(|node| current.member(*node).is_none());
     if let Some(node) = new_members().find(|node| map.is_some_and(|map| map.is_leaving(*node))) {
         return reject(format!(
-            "node {node} was removed from the cluster: `tidelog member add {node}` adds it again"
+            "node {node} was removed from the cluster: `tidelog node add {node}` adds it again"
         ));
     }
     if let Some(node) =
@@ -315,7 +315,7 @@ pub(crate) fn check_members(
         return Err(RequestError::invalid(
             InvalidReason::UnknownNode,
             format!(
-                "node {node} is not known here: `tidelog member add {node} --address ADDRESS` says where it is"
+                "node {node} is not known here: `tidelog node add {node} --address ADDRESS` says where it is"
             ),
         ));
     }

@@ -282,10 +282,10 @@ impl MoveExecutor {
                     Blocker::Disconnected(node) | Blocker::Lagging(node),
                     None | Some(MoveReason::Replaced(_)),
                 ) => {
-                    format!("tidelog member remove {node}")
+                    format!("tidelog node remove {node}")
                 }
                 (Blocker::TooFewStateCopies(_), Some(MoveReason::Replaced(_) | MoveReason::Cancelled)) => {
-                    "tidelog cluster health".to_owned()
+                    "tidelog health".to_owned()
                 }
                 (Blocker::AwaitingCore, _)
                 | (_, None | Some(MoveReason::Replaced(_) | MoveReason::Cancelled)) => {

@@ -56,7 +56,7 @@ impl StallTracker {
             })
         };
         let (add_command, recover_command) =
-            ("tidelog member add NODE --address ADDRESS", "tidelog recover plan");
+            ("tidelog node add NODE --address ADDRESS", "tidelog recover plan");
         let remedy_command = |node| match map.is_leaving(node) || map.is_auto_drained(node) {
             true => add_command.to_owned(),
             false => format!("tidelog node undrain {node}"),
@@ -89,7 +89,7 @@ impl StallTracker {
                     "tidelog partition balance on".into(),
                 ),
                 Stall::Offline(node) => {
-                    ("node_away", format!("node {node} to start"), format!("tidelog member remove {node}"))
+                    ("node_away", format!("node {node} to start"), format!("tidelog node remove {node}"))
                 }
                 Stall::DiskFull(node) => {
                     ("node_full", format!("disk space on node {node}"), format!("tidelog node drain {node}"))

@@ -113,7 +113,7 @@ pub enum HelloRejected {
     },
     /// The node is not a member, or uses a member's id with another directory.
     #[error(
-        "node {node} runs on another data directory than the one that joined the cluster. It is refused, because a wiped or foreign directory must not vote. Start it on its own directory. If that is lost, start it with `tidelog serve --join` on an empty one, and give `tidelog member replace {node}`"
+        "node {node} runs on another data directory than the one that joined the cluster. It is refused, because a wiped or foreign directory must not vote. Start it on its own directory. If that is lost, start it with `tidelog serve --join` on an empty one, and give `tidelog node replace {node}`"
     )]
     Incarnation {
         /// The rejected node.
@@ -129,7 +129,7 @@ pub enum HelloRejected {
     },
     /// The node is waiting to be admitted, and the local node registry does not list it.
     #[error(
-        "node {node} was started with --join, and the cluster has not admitted it yet, as far as this node knows: `tidelog member add` or `tidelog member replace` admits it"
+        "node {node} was started with --join, and the cluster has not admitted it yet, as far as this node knows: `tidelog node add` or `tidelog node replace` admits it"
     )]
     NotAdmitted {
         /// The rejected node.
@@ -137,7 +137,7 @@ pub enum HelloRejected {
     },
     /// The node has a valid certificate, but its data directory is not on the peer allowlist.
     #[error(
-        "node {node} has a valid certificate, but is no member as far as this node knows. If it was removed, `tidelog member add {node}` adds it again. If it has lost its file directory.key, restore that, or start it on an empty directory and give `tidelog member replace {node}`"
+        "node {node} has a valid certificate, but is no member as far as this node knows. If it was removed, `tidelog node add {node}` adds it again. If it has lost its file directory.key, restore that, or start it on an empty directory and give `tidelog node replace {node}`"
     )]
     NotMember {
         /// The rejected node.
@@ -153,7 +153,7 @@ pub enum HelloRejected {
     },
     /// The node's directory was rolled back to an older state.
     #[error(
-        "the data directory of node {node} is an older state of itself: {reason}. It is refused, because it may lack records that the node has confirmed. Restore the newest state, or empty the directory, start the node with `tidelog serve --join`, and give `tidelog member replace {node}`"
+        "the data directory of node {node} is an older state of itself: {reason}. It is refused, because it may lack records that the node has confirmed. Restore the newest state, or empty the directory, start the node with `tidelog serve --join`, and give `tidelog node replace {node}`"
     )]
     RolledBack {
         /// The rejected node.
@@ -214,7 +214,7 @@ pub enum HelloRejected {
     },
     /// The node's binary does not support the feature level that the cluster uses.
     #[error(
-        "the program of node {node} is too old: it speaks feature level {theirs}, and the cluster uses {ours} (`tidelog cluster raise`). Start the node with a newer version"
+        "the program of node {node} is too old: it speaks feature level {theirs}, and the cluster uses {ours} (`tidelog cluster finalize-upgrade`). Start the node with a newer version"
     )]
     TooOld {
         /// The rejected node.

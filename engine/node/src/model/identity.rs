@@ -81,7 +81,7 @@ impl ExclusionReason {
     pub(crate) fn advice(&self) -> &'static str {
         match self {
             ExclusionReason::MissingEntry { .. } | ExclusionReason::RolledBack { .. } => {
-                "Restore the directory, or move it away, start the node with `tidelog serve --join`, and run `tidelog member replace`"
+                "Restore the directory, or move it away, start the node with `tidelog serve --join`, and run `tidelog node replace`"
             }
             ExclusionReason::Replaced => "Stop it and remove the directory",
         }
@@ -97,7 +97,7 @@ impl std::fmt::Display for ExclusionReason {
             ),
             ExclusionReason::Replaced => write!(
                 f,
-                "this data directory was replaced: another one has taken its place in the cluster (`tidelog member replace`)"
+                "this data directory was replaced: another one has taken its place in the cluster (`tidelog node replace`)"
             ),
             ExclusionReason::RolledBack { by } => write!(
                 f,

@@ -474,7 +474,7 @@ impl Coordinator {
                 return Some(format!("no node of a cluster answers at {}", seeds.join(", ")));
             }
             return Some(format!(
-                "this node joins a running cluster, and no partition has it as a member yet: give `tidelog member add {node}{address_flag}`, or `tidelog member replace {node}{address_flag}` if it takes the place of a lost node with its id{rejections_suffix}"
+                "this node joins a running cluster, and no partition has it as a member yet: give `tidelog node add {node}{address_flag}`, or `tidelog node replace {node}{address_flag}` if it takes the place of a lost node with its id{rejections_suffix}"
             ));
         }
         if !self.rejections.is_empty() {

@@ -239,7 +239,7 @@ pub(super) fn check_feature_level(identity: &Identity, options: &Options) -> Res
     // The WAL may hold records of that level, and a node without peers has no other node to reject it.
     if identity.feature_level > options.feature_level {
         let reason = format!(
-            "this program is too old: it speaks feature level {}, and the directory uses {} (`tidelog cluster raise`). Start the node with a newer version",
+            "this program is too old: it speaks feature level {}, and the directory uses {} (`tidelog cluster finalize-upgrade`). Start the node with a newer version",
             options.feature_level, identity.feature_level
         );
         return reject(options, reason);
@@ -272,7 +272,7 @@ fn check_matches_config(identity: &Identity, options: &Options) -> Result<(), Er
         if stored != configured {
             let advice = match identity.bootstrapped {
                 Some(_) if setting == "[node] shards" => {
-                    "This cannot be changed later: correct the configuration, or replace the node by one with an empty directory (`tidelog serve --join`, then `tidelog member replace`)"
+                    "This cannot be changed later: correct the configuration, or replace the node by one with an empty directory (`tidelog serve --join`, then `tidelog node replace`)"
                 }
                 Some(_) => "This cannot be changed later: correct the configuration",
                 None => {

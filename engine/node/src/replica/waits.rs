@@ -65,7 +65,7 @@ pub(crate) fn wait_status(
         _ if status.excluded => (
             "replacement",
             "a new data directory of this node".into(),
-            format!("tidelog member replace {node}"),
+            format!("tidelog node replace {node}"),
         ),
         _ if status.awaits_recovery => {
             ("recovery", "the recovery that it was prepared for".into(), RECOVER_PLAN_COMMAND.into())

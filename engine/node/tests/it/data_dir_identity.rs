@@ -206,7 +206,10 @@ fn wal_older_than_identity_is_rejected_until_operator_overrides() {
     let without_copy_check = || Options { reject_copied_dir: false, ..options() };
     for _ in 0..3 {
         let message = start(&world, without_copy_check()).unwrap_err();
-        assert!(message.contains("an older state of itself") && message.contains("--lift-bar"), "{message}");
+        assert!(
+            message.contains("an older state of itself") && message.contains("--lift-exclusion"),
+            "{message}"
+        );
     }
     let (apply, lift_exclusion) = (true, true);
     adopt(&mut world.boot(NODE), Path::new(DIR), apply, lift_exclusion).unwrap();

@@ -100,7 +100,7 @@ fn shard_count_is_fixed_and_shard_identities_are_checked() {
         let rejected = open_with_shards(other_count).unwrap_err();
         let message = rejected.to_string();
         assert!(matches!(rejected, EngineError::Directory { .. }), "{message}");
-        assert!(message.contains("[node] shards = 2") && message.contains("member replace"), "{message}");
+        assert!(message.contains("[node] shards = 2") && message.contains("node replace"), "{message}");
     }
     // A shard count of 0 means "auto", which applies only when the directory is created.
     let engine = open_with_shards(0).unwrap();

@@ -110,7 +110,7 @@ fn delayed_hello_is_not_reported_as_rollback() {
             Some(wire::RejectionCode::RolledBack),
             "the sender must be told of the rollback, so that it excludes itself if this is its current hello"
         );
-        assert_eq!(response.reason.contains("member replace"), is_fork, "{}", response.reason);
+        assert_eq!(response.reason.contains("node replace"), is_fork, "{}", response.reason);
         assert_eq!(cluster.nodes[&1].rejections.len(), usize::from(is_fork));
     }
     assert!(cluster.all_up());

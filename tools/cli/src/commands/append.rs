@@ -62,27 +62,27 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=i64::from(RECORDS_MAX)))]
     pub(crate) batch: u32,
     /// Maximum number of batches in flight
-    #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536), help_heading = "Advanced")]
     pub(crate) in_flight: u32,
     /// Append idempotently in the session with this name: each sequence number enters the log at most once. A session
     /// that is idle for `limits.session_expiry` expires. Its name then refers to a new session, whose sequence numbers
     /// begin at 1
-    #[arg(long, value_name = "NAME", requires = "first_sequence")]
+    #[arg(long, value_name = "NAME", requires = "first_sequence", help_heading = "Advanced")]
     pub(crate) session: Option<String>,
     /// Sequence number of the first record in the session; later records are numbered consecutively
-    #[arg(long, value_name = "N", requires = "session", value_parser = clap::value_parser!(u64).range(1..=FIRST_SEQUENCE_MAX))]
+    #[arg(long, value_name = "N", requires = "session", value_parser = clap::value_parser!(u64).range(1..=FIRST_SEQUENCE_MAX), help_heading = "Advanced")]
     pub(crate) first_sequence: Option<u64>,
     /// Close the session if every record was acknowledged. This frees its slot among the partition's 4096 sessions.
     /// Repeating the command would then append its records again
-    #[arg(long, requires = "session")]
+    #[arg(long, requires = "session", help_heading = "Advanced")]
     pub(crate) close_session: bool,
     /// Append only if the first record gets this offset. Each further record must directly follow the previous one, and
     /// the first failure stops the rest
-    #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::offset_and_epoch)]
+    #[arg(long, value_name = "OFFSET[@ERA]", value_parser = flag::offset_and_epoch, help_heading = "Advanced")]
     pub(crate) expect: Option<OffsetAndEpoch>,
     /// Append only if the log has no higher fencing token for this resource. The resource is a name from
     /// `tidelog lease grant`, or a number of your own. `@writer` is the partition's acquired writer
-    #[arg(long, value_name = "RESOURCE:TOKEN", value_parser = fence)]
+    #[arg(long, value_name = "RESOURCE:TOKEN", value_parser = fence, help_heading = "Advanced")]
     pub(crate) fence: Option<FenceArg>,
     /// Timeout for one record, including retries. If it expires, the record's outcome is unknown
     #[arg(long, value_name = "D", default_value = "5s", value_parser = flag::duration)]

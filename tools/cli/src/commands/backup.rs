@@ -98,17 +98,17 @@ pub(crate) struct CreateArgs {
     #[arg(long, value_name = "B|none", default_value = "none", value_parser = flag::bytes_limit)]
     rate: Limit<u64>,
     /// Omit these logs, for example one with an unavailable partition. The backup is marked as partial
-    #[arg(long, value_name = "A,B", value_delimiter = ',')]
+    #[arg(long, value_name = "A,B", value_delimiter = ',', help_heading = "Advanced")]
     skip: Vec<String>,
     /// Encrypt for these age public keys. The secret key of any one of them can restore the backup
     #[arg(long, value_name = "KEY,KEY", value_delimiter = ',')]
     encrypt_to: Vec<Recipient>,
     /// Back up what the surviving nodes have, without a quorum. The backup is marked as stale
-    #[arg(long)]
+    #[arg(long, help_heading = "Advanced")]
     stale: bool,
     /// Take an extra copy, which does not release trims that wait for a backup and does not count as the cluster's last
     /// backup
-    #[arg(long)]
+    #[arg(long, help_heading = "Advanced")]
     copy_only: bool,
     #[command(flatten)]
     client: ClientArgs,
@@ -152,7 +152,7 @@ pub(crate) struct PruneArgs {
     #[arg(long, value_name = "D", value_parser = flag::duration)]
     keep: Duration,
     /// Abandon these backups, whose manifests are missing or corrupt
-    #[arg(long, value_name = "N,M", value_delimiter = ',')]
+    #[arg(long, value_name = "N,M", value_delimiter = ',', help_heading = "Advanced")]
     forget: Vec<u64>,
     /// Print what would be removed, and change nothing
     #[arg(long)]
@@ -177,17 +177,17 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "TIME", value_parser = flag::time)]
     until: Option<ReplicatedMs>,
     /// Continue even if some records are in no backup, or their files are missing
-    #[arg(long)]
+    #[arg(long, help_heading = "Advanced")]
     allow_gaps: bool,
     /// Restore a log that has a state machine snapshot even if no replica runs its state machine. Later backups do not
     /// contain that state
-    #[arg(long)]
+    #[arg(long, help_heading = "Advanced")]
     allow_missing_state: bool,
     /// Replace record timestamps that are in the future with the current time
-    #[arg(long)]
+    #[arg(long, help_heading = "Advanced")]
     clamp_times: bool,
     /// Start even if a disk may fill up
-    #[arg(long)]
+    #[arg(long, help_heading = "Advanced")]
     ignore_space: bool,
     /// Run all checks, print the plan, and change nothing
     #[arg(long)]

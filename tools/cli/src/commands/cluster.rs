@@ -1,10 +1,10 @@
-//! `tidelog cluster`: dispatches the subcommands, and implements `tidelog cluster raise`, which raises the cluster's
+//! `tidelog cluster`: dispatches the subcommands, and implements `tidelog cluster finalize-upgrade`, which raises the cluster's
 //! feature level after all nodes have been upgraded.
 //!
 //! The feature level is a version number that determines which features the nodes may use, like Kafka's
 //! `metadata.version`. During a rolling upgrade it stays at the old value, so that old and new binaries work together.
 
-mod health;
+pub(crate) mod health;
 mod settings;
 mod time;
 
@@ -20,12 +20,11 @@ use tidelog::internal::request::NodeStatus;
 use tidelog_net::{Client, ClientRequest};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog cluster health --cluster 127.0.0.1:7101
-  tidelog cluster raise --cluster 127.0.0.1:7101
+  tidelog cluster finalize-upgrade --cluster 127.0.0.1:7101
   tidelog cluster accept-time --cluster 127.0.0.1:7101";
-const RAISE_EXAMPLES: &str = "Examples:
-  tidelog cluster raise --cluster 127.0.0.1:7101
-  tidelog cluster raise --cluster 127.0.0.1:7101 --dry-run
+const FINALIZE_EXAMPLES: &str = "Examples:
+  tidelog cluster finalize-upgrade --cluster 127.0.0.1:7101
+  tidelog cluster finalize-upgrade --cluster 127.0.0.1:7101 --dry-run
 
 Nodes are updated one after the other. When all of them run the new version, this command lets them use its new features. \
 After that a node with an earlier version is refused.";
@@ -35,22 +34,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
-    /// Show whether all partitions are available, what is at risk, slow or stuck, and what to do
-    #[command(after_help = health::EXAMPLES)]
+    /// The same as `tidelog health`
+    #[command(hide = true)]
     Health(health::Args),
     /// Show or change when the replicas of offline nodes are re-replicated, and how full disks may get
     #[command(after_help = settings::EXAMPLES)]
     Set(settings::Args),
     /// Let a cluster use the new features of the version that its nodes run
-    #[command(after_help = RAISE_EXAMPLES)]
-    Raise(RaiseArgs),
+    #[command(alias = "raise", after_help = FINALIZE_EXAMPLES)]
+    FinalizeUpgrade(FinalizeArgs),
     /// Confirm a large jump of the nodes' wall clocks
     #[command(after_help = time::EXAMPLES)]
     AcceptTime(time::Args),
 }
 
 #[derive(clap::Args, Debug)]
-pub(crate) struct RaiseArgs {
+pub(crate) struct FinalizeArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
     /// Show what would be done, and change nothing
@@ -63,9 +62,9 @@ pub(crate) struct RaiseArgs {
     output: OutputArgs,
 }
 
-/// One node in the JSON output of `tidelog cluster raise`.
+/// One node in the JSON output of `tidelog cluster finalize-upgrade`.
 #[derive(Serialize)]
-struct RaiseLine {
+struct FeatureLevelLine {
     node: u64,
     /// The feature level that the node uses.
     level: u32,
@@ -78,7 +77,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let args = match command {
         Command::Health(args) => return health::run(&args),
         Command::Set(args) => return settings::run(&args),
-        Command::Raise(args) => args,
+        Command::FinalizeUpgrade(args) => args,
         Command::AcceptTime(args) => return time::run(&args),
     };
     let client = args.cluster.connect()?;
@@ -130,17 +129,17 @@ fn member_statuses(client: &Client, args: &ClusterArgs) -> Result<Vec<NodeStatus
             node => format!("node {node}"),
         };
         return Err(Failure::failed(format!("{name} does not answer, and may run an earlier version"))
-            .advise("start it; or remove it (`tidelog member remove`), if it is gone for good"));
+            .advise("start it; or remove it (`tidelog node remove`), if it is gone for good"));
     }
     Ok(reports.into_iter().map(|report| report.status).collect())
 }
 
-fn print_levels(args: &RaiseArgs, nodes: &[NodeStatus], target_level: u32) -> Result<Exit, Failure> {
+fn print_levels(args: &FinalizeArgs, nodes: &[NodeStatus], target_level: u32) -> Result<Exit, Failure> {
     let mut out = Printer::new();
     for node in nodes {
         let (id, node_level) = (node.node.get(), node.feature_level);
         match args.output.output {
-            Output::Json => out.object(&RaiseLine {
+            Output::Json => out.object(&FeatureLevelLine {
                 node: id,
                 level: node_level,
                 supported: node.feature_level_supported,

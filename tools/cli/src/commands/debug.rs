@@ -47,7 +47,7 @@ pub(crate) struct Args {
     out: Option<PathBuf>,
     /// Additional admin ports: those of hung nodes, or of nodes that are reached at an address other than their
     /// `admin.listen`
-    #[arg(long, value_name = "A,B", value_delimiter = ',', value_parser = crate::flag::address)]
+    #[arg(long, value_name = "A,B", value_delimiter = ',', value_parser = crate::flag::address, help_heading = "Advanced")]
     admin: Vec<Address>,
     #[command(flatten)]
     output: OutputArgs,

@@ -51,7 +51,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     pub(crate) nodes: u64,
     /// Shards of each node
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16))]
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=16), help_heading = "Advanced")]
     pub(crate) shards: u32,
     /// Duration of the load, in seconds. Default with --tour: 110, plus the time of its steps
     #[arg(default_value_if("tour", "true", "110"))]
@@ -64,7 +64,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "BYTES", default_value = "1KiB", value_parser = flag::bytes)]
     pub(crate) payload: u64,
     /// Append the lines of this file, and compare the copy on each node with it by a hash
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["rate", "payload", "seconds"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["rate", "payload", "seconds"], help_heading = "Advanced")]
     pub(crate) input: Option<PathBuf>,
     /// Directory for the data of the nodes, which must be empty or not exist; it is kept. Default: a
     /// temporary directory, which is removed after a success
@@ -74,7 +74,13 @@ pub(crate) struct Args {
     #[arg(long, value_name = "DIR")]
     pub(crate) report: Option<PathBuf>,
     /// Profiles of the nodes: names, or files such as the one that `tidelog tune` writes
-    #[arg(long, value_name = "A,B", value_delimiter = ',', default_value = "laptop,balanced")]
+    #[arg(
+        long,
+        value_name = "A,B",
+        value_delimiter = ',',
+        default_value = "laptop,balanced",
+        help_heading = "Advanced"
+    )]
     pub(crate) profile: Vec<String>,
     /// Use TLS with certificates on every connection
     #[arg(long)]

@@ -59,10 +59,10 @@ impl FenceArg {
 #[derive(clap::Args, Debug)]
 pub(super) struct AuthorityArgs {
     /// Act under this fence, as with `tidelog append`. An outdated fencing token is rejected
-    #[arg(long, value_name = "RESOURCE:TOKEN", value_parser = fence)]
+    #[arg(long, value_name = "RESOURCE:TOKEN", value_parser = fence, help_heading = "Advanced")]
     fence: Option<FenceArg>,
     /// Act without a fencing token, even if a writer or a consumer holds one
-    #[arg(long, conflicts_with = "fence")]
+    #[arg(long, conflicts_with = "fence", help_heading = "Advanced")]
     force: bool,
 }
 

@@ -17,7 +17,7 @@ pub(crate) const EXAMPLES: &str = "Example:
 
 Run it once on each node of a new cluster, and then `tidelog serve`. `serve` refuses an empty directory, so that nodes \
 whose volumes are not mounted do not bootstrap a second cluster. \
-With --join, the node waits for `tidelog member add` or `tidelog member replace` instead of bootstrapping.";
+With --join, the node waits for `tidelog node add` or `tidelog node replace` instead of bootstrapping.";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {

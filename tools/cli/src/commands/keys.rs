@@ -1,4 +1,4 @@
-//! `tidelog core`: reads, writes and watches the key-value store of the consistent core, the Raft group that holds the
+//! `tidelog kv`: reads, writes and watches the key-value store of the consistent core, the Raft group that holds the
 //! cluster's metadata.
 //!
 //! Every change gets a *version* from one increasing sequence, like a revision in etcd. A key has the version of its
@@ -20,40 +20,40 @@ use tidelog_net::client::Outcome;
 use tidelog_net::client::coordination::{Change, Conflict, WatchError};
 
 pub(crate) const EXAMPLES: &str = "Examples:
-  tidelog core put jobs/limit 20 --cluster 127.0.0.1:7101
-  tidelog core get jobs/limit --cluster 127.0.0.1:7101
-  tidelog core list jobs/ --cluster 127.0.0.1:7101 --output json
+  tidelog kv put jobs/limit 20 --cluster 127.0.0.1:7101
+  tidelog kv get jobs/limit --cluster 127.0.0.1:7101
+  tidelog kv list jobs/ --cluster 127.0.0.1:7101 --output json
 
 The key space is for small things that must be the same for all programs: settings, owners, places. A value has at most 24 KiB, and \
 all of them together 64 MiB. Everything else belongs into partitions.";
 const GET_EXAMPLES: &str = "Examples:
-  tidelog core put jobs/limit 20 --cluster 127.0.0.1:7101
-  tidelog core get jobs/limit --cluster 127.0.0.1:7101
+  tidelog kv put jobs/limit 20 --cluster 127.0.0.1:7101
+  tidelog kv get jobs/limit --cluster 127.0.0.1:7101
 
 Prints the value as it is, without a line end. On a terminal, bytes that are not text are escaped. \
 Exits with 1 if there is no such key, or if no node answers: with --output json, a \
 key that is not there has a line with version 0.";
 const PUT_EXAMPLES: &str = "Examples:
-  tidelog core put jobs/limit 20 --cluster 127.0.0.1:7101
-  tidelog core put jobs/owner worker-7 --if-version 0 --cluster 127.0.0.1:7101
-  date | tidelog core put jobs/started - --cluster 127.0.0.1:7101
+  tidelog kv put jobs/limit 20 --cluster 127.0.0.1:7101
+  tidelog kv put jobs/owner worker-7 --if-version 0 --cluster 127.0.0.1:7101
+  date | tidelog kv put jobs/started - --cluster 127.0.0.1:7101
 
-With --if-version, the key is set only if it has that version: `core get --output json` and `core list` show versions, and 0 \
+With --if-version, the key is set only if it has that version: `kv get --output json` and `kv list` show versions, and 0 \
 means that there must be no such key. Exits with 1 if it has another one. With --output json, `outcome` says what was done: \
 \"done\", \"conflict\", \"unknown\" or \"refused\". With --lease, the key is deleted when that lease ends.";
 const DELETE_EXAMPLES: &str = "Examples:
-  tidelog core delete jobs/owner --cluster 127.0.0.1:7101
-  tidelog core delete --prefix jobs/ --cluster 127.0.0.1:7101
+  tidelog kv delete jobs/owner --cluster 127.0.0.1:7101
+  tidelog kv delete --prefix jobs/ --cluster 127.0.0.1:7101
 
 With --prefix, the keys are deleted one by one. A key that is created meanwhile may stay.";
 const WATCH_EXAMPLES: &str = "Examples:
-  tidelog core watch jobs/ --cluster 127.0.0.1:7101 --output json
-  tidelog core watch jobs/ --from 1 --cluster 127.0.0.1:7101
+  tidelog kv watch jobs/ --cluster 127.0.0.1:7101 --output json
+  tidelog kv watch jobs/ --from 1 --cluster 127.0.0.1:7101
 
 The command goes on until it is interrupted, through fail-over and restarts: it prints every change once. About 16,000 changes are \
 kept. Exits with 1 if those that come next are not.";
 const LIST_EXAMPLES: &str = "Example:
-  tidelog core list jobs/ --cluster 127.0.0.1:7101";
+  tidelog kv list jobs/ --cluster 127.0.0.1:7101";
 
 #[derive(clap::Subcommand, Debug)]
 pub(crate) enum Command {
@@ -392,7 +392,7 @@ fn report_change(
         Outcome::Unknown => Failure::failed(format!(
             "no answer came from the consistent core: the key {key:?} may or may not have been changed"
         ))
-        .advise(format!("see with `tidelog status` whether a majority of the core's voters runs and has disk space. Until then the change may still be made; afterwards look with tidelog core get {key}")),
+        .advise(format!("see with `tidelog status` whether a majority of the core's voters runs and has disk space. Until then the change may still be made; afterwards look with tidelog kv get {key}")),
         _ => Failure::failed(error),
     });
     let version = match result? {

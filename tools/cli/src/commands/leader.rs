@@ -1,4 +1,4 @@
-//! `tidelog leader`: transfers the leadership of partitions.
+//! `tidelog partition transfer-leader`: transfers the leadership of partitions.
 
 use super::ClusterArgs;
 use super::lookup::LogArgs;
@@ -16,12 +16,10 @@ use tidelog_net::writes::{Completed, RequestQueue};
 use tidelog_net::{Client, ClientRequest, Error};
 use tidelog_types::{NodeId, PartitionId};
 
-pub(crate) const EXAMPLES: &str = "Example:
-  tidelog leader transfer --partition 0 --to 2 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
-const TRANSFER_EXAMPLES: &str = "Examples:
-  tidelog leader transfer --partition 0 --to 2 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
-  tidelog leader transfer --all --to 2 --cluster 127.0.0.1:7101 --output json
-  tidelog leader transfer --log default --partition 0 --cluster 127.0.0.1:7101
+pub(crate) const EXAMPLES: &str = "Examples:
+  tidelog partition transfer-leader --partition 0 --to 2 --cluster 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103
+  tidelog partition transfer-leader --all --to 2 --cluster 127.0.0.1:7101 --output json
+  tidelog partition transfer-leader --log default --partition 0 --cluster 127.0.0.1:7101
 
 Without --to, the leader chooses the voter that is best placed. A leader that cannot transfer its leadership yet is asked again until --timeout:
 it may just have been elected, or the target may be catching up. Writers are told to try again for some milliseconds, at most for an
@@ -34,13 +32,6 @@ const CONCURRENT_TRANSFERS_MAX: usize = 64;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The minimum timeout of a retry, however little of `--timeout` remains.
 const RETRY_TIMEOUT_MIN: Duration = Duration::from_secs(1);
-
-#[derive(clap::Subcommand, Debug)]
-pub(crate) enum Command {
-    /// Transfer the leadership of one partition, or of all, to another voter
-    #[command(after_help = TRANSFER_EXAMPLES)]
-    Transfer(Args),
-}
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
@@ -83,8 +74,7 @@ struct TransferLine {
     error: Option<String>,
 }
 
-pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
-    let Command::Transfer(args) = command;
+pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     let client = args.cluster.connect()?;
     // Each partition is paired with a flag that is false if it is known to have no leader.
     let mut partitions = match args.partition {

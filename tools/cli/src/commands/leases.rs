@@ -33,11 +33,11 @@ const GRANT_EXAMPLES: &str = "Examples:
   tidelog lease grant scanner --ttl 30s --wait --cluster 127.0.0.1:7101 --output json
 
 Exits with 1 if another program holds the resource. With --output json, `outcome` is \"granted\", \"held\", \"unknown\" or \
-\"refused\". Nobody keeps the lease: run `tidelog lease keep` in time.";
-const KEEP_EXAMPLES: &str = "Examples:
+\"refused\". Nobody keeps the lease: run `tidelog lease renew` in time.";
+const RENEW_EXAMPLES: &str = "Examples:
   LEASE=$(tidelog lease grant plotter --ttl 30s --cluster 127.0.0.1:7101 -o json | jq .lease)
-  tidelog lease keep $LEASE --cluster 127.0.0.1:7101
-  tidelog lease keep $LEASE --follow --cluster 127.0.0.1:7101
+  tidelog lease renew $LEASE --cluster 127.0.0.1:7101
+  tidelog lease renew $LEASE --follow --cluster 127.0.0.1:7101
 
 Exits with 1 if one of the leases has ended. With --follow, it also does so if no renewal was answered for the time of a lease. \
 An interruption revokes nothing.";
@@ -74,8 +74,8 @@ pub(crate) enum LeaseCommand {
     #[command(hide = true)]
     Guard,
     /// Renew leases for their full TTL
-    #[command(after_help = KEEP_EXAMPLES)]
-    Keep(KeepArgs),
+    #[command(alias = "keep", after_help = RENEW_EXAMPLES)]
+    Renew(RenewArgs),
     /// End a lease
     #[command(after_help = REVOKE_EXAMPLES)]
     Revoke(RevokeArgs),
@@ -115,7 +115,7 @@ pub(crate) struct GrantArgs {
 }
 
 #[derive(clap::Args, Debug)]
-pub(crate) struct KeepArgs {
+pub(crate) struct RenewArgs {
     /// The leases: at most 1,024
     #[arg(value_name = "LEASE", required = true, num_args = 1..=1024)]
     leases: Vec<u64>,
@@ -242,7 +242,7 @@ pub(crate) fn run(command: LeaseCommand) -> Result<Exit, Failure> {
         LeaseCommand::Grant(args) => grant(&args),
         LeaseCommand::Run(args) => run::run(&args),
         LeaseCommand::Guard => Ok(job::guard()),
-        LeaseCommand::Keep(args) => renew(&args),
+        LeaseCommand::Renew(args) => renew(&args),
         LeaseCommand::Revoke(args) => {
             consistent_core(&args.cluster)?.revoke(args.lease).wait().map_err(to_failure)?;
             args.output.print(
@@ -367,7 +367,7 @@ fn print_grant(
     args.output.print(&GrantLine { outcome: "granted", lease, token, fence, resource, expires_in_ms }, text)
 }
 
-fn renew(args: &KeepArgs) -> Result<Exit, Failure> {
+fn renew(args: &RenewArgs) -> Result<Exit, Failure> {
     let (core, sent_at) = (consistent_core(&args.cluster)?, clock::now());
     let print_renewal = |lease: u64, renewed: bool| {
         args.output.print(

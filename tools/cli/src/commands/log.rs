@@ -126,13 +126,13 @@ pub(crate) struct SettingsArgs {
     #[arg(long, value_name = "B|none", value_parser = flag::bytes_limit)]
     retention_bytes: Option<Limit<u64>>,
     /// Reject appends to a partition that has reached this size
-    #[arg(long, value_name = "B|none", value_parser = flag::bytes_limit)]
+    #[arg(long, value_name = "B|none", value_parser = flag::bytes_limit, help_heading = "Advanced")]
     quota: Option<Limit<u64>>,
     /// Reject records that are larger than this, at most 2MiB
-    #[arg(long, value_name = "B", value_parser = record_bytes)]
+    #[arg(long, value_name = "B", value_parser = record_bytes, help_heading = "Advanced")]
     record_bytes_max: Option<u32>,
     /// Reject appends, trims and seals without a fence
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = "Advanced")]
     require_fence: Option<bool>,
     /// Let trims and retention wait until a backup has the records. This sets the cursor tidelog-next-backup in each partition
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
@@ -145,7 +145,7 @@ pub(crate) struct AlterArgs {
     settings: SettingsArgs,
     /// Resume retention after a restore or a recovery has suspended it. Records that have expired in the meantime are
     /// removed at once
-    #[arg(long)]
+    #[arg(long, help_heading = "Advanced")]
     resume_retention: bool,
 }
 

@@ -1,4 +1,4 @@
-//! `tidelog member` and `tidelog partition`: cluster membership, and the replica sets of partitions.
+//! Cluster membership and the replica sets of partitions, for `tidelog node` and `tidelog partition`.
 //!
 //! Nodes join and leave the cluster as a whole, and the consistent core (the Raft group that holds the cluster's
 //! metadata) then moves the partitions: see [`requests`]. Only `partition reconfigure`, which is meant for emergencies,
@@ -32,51 +32,8 @@ use tidelog_net::reads::Target;
 use tidelog_net::{Client, ClientRequest, Error};
 use tidelog_types::{Index, LogId, Monotonic, NodeId, Offset, PartitionId, Position};
 
-pub(crate) const EXAMPLES: &str = "Example:
-  tidelog member list --cluster 127.0.0.1:7101";
-const LIST_EXAMPLES: &str = "Example:
-  tidelog member list --cluster 127.0.0.1:7101 --output json";
-const ADD_EXAMPLES: &str = "Examples:
-  tidelog config init n4.toml --id 4 --name dev --set node.listen=127.0.0.1:7104
-  tidelog serve --config n4.toml --join 127.0.0.1:7101 &
-  tidelog member add 4 --address 127.0.0.1:7104 --cluster 127.0.0.1:7101
-
-The node is started with `tidelog serve --join` first, and --address says where it waits. It joins the cluster, and gets its \
-share of the partitions by itself: `tidelog partition list` shows that.
-
-`tidelog member add --host db4` adds all nodes that wait on that host, at the ports that `tidelog config init` has given them.";
-const REMOVE_EXAMPLES: &str = "Examples:
-  tidelog member remove 4 --dry-run --cluster 127.0.0.1:7101
-  tidelog member remove 4 --cluster 127.0.0.1:7101
-
-This needs a fourth node, as in `tidelog dev -n 4`.
-
-The partitions of the node move to other nodes, and then it leaves the cluster. It may be down. The cluster goes on with this \
-if the command is interrupted; `tidelog node undrain` lets the node stay.";
-const REPLACE_EXAMPLES: &str = "Examples:
-  tidelog member replace 3 --dry-run --cluster 127.0.0.1:7101
-  tidelog member replace 3 --address 127.0.0.1:7103 --cluster 127.0.0.1:7101
-
-For a node whose data directory is lost. Start it first, on an empty directory, with `tidelog serve --join`. \
-In each partition that has the node as a member, the lost directory loses its vote, the new one takes its \
-place and gets the log, and the node votes again. The cluster goes on with this if the command is interrupted. \
-Every node refuses the lost directory, should it come back.";
-
-#[derive(clap::Subcommand, Debug)]
-pub(crate) enum Command {
-    /// List the members of each partition, and the id of its configuration
-    #[command(after_help = LIST_EXAMPLES)]
-    List(ListArgs),
-    /// Add a node, or the nodes of a host, to the cluster
-    #[command(after_help = ADD_EXAMPLES)]
-    Add(requests::AddArgs),
-    /// Remove a node, or the nodes of a host, from the cluster
-    #[command(after_help = REMOVE_EXAMPLES)]
-    Remove(requests::RemoveArgs),
-    /// Replace a node's lost data directory with a new one
-    #[command(after_help = REPLACE_EXAMPLES)]
-    Replace(requests::ReplaceArgs),
-}
+const MEMBERS_EXAMPLES: &str = "Example:
+  tidelog partition members --cluster 127.0.0.1:7101 --output json";
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct ListArgs {
@@ -367,15 +324,6 @@ impl MembersClient<'_> {
             }
         }
         Ok(by_partition.into_values().map(|(_, view)| view).collect())
-    }
-}
-
-pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
-    match command {
-        Command::List(args) => list(&args),
-        Command::Add(args) => requests::add(&args),
-        Command::Replace(args) => requests::replace(&args),
-        Command::Remove(args) => requests::remove(&args),
     }
 }
 

@@ -1,5 +1,5 @@
-//! `tidelog node`: lists the nodes, drains a running node, announces a maintenance, or adopts the moved data directory
-//! of a stopped node.
+//! `tidelog node`: lists, adds, removes, replaces and drains nodes, announces a maintenance, or adopts the moved data
+//! directory of a stopped node.
 //!
 //! To *drain* a node is to move its leaderships and replicas to other nodes. A node does not start on a data directory
 //! that was copied, because two nodes with one identity could lose acknowledged records. To *adopt* the directory is to
@@ -12,7 +12,7 @@ mod maintain;
 use super::ClusterArgs;
 use super::member::MembersClient;
 use super::member::forecast::{self, DryRunArgs};
-use super::member::requests::{AdminSession, to_failure};
+use super::member::requests::{self, AdminSession, to_failure};
 use super::member::target::NodeOrHost;
 use crate::failure::{Exit, Failure};
 use crate::flag;
@@ -33,6 +33,32 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tidelog node list --cluster 127.0.0.1:7101
   tidelog node drain 2 --cluster 127.0.0.1:7101
   tidelog node undrain 2 --cluster 127.0.0.1:7101";
+const ADD_EXAMPLES: &str = "Examples:
+  tidelog config init n4.toml --id 4 --name dev --set node.listen=127.0.0.1:7104
+  tidelog serve --config n4.toml --join 127.0.0.1:7101 &
+  tidelog node add 4 --address 127.0.0.1:7104 --cluster 127.0.0.1:7101
+
+The node is started with `tidelog serve --join` first, and --address says where it waits. It joins the cluster, and gets its \
+share of the partitions by itself: `tidelog partition list` shows that.
+
+`tidelog node add --host db4` adds all nodes that wait on that host, at the ports that `tidelog config init` has given them.";
+const REMOVE_EXAMPLES: &str = "Examples:
+  tidelog node remove 4 --dry-run --cluster 127.0.0.1:7101
+  tidelog node remove 4 --cluster 127.0.0.1:7101
+
+This needs a fourth node, as in `tidelog dev -n 4`.
+
+The partitions of the node move to other nodes, and then it leaves the cluster. It may be down. The cluster goes on with this \
+if the command is interrupted; `tidelog node undrain` lets the node stay.";
+const REPLACE_EXAMPLES: &str = "Examples:
+  tidelog node replace 3 --dry-run --cluster 127.0.0.1:7101
+  tidelog node replace 3 --address 127.0.0.1:7103 --cluster 127.0.0.1:7101
+
+For a node whose data directory is lost. Start it first, on an empty directory, with `tidelog serve --join`. \
+In each partition that has the node as a member, the lost directory loses its vote, the new one takes its \
+place and gets the log, and the node votes again. The cluster goes on with this if the command is interrupted. \
+Every node refuses the lost directory, should it come back.";
+
 const ADOPT_EXAMPLES: &str = "Examples:
   tidelog node adopt data/n1 --dry-run
   tidelog node adopt data/n1
@@ -43,7 +69,7 @@ records. This command declares that the directory was moved: the original is gon
 node had stopped. The node must be stopped now, too.\n\n\
 Do not adopt an older copy: it lacks records that the node has confirmed since, and acknowledged records may be lost. \
 The partitions of the node begin a new era at its next start: all leases end, and watches must read their keys again. \
-Take a new backup afterwards. After --lift-bar, retention waits for `tidelog log alter NAME --resume-retention`.\n\n\
+Take a new backup afterwards. After --lift-exclusion, retention waits for `tidelog log alter NAME --resume-retention`.\n\n\
 Exit code 1 if the directory does not belong to a node, or is in use.";
 
 const DRAIN_EXAMPLES: &str = "Examples:
@@ -65,6 +91,15 @@ pub(crate) enum Command {
     /// List the nodes with their state, their replicas and their disks
     #[command(after_help = list::EXAMPLES)]
     List(list::Args),
+    /// Add a node, or the nodes of a host, to the cluster
+    #[command(after_help = ADD_EXAMPLES)]
+    Add(requests::AddArgs),
+    /// Remove a node, or the nodes of a host, from the cluster
+    #[command(after_help = REMOVE_EXAMPLES)]
+    Remove(requests::RemoveArgs),
+    /// Replace a node's lost data directory with a new one
+    #[command(after_help = REPLACE_EXAMPLES)]
+    Replace(requests::ReplaceArgs),
     /// Move everything off a node: leaderships at once, replicas as far as other nodes can take them
     #[command(after_help = DRAIN_EXAMPLES)]
     Drain(DrainArgs),
@@ -127,8 +162,8 @@ pub(crate) struct AdoptArgs {
     dir: PathBuf,
     /// Also let an excluded node vote and acknowledge records again. Use this only if the directory has every record
     /// that the node ever acknowledged
-    #[arg(long)]
-    lift_bar: bool,
+    #[arg(long, alias = "lift-bar", help_heading = "Advanced")]
+    lift_exclusion: bool,
     /// Show what would be done, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -161,6 +196,9 @@ struct AdoptionLine {
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let args = match command {
         Command::List(args) => return list::run(&args),
+        Command::Add(args) => return requests::add(&args),
+        Command::Remove(args) => return requests::remove(&args),
+        Command::Replace(args) => return requests::replace(&args),
         Command::Maintain(args) => return maintain::run(&args),
         Command::Adopt(args) => args,
         Command::Drain(args) => return drain(&args.node, true, args.keep_replicas),
@@ -185,7 +223,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         })
     })?;
     let mut io = open_back_end(BackEnd::Blocking, &IoOptions::small()).map_err(Failure::failed)?;
-    let adoption = adopt(&mut *io, dir, !args.dry_run, args.lift_bar).map_err(Failure::failed)?;
+    let adoption = adopt(&mut *io, dir, !args.dry_run, args.lift_exclusion).map_err(Failure::failed)?;
     let line = adoption_line(dir.display().to_string(), &adoption);
     let text = describe(&line, adoption.identity.bootstrapped.as_ref().map(|bootstrap| bootstrap.cluster));
     args.output.print(&line, text)?;

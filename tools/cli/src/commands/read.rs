@@ -121,16 +121,22 @@ pub(crate) struct Args {
     #[arg(long, value_name = "OFFSET")]
     pub(crate) to: Option<u64>,
     /// Consistency level of the read. Every node serves every level. Default: linearizable, or stale with --node
-    #[arg(long, value_enum)]
+    #[arg(
+        value_enum,
+        long = "consistency",
+        alias = "level",
+        value_name = "LEVEL",
+        help_heading = "Advanced"
+    )]
     pub(crate) level: Option<ConsistencyArg>,
-    /// The read includes every record that was acknowledged longer ago than this. For --level stale
-    #[arg(long, value_name = "D", value_parser = flag::duration, conflicts_with = "token")]
+    /// The read includes every record that was acknowledged longer ago than this. For --consistency stale
+    #[arg(long, value_name = "D", value_parser = flag::duration, conflicts_with = "token", help_heading = "Advanced")]
     pub(crate) max_staleness: Option<Duration>,
-    /// Token of an acknowledged record, as `tidelog append --output json` prints it. For --level session
-    #[arg(long, value_name = "T")]
+    /// Token of an acknowledged record, as `tidelog append --output json` prints it. For --consistency session
+    #[arg(long, value_name = "T", help_heading = "Advanced")]
     pub(crate) token: Option<ReadToken>,
     /// Read from the node with this id
-    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Advanced")]
     pub(crate) node: Option<u64>,
     /// Timeout for each request, including retries. A request reads up to 2 MiB of records
     #[arg(long, value_name = "D", default_value = "10s", value_parser = flag::duration)]
@@ -232,7 +238,7 @@ pub(crate) fn read_all(
                 if let Target::Node(node) = parameters.target =>
             {
                 return Err(Failure::failed(format!("node {node} cannot answer for partition {partition}: {error}")).advise(
-                    "it may have no replica: `tidelog member list` names the nodes that have one. Without --node the leader answers",
+                    "it may have no replica: `tidelog partition members` names the nodes that have one. Without --node the leader answers",
                 ));
             }
             Err(error) => {
@@ -275,11 +281,11 @@ pub(crate) fn consistency_of(args: &Args) -> Result<ConsistencyLevel, Failure> {
     match (args.level, args.token, args.max_staleness) {
         (None | Some(ConsistencyArg::Session), Some(token), _) => Ok(ConsistencyLevel::Session(token)),
         (Some(ConsistencyArg::Session), None, _) => Err(Failure::usage(
-            "--level session needs --token: the token that `tidelog append --output json` printed for a record",
+            "--consistency session needs --token: the token that `tidelog append --output json` printed for a record",
         )),
-        (Some(_), Some(_), _) => Err(Failure::usage("--token is for --level session")),
+        (Some(_), Some(_), _) => Err(Failure::usage("--token is for --consistency session")),
         (None | Some(ConsistencyArg::Stale), None, Some(max_staleness)) => Ok(stale(Some(max_staleness))),
-        (Some(_), None, Some(_)) => Err(Failure::usage("--max-staleness is for --level stale")),
+        (Some(_), None, Some(_)) => Err(Failure::usage("--max-staleness is for --consistency stale")),
         (Some(ConsistencyArg::Stale | ConsistencyArg::Local), None, None) => Ok(ConsistencyLevel::Local),
         (Some(ConsistencyArg::Linearizable), None, None) => Ok(ConsistencyLevel::Linearizable),
         (Some(ConsistencyArg::Lease), None, None) => Ok(ConsistencyLevel::Lease),

@@ -24,7 +24,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 The data directory must exist: `tidelog init` creates it. With --dev or [node] create = true, the node creates it. So it does with \
 --join, unless node.host is set: a drive may not be mounted.
 
-With --join, a new or an emptied node joins a running cluster. It waits until `tidelog member add` or `tidelog member replace` \
+With --join, a new or an emptied node joins a running cluster. It waits until `tidelog node add` or `tidelog node replace` \
 admits it. Later starts need no --join. With it, a node finds a cluster whose addresses have all changed: one node that answers is enough.
 
 Prints one JSON line on stdout when the node serves its log. While it waits, because the cluster is not bootstrapped or the \

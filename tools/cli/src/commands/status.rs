@@ -19,7 +19,7 @@ pub(crate) const EXAMPLES: &str = "Examples:
 
 One address is enough: the other nodes of the cluster are found through it. Exit code 1 if a member does not answer, does not \
 serve or has a full disk, or if a partition is not served. An address that belongs to no member, such as that of a removed node, \
-is only noted. `tidelog cluster health` also fails if something is slow or at risk.";
+is only noted. `tidelog health` also fails if something is slow or at risk.";
 
 /// The maximum number of findings (problems that the health check has found) that the text shows.
 const FINDINGS_SHOWN: usize = 8;
@@ -35,7 +35,7 @@ pub(crate) struct Args {
     #[arg(long)]
     partitions: bool,
     /// Show how full each queue of a node is
-    #[arg(long)]
+    #[arg(long = "queues", alias = "bounds", help_heading = "Advanced")]
     bounds: bool,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
@@ -263,7 +263,7 @@ fn notes(replica: &PartitionStatus) -> Vec<String> {
     }
     if !replica.removal_reported_by.is_empty() {
         notes.push(format!(
-            "nodes {:?} say that this replica was removed from the partition. If `tidelog member list` does not show this node there: `tidelog partition forget {} NODE`, with this node's id",
+            "nodes {:?} say that this replica was removed from the partition. If `tidelog partition members` does not show this node there: `tidelog partition forget {} NODE`, with this node's id",
             ids(&replica.removal_reported_by), replica.partition
         ));
     }

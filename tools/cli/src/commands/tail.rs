@@ -33,7 +33,7 @@ pub(crate) struct Args {
     #[command(flatten)]
     pub(crate) start: StartArgs,
     /// Read from the node with this id
-    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u64).range(1..), help_heading = "Advanced")]
     pub(crate) node: Option<u64>,
     /// Fail if no node responds for this long. While the tail waits for new records, it may take up to 20 s longer
     #[arg(long, value_name = "D", default_value = "60s", value_parser = flag::duration)]

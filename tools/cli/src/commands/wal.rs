@@ -60,7 +60,7 @@ no longer needed.\n\nThe command does not check the write permissions that a sta
     #[command(after_help = "Examples:
   tidelog wal repair data/n1
   tidelog wal repair data/n1 --apply
-  tidelog wal repair data/n1 --apply --backup /var/tmp
+  tidelog wal repair data/n1 --apply --save-originals /var/tmp
   tidelog wal repair app/log --apply --into app/salvaged
 
 Without --apply nothing is changed. With --apply the node must be stopped, and each file is copied before it is changed. \
@@ -113,7 +113,7 @@ pub(crate) struct RepairArgs {
     #[arg(long)]
     apply: bool,
     /// Directory for copies of the changed files. Default: the data directory itself
-    #[arg(long, value_name = "DIR", requires = "apply")]
+    #[arg(long = "save-originals", alias = "backup", value_name = "DIR", requires = "apply")]
     backup: Option<PathBuf>,
     /// New directory for the salvaged records of a local log
     #[arg(long, value_name = "DIR", requires = "apply", conflicts_with = "backup")]

@@ -299,16 +299,16 @@ fn admin_commands_accept_partition_by_log_name() {
     let is_wide_partition_1 =
         |line: &Value| line["partition"] == partition_id && line["log"] == "wide" && line["number"] == 1;
     for line in [
-        "member list --log wide --partition 1",
+        "partition members --log wide --partition 1",
         "partition explain 1 --log wide",
         "recover plan --log wide --partition 1",
-        &format!("member list --partition {partition_id}"),
+        &format!("partition members --partition {partition_id}"),
     ] {
         let lines = run_ok(&cluster, line);
         assert!(lines.len() == 1 && is_wide_partition_1(&lines[0]), "{line}: {lines:?}");
     }
     assert_eq!(
-        run_ok(&cluster, "member list").len(),
+        run_ok(&cluster, "partition members").len(),
         6,
         "one partition of default, two of each new log, and the core"
     );
@@ -318,14 +318,14 @@ fn admin_commands_accept_partition_by_log_name() {
         0,
         "the log needs only one replica"
     );
-    let moved = run_ok(&cluster, "leader transfer --all --log wide --to 2 --timeout 40s");
+    let moved = run_ok(&cluster, "partition transfer-leader --all --log wide --to 2 --timeout 40s");
     assert_eq!(u64_fields(&moved, "leader"), [2, 2]);
     let replica = cluster.partition_status(2, partition_id).expect("a replica");
     assert!(is_wide_partition_1(&replica) && replica["start"] == 0 && replica["end"] == 2, "{replica}");
 
     // Draining a node moves its replicas away. The only replica of a partition can move, but three replicas on three
     // nodes cannot. In the output, `holds` counts the movable replicas that remain, and `keeps` the immovable ones.
-    let node = run_ok(&cluster, "member list --log solo --partition 0")[0]["leader"].clone();
+    let node = run_ok(&cluster, "partition members --log solo --partition 0")[0]["leader"].clone();
     cluster.append_acked("kept\n", &["--log", "solo"]);
     let drained = run_ok(&cluster, &format!("node drain {node}")).remove(0);
     assert_eq!((&drained["holds"], &drained["keeps"]), (&json!(0), &json!(3)), "{drained}");
@@ -344,7 +344,7 @@ fn retention_config_of_one_node_removes_no_records() {
     // The node also leads a second log with a retention of its own. When that log's record is gone, enough time has
     // passed for the stale setting to have removed the records of `default` too.
     run_ok(&cluster, "log create witness --retention-age 1s");
-    run_ok(&cluster, "leader transfer --log witness --partition 0 --to 3 --timeout 40s");
+    run_ok(&cluster, "partition transfer-leader --log witness --partition 0 --to 3 --timeout 40s");
     // Node 3 also leads partition 0, that of `default`.
     cluster.make_leader(3, 0);
     cluster.append_acked("removed\n", &["--log", "witness"]);

@@ -1,4 +1,4 @@
-//! Tests of the admin port (a node's HTTP port for metrics and health checks), `cluster health`, `top` and `debug
+//! Tests of the admin port (a node's HTTP port for metrics and health checks), `health`, `top` and `debug
 //! bundle`, on real nodes.
 
 use crate::clock::wait_for;

@@ -102,7 +102,7 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
     assert_output(&run_as("shop", "log seal default"), 1, "may not seal");
     // The audit log records both allowed and denied requests.
     node.wait_logged(&["allowed who=\"client admin\" from=127.", "refused who=\"client shop\" from=127."]);
-    assert_output(&run_as("shop", "member list"), 1, "lacks the right observe");
+    assert_output(&run_as("shop", "partition members"), 1, "lacks the right observe");
     assert_output(&run_as("admin", "acl grant shop observe --wait 60s"), 0, "has observe");
     assert_output(&run_as("shop", "cluster accept-time"), 1, "lacks the right admin");
     // A debug bundle has the metrics for both clients, but the node's log only for the admin.

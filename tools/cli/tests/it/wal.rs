@@ -576,7 +576,7 @@ fn repair_plans_backs_up_and_leaves_torn_tail() {
 
     let backup_dir = tempfile::tempdir().expect("a directory");
     let applied = assert_outcome(
-        repair(dir.path(), &["--apply", "--backup", path_str(backup_dir.path())]),
+        repair(dir.path(), &["--apply", "--save-originals", path_str(backup_dir.path())]),
         0,
         "applied",
     );

@@ -15,7 +15,7 @@ use tidelog_net::{Client, ClientOptions};
 
 /// Returns the membership of the consistent core.
 fn core_membership(cluster: &Cluster) -> Vec<Value> {
-    cluster.run_ok(&["member", "list", "--partition", "core"])
+    cluster.run_ok(&["partition", "members", "--partition", "core"])
 }
 
 /// Waits until no partition is moving, and returns the number of replicas on each node.
@@ -58,10 +58,10 @@ fn replicas_rebalance_as_nodes_join_and_leave() {
     // The planner does not move a partition until its leader has reported to the consistent core. It then gives the new
     // node a quarter of the 24 replicas (8 partitions with 3 each).
     wait_for("the dry run to plan six moves", || {
-        (dry_run(&cluster, &["member", "add", "4", "--address", &address])["replicas_copied"] == 6)
+        (dry_run(&cluster, &["node", "add", "4", "--address", &address])["replicas_copied"] == 6)
             .then_some(())
     });
-    cluster.run_ok(&["member", "add", "4", "--address", &address]);
+    cluster.run_ok(&["node", "add", "4", "--address", &address]);
     cluster.node(fourth_node).wait_ready();
     wait_for("a balanced cluster", || {
         (settled_replica_counts(&cluster) == [(1, 6), (2, 6), (3, 6), (4, 6)].into()).then_some(())
@@ -70,11 +70,11 @@ fn replicas_rebalance_as_nodes_join_and_leave() {
     let configuration_before = core_configuration(&cluster);
     for node in ["1", "2", "3", "4"] {
         // Adding an existing member changes nothing, even if it is the core's leader.
-        cluster.run_ok(&["member", "add", node]);
+        cluster.run_ok(&["node", "add", node]);
         assert_eq!(core_configuration(&cluster), configuration_before, "node {node} was already a member");
     }
     for (args, expected_moves) in
-        [(["node", "drain", "2"], 6), (["member", "remove", "2"], 6), (["node", "undrain", "2"], 0)]
+        [(["node", "drain", "2"], 6), (["node", "remove", "2"], 6), (["node", "undrain", "2"], 0)]
     {
         assert_eq!(dry_run(&cluster, &args)["partitions_moved"], expected_moves, "{args:?}");
     }
@@ -86,9 +86,9 @@ fn replicas_rebalance_as_nodes_join_and_leave() {
 
     // A dead node can still be removed.
     cluster.take(2).kill();
-    cluster.run_ok(&["member", "remove", "2", "--timeout", "60s"]);
+    cluster.run_ok(&["node", "remove", "2", "--timeout", "60s"]);
     assert_eq!(settled_replica_counts(&cluster), [(1, 8), (3, 8), (4, 8)].into());
-    let repeated_removal = tidelog(&["member", "remove", "2", "--cluster", &cluster.cluster_addresses()]);
+    let repeated_removal = tidelog(&["node", "remove", "2", "--cluster", &cluster.cluster_addresses()]);
     assert!(
         repeated_removal.code == 0 && repeated_removal.stdout.contains("nothing is to be done"),
         "node 2 has already been removed: {repeated_removal:?}"
@@ -118,7 +118,7 @@ fn replicas_rebalance_as_nodes_join_and_leave() {
     cluster.run_ok(&["node", "undrain", "3"]);
     cluster.run_ok(&["node", "undrain", "4"]);
     cluster
-        .command(&["member", "remove", "4"])
+        .command(&["node", "remove", "4"])
         .assert_failure(1, &["only 2 nodes on different hosts could hold them", "--force"]);
 
     partition.append("after").wait().expect("the client finds the remaining nodes although node 2 is gone");
@@ -141,7 +141,7 @@ fn operators_control_zones_balancing_and_moves() {
     cluster.start_all();
     // Every node has a replica of the core, but only three of the four vote.
     wait_for("four members of the core", || {
-        let core = cluster.command(&["member", "list", "--partition", "core"]).json().pop()?;
+        let core = cluster.command(&["partition", "members", "--partition", "core"]).json().pop()?;
         (core["voters"].as_array()?.len() == 3 && core["learners"].as_array()?.len() == 1).then_some(())
     });
     assert_eq!(settled_replica_counts(&cluster).values().sum::<usize>(), 12);

@@ -136,8 +136,8 @@ fn text_output_is_escaped_and_brief_and_dry_runs_validate() {
     run(examples(
         r#"```console
 $ exec 3< <(exec tidelog dev -n 1 --dir data); read -ru 3; export TIDELOG_CLUSTER=127.0.0.1:7101
-$ printf '\e[2J\xff' | tidelog append --timeout 30s; printf '\e[2J' | tidelog core put key -
-$ script -qec 'tidelog read; tidelog core get key' /dev/null | tr -d '\r'; tidelog read | wc -c
+$ printf '\e[2J\xff' | tidelog append --timeout 30s; printf '\e[2J' | tidelog kv put key -
+$ script -qec 'tidelog read; tidelog kv get key' /dev/null | tr -d '\r'; tidelog read | wc -c
 \x1b[2J\xff
 \x1b[2J
 6
@@ -148,7 +148,7 @@ $ tidelog log seal default >&2; seq 5661 | tidelog append | tail -n +2
 5661 records to partition 0: 0 acknowledged, 0 unknown, 5661 refused
 $ tidelog recover plan
 2 partitions: 2 working, …
-$ for order in 'member remove 1' 'node drain 1' 'member replace 2 --address a:1' 'leader transfer --partition 0 --to 2'; do tidelog $order --dry-run || echo $?; done | xargs
+$ for order in 'node remove 1' 'node drain 1' 'node replace 2 --address a:1' 'partition transfer-leader --partition 0 --to 2'; do tidelog $order --dry-run || echo $?; done | xargs
 1 1 1 1
 ```"#,
     ));

@@ -109,10 +109,10 @@ fn peers_detect_wrongly_adopted_older_copy() {
     assert_eq!(adopt(&copy, &[])["in_place"], true);
     cluster.spawn_node(victim);
     cluster.node(leader).wait_logged(&["peer refused", "is an older state of itself"]);
-    cluster.node(victim).wait_logged(&["no longer votes or confirms", "tidelog member replace"]);
+    cluster.node(victim).wait_logged(&["no longer votes or confirms", "tidelog node replace"]);
     let wait_reason = cluster.status(victim).expect("the node responds")["waiting"].clone();
     assert!(
-        wait_reason.as_str().is_some_and(|reason| reason.contains("tidelog member replace")),
+        wait_reason.as_str().is_some_and(|reason| reason.contains("tidelog node replace")),
         "{wait_reason}"
     );
     // With the third node, the cluster has every record and continues.
@@ -123,7 +123,7 @@ fn peers_detect_wrongly_adopted_older_copy() {
     // The exclusion survives a restart, so the node does not vote for the only remaining node.
     cluster.take(victim).kill();
     cluster.spawn_node(victim);
-    cluster.node(victim).wait_not_ready_because(&["no longer votes or confirms", "tidelog member replace"]);
+    cluster.node(victim).wait_not_ready_because(&["no longer votes or confirms", "tidelog node replace"]);
     cluster.take(leader).kill();
     assert_eq!(cluster.append("nowhere\n", &["--timeout", "2s"]).code, 1, "a single node is not a quorum");
     cluster.start_node(leader);
@@ -174,12 +174,12 @@ fn peers_detect_older_state_restored_in_place() {
     cluster.start_node(other_follower);
     cluster.wait_leader_among(0, &[leader, other_follower]);
     cluster.wait_high_water(other_follower, 0, last_index);
-    // Restore the identity file once more, and lift the exclusion (`--lift-bar`). The history of WAL epochs no longer
+    // Restore the identity file once more, and lift the exclusion (`--lift-exclusion`). The history of WAL epochs no longer
     // reveals the rollback, but the leader still compares the node's log with the entries that the node had
     // acknowledged.
     cluster.take(victim).kill();
     std::fs::write(data.join("identity"), identity).expect("the file is restored");
-    adopt(&data, &["--lift-bar"]);
+    adopt(&data, &["--lift-exclusion"]);
     // `lost` lists the followers that the leader has found to be missing acknowledged entries.
     assert_eq!(cluster.partition_status(leader, 0).expect("the node responds")["lost"], json!([]));
     cluster.spawn_node(victim);
@@ -201,11 +201,11 @@ fn peers_detect_older_state_restored_in_place() {
 /// logs `reason`. The node then rejoins with an empty directory.
 fn assert_rejected_then_replace(cluster: &mut Cluster, victim: u64, reason: &str, last_index: u64) {
     cluster.spawn_node(victim);
-    cluster.node(victim).wait_logged(&["is an older state of itself", reason, "tidelog member replace"]);
+    cluster.node(victim).wait_logged(&["is an older state of itself", reason, "tidelog node replace"]);
     cluster.wipe(victim);
     cluster.spawn_joining(victim);
     let (node, contact) = (victim.to_string(), cluster.cluster_addresses());
-    tidelog(&["member", "replace", &node, "--cluster", &contact, "--timeout", "60s"]).assert_success();
+    tidelog(&["node", "replace", &node, "--cluster", &contact, "--timeout", "60s"]).assert_success();
     cluster.wait_high_water(victim, 0, last_index);
     // The node is a voter again, so it forms a quorum with just one other node.
     cluster.take(victim % 3 + 1).kill();

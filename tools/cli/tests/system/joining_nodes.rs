@@ -1,4 +1,4 @@
-//! The commands `member add` and `member replace`. Joins and replacements under faults are covered by the simulator's
+//! The commands `node add` and `node replace`. Joins and replacements under faults are covered by the simulator's
 //! scenarios.
 //!
 //! A joining node waits until the consistent core (the Raft group that stores the cluster's metadata) admits it.
@@ -30,27 +30,27 @@ fn wiped_node_rejoins_under_its_old_id() {
     cluster.node(3).wait_not_ready_because(&[
         "another data directory",
         "tidelog serve --join",
-        "tidelog member replace 3",
+        "tidelog node replace 3",
     ]);
     cluster.take(3).kill();
 
-    // The node is not admitted yet, so it waits. `member add` rejects it, because its id already belongs to a member.
+    // The node is not admitted yet, so it waits. `node add` rejects it, because its id already belongs to a member.
     cluster.spawn_joining(3);
-    cluster.node(3).wait_not_ready_because(&["joins a running cluster", "tidelog member replace 3"]);
+    cluster.node(3).wait_not_ready_because(&["joins a running cluster", "tidelog node replace 3"]);
     let address = cluster.address(3).to_string();
     cluster
-        .command(&["member", "add", "3", "--address", &address])
-        .assert_failure(1, &["node 3 is a member with another data directory", "tidelog member replace 3"]);
+        .command(&["node", "add", "3", "--address", &address])
+        .assert_failure(1, &["node 3 is a member with another data directory", "tidelog node replace 3"]);
     // Retry, because the plan is computed from the consistent core's map of partitions to nodes, and a partition that
     // has just elected its leader may not have reported its members to the core yet.
     wait_for("a plan that copies both replicas", || {
-        let plan = last_line(&cluster, &["member", "replace", "3", "--dry-run"]);
+        let plan = last_line(&cluster, &["node", "replace", "3", "--dry-run"]);
         (plan["replicas_copied"] == 2).then_some(())
     });
 
     // With a zero timeout, the command gives up at once. Running it again must resume the replacement.
     wait_for("the replacement", || {
-        let output = cluster.command(&["member", "replace", "3", "--timeout", "0s"]);
+        let output = cluster.command(&["node", "replace", "3", "--timeout", "0s"]);
         if output.code != 0 {
             output.assert_failure(1, &["give the command again"]);
         }
@@ -58,7 +58,8 @@ fn wiped_node_rejoins_under_its_old_id() {
     });
     cluster.node(3).wait_ready();
     for partition in [0, 1] {
-        let membership = last_line(&cluster, &["member", "list", "--partition", &partition.to_string()]);
+        let membership =
+            last_line(&cluster, &["partition", "members", "--partition", &partition.to_string()]);
         assert_eq!(
             (&membership["voters"], &membership["learners"]),
             (&json!([1, 2, 3]), &json!([])),
@@ -132,7 +133,7 @@ fn failed_join_reports_its_reason() {
     let leader = cluster.wait_leader(CORE);
     let follower = leader % 3 + 1;
     let add = |cluster: &Cluster, node: u64, address: &str| {
-        cluster.command(&["member", "add", &node.to_string(), "--address", address, "--timeout", "5s"])
+        cluster.command(&["node", "add", &node.to_string(), "--address", address, "--timeout", "5s"])
     };
 
     // There is no node at the address, or a different node.
@@ -168,13 +169,13 @@ fn failed_join_reports_its_reason() {
 
     cluster.append_acked("here\n", &[]);
     assert_eq!(
-        last_line(&cluster, &["member", "list"])["configuration"],
+        last_line(&cluster, &["partition", "members"])["configuration"],
         0,
         "the membership must be unchanged"
     );
 }
 
-/// Regression: `member replace` shut out a data directory that held the only replica of a partition, even if that
+/// Regression: `node replace` shut out a data directory that held the only replica of a partition, even if that
 /// directory was intact, and its dry run promised to copy the replica.
 #[test]
 fn discarding_only_replica_requires_force() {
@@ -183,10 +184,10 @@ fn discarding_only_replica_requires_force() {
     cluster.wipe(3);
     cluster.spawn_joining(3);
     cluster.node(3).wait_not_ready_because(&["joins a running cluster"]);
-    cluster.command(&["member", "replace", "3"]).assert_failure(1, &["the only full replica", "--force"]);
+    cluster.command(&["node", "replace", "3"]).assert_failure(1, &["the only full replica", "--force"]);
     // With `--force`, the node is admitted. The command still times out, because the lost replica cannot be copied.
     wait_for("the replacement in the consistent core", || {
-        let output = cluster.command(&["member", "replace", "3", "--force", "--timeout", "2s"]);
+        let output = cluster.command(&["node", "replace", "3", "--force", "--timeout", "2s"]);
         output.stderr.contains("node 3 lacks").then_some(())
     });
     cluster.node(3).wait_ready();

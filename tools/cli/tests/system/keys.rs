@@ -7,7 +7,7 @@ use crate::cluster::{Cluster, ClusterSpec};
 use crate::command::{BackgroundCommand, ProgramOutput, tidelog, tidelog_with_stdin};
 use serde_json::{Value, json};
 
-/// Runs a subcommand of `tidelog core`, with JSON output.
+/// Runs a subcommand of `tidelog kv`, with JSON output.
 fn core(cluster: &Cluster, args: &[&str]) -> ProgramOutput {
     tidelog(&[&["core"], args, &["--cluster", &cluster.cluster_addresses(), "--output", "json"]].concat())
 }

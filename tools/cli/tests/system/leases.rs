@@ -102,7 +102,7 @@ fn lease_run_passes_fence_and_propagates_exit_code() {
         tidelog(&[&["lease", "run", "job", "--ttl", "1h", "--cluster", &contact, "--"], command].concat())
     };
     run(&["/nonexistent"]).assert_failure(1, &["cannot run /nonexistent"]);
-    let script = "$0 lease keep $TIDELOG_TOKEN && echo a | $0 append --fence $TIDELOG_FENCE && exit 7";
+    let script = "$0 lease renew $TIDELOG_TOKEN && echo a | $0 append --fence $TIDELOG_FENCE && exit 7";
     assert_eq!(run(&["sh", "-c", script, TIDELOG_BIN]).code, 7);
     run(&[TIDELOG_BIN, "lease", "run", "job", "--", "true"]).assert_failure(1, &["is held by"]);
     assert!(cluster.run_ok(&["lease", "list"]).is_empty());

@@ -129,7 +129,7 @@ fn partitions_recover_after_two_of_five_nodes_are_destroyed() {
         cluster.node(node).wait_not_ready_because(&["joins a running cluster"]);
         let id = node.to_string();
         // The node is still a member of the partitions that kept their majority.
-        cluster.command(&["member", "replace", &id]).assert_success();
+        cluster.command(&["node", "replace", &id]).assert_success();
         cluster.node(node).wait_ready();
     }
     cluster.run_ok(&["partition", "balance", "on"]);
@@ -146,7 +146,7 @@ fn partitions_recover_after_two_of_five_nodes_are_destroyed() {
     cluster.stop();
 }
 
-/// Regression: `member replace` waited for a leader of every partition before it did anything.
+/// Regression: `node replace` waited for a leader of every partition before it did anything.
 #[test]
 fn partition_without_replicas_does_not_block_node_replacement() {
     let mut cluster = Cluster::prepare(&ClusterSpec {
@@ -158,9 +158,10 @@ fn partition_without_replicas_does_not_block_node_replacement() {
         ..ClusterSpec::default()
     });
     cluster.start_all();
-    let members =
-        wait_for("leaders", || Some(cluster.command(&["member", "list"])).filter(|output| output.code == 0))
-            .json();
+    let members = wait_for("leaders", || {
+        Some(cluster.command(&["partition", "members"])).filter(|output| output.code == 0)
+    })
+    .json();
     // Destroy both replicas of the first partition.
     let lost_nodes = [0, 1].map(|i| members[0]["voters"][i].as_u64().expect("a node"));
     for node in lost_nodes {
@@ -170,7 +171,7 @@ fn partition_without_replicas_does_not_block_node_replacement() {
     cluster.spawn_joining(lost_nodes[0]);
     // The command times out, because the destroyed partition cannot be copied, but the node must be admitted.
     wait_for("the replacement in the consistent core", || {
-        let output = cluster.command(&["member", "replace", &lost_nodes[0].to_string(), "--timeout", "3s"]);
+        let output = cluster.command(&["node", "replace", &lost_nodes[0].to_string(), "--timeout", "3s"]);
         (output.code == 1 && output.stderr.contains(&format!("node {} lacks", lost_nodes[0]))).then_some(())
     });
     cluster.node(lost_nodes[0]).wait_ready();
@@ -178,7 +179,7 @@ fn partition_without_replicas_does_not_block_node_replacement() {
 }
 
 /// Regression tests for three bugs after a disaster recovery: `restore` counted the lost nodes as available for
-/// replicas, `restore` did not report that records were lost, and `member add` discarded the only replica of a
+/// replicas, `restore` did not report that records were lost, and `node add` discarded the only replica of a
 /// partition.
 #[test]
 fn restore_and_member_add_account_for_recovery_losses() {
@@ -220,7 +221,7 @@ fn restore_and_member_add_account_for_recovery_losses() {
         .find(|node| partitions.iter().any(|partition| partition["voters"] == json!([node])))
         .expect("the log `solo` is spread over the nodes");
     cluster.spawn_joining(node);
-    run(&cluster, &format!("member add {node} --address {}", cluster.address(node)))
+    run(&cluster, &format!("node add {node} --address {}", cluster.address(node)))
         .assert_failure(1, &["the only full replica of", "solo"]);
     run(&cluster, "log delete solo --force").assert_success();
 

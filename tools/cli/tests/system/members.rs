@@ -21,7 +21,7 @@ fn start() -> (Cluster, Value) {
 /// Waits for a leader, and returns the members that it reports.
 fn membership(cluster: &Cluster) -> Value {
     wait_for("a leader", || {
-        let output = command(&cluster.cluster_addresses(), &["member", "list", "--partition", "0"]);
+        let output = command(&cluster.cluster_addresses(), &["partition", "members", "--partition", "0"]);
         output.json().into_iter().next()
     })
 }
@@ -62,7 +62,7 @@ fn reconfigure_changes_several_voters_in_one_command() {
     reconfigure("7", &[]).assert_failure(1, &["the configuration is not 7", "--expect 0"]);
     reconfigure("0", &["--dry-run"]).assert_success();
     assert_eq!(configuration_id(&membership(&cluster)), "0", "a dry run changes nothing");
-    command(&contact, &["member", "add", "9"]).assert_failure(1, &["node 9"]);
+    command(&contact, &["node", "add", "9"]).assert_failure(1, &["node 9"]);
 
     // Interrupt the command, and run it again.
     let interrupted = reconfigure("0", &["--timeout", "0s"]);
@@ -132,7 +132,7 @@ fn single_peer_cannot_make_node_delete_its_replica() {
     let indexes = cluster.append_acked("one\ntwo\n", &[]);
     cluster.wait_confirmed(offline_node, 0, indexes[1]);
     let forget = |node: u64| command(&contact, &["partition", "forget", "0", &node.to_string()]);
-    forget(offline_node).assert_failure(1, &["no other node says that it was removed", "member remove"]);
+    forget(offline_node).assert_failure(1, &["no other node says that it was removed", "node remove"]);
 
     cluster.take(offline_node).kill();
     let args = ["partition", "reconfigure", "0", "--expect", "0", "--voters", &remaining_node.to_string()];

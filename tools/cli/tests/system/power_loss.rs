@@ -135,9 +135,9 @@ fn cluster_after_power_loss() -> Cluster {
     cluster
 }
 
-/// Waits until `cluster health` reports torn entries for all partitions, and returns the recovery plan.
+/// Waits until `health` reports torn entries for all partitions, and returns the recovery plan.
 fn wait_recovery_plan(cluster: &Cluster) -> Vec<Value> {
-    wait_for("`cluster health` to report the torn entries", || {
+    wait_for("`health` to report the torn entries", || {
         let health = cluster.command(&["cluster", "health"]).json().pop()?;
         // The consistent core counts as one more partition.
         let all_partitions = format!("{} partitions", PARTITIONS + 1);
@@ -190,7 +190,7 @@ fn node_replacement_continues_after_power_loss_recovery() {
     cluster.spawn_joining(3);
     let plan = wait_recovery_plan(&cluster);
     cluster.run_ok(&["recover", "apply", "--lost", "3", "--plan", plan[0]["plan"].as_str().unwrap()]);
-    cluster.run_ok(&["member", "add", "3", "--address", &cluster.address(3).to_string()]);
+    cluster.run_ok(&["node", "add", "3", "--address", &cluster.address(3).to_string()]);
     cluster.run_ok(&["partition", "balance", "on"]);
     assert_recovered(&cluster);
     cluster.stop();

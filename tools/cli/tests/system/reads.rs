@@ -14,11 +14,11 @@ fn read_accepts_every_consistency_level() {
     let (offset, token) = (ack["offset"].to_string(), ack["token"].as_str().expect("a token"));
     let follower = (cluster.wait_leader(0) % 3 + 1).to_string();
     let levels: [&[&str]; 5] = [
-        &["--level", "linearizable"],
-        &["--level", "lease"],
-        &["--level", "session", "--token", token],
+        &["--consistency", "linearizable"],
+        &["--consistency", "lease"],
+        &["--consistency", "session", "--token", token],
         &["--token", token],
-        &["--level", "stale", "--max-staleness", "0s"],
+        &["--consistency", "stale", "--max-staleness", "0s"],
     ];
     for level in levels {
         let lines = cluster.run_ok(&[&["read", "--node", &follower, "--from", &offset][..], level].concat());
@@ -28,10 +28,13 @@ fn read_accepts_every_consistency_level() {
     let stale_read = cluster.run_ok(&["read", "--node", &follower, "--max-staleness", "1h"]);
     assert!(stale_read.last().expect("an end")["staleness_ms"].is_u64(), "{stale_read:?}");
     let invalid_args: [(&[&str], &str); 4] = [
-        (&["--level", "session"], "--token"),
+        (&["--consistency", "session"], "--token"),
         (&["--token", "t1-0"], "no token"),
-        (&["--level", "linearizable", "--max-staleness", "1s"], "--max-staleness is for --level stale"),
-        (&["--level", "newest"], "newest"),
+        (
+            &["--consistency", "linearizable", "--max-staleness", "1s"],
+            "--max-staleness is for --consistency stale",
+        ),
+        (&["--consistency", "newest"], "newest"),
     ];
     for (args, expected_error) in invalid_args {
         cluster.subcommand("read", args).assert_failure(2, &[expected_error]);
@@ -67,7 +70,7 @@ fn tail_of_one_node_waits_while_it_has_no_replica() {
     // At first, the node must serve without a replica of partition 0.
     run(&["partition", "balance", "off"]);
     run(&["partition", "reconfigure", "0", "--expect", "0", "--voters", "1,2", "--force"]);
-    run(&["member", "replace", "3"]);
+    run(&["node", "replace", "3"]);
     cluster.node(3).wait_ready();
     let second_index = cluster.append_acked("after\n", &[])[0];
     run(&["partition", "balance", "on"]);

@@ -39,7 +39,7 @@ fn node_started_on_full_disk_serves_linearizable_reads() {
     append_until_rejected(&cluster, "until it is full", &mut Vec::new());
     for round in 0..3 {
         cluster.kill_and_restart(1);
-        let consistency_args = ["--level", "linearizable", "--timeout", "40s"];
+        let consistency_args = ["--consistency", "linearizable", "--timeout", "40s"];
         let output =
             cluster.subcommand("read", &[&consistency_args[..], &["--from", "0", "--to", "1"]].concat());
         assert_eq!((output.code, output.stderr.as_str()), (0, ""), "start {round}");

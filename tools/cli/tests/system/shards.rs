@@ -110,7 +110,7 @@ fn status_shows_each_bound_for_its_fullest_shard() {
     let limit = |node| find_bound(node, "client_connections")["limit"].as_u64().expect("a number");
     assert_eq!(limit(3), limit(2), "the limit applies to each shard");
 
-    let table = tidelog(&["status", "--bounds", "--cluster", &address]);
+    let table = tidelog(&["status", "--queues", "--cluster", &address]);
     for bound in bounds(3) {
         let name = bound["name"].as_str().expect("a text");
         assert!(table.stdout.contains(name), "{name} in {table:?}");

@@ -248,14 +248,14 @@ impl Harness {
     /// least three nodes with state machines remain.
     fn add_node(&mut self) {
         if let Some(&node) = self.nodes.keys().nth(3).filter(|_| self.nodes.len() == 6) {
-            self.retry_until_ok(&format!("member remove {node} --timeout 20s"));
+            self.retry_until_ok(&format!("node remove {node} --timeout 20s"));
             self.nodes.remove(&node);
             std::fs::remove_dir_all(&self.cluster.paths(node).data).expect("its directory");
         }
         let node = self.cluster.prepare_joining_node();
         self.start(node);
         self.retry_until_ok(&format!(
-            "member add {node} --address {} --timeout 20s",
+            "node add {node} --address {} --timeout 20s",
             self.cluster.address(node)
         ));
     }

@@ -1,4 +1,4 @@
-//! The commands `leader transfer` and `node drain`. The rules of leadership transfers are tested by the simulator's
+//! The commands `partition transfer-leader` and `node drain`. The rules of leadership transfers are tested by the simulator's
 //! scenarios.
 
 use crate::clock::wait_for;
@@ -35,12 +35,13 @@ fn transfer_waits_for_its_target() {
     assert_eq!((output.code, &output.json()[0]["leader"]), (0, &target.into()), "{output:?}");
     assert!(output.json()[0]["transferred"] == true && output.json()[0]["generation"].is_u64(), "{output:?}");
 
-    let transfers = cluster.run_ok(&["leader", "transfer", "--all", "--to", &target_arg, "--timeout", "40s"]);
+    let transfers =
+        cluster.run_ok(&["partition", "transfer-leader", "--all", "--to", &target_arg, "--timeout", "40s"]);
     assert!(
         transfers.len() == 2 && transfers.iter().all(|line| line["leader"] == target),
         "both partition 0 and the metadata partition must move: {transfers:?}"
     );
-    let output = cluster.command(&["leader", "transfer", "--partition", "0", "--to", "9"]);
+    let output = cluster.command(&["partition", "transfer-leader", "--partition", "0", "--to", "9"]);
     assert!(output.code == 1 && output.stdout.contains("node 9 is no voter of the partition"), "{output:?}");
 }
 

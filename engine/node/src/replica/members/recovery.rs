@@ -36,7 +36,7 @@ impl<'a> RecoveryHandler<'a> {
         }
         let reason = format!(
             "node {} keeps its replica of partition {}: no other node says that it was removed, or a leader counts it as a member. \
-             `tidelog member remove` removes a member",
+             `tidelog node remove` removes a member",
             self.replica.member().node,
             self.id
         );

@@ -209,7 +209,7 @@ pub(super) fn check_core_request(
             | Write::OpenSession { partition: PartitionId::CORE, .. }
             | Write::Operate { partition: PartitionId::CORE, .. },
         ) => {
-            "the consistent core takes no records and no sessions: use its own commands, such as `tidelog core put`"
+            "the consistent core takes no records and no sessions: use its own commands, such as `tidelog kv put`"
         }
         Request::Write(Write::Command { command }) => {
             match Command::decode_with_author(command).map(|(command, _)| command) {

@@ -83,7 +83,7 @@ impl RunningShard<'_> {
 
 fn deleted_segment_error(data_dir: &DataDir, segment: &Path) -> Error {
     let reason = format!(
-        "{} was deleted while the node was running. Start the node on an empty directory with `tidelog serve --join`, and run `tidelog member replace`. If no other node has the records, restore a backup",
+        "{} was deleted while the node was running. Start the node on an empty directory with `tidelog serve --join`, and run `tidelog node replace`. If no other node has the records, restore a backup",
         segment.display()
     );
     data_dir.rejection(reason)

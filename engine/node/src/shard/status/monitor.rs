@@ -1,6 +1,6 @@
 //! The monitor of a shard, which completes a report once a second and checks it for alarms.
 //!
-//! All alarm thresholds are defined here. The node's log output, the metrics, the alerts and `tidelog cluster health`
+//! All alarm thresholds are defined here. The node's log output, the metrics, the alerts and `tidelog health`
 //! only repeat the monitor's findings. The monitor does not modify the shard, and needs no deadline, because a shard
 //! ticks (runs an iteration of its event loop) at least once a second.
 

@@ -178,7 +178,7 @@ fn lost_batches_prevent_startup_only_after_crash() {
         match Process::open_with(&world, options(default_retention()), false).unwrap() {
             Ok(mut process) => assert!(is_clean_stop && is_readable(&mut process)),
             Err(error) => {
-                assert!(!is_clean_stop && error.to_string().contains("`tidelog member replace 1`"), "{error}")
+                assert!(!is_clean_stop && error.to_string().contains("`tidelog node replace 1`"), "{error}")
             }
         }
     }

@@ -46,7 +46,7 @@ Exit code 1 if the rate was not reached: more than 1 % of the records were not a
         after_help = "Examples:
   tidelog bench read --dir . --nodes 3 --closed 16
   tidelog bench read --dir . --scan 1GiB
-  tidelog bench read --cluster 127.0.0.1:7101 --node 2 --level stale --max-staleness 1s --closed 256 --output json
+  tidelog bench read --cluster 127.0.0.1:7101 --node 2 --consistency stale --max-staleness 1s --closed 256 --output json
 
 Each reader waits for the answer to its read before it sends the next. A latency is that of one read."
     )]
@@ -141,13 +141,13 @@ pub(crate) struct WorkloadArgs {
     #[arg(long, help_heading = "Run")]
     no_device: bool,
     /// Name of this measurement in the report
-    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new(), help_heading = "Advanced")]
     label: Option<String>,
     /// Write a result file, for `tidelog bench compare` and `tidelog bench report`
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
     /// Write the latencies to this file, as an HdrHistogram log
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Advanced")]
     latency_log: Option<PathBuf>,
     /// Show no progress
     #[arg(long)]
@@ -176,34 +176,34 @@ enum BaselineName {
 #[derive(Debug, clap::Args)]
 struct AppendPathArgs {
     /// Send through an ordered writer for each partition, which batches records
-    #[arg(long, group = "way")]
+    #[arg(long, group = "way", help_heading = "Advanced")]
     writer: bool,
     /// Use a request queue, which returns responses in bulk, instead of a future for each record
-    #[arg(long, group = "way")]
+    #[arg(long, group = "way", help_heading = "Advanced")]
     queue: bool,
     /// With --closed: each writer is a thread of its own. Default: all writers are futures on one thread
-    #[arg(long, group = "way")]
+    #[arg(long, group = "way", help_heading = "Advanced")]
     threads: bool,
     /// Run the node on the thread of the load generator, to measure the engine without the hand-off between threads
-    #[arg(long, group = "way", conflicts_with_all = ["cluster", "nodes"])]
+    #[arg(long, group = "way", conflicts_with_all = ["cluster", "nodes"], help_heading = "Advanced")]
     inline: bool,
     /// Do not measure Tidelog, but another way to write the same batches
-    #[arg(long, group = "way", value_name = "NAME", value_enum, conflicts_with_all = ["cluster", "nodes"])]
+    #[arg(long, group = "way", value_name = "NAME", value_enum, conflicts_with_all = ["cluster", "nodes"], help_heading = "Advanced")]
     baseline: Option<BaselineName>,
     /// With --baseline raw: number of batches in flight
-    #[arg(long, value_name = "N", default_value_t = 1, requires = "baseline")]
+    #[arg(long, value_name = "N", default_value_t = 1, requires = "baseline", help_heading = "Advanced")]
     depth: usize,
     /// Each worker's connections to each node. Default: one for each writer with --closed, otherwise 4
-    #[arg(long, value_name = "N", conflicts_with = "way", value_parser = clap::value_parser!(u32).range(1..=4096))]
+    #[arg(long, value_name = "N", conflicts_with = "way", value_parser = clap::value_parser!(u32).range(1..=4096), help_heading = "Advanced")]
     connections: Option<u32>,
     /// Number of partitions over which the records are spread. Give each shard at least one
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     partitions: u32,
     /// Number of threads that generate the load. Each has its share of the partitions, and its own client thread
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256), help_heading = "Advanced")]
     workers: u32,
     /// Size of the log. Older records are removed, so that the WAL reuses its segments
-    #[arg(long, value_name = "BYTES", default_value = "128MiB", value_parser = flag::bytes)]
+    #[arg(long, value_name = "BYTES", default_value = "128MiB", value_parser = flag::bytes, help_heading = "Advanced")]
     keep: u64,
 }
 
@@ -249,7 +249,7 @@ pub(crate) struct AppendArgs {
     pipelined: Option<u32>,
     /// With --cluster: start measuring at this time, such as 2027-01-05T12:00:00Z. `tidelog bench merge` combines the
     /// runs of several hosts that have the same start time. The run has one round, by default of 30 s
-    #[arg(long, value_name = "TIME", value_parser = flag::time, conflicts_with_all = ["rounds", "take_turns", "dir"])]
+    #[arg(long, value_name = "TIME", value_parser = flag::time, conflicts_with_all = ["rounds", "take_turns", "dir"], help_heading = "Advanced")]
     start_at: Option<ReplicatedMs>,
     // How the records are appended.
     #[command(flatten)]
@@ -301,9 +301,9 @@ enum ReadLevel {
 #[derive(Debug, clap::Args)]
 pub(crate) struct ReadArgs {
     /// Consistency level of the reads
-    #[arg(long, value_enum, default_value = "linearizable")]
+    #[arg(value_enum, default_value = "linearizable", long = "consistency", alias = "level")]
     level: ReadLevel,
-    /// With --level stale: the staleness that is allowed
+    /// With --consistency stale: the staleness that is allowed
     #[arg(long, value_name = "D", default_value = "1s", value_parser = flag::duration)]
     max_staleness: Duration,
     /// Repeatedly scan this many bytes of old records from the disk, in reads of 1 MiB. Default: read one record from

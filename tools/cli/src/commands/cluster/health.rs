@@ -1,4 +1,4 @@
-//! `tidelog cluster health`: reports in at most ten lines whether a cluster is healthy, and if not, why.
+//! `tidelog health`: reports in at most ten lines whether a cluster is healthy, and if not, why.
 
 use crate::clock;
 use crate::commands::ClusterArgs;
@@ -15,9 +15,9 @@ use std::time::Duration;
 use tidelog_net::Client;
 use tidelog_types::NodeId;
 
-pub(super) const EXAMPLES: &str = "Examples:
-  tidelog cluster health --cluster 127.0.0.1:7101
-  tidelog cluster health --can-stop 2 --wait 5min --cluster 127.0.0.1:7101
+pub(crate) const EXAMPLES: &str = "Examples:
+  tidelog health --cluster 127.0.0.1:7101
+  tidelog health --can-stop 2 --wait 5min --cluster 127.0.0.1:7101
 
 Exit code 0 if every partition is served with all its replicas, and nothing is slow or stuck. The consistent core counts as a \
 partition. With --can-stop: exit code 0 if every partition in which the node, or a node of the host, votes has a working majority without it.";
@@ -88,7 +88,7 @@ struct HealthOutput {
     obstacle: Option<String>,
 }
 
-pub(super) fn run(args: &Args) -> Result<Exit, Failure> {
+pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
     let client = args.cluster.connect()?;
     let deadline = clock::now().after(args.wait);
     loop {

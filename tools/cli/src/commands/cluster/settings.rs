@@ -12,14 +12,14 @@ use tidelog_metadata::{ClusterSettings, DiskWatermark};
 
 pub(super) const EXAMPLES: &str = "Examples:
   tidelog cluster set --cluster 127.0.0.1:7101
-  tidelog cluster set --heal-after 15min --disk-high 85 --cluster 127.0.0.1:7101
+  tidelog cluster set --rereplicate-after 15min --disk-high 85 --cluster 127.0.0.1:7101
 
 Without a setting, the command shows the present ones. The second example has the defaults.";
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Args {
     /// How long a node may be offline before its replicas are re-replicated to other nodes: 15s to 7d, or 0s for never
-    #[arg(long, value_name = "D", value_parser = flag::duration)]
+    #[arg(long = "rereplicate-after", alias = "heal-after", value_name = "D", value_parser = flag::duration)]
     heal_after: Option<Duration>,
     /// Disk usage in percent above which replicas are moved off a disk. Re-replication stops 5 points below it, and
     /// balancing 15

@@ -60,10 +60,10 @@ pub(crate) struct Args {
     #[arg(long, value_name = "NAME")]
     host: Option<String>,
     /// The address of the first node. Default: its entry in --nodes, or else the name of --host with port 7101
-    #[arg(long, value_name = "ADDR", value_parser = flag::address)]
+    #[arg(long, value_name = "ADDR", value_parser = flag::address, help_heading = "Advanced")]
     address: Option<Address>,
     /// Accept several data directories on one drive, for a trial
-    #[arg(long, requires = "host")]
+    #[arg(long, requires = "host", help_heading = "Advanced")]
     shared_drive: bool,
     /// Profiles by name or file. If one sets node.shards, as `tidelog tune` may, a node gets at most that many cores
     #[arg(long, value_name = "A,B", value_delimiter = ',')]

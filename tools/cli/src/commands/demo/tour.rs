@@ -206,7 +206,7 @@ fn run_steps(
     }
     cluster.spawn_with(node, /* joins */ true, /* stderr */ None).map_err(Failure::failed)?;
     tour.load.mark(format!("node {node} joins"));
-    tour.run_command(&["member", "add", &node.to_string(), "--address", &address.to_string()])?;
+    tour.run_command(&["node", "add", &node.to_string(), "--address", &address.to_string()])?;
     let has_replica = |node: u64, placements: &[PartitionView]| {
         placements.iter().any(|placement| placement.members.contains(NodeId(node)))
     };
@@ -225,7 +225,7 @@ fn run_steps(
     std::fs::remove_dir_all(&data_dir)
         .map_err(|e| Failure::failed(format!("{}: {e}", data_dir.display())))?;
     cluster.spawn_with(lost_node, /* joins */ true, /* stderr */ None).map_err(Failure::failed)?;
-    tour.run_command(&["member", "replace", &lost_node.to_string()])?;
+    tour.run_command(&["node", "replace", &lost_node.to_string()])?;
     pause(tour);
 
     let drained_node = leader.to_string();

@@ -11,6 +11,7 @@ use super::{
     REQUEST_TIMEOUT, format_nodes, print_done, reconfigure_to, requests,
 };
 use crate::clock;
+use crate::commands::leader;
 use crate::commands::lookup::{CACHED_CATALOG_TIMEOUT, LogArgs, open_log, partition_label};
 use crate::failure::{Exit, Failure};
 use crate::logging;
@@ -62,7 +63,7 @@ const BALANCE_EXAMPLES: &str = "Examples:
   tidelog partition balance off --cluster 127.0.0.1:7101
   tidelog partition balance on --cluster 127.0.0.1:7101
 
-While balancing is off, partitions only leave nodes that are drained or removed, and follow `member replace`. They neither move to new nodes nor get replicas \
+While balancing is off, partitions only leave nodes that are drained or removed, and follow `node replace`. They neither move to new nodes nor get replicas \
 that they lack: operators do that with `tidelog partition reconfigure`.";
 const FORGET_EXAMPLES: &str = "Example:
   tidelog partition forget 0 3 --cluster 127.0.0.1:7101
@@ -78,12 +79,12 @@ machine. This command ends the protection, so the state may then be lost for goo
 runs the state machine.";
 
 const RECONFIGURE_EXAMPLES: &str = "Examples:
-  ID=$(tidelog member list --partition 0 --cluster 127.0.0.1:7101 -o json | jq .configuration)
+  ID=$(tidelog partition members --partition 0 --cluster 127.0.0.1:7101 -o json | jq .configuration)
   tidelog partition reconfigure 0 --expect $ID --voters 1,2,3 --dry-run --cluster 127.0.0.1:7101
   tidelog partition reconfigure 0 --expect $ID --voters 1,2,3 --cluster 127.0.0.1:7101
 
 For emergencies: it works without the consistent core, and does not look at zones. `tidelog partition move` is the usual way.
-`tidelog member list` shows the id of the configuration that --expect names. New voters are learners until they have nearly
+`tidelog partition members` shows the id of the configuration that --expect names. New voters are learners until they have nearly
 all of the log; then the voters change. An interrupted command is given again with the id that it finds then.";
 
 #[derive(clap::Subcommand, Debug)]
@@ -91,6 +92,12 @@ pub(crate) enum Command {
     /// Show the nodes of each partition, and the moves in progress
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
+    /// Show the voters, learners and leader of each partition
+    #[command(after_help = super::MEMBERS_EXAMPLES)]
+    Members(super::ListArgs),
+    /// Transfer the leadership of partitions to another voter
+    #[command(after_help = leader::EXAMPLES)]
+    TransferLeader(leader::Args),
     /// Explain the placement of a partition
     #[command(after_help = EXPLAIN_EXAMPLES)]
     Explain(ExplainArgs),
@@ -103,7 +110,7 @@ pub(crate) enum Command {
     /// Turn the automatic balancing of partitions on or off
     #[command(after_help = BALANCE_EXAMPLES)]
     Balance(BalanceArgs),
-    /// Set the voters and learners of a partition directly, in an emergency
+    /// Set the voters and learners directly, in an emergency
     #[command(after_help = RECONFIGURE_EXAMPLES)]
     Reconfigure(ReconfigureArgs),
     /// Delete a node's replica that was removed from its partition
@@ -363,6 +370,8 @@ impl PlacementLine {
 pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     match command {
         Command::List(args) => list(&args),
+        Command::Members(args) => super::list(&args),
+        Command::TransferLeader(args) => leader::run(args),
         Command::Explain(args) => explain(&args),
         Command::Move(args) => move_replica(&args),
         Command::Cancel(args) => cancel(&args),

@@ -53,7 +53,7 @@ The replica with the newest log goes on without the lost nodes, and the other re
 Give the command again if it was interrupted. If the missing nodes have come back instead, the command ends the wait of \
 replicas that were prepared; it needs no --lost if all nodes answer. Records that only the lost nodes had are lost, also \
 acknowledged ones. Never start the lost nodes on their old data directories again: a majority of them would go on serving \
-clients by itself. New directories take their places (`tidelog member replace`, `tidelog member add`).
+clients by itself. New directories take their places (`tidelog node replace`, `tidelog node add`).
 
 If both the consistent core and a partition are recovered, the retention of that log is suspended, because a change of it may \
 be lost. Check `tidelog log list`, and run `tidelog log alter NAME --resume-retention`.";

@@ -1,4 +1,4 @@
-//! `tidelog member add|remove|replace` and `tidelog node drain`: membership requests to the consistent core, the Raft
+//! `tidelog node add|remove|replace` and `tidelog node drain`: membership requests to the consistent core, the Raft
 //! group that holds the cluster's metadata. To *admit* a node is to register its data directory there.
 //!
 //! [`Admin`] submits the requests and tracks their progress. This file adds the flags, the dry runs and the advice on
@@ -23,7 +23,7 @@ use tidelog_net::client::admin::{ChangeProgress, RemovalCheck};
 use tidelog_net::reads::Target;
 use tidelog_types::{Address, Incarnation, Monotonic, NodeId, PartitionId};
 
-/// The maximum number of nodes, one for each drive, that `member add --host` probes for.
+/// The maximum number of nodes, one for each drive, that `node add --host` probes for.
 const DRIVES_MAX: u16 = 32;
 
 #[derive(clap::Args, Debug)]
@@ -114,7 +114,7 @@ impl<'a> AdminSession<'a> {
         let log = self.cluster.log_names().remove(&partition.log).unwrap_or_default();
         let partition = partition_label(partition.partition.get(), &log, partition.number);
         let advice = format!(
-            "start the node on that directory, if it still exists. Otherwise give the log up with `tidelog log delete --force`. After `tidelog member replace {node} --force`, all nodes refuse that directory for good"
+            "start the node on that directory, if it still exists. Otherwise give the log up with `tidelog log delete --force`. After `tidelog node replace {node} --force`, all nodes refuse that directory for good"
         );
         Err(Failure::failed(format!(
             "the old directory of node {node} has the only full replica of {partition}"
@@ -245,7 +245,7 @@ fn admission_commands(
 }
 
 /// Adds nodes to the cluster.
-pub(super) fn add(args: &AddArgs) -> Result<Exit, Failure> {
+pub(crate) fn add(args: &AddArgs) -> Result<Exit, Failure> {
     let (cluster, output) = (MembersClient::connect(&args.options.cluster)?, &args.options.output);
     let session = AdminSession::new(&cluster, args.options.timeout);
     let (statuses, explicit_address) = (session.nodes()?, args.address.as_ref());
@@ -280,7 +280,7 @@ pub(super) fn add(args: &AddArgs) -> Result<Exit, Failure> {
 }
 
 /// Readmits a node with a new data directory, which replaces the one that it has lost.
-pub(super) fn replace(args: &ReplaceArgs) -> Result<Exit, Failure> {
+pub(crate) fn replace(args: &ReplaceArgs) -> Result<Exit, Failure> {
     let (cluster, node) = (MembersClient::connect(&args.options.cluster)?, NodeId(args.node));
     let session = AdminSession::new(&cluster, args.options.timeout);
     let nodes = session.nodes()?;
@@ -307,7 +307,7 @@ pub(super) fn replace(args: &ReplaceArgs) -> Result<Exit, Failure> {
 }
 
 /// Removes nodes from the cluster.
-pub(super) fn remove(args: &RemoveArgs) -> Result<Exit, Failure> {
+pub(crate) fn remove(args: &RemoveArgs) -> Result<Exit, Failure> {
     let (cluster, output) = (MembersClient::connect(&args.options.cluster)?, &args.options.output);
     let session = AdminSession::new(&cluster, args.options.timeout);
     session.nodes()?; // waits until at least one node responds

@@ -14,7 +14,7 @@ pub(super) const EXAMPLES: &str = "Examples:
   tidelog node maintain 2 --for 0s --cluster 127.0.0.1:7101
 
 The replicas of the node, or of all nodes of --host, stay while it is away. If it is still away after that time, they move a third \
-of heal-after later (`tidelog cluster set`). --for 0s ends a maintenance. The node goes on serving: `tidelog cluster health \
+of heal-after later (`tidelog cluster set`). --for 0s ends a maintenance. The node goes on serving: `tidelog health \
 --can-stop` says whether it may be stopped.";
 
 #[derive(clap::Args, Debug)]

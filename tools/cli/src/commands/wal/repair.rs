@@ -89,7 +89,7 @@ fn lock_data_dir(data_dir: &Path) -> Result<tidelog_io::DirectoryLock, Failure> 
 
 fn backup_failure(error: IoError) -> Failure {
     Failure::failed(format!("no backup could be made: {error}"))
-        .advise("nothing was changed; --backup DIR puts the backup on another disk")
+        .advise("nothing was changed; --save-originals DIR puts the copies on another disk")
 }
 
 /// The repair plan for one shard's WAL.

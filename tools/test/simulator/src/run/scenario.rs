@@ -398,7 +398,7 @@ impl Scenario {
         self.start(node);
     }
 
-    /// Admits a waiting node, as `tidelog member add` or `replace` does. Returns when the node is a member of the core.
+    /// Admits a waiting node, as `tidelog node add` or `replace` does. Returns when the node is a member of the core.
     #[track_caller]
     fn admit(&self, node: u64, replace: bool) -> Result<(), Error> {
         self.retry_request(ClientRequest::admit(NodeId(node), self.address(node), replace))

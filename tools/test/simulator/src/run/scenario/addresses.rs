@@ -194,7 +194,7 @@ fn new_node_gets_replicas_only_from_its_own_zone() {
     });
 }
 
-/// Regression test: `member replace` recorded the port of shard 1 as the address of a node.
+/// Regression test: `node replace` recorded the port of shard 1 as the address of a node.
 #[test]
 fn node_is_admitted_with_its_advertised_address() {
     scenario_with(host_names_and(two_shards), |s| {

@@ -191,7 +191,7 @@ fn fourth_node_joins_and_initial_member_leaves() {
         let (load, client) = (s.start_appending(ms(5)), s.client());
         s.start_joining(4);
         let error = reconfigure(s, &[1, 2, 3], &[4], false).unwrap_err().to_string();
-        assert!(error.contains("tidelog member add 4"), "node 4 is not a member of the cluster: {error}");
+        assert!(error.contains("tidelog node add 4"), "node 4 is not a member of the cluster: {error}");
         s.admit(4, false).unwrap();
         s.remove(1);
         s.stop(1);
@@ -412,7 +412,7 @@ fn going_below_replication_factor_requires_force() {
         s.wait(core.remove_by_force(NodeId(3))).unwrap();
         s.wait_until(WAIT_TIMEOUT, "the node has left", || s.map_satisfies(|map| map.has_left(NodeId(3))));
         assert_eq!(s.voters(P0), [1, 2]);
-        assert!(find_wait_status(s, "too_few_nodes").command.starts_with("tidelog member add"));
+        assert!(find_wait_status(s, "too_few_nodes").command.starts_with("tidelog node add"));
     });
 }
 
@@ -434,7 +434,7 @@ fn status_suggests_command_for_blocked_move_and_replacement() {
         s.kill(old_voters[0]);
         assert_eq!(
             find_wait_status(s, "node_away").command,
-            format!("tidelog member remove {}", old_voters[0])
+            format!("tidelog node remove {}", old_voters[0])
         );
         s.remove(old_voters[0]);
         s.run_for(secs(1));

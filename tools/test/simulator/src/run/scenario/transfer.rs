@@ -44,7 +44,7 @@ fn leadership_is_transferred_on_request() {
     });
 }
 
-/// `tidelog leader transfer` retries after this kind of rejection.
+/// `tidelog partition transfer-leader` retries after this kind of rejection.
 #[test]
 fn transfer_to_offline_node_is_rejected_until_it_returns() {
     scenario(|s| {
