@@ -360,7 +360,7 @@ impl CoreCall {
                 Some(_) => Err(Error::unexpected_reply()),
                 None => {
                     let reason =
-                        "the consistent core has the command, but its outcome is not known. Give it again";
+                        "the metadata change was committed, but its result is unknown. It is safe to retry";
                     Err(Error::Unknown { reason: reason.into() })
                 }
             }
@@ -376,7 +376,7 @@ impl CoreCall {
             if let Some(response) = self.poll_query(query.clone(), no_wait).await? {
                 return Ok(response);
             } else if self.remaining() <= backoff {
-                let reason = "the node has no catalog of logs yet: try again";
+                let reason = "it has not received the cluster's metadata yet. Retry in a moment";
                 return Err(RequestError::unavailable(UnavailableReason::NotBootstrapped, reason).into());
             }
             self.core.clock().sleep(backoff).await;

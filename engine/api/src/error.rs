@@ -20,13 +20,13 @@ pub enum Error {
         reason: String,
     },
     /// The request timed out before it was executed. Nothing was appended.
-    #[error("not done in time: {reason}")]
+    #[error("{reason}")]
     Unavailable {
         /// A human-readable description of the last failure, with advice.
         reason: String,
     },
     /// The request timed out before it was executed, and the last node that was tried was busy. Nothing was appended.
-    #[error("the request was not carried out in time, because the node is busy: {reason}; {message}")]
+    #[error("the node is busy: {reason}; {message}")]
     Busy {
         /// The resource that the node has run out of.
         reason: BusyReason,
@@ -34,14 +34,10 @@ pub enum Error {
         message: String,
     },
     /// The client, the queue or the writer has reached its limit of requests in flight. Nothing was sent.
-    #[error(
-        "the request was not sent: the limit of requests in flight is reached. Wait for earlier ones to finish"
-    )]
+    #[error("too many requests in flight, so this request was not sent. Wait for earlier requests to finish")]
     Full,
     /// No log has this name.
-    #[error(
-        "there is no log {name:?}: `tidelog log list` shows the logs, and `tidelog log create` creates one"
-    )]
+    #[error("log {name:?} does not exist. Create it with `tidelog log create {name}`")]
     NoSuchLog {
         /// The requested name.
         name: String,
@@ -49,9 +45,7 @@ pub enum Error {
     /// The handle comes from [`Cluster::open_log_cached`](crate::Cluster::open_log_cached), and the cached copy of the
     /// catalog (the cluster's list of logs) in which its log was found is stale. Another log may have the name by now,
     /// so open the log again. Nothing was changed.
-    #[error(
-        "the log was opened from a cached catalog that is out of date: open it again, or repeat the command"
-    )]
+    #[error("the cached metadata of this log is out of date. Open the log again, or repeat the command")]
     StaleCatalog,
     /// The cluster rejected a request to create, alter or delete a log. Nothing was changed.
     #[error(transparent)]
@@ -62,7 +56,7 @@ pub enum Error {
     /// The cluster has accepted the change or deletion of a log, and will complete it in the background, but some
     /// partitions have not committed it yet.
     #[error(
-        "the change of log {name:?} is accepted, but {pending} of its partitions have not committed it yet: {partitions:?}. They do so as soon as they have a leader; check them with `tidelog status`. A forced deletion does not wait for them"
+        "the change of log {name:?} was accepted, but {pending} of its partitions have not committed it yet: {partitions:?}. It completes once they have a leader; see `tidelog health`"
     )]
     Incomplete {
         /// The name of the log.
@@ -168,7 +162,7 @@ impl Error {
     /// The error for a reply whose type does not match its request.
     #[doc(hidden)]
     pub fn unexpected_reply() -> Error {
-        let reason = "the node's answer is of another kind than the request: is it of this version?";
+        let reason = "the node's response does not match the request. Check that the client and the node run compatible versions";
         Error::Unknown { reason: reason.into() }
     }
 
@@ -199,7 +193,7 @@ impl From<RequestError> for Error {
     fn from(error: RequestError) -> Error {
         match error {
             RequestError::Unknown => Error::Unknown {
-                reason: "the record may or may not be in the log; read the log to tell, or send it again under the same session and sequence".into(),
+                reason: "the record may or may not be in the log. Read the log to find out, or resend it with the same session and sequence number".into(),
             },
             rejection => Error::Rejected(rejection),
         }

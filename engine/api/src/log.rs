@@ -83,7 +83,7 @@ impl Log {
     pub fn partition(&self, number: u32) -> Partition {
         self.get_partition(number).unwrap_or_else(|| {
             panic!(
-                "partition {number} does not exist: the log {} has {} partitions",
+                "partition {number} does not exist: log \"{}\" has {} partitions",
                 self.name(),
                 self.partition_count()
             )

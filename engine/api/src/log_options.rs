@@ -137,7 +137,9 @@ impl LogChange {
         // A limit of zero is rejected, because it could mean "no limit" or "remove everything", and a wrong guess would
         // lose records.
         let merge_limit = |new: Option<Option<u64>>, old, name: &str| match new {
-            Some(Some(0)) => Err(LogRejection::Invalid(format!("{name} is 0: name a larger one, or none"))),
+            Some(Some(0)) => {
+                Err(LogRejection::Invalid(format!("{name} must be greater than 0, or unlimited")))
+            }
             Some(new) => Ok(new.and_then(NonZeroU64::new)),
             None => Ok(old),
         };
@@ -151,7 +153,7 @@ impl LogChange {
             suspended: match old.suspended {
                 Suspended::Everything if self.resumes_retention => {
                     return Err(LogRejection::Invalid(
-                        "the log is still being restored: let `tidelog restore` end first".into(),
+                        "the log is still being restored. Wait for `tidelog restore` to finish".into(),
                     )
                     .into());
                 }

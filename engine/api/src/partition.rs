@@ -277,7 +277,7 @@ impl Partition {
             return Ok(token.position);
         }
         let reason = format!(
-            "the token {token} belongs to another log or partition, perhaps to a deleted log of this name"
+            "read token {token} belongs to another log or partition, possibly a deleted log with the same name"
         );
         Err(Error::invalid(InvalidReason::Token, reason))
     }

@@ -72,7 +72,7 @@ impl<T> Pending<T> {
     #[doc(hidden)]
     pub fn from_future(future: impl Future<Output = Result<T, Error>> + Send + 'static) -> Pending<T> {
         let timeout_error = |timeout| Error::Unknown {
-            reason: format!("there was no answer within {timeout:?}, and the call may still take effect"),
+            reason: format!("no response within {timeout:?}, but the request may still take effect"),
         };
         Pending { source: PendingSource::Future(Box::pin(future)), timeout_error }
     }
@@ -88,11 +88,8 @@ impl<T> Pending<T> {
     #[doc(hidden)]
     pub fn read_only(self) -> Pending<T> {
         self.with_timeout_error(|timeout| {
-            RequestError::unavailable(
-                UnavailableReason::TimedOut,
-                format!("there was no answer within {timeout:?}"),
-            )
-            .into()
+            RequestError::unavailable(UnavailableReason::TimedOut, format!("no response within {timeout:?}"))
+                .into()
         })
     }
 

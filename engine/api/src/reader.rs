@@ -113,7 +113,7 @@ impl Reader {
         (self.to, self.is_exhausted) = (Some(to), next_offset >= to);
         if is_empty && !self.is_exhausted {
             return Err(unreadable_error(format!(
-                "the node has no record from offset {next_offset} on: read at the leader"
+                "it returned no record at offset {next_offset}. Read from the leader"
             )));
         }
         Ok(())
@@ -251,14 +251,14 @@ impl ReadProgress {
             (Some(_), None) => {}
             (Some(position), Some(first_offset)) if first_offset != position.offset => {
                 return Err(unreadable_error(format!(
-                    "records from offset {} on were asked for, and others came",
+                    "it returned records that do not start at the requested offset {}",
                     position.offset
                 )));
             }
             // The replica is in an older recovery epoch than the position, so its records may have been discarded.
             (Some(position), Some(_)) if position.recovery_epoch > Some(page.bounds.recovery_epoch) => {
                 return Err(unreadable_error(
-                    "the node has not caught up since a recovery: read at the leader".into(),
+                    "it has not caught up since a disaster recovery. Read from the leader".into(),
                 ));
             }
             _ => self.from = page.next.into(),

@@ -45,6 +45,6 @@ impl Drop for HostThreadGuard {
 pub fn assert_may_block(operation: &str) {
     assert!(
         !on_shard_thread(),
-        "{operation} was called on a shard's own thread, inside a state machine, a waker or a task of its host: it would wait for itself for ever. Await it, or wait on another thread"
+        "{operation} would deadlock, because it was called on a shard's own thread (in a state machine, a waker or a task of its executor). Use `.await`, or call it on another thread"
     );
 }

@@ -63,7 +63,7 @@ pub enum TailEvent {
 pub enum TailError {
     /// The log no longer has the next record, because the reader was too slow. The next poll continues at `first`, and
     /// skips the records in between.
-    #[error("the tail was too slow: the log begins at offset {first} now")]
+    #[error("records were removed before the tail read them: the log now begins at offset {first}")]
     Lagged {
         /// The first offset that can be read.
         first: Offset,
@@ -75,7 +75,7 @@ pub enum TailError {
     /// replica. It therefore also gets this error if that replica has missed a recovery. Start at a saved
     /// [`Tail::position`] to avoid that.
     #[error(
-        "the tail's position is not from this log's history: its era is wrong, or the log has lost records in a recovery or a restore. The tail goes on at offset {next}"
+        "the tail's position is not from this log's history: a disaster recovery or a restore has discarded records, or its recovery epoch is wrong. The tail continues at offset {next}"
     )]
     Diverged {
         /// The first offset whose record is lost.
@@ -334,9 +334,7 @@ impl TailState {
         };
         let (bounds, next_offset) = (page.bounds, page.next.offset);
         if page.records.is_empty() && next_offset < bounds.end {
-            return Err(
-                unreadable_error(format!("the node gave no record from offset {next_offset} on")).into()
-            );
+            return Err(unreadable_error(format!("it returned no record at offset {next_offset}")).into());
         }
         self.progress.on_page(page)?;
         self.is_at_end = next_offset >= bounds.end;

@@ -87,7 +87,7 @@ impl From<OffsetAndEpoch> for TokenSource {
 
 /// The error for a string that is not a valid [`Token`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("this is no token: give back its whole text")]
+#[error("invalid read token: pass the complete token, exactly as it was returned")]
 pub struct InvalidToken;
 
 /// The text is `log:partition:recovery_epoch:offset`, followed by `:entry` if the entry is known. An unknown recovery

@@ -1,8 +1,8 @@
 //! [`CommandQueue`] is the queue from the client's handles to its worker, which runs the event loop. In each iteration
 //! of that loop, the worker takes all commands at once by swapping two buffers.
 
-use crate::ClientRequest;
 use crate::placement::RoutingStats;
+use crate::{ClientRequest, ConnectError};
 use crossbeam_channel::Sender;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -23,6 +23,8 @@ pub(crate) enum WorkerCommand {
     Close,
     /// Requests the known nodes and their addresses.
     Nodes(Sender<BTreeMap<NodeId, Address>>),
+    /// Requests the state of the connections, and starts connecting if there is none.
+    CheckConnection(Sender<Result<String, ConnectError>>),
     /// Requests the routing statistics.
     Routing(Sender<RoutingStats>),
 }

@@ -274,7 +274,7 @@ impl ConsistentCore {
             }
             earlier_error = Some(error);
         }
-        let reason = "the consistent core has not answered, and may still carry the command out. Check with `tidelog status` that a majority of its voters runs and has disk space. The command can be given again";
+        let reason = "the consistent core did not respond, but the change may still take effect. Check `tidelog health`, and then retry";
         Err(Error::Unknown { reason: reason.into() })
     }
 
@@ -323,7 +323,7 @@ pub(crate) fn rejection_error(reason: String) -> Error {
 /// Returns the error for a command that is in the log with an unknown outcome.
 pub(crate) fn unknown_outcome_error() -> Error {
     Error::Unknown {
-        reason: "the command is in the log of the consistent core, but its outcome is not known: another node leads since, or the command could not be applied. Look at the state, and at `tidelog status`".into(),
+        reason: "the metadata change was committed, but the leader changed or could not apply it. Check whether it took effect before you retry".into(),
     }
 }
 

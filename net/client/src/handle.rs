@@ -13,7 +13,7 @@ use crate::reads::Target;
 use crate::route::ABANDONED_TOTAL_MAX;
 use crate::worker::{ClientShared, Worker, WorkerHandle};
 use crate::writes::RequestQueue;
-use crate::{ClientOptions, ClientRequest, Cluster, Error, Partition, Pending};
+use crate::{ClientOptions, ClientRequest, Cluster, ConnectError, Error, Partition, Pending};
 use core::time::Duration;
 use crossbeam_channel::bounded;
 use std::collections::BTreeMap;
@@ -53,7 +53,7 @@ pub fn connect(addresses: impl IntoIterator<Item = impl AsRef<str>>) -> Result<C
         addresses.into_iter().map(|address| address.as_ref().parse()).collect();
     let addresses = parsed.map_err(|error| invalid(error.to_string()))?;
     if addresses.is_empty() {
-        return Err(invalid("there is no address: name at least one node of the cluster".into()).into());
+        return Err(invalid("no address given: pass the address of at least one node".into()).into());
     }
     let client = Client::connect(ClientOptions::at(addresses));
     Ok(client.map_err(|error| Error::Unavailable { reason: error.to_string() })?.cluster())
@@ -207,6 +207,32 @@ impl Client {
         let (request, mut send_options): (_, SendOptions) = request.into();
         send_options.timeout.get_or_insert(self.timeout);
         send(&*self.shared, request, &send_options, map)
+    }
+
+    /// Returns the name of the cluster if the client is connected to one of its nodes. Otherwise it starts to connect,
+    /// and returns without waiting for the result.
+    ///
+    /// Requests do not need this, because they connect and retry until they time out. Call it repeatedly to fail early
+    /// on a wrong address, or to notice an outage while a tail waits.
+    ///
+    /// # Errors
+    /// If no connection is established. [`ConnectError::is_definite`] tells whether waiting is likely to help.
+    ///
+    /// # Examples
+    /// ```no_run
+    /// use tidelog_client::{Client, ClientOptions};
+    /// let client = Client::connect(ClientOptions::at(vec!["db1:7101".parse()?]))?;
+    /// while let Err(error) = client.check_connection() {
+    ///     if !error.is_pending() {
+    ///         return Err(error.into()); // cannot connect to db1:7101: connection refused
+    ///     }
+    ///     std::thread::park_timeout(std::time::Duration::from_millis(10));
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn check_connection(&self) -> Result<String, ConnectError> {
+        let results = self.shared.query_workers(WorkerCommand::CheckConnection);
+        results.into_iter().reduce(Result::or).unwrap_or(Err(ConnectError { attempts: Vec::new() }))
     }
 
     /// Returns the routing statistics so far.

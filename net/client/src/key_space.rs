@@ -8,7 +8,7 @@ use tidelog_metadata::{Command, KeyView, Outcome, Query, QueryResponse};
 
 /// A conditional change failed, because the key does not have the expected version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the key has another version: {version} (0: it is not there)")]
+#[error("version conflict: {}", match .version { 0 => "the key does not exist".into(), version => format!("the key has version {version}") })]
 #[non_exhaustive]
 pub struct Conflict {
     /// The key's version, or 0 if the key does not exist.

@@ -34,7 +34,7 @@ const RENEW_RETRY_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Another application holds the resource.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{holder:?} holds the resource")]
+#[error("the resource is held by {holder:?}")]
 pub struct ResourceHeld {
     /// The name of the current holder.
     pub holder: String,
@@ -398,7 +398,7 @@ impl ConsistentCore {
             .name("tidelog-leases".into())
             .spawn(move || LeaseRenewer::run(thread_renewer, &core))
             .map_err(|error| Error::Unavailable {
-                reason: format!("starting the thread that keeps leases: {error}"),
+                reason: format!("cannot start the thread that renews leases: {error}"),
             })?;
         Ok(renewer)
     }

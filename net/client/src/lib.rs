@@ -40,6 +40,7 @@
 
 pub mod admin;
 mod commands;
+mod connect_error;
 mod consistent_core;
 mod core;
 mod driver;
@@ -74,6 +75,7 @@ pub mod wire {
 use wire::{ClientCore, ClientRequest, FinishedRequest, Reply};
 
 pub use admin::Admin;
+pub use connect_error::{ConnectAttempt, ConnectError, ConnectStatus};
 pub use consistent_core::ConsistentCore;
 pub use handle::{Client, connect};
 pub use options::ClientOptions;

@@ -23,6 +23,18 @@ pub(super) enum LinkState {
     Closed,
 }
 
+impl LinkState {
+    /// Describes a node that has been silent for this long in this state, for error messages.
+    pub(super) fn describe_silence(self, silence: Duration) -> String {
+        let silence_ms = silence.as_millis();
+        match self {
+            LinkState::Up => format!("no response for {silence_ms} ms"),
+            LinkState::AwaitingHello => format!("connected, but no handshake within {silence_ms} ms"),
+            _ => format!("connection not accepted within {silence_ms} ms"),
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) address: AddressId,
@@ -49,8 +61,6 @@ pub(super) struct Link {
     pub(super) is_bootstrapped: bool,
     /// Whether the connection is in the client's list of connections to flush.
     pub(super) dirty: bool,
-    /// Whether the node has denied access to this client's authenticated identity.
-    pub(super) is_denied: bool,
     /// The time since which a response or a hello has been awaited, and the period of silence after which the client
     /// suspects that the node has failed and tries other nodes.
     pub(super) suspicion_timer: Option<(Monotonic, Duration)>,
@@ -72,7 +82,6 @@ impl Link {
             in_flight_max: usize::MAX,
             is_bootstrapped: false,
             dirty: false,
-            is_denied: false,
             suspicion_timer: None,
         }
     }

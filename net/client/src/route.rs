@@ -1,6 +1,7 @@
 //! Routing state. A route holds the last known leader of a partition and the requests that wait for a connection to it.
 //! Each known address has its own failure and backoff state.
 
+use crate::ConnectStatus;
 use core::time::Duration;
 use std::collections::BTreeMap;
 use tidelog_connection::{SlabKey, jittered};
@@ -165,9 +166,8 @@ pub(super) struct AddressState {
     pub(super) redirects: u32,
     /// The earliest time at which routes may be requested again.
     pub(super) next_routes_request_at: Monotonic,
-    /// Whether the last connection ended before the node's hello (its first frame) because of a certificate error or a
-    /// revoked client account.
-    pub(super) denies_client: bool,
+    /// Why the last connection ended before the node's hello (its first frame). It is `Pending` if the hello arrived.
+    pub(super) connect_status: ConnectStatus,
     /// The node that a redirect has named for this address. With TLS, no other node is accepted there.
     pub(super) expected_node: Option<tidelog_types::NodeId>,
 }
@@ -179,6 +179,11 @@ const ABANDONED_PER_ADDRESS_MAX: usize = 16;
 pub(super) const ABANDONED_TOTAL_MAX: usize = 128;
 
 impl AddressState {
+    /// Whether the last connection failed because of a certificate error or a revoked client account.
+    pub(super) fn denies_client(&self) -> bool {
+        self.connect_status == ConnectStatus::Denied
+    }
+
     /// Whether the last connection to this address failed, or its node is suspected.
     pub(super) fn is_unreachable(&self) -> bool {
         self.failures > 0 || self.is_suspected

@@ -17,7 +17,7 @@ pub enum WatchError {
     /// The next changes were discarded, because only about 16,000 changes are retained. Get the current version, read
     /// the keys, and watch from after that version.
     #[error(
-        "changes before version {first} are not kept any more: read the keys again, and watch on from then"
+        "changes before version {first} are no longer retained. Read the keys again, and watch from their current version"
     )]
     Compacted {
         /// The first version from which a watch can continue.

@@ -286,6 +286,7 @@ impl Worker {
                 WorkerCommand::ReadDropped => self.has_dropped_reads = true,
                 WorkerCommand::Routing(reply) => drop(reply.send(self.core.routing())),
                 WorkerCommand::Nodes(reply) => drop(reply.send(self.core.nodes())),
+                WorkerCommand::CheckConnection(reply) => drop(reply.send(self.core.check_connection(io))),
                 WorkerCommand::Close => self.closed = true,
             }
         }
@@ -331,7 +332,7 @@ impl Drop for Worker {
         self.command_queue.close();
         self.wake();
         for key in self.sinks.keys() {
-            let error = Error::Unknown { reason: "the client's thread has ended".into() };
+            let error = Error::Unknown { reason: "the client's thread has stopped".into() };
             self.sinks.remove(key).into_iter().for_each(|sink| sink.responder.fail(error.clone()));
         }
     }

@@ -157,7 +157,7 @@ impl InFlightEntry {
             return Ok(ack);
         }
         self.ack_without_result = Some((ack, retries.unwrap_or(0) + 1));
-        Err(Error::Unknown { reason: "no leader has applied an acknowledged send".into() })
+        Err(Error::Unknown { reason: "the batch was acknowledged, but no leader has applied it".into() })
     }
 
     fn may_be_in_log(&self) -> bool {
@@ -550,8 +550,11 @@ impl WriterCore {
 
     fn fail_with_timeout(&mut self) {
         let last_error =
-            self.retry.last_error.as_ref().map_or_else(|| "no answer has come".into(), Error::to_string);
-        let message = format!("the writer has made no progress for {:?}: {last_error}", self.options.timeout);
+            self.retry.last_error.as_ref().map_or_else(|| "no response".into(), Error::to_string);
+        let message = format!(
+            "the writer timed out after making no progress for {:?}: {last_error}",
+            self.options.timeout
+        );
         let may_have_acquired = !self.is_open()
             && self.options.mode != WriterMode::Shared
             && (self.retry.open_in_doubt || self.requests_in_flight > 0);
@@ -574,7 +577,7 @@ impl WriterCore {
         }
         while self.pop_first_if_appended() {}
         let reason = format!(
-            "the writer has ended, and the batch may or may not be in the log: {error}. Read the log to tell"
+            "the writer has stopped ({error}). The batch may or may not be in the log, so read the log before you resend it"
         );
         let (unknown, not_done) = (Error::Unknown { reason }, not_appended(&error));
         // Sequence numbers allow no gap, so if an entry can never be in the log, no later entry can be either.
@@ -604,7 +607,7 @@ fn not_appended(failure: &Error) -> Error {
     match failure.outcome() {
         Outcome::NotDone => failure.clone(),
         _ => Error::Unavailable {
-            reason: format!("nothing was appended, because an earlier send has failed ({failure})"),
+            reason: format!("an earlier send has failed ({failure}); nothing was written"),
         },
     }
 }

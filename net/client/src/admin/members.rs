@@ -79,9 +79,9 @@ impl RemovalCheck {
     /// Describes why `node` cannot leave, taking `force` into account. Returns `None` if it can leave.
     pub fn obstacle(&self, node: NodeId, force: bool) -> Option<String> {
         match self {
-            RemovalCheck::LastNode => {
-                Some(format!("node {node} is the last node that is not drained, and cannot leave"))
-            }
+            RemovalCheck::LastNode => Some(format!(
+                "node {node} cannot be removed, because it is the last node that is not drained"
+            )),
             RemovalCheck::TooFewNodes { replicas, others } if !force => Some(format!(
                 "a partition of node {node} has {replicas} replicas, and only {} on different hosts could hold them without node {node}: {}",
                 pluralize(others.len() as u64, "node"),
@@ -157,7 +157,7 @@ impl From<Error> for StepFailure {
             Error::Rejected(RequestError::Invalid { .. } | RequestError::Denied { .. }) => {
                 StepFailure::Fatal(error)
             }
-            error => retry_later(format!("the consistent core does not answer: {error}")),
+            error => retry_later(format!("the consistent core is unavailable: {error}")),
         }
     }
 }
@@ -310,7 +310,7 @@ impl AdminCall {
             status.partitions.first().is_some_and(|core| core.role == ReplicaRole::Leader)
         };
         let Some(leader) = self.statuses(is_leader).await.into_iter().find(is_leader) else {
-            return Err(retry_later("no node that answers leads the consistent core".into()));
+            return Err(retry_later("the consistent core has no reachable leader".into()));
         };
         let core = &leader.partitions[0];
         let voters = node_set(core.voters.iter().chain(&core.outgoing));
@@ -357,7 +357,7 @@ impl AdminCall {
                     Err(still_moving(
                         lost,
                         lost_bytes,
-                        format!("node {node} lacks {lost} of its {}", pluralize(total, "replica")),
+                        format!("node {node} is still missing {lost} of its {}", pluralize(total, "replica")),
                     ))
                 }
             }
@@ -464,11 +464,11 @@ impl AdminCall {
         if moves_replicas {
             let others = self.eligible_successors(node).await?;
             return Ok(others
-                .ok_or_else(|| rejection_error(format!("node {node} is no member of the cluster")))?
+                .ok_or_else(|| rejection_error(format!("node {node} is not a member of the cluster")))?
                 .len());
         }
         match &self.statuses(|_| false).await[..] {
-            [] => Err(retry_later("no node of the cluster answers".into())),
+            [] => Err(retry_later("no node of the cluster is reachable".into())),
             nodes => Ok(nodes.iter().filter(|other| other.node != node && !other.drained).count()),
         }
     }

@@ -528,13 +528,13 @@ impl RecoveryPlan {
     /// If no node has responded, or if there is no such partition.
     pub fn new(survey: Survey, only: Option<u64>) -> Result<RecoveryPlan, RecoveryError> {
         if survey.statuses.is_empty() {
-            let reason = "no node of the cluster answers".into();
-            return Err(RecoveryError::new(reason, "see with `tidelog status` which nodes run"));
+            let reason = "no node of the cluster is reachable".into();
+            return Err(RecoveryError::new(reason, "run `tidelog status` to see which nodes are up"));
         }
         let mut selected = survey.partitions();
         selected.retain(|partition| only.is_none_or(|only| only == *partition));
         if let Some(only) = only.filter(|_| selected.is_empty()) {
-            let reason = format!("there is no partition {only}");
+            let reason = format!("partition {only} does not exist");
             return Err(RecoveryError::new(reason, "`tidelog status --partitions` lists the partitions"));
         }
         let mut orphans = find_orphans(&survey);
@@ -600,38 +600,39 @@ impl RecoveryPlan {
             lost.contains(&node.node.get()) && node.partitions.iter().any(|replica| !replica.excluded)
         };
         if let Some(node) = nodes.iter().find(is_wrongly_declared_lost) {
-            let reason = format!("node {} answers, and has its replicas: it is not lost", node.node);
-            return Err(RecoveryError::new(reason, "name only nodes that never come back"));
+            let reason = format!("node {} is reachable and has its replicas, so it is not lost", node.node);
+            return Err(RecoveryError::new(reason, "list only permanently lost nodes in --lost"));
         }
         self.check_complete()?;
         if let Some(reviewed_id) = consented_id.as_ref().filter(|reviewed_id| **reviewed_id != self.id) {
-            let mut reason = format!("the cluster has changed since the plan {reviewed_id} was made");
+            let mut reason = format!("the cluster has changed since plan {reviewed_id} was made");
             if let Some(unreachable) =
                 Some(&self.unreachable() - lost).filter(|unreachable| !unreachable.is_empty())
             {
-                reason += &format!(", and the nodes {} do not answer now", format_nodes(&unreachable));
+                reason += &format!(", and nodes {} are now unreachable", format_nodes(&unreachable));
             }
-            return Err(RecoveryError::new(reason, "read the new plan with `tidelog recover plan`"));
+            return Err(RecoveryError::new(reason, "review the new plan with `tidelog recover plan`"));
         }
         for plan in &self.partitions {
             let (partition, undeclared) = (PartitionId(plan.partition), &plan.unreachable - lost);
             if plan.also_led_by.is_some() {
-                let reason = format!("partition {partition} has two logs that serve clients");
+                let reason = format!("split brain: partition {partition} has two logs that serve clients");
                 return Err(RecoveryError::new(reason, "`tidelog recover plan` names their leaders"));
             }
             if !undeclared.is_empty() {
                 let reason = if undeclared.is_subset(&plan.missing_members()) {
                     format!(
-                        "partition {partition}: the members {} do not answer either",
+                        "partition {partition}: members {} are also unreachable",
                         format_nodes(&undeclared)
                     )
                 } else {
                     format!(
-                        "the nodes {} do not answer either, and may have newer replicas",
+                        "nodes {} are also unreachable, and may have newer replicas",
                         format_nodes(&undeclared)
                     )
                 };
-                let advice = "start them, and give the command again; or name them with --lost, too. An excluded node counts as lost";
+                let advice =
+                    "start them and retry, or add them to --lost if they are permanently lost or excluded";
                 return Err(RecoveryError::new(reason, advice));
             }
         }
@@ -641,11 +642,13 @@ impl RecoveryPlan {
             let (partition, kept_to) = (PartitionId(plan.partition), plan.kept_to);
             let reason = match plan.skips_corrupt_entries {
                 true => format!("partition {partition} can continue only by skipping corrupt entries"),
-                false => format!("partition {partition} can go on only without its entries behind {kept_to}"),
+                false => format!(
+                    "partition {partition} can continue only by discarding its entries after index {kept_to}"
+                ),
             };
             return Err(RecoveryError::new(
                 reason,
-                "read `tidelog recover plan`, and name its id with --plan",
+                "review `tidelog recover plan`, and pass its ID with --plan",
             ));
         }
         Ok(Recovery::new(&self.partitions, nodes, lost))

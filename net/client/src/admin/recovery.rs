@@ -85,19 +85,19 @@ impl ChosenReplica {
                 && is_before_recovery(self.end.generation, log_end(chosen_status).generation)
                 && chosen_status.corruption.is_none()
         {
-            return wait_for(self.node, "make it durable");
+            return wait_for(self.node, "make the recovery durable");
         }
         for (&node, planned_end) in &self.planned_ends {
             let Some(replica) = replica_on(node) else { return wait_for(node, "answer") };
             if !replica.leaderless {
-                return wait_for(node, "be without a leader for ten election time-outs");
+                return wait_for(node, "be without a leader for ten election timeouts");
             }
             if usable_end(replica) != *planned_end {
                 let reason = format!(
                     "partition {}: the log of node {node} has changed since the plan was made",
                     PartitionId(id)
                 );
-                return Err(RecoveryError::new(reason, "read the new plan with `tidelog recover plan`"));
+                return Err(RecoveryError::new(reason, "review the new plan with `tidelog recover plan`"));
             }
         }
         // A reachable majority keeps holding elections, which may overtake the target generation.
@@ -143,7 +143,7 @@ impl ChosenReplica {
         let retained = replicas.iter().take(LEARNERS_MAX).map(|(node, _)| NodeId(*node)).collect();
         self.recover_sent = true;
         let recover = ClientRequest::recover(partition, chosen, self.end, generation, retained);
-        Ok(RecoveryStep::new(format!("node {chosen} has yet to go on"), [recover]))
+        Ok(RecoveryStep::new(format!("node {chosen} has yet to resume the partition"), [recover]))
     }
 }
 
@@ -284,10 +284,10 @@ fn rejoin_step(
         current_plan.outcome == RecoveryOutlook::Works && current_plan.node == Some(*node)
     };
     let Some((_, leader)) = nodes.active(current_plan.partition).into_iter().find(is_leader) else {
-        return Some(RecoveryStep::new("no node that answers leads it", []));
+        return Some(RecoveryStep::new("the partition has no reachable leader", []));
     };
     if !leader.outgoing.is_empty() || leader.high_water < leader.configuration {
-        return Some(RecoveryStep::new("a change of its members is under way", []));
+        return Some(RecoveryStep::new("a membership change is in progress", []));
     }
     let (voters, learners) = (node_set(&leader.voters), node_set(&leader.learners));
     let change_members_step = |waits_for: &str, voters: Nodes, learners: Nodes| {
@@ -312,7 +312,7 @@ fn rejoin_step(
     let forget = |node: &u64| ClientRequest::forget_replica(partition, NodeId(*node));
     let forget_requests: Vec<_> = current_plan.left_behind.intersection(rejoining).map(forget).collect();
     if !forget_requests.is_empty() {
-        return Some(RecoveryStep::new("the other nodes have yet to learn that it went on", forget_requests));
+        return Some(RecoveryStep::new("the other nodes have yet to learn of the recovery", forget_requests));
     }
     let is_core = nodes.is_core(current_plan.partition);
     let free_voter_slots = if is_core { 0 } else { VOTERS_MAX.saturating_sub(voters.len()) };

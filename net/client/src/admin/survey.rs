@@ -110,12 +110,12 @@ impl Survey {
             return Ok(());
         }
         let reason = format!(
-            "nobody answers at {}, and the other nodes do not know who should. A node that joined while they were away may have newer replicas",
+            "{} is unreachable, and unknown to the other nodes. It may be a node that joined while they were offline and has newer replicas",
             self.unidentified_addresses.join(", ")
         );
         Err(RecoveryError::new(
             reason,
-            "start that node. If it never comes back, leave its address out of --cluster",
+            "start that node, or remove its address from --cluster if it is permanently lost",
         ))
     }
 }

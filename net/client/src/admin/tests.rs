@@ -253,7 +253,7 @@ fn plan_reports_undecidable_corrupt_entry() {
             .accept(&Consent::default())
             .unwrap_err()
             .reason
-            .contains("the members 3 do not answer")
+            .contains("members 3 are also unreachable")
     );
     let mut recovery = plan_for(&nodes).accept_with_lost([3]).unwrap();
     assert!(
@@ -393,7 +393,7 @@ fn unsurveyed_node_blocks_recovery() {
         ..Survey::default()
     };
     let error = RecoveryPlan::new(survey, None).unwrap().accept_with_lost([2, 3]).unwrap_err();
-    assert!(error.reason.contains("nobody answers at 10.0.0.4:7101"), "{error}");
+    assert!(error.reason.contains("10.0.0.4:7101 is unreachable"), "{error}");
     surviving.connected = ids(&[4]);
     let error = plan_for(&[surviving]).accept_with_lost([2, 3]).unwrap_err();
     assert!(error.reason.contains("node 4 is connected to node 1"), "{error}");

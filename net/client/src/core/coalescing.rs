@@ -174,7 +174,7 @@ impl ClientCore {
             Reply::Appended { offsets, position, .. } if offsets.len() == coalesced.pending_count as u64 => {
                 Ok((offsets.start, position))
             }
-            _ => Err(Error::Unknown { reason: "the node's answer does not fit the appends".into() }),
+            _ => Err(Error::Unknown { reason: "the node's response does not match the appends".into() }),
         });
         for (append, index) in coalesced.appends.into_iter().flatten().zip(0..) {
             self.request_bytes -= append.record.len();

@@ -5,6 +5,7 @@
 //! configured with. A node is *suspected* when it has been silent for too long, and requests then try other nodes.
 
 use super::{ClientCore, DEADLINE_SCAN_INTERVAL, LINK_CHECK_INTERVAL};
+use crate::connect_error::{ConnectStatus, LinkFailure};
 use crate::link::LinkState;
 use crate::route::{AddressId, RouteKey};
 use bytes::Bytes;
@@ -14,7 +15,7 @@ use tidelog_connection::{Inbound, NetOp, Pipe, SlabKey, close_stray, parse_io_ta
 use tidelog_io::{Completion, Io, IoError, Output};
 use tidelog_protocol::COALESCED_APPENDS_MAX;
 use tidelog_protocol::frame::{
-    self, DecodedResponse, FrameHeader, FrameKind, Rejection, ServerHello, WireError,
+    self, DecodedResponse, FrameHeader, FrameKind, Rejection, RejectionCode, ServerHello, WireError,
 };
 use tidelog_types::limits::PAGE_BYTES;
 use tidelog_types::{Monotonic, NodeId};
@@ -64,7 +65,7 @@ impl ClientCore {
             }
             // The link was given up while the connect was in flight.
             (Ok(Output::Connected { conn, .. }), _, _) => close_stray(io, conn),
-            (Err(error), Some(_), Some(key)) => self.on_link_lost(io, key, &error.message),
+            (Err(error), Some(_), Some(key)) => self.on_link_lost(io, key, LinkFailure::from_connect(error)),
             _ => {}
         }
         self.start_connects(io);
@@ -74,14 +75,14 @@ impl ClientCore {
         let Some(pipe) = self.links.get_mut(key).and_then(|link| link.pipe.as_mut()) else { return };
         match pipe.complete_send(io, completion) {
             Ok(_) => self.mark_dirty(key),
-            Err(error) => self.on_link_lost(io, key, &error.message),
+            Err(error) => self.on_link_broken(io, key, &error.message),
         }
     }
 
     fn on_receive_complete(&mut self, io: &mut dyn Io, key: SlabKey, completion: Completion) {
         let Some(pipe) = self.links.get_mut(key).and_then(|link| link.pipe.as_mut()) else { return };
         match pipe.complete_receive(io, completion) {
-            Ok(0) => self.on_link_lost(io, key, "the node closed the connection"),
+            Ok(0) => self.on_link_broken(io, key, "connection closed"),
             Ok(_) => {
                 if let Some((address, LinkState::Up)) =
                     self.links.get(key).map(|link| (link.address, link.state))
@@ -89,16 +90,26 @@ impl ClientCore {
                     self.clear_suspicion(address);
                 }
                 if let Err(error) = self.process_received(io, key) {
-                    self.on_link_lost(io, key, &error);
+                    self.on_link_lost(io, key, error);
                 }
             }
-            Err(error) => self.on_link_lost(io, key, &error.message),
+            Err(error) => self.on_link_broken(io, key, &error.message),
         }
+    }
+
+    /// Handles a connection that the other side has closed or reset. A node explains why it rejects a client, so a
+    /// close before its hello suggests another protocol. For example, a Kafka broker closes the connection.
+    fn on_link_broken(&mut self, io: &mut dyn Io, key: SlabKey, reason: &str) {
+        let is_unexplained = self.links.get(key).is_some_and(|link| {
+            link.state == LinkState::AwaitingHello && !link.pipe.as_ref().is_some_and(Pipe::has_layer_failed)
+        });
+        let reason = if is_unexplained { "connection closed without a Tidelog handshake" } else { reason };
+        self.on_link_lost(io, key, LinkFailure::new(ConnectStatus::WrongProtocol, reason));
     }
 
     /// Handles the complete frames of a connection, and then starts the next receive. Responses that precede an invalid
     /// frame are still processed.
-    fn process_received(&mut self, io: &mut dyn Io, key: SlabKey) -> Result<(), String> {
+    fn process_received(&mut self, io: &mut dyn Io, key: SlabKey) -> Result<(), LinkFailure> {
         let mut responses = std::mem::take(&mut self.response_buffer);
         let outcome = self.decode_frames(key, &mut responses);
         if outcome.is_ok()
@@ -114,27 +125,41 @@ impl ClientCore {
         outcome
     }
 
-    fn decode_frames(&mut self, key: SlabKey, responses: &mut Vec<DecodedResponse>) -> Result<(), String> {
-        let to_message = |error: WireError| error.to_string();
+    fn decode_frames(
+        &mut self,
+        key: SlabKey,
+        responses: &mut Vec<DecodedResponse>,
+    ) -> Result<(), LinkFailure> {
+        let to_failure = |error: WireError| match error {
+            WireError::Magic => {
+                LinkFailure::new(ConnectStatus::WrongProtocol, "the response is not in Tidelog's protocol")
+            }
+            _ => LinkFailure::new(ConnectStatus::WrongProtocol, error.to_string()),
+        };
         while let Some(link) = self.links.get_mut(key) {
             let state = link.state;
             let Some(inbound) = link.pipe.as_mut().map(|pipe| &mut pipe.inbound) else { break };
-            let Some(header) = inbound.frame().map_err(to_message)? else { break };
+            let Some(header) = inbound.frame().map_err(to_failure)? else { break };
             match (state, header.kind) {
                 (_, FrameKind::Keepalive) => {}
                 (_, FrameKind::Rejected) => {
-                    let rejection = Rejection::decode(&header, inbound.meta()).map_err(to_message)?;
-                    link.is_denied = rejection.code == Some(frame::RejectionCode::Denied);
-                    return Err(rejection.reason);
+                    let rejection = Rejection::decode(&header, inbound.meta()).map_err(to_failure)?;
+                    let status = match rejection.code {
+                        Some(RejectionCode::Denied) => ConnectStatus::Denied,
+                        Some(RejectionCode::ClusterName) => ConnectStatus::WrongNode,
+                        Some(RejectionCode::Protocol) => ConnectStatus::WrongProtocol,
+                        _ => ConnectStatus::Unresponsive,
+                    };
+                    return Err(LinkFailure::new(status, rejection.reason));
                 }
                 (LinkState::AwaitingHello, FrameKind::ServerHello) => {
-                    let hello = ServerHello::decode(&header, inbound.meta()).map_err(to_message)?;
+                    let hello = ServerHello::decode(&header, inbound.meta()).map_err(to_failure)?;
                     self.on_hello(key, &hello)?;
                 }
                 (LinkState::Up, kind) => {
-                    decode_frame_responses(kind, inbound, &header, responses).map_err(to_message)?
+                    decode_frame_responses(kind, inbound, &header, responses).map_err(to_failure)?
                 }
-                (_, kind) => return Err(to_message(WireError::Unexpected(kind))),
+                (_, kind) => return Err(to_failure(WireError::Unexpected(kind))),
             }
             if let Some(pipe) = self.links.get_mut(key).and_then(|link| link.pipe.as_mut()) {
                 pipe.inbound.advance();
@@ -153,7 +178,7 @@ impl ClientCore {
 
     /// Checks the identity and the cluster of the node that sent `hello`, and makes the connection ready for requests.
     /// An error ends the connection.
-    fn on_hello(&mut self, key: SlabKey, hello: &ServerHello) -> Result<(), String> {
+    fn on_hello(&mut self, key: SlabKey, hello: &ServerHello) -> Result<(), LinkFailure> {
         if let Some(link) = self.links.get(key)
             && let Some(identity) = link.pipe.as_ref().and_then(Pipe::peer_identity)
             && let expected_node =
@@ -161,7 +186,8 @@ impl ClientCore {
             && let Some(node) =
                 expected_node.into_iter().chain([hello.node]).find(|node| identity.node() != Some(*node))
         {
-            return Err(format!("has the certificate of {}, and should be node {node}", identity.principal));
+            let reason = format!("expected node {node}, but found the certificate of {}", identity.principal);
+            return Err(LinkFailure::new(ConnectStatus::WrongNode, reason));
         }
         // Only seeds take part in the check that all seeds belong to one cluster. The exception is the first hello that
         // names a cluster, because a seed that is not bootstrapped yet may have pointed the client to that node.
@@ -174,9 +200,11 @@ impl ClientCore {
         if let (Some(our_cluster), Some(their_cluster)) = (self.cluster_tag, hello.cluster)
             && our_cluster != their_cluster
         {
-            return Err(format!("node {} belongs to another cluster than the nodes met before", hello.node));
+            let reason = format!("node {} belongs to a different cluster than the other nodes", hello.node);
+            return Err(LinkFailure::new(ConnectStatus::WrongNode, reason));
         }
         self.cluster_tag = self.cluster_tag.or(hello.cluster);
+        self.cluster_name.clone_from(&hello.cluster_name);
         self.bootstrap_partitions = self
             .bootstrap_partitions
             .or(NonZeroU64::new(hello.partitions).filter(|_| hello.cluster.is_some()));
@@ -193,12 +221,12 @@ impl ClientCore {
         // occupy.
         self.coalesced_appends_max = link.in_flight_max.div_ceil(8).min(COALESCED_APPENDS_MAX);
         let address = link.address;
-        self.address_states.entry(address).or_default().denies_client = false;
+        self.address_states.entry(address).or_default().connect_status = ConnectStatus::Pending;
         // The reconnect backoff is reset only if the node has joined a cluster, and otherwise keeps growing.
         if hello.cluster.is_some() {
             self.address_states.entry(address).or_default().record_success();
         }
-        self.record_outcome(address, format!("answers as node {}", hello.node));
+        self.record_outcome(address, format!("connected to node {}", hello.node));
         self.clear_suspicion(address);
         // Each shard (thread) of a node has its own address, and that of shard 0 serves as the node's address.
         if hello.shard == 0 {
@@ -229,12 +257,12 @@ impl ClientCore {
         link_key: SlabKey,
         request: SlabKey,
     ) {
-        const REASON: &str = "the cluster is not bootstrapped yet, or the node waits to join it: all nodes in [cluster] nodes must run and be connected at the same time";
+        const REASON: &str = "the cluster is not bootstrapped yet, or this node has not joined it";
         let (Some(link), Some(pending)) = (self.links.get(link_key), self.requests.get(request)) else {
             return;
         };
         if link.in_flight == 0 {
-            return self.on_link_lost(io, link_key, REASON);
+            return self.on_link_lost(io, link_key, unresponsive(REASON));
         }
         let (address, route) = (link.address, self.routes.entry(pending.route).or_default());
         route.record_miss(address, &self.addresses);
@@ -307,18 +335,13 @@ impl ClientCore {
             let silence = link.pipe.as_ref().map_or(Duration::ZERO, silence_of);
             let timeout = self.options.link_timeout;
             match link.state {
-                LinkState::Idle | LinkState::Connecting if elapsed >= timeout => {
-                    let reason = format!("did not accept the connection within {} ms", elapsed.as_millis());
-                    self.on_link_lost(io, key, &reason);
-                }
-                LinkState::AwaitingHello if elapsed >= timeout => {
-                    let elapsed_ms = elapsed.as_millis();
-                    let reason = format!("accepted the connection, and did not greet within {elapsed_ms} ms");
-                    self.on_link_lost(io, key, &reason);
+                state @ (LinkState::Idle | LinkState::Connecting | LinkState::AwaitingHello)
+                    if elapsed >= timeout =>
+                {
+                    self.on_link_lost(io, key, unresponsive(state.describe_silence(elapsed)));
                 }
                 LinkState::Up if in_flight > 0 && silence >= timeout => {
-                    let reason = format!("took requests and has said nothing for {} ms", silence.as_millis());
-                    self.on_link_lost(io, key, &reason);
+                    self.on_link_lost(io, key, unresponsive(LinkState::Up.describe_silence(silence)));
                 }
                 LinkState::Up => {
                     if let Some(pipe) = &mut link.pipe
@@ -334,6 +357,10 @@ impl ClientCore {
             }
         }
     }
+}
+
+fn unresponsive(reason: impl Into<String>) -> LinkFailure {
+    LinkFailure::new(ConnectStatus::Unresponsive, reason)
 }
 
 /// Appends the responses in the current frame to `out`.

@@ -13,6 +13,7 @@
 //! - A *long poll* is a read that waits at the node until there is new data.
 
 mod coalescing;
+mod diagnosis;
 mod links;
 mod long_polls;
 mod outcomes;
@@ -125,40 +126,29 @@ impl PendingRequest {
 
     /// Builds the error message for an unknown outcome from its `cause`, with advice.
     fn unknown_outcome_message(&self, cause: &str) -> String {
-        match &self.request {
+        let advice = match &self.request {
             Request::Write(Write::OpenSession { .. }) => {
-                format!(
-                    "the session may or may not be open: {cause}. Open it again under the same key: it is opened once"
-                )
+                "It is safe to open the session again with the same key"
             }
-            Request::Write(Write::Operate { .. } | Write::Import { .. }) => {
-                format!("the partition may or may not have carried it out: {cause}. It is safe to ask again")
+            Request::Write(Write::Operate { .. } | Write::Import { .. }) => "It is safe to retry",
+            Request::Write(Write::Command { .. }) => "Check whether the change took effect before you retry",
+            Request::Write(Write::Append { session: Some(_), .. }) => {
+                "It is safe to resend the record with the same session and sequence number"
             }
-            Request::Write(Write::Command { .. }) => {
-                format!(
-                    "the consistent core may or may not have carried the command out: {cause}. Look at its state to tell"
-                )
-            }
-            Request::Write(Write::Append { session: Some(_), .. }) => format!(
-                "the record may or may not be in the log: {cause}. Send it again under the same session and sequence: it is in the log once"
-            ),
-            _ => format!(
-                "the record may or may not be in the log: {cause}. Read the log to tell, or append within a session: its records can be sent again"
-            ),
-        }
+            _ => "The record may or may not be in the log, so read the log before you resend it",
+        };
+        format!("{cause}. {advice}")
     }
 
-    /// Builds the error message for a request that was not carried out from its `cause`, with advice.
+    /// Builds the error message for a request that had no effect from its `cause`, with advice.
     fn failure_message(&self, cause: &str) -> String {
-        let prefix = if self.is_write() { "nothing was appended; " } else { "" };
+        let effect = if self.is_write() { "; nothing was written" } else { "" };
         let advice = match (self.busy_reason, self.route) {
-            (Some(_), _) => "Try again later, or allow more time",
-            (None, RouteKey::Leader(_)) => {
-                "Check with `tidelog status` that a majority of the nodes runs and is connected, and that no quota slows this client. Then try again, or allow more time"
-            }
-            (None, _) => "Check that the node runs and can be reached. Then try again, or allow more time",
+            (Some(_), _) => "Retry later, or use a longer timeout",
+            (None, RouteKey::Leader(_)) => "Run `tidelog health` for details",
+            (None, _) => "Check that the node is running",
         };
-        format!("{prefix}{cause}. {advice}")
+        format!("{cause}{effect}. {advice}")
     }
 
     /// Returns the time at which the request was sent if only a leader can give this response, which proves that the
@@ -265,6 +255,8 @@ pub struct ClientCore {
     /// The tag (a 32-bit digest of the cluster ID) of the first cluster that the client reached. Nodes of other
     /// clusters are rejected.
     cluster_tag: Option<u32>,
+    /// The name of that cluster, or empty before the first hello.
+    cluster_name: String,
     /// The number of partitions that were created when the cluster was bootstrapped.
     bootstrap_partitions: Option<NonZeroU64>,
     /// Maps between addresses and their IDs.
@@ -334,6 +326,7 @@ impl ClientCore {
         ClientCore {
             seeds: seeds::SeedCheck::default(),
             cluster_tag: None,
+            cluster_name: String::new(),
             bootstrap_partitions: None,
             addresses: options.addresses.iter().map(|address| address_table.id(address.clone())).collect(),
             address_table,
@@ -422,7 +415,7 @@ impl ClientCore {
         let route = match (submitted.target, &submitted.request) {
             (Target::Leader, Request::Read(Read::Routes { around })) => RouteKey::Leader(*around),
             (Target::Leader, request) if request.partition().is_none() => {
-                let reason = "a status is of a node or an address, and so is a drain";
+                let reason = "a status or drain request must target a node or an address, not a leader";
                 let error = RequestError::invalid(InvalidReason::Other, reason);
                 self.finished.push(FinishedRequest { tag, result: Err(Error::Rejected(error)) });
                 return Ok(());

@@ -9,10 +9,10 @@ use super::coalescing::WireRequestId;
 use super::routing::may_exist;
 use super::{ClientCore, FinishedRequest, RequestLocation};
 use crate::Error;
+use crate::connect_error::{ConnectStatus, LinkFailure};
 use crate::link::LinkState;
 use crate::request::is_long_poll;
-use crate::route::AddressId;
-use crate::route::RouteKey;
+use crate::route::{AddressId, AddressState, RouteKey};
 use core::time::Duration;
 use std::collections::BTreeSet;
 use tidelog_connection::{Pipe, SlabKey};
@@ -80,38 +80,7 @@ impl ClientCore {
     /// Fails a request whose deadline has passed.
     pub(super) fn time_out(&mut self, key: SlabKey, now: Monotonic) {
         let Some(pending) = self.requests.get(key) else { return };
-        let timeout_ms = pending.timeout.as_millis();
-        let sent_to = match pending.location {
-            RequestLocation::Sent(link) => self.links.get(link).map(|link| link.address),
-            RequestLocation::Waiting | RequestLocation::Queued(_) => None,
-        };
-        // The address of a request that is meant for one specific node, rather than for whichever node leads.
-        let fixed_address = match pending.route {
-            RouteKey::Leader(_) => None,
-            RouteKey::Node(node) => self.nodes.get(&node).copied(),
-            RouteKey::Address(address) => Some(address),
-        };
-        let cause = match (sent_to, fixed_address) {
-            (Some(address), Some(_)) => {
-                format!(
-                    "{} received the request and did not answer within {timeout_ms} ms",
-                    self.address_table[address]
-                )
-            }
-            (Some(address), None) => {
-                let (other_attempts, address) =
-                    (self.describe_attempts(Some(address), now), &self.address_table[address]);
-                format!(
-                    "it had {timeout_ms} ms; {address} received the request and has not answered; {other_attempts}"
-                )
-            }
-            (None, Some(address)) => {
-                let (last_outcome, address) =
-                    (self.describe_last_outcome(address, now), &self.address_table[address]);
-                format!("it had {timeout_ms} ms; {address}: {last_outcome}")
-            }
-            (None, None) => format!("it had {timeout_ms} ms; {}", self.describe_attempts(None, now)),
-        };
+        let cause = self.describe_timeout(pending, now);
         self.give_up(key, &cause);
     }
 
@@ -193,14 +162,12 @@ impl ClientCore {
                     .filter(|candidate| *candidate != address);
                 let description = match (leader, hint) {
                     (Some(leader), _) => {
-                        format!("does not lead, and names {} as the leader", self.address_table[leader])
+                        format!("not the leader, redirects to {}", self.address_table[leader])
                     }
                     (None, Some(hint)) => {
-                        format!("does not lead, and names node {hint}, whose address is not known")
+                        format!("not the leader, redirects to node {hint}, whose address is unknown")
                     }
-                    (None, None) => {
-                        "does not lead, and knows no leader: an election may be in progress".into()
-                    }
+                    (None, None) => "knows no leader".into(),
                 };
                 let states = &self.address_states;
                 let is_suspected =
@@ -271,13 +238,13 @@ impl ClientCore {
             Err(RequestError::Unknown) => {
                 if pending.is_non_idempotent() {
                     let reason =
-                        format!("{} stopped leading before it was committed", self.address_table[address]);
+                        format!("{} lost its leadership before the commit", self.address_table[address]);
                     return self.give_up(key, &reason);
                 }
                 pending.is_ambiguous = true;
                 route.record_miss(address, &self.addresses);
                 route.start_backoff(now, back_off, Duration::ZERO, random);
-                self.record_outcome(address, "stopped leading before it was committed");
+                self.record_outcome(address, "lost its leadership before the commit");
                 self.requeue(key);
             }
             // An earlier attempt may be in the log, or may still get there. Only some rejections rule that out.
@@ -285,7 +252,7 @@ impl ClientCore {
                 if pending.is_ambiguous && pending.is_write() && !pending.is_definitive_rejection(&error) =>
             {
                 let reason = format!(
-                    "the outcome of an earlier attempt is unknown; the next one, at {}, failed: {error}",
+                    "an earlier attempt got no response, and {} rejected the retry ({error})",
                     self.address_table[address]
                 );
                 self.give_up(key, &reason);
@@ -299,7 +266,7 @@ impl ClientCore {
                 });
                 if !has_earlier_in_flight && pending.is_ambiguous {
                     let reason = format!(
-                        "the outcome of an earlier attempt is unknown; the next one, at {}, failed: {error}",
+                        "an earlier attempt got no response, and {} rejected the retry ({error})",
                         self.address_table[address]
                     );
                     return self.give_up(key, &reason);
@@ -349,14 +316,18 @@ impl ClientCore {
 
     /// Handles a connection that broke or could not be established. Its requests are rerouted, or end with an unknown
     /// outcome.
-    pub(super) fn on_link_lost(&mut self, io: &mut dyn Io, key: SlabKey, reason: &str) {
+    pub(super) fn on_link_lost(&mut self, io: &mut dyn Io, key: SlabKey, failure: LinkFailure) {
         let Some(link) = self.links.get_mut(key).filter(|link| link.state != LinkState::Closed) else {
             return;
         };
         let (address, lane) = (link.address, link.lane);
         let was_connecting = link.state == LinkState::Connecting;
-        let is_denied = link.state == LinkState::AwaitingHello
-            && (link.is_denied || link.pipe.as_ref().is_some_and(Pipe::has_layer_failed));
+        let LinkFailure { status, reason } = failure;
+        let status = match link.state {
+            LinkState::Up => ConnectStatus::Pending,
+            _ if link.pipe.as_ref().is_some_and(Pipe::has_layer_failed) => ConnectStatus::Denied,
+            _ => status,
+        };
         link.state = LinkState::Closed;
         link.queue.clear();
         match &mut link.pipe {
@@ -372,8 +343,8 @@ impl ClientCore {
         let (now, random) = (io.clock().now, io.random());
         let state = self.address_states.entry(address).or_default();
         state.record_failure(now, self.options.back_off, random);
-        (state.is_suspected, state.denies_client) = (false, is_denied);
-        reason.clone_into(&mut state.last_outcome);
+        (state.is_suspected, state.connect_status) = (false, status);
+        state.last_outcome.clone_from(&reason);
         let affected_requests: Vec<SlabKey> = self
             .requests
             .iter()
@@ -382,10 +353,7 @@ impl ClientCore {
             )
             .map(|(request, _)| request)
             .collect();
-        let reason = format!(
-            "the request was sent to {}, which did not answer: {reason}",
-            self.address_table[address]
-        );
+        let reason = format!("lost the connection to {} ({reason})", self.address_table[address]);
         for request in affected_requests {
             let Some(pending) = self.requests.get_mut(request) else { continue };
             let was_sent = matches!(pending.location, RequestLocation::Sent(_));
@@ -402,7 +370,7 @@ impl ClientCore {
                 self.requeue(request);
             }
         }
-        if is_denied {
+        if status == ConnectStatus::Denied {
             self.fail_denied_requests(address);
         }
     }
@@ -413,7 +381,7 @@ impl ClientCore {
         let reason =
             format!("{}: {}", self.address_table[address], self.address_states[&address].last_outcome);
         let all_deny = self.addresses.iter().all(|known_address| {
-            self.address_states.get(known_address).is_some_and(|state| state.denies_client)
+            self.address_states.get(known_address).is_some_and(AddressState::denies_client)
         }) && self.links.iter().all(|(_, link)| link.state != LinkState::Up);
         for key in self.requests.keys() {
             match self.requests.get(key).filter(|pending| {

@@ -47,7 +47,7 @@ impl SeedCheck {
             }
             SeedCheck::Comparing { cluster, first_seed, .. } if *cluster != seed_cluster => {
                 let reason = format!(
-                    "the addresses belong to different clusters: {first_seed}, and {}. Nothing was sent. Correct the addresses, or name the cluster, as in `tidelog status --cluster-name NAME`",
+                    "the addresses belong to different clusters: {first_seed}, and {}. Fix the addresses, or select a cluster with --cluster-name",
                     describe()
                 );
                 *self = SeedCheck::Disagree { reason };
@@ -94,8 +94,9 @@ impl ClientCore {
                     self.get_or_open_link(io, seed, lane, now);
                 }
             }
-            // The wait is derived from the earliest deadline of a request.
-            now.after(self.hello_timeout(self.deadline_scan_at.unwrap_or(now), now))
+            // The wait is derived from the earliest deadline of a request, or else from the default timeout.
+            let deadline = self.deadline_scan_at.unwrap_or(now.after(self.options.timeout));
+            now.after(self.hello_timeout(deadline, now))
         });
         // A seed is awaited while a connection to it is being set up, unless it is suspected of being down.
         let is_awaited = |seed: &AddressId| {

@@ -14,7 +14,7 @@ use crate::link::LinkState;
 use crate::route::AddressId;
 use crate::route::RouteKey;
 use core::time::Duration;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use tidelog_connection::SlabKey;
 use tidelog_io::Io;
 use tidelog_protocol::{ConsistencyLevel, Read, Request, Start, WaitPolicy};
@@ -22,7 +22,7 @@ use tidelog_types::Monotonic;
 
 /// The lower and upper bound of the time to wait for a node's hello.
 const HELLO_TIMEOUT_MIN: Duration = Duration::from_millis(10);
-const HELLO_TIMEOUT_MAX: Duration = Duration::from_millis(250);
+pub(super) const HELLO_TIMEOUT_MAX: Duration = Duration::from_millis(250);
 /// Lower bound of the silence that is tolerated after a node's hello.
 const SILENCE_MIN: Duration = Duration::from_millis(50);
 /// The maximum number of slow connections that a request remembers. Responses from further connections are ignored.
@@ -99,24 +99,14 @@ impl ClientCore {
             }
         }
         for (address, state, silence) in suspects {
-            let silence_ms = silence.as_millis();
-            self.suspect(
-                address,
-                &match state {
-                    LinkState::Up => format!("received requests and has not answered for {silence_ms} ms"),
-                    LinkState::AwaitingHello => {
-                        format!("accepted the connection, and did not greet within {silence_ms} ms")
-                    }
-                    _ => format!("did not accept the connection within {silence_ms} ms"),
-                },
-            );
+            self.suspect(address, &state.describe_silence(silence));
         }
     }
 
     /// Marks the node at `address` as suspected.
     pub(super) fn suspect(&mut self, address: AddressId, reason: &str) {
         let state = self.address_states.entry(address).or_default();
-        if !state.denies_client {
+        if !state.denies_client() {
             reason.clone_into(&mut state.last_outcome);
         }
         if !std::mem::replace(&mut state.is_suspected, true) {
@@ -264,7 +254,7 @@ impl ClientCore {
         for (key, address) in abandoned_appends {
             let (address, leader) = (&self.address_table[address], &self.address_table[leader]);
             let reason = format!(
-                "{address} received the request and stopped answering, and {leader} leads the partition now"
+                "{address} stopped responding after it received the request, and {leader} is the leader now"
             );
             self.give_up(key, &reason);
         }
@@ -292,53 +282,6 @@ impl ClientCore {
         }
     }
 
-    /// Describes the last response or failure of each node other than `except`, for error messages.
-    pub(super) fn describe_attempts(&self, except: Option<AddressId>, now: Monotonic) -> String {
-        const LISTED_MAX: usize = 5;
-        let known_addresses: BTreeSet<AddressId> =
-            self.addresses.iter().chain(self.address_states.keys()).copied().collect();
-        let other_addresses: Vec<_> =
-            known_addresses.into_iter().filter(|address| Some(*address) != except).collect();
-        let listed = other_addresses.iter().take(LISTED_MAX);
-        let mut descriptions: Vec<String> = listed
-            .map(|address| {
-                format!("{}: {}", self.address_table[*address], self.describe_last_outcome(*address, now))
-            })
-            .collect();
-        if other_addresses.len() > LISTED_MAX {
-            descriptions.push(format!("and {} more nodes", other_addresses.len() - LISTED_MAX));
-        }
-        descriptions.join("; ")
-    }
-
-    /// Describes the last response or failure of a node, for error messages.
-    pub(super) fn describe_last_outcome(&self, address: AddressId, now: Monotonic) -> String {
-        let mut links = self.links_by_lane.range((address, 0)..=(address, u32::MAX));
-        let connecting_link = links.find_map(|(_, key)| {
-            self.links.get(*key).filter(|link| !matches!(link.state, LinkState::Up | LinkState::Closed))
-        });
-        // An attempt that has only just begun is less informative than the outcome of the previous one.
-        let has_outcome =
-            self.address_states.get(&address).is_some_and(|state| !state.last_outcome.is_empty());
-        let connecting_link = connecting_link
-            .filter(|_| self.address_states.get(&address).is_none_or(|state| !state.denies_client));
-        if let Some(link) =
-            connecting_link.filter(|link| !has_outcome || now.since(link.state_since) >= HELLO_TIMEOUT_MAX)
-        {
-            let elapsed_ms = now.since(link.state_since).as_millis();
-            return match link.state {
-                LinkState::AwaitingHello => {
-                    format!("accepted the connection, and did not greet within {elapsed_ms} ms")
-                }
-                _ => format!("did not accept the connection within {elapsed_ms} ms"),
-            };
-        }
-        match self.address_states.get(&address).map(|state| state.last_outcome.as_str()) {
-            None | Some("") => "not tried yet".into(),
-            Some(outcome) => outcome.into(),
-        }
-    }
-
     /// Records the last response or failure of a node.
     pub(super) fn record_outcome(&mut self, address: AddressId, description: impl Into<String>) {
         self.address_states.entry(address).or_default().last_outcome = description.into();
@@ -353,8 +296,7 @@ impl ClientCore {
             .get(link)
             .filter(|link| link.pipe.as_ref().is_some_and(|pipe| pipe.last_received <= pending.sent_at));
         if let Some(address) = silent_link.map(|link| link.address) {
-            let silence_ms = io.clock().now.since(pending.sent_at).as_millis();
-            self.suspect(address, &format!("received requests and has not answered for {silence_ms} ms"));
+            self.suspect(address, &LinkState::Up.describe_silence(io.clock().now.since(pending.sent_at)));
         }
     }
 }

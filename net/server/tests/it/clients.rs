@@ -616,7 +616,7 @@ fn client_sends_nothing_to_new_cluster_at_same_addresses() {
         wait_for_results(&mut cluster, 2, 60 * SECOND);
         assert_eq!(cluster.nodes[&1].log.len(), usize::from(!is_other_cluster));
         let error = cluster.finished(CLIENT)[1].result.as_ref().err().map(ToString::to_string);
-        assert_eq!(error.is_some_and(|error| error.contains("another cluster")), is_other_cluster);
+        assert_eq!(error.is_some_and(|error| error.contains("a different cluster")), is_other_cluster);
     }
 }
 

@@ -137,7 +137,8 @@ fn non_idempotent_appends_at_deposed_leader_end_as_unknown() {
             };
             let (text, old_leader, new_leader) = (error.to_string(), cluster.address(1), cluster.address(2));
             assert!(
-                text.contains(&old_leader.to_string()) && text.contains(&format!("{new_leader} leads")),
+                text.contains(&old_leader.to_string())
+                    && text.contains(&format!("{new_leader} is the leader")),
                 "{text}"
             );
         }
@@ -238,7 +239,7 @@ fn error_message_describes_failure_of_each_node() {
         assert!(text.contains(&cluster.address(node).to_string()), "{text}");
     }
     assert!(
-        text.contains("1000 ms") && text.contains("knows no leader") && text.contains("did not greet"),
+        text.contains("1000 ms") && text.contains("knows no leader") && text.contains("no handshake"),
         "{text}"
     );
     // The message is for users, so it must not contain `Debug` output.

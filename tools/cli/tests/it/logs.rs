@@ -249,10 +249,10 @@ fn invalid_input_gives_clear_error_and_changes_nothing() {
         ("log trim a --before 3", 1, "offset 3 lies behind the end of the log"),
         ("cursor set c --log a --offset 3", 1, "offset 3 lies behind the end of the log"),
         ("cursor set c --log a --offset 0", 1, "the records before offset 1 have been removed"),
-        ("append --log gone", 1, "there is no log \"gone\""),
-        ("read --log gone", 1, "there is no log \"gone\""),
-        ("log trim gone --before 0", 1, "there is no log \"gone\""),
-        ("log alter gone --quota 1MiB", 1, "there is no log \"gone\""),
+        ("append --log gone", 1, "log \"gone\" does not exist"),
+        ("read --log gone", 1, "log \"gone\" does not exist"),
+        ("log trim gone --before 0", 1, "log \"gone\" does not exist"),
+        ("log alter gone --quota 1MiB", 1, "log \"gone\" does not exist"),
     ] {
         try_run(&cluster, line).assert_failure(code, &[expected_text]);
     }

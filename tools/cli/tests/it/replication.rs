@@ -314,7 +314,10 @@ fn read_without_quorum_fails_at_its_timeout() {
     }
     let deadline = Deadline::after(std::time::Duration::from_secs(8));
     let output = cluster.subcommand("read", &["--timeout", "1s"]);
-    output.assert_failure(1, &["it had 1000 ms"]);
+    output.assert_failure(
+        1,
+        &["no quorum: nodes 1 and 2 are unreachable (timed out after 1000 ms)", "health`"],
+    );
     assert!(!deadline.has_passed(), "the read must not wait for the default timeout of ten seconds");
     let local_read = cluster.subcommand("read", &["--timeout", "5s", "--node", "3"]);
     // A read of one node's local replica needs no quorum, and finds that node although the addresses listed before it

@@ -188,7 +188,7 @@ fn discarding_only_replica_requires_force() {
     // With `--force`, the node is admitted. The command still times out, because the lost replica cannot be copied.
     wait_for("the replacement in the consistent core", || {
         let output = cluster.command(&["node", "replace", "3", "--force", "--timeout", "2s"]);
-        output.stderr.contains("node 3 lacks").then_some(())
+        output.stderr.contains("node 3 is still missing").then_some(())
     });
     cluster.node(3).wait_ready();
     cluster.stop();

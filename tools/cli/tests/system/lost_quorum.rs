@@ -91,10 +91,10 @@ fn partitions_recover_after_two_of_five_nodes_are_destroyed() {
     // Mistaken commands change nothing.
     cluster
         .command(&["recover", "apply", "--lost", "3,4,5"])
-        .assert_failure(1, &["node 3 answers", "it is not lost"]);
+        .assert_failure(1, &["node 3 is reachable", "it is not lost"]);
     cluster
         .command(&["recover", "apply", "--lost", "4"])
-        .assert_failure(1, &["the members 5 do not answer either"]);
+        .assert_failure(1, &["members 5 are also unreachable"]);
     cluster
         .command(&["recover", "apply", "--lost", "4,5", "--plan", "0"])
         .assert_failure(1, &["has changed since the plan"]);
@@ -109,7 +109,7 @@ fn partitions_recover_after_two_of_five_nodes_are_destroyed() {
         "--cluster",
         &format!("{},{unknown_address}", cluster.cluster_addresses()),
     ])
-    .assert_failure(1, &[&format!("nobody answers at {unknown_address}")]);
+    .assert_failure(1, &[&format!("{unknown_address} is unreachable")]);
     let dry_run = cluster.command(&["recover", "apply", "--lost", "4,5", "--dry-run"]);
     assert_eq!((dry_run.code, dry_run.json().len()), (0, recoverable.len()), "{dry_run:?}");
 
@@ -172,7 +172,8 @@ fn partition_without_replicas_does_not_block_node_replacement() {
     // The command times out, because the destroyed partition cannot be copied, but the node must be admitted.
     wait_for("the replacement in the consistent core", || {
         let output = cluster.command(&["node", "replace", &lost_nodes[0].to_string(), "--timeout", "3s"]);
-        (output.code == 1 && output.stderr.contains(&format!("node {} lacks", lost_nodes[0]))).then_some(())
+        (output.code == 1 && output.stderr.contains(&format!("node {} is still missing", lost_nodes[0])))
+            .then_some(())
     });
     cluster.node(lost_nodes[0]).wait_ready();
     cluster.stop();

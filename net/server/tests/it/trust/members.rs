@@ -193,7 +193,7 @@ fn client_rejects_wrong_node_at_advertised_address() {
     assert!(cluster.run_until(10 * SECOND, |c| !c.finished(ADMIN).is_empty()));
     assert_fails_with(
         cluster.finished(ADMIN)[0].result.clone(),
-        "has the certificate of node 3, and should be node 2",
+        "expected node 2, but found the certificate of node 3",
     );
 }
 

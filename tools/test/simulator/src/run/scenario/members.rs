@@ -210,7 +210,7 @@ fn fourth_node_joins_and_initial_member_leaves() {
         s.wait(s.client().append(P0)).unwrap();
         s.start(2);
         restart_wiped(s, 1);
-        assert!(s.admit(1, true).unwrap_err().to_string().contains("node 1 is no member of the cluster"));
+        assert!(s.admit(1, true).unwrap_err().to_string().contains("node 1 is not a member of the cluster"));
         s.admit(1, false).unwrap();
         s.wait_until(WAIT_TIMEOUT, "the initial member has a replica of the core again", || {
             s.has_replica(1, CORE)

@@ -248,7 +248,7 @@ fn torn_write_with_lost_node_is_reported_and_dropped() {
         );
         assert_eq!([1, 2].map(|node| wait_status(s, node).kind), ["entry", "leader"]);
         assert!(wait_status(s, 1).waited_ms >= 8_000 && wait_status(s, 1).command == "tidelog recover plan");
-        assert!(apply(s, []).unwrap_err().reason.contains("the members 3 do not answer"));
+        assert!(apply(s, []).unwrap_err().reason.contains("members 3 are also unreachable"));
         apply(s, [3]).unwrap();
         append_index(s);
         assert_eq!(voters(s, P0), [1, 2]);
@@ -328,10 +328,7 @@ fn recovery_rejects_replica_removed_while_offline() {
             "entries would certainly be lost: {partition_plan:?}"
         );
         assert!(
-            apply(s, [2, 3])
-                .unwrap_err()
-                .reason
-                .contains("partition 0: the members 4,5,6 do not answer either")
+            apply(s, [2, 3]).unwrap_err().reason.contains("partition 0: members 4,5,6 are also unreachable")
         );
         (4..=6).for_each(|node| s.start(node));
         assert!(append_index(s) > later_index);
@@ -461,7 +458,7 @@ fn unreachable_node_missing_from_maps_blocks_recovery() {
         (3..=5).for_each(|node| s.start(node));
         s.leader(CORE);
         assert_eq!(first_partition_plan(s).unreachable, Nodes::from([1, 2, 6]));
-        assert!(apply(s, [1, 2]).unwrap_err().reason.contains("the nodes 6 do not answer either"));
+        assert!(apply(s, [1, 2]).unwrap_err().reason.contains("nodes 6 are also unreachable"));
         s.start_all();
         assert!(append_index(s) > later_index);
     });
