@@ -31,7 +31,7 @@ pub struct Diagnostic {
 #[non_exhaustive]
 pub enum ConfigError {
     /// The file cannot be read.
-    #[error("cannot read the configuration {}: {reason}", .path.display())]
+    #[error("cannot read the configuration {}: {reason}", std::path::absolute(.path).as_ref().unwrap_or(.path).display())]
     Read {
         /// The file.
         path: PathBuf,

@@ -15,7 +15,7 @@ pub enum Error {
     #[error(transparent)]
     Io(#[from] IoError),
     /// The data directory is not usable by this node.
-    #[error("data directory {}: {reason}", .path.display())]
+    #[error("data directory {}: {reason}", std::path::absolute(.path).as_ref().unwrap_or(.path).display())]
     Directory {
         /// The directory.
         path: PathBuf,

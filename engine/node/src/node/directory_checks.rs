@@ -75,8 +75,16 @@ pub(crate) fn check_may_create(options: &Options) -> Result<(), Error> {
     if options.create_if_missing || options.joins && options.host.is_empty() {
         return Ok(());
     }
-    let reason = "it is missing or empty. If the node had data, mount its volume or correct [node] data_dir. For a new cluster, run `tidelog init --config FILE` on each node, or set [node] create = true. For a new or emptied node of a running cluster, run `tidelog init --config FILE --join ADDRESS`";
-    reject(options, reason.into())
+    // Initializing a second directory is the wrong fix for a wrong working directory, so that cause comes first.
+    let relative_hint = if options.data_dir.path().is_relative() {
+        "[node] data_dir is relative, so check the working directory. "
+    } else {
+        ""
+    };
+    let reason = format!(
+        "it is missing or empty. {relative_hint}If the node had data, mount its volume or correct [node] data_dir. For a new cluster, run `tidelog init --config FILE` on each node, or set [node] create = true. For a new or emptied node of a running cluster, run `tidelog init --config FILE --join ADDRESS`"
+    );
+    reject(options, reason)
 }
 
 /// Creates the data directory of a node, as `tidelog init` does, without starting the node. With `Config::joins`, the
