@@ -4,8 +4,8 @@ mod help;
 mod legacy;
 
 use crate::commands::{
-    access, append, backup, bench, cluster, config, cursor, debug, demo, dev, doctor, group, init, keys,
-    leases, log, manual, member, node, pki, read, serve, snapshot, status, tail, top, tune, wal,
+    access, append, backup, bench, cluster, config, context, cursor, debug, demo, dev, doctor, group, init,
+    keys, leases, log, manual, member, node, pki, read, serve, snapshot, status, tail, top, tune, wal,
 };
 use crate::failure::{Exit, Failure};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -133,6 +133,9 @@ pub(crate) enum Command {
     /// Write, check and explain a node's configuration
     #[command(subcommand, after_help = config::EXAMPLES)]
     Config(config::Command),
+    /// Save and switch between cluster addresses
+    #[command(subcommand, after_help = context::EXAMPLES)]
+    Context(context::Command),
     /// Create a CA and certificates for mTLS
     #[command(subcommand, after_help = pki::EXAMPLES)]
     Pki(pki::Command),
@@ -204,6 +207,7 @@ impl Command {
             Command::Restore(args) => backup::restore(args),
             Command::Wal(command) => wal::run(command),
             Command::Config(command) => config::run(command),
+            Command::Context(command) => context::run(command),
             Command::Pki(command) => pki::run(command),
             Command::Acl(command) => access::run_acl(command),
             Command::Quota(command) => access::run_quota(command),

@@ -60,6 +60,13 @@ impl Failure {
         self
     }
 
+    /// Converts a failure that occurs while the command line is parsed.
+    pub(crate) fn into_usage_error(self) -> clap::Error {
+        let advice = self.advice.map_or(String::new(), |advice| format!("  next: {advice}\n"));
+        let text = format!("{}\n{advice}", self.message.unwrap_or_default());
+        clap::Error::raw(clap::error::ErrorKind::ValueValidation, text)
+    }
+
     /// Prints the failure to stderr, after the lines that have been logged so far. The message is lost if stderr is
     /// closed.
     pub(crate) fn report(&self) {

@@ -278,6 +278,12 @@ impl Health {
     }
 }
 
+/// Returns the leaders' statuses of the partitions that are served.
+pub(crate) fn served_leaders(reports: &[NodeReport]) -> Vec<&PartitionStatus> {
+    let partitions = ClusterView::new(reports).partitions.into_values();
+    partitions.filter(|partition| partition.is_served(&[])).map(|partition| partition.status).collect()
+}
+
 /// Returns the reason why `nodes` must not be stopped now, or `None` if that is safe. It is safe if every partition in
 /// which they vote can be served without them, and keeps a working copy of its state.
 pub(crate) fn reason_not_to_stop(reports: &[NodeReport], nodes: &[NodeId]) -> Option<String> {

@@ -10,6 +10,7 @@ mod announcer;
 mod cli;
 mod clock;
 mod commands;
+mod contexts;
 mod disk_space;
 mod failure;
 mod flag;

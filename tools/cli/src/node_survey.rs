@@ -12,7 +12,7 @@ use std::task::Poll;
 use std::time::Duration;
 use tidelog::internal::request::Reply;
 use tidelog::status::{NodeStatus, PartitionStatus};
-use tidelog_net::client::Admin;
+use tidelog_net::client::{Admin, ConnectAttempt, ConnectError};
 use tidelog_net::reads::Target;
 use tidelog_net::{Client, ClientRequest, Error};
 use tidelog_types::{Address, NodeId, PartitionId, filled};
@@ -217,6 +217,16 @@ pub(crate) fn core_members(reports: &[NodeReport]) -> Option<BTreeSet<NodeId>> {
         .filter(|replica| replica.partition == PartitionId::CORE);
     let core = core_replicas.max_by_key(|core| (core.last_generation, core.last))?;
     Some([&core.voters, &core.outgoing, &core.learners].into_iter().flatten().copied().collect())
+}
+
+/// Returns the reports for a cluster that the client could not connect to.
+pub(crate) fn unreachable_reports(error: &ConnectError) -> Vec<NodeReport> {
+    let report = |attempt: &ConnectAttempt| NodeReport {
+        status: filled!(NodeStatus { address: attempt.address.to_string() }),
+        error: Some(format!("{}: {}", attempt.address, attempt.reason)),
+        ..NodeReport::default()
+    };
+    error.attempts.iter().map(report).collect()
 }
 
 /// Fails if no node responded.

@@ -92,10 +92,7 @@ mod tests {
         for command in [&program, program.find_subcommand("partition").unwrap()] {
             let grouped = groups_of(command).unwrap().iter().flat_map(|(_, names)| *names).copied();
             let visible = command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set());
-            assert_eq!(
-                BTreeSet::from_iter(grouped.filter(|name| *name != "context")),
-                visible.map(Command::get_name).filter(|name| *name != "context").collect()
-            );
+            assert_eq!(BTreeSet::from_iter(grouped), visible.map(Command::get_name).collect());
         }
     }
 

@@ -233,7 +233,7 @@ pub(crate) fn run_acl(command: AclCommand) -> Result<Exit, Failure> {
             args.change.apply(&format!("has {}", comma_separated(&grants)), AccountChange::Grant(grants))
         }
         AclCommand::Revoke(args) if args.rights.is_empty() => {
-            if args.change.common.cluster.tls.client_name().as_ref() == Some(&args.change.name) {
+            if args.change.common.cluster.client_name().as_ref() == Some(&args.change.name) {
                 return Err(Failure::usage("a client cannot revoke itself")
                     .advise("use the certificate of another admin"));
             }

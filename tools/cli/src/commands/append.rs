@@ -28,7 +28,7 @@ use std::time::Duration;
 use tidelog::internal::request::Reply;
 use tidelog::writes::{Completed, RequestQueue};
 use tidelog::{Batch, ConsistencyLevel, Error, NoResult, RequestError};
-use tidelog_net::{Client, ClientRequest};
+use tidelog_net::ClientRequest;
 use tidelog_types::limits::{PAYLOAD_BYTES_MAX, RECORDS_MAX};
 use tidelog_types::{
     AppendOptions, LogName, Monotonic, Offset, OffsetAndEpoch, PartitionId, Sequence, SessionKey, SessionRef,
@@ -199,10 +199,9 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
         None => Box::new(std::io::stdin()),
     };
     // One extra request may be in flight for the probe of `OutageDetector`.
-    let client = Client::connect(
+    let client = args.cluster.connect_with(
         args.cluster.options()?.timeout(args.timeout).in_flight_max(args.in_flight as usize + 1),
-    );
-    let client = client.map_err(Failure::failed)?;
+    )?;
     let target = args.records.partition.find(&client.cluster(), args.timeout)?;
     let (partition_handle, partition) = (target.partition.within(args.timeout), target.partition.id());
     let open_session = |name: &String| {

@@ -4,6 +4,7 @@
 //! *manifest*, which lists its contents.
 
 use super::ClusterArgs;
+use super::confirmation::YesArgs;
 use crate::clock;
 use crate::failure::{Exit, Failure};
 use crate::flag::{self, Limit};
@@ -157,6 +158,8 @@ pub(crate) struct PruneArgs {
     /// Print what would be removed, and change nothing
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    yes: YesArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -196,6 +199,8 @@ pub(crate) struct RestoreArgs {
     #[arg(long, conflicts_with = "dry_run")]
     abort: bool,
     #[command(flatten)]
+    yes: YesArgs,
+    #[command(flatten)]
     keys: IdentityArgs,
     #[command(flatten)]
     output: OutputArgs,
@@ -214,7 +219,7 @@ struct ClientArgs {
 
 impl ClientArgs {
     fn connect(&self) -> Result<Client, Failure> {
-        Client::connect(self.cluster.options()?.timeout(self.timeout)).map_err(Failure::failed)
+        self.cluster.connect_with(self.cluster.options()?.timeout(self.timeout))
     }
 }
 
@@ -416,11 +421,15 @@ fn verify(
 }
 
 fn prune(
-    PruneArgs { destination: FromArgs { from, output }, keep, forget, dry_run }: PruneArgs,
+    PruneArgs { destination: FromArgs { from, output }, keep, forget, dry_run, yes }: PruneArgs,
 ) -> Result<Exit, Failure> {
     let now_ms = u64::try_from(clock::wall().as_millis()).unwrap_or(0);
     let (store, options) =
         (Store::open(&from, /* create_if_missing */ false)?, PruneOptions { keep, now_ms, forget, dry_run });
+    let period = tidelog::config::unit::format_duration(keep);
+    let action =
+        format!("permanently delete the backups that a point-in-time restore within {period} does not need");
+    yes.begin_in(&from, dry_run).confirm(&action)?;
     let pruned = block_on(tidelog_backup::prune(&store, &options, &CopyProgress::new()))?;
     let [removed, retained] = [&pruned.removed, &pruned.kept].map(|numbers| match numbers.len() as u64 {
         0 => "no backup".into(),
@@ -436,9 +445,15 @@ fn prune(
 
 pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
     let RestoreArgs { backup, until, allow_gaps, clamp_times, ignore_space, dry_run, output, .. } = args;
+    let confirmation = args.abort.then(|| args.yes.begin(&args.client.cluster, dry_run)).transpose()?;
     let (client, allow_missing_state) = (args.client.connect()?, args.allow_missing_state);
     // The name of the log in the backup, and the name to restore it under.
     let log = args.log.map(|log| (log.to_string(), String::from(args.new_name.unwrap_or(log))));
+    if let Some(confirmation) = confirmation {
+        let logs =
+            log.as_ref().map_or("all logs that are".into(), |(_, name)| format!("log {name:?} if it is"));
+        confirmation.confirm(&format!("delete {logs} still being restored"))?;
+    }
     let Some(from) = args.from.filter(|_| !args.abort) else {
         let deleted =
             block_on(tidelog_backup::abort_restore(&client, log.as_ref().map(|(_, name)| &**name)))?;
@@ -450,7 +465,7 @@ pub(crate) fn restore(args: RestoreArgs) -> Result<Exit, Failure> {
         output.print(&serde_json::json!({ "deleted": deleted }), text)?;
         return Ok(Exit::Success);
     };
-    let caller = args.client.cluster.tls.client_name();
+    let caller = args.client.cluster.client_name();
     let options = RestoreOptions {
         caller,
         backup,

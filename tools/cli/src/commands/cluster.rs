@@ -81,7 +81,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
         Command::AcceptTime(args) => return time::run(&args),
     };
     let client = args.cluster.connect()?;
-    let deadline = clock::now().after(args.timeout);
+    let deadline = clock::now().after(args.cluster.remaining(args.timeout));
     loop {
         let nodes = member_statuses(&client, &args.cluster)?;
         let target_level = nodes.iter().map(|node| node.feature_level_supported).max().unwrap_or(0);

@@ -13,7 +13,6 @@ use serde_json::json;
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
-use tidelog_net::Client;
 use tidelog_types::Address;
 
 pub(crate) const EXAMPLES: &str = "Example:
@@ -135,7 +134,8 @@ impl Bundle {
 
 pub(crate) fn run(Command::Bundle(args): Command) -> Result<Exit, Failure> {
     let options = args.cluster.options()?;
-    let client = Client::connect(options.clone()).map_err(Failure::failed)?;
+    // The admin ports of hung nodes may respond even though no node does.
+    let client = if args.admin.is_empty() { args.cluster.connect()? } else { args.cluster.start_client()? };
     let reports = node_survey::query_members(&client, &args.cluster.cluster, node_survey::MEDIUM_TIMEOUT)?;
     let file =
         args.out.unwrap_or_else(|| format!("tidelog-debug-{}.tar.gz", clock::wall().as_millis()).into());

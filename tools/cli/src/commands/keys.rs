@@ -4,6 +4,7 @@
 //! Every change gets a *version* from one increasing sequence, like a revision in etcd. A key has the version of its
 //! last change, and version 0 means that the key does not exist.
 
+use super::confirmation::DestructiveArgs;
 use super::{ClusterArgs, consistent_core};
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::output::{Output, OutputArgs, Printer, count, escaped};
@@ -102,6 +103,7 @@ pub(crate) struct PutArgs {
 }
 
 #[derive(clap::Args, Debug)]
+#[command(mut_arg("dry_run", |dry_run| dry_run.requires("prefix")))]
 pub(crate) struct DeleteArgs {
     // The key, and the flags that all subcommands share.
     #[command(flatten)]
@@ -112,6 +114,8 @@ pub(crate) struct DeleteArgs {
     /// Delete all keys that begin with KEY
     #[arg(long, conflicts_with = "if_version")]
     prefix: bool,
+    #[command(flatten)]
+    destructive: DestructiveArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -219,7 +223,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
             };
             report_change(&args.at, "set", result)
         }
-        Command::Delete(args) if args.prefix => delete_all(&args.at),
+        Command::Delete(args) if args.prefix => delete_all(&args.at, args.destructive),
         Command::Delete(args) => {
             let core = consistent_core(&args.at.cluster)?;
             let result = match args.if_version {
@@ -253,14 +257,22 @@ fn value_from_stdin() -> Result<Vec<u8>, Failure> {
 }
 
 /// Deletes the keys that currently have the prefix. The keys are deleted individually, not atomically.
-fn delete_all(KeyArgs { key: prefix, cluster, output }: &KeyArgs) -> Result<Exit, Failure> {
+fn delete_all(
+    KeyArgs { key: prefix, cluster, output }: &KeyArgs,
+    destructive: DestructiveArgs,
+) -> Result<Exit, Failure> {
     const IN_FLIGHT_MAX: usize = 64;
     if prefix.is_empty() {
         // Reject this, because a script with an unset variable passes an empty argument.
         return Err(Failure::usage("an empty prefix would delete all keys").advise("name a prefix"));
     }
+    let confirmation = destructive.begin(cluster)?;
     let core = consistent_core(cluster)?;
     let keys = core.list(prefix.as_str()).wait().map_err(Failure::failed)?;
+    let action = format!("permanently delete {} with the prefix {prefix:?}", count(keys.len() as u64, "key"));
+    if !confirmation.should_proceed(&action, *output)? {
+        return Ok(Exit::Success);
+    }
     for chunk in keys.chunks(IN_FLIGHT_MAX) {
         let mut pending: Vec<_> = chunk.iter().map(|entry| core.delete(entry.key.clone())).collect();
         // A deletion is only sent when it is first polled, so poll them all to run them concurrently.

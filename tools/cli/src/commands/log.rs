@@ -4,9 +4,10 @@
 //! partition for appends. A *cursor* is a named offset: records at or after it are never trimmed or expired.
 
 use super::CommonArgs;
+use super::confirmation::{Confirmation, DestructiveArgs};
 use super::cursor::CursorLine;
 use super::fence::{AuthorityArgs, failure_with_hint, is_held_for_backup};
-use super::lookup::{look_up_partition, open_log};
+use super::lookup::{CORE_TIMEOUT, NamedPartition, look_up_partition, open_log};
 use crate::failure::{Exit, Failure, allow_closed_stdout};
 use crate::flag::{self, Limit};
 use crate::output::{count, human_size};
@@ -18,7 +19,7 @@ use tidelog::writes::Authority;
 use tidelog::{Cluster, Error, Log, LogOptions};
 use tidelog_metadata::Properties;
 use tidelog_types::limits::{PARTITIONS_MAX, PAYLOAD_BYTES_MAX, VOTERS_MAX};
-use tidelog_types::{CursorName, LogName, LogSettings, OffsetAndEpoch, Suspended};
+use tidelog_types::{CursorName, LogName, LogSettings, Offset, OffsetAndEpoch, Suspended};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tidelog log create orders --partitions 4 --cluster 127.0.0.1:7101
@@ -226,6 +227,31 @@ pub(crate) struct DeleteArgs {
     /// acknowledges in the meantime are lost
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    removal: RemovalArgs,
+}
+
+// The flags of the commands that remove records.
+#[derive(clap::Args, Debug)]
+struct RemovalArgs {
+    /// Allow this for a log that Tidelog itself uses, such as __consumer_offsets
+    #[arg(long)]
+    internal: bool,
+    #[command(flatten)]
+    destructive: DestructiveArgs,
+}
+
+impl RemovalArgs {
+    fn begin<'a>(&self, log: &'a NameArgs) -> Result<Confirmation<'a>, Failure> {
+        if log.name.as_str() == LogName::GROUPS && !self.internal {
+            let reason = format!(
+                "log \"{}\" is internal: it stores the offsets of all Kafka consumer groups",
+                log.name
+            );
+            return Err(Failure::usage(reason).advise("pass --internal if you really want to discard them"));
+        }
+        self.destructive.begin(&log.common.cluster)
+    }
 }
 
 #[derive(clap::Args, Debug)]
@@ -240,6 +266,8 @@ pub(crate) struct TrimArgs {
     before: OffsetAndEpoch,
     #[command(flatten)]
     authority: AuthorityArgs,
+    #[command(flatten)]
+    removal: RemovalArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -401,6 +429,38 @@ fn describe_partitions(log: &Log) -> Result<Vec<PartitionLine>, Error> {
     Ok(lines.collect())
 }
 
+/// Describes what deleting a log discards. A log without a quorum can be deleted too, so this does not wait long for
+/// the counts.
+fn describe_deletion(cluster: &Cluster, name: &LogName) -> String {
+    let log = cluster.clone().within(CORE_TIMEOUT).open_log(name.as_str()).wait();
+    let partitions = log.and_then(|log| describe_partitions(&log));
+    let states = partitions.as_ref().ok().and_then(|partitions| {
+        partitions.iter().map(|partition| partition.state.as_ref()).collect::<Option<Vec<_>>>()
+    });
+    let contents = match (states, &partitions) {
+        (Some(states), _) => format!(
+            " with its {} ({}) in {}",
+            count(states.iter().map(|state| state.end - state.start).sum(), "record"),
+            human_size(states.iter().map(|state| state.bytes).sum()),
+            count(states.len() as u64, "partition"),
+        ),
+        (None, Err(Error::NoSuchLog { .. })) => ", which does not exist or is already being deleted".into(),
+        (None, _) => " with all its records".into(),
+    };
+    format!("permanently delete log \"{name}\"{contents}")
+}
+
+/// Describes what trimming a partition up to `before` discards.
+fn describe_trim(target: &NamedPartition, before: Offset) -> String {
+    let records = match target.partition.describe().wait_timeout(CORE_TIMEOUT) {
+        Ok(description) if before <= description.bounds.end => {
+            count(before.get().saturating_sub(description.bounds.start.get()), "record")
+        }
+        _ => "all records".into(),
+    };
+    format!("permanently remove {records} below offset {before} from {target}")
+}
+
 /// Seals a log, and reports each partition.
 fn seal(SealArgs { log: args, authority }: &SealArgs) -> Result<Exit, Failure> {
     let (name, mut sealed_count, mut failures) = (&args.name, 0, Vec::new());
@@ -482,6 +542,7 @@ fn execute(command: Command) -> Result<Exit, Failure> {
             }
         }
         Command::Trim(args) => {
+            let confirmation = args.removal.begin(&args.log)?;
             let (log, name) = (args.log.open()?, &args.log.name);
             if args.partition.is_none() && log.partition_count() > 1 {
                 let reason = format!(
@@ -499,6 +560,9 @@ fn execute(command: Command) -> Result<Exit, Failure> {
                 common.timeout,
             )?;
             let authority = args.authority.resolve(common)?;
+            if !confirmation.should_proceed(&describe_trim(&target, args.before.offset), common.output)? {
+                return Ok(Exit::Success);
+            }
             let trim = |authority| {
                 target.partition.trim_with(authority, args.before).wait().map(|bounds| bounds.start)
             };
@@ -518,9 +582,14 @@ fn execute(command: Command) -> Result<Exit, Failure> {
             args.log.common.print(&json, || format!("{target} begins at offset {start}"))?;
         }
         Command::Seal(args) => return seal(&args),
-        Command::Delete(DeleteArgs { log: args, force }) => {
+        Command::Delete(DeleteArgs { log: args, force, removal }) => {
+            let confirmation = removal.begin(&args)?;
+            let cluster = args.common.connect()?;
+            if !confirmation.should_proceed(&describe_deletion(&cluster, &args.name), args.common.output)? {
+                return Ok(Exit::Success);
+            }
             let delete = if force { Cluster::delete_log_by_force } else { Cluster::delete_log };
-            delete(&args.common.connect()?, args.name.as_str()).wait().map_err(args.failure_to("delete"))?;
+            delete(&cluster, args.name.as_str()).wait().map_err(args.failure_to("delete"))?;
             let json = serde_json::json!({ "name": args.name, "state": "deleted" });
             args.common.print(&json, || format!("deleted {}", args.name))?;
         }

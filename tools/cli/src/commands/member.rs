@@ -274,7 +274,7 @@ impl MembersClient<'_> {
     pub(crate) fn check_member(&self, node: u64) -> Result<(), Failure> {
         match self.members()?.contains(&node) {
             true => Ok(()),
-            false => Err(Failure::failed(format!("node {node} is no member of the cluster"))),
+            false => Err(Failure::failed(format!("node {node} is not a member of the cluster"))),
         }
     }
 
@@ -393,7 +393,7 @@ fn reconfigure_to(
     force: bool,
     desired_members: impl Fn(&MembersView) -> Members,
 ) -> Result<Exit, Failure> {
-    let deadline = clock::now().after(options.timeout);
+    let deadline = clock::now().after(options.cluster.remaining(options.timeout));
     for &partition in partitions {
         let mut wait_reason = "no node that answers leads it".to_owned();
         let mut indicator = None;

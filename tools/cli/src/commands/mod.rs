@@ -8,6 +8,9 @@ pub(crate) mod bench;
 mod certificates;
 pub(crate) mod cluster;
 pub(crate) mod config;
+mod confirmation;
+mod connection;
+pub(crate) mod context;
 pub(crate) mod cursor;
 pub(crate) mod debug;
 pub(crate) mod demo;
@@ -24,6 +27,7 @@ mod lookup;
 pub(crate) mod manual;
 pub(crate) mod member;
 pub(crate) mod node;
+mod outage_watch;
 pub(crate) mod pki;
 pub(crate) mod read;
 pub(crate) mod serve;
@@ -39,49 +43,12 @@ use crate::failure::Failure;
 use crate::flag;
 use crate::framing::Framing;
 use crate::output::OutputArgs;
+use connection::ClusterArgs;
 use serde::Serialize;
 use std::time::Duration;
 use tidelog::Cluster;
+use tidelog_net::Client;
 use tidelog_net::client::ConsistentCore;
-use tidelog_net::{Client, ClientOptions};
-use tidelog_types::Address;
-
-/// The cluster that a client command talks to.
-#[derive(Debug, clap::Args)]
-pub(crate) struct ClusterArgs {
-    /// Addresses of the cluster's nodes, separated by commas. One reachable node is enough
-    #[arg(long, value_name = "A,B,C", env = "TIDELOG_CLUSTER", value_delimiter = ',', required = true, value_parser = flag::address)]
-    pub(crate) cluster: Vec<Address>,
-    /// Connect only to nodes of the cluster with this name
-    #[arg(long, value_name = "NAME", env = "TIDELOG_CLUSTER_NAME")]
-    cluster_name: Option<String>,
-    #[command(flatten)]
-    tls: pki::TlsArgs,
-}
-
-impl ClusterArgs {
-    /// Formats the value of `--cluster`, for use in another command line.
-    pub(crate) fn addresses(&self) -> String {
-        self.cluster.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
-    }
-
-    /// Starts a client with the default timeouts.
-    pub(crate) fn connect(&self) -> Result<Client, Failure> {
-        Client::connect(self.options()?).map_err(Failure::failed)
-    }
-
-    /// Starts a client for `addresses` with this cluster's TLS settings, to reach nodes that are not members yet.
-    pub(crate) fn connect_to(&self, addresses: Vec<Address>) -> Result<Client, Failure> {
-        Client::connect(pki::with_tls(ClientOptions::at(addresses), self.tls.files())?)
-            .map_err(Failure::failed)
-    }
-
-    /// Returns the client options for this cluster.
-    pub(crate) fn options(&self) -> Result<ClientOptions, Failure> {
-        let name = self.cluster_name.clone().unwrap_or_default();
-        pki::with_tls(ClientOptions::at(self.cluster.clone()).cluster(name), self.tls.files())
-    }
-}
 
 /// Connects to the cluster and returns a handle to its consistent core, the Raft group that holds its metadata.
 fn consistent_core(args: &ClusterArgs) -> Result<ConsistentCore, Failure> {
@@ -101,11 +68,12 @@ pub(crate) struct CommonArgs {
 
 impl CommonArgs {
     fn client(&self) -> Result<Client, Failure> {
-        Client::connect(self.cluster.options()?.timeout(self.timeout)).map_err(Failure::failed)
+        let client = self.cluster.connect_with(self.cluster.options()?.timeout(self.timeout))?;
+        Ok(client.with_timeout(self.cluster.remaining(self.timeout)))
     }
 
     fn connect(&self) -> Result<Cluster, Failure> {
-        Ok(self.client()?.cluster().within(self.timeout))
+        Ok(self.client()?.cluster())
     }
 
     /// Prints a result as JSON or as text.

@@ -38,31 +38,28 @@ const BACKDATE: Duration = Duration::from_secs(3600);
 #[derive(Debug, clap::Args)]
 pub(crate) struct TlsArgs {
     /// Use TLS, and trust the certificate authorities in this PEM file
-    #[arg(long, value_name = "FILE", env = "TIDELOG_TLS_CA", requires_all = ["tls_cert", "tls_key"], help_heading = "TLS")]
-    tls_ca: Option<PathBuf>,
+    #[arg(long, value_name = "FILE", env = "TIDELOG_TLS_CA", help_heading = "TLS")]
+    pub(super) tls_ca: Option<PathBuf>,
     /// The certificate of this client
-    #[arg(long, value_name = "FILE", env = "TIDELOG_TLS_CERT", requires = "tls_ca", help_heading = "TLS")]
-    tls_cert: Option<PathBuf>,
+    #[arg(long, value_name = "FILE", env = "TIDELOG_TLS_CERT", help_heading = "TLS")]
+    pub(super) tls_cert: Option<PathBuf>,
     /// The private key of this client
-    #[arg(long, value_name = "FILE", env = "TIDELOG_TLS_KEY", requires = "tls_ca", help_heading = "TLS")]
-    tls_key: Option<PathBuf>,
+    #[arg(long, value_name = "FILE", env = "TIDELOG_TLS_KEY", help_heading = "TLS")]
+    pub(super) tls_key: Option<PathBuf>,
 }
 
 impl TlsArgs {
-    /// The name in the client's certificate, if there is one and it can be read.
-    pub(crate) fn client_name(&self) -> Option<String> {
-        match Credentials::load(self.files()?).ok()?.principal() {
-            Principal::Client(name) => Some(name),
-            Principal::Node(_) => None,
-        }
-    }
-
-    pub(crate) fn files(&self) -> Option<Files> {
-        Some(Files {
-            ca: self.tls_ca.clone()?,
-            certificate: self.tls_cert.clone()?,
-            key: self.tls_key.clone()?,
-        })
+    /// Returns the files, which must be given all together or not at all.
+    pub(crate) fn files(&self) -> Result<Option<Files>, Failure> {
+        let missing_flag = match (self.tls_ca.clone(), self.tls_cert.clone(), self.tls_key.clone()) {
+            (None, None, None) => return Ok(None),
+            (Some(ca), Some(certificate), Some(key)) => return Ok(Some(Files { ca, certificate, key })),
+            (None, ..) => "--tls-ca",
+            (_, None, _) => "--tls-cert",
+            (.., None) => "--tls-key",
+        };
+        Err(Failure::usage(format!("{missing_flag} is missing"))
+            .advise("TLS needs --tls-ca, --tls-cert and --tls-key"))
     }
 }
 

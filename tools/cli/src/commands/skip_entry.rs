@@ -2,6 +2,7 @@
 //! entry that no node can apply.
 
 use super::ClusterArgs;
+use super::confirmation::DestructiveArgs;
 use crate::failure::{Exit, Failure};
 use crate::node_survey::reachable_statuses;
 use crate::output::OutputArgs;
@@ -24,6 +25,8 @@ pub(crate) struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
+    destructive: DestructiveArgs,
+    #[command(flatten)]
     output: OutputArgs,
 }
 
@@ -33,7 +36,8 @@ struct SkipOutput {
     entry: u64,
 }
 
-pub(crate) fn run(Args { entry, cluster, output }: &Args) -> Result<Exit, Failure> {
+pub(crate) fn run(Args { entry, cluster, destructive, output }: &Args) -> Result<Exit, Failure> {
+    let confirmation = destructive.begin(cluster)?;
     let client = cluster.connect()?;
     let has_applied_entry = |node: &&NodeStatus| {
         let core_replica = node.partitions.iter().find(|replica| replica.partition == PartitionId::CORE);
@@ -45,6 +49,11 @@ pub(crate) fn run(Args { entry, cluster, output }: &Args) -> Result<Exit, Failur
             node.node
         ))
         .advise("nodes that have failed there fetch its state by themselves: see `tidelog status`"));
+    }
+    let action =
+        format!("discard entry {entry} of the consistent core, and the metadata changes that followed it");
+    if !confirmation.should_proceed(&action, *output)? {
+        return Ok(Exit::Success);
     }
     client.consistent_core().skip_entry(Index(*entry)).wait().map_err(Failure::failed)?;
     let text = format!("the consistent core goes on without entry {entry}");

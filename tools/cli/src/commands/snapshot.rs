@@ -78,7 +78,7 @@ pub(crate) fn run(command: Command) -> Result<Exit, Failure> {
     let mut nodes: Vec<SnapshotNode> = args.cluster.cluster.iter().cloned().map(SnapshotNode::new).collect();
     for (tag, node) in (0..).zip(&nodes) {
         let request = ClientRequest::snapshot(PartitionId(partition), node.target());
-        submit(&mut queue, tag, request.within(args.timeout))?;
+        submit(&mut queue, tag, request.within(args.cluster.remaining(args.timeout)))?;
     }
     let node_count = nodes.len() as u64;
     request_statuses(&mut queue, &nodes)?;

@@ -1,6 +1,9 @@
 //! `tidelog status`: prints a summary of the cluster and, with `--partitions`, the state of every replica.
 
+mod catch_up;
+
 use super::ClusterArgs;
+use super::connection::Patience;
 use crate::failure::{Exit, Failure};
 use crate::health::Health;
 use crate::node_survey::{self, ClusterName, NodeReport};
@@ -42,9 +45,19 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
-    let client = args.cluster.connect()?;
+    let client = args.cluster.start_client()?;
+    if let Err(error) = args.cluster.wait_connected(&client, Patience::FailFast(node_survey::MEDIUM_TIMEOUT))
+    {
+        // Monitoring scripts expect a line for each address during an outage, too.
+        if args.output.output == Output::Json && !error.is_denied() {
+            let reports = node_survey::unreachable_reports(&error);
+            reports.iter().try_for_each(|report| args.output.print(report, ""))?;
+        }
+        return Err(args.cluster.explain(&error));
+    }
     let mut reports = node_survey::query_members(&client, &args.cluster.cluster, node_survey::SHORT_TIMEOUT)?;
     add_lag(&mut reports);
+    catch_up::explain(&mut reports, describe_lag);
     let (mut out, health) = (Printer::new(), Health::from_reports(&reports));
     if args.output.output == Output::Json {
         reports.iter().try_for_each(|report| out.object(report))?;

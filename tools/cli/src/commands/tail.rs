@@ -1,6 +1,7 @@
 //! `tidelog tail`: prints committed records, and then each new record as it is committed.
 
 use super::member::POLL_INTERVAL;
+use super::outage_watch::OutageWatch;
 use super::read::{PrintArgs, StartArgs};
 use super::{ClusterArgs, RecordArgs};
 use crate::clock;
@@ -72,6 +73,7 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
     let mut tail = partition.tail(from.unwrap_or(Start::End)).within(args.timeout);
     signals::on_stdout_closed(|| Exit::Success)?;
     let mut out = Printer::new();
+    let mut outage_watch = OutageWatch::new(&client);
     let is_json = args.print.is_json();
     // `has_responded` is set after the first response. `missing_replica` holds the first and the latest time at which
     // the node was found to have no replica.
@@ -83,8 +85,7 @@ fn follow(args: &Args) -> Result<Exit, Failure> {
             Poll::Ready(next) => next,
             Poll::Pending => {
                 out.flush()?;
-                let next = tidelog_io::wait_on_this_thread(None, |cx| tail.poll_next(cx));
-                next.expect("a wait without a timeout always returns a value")
+                outage_watch.wait(|cx| tail.poll_next(cx))
             }
         };
         let Some(next) = next else {

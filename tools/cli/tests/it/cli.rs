@@ -184,7 +184,6 @@ fn usage_errors_exit_2_with_hint() {
             "--first-sequence",
         ),
         ("read --cluster 127.0.0.1:1 --from later", "--from"),
-        ("status", "--cluster"),
         ("serve", "--config"),
         ("serve --dev", "--dir"),
         ("serve --config a --dev --dir b", "cannot be used with"),

@@ -7,6 +7,8 @@ mod processes;
 
 mod architecture;
 mod cli;
+mod confirmation;
+mod connecting;
 mod frozen;
 mod hosts;
 

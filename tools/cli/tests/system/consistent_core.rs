@@ -93,7 +93,7 @@ fn replicas_rebalance_as_nodes_join_and_leave() {
         repeated_removal.code == 0 && repeated_removal.stdout.contains("nothing is to be done"),
         "node 2 has already been removed: {repeated_removal:?}"
     );
-    cluster.command(&["node", "drain", "99"]).assert_failure(1, &["node 99 is no member of the cluster"]);
+    cluster.command(&["node", "drain", "99"]).assert_failure(1, &["node 99 is not a member of the cluster"]);
     let statuses = wait_for("a status of the remaining nodes", || {
         let output = tidelog(&["status", "--cluster", &cluster.address(1).to_string(), "--output", "json"]);
         (output.code == 0).then(|| output.json())
@@ -199,7 +199,7 @@ fn operators_control_zones_balancing_and_moves() {
     assert!(repeated_move.code == 0 && repeated_move.stdout.contains("nothing moves"), "{repeated_move:?}");
     cluster
         .command(&["partition", "move", "1", "--from", &to.to_string(), "--to", "9"])
-        .assert_failure(1, &["node 9 is no member of the cluster"]);
+        .assert_failure(1, &["node 9 is not a member of the cluster"]);
     cluster.take(from).kill();
     cluster
         .command(&["partition", "move", "1", "--from", &to.to_string(), "--to", &from.to_string()])

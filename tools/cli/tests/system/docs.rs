@@ -60,6 +60,7 @@ fn run(examples: impl IntoIterator<Item = Example>) {
     let mut shell = Command::new("timeout");
     shell.args(["--signal=KILL", "300", "unshare", "--net", "--pid", "--mount-proc", "--kill-child"]);
     shell.args(["bash", "-c", &script]).current_dir(dir.path()).stdin(Stdio::null());
+    shell.env("XDG_CONFIG_HOME", dir.path());
     let result = shell.output().expect("the shell starts");
     assert!(result.status.success(), "{}:\n{}", result.status, String::from_utf8_lossy(&result.stderr));
     for (number, Example { command, output }) in examples.iter().enumerate() {

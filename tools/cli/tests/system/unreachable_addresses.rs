@@ -1,6 +1,7 @@
 //! Addresses that are unreachable, or on which a node cannot listen: each command reports that within a bounded time.
 
 use crate::clock::Deadline;
+use crate::cluster::{Cluster, ClusterSpec};
 use crate::command::{TIDELOG_BIN, tidelog, tidelog_with_stdin};
 use crate::node::{self, ProcessExt, free_address};
 use std::net::TcpListener;
@@ -29,11 +30,23 @@ fn node_that_cannot_listen_leaves_no_directory() {
     node::spawn(command).wait_ready();
 }
 
+/// Starts three nodes and kills two, so that a command can connect, but its requests time out.
+fn cluster_without_quorum() -> Cluster {
+    let mut cluster = Cluster::start(&ClusterSpec::default());
+    // A leader would accept appends, and their outcome would be unknown.
+    let leader = cluster.wait_leader(0);
+    for node in [leader, leader % 3 + 1] {
+        cluster.take(node).kill();
+    }
+    cluster
+}
+
 /// Regression: `append` sends its input in groups of 256 lines, and each group waited for a full timeout of its own.
 #[test]
-fn large_append_to_unreachable_cluster_fails_in_bounded_time() {
+fn large_append_without_quorum_fails_in_bounded_time() {
     const RECORDS: usize = 200_000;
-    let contact = format!("{},{}", free_address(), free_address());
+    let cluster = cluster_without_quorum();
+    let contact = cluster.cluster_addresses();
     let deadline = Deadline::after(Duration::from_secs(50));
     let args = ["append", "--cluster", &contact, "--timeout", "1s", "--output", "json"];
     let output = tidelog_with_stdin(&args, b"x\n".repeat(RECORDS));
@@ -52,7 +65,10 @@ fn large_append_to_unreachable_cluster_fails_in_bounded_time() {
 #[test]
 fn snapshot_take_reports_unreachable_node_and_times_out() {
     let address = free_address().to_string();
-    let output = tidelog(&["snapshot", "take", "--cluster", &address, "--timeout", "7s"]);
+    // The command fails earlier if it can reach no node at all.
+    let cluster = Cluster::start(&ClusterSpec { nodes: 1, ..ClusterSpec::default() });
+    let addresses = format!("{address},{}", cluster.address(1));
+    let output = tidelog(&["snapshot", "take", "--cluster", &addresses, "--timeout", "7s"]);
     assert_eq!(output.code, 1, "{output:?}");
     for part in ["waiting for a snapshot of partition 0", &format!("{address} cannot be reached")] {
         assert!(output.stderr.contains(part), "{part:?} is not in {output:?}");
@@ -66,12 +82,15 @@ fn snapshot_take_reports_unreachable_node_and_times_out() {
 /// `--timeout`.
 #[test]
 fn read_timeout_also_applies_to_opening_log() {
+    let cluster = cluster_without_quorum();
     for command in ["read", "tail"] {
         let output =
-            tidelog(&[command, "--cluster", &free_address().to_string(), "--log", "a", "--timeout", "6s"]);
-        // The error message says how long the request was allowed to take: "it had N ms".
-        let timeout_ms =
-            output.stderr.split_once("it had ").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
+            tidelog(&[command, "--cluster", &cluster.cluster_addresses(), "--log", "a", "--timeout", "6s"]);
+        // The error message says how long the request was allowed to take: "timed out after N ms".
+        let timeout_ms = output
+            .stderr
+            .split_once("timed out after ")
+            .and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
         assert!(output.code == 1 && timeout_ms > Some(5000), "{output:?}");
     }
 }

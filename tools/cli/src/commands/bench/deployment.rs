@@ -32,6 +32,9 @@ pub(super) struct DeploymentArgs {
     /// TIDELOG_CLUSTER
     #[arg(long, value_name = "A,B,C", value_delimiter = ',', value_parser = flag::address)]
     cluster: Vec<Address>,
+    /// Measure the running cluster of this saved context. A benchmark never uses the current context by itself
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["cluster", "dir"])]
+    context: Option<String>,
     /// Process ids of the cluster's nodes on this host. Their CPU time is reported
     #[arg(long, value_name = "PID,PID", value_delimiter = ',', requires = "cluster")]
     servers: Vec<u32>,
@@ -81,12 +84,15 @@ impl DeploymentArgs {
             return Err(Failure::usage("this workload kills nodes, so it runs only nodes of its own")
                 .advise("give --dir, without --cluster"));
         }
-        let addresses = self.addresses()?;
+        let options = match &self.context {
+            Some(name) => crate::commands::ClusterArgs::options_of_context(name)?,
+            None => pki::with_tls(ClientOptions::at(self.addresses()?), self.tls.files()?)?,
+        };
         if !self.node.is_empty() {
             return Err(Failure::usage("--config, --profile and --set do not change a running cluster")
                 .advise("configure its nodes, or give --dir and --nodes instead of --cluster"));
         }
-        let log = BenchLog::connect(pki::with_tls(ClientOptions::at(addresses), self.tls.files())?)?;
+        let log = BenchLog::connect(options)?;
         let shared_log = log.clone();
         cleanup.push(signals::register_cleanup(move || {
             if shared_log.close().is_err() {

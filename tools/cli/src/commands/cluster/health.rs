@@ -1,7 +1,7 @@
 //! `tidelog health`: reports in at most ten lines whether a cluster is healthy, and if not, why.
 
 use crate::clock;
-use crate::commands::ClusterArgs;
+use crate::commands::connection::{ClusterArgs, Patience};
 use crate::commands::member::forecast;
 use crate::commands::member::target::NodeOrHost;
 use crate::failure::{Exit, Failure};
@@ -24,6 +24,7 @@ partition. With --can-stop: exit code 0 if every partition in which the node, or
 
 /// The maximum number of lines of findings. With the summary and the result of `--can-stop`, the output has ten lines.
 const FINDING_LINES_MAX: usize = 8;
+const DEFAULT_WAIT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(clap::Args, Debug)]
@@ -33,9 +34,10 @@ pub(crate) struct Args {
     /// Show whether this node, or all nodes of this host, can be stopped now, as in a rolling restart
     #[arg(long, value_name = "NODE|HOST", value_parser = parse_node_or_host)]
     can_stop: Option<NodeOrHost>,
-    /// Retry for this long until the answer is yes. The default outlasts an election
-    #[arg(long, value_name = "D", default_value = "1s", value_parser = flag::duration)]
-    wait: Duration,
+    /// Wait up to this long for the nodes to start and for the check to pass. Default: 1s, which outlasts an election,
+    /// but no waiting for nodes that refuse connections
+    #[arg(long, value_name = "D", value_parser = flag::duration)]
+    wait: Option<Duration>,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -89,24 +91,40 @@ struct HealthOutput {
 }
 
 pub(crate) fn run(args: &Args) -> Result<Exit, Failure> {
-    let client = args.cluster.connect()?;
-    let deadline = clock::now().after(args.wait);
+    let client = args.cluster.start_client()?;
+    let wait = args.wait.unwrap_or(DEFAULT_WAIT);
+    let deadline = clock::now().after(wait);
+    let patience = args.wait.map_or(Patience::FailFast(node_survey::MEDIUM_TIMEOUT), Patience::Retry);
+    if let Err(error) = args.cluster.wait_connected(&client, patience) {
+        // Monitoring scripts expect a result during an outage, too.
+        if args.output.output == Output::Json && !error.is_denied() {
+            print(args, &assess(args, &node_survey::unreachable_reports(&error)))?;
+        }
+        return Err(args.cluster.explain(&error));
+    }
     loop {
         let reports =
             node_survey::query_members(&client, &args.cluster.cluster, node_survey::MEDIUM_TIMEOUT)?;
-        let obstacle = args
-            .can_stop
-            .as_ref()
-            .and_then(|target| reason_not_to_stop(&reports, &nodes_to_stop(target, &reports)));
-        let (mut health, can_stop) =
-            (Health::from_reports(&reports), args.can_stop.as_ref().map(|_| obstacle.is_none()));
-        let is_ok = can_stop.unwrap_or(health.healthy);
+        let mut output = assess(args, &reports);
+        let is_ok = output.can_stop.unwrap_or(output.health.healthy);
         if is_ok || clock::now() >= deadline {
-            health.add_space_shortfalls(&space_shortfalls(&client, &reports).unwrap_or_default());
-            print(args, &HealthOutput { cluster: ClusterName::of(&reports), health, can_stop, obstacle })?;
+            output.health.add_space_shortfalls(&space_shortfalls(&client, &reports).unwrap_or_default());
+            print(args, &output)?;
             return Ok(if is_ok { Exit::Success } else { Exit::Failed });
         }
         std::thread::park_timeout(POLL_INTERVAL);
+    }
+}
+
+fn assess(args: &Args, reports: &[NodeReport]) -> HealthOutput {
+    let target = args.can_stop.as_ref();
+    let obstacle = target.and_then(|target| reason_not_to_stop(reports, &nodes_to_stop(target, reports)));
+    let can_stop = target.map(|_| obstacle.is_none());
+    HealthOutput {
+        cluster: ClusterName::of(reports),
+        health: Health::from_reports(reports),
+        can_stop,
+        obstacle,
     }
 }
 

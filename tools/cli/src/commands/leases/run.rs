@@ -129,9 +129,13 @@ fn build_command(args: &Args, token: u64) -> Command {
     command
         .args(&args.command[1..])
         .env("TIDELOG_TOKEN", token.to_string())
-        .env("TIDELOG_FENCE", format!("{}:{token}", args.resource))
-        .env("TIDELOG_CLUSTER", args.cluster.addresses())
-        .envs(args.cluster.cluster_name.iter().map(|name| ("TIDELOG_CLUSTER_NAME", name)));
+        .env("TIDELOG_FENCE", format!("{}:{token}", args.resource));
+    for (variable, value) in args.cluster.environment() {
+        match value {
+            Some(value) => command.env(variable, value),
+            None => command.env_remove(variable),
+        };
+    }
     if std::io::stdin().is_terminal() {
         // Reading from the terminal would suspend a background process group, and its lease would then be renewed
         // forever.

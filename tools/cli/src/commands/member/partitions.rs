@@ -11,6 +11,7 @@ use super::{
     REQUEST_TIMEOUT, format_nodes, print_done, reconfigure_to, requests,
 };
 use crate::clock;
+use crate::commands::confirmation::{DestructiveArgs, YesArgs};
 use crate::commands::leader;
 use crate::commands::lookup::{CACHED_CATALOG_TIMEOUT, LogArgs, open_log, partition_label};
 use crate::failure::{Exit, Failure};
@@ -118,7 +119,7 @@ pub(crate) enum Command {
     Forget(ForgetArgs),
     /// Declare that a partition no longer feeds a state machine
     #[command(after_help = FORGET_STATE_EXAMPLES)]
-    ForgetState(PartitionArgs),
+    ForgetState(ForgetStateArgs),
 }
 
 #[derive(clap::Args, Debug)]
@@ -166,13 +167,13 @@ pub(crate) struct MoveArgs {
     /// Wait until the replica has moved, and show the progress
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
-    /// How long --wait waits
-    #[arg(long, value_name = "D", default_value = "10min", requires = "wait", value_parser = crate::flag::duration)]
-    timeout: Duration,
     #[command(flatten)]
     dry_run_args: DryRunArgs,
     #[command(flatten)]
     cluster: ClusterArgs,
+    /// How long --wait waits
+    #[arg(long, value_name = "D", default_value = "10min", requires = "wait", value_parser = crate::flag::duration)]
+    timeout: Duration,
     #[command(flatten)]
     output: OutputArgs,
 }
@@ -245,9 +246,19 @@ pub(crate) struct ForgetArgs {
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u64).range(1..))]
     node: u64,
     #[command(flatten)]
+    destructive: DestructiveArgs,
+    #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
     output: OutputArgs,
+}
+
+#[derive(clap::Args, Debug)]
+pub(crate) struct ForgetStateArgs {
+    #[command(flatten)]
+    partition: PartitionArgs,
+    #[command(flatten)]
+    yes: YesArgs,
 }
 
 /// The output of `partition forget`.
@@ -518,7 +529,7 @@ fn move_replica(args: &MoveArgs) -> Result<Exit, Failure> {
 
 /// Waits for a move to finish. Progress is shown as the number of entries that the new replica is missing.
 fn watch_move(cluster: &MembersClient<'_>, partition: u64, args: &MoveArgs) -> Result<Exit, Failure> {
-    let (from, to, deadline) = (args.from, args.to, clock::now().after(args.timeout));
+    let (from, to, deadline) = (args.from, args.to, clock::now().after(args.cluster.remaining(args.timeout)));
     let status = |node: NodeId| {
         let request = ClientRequest::status_from(Target::Node(node), PartitionId(partition));
         let Ok(Reply::Status(status)) = cluster.client.request(request.within(LEADER_TIMEOUT)).wait() else {
@@ -616,12 +627,16 @@ fn cancel(args: &PartitionArgs) -> Result<Exit, Failure> {
     print_done(&args.output, map_version, &text)
 }
 
-fn forget_state(args: &PartitionArgs) -> Result<Exit, Failure> {
+fn forget_state(ForgetStateArgs { partition: args, yes }: &ForgetStateArgs) -> Result<Exit, Failure> {
+    let confirmation = yes.begin(&args.cluster, args.dry_run_args.dry_run)?;
     let cluster = MembersClient::connect(&args.cluster)?;
     let partition = PartitionId(args.log.id(&cluster.client, args.partition)?);
     if args.dry_run_args.dry_run {
         return forecast::print_dry_run(&cluster, &args.output, [CoreCommand::ForgetStateMachine(partition)]);
     }
+    confirmation.confirm(&format!(
+        "stop protecting the state machine of partition {partition}, so a later move can drop its last copy"
+    ))?;
     let map_version =
         cluster.client.consistent_core().forget_state(partition).wait().map_err(Failure::failed)?;
     print_done(
@@ -797,8 +812,13 @@ fn reconfigure(args: &ReconfigureArgs) -> Result<Exit, Failure> {
 }
 
 fn forget(args: &ForgetArgs) -> Result<Exit, Failure> {
+    let confirmation = args.destructive.begin(&args.cluster)?;
     let cluster = MembersClient::connect(&args.cluster)?;
     let (partition, node) = (args.log.id(&cluster.client, args.partition)?, args.node);
+    let action = format!("discard the replica of partition {} on node {node}", PartitionId(partition));
+    if !confirmation.should_proceed(&action, args.output)? {
+        return Ok(Exit::Success);
+    }
     let request = ClientRequest::forget_replica(PartitionId(partition), NodeId(node)).within(REQUEST_TIMEOUT);
     cluster.client.request(request).wait().map_err(Failure::failed)?;
     let text = format!("node {node} gives up its replica of partition {partition}");

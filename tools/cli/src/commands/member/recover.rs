@@ -11,6 +11,7 @@
 
 use crate::clock;
 use crate::commands::ClusterArgs;
+use crate::commands::confirmation::YesArgs;
 use crate::commands::log::describe_settings;
 use crate::commands::lookup::{LogArgs, partition_label};
 use crate::failure::{Exit, Failure};
@@ -108,11 +109,13 @@ pub(crate) struct ApplyArgs {
     /// Print the plan and check the arguments, and change nothing
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    yes: YesArgs,
+    #[command(flatten)]
+    plan_args: PlanArgs,
     /// How long to wait until the partitions have recovered
     #[arg(long, value_name = "D", default_value = "10min", value_parser = flag::duration)]
     timeout: Duration,
-    #[command(flatten)]
-    plan_args: PlanArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -176,9 +179,9 @@ fn plan(args: &PlanArgs) -> Result<Exit, Failure> {
             format!(" --partition {}", PartitionId(partition_plan.partition))
         });
         out.line(format!(
-            "to accept this: tidelog recover apply --plan {}{lost_flag}{partition_flag} --cluster {}",
+            "to accept this: tidelog recover apply --plan {}{lost_flag}{partition_flag} {}",
             plan.id,
-            args.cluster.addresses()
+            args.cluster.as_flag()
         ))?;
         out.flush()?;
     }
@@ -186,7 +189,7 @@ fn plan(args: &PlanArgs) -> Result<Exit, Failure> {
 }
 
 fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
-    let deadline = clock::now().after(args.timeout);
+    let confirmation = args.yes.begin(&args.plan_args.cluster, args.dry_run)?;
     let (admin, plan, names) = build_plan(&args.plan_args)?;
     let plan_id = args.plan.clone().or_else(|| args.dry_run.then(|| plan.id.clone()));
     let consent = Consent { lost: args.lost.iter().copied().collect(), plan: plan_id };
@@ -198,6 +201,14 @@ fn apply(args: &ApplyArgs) -> Result<Exit, Failure> {
             || is_orphan(&plan, partition_plan)
     };
     print_plan(&mut out, &args.plan_args, (&plan, &names), plan.partitions.iter().filter(is_affected))?;
+    if !changed_ids.is_empty() {
+        out.flush()?;
+        let partitions = count(changed_ids.len() as u64, "partition");
+        confirmation.confirm(&format!(
+            "recover {partitions} as planned, and discard the records that the plan does not keep"
+        ))?;
+    }
+    let deadline = clock::now().after(args.plan_args.cluster.remaining(args.timeout));
     let mut indicator = WaitIndicator::new();
     while !args.dry_run
         && let Some(step) = recovery

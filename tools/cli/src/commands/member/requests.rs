@@ -8,9 +8,11 @@ use super::target::NodeOrHost;
 use super::{MembersClient, MoveOptionArgs, POLL_INTERVAL, forecast, print_done, reachable_statuses};
 use crate::clock;
 use crate::commands::config::{FIRST_PORT, PORT_STRIDE};
+use crate::commands::confirmation::YesArgs;
 use crate::commands::lookup::partition_label;
 use crate::failure::{Exit, Failure};
 use crate::flag;
+use crate::health::format_nodes;
 use crate::output::{count, human_size};
 use crate::progress::WaitIndicator;
 use std::sync::{Mutex, PoisonError};
@@ -51,6 +53,8 @@ pub(crate) struct ReplaceArgs {
     /// Abandon the old directory even if it has the only replica of a partition
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    yes: YesArgs,
 }
 
 #[derive(clap::Args, Debug)]
@@ -60,6 +64,8 @@ pub(crate) struct RemoveArgs {
     /// Remove the node even if that leaves partitions with fewer replicas than their logs require
     #[arg(long)]
     force: bool,
+    #[command(flatten)]
+    yes: YesArgs,
     #[command(flatten)]
     options: MoveOptionArgs,
 }
@@ -72,7 +78,7 @@ pub(crate) struct AdminSession<'a> {
 
 impl<'a> AdminSession<'a> {
     pub(crate) fn new(cluster: &'a MembersClient<'a>, timeout: Duration) -> AdminSession<'a> {
-        AdminSession { cluster, deadline: clock::now().after(timeout) }
+        AdminSession { cluster, deadline: clock::now().after(cluster.args.remaining(timeout)) }
     }
 
     /// Returns an `Admin` whose timeout is the time until the deadline. Until it is dropped, it displays what it is
@@ -281,7 +287,14 @@ pub(crate) fn add(args: &AddArgs) -> Result<Exit, Failure> {
 
 /// Readmits a node with a new data directory, which replaces the one that it has lost.
 pub(crate) fn replace(args: &ReplaceArgs) -> Result<Exit, Failure> {
+    let confirmation =
+        args.force.then(|| args.yes.begin(&args.options.cluster, args.options.dry_run)).transpose()?;
     let (cluster, node) = (MembersClient::connect(&args.options.cluster)?, NodeId(args.node));
+    if let Some(confirmation) = confirmation {
+        confirmation.confirm(&format!(
+            "abandon the old data directory of node {node}, including all records that have no other replica"
+        ))?;
+    }
     let session = AdminSession::new(&cluster, args.options.timeout);
     let nodes = session.nodes()?;
     let address = address_of(&cluster, &nodes, node, args.address.as_ref())?;
@@ -308,7 +321,15 @@ pub(crate) fn replace(args: &ReplaceArgs) -> Result<Exit, Failure> {
 
 /// Removes nodes from the cluster.
 pub(crate) fn remove(args: &RemoveArgs) -> Result<Exit, Failure> {
+    let confirmation =
+        args.force.then(|| args.yes.begin(&args.options.cluster, args.options.dry_run)).transpose()?;
     let (cluster, output) = (MembersClient::connect(&args.options.cluster)?, &args.options.output);
+    if let Some(confirmation) = confirmation {
+        let nodes = format_nodes(&args.target.nodes(&cluster.client)?.into_iter().collect());
+        confirmation.confirm(&format!(
+            "remove {nodes}, and drop the replicas that no other node can take over, which reduces redundancy"
+        ))?;
+    }
     let session = AdminSession::new(&cluster, args.options.timeout);
     session.nodes()?; // waits until at least one node responds
     let mut nodes_to_remove = Vec::new();

@@ -1,0 +1,92 @@
+//! Replaces dangerous advice with progress while a replica is only catching up.
+//!
+//! A node suggests a command for each of its waits, but it only knows its own side. For example, a replaced node that
+//! has not heard from a leader yet cannot tell that from a lost quorum, and suggests a recovery, which can lose data.
+//! The statuses of all nodes together show whether the partition is served, in which case the wait ends by itself.
+
+use crate::health::served_leaders;
+use crate::node_survey::NodeReport;
+use std::collections::BTreeMap;
+use tidelog::status::{FollowerStatus, PartitionStatus};
+use tidelog_types::{NodeId, PartitionId};
+
+/// Rewrites the waits for a leader or for a membership change, in partitions that are served.
+pub(super) fn explain(reports: &mut [NodeReport], describe_lag: fn(&FollowerStatus) -> String) {
+    let leaders = served_leaders(reports);
+    let leaders = BTreeMap::from_iter(leaders.into_iter().map(|leader| (leader.partition, leader.clone())));
+    let reachable = Vec::from_iter(reports.iter().filter(|it| it.reachable).map(|it| it.status.node));
+    for report in reports {
+        let node = report.status.node;
+        for wait in &mut report.status.waits {
+            let Some(leader) = wait.partition.and_then(|partition| leaders.get(&partition)) else { continue };
+            let lagging = lagging_followers(leader, &reachable);
+            let progress = match &*wait.kind {
+                "leader" => {
+                    Vec::from_iter(lagging.filter(|follower| follower.node == node).map(describe_lag))
+                }
+                // A membership change also needs the consistent core.
+                "move" if leaders.contains_key(&PartitionId::CORE) => lagging.map(describe_lag).collect(),
+                _ => continue,
+            };
+            let is_dangerous = wait.command.starts_with("tidelog recover")
+                || wait.command.starts_with("tidelog node remove") && !progress.is_empty();
+            if is_dangerous {
+                if wait.kind == "leader" {
+                    wait.waits_for = "its replica to catch up with the leader".into();
+                }
+                wait.waits_for.extend(progress.iter().map(|lag| format!("; {lag}")));
+                wait.command = "tidelog health --wait 10min".into();
+            }
+        }
+    }
+}
+
+/// Returns the followers that are running, and are missing entries.
+fn lagging_followers<'a>(
+    leader: &'a PartitionStatus,
+    reachable: &'a [NodeId],
+) -> impl Iterator<Item = &'a FollowerStatus> {
+    leader
+        .followers
+        .iter()
+        .filter(|follower| follower.entries_behind > 0 && reachable.contains(&follower.node))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::tests::{cluster, stop_node};
+    use tidelog::status::WaitStatus;
+    use tidelog_types::filled;
+
+    /// Returns the wait that `status` shows when node 3 reports this one while it is 500 entries behind.
+    fn shown_wait(kind: &str, command: &str, stopped_node: Option<usize>) -> WaitStatus {
+        let mut reports = cluster();
+        let follower = &mut reports[0].status.partitions[0].followers[1];
+        (follower.entries_behind, follower.in_sync) = (500, false);
+        let (kind, command) = (kind.into(), command.into());
+        reports[2].status.waits.push(filled!(WaitStatus { kind, partition: Some(PartitionId(0)), command }));
+        stopped_node.into_iter().for_each(|node| stop_node(&mut reports[node - 1]));
+        explain(&mut reports, |follower| format!("{} behind", follower.entries_behind));
+        reports[2].status.waits.remove(0)
+    }
+
+    #[test]
+    fn catching_up_replica_shows_progress_instead_of_dangerous_command() {
+        let (recover, remove) = ("tidelog recover plan", "tidelog node remove 3");
+        for (kind, command) in [("leader", recover), ("move", recover), ("move", remove)] {
+            let wait = shown_wait(kind, command, None);
+            assert!(
+                wait.waits_for.ends_with("500 behind") && wait.command.contains("health --wait"),
+                "{wait:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn recovery_is_still_suggested_without_quorum_or_intact_entry() {
+        let recover = "tidelog recover plan";
+        assert_eq!(shown_wait("leader", recover, Some(2)).command, recover);
+        assert_eq!(shown_wait("entry", recover, None).command, recover);
+    }
+}
