@@ -64,6 +64,7 @@ pub(crate) fn run(args: Args) -> Result<Exit, Failure> {
     } else {
         out.line(format!("{} is {}", ClusterName::of(&reports), health.summary()))?;
         health.finding_lines(FINDINGS_SHOWN).iter().try_for_each(|line| out.line(line))?;
+        catch_up::progress_lines(&reports).iter().try_for_each(|line| out.line(format!("  {line}")))?;
         super::node::list::print(&mut out, &reports)?;
         for report in &reports {
             if args.partitions || !report.reachable {

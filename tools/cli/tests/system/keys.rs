@@ -79,7 +79,8 @@ fn keys_are_set_read_listed_deleted_and_watched() {
     assert_eq!(watch.stop_reading(), Some(0));
 
     core(&cluster, &["delete", "--prefix", ""]).assert_failure(2, &["would delete all keys"]);
-    assert_eq!(first_line(&core(&cluster, &["delete", "--prefix", "jobs/"]))["deleted"], 2);
+    let deletion = core(&cluster, &["delete", "--prefix", "jobs/"]).assert_success();
+    assert!(deletion.json()[0]["deleted"] == 2 && deletion.stderr.contains("delete 2 keys"), "{deletion:?}");
     assert_eq!(core(&cluster, &["list"]).json(), [json!({ "key": "other", "value": "c", "version": 5 })]);
     cluster.stop();
 }

@@ -97,8 +97,8 @@ fn partitions_recover_after_two_of_five_nodes_are_destroyed() {
         .assert_failure(1, &["members 5 are also unreachable"]);
     cluster
         .command(&["recover", "apply", "--lost", "4,5", "--plan", "0"])
-        .assert_failure(1, &["has changed since the plan"]);
-    cluster.command(&["recover", "apply", "--lost", "4,5"]).assert_failure(1, &["name its id with --plan"]);
+        .assert_failure(1, &["has changed since plan"]);
+    cluster.command(&["recover", "apply", "--lost", "4,5"]).assert_failure(1, &["pass its ID with --plan"]);
     let unknown_address = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let unknown_address = unknown_address.local_addr().expect("an address");
     tidelog(&[

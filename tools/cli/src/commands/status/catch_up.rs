@@ -6,6 +6,7 @@
 
 use crate::health::served_leaders;
 use crate::node_survey::NodeReport;
+use crate::output::{count, human_size};
 use std::collections::BTreeMap;
 use tidelog::status::{FollowerStatus, PartitionStatus};
 use tidelog_types::{NodeId, PartitionId};
@@ -14,7 +15,7 @@ use tidelog_types::{NodeId, PartitionId};
 pub(super) fn explain(reports: &mut [NodeReport], describe_lag: fn(&FollowerStatus) -> String) {
     let leaders = served_leaders(reports);
     let leaders = BTreeMap::from_iter(leaders.into_iter().map(|leader| (leader.partition, leader.clone())));
-    let reachable = Vec::from_iter(reports.iter().filter(|it| it.reachable).map(|it| it.status.node));
+    let reachable = reachable_nodes(reports);
     for report in reports {
         let node = report.status.node;
         for wait in &mut report.status.waits {
@@ -39,6 +40,29 @@ pub(super) fn explain(reports: &mut [NodeReport], describe_lag: fn(&FollowerStat
             }
         }
     }
+}
+
+/// Returns a line for each running node that has replicas which are out of sync, with the entries that they still need.
+pub(super) fn progress_lines(reports: &[NodeReport]) -> Vec<String> {
+    let reachable = reachable_nodes(reports);
+    let mut followers_by_node = BTreeMap::<NodeId, Vec<&FollowerStatus>>::new();
+    for leader in served_leaders(reports) {
+        for follower in lagging_followers(leader, &reachable).filter(|follower| !follower.in_sync) {
+            followers_by_node.entry(follower.node).or_default().push(follower);
+        }
+    }
+    let describe = |(node, followers): (NodeId, Vec<&FollowerStatus>)| {
+        let entries: u64 = followers.iter().map(|follower| follower.entries_behind).sum();
+        let bytes: Option<u64> = followers.iter().map(|follower| follower.bytes_behind).sum();
+        let size = bytes.map_or(String::new(), |bytes| format!(" ({})", human_size(bytes)));
+        let partitions = count(followers.len() as u64, "partition");
+        format!("node {node} is catching up: {entries} entries{size} behind in {partitions}")
+    };
+    followers_by_node.into_iter().map(describe).collect()
+}
+
+fn reachable_nodes(reports: &[NodeReport]) -> Vec<NodeId> {
+    reports.iter().filter(|report| report.reachable).map(|report| report.status.node).collect()
 }
 
 /// Returns the followers that are running, and are missing entries.
@@ -81,6 +105,18 @@ mod tests {
                 "{wait:?}"
             );
         }
+    }
+
+    #[test]
+    fn progress_is_shown_only_for_running_node_that_is_out_of_sync() {
+        let mut reports = cluster();
+        assert!(progress_lines(&reports).is_empty());
+        for leader in &mut reports[0].status.partitions {
+            (leader.followers[1].entries_behind, leader.followers[1].in_sync) = (500, false);
+        }
+        assert_eq!(progress_lines(&reports), ["node 3 is catching up: 1000 entries behind in 2 partitions"]);
+        stop_node(&mut reports[2]);
+        assert!(progress_lines(&reports).is_empty());
     }
 
     #[test]
