@@ -38,7 +38,7 @@ fn purge(log: &LocalLog, payload_bytes: u64) -> Result<Infallible> {
             retained_bytes += (bounds.end - bounds.start) * payload_bytes;
             batch.purge_to(group, bounds.end);
         }
-        if bytes > RETAIN_MIB << 20 {
+        if retained_bytes > RETAIN_MIB << 20 {
             log.write(batch)?;
         }
     }
@@ -53,13 +53,14 @@ fn build_batch(groups: &mut Groups, payloads: &mut Payloads, count: usize) -> Ba
     batch
 }
 
-/// Benchmarks writers that block their threads.
+/// Benchmarks blocking writes. Each thread stands for several concurrent writers, and writes one record for each of
+/// them in a single batch.
 pub fn threads(args: &Args) -> Result<()> {
     let log = &open_with_purging(args)?;
-    load::run_threads(args, |thread, writers| {
+    load::run_threads(args, |thread, writers_on_thread| {
         let mut groups = Groups::for_thread(args, thread)?;
         Ok(move |payloads: &mut Payloads| {
-            Ok(log.write(build_batch(&mut groups, payloads, writers))?.wait()?)
+            Ok(log.write(build_batch(&mut groups, payloads, writers_on_thread))?.wait()?)
         })
     })
 }

@@ -1,6 +1,8 @@
 //! A load generator for the consistent core (the cluster's metadata and lease service). It is the counterpart of
 //! `bench/competitors/src/etcd.rs`:
 //!
+//! A *resource* is anything that applications lock, such as a device or a role.
+//!
 //! ```text
 //! cargo run --release -p tidelog-runner --example core -- ADDRESS,ADDRESS put|grant|keep|watch|hold WORKERS SECONDS
 //! ```

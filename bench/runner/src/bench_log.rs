@@ -76,7 +76,7 @@ impl BenchLog {
         self.cluster.list_logs().wait().map_err(cannot("reach a majority of the cluster's nodes"))?;
         state.may_exist = true;
         let create_result = self.cluster.create_log(&self.name, options.retention_age(RECORD_AGE_MAX)).wait();
-        create_result.map_err(cannot("create the log of the run"))
+        create_result.map_err(cannot("create the benchmark's log"))
     }
 
     /// Deletes the log if it exists, and rejects any later attempt to create it.
@@ -93,7 +93,7 @@ impl BenchLog {
         if state.may_exist {
             match self.cluster.delete_log(&self.name).wait() {
                 Ok(()) | Err(Error::NoSuchLog { .. }) => state.may_exist = false,
-                Err(error) => return Err(cannot("delete the log of the run")(error)),
+                Err(error) => return Err(cannot("delete the benchmark's log")(error)),
             }
         }
         Ok(())
@@ -120,7 +120,7 @@ fn check_reachable(addresses: &[Address]) -> Result<(), BenchError> {
             let addresses: Vec<String> = addresses.iter().map(Address::to_string).collect();
             let addresses = addresses.join(", ");
             return Err(BenchError::Target(format!(
-                "nobody listens at {addresses}: start the cluster, or correct the addresses"
+                "no node is listening at {addresses}: start the cluster, or correct the addresses"
             )));
         }
         clock::sleep(CONNECT_TIMEOUT / 100);

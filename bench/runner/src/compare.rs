@@ -94,7 +94,7 @@ pub fn run_interleaved<E>(
     mut measure_round: impl FnMut(usize) -> Result<Report, E>,
 ) -> Result<Vec<[Report; 2]>, E> {
     let mut random = Random::new(clock::wall().as_nanos() as u64);
-    progress.begin_stage("A and B take turns", u64::from(pairs));
+    progress.begin_stage("measuring A and B alternately", u64::from(pairs));
     let measure_pair = |_| {
         let results = run_pair(&mut random, &mut measure_round)?;
         let primary_metric = results[0].metric_names().into_iter().next().unwrap_or_default();
@@ -159,13 +159,16 @@ impl Comparison {
         };
         let mut notes = caveats([0, 1].map(|side| runs.iter().map(|run| run[side]).collect()));
         if runs.iter().any(|[a, b]| a.host != b.host) {
-            notes.push("the hosts or disks differ, and that is part of the change".to_owned());
+            notes.push(
+                "A and B ran on different hosts or disks, which may explain part of the difference"
+                    .to_owned(),
+            );
         }
         for (name, reports) in
             [("A", a), ("B", b)].into_iter().filter(|(_, reports)| reports.len() > runs.len())
         {
             notes.push(format!(
-                "{} of the {} reports of {name} have no partner",
+                "{} of the {} reports of {name} were skipped: the other file has no matching report",
                 reports.len() - runs.len(),
                 reports.len()
             ));
@@ -261,7 +264,10 @@ fn caveats(sides: [Vec<&Report>; 2]) -> Vec<String> {
         if let Some(busy_cores) =
             Spread::of(&other_cores).filter(|busy_cores| busy_cores.median > OTHER_CORES_MAX)
         {
-            notes.push(format!("other processes kept {:.1} cores busy beside {name}", busy_cores.median));
+            notes.push(format!(
+                "other processes kept {:.1} cores busy while {name} was measured",
+                busy_cores.median
+            ));
         }
     }
     notes
@@ -280,7 +286,7 @@ impl Display for Comparison {
         self.notes.iter().try_for_each(|note| writeln!(f, "note: {note}"))?;
         let confidence = self.confidence_percent;
         match self.outcome {
-            ComparisonOutcome::TooFewRounds => write!(f, "No verdict: measure more rounds."),
+            ComparisonOutcome::TooFewRounds => write!(f, "Inconclusive: measure more rounds."),
             ComparisonOutcome::NoDifference => {
                 write!(f, "No difference was found, at {confidence} % confidence.")
             }

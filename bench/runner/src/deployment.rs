@@ -148,7 +148,7 @@ impl<'a> DeploymentSpec<'a> {
                     .cluster()
                     .create_log("bench", options)
                     .wait()
-                    .map_err(cannot("create the log of the run"))?;
+                    .map_err(cannot("create the benchmark's log"))?;
                 SystemUnderTest {
                     cluster: engine.cluster(),
                     partitions: log.partitions().collect(),
@@ -177,7 +177,7 @@ impl<'a> DeploymentSpec<'a> {
         };
         // A partition responds only once it has recovered and has a leader, so this waits until the log is ready.
         for description in system.partitions.iter().map(Partition::describe).collect::<Vec<_>>() {
-            description.wait().map_err(cannot("reach a partition of the run's log"))?;
+            description.wait().map_err(cannot("reach a partition of the benchmark's log"))?;
         }
         Ok(system)
     }

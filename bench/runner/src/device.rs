@@ -203,7 +203,10 @@ impl DeviceBench {
             appends: (0..variants.len() * APPEND_BYTES.len()).map(|_| DeviceMeasurement::new()).collect(),
             reads: READ_DEPTHS.iter().map(|_| DeviceMeasurement::new()).collect(),
             data: incompressible_data(
-                &*variants.first().ok_or_else(|| BenchError::Target("no back-end can be opened".into()))?.io,
+                &*variants
+                    .first()
+                    .ok_or_else(|| BenchError::Target("cannot open any I/O backend".into()))?
+                    .io,
             ),
             variants,
             rounds: 0,
@@ -359,7 +362,11 @@ impl IoVariant {
                 stopwatch.lap();
                 match completion.result? {
                     Output::Read { buffer, bytes } if bytes == READ_BYTES => free_buffers.push(buffer),
-                    other => return Err(BenchError::Target(format!("reading the device gave {other:?}"))),
+                    other => {
+                        return Err(BenchError::Target(format!(
+                            "unexpected result of a device read: {other:?}"
+                        )));
+                    }
                 }
             }
         }
@@ -413,13 +420,13 @@ impl Display for DeviceReport {
         for row in &self.read {
             writeln!(
                 f,
-                "    direct read {:>5} KiB  {} at once  {:.1} MB/s",
+                "    direct read {:>5} KiB  {} in flight  {:.1} MB/s",
                 row.bytes >> 10,
                 row.depth,
                 row.bytes_per_s / 1e6
             )?;
         }
-        self.notes.iter().try_for_each(|note| writeln!(f, "    left out: {note}"))
+        self.notes.iter().try_for_each(|note| writeln!(f, "    skipped: {note}"))
     }
 }
 

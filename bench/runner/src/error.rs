@@ -39,7 +39,7 @@ pub enum BenchError {
         reason: String,
     },
     /// The directory has too little space for the run.
-    #[error("{} has {} MiB free, and the run needs {} MiB", .dir.display(), .free_bytes >> 20, .needed_bytes.div_ceil(1 << 20))]
+    #[error("not enough disk space: {} has {} MiB free, but the run needs {} MiB", .dir.display(), .free_bytes >> 20, .needed_bytes.div_ceil(1 << 20))]
     Space {
         /// The directory.
         dir: PathBuf,
@@ -63,13 +63,15 @@ pub enum BenchError {
     #[error(transparent)]
     BackEnd(#[from] BackEndError),
     /// The engine did not open, or stopped.
-    #[error("the engine: {0}")]
+    #[error("engine error: {0}")]
     Engine(#[from] tidelog::EngineError),
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] tidelog::config::ConfigError),
     /// The target stopped responding.
-    #[error("{in_flight} records were not answered within {seconds} s: the target is stuck or gone")]
+    #[error(
+        "no response to {in_flight} records within {seconds} s: the system under test is stuck or unreachable"
+    )]
     Stuck {
         /// The number of records without a response.
         in_flight: usize,

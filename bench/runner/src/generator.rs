@@ -78,10 +78,13 @@ impl GeneratorData {
     pub(crate) fn timing_error(&self) -> Option<String> {
         let skew_ms = self.clock_behind_ms.unsigned_abs();
         if self.late_ms > SKEW_MS_MAX {
-            return Some(format!("the run began {} ms late: start it earlier before its time", self.late_ms));
+            return Some(format!(
+                "the run began {} ms late: launch it earlier, or choose a later --start-at",
+                self.late_ms
+            ));
         }
         (skew_ms > SKEW_MS_MAX).then(|| {
-            format!("the generator's clock is {skew_ms} ms off the cluster's: synchronise the clocks")
+            format!("the load generator's clock is {skew_ms} ms off the cluster's: synchronise the clocks")
         })
     }
 }

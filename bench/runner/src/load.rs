@@ -238,7 +238,7 @@ pub struct LoadDriver {
 /// Returns the error for a payload whose length is out of bounds.
 pub(crate) fn payload_size_error(bytes: usize) -> BenchError {
     BenchError::Options(format!(
-        "a payload of {bytes} bytes: {} (the stamp that a reader checks) to {} are possible",
+        "the payload size must be {} to {} bytes, not {bytes}",
         crate::payload::STAMP_BYTES,
         tidelog_types::limits::PAYLOAD_BYTES_MAX
     ))
@@ -262,19 +262,22 @@ impl LoadDriver {
         let invalid = |message: String| Err(BenchError::Options(message));
         let in_flight = pace.in_flight_max();
         if !(1..=IN_FLIGHT_LIMIT).contains(&in_flight) {
-            return invalid(format!("{in_flight} records in flight: 1 to {IN_FLIGHT_LIMIT} are possible"));
+            return invalid(format!(
+                "the number of records in flight must be 1 to {IN_FLIGHT_LIMIT}, not {in_flight}"
+            ));
         }
         if let Pace::Open { per_second, .. } = pace
             && !(per_second.is_finite() && (0.001..=RATE_MAX).contains(&per_second))
         {
-            return invalid(format!("a rate of {per_second} records/s: 0.001 to {RATE_MAX} are possible"));
+            return invalid(format!("the rate must be 0.001 to {RATE_MAX} records/s, not {per_second}"));
         }
         let payloads =
             PayloadGenerator::new(payload_bytes).ok_or_else(|| payload_size_error(payload_bytes))?;
         let records_max = (IN_FLIGHT_BYTES_MAX / payload_bytes) as u32;
         if in_flight > records_max && matches!(pace, Pace::Closed { .. }) {
             return invalid(format!(
-                "{in_flight} records of {payload_bytes} bytes in flight: at most {records_max} are possible"
+                "too many records in flight: at most {records_max} of {payload_bytes} bytes are allowed, not \
+                 {in_flight}"
             ));
         }
         let in_flight = in_flight.min(records_max);

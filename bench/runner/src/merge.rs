@@ -29,7 +29,7 @@ pub fn merge(runs: &[(String, Report)]) -> Result<Report, BenchError> {
             let second = &generator.seconds[index as usize];
             second
                 .add_latencies_to(&mut latencies)
-                .ok_or_else(|| merge_error(name, "a histogram is damaged"))?;
+                .ok_or_else(|| merge_error(name, "a latency histogram is corrupt"))?;
             counts.add(second.counts);
         }
         let start = Duration::from_millis(generators[0].start_at_ms) + Duration::from_secs(index);
@@ -75,12 +75,12 @@ fn merge_error(name: &str, reason: &str) -> BenchError {
 /// Checks that the runs can be merged, and returns the generator data of each run.
 fn check_compatible(runs: &[(String, Report)]) -> Result<Vec<&GeneratorData>, BenchError> {
     let Some((first_name, first_report)) = runs.first() else {
-        return Err(BenchError::Options("there is no run".into()));
+        return Err(BenchError::Options("there are no runs to merge".into()));
     };
     let mut generators: Vec<&GeneratorData> = Vec::new();
     for (name, report) in runs {
         let generator = report.generator.as_ref().filter(|generator| !generator.seconds.is_empty());
-        let generator = generator.ok_or_else(|| merge_error(name, "it is not a run with --start-at"))?;
+        let generator = generator.ok_or_else(|| merge_error(name, "it was not run with --start-at"))?;
         let first_generator = generators.first().unwrap_or(&generator);
         let differences = [
             ("cluster", generator.cluster != first_generator.cluster),
@@ -92,7 +92,7 @@ fn check_compatible(runs: &[(String, Report)]) -> Result<Vec<&GeneratorData>, Be
             return Err(merge_error(
                 name,
                 &format!(
-                    "its {property} differs from that of {first_name}: give all generators the same command"
+                    "its {property} differs from that of {first_name}: run the same command on all load generators"
                 ),
             ));
         }
@@ -101,7 +101,7 @@ fn check_compatible(runs: &[(String, Report)]) -> Result<Vec<&GeneratorData>, Be
         {
             return Err(merge_error(
                 name,
-                &format!("it is the same run as {}: name each run once", runs[index].0),
+                &format!("it is the same run as {}: pass each run only once", runs[index].0),
             ));
         }
         generator.timing_error().map_or(Ok(()), |reason| Err(merge_error(name, &reason)))?;
@@ -178,8 +178,8 @@ mod tests {
             (|_, generator| generator.start_at_ms = 1, "its --start-at differs"),
             (|_, generator| generator.late_ms = 101, "101 ms late"),
             (|_, generator| generator.clock_behind_ms = -101, "101 ms off"),
-            (|_, generator| generator.seconds.clear(), "not a run with --start-at"),
-            (|_, generator| generator.seconds[0].histogram.truncate(12), "damaged"),
+            (|_, generator| generator.seconds.clear(), "not run with --start-at"),
+            (|_, generator| generator.seconds[0].histogram.truncate(12), "corrupt"),
         ];
         for (change, reason) in changes {
             let mut runs = [fake_run(1, 1, 10).0, fake_run(2, 1, 10).0];

@@ -36,13 +36,13 @@ pub struct Stamp {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PayloadError {
     /// The bytes do not begin with a stamp.
-    #[error("{bytes} bytes without the generator's stamp")]
+    #[error("payload of {bytes} bytes does not start with the load generator's header")]
     MissingStamp {
         /// The number of bytes.
         bytes: usize,
     },
     /// A byte after the stamp differs from the noise that the stamp determines.
-    #[error("payload of writer {}, sequence {} differs at byte {offset}", .stamp.writer, .stamp.sequence)]
+    #[error("payload of writer {}, sequence {} is corrupt at byte {offset}", .stamp.writer, .stamp.sequence)]
     Corrupt {
         /// The payload's stamp.
         stamp: Stamp,

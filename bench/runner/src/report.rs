@@ -251,7 +251,8 @@ impl Report {
     pub fn saturation_warning(&self) -> Option<String> {
         const BUSY_PERCENT_MAX: f64 = 90.0;
         self.busiest_worker_percent.filter(|percent| *percent > BUSY_PERCENT_MAX).map(|percent| {
-            format!("a worker of the load generator was busy {percent} % of the time: add --workers, or generators")
+            format!("a worker of the load generator was busy {percent} % of the time: raise --workers, or add load \
+                     generators")
         })
     }
 
@@ -262,7 +263,7 @@ impl Report {
         let rate_applies = !matches!(self.workload, Workload::Failover | Workload::Recovery);
         (rate_applies && self.missed_fraction() > 0.01).then(|| {
             format!(
-                "the rate was not reached: of {due} records that were due, {late} were late and {} not acknowledged",
+                "the rate was not reached: of {due} scheduled records, {late} were late and {} not acknowledged",
                 self.errors
             )
         })

@@ -43,11 +43,11 @@ impl Results {
     }
 
     fn parse(bytes: &[u8]) -> Result<Results, String> {
-        let parse_error = |error: serde_json::Error| format!("it is damaged or not JSON ({error})");
+        let parse_error = |error: serde_json::Error| format!("it is corrupt or not JSON ({error})");
         let document: serde_json::Value = serde_json::from_slice(bytes).map_err(parse_error)?;
         match document.get("format").and_then(|format| format.as_str()) {
             Some(FORMAT) => {}
-            Some(other) => return Err(format!("its format is {other:?}, and this program reads {FORMAT:?}")),
+            Some(other) => return Err(format!("its format is {other:?}, but this version reads {FORMAT:?}")),
             None => return Err("it has no field \"format\"".to_owned()),
         }
         // The text is parsed again, so that an error has a line and a column.
@@ -163,8 +163,8 @@ mod tests {
     fn parse_error_names_each_problem() {
         let file_with_replacement = |old: &str, new: &str| THIRD_PARTY_FILE.replace(old, new);
         for (text, reason) in [
-            (THIRD_PARTY_FILE[..100].to_owned(), "damaged or not JSON"),
-            (String::new(), "damaged or not JSON"),
+            (THIRD_PARTY_FILE[..100].to_owned(), "corrupt or not JSON"),
+            (String::new(), "corrupt or not JSON"),
             ("[1]".to_owned(), "no field \"format\""),
             (file_with_replacement("bench/1", "bench/2"), "its format is \"tidelog-bench/2\""),
             (file_with_replacement("append", "dance"), "unknown variant `dance`"),

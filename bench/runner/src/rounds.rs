@@ -142,21 +142,21 @@ impl<'a> Run<'a> {
             return invalid("the measured time must be more than 0 and at most 86400 s");
         }
         if ![self.warm_up_seconds, self.settle_seconds].iter().all(|time| (0.0..=3600.0).contains(time)) {
-            return invalid("the warm-up and the time to settle must be 0 to 3600 s");
+            return invalid("--warmup and --settle must be 0 to 3600 s");
         }
         if !(1..=ROUNDS_MAX).contains(&self.rounds) {
-            return invalid("a run has 1 to 1000 rounds");
+            return invalid("the number of rounds must be 1 to 1000");
         }
         if let Some(start_at) = self.start_at {
             if !matches!(self.deployment, DeploymentSpec::Cluster { .. }) || self.rounds > 1 {
-                return invalid("a run with a time to start at has one round, on a running cluster");
+                return invalid("--start-at requires a running cluster (--cluster) and a single round");
             }
             if self.seconds.fract() != 0.0 || self.seconds > SECONDS_MAX as f64 {
-                return invalid("a run with a time to start at measures 1 to 3600 whole seconds");
+                return invalid("with --start-at, the measured time must be 1 to 3600 whole seconds");
             }
             if start_at.checked_sub(clock::wall()).is_none_or(|wait| wait > START_DELAY_MAX) {
                 return invalid(
-                    "the time to start at must be within the next hour: check this host's clock too",
+                    "--start-at must be within the next hour: check the time and this host's clock",
                 );
             }
         }
@@ -339,17 +339,19 @@ fn summary(round: &Round) -> String {
 
 /// Returns the caveats of a report.
 fn notes(report: &Report, roll_missing: bool, reuse_missing: bool) -> Vec<String> {
-    let busy_note =
-        format!("others kept {:.2} cores busy: measure again on a quiet machine", report.other_cores);
+    let busy_note = format!(
+        "other processes kept {:.2} cores busy: measure again on a quiet machine",
+        report.other_cores
+    );
     let in_memory = matches!(report.host.filesystem.as_deref(), Some("tmpfs" | "ramfs"));
     let notes = [
         (report.build.optimised == Some(false), "this build is not optimised: build with --release"),
-        (in_memory, "the directory is in memory, so nothing was durable"),
+        (in_memory, "the directory is on a RAM disk, so nothing was durable"),
         (report.other_cores > OTHER_CORES_MAX, busy_note.as_str()),
         (reuse_missing, "the rounds began before the WAL reused a segment: raise --settle"),
         (
             roll_missing,
-            "the measured records fill less than one segment, so a segment roll may be missing from the figures",
+            "the measured records fill less than one segment, so a segment roll may be missing from the results",
         ),
     ];
     let notes = notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());

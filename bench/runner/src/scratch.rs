@@ -59,7 +59,7 @@ impl ScratchFile {
 fn opened_file(output: Output) -> Result<FileId, BenchError> {
     match output {
         Output::Opened { file, .. } => Ok(file),
-        other => Err(BenchError::Target(format!("opening a file gave {other:?}"))),
+        other => Err(BenchError::Target(format!("unexpected result of opening a file: {other:?}"))),
     }
 }
 

@@ -26,7 +26,7 @@ pub fn sweep(
 ) -> Result<Vec<Report>, BenchError> {
     if !(from >= 1.0 && from <= to && to <= RATE_MAX) {
         return Err(BenchError::Options(format!(
-            "the rates of a sweep must rise, between 1 and {RATE_MAX} records/s"
+            "--from must not exceed --to, and both must be between 1 and {RATE_MAX} records/s"
         )));
     }
     let knee_of = |reports: &[Report]| knee(&Vec::from_iter(reports));

@@ -37,9 +37,9 @@ struct WorkerThread {
 
 impl WorkerThread {
     fn recv_result(&self) -> Result<Measurements, BenchError> {
-        self.results
-            .recv()
-            .unwrap_or_else(|_| Err(BenchError::Target("a worker of the load has ended".into())))
+        self.results.recv().unwrap_or_else(|_| {
+            Err(BenchError::Target("a worker thread of the load generator exited unexpectedly".into()))
+        })
     }
 }
 
@@ -71,7 +71,7 @@ pub(crate) fn with_workers<T>(
                 }
             };
             let thread = std::thread::Builder::new().name("tidelog-load".into()).spawn_scoped(scope, work);
-            thread.map_err(|e| BenchError::Target(format!("cannot start a worker's thread: {e}")))?;
+            thread.map_err(|e| BenchError::Target(format!("cannot start a worker thread: {e}")))?;
             Ok(WorkerThread { requests, results })
         };
         let spawned_workers = (1..count).map(spawn_worker).collect::<Result<Vec<_>, BenchError>>()?;

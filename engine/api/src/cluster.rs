@@ -241,10 +241,12 @@ impl Cluster {
         .read_only()
     }
 
-    /// Returns the partition with this internal id, without sending a request. The initial partitions of the log
-    /// `default` have consecutive ids starting at 0.
+    /// Returns the partition with this internal id, without sending a request. A new cluster starts with one log, named
+    /// `default`, whose initial partitions have consecutive ids starting at 0.
     pub fn partition_by_id(&self, id: PartitionId) -> Partition {
-        self.partition(LogId::default(), id)
+        // The partition's log is not looked up, so the handle gets the log id 0 as a placeholder.
+        let unknown_log = LogId::default();
+        self.partition(unknown_log, id)
     }
 
     pub(crate) fn partition(&self, log: LogId, id: PartitionId) -> Partition {
@@ -419,7 +421,8 @@ impl CoreCall {
             Err(Error::NoSuchLog { .. }) => None,
             result => Some(result?),
         };
-        // The routing table lists all nodes of the cluster.
+        // Request the routing table, because it lists all nodes of the cluster. `around` only selects the partitions
+        // whose leaders the response includes, and those leaders are not needed here.
         let (partition, consistency) = (PartitionId::CORE, ConsistencyLevel::Local);
         let Reply::Routes(routes) =
             self.send_with_retries(Request::Read(Read::Routes { around: partition }), Ok).await?

@@ -2,7 +2,8 @@
 //!
 //! The log's settings and its list of partitions come from the *catalog*, which is stored in the *consistent core* (the
 //! Raft group that holds the cluster's metadata). To *seal* a partition is to close it for appends permanently. A
-//! *fence* is a fencing token together with the resource that it belongs to.
+//! *fence* is a fencing token together with the resource that it protects, which is anything that applications lock,
+//! such as a device or a role.
 
 use crate::open_logs::Layout;
 use crate::{Cluster, Error, Partition, Pending};

@@ -4,7 +4,8 @@
 //!
 //! - A *position* is an offset together with a *recovery epoch*, which advances when a disaster recovery may have
 //!   discarded committed records. Unlike a plain offset, a position detects that loss.
-//! - A *fence* is a fencing token together with the resource that it belongs to.
+//! - A *fence* is a fencing token together with the resource that it protects, which is anything that applications
+//!   lock, such as a device or a role.
 //! - A *session* numbers a client's appends, so that the partition can recognize retries.
 //! - A *cursor* is a durable, named position that protects the records from there on against removal.
 //! - To *seal* a partition is to close it for appends permanently.

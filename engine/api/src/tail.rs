@@ -8,7 +8,9 @@
 //! whose epoch is not known yet.
 //!
 //! The records come in *pages* (one per response) from any replica, which may lag. Before the tail reports that it has
-//! caught up, it therefore has the leader *confirm* its position and the end of the log, with a linearizable read.
+//! caught up, it therefore has the leader *confirm* its position and the end of the log, with a linearizable read. A
+//! *forced recovery* is an operator's restart of a partition that has lost its quorum, which may lose the tail of its
+//! log.
 
 use crate::backend::SendOptions;
 use crate::reader::{PageFetcher, ReadProgress, unreadable_error};
@@ -28,8 +30,8 @@ use tidelog_types::{Offset, OffsetAndEpoch, RecoveryEpoch};
 const LONG_POLL_WAIT: Duration = Duration::from_secs(20);
 /// The long-poll wait while no leader has confirmed the end of the log. The tail retries the confirmation afterwards.
 const UNCONFIRMED_POLL_WAIT: Duration = Duration::from_secs(1);
-/// The timeout for a leader to report the recovery epoch of a bare offset. A longer wait could span a recovery, and the
-/// offset would then get the new epoch, which would hide the divergence.
+/// The timeout for a leader to report the recovery epoch of a bare offset. A longer wait could span a forced recovery,
+/// and the offset would then get the new epoch, which would hide the divergence.
 const RECOVERY_EPOCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of a request over the network, in addition to the node's wait for the next record.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,11 +70,11 @@ pub enum TailError {
         /// The first offset that can be read.
         first: Offset,
     },
-    /// A recovery has discarded the end of the log, so the records that this tail has returned from `next` on are no
-    /// longer in the log. The next poll continues at `next`.
+    /// A forced recovery has discarded the end of the log, so the records that this tail has returned from `next` on
+    /// are no longer in the log. The next poll continues at `next`.
     ///
     /// A tail that starts at an offset without a recovery epoch, and finds no leader, assumes the recovery epoch of its
-    /// replica. It therefore also gets this error if that replica has missed a recovery. Start at a saved
+    /// replica. It therefore also gets this error if that replica has missed a forced recovery. Start at a saved
     /// [`Tail::position`] to avoid that.
     #[error(
         "the tail's position is not from this log's history: a disaster recovery or a restore has discarded records, or its recovery epoch is wrong. The tail continues at offset {next}"
@@ -281,7 +283,7 @@ impl TailState {
         self.is_sealed.then_some(TailEvent::Sealed { end: self.end })
     }
 
-    /// Whether the tail is about to wait at a bare offset, where it would not notice a recovery.
+    /// Whether the tail is about to wait at a bare offset, where it would not notice a forced recovery.
     fn is_missing_recovery_epoch(&self) -> bool {
         self.is_at_end
             && self.progress.fetch_position().is_some_and(|position| position.recovery_epoch.is_none())
@@ -368,8 +370,8 @@ impl TailState {
     /// come from a linearizable read.
     fn record_bounds(&mut self, bounds: Bounds, is_confirmed: bool) {
         self.recovery_epoch = Some(bounds.recovery_epoch);
-        // A replica that has missed a recovery reports an end that the log has lost, so a confirmed or sealed end
-        // replaces the known end even if it is lower.
+        // A replica that has missed a forced recovery reports an end that the log has lost, so a confirmed or sealed
+        // end replaces the known end even if it is lower.
         self.end = if is_confirmed || bounds.sealed { bounds.end } else { self.end.max(bounds.end) };
         self.is_sealed |= bounds.sealed;
         if (is_confirmed || bounds.sealed) && self.catch_up != CatchUp::Reported {
@@ -429,7 +431,7 @@ mod tests {
         start: u64,
         end: u64,
         sealed: bool,
-        /// The offset at which recovery epoch 1 began, if there has been a recovery.
+        /// The offset at which recovery epoch 1 began, if there has been a forced recovery.
         recovered_at: Option<u64>,
         /// The number of records that `Local` reads do not see yet. The replica catches up at the first long poll.
         lag: u64,
@@ -578,8 +580,8 @@ mod tests {
         );
     }
 
-    /// Regression test: after a recovery, a tail that was ahead of the new log reported nothing until that log had
-    /// grown past it.
+    /// Regression test: after a forced recovery, a tail that was ahead of the new log reported nothing until that log
+    /// had grown past it.
     #[test]
     fn tail_ahead_of_recovered_log_reports_divergence() {
         let (mut log, mut tail) = (FakeLog { end: 9, ..FakeLog::default() }, TailState::new(Start::First));
@@ -594,8 +596,8 @@ mod tests {
         let (mut log, mut tail) =
             (FakeLog { end: 9, ..FakeLog::default() }, TailState::new(Offset(5).into()));
         assert_eq!(log.next_event(&mut tail), Ok(TailEvent::CaughtUp { end: Offset(9) }));
-        // A recovery discards the records from offset 6 on, and the new log grows past the tail's position. It is
-        // sealed, so that the tail ends.
+        // A forced recovery discards the records from offset 6 on, and the new log grows past the tail's position. It
+        // is sealed, so that the tail ends.
         (log.end, log.recovered_at, log.sealed) = (12, Some(6), true);
         assert_eq!(log.next_event(&mut tail), Err(TailError::Diverged { next: Offset(6) }));
         assert_eq!(log.next_event(&mut tail), Ok(TailEvent::Sealed { end: Offset(12) }));

@@ -29,7 +29,7 @@ use tidelog_types::Address;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug, Default)]
-#[must_use = "build() makes the configuration"]
+#[must_use = "call build() to get the configuration"]
 pub struct ConfigBuilder {
     profiles: Vec<String>,
     initial_members: Vec<(u64, Vec<Address>)>,

@@ -29,7 +29,7 @@ const LEASE_HEARTBEAT_MAX: Duration = Duration::from_millis(100);
 
 pub(super) static CONSTRAINTS: &[Constraint] = &[
     Constraint {
-        rule: "a node that is not among cluster.nodes has node.listen or node.advertise (a warning)",
+        rule: "a node that is not listed in cluster.nodes sets node.listen or node.advertise (a warning)",
         keys: &["node.id", "cluster.nodes", "node.listen", "node.advertise"],
         is_warning: true,
         check: |config| {
@@ -43,25 +43,26 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         },
     },
     Constraint {
-        rule: "a node that listens on a wildcard has node.advertise, or an entry in cluster.nodes with the same port",
+        rule: "a node that listens on a wildcard address sets node.advertise, or has an entry in cluster.nodes with \
+               the same port",
         keys: &["node.listen", "node.advertise", "node.id", "cluster.nodes"],
         is_warning: false,
         check: |config| {
             let port = config.node.listen.as_ref().filter(|_| config.node.advertise.is_none())?.port();
-            config
-                .advertised_address()
-                .is_none_or(|advertised| advertised.port() != port)
-                .then(|| "is a wildcard, which others cannot dial: set node.advertise".into())
+            config.advertised_address().is_none_or(|advertised| advertised.port() != port).then(|| {
+                "is a wildcard address, which other nodes cannot connect to: set node.advertise".into()
+            })
         },
     },
     Constraint {
-        rule: "node.advertise can be dialled",
+        rule: "node.advertise has a specific host and a port other than 0",
         keys: &["node.advertise"],
         is_warning: false,
         check: |config| {
             let address = config.node.advertise.as_ref()?;
-            (address.is_wildcard() || address.port() == 0)
-                .then(|| "cannot be dialled by other nodes: it needs a host and a port".into())
+            (address.is_wildcard() || address.port() == 0).then(|| {
+                "is not reachable by other nodes: it needs a specific host and a port other than 0".into()
+            })
         },
     },
     Constraint {
@@ -72,7 +73,7 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
             let address_count = config.local_member()?.addresses.len() as u64;
             (address_count > 1 && address_count != u64::from(config.node.shards)).then(|| {
                 let shards = match config.node.shards {
-                    0 => "\"auto\": set the number".to_owned(),
+                    0 => "\"auto\": set an explicit number".to_owned(),
                     shards => shards.to_string(),
                 };
                 format!(
@@ -96,7 +97,7 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         },
     },
     Constraint {
-        rule: "the addresses of a node have one host",
+        rule: "all addresses of a node have the same host",
         keys: &["cluster.nodes"],
         is_warning: false,
         check: |config| {
@@ -104,7 +105,10 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
                 node.addresses.iter().any(|a| a.with_port(0) != node.addresses[0].with_port(0))
             };
             let node = config.cluster.nodes.iter().find(has_several_hosts)?;
-            Some(format!("lists addresses with different hosts for node {}: its shards share one", node.id))
+            Some(format!(
+                "lists addresses with different hosts for node {}: all its shards must use the same host",
+                node.id
+            ))
         },
     },
     Constraint {
@@ -161,7 +165,7 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
             };
             let shard = (0..config.node.shards.max(1))
                 .find(|shard| config.listen_address(ShardId(*shard)).is_some_and(collides))?;
-            Some(format!("has the port of shard {shard}: choose one after those of the shards"))
+            Some(format!("uses the port of shard {shard}: choose a port above the shards' ports"))
         },
     },
     Constraint {
@@ -179,7 +183,8 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
             };
             let colocated = config.cluster.nodes.iter().find(is_colocated).filter(|_| !host.is_loopback())?;
             Some(format!(
-                "has the nodes {} and {} on one host. List one node of each host; the others join with `tidelog init --join`",
+                "lists nodes {} and {} on the same host. List only one node per host; the others join with `tidelog \
+                 init --join`",
                 config.node.id, colocated.id
             ))
         },
@@ -192,7 +197,8 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
             let is_set = [&config.security.ca, &config.security.certificate, &config.security.key]
                 .map(Option::is_some);
             (is_set.contains(&false) && (is_set.contains(&true) || config.security.dials_tls() || config.admin.tls)).then(|| {
-                "is one of three files that TLS needs: set security.ca, security.certificate and security.key (`tidelog pki` makes them)".into()
+                "is one of three files that TLS needs: set security.ca, security.certificate and security.key \
+                 (`tidelog pki` creates them)".into()
             })
         },
     },
@@ -203,8 +209,11 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         check: |config| {
             // A node that joins is not listed in `cluster.nodes`, but it can hold a replica too.
             let nodes = config.cluster.nodes.len() + usize::from(config.local_member().is_none());
-            (config.cluster.replication > nodes)
-                .then(|| format!("needs as many cluster.nodes, there are {nodes}"))
+            (config.cluster.replication > nodes).then(|| {
+                format!(
+                    "exceeds the number of nodes, which is {nodes}: lower it, or add nodes to cluster.nodes"
+                )
+            })
         },
     },
     Constraint {
@@ -215,7 +224,7 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
             let replication = config.cluster.replication;
             (replication.is_multiple_of(2)).then(|| {
                 format!(
-                    "is even: {replication} replicas bear the loss of no more nodes than {} do",
+                    "is even: {replication} replicas tolerate no more node failures than {}",
                     replication.saturating_sub(1)
                 )
             })
@@ -236,7 +245,8 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
         },
     },
     Constraint {
-        rule: "replication.channel_timeout is at least 3 x replication.heartbeat, and 10 x is expected (less is a warning)",
+        rule: "replication.channel_timeout is at least 3 x replication.heartbeat, and 10 x is recommended (less is a \
+               warning)",
         keys: &["replication.channel_timeout", "replication.heartbeat"],
         is_warning: false,
         check: |config| {
@@ -259,7 +269,8 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
                 && timeout >= heartbeat.saturating_mul(CHANNEL_HEARTBEATS_MIN);
             is_short.then(|| {
                 format!(
-                    "is below {CHANNEL_HEARTBEATS_RECOMMENDED} x replication.heartbeat = {}: a busy node may be taken for a dead one",
+                    "is below {CHANNEL_HEARTBEATS_RECOMMENDED} x replication.heartbeat = {}: a busy node may be \
+                     mistaken for a failed one",
                     format_duration(heartbeat.saturating_mul(CHANNEL_HEARTBEATS_RECOMMENDED))
                 )
             })
@@ -285,17 +296,19 @@ pub(super) static CONSTRAINTS: &[Constraint] = &[
             let is_long = config.replication.lease_reads == Switch::On
                 && config.replication.heartbeat > LEASE_HEARTBEAT_MAX;
             is_long.then(|| {
-                "is long: leases last for 200ms at most, so many lease reads will ask the other nodes like linearizable ones".into()
+                "is too long for lease reads: a leader lease lasts at most 200ms, so many lease reads will fall back \
+                 to linearizable reads".into()
             })
         },
     },
     Constraint {
-        rule: "in the mode tls, security.accept_plain is off (a warning)",
+        rule: "in TLS mode, security.accept_plain is off (a warning)",
         keys: &["security.accept_plain", "security.mode"],
         is_warning: true,
         check: |config| {
             (config.security.accept_plain && config.security.dials_tls()).then(|| {
-                "gives all rights to anybody without TLS: remove it once all nodes and clients use TLS".into()
+                "gives all permissions to anybody who connects without TLS: remove it once all nodes and clients use \
+                 TLS".into()
             })
         },
     },

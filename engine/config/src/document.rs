@@ -23,7 +23,12 @@ pub(super) fn parse_profile(config: &mut Config, text: &str, name: &str) -> Resu
     let Some(root) = parser.parse_toml() else { return Err(parser.into_error()) };
     for (section, value) in root.get_ref() {
         if section.get_ref() == "profile" {
-            parser.add_diagnostic("profile", section.span(), false, "a profile cannot name profiles".into());
+            parser.add_diagnostic(
+                "profile",
+                section.span(),
+                false,
+                "a profile file cannot include other profiles".into(),
+            );
         } else {
             parser.apply_section(config, section.get_ref(), section.span(), value);
         }
@@ -63,7 +68,7 @@ impl<'t> DocumentParser<'t> {
                 at: error.span().map(|span| self.position(span.start)),
                 key: String::new(),
                 value: String::new(),
-                problem: format!("not TOML: {}", error.message().replace('\n', ", ")),
+                problem: format!("invalid TOML: {}", error.message().replace('\n', ", ")),
             });
         }
         errors.is_empty().then_some(root)
@@ -128,14 +133,14 @@ impl<'t> DocumentParser<'t> {
         if !sections.contains(section) {
             let mut problem = format!("unknown section [{}]", truncated(section));
             if let Some(key) = keys().iter().find(|key| key.short_name() == section) {
-                problem = format!("unknown key at the top: {section} stands in [{}]", key.section());
+                problem = format!("unknown top-level key: {section} belongs in [{}]", key.section());
             } else if let Some(suggestion) =
                 closest_name(section, sections.iter().copied().chain(["profile"]))
             {
-                problem = format!("{problem}; is [{suggestion}] meant?");
+                problem = format!("{problem}; did you mean [{suggestion}]?");
             } else {
                 let known_sections = sections.into_iter().collect::<Vec<_>>().join(", ");
-                problem = format!("{problem}; there are {known_sections}");
+                problem = format!("{problem}; valid sections: {known_sections}");
             }
             self.add_diagnostic("", span, false, problem);
             return;
@@ -145,7 +150,7 @@ impl<'t> DocumentParser<'t> {
                 section,
                 value.span(),
                 true,
-                format!("must be a table: write [{section}] on a line"),
+                format!("must be a table: write [{section}] on a line of its own"),
             );
             self.invalid_keys
                 .extend(keys().iter().filter(|key| key.section() == section).map(|key| key.name));
@@ -155,7 +160,7 @@ impl<'t> DocumentParser<'t> {
             let full_name = format!("{section}.{}", name.get_ref());
             match table::find(&full_name) {
                 Some(key) if self.kind == DocumentKind::Profile && !key.is_tunable() => {
-                    let problem = "does not tune: only the configuration itself can set it".into();
+                    let problem = "cannot be set in a profile: set it in the configuration file".into();
                     self.add_diagnostic(key.name, name.span(), false, problem);
                 }
                 Some(key) => {
@@ -180,12 +185,12 @@ impl<'t> DocumentParser<'t> {
                     let section_keys =
                         keys().iter().filter(|key| key.section() == section).map(|key| key.short_name());
                     if let Some(misplaced) = keys().iter().find(|key| key.short_name() == name.get_ref()) {
-                        problem = format!("{problem}; it stands in [{}]", misplaced.section());
+                        problem = format!("{problem}; it belongs in [{}]", misplaced.section());
                     } else if let Some(suggestion) = closest_name(name.get_ref(), section_keys.clone()) {
-                        problem = format!("{problem}; is {suggestion:?} meant?");
+                        problem = format!("{problem}; did you mean {suggestion:?}?");
                     } else {
                         problem =
-                            format!("{problem}; there are {}", section_keys.collect::<Vec<_>>().join(", "));
+                            format!("{problem}; valid keys: {}", section_keys.collect::<Vec<_>>().join(", "));
                     }
                     self.add_diagnostic("", name.span(), false, problem);
                 }
@@ -207,7 +212,7 @@ impl<'t> DocumentParser<'t> {
                 key: key.name.into(),
                 value: String::new(),
                 problem: format!(
-                    "is missing: set {} in [{}], {}",
+                    "is missing: set {} in [{}] to {}",
                     key.short_name(),
                     key.section(),
                     key.type_description()
@@ -252,7 +257,7 @@ impl<'t> DocumentParser<'t> {
 pub(super) fn unknown_key_message(name: &str) -> String {
     let same_short_name = keys().iter().find(|key| key.short_name() == name).map(|key| key.name);
     match same_short_name.or_else(|| closest_name(name, keys().iter().map(|key| key.name))) {
-        Some(suggestion) => format!("unknown key; is {suggestion} meant?"),
+        Some(suggestion) => format!("unknown key; did you mean {suggestion}?"),
         None => "unknown key; `tidelog config reference` lists all keys".into(),
     }
 }

@@ -69,7 +69,7 @@ fn unknown_variable_message(name: &str) -> String {
     let section = section_of(name);
     let known_variables: Vec<String> =
         keys().iter().filter(|key| Some(key.section()) == section).map(Key::env_var).collect();
-    format!("this variable of the environment names no key; there are {}", known_variables.join(", "))
+    format!("unknown environment variable; valid variables: {}", known_variables.join(", "))
 }
 
 /// Sets `key` from an environment variable or a command-line flag. Values are unquoted, except that the list of initial
@@ -78,7 +78,7 @@ pub(super) fn set(key: &Key, config: &mut Config, text: &str) -> Result<(), Stri
     if !matches!(key.kind, ValueKind::InitialMembers(_)) {
         return key.set_text(config, text);
     }
-    let value = DeValue::parse(text).map_err(|error| format!("not TOML: {}", error.message()))?;
+    let value = DeValue::parse(text).map_err(|error| format!("invalid TOML: {}", error.message()))?;
     let mut problems = Vec::new();
     key.set_toml(config, &value, &mut |_, problem| problems.push(problem));
     if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }

@@ -167,7 +167,7 @@ impl Key {
             ValueKind::Pattern(_) => "host:port, with placeholders",
             ValueKind::Path(_) => "a path",
             ValueKind::File(_) => "a path, or \"none\"",
-            ValueKind::Clients(_) => "names in one text, separated by commas",
+            ValueKind::Clients(_) => "a string of comma-separated names",
             ValueKind::Flag(_) => "true or false",
             ValueKind::BackEnd(_)
             | ValueKind::Sync(_)
@@ -197,7 +197,7 @@ impl Key {
             }
             ValueKind::NodeId(_) => format!("1 to {}", NodeId::MAX),
             ValueKind::Shards(_) => format!("1 to {SHARDS_MAX}, or \"auto\""),
-            ValueKind::Cores(_) => format!("numbers up to {CORE_MAX}, each once"),
+            ValueKind::Cores(_) => format!("numbers up to {CORE_MAX}, without duplicates"),
             ValueKind::Name(_) => format!("1 to {NAME_BYTES_MAX} characters"),
             ValueKind::Pattern(_) | ValueKind::Address(..) => {
                 format!("at most {} characters", Address::TEXT_BYTES_MAX)
@@ -212,7 +212,7 @@ impl Key {
             ValueKind::Switch(_) => list_keywords(&SWITCHES),
             ValueKind::Flag(_) => "false, true".into(),
             ValueKind::InitialMembers(_) => {
-                format!("1 to {INITIAL_MEMBERS_MAX} nodes, each id and each address once")
+                format!("1 to {INITIAL_MEMBERS_MAX} nodes, with unique ids and addresses")
             }
         }
     }
@@ -350,7 +350,7 @@ impl Key {
                 *(field.set)(config) = u32::try_from(number).unwrap_or(SHARDS_MAX);
             }
             ValueKind::Size { .. } | ValueKind::Time { .. } => {
-                return Err(format!("needs its unit: must be {}, in quotes", self.type_description()));
+                return Err(format!("has no unit: must be {}, in quotes", self.type_description()));
             }
             _ => return Err(format!("must be {}, not a number", self.type_description())),
         }
@@ -391,10 +391,9 @@ impl Key {
             ValueKind::Address(field, _) => *(field.set)(config) = Some(parse_address(text)?),
             ValueKind::Pattern(field) => {
                 // Validates the pattern by expanding it with a sample node ID, host and port.
-                parse_address(
-                    &crate::expand_pattern(text, 1, "host", 9092)
-                        .ok_or("has another placeholder than {host}, {port}, {id} and {NUMBER+id}")?,
-                )?;
+                parse_address(&crate::expand_pattern(text, 1, "host", 9092).ok_or(
+                    "has an unknown placeholder; valid placeholders: {host}, {port}, {id} and {NUMBER+id}",
+                )?)?;
                 *(field.set)(config) = text.into();
             }
             ValueKind::Zone(field) => {
@@ -429,7 +428,7 @@ impl Key {
             | ValueKind::NodeId(_)
             | ValueKind::Shards(_)
             | ValueKind::InitialMembers(_) => {
-                return Err(format!("must be {}, not text", self.type_description()));
+                return Err(format!("must be {}, not a string", self.type_description()));
             }
         }
         Ok(())
@@ -498,17 +497,18 @@ fn parse_initial_members(
     for item in list {
         let Some(initial_member) = parse_initial_member(item, &mut report) else { continue };
         if members.iter().any(|member| member.id == initial_member.id) {
-            report(item.span(), format!("id {} is there twice", initial_member.id));
+            report(item.span(), format!("id {} is listed twice", initial_member.id));
         }
         for (i, address) in initial_member.addresses.iter().enumerate() {
             let is_duplicate = address.port() != 0 && initial_member.addresses[..i].contains(address);
             if is_duplicate || members.iter().any(|member| member.addresses.contains(address)) {
-                report(item.span(), format!("address {address} is there twice"));
+                report(item.span(), format!("address {address} is listed twice"));
             }
             // Only the node of a single-node cluster may use any free port or a wildcard, because no peer dials it.
             if list.len() > 1 && (address.port() == 0 || address.is_wildcard()) {
-                let problem =
-                    format!("{address} cannot be dialled by the other nodes: it needs a host and a port");
+                let problem = format!(
+                    "{address} is not reachable by other nodes: it needs a specific host and a port other than 0"
+                );
                 report(item.span(), problem);
             }
         }
@@ -544,16 +544,18 @@ fn parse_initial_member(item: &Spanned<DeValue<'_>>, report: DiagnosticSink<'_>)
                     .map(|address| match address.get_ref() {
                         DeValue::String(text) => parse_address(text),
                         other => Err(format!(
-                            "an address is a text such as \"10.0.0.1:7101\", not {}",
+                            "each address must be a string such as \"10.0.0.1:7101\", not {}",
                             toml_type_name(other)
                         )),
                     })
                     .collect();
                 list.map(|list| addresses = Some(list))
             }
-            ("address", _) => Err("address must be a text such as \"10.0.0.1:7101\"".into()),
-            ("addresses", _) => Err("addresses must be a list of texts, one for each shard".into()),
-            (other, _) => Err(format!("unknown key {other:?}; a node has id and address or addresses")),
+            ("address", _) => Err("address must be a string such as \"10.0.0.1:7101\"".into()),
+            ("addresses", _) => Err("addresses must be a list of strings, one for each shard".into()),
+            (other, _) => {
+                Err(format!("unknown key {other:?}; valid keys: id, and either address or addresses"))
+            }
         };
         if let Err(problem) = result {
             valid = false;
@@ -562,7 +564,7 @@ fn parse_initial_member(item: &Spanned<DeValue<'_>>, report: DiagnosticSink<'_>)
     }
     if valid && table.contains_key("address") && table.contains_key("addresses") {
         valid = false;
-        report(item.span(), "has both address and addresses: one of them says it".into());
+        report(item.span(), "has both address and addresses: set only one of them".into());
     }
     if !valid {
         return None;
@@ -601,9 +603,9 @@ fn parse_keyword<T: Copy>(choices: &[(&str, T)], text: &str) -> Result<T, String
 /// The name of a TOML value's type, for error messages.
 fn toml_type_name(value: &DeValue<'_>) -> &'static str {
     match value {
-        DeValue::String(_) => "text",
+        DeValue::String(_) => "a string",
         DeValue::Integer(_) => "a whole number",
-        DeValue::Float(_) => "a number with a point",
+        DeValue::Float(_) => "a floating-point number",
         DeValue::Boolean(_) => "true or false",
         DeValue::Datetime(_) => "a date",
         DeValue::Array(_) => "a list",

@@ -230,7 +230,7 @@ impl fmt::Display for Origin {
             Origin::Derived(rule) => write!(f, "default, {rule}"),
             Origin::Profile(name) => write!(f, "profile {name}"),
             Origin::ProfileFile { file, at } => write!(f, "profile {file}:{}:{}", at.line, at.column),
-            Origin::Set => f.write_str("set by the program"),
+            Origin::Set => f.write_str("set by the application"),
             Origin::Environment(variable) => write!(f, "environment {variable}"),
             Origin::Document { source_name, at } => write!(f, "{source_name}:{}:{}", at.line, at.column),
         }
@@ -269,7 +269,7 @@ impl Config {
             return Err(read_error(format!("it is larger than {}", unit::format_size(FILE_BYTES_MAX))));
         }
         String::from_utf8(bytes)
-            .map_err(|e| read_error(format!("it is not UTF-8 at byte {}", e.utf8_error().valid_up_to())))
+            .map_err(|e| read_error(format!("invalid UTF-8 at byte {}", e.utf8_error().valid_up_to())))
     }
 
     /// Parses and validates a TOML document, ignoring environment variables. `source_name` identifies the document in

@@ -39,25 +39,31 @@ pub static PROFILES: &[Profile] = &[
     Profile {
         name: "laptop",
         kind: ProfileKind::Device,
-        summary: "A workstation or a laptop, perhaps with several nodes on one disk. Three nodes fit into the 8 MiB of locked memory that Linux gives a user, and the WAL of each takes at least 64 MiB instead of 256 MiB once it has grown.",
+        summary: "A workstation or a laptop, perhaps with several nodes on one disk. Three nodes fit into the 8 MiB \
+                  of locked memory that Linux gives a user, and the minimum size of each node's WAL, once it has \
+                  grown, is 64 MiB instead of 256 MiB.",
         settings: &[("io.registered_memory", "2MiB"), ("wal.segment_size", "16MiB"), ("wal.cache", "16MiB")],
     },
     Profile {
         name: "cloud-ssd",
         kind: ProfileKind::Device,
-        summary: "A virtual machine with a network or virtio disk. Such hosts stall now and then, so heartbeat and elections are as patient as etcd's defaults.",
+        summary: "A virtual machine with a network or virtio disk. Such hosts stall now and then, so the heartbeat \
+                  interval and the election timeout match etcd's defaults.",
         settings: &[("replication.heartbeat", "100ms"), ("replication.election_timeout", "1s")],
     },
     Profile {
         name: "nvme",
         kind: ProfileKind::Device,
-        summary: "A local NVMe disk. At 1 GB/s the default segment and cache last for 67 ms, and these for a quarter of a second. The values follow from that rate, and were not measured on such a disk.",
+        summary: "A local NVMe disk. At 1 GB/s the default segment and cache fill in 67 ms, and these larger ones in \
+                  a quarter of a second. The values follow from that rate, and were not measured on such a disk.",
         settings: &[("wal.segment_size", "256MiB"), ("wal.cache", "256MiB")],
     },
     Profile {
         name: "hdd",
         kind: ProfileKind::Device,
-        summary: "A rotating disk, or any disk with slow syncs. At 7,200 revolutions a minute a sync takes 8 ms, in which the disk could write 1 MiB, so batches wait for their writers. The election time-out leaves room for a queue of some hundred seeks.",
+        summary: "A rotating disk, or any disk with slow fsyncs. At 7,200 rpm an fsync takes 8 ms, in which the disk \
+                  could write 1 MiB, so batches wait longer for more records (group commit). The election timeout \
+                  leaves room for a queue of a few hundred seeks.",
         settings: &[
             ("wal.batch_delay", "2ms"),
             ("wal.batch_target", "1MiB"),
@@ -74,7 +80,8 @@ pub static PROFILES: &[Profile] = &[
     Profile {
         name: "latency",
         kind: ProfileKind::Goal,
-        summary: "The shortest time for one append, and quick fail-over. Shards and callers poll instead of sleeping, which needs idle cores. The time-outs need a quiet network; the Raft paper recommends 150 to 300 ms.",
+        summary: "The lowest append latency, and fast failover. Shards and callers busy-poll instead of sleeping, \
+                  which needs idle cores. The timeouts need a quiet network; the Raft paper recommends 150 to 300 ms.",
         settings: &[
             ("io.spin", "500us"),
             ("replication.heartbeat", "20ms"),
@@ -84,13 +91,15 @@ pub static PROFILES: &[Profile] = &[
     Profile {
         name: "endurance",
         kind: ProfileKind::Goal,
-        summary: "Little wear of a fast flash disk under many small records. A shard writes a small batch at most once a millisecond, so an append waits up to that long on each node.",
+        summary: "Reduces the wear that many small records cause on a fast SSD. A shard writes a small batch at most \
+                  once a millisecond, so an append waits up to that long on each node.",
         settings: &[("wal.write_interval", "1ms"), ("wal.batch_target", "64KiB")],
     },
     Profile {
         name: "tiny",
         kind: ProfileKind::Goal,
-        summary: "For tests. Every bound is as low as is sensible, so that events that are rare elsewhere (a full queue, a new segment, a read from disk) happen all the time.",
+        summary: "For tests. Every limit is as low as is sensible, so that events that are rare elsewhere (a full \
+                  queue, a new segment, a read from disk) happen all the time.",
         settings: &[
             ("io.registered_memory", "0B"),
             ("io.ring_entries", "64"),
@@ -127,7 +136,8 @@ fn unknown_profile_message(name: &str) -> String {
     };
     let excerpt: String = name.chars().take(40).collect();
     format!(
-        "there is no profile {excerpt:?}; devices: {}; goals: {}; the name of a file has a / or ends with .toml",
+        "unknown profile {excerpt:?}; device profiles: {}; goal profiles: {}; the path of a profile file must contain \
+         a / or end with .toml",
         names_of(ProfileKind::Device),
         names_of(ProfileKind::Goal)
     )
@@ -137,7 +147,7 @@ fn unknown_profile_message(name: &str) -> String {
 /// problems.
 pub(super) fn apply(config: &mut Config, name: &str, dir: &Path) -> Result<(), Vec<String>> {
     if config.profile.len() >= PROFILES_MAX {
-        return Err(vec![format!("a configuration names at most {PROFILES_MAX} profiles")]);
+        return Err(vec![format!("a configuration can list at most {PROFILES_MAX} profiles")]);
     }
     if name.contains('/') || name.ends_with(".toml") {
         apply_file(config, name, &dir.join(name))?;
@@ -171,7 +181,10 @@ fn apply_built_in(config: &mut Config, name: &str) -> Result<(), String> {
     let profile = find_built_in(name).ok_or_else(|| unknown_profile_message(name))?;
     if let Some(other) = applied_profile(config, profile.kind) {
         let kind = if profile.kind == ProfileKind::Device { "device" } else { "goal" };
-        return Err(format!("is a second {kind} profile beside {:?}: one of each kind", other.name));
+        return Err(format!(
+            "is a second {kind} profile, in addition to {:?}: use only one of each kind",
+            other.name
+        ));
     }
     for (name, text) in profile.settings {
         let key = table::find(name).expect("built-in profiles set only declared keys");
@@ -208,7 +221,8 @@ pub(super) fn update_conflict_warnings(config: &mut Config) {
         };
         if *config.origin(key) == Origin::Profile(device.name) {
             let problem = format!(
-                "{:?} and {:?} conflict: {key} is {device_value}, as the device needs, and not {goal_value}. Set the key to choose",
+                "{:?} and {:?} conflict: {key} is {device_value}, not {goal_value}, because the device profile takes \
+                 precedence. Set the key explicitly to choose",
                 device.name, goal.name
             );
             config.warnings.push(Diagnostic {

@@ -31,10 +31,10 @@ impl Scope {
     /// Describes the scope for users.
     pub fn description(self) -> &'static str {
         match self {
-            Scope::Identity => "this node's own",
+            Scope::Identity => "specific to this node",
             Scope::Cluster => "the same on every node, fixed when the cluster is created",
             Scope::Bootstrap => {
-                "read once, by any one of the initial members, when the log default is created"
+                "read once, by any one of the initial members, when the log \"default\" is created"
             }
             Scope::Node => "may differ from node to node",
         }
@@ -111,7 +111,9 @@ pub fn reference() -> String {
             let _ = writeln!(page, "- No profile can set this key.");
         }
     }
-    page.push_str("\n## Relations\nThese relations are checked whenever a configuration is read:\n\n");
+    page.push_str(
+        "\n## Constraints between keys\nThese constraints are checked whenever a configuration is read:\n\n",
+    );
     for constraint in CONSTRAINTS.iter().filter(|constraint| !constraint.rule.is_empty()) {
         let _ = writeln!(page, "- {}", constraint.rule);
     }
@@ -121,7 +123,7 @@ pub fn reference() -> String {
 const INTRODUCTION: &str = r#"# Configuration
 
 One TOML file configures a node. The file is checked before anything is opened. Unknown keys, values out of bounds, missing
-units and contradictions between keys are refused. All diagnostics are reported at once, each with key, value, bound, line and column.
+units and contradictions between keys are rejected. All diagnostics are reported at once, each with key, value, bound, line and column.
 
 ```
 tidelog config init node.toml                     # a new file, with comments
@@ -168,22 +170,22 @@ every = "64MiB"
 Durations take `us`, `ms`, `s`, `min` or `m`, `h`, `d` and `w`. Sizes take `B`, `KiB` to `TiB` (powers of 1024), and `kB` to `TB`
 (powers of 1000, rounded down where a key needs a multiple). Fractions and sums work too: `1.5s`, `1h30m`.
 
-The environment overrides any key: `TIDELOG_WAL_SEGMENT_SIZE=32MiB` sets `segment_size` of `[wal]`. A value has no quotes, but
-`TIDELOG_CLUSTER_NODES` is written as in the file. A variable that names a section and none of its keys is refused. `TIDELOG_CLUSTER`
-is no key: it is the default of `--cluster`.
+The environment overrides any key: `TIDELOG_WAL_SEGMENT_SIZE=32MiB` sets `segment_size` of `[wal]`. Values are not quoted, but
+`TIDELOG_CLUSTER_NODES` is written as in the file. An unknown key in a known section is rejected. `TIDELOG_CLUSTER`
+is not a configuration key: it is the default of `--cluster`.
 
-The program writes this page from the table by which it checks configurations. A test compares the two.
+This page is generated from the table that Tidelog uses to validate configurations, and a test checks that it is up to date.
 "#;
 
 const PROFILE_RULES: &str = r#"
 ## Profiles
 A configuration names at most one built-in profile for the device, one for the goal, and any profile files:
-`profile = ["nvme", "latency", "tuned.toml"]`. `tidelog doctor` recommends the device's profile, and `tidelog tune` writes a file.
+`profile = ["nvme", "latency", "tuned.toml"]`. `tidelog doctor` recommends a device profile, and `tidelog tune` writes a file.
 
-- A name that has a `/` or ends with `.toml` is a file. Its path begins at the configuration's directory. It has sections and keys
-  like a configuration, but only keys that tune: no identity, addresses, retention, or assumptions about clocks.
+- A name that has a `/` or ends with `.toml` is a file. Its path is relative to the configuration's directory. It has sections and keys
+  like a configuration, but only tuning keys: no identity, addresses, retention, or assumptions about clocks.
 - The keys of the configuration override all profiles. Files override built-in profiles, and a later file overrides an earlier one.
-- Where the device's and the goal's profile set one key differently, the device's value holds, and a warning names both values.
+- If the device profile and the goal profile set a key differently, the device profile wins, and a warning shows both values.
 - No profile changes the meaning of an acknowledgement: the record is on stable storage on a majority of the replicas.
 
 "#;

@@ -66,14 +66,14 @@ configuration! {
         data_dir: PathBuf = Identity, Path, Required;
 
         /// Whether the node creates the data directory at startup if it is missing or empty. Otherwise the node rejects
-        /// such a directory, unless it joins a running cluster. Set the key for the first start only, or use
-        /// `tidelog init`. If it stays set and no node finds its volume, the nodes bootstrap a second, empty cluster of
-        /// the same name.
+        /// such a directory, unless it joins a running cluster. Set the key for the first start only, or use `tidelog
+        /// init`. If it stays set and all nodes start with empty directories, for example because their volumes are not
+        /// mounted, the nodes bootstrap a second, empty cluster of the same name.
         create: bool = Node, Flag, Literal("false");
 
-        /// The address on which the node listens; 0.0.0.0 stands for all addresses of the host. Shard s listens on
-        /// its port + s. With "auto" it is the node's entry in cluster.nodes, or node.advertise if there is no such
-        /// entry. `tidelog serve --listen` overrides this key.
+        /// The address on which the node listens; 0.0.0.0 stands for all addresses of the host. Shard N listens on this
+        /// port + N. With "auto" it is the node's entry in cluster.nodes, or node.advertise if there is no such entry.
+        /// `tidelog serve --listen` overrides this key.
         listen: Option<Address> = Node, Address("auto"), Literal("auto");
 
         /// The address at which peers and clients reach the node. The node announces it to its peers, and they adopt it
@@ -124,8 +124,8 @@ configuration! {
 
         /// The initial members and their addresses, with IP addresses or host names. The cluster is bootstrapped once,
         /// when all of them are connected. Afterwards the addresses are only seeds: each node announces its own address
-        /// (node.advertise), and one reachable seed is enough. A node that joins later need not be listed. Shard s of a
-        /// node listens on the port of its address + s, or on its own entry in the list of addresses.
+        /// (node.advertise), and one reachable seed is enough. A node that joins later need not be listed. Shard N of a
+        /// node listens on the port of the node's address + N, or on its own entry in the list of addresses.
         nodes: Vec<InitialMember> = Cluster, InitialMembers, Required;
 
         /// Initial number of partitions of the log "default". Each partition is an ordered sequence with its own
@@ -194,21 +194,20 @@ configuration! {
         /// are equally durable; which is faster depends on the device. With "auto", the I/O backend chooses.
         sync: SyncMethod = Node, Sync, Literal("auto");
 
-        /// Maximum size of a batch, which one fsync makes durable. Votes never wait for more than this. Once a batch
-        /// reaches 2MiB, it takes no further requests from this process, so the value matters only for large records
-        /// and for a follower that catches up.
+        /// Maximum size of a batch, which one fsync makes durable. A Raft vote never waits for a larger write than
+        /// this. Once a batch reaches 2MiB, it accepts no further requests from this process, so the value matters only
+        /// for large records and for a follower that catches up.
         batch_max: usize = Node, Size(BATCH_BYTES_MIN, BATCH_BYTES_MAX as u64, PAGE), Literal("4MiB");
 
         /// Longest time for which a batch waits for writers that were just acknowledged, so that their next records
         /// share one fsync (group commit). A batch waits only while such writers have been sending their next records
-        /// in time, and never longer than the last write took. Network clients are awaited only if the value is above
-        /// 300us. With 0s, no batch waits.
+        /// in time, and never longer than the last write took. A batch waits for network clients only if the value is
+        /// above 300us. With 0s, no batch waits.
         batch_delay: Duration = Node, Time(ms(0), ms(10)), Literal("300us");
 
         /// Minimum time from the start of one write to the start of the next. Each write takes at least 8KiB, so small
-        /// records on a fast disk are mostly padding unless they wait for each other. A write after a pause is not
-        /// delayed. A writer that waits for each acknowledgement appends at most once in this time. With 0s, no batch
-        /// waits.
+        /// records on a fast disk are mostly padding unless they are batched. A write after a pause is not delayed. A
+        /// writer that waits for each acknowledgement appends at most once in this time. With 0s, no batch waits.
         write_interval: Duration = Node, Time(ms(0), ms(10)), Literal("0s");
 
         /// Size at which a batch stops waiting (wal.batch_delay, wal.write_interval). A good value is the amount that
@@ -235,9 +234,9 @@ configuration! {
         checkpoint_every: u64 = Node, Size(MIB, 64 * GIB, PAGE), Literal("64MiB");
 
         /// Bytes of segments in which each shard retains its partitions' entries in arrival order. Above this budget,
-        /// the oldest half is rewritten into sorted segments. Entries that are removed within half the budget are
-        /// written only once. A larger budget takes more memory, and more space under load. Above twice the budget,
-        /// appends wait for the segment rewrite.
+        /// the oldest half is rewritten into sorted segments. Entries that are removed before half the budget has been
+        /// written after them are never rewritten. A larger budget takes more memory, and more space under load. Above
+        /// twice the budget, appends wait for the segment rewrite.
         budget: u64 = Node, Size(64 * MIB, 1024 * GIB, PAGE), Literal("4GiB");
 
         /// Idle time after which one empty batch is written. It proves to a later recovery that the last records were
@@ -274,8 +273,8 @@ configuration! {
 
         /// A disk counts as stalled when the oldest record that waits for it is older than this, even if the disk
         /// reports no error. A node with a stalled disk neither helps to elect a leader nor starts an election. It
-        /// transfers its leaderships where a majority of the other replicas have responsive disks. Should be longer
-        /// than any write takes on a healthy disk.
+        /// transfers the leadership of each partition in which a majority of the other replicas have responsive disks.
+        /// Should be longer than any write takes on a healthy disk.
         stall_timeout: Duration = Node, Time(ms(20), ms(1_000_000)), Derived {
             rule: "2 x replication.election_timeout",
             derive: |config| {
@@ -288,9 +287,9 @@ configuration! {
         /// milliseconds. 0ms turns leader balancing off.
         balance_after: Duration = Node, Time(ms(0), TEN_YEARS), Literal("1min");
 
-        /// With "on", a leader sends an entry only once it is durable on its own disk. A power loss of all nodes then
-        /// leaves no partition of three or more voters waiting for an operator. An append waits for two writes in a
-        /// row, instead of one. Set it on all nodes.
+        /// With "on", a leader sends an entry only once it is durable on its own disk. Partitions with three or more
+        /// voters then recover from a power loss of all nodes without an operator. The cost is latency, because an
+        /// append waits for two consecutive writes instead of one. Set it on all nodes.
         leader_first: Switch = Node, Switch, Literal("off");
 
         /// With "on", leaders serve reads at the consistency level "lease" from their own state, without contacting the
@@ -308,10 +307,10 @@ configuration! {
         /// paused or migrated.
         clock_drift: u32 = Node, Count(1, 100_000), Literal("1000");
 
-        /// Largest step of the wall clock that the node adopts automatically for timestamps, retention and session
-        /// expiry. It adopts a step immediately at startup, and at a twentieth of the elapsed time while it runs.
-        /// Downtime counts as a step. A larger step is ignored until `tidelog cluster accept-time` confirms it, and
-        /// `tidelog status` reports that.
+        /// Largest step (jump) of the wall clock that the node adopts automatically for timestamps, retention and
+        /// session expiry. At startup the node adopts a step immediately; while it runs, it slews its time by at most
+        /// 50 ms per second. Downtime counts as a step. A larger step is ignored until `tidelog cluster accept-time`
+        /// confirms it, and `tidelog status` reports the ignored step.
         time_step: Duration = Node, Time(ms(10_000), TEN_YEARS), Literal("7d");
 
         /// Maximum number of unacknowledged append messages, for each partition and peer.
@@ -322,9 +321,9 @@ configuration! {
         in_flight_bytes: u64 = Node, Size(IN_FLIGHT_BYTES_MIN, 4 * GIB, 1), Literal("16MiB");
 
         /// Bytes of entries per second that a shard reads from its disk for each lagging peer, while clients append.
-        /// The effective rate is at least twice the WAL's write rate, so that every peer catches up in any case. There
-        /// is no limit without appends, nor while a partition's newest entries are missing on a majority. 0B means
-        /// unlimited.
+        /// The effective rate is at least twice the WAL's write rate, so that every peer catches up in any case. The
+        /// limit does not apply while no client appends, or while a partition's newest entries are missing on a
+        /// majority. 0B means unlimited.
         catch_up_rate: u64 = Node, Size(0, 64 * GIB, 1), Literal("32MiB");
 
         /// Maximum number of records of a partition that the leader has accepted but that are not on a majority yet.
@@ -341,8 +340,9 @@ configuration! {
         /// Maximum number of client connections of each shard. A client connects to every shard that it uses. If the
         /// key is not set, the number is lowered to fit the process's limit on file descriptors. At the limit, a new
         /// connection replaces a connection of the client that has the most, or a connection that has been idle for a
-        /// second. Otherwise it is rejected. Peers have their own slots. Each connection takes a file descriptor, so
-        /// the node checks at startup that connections, WAL and peers fit the limit of the process.
+        /// second. Otherwise it is rejected. Connections between nodes do not count against this limit. Each connection
+        /// takes a file descriptor, so the node checks at startup that connections, WAL and peers fit the limit of the
+        /// process.
         client_connections: usize = Node, Count(1, 5_000), Literal("1024");
 
         /// Maximum number of requests in flight on one client connection. Above it, the node applies backpressure: it
@@ -360,8 +360,8 @@ configuration! {
         client_bytes: usize = Node, Size(IN_FLIGHT_BYTES_MIN, 64 * GIB, 1), Literal("256MiB");
 
         /// Maximum number of connections that have not yet identified themselves as a client or a peer, divided evenly
-        /// among the shards. When another connection arrives, the oldest of them from the host that has the most is
-        /// rejected. Each connection takes a file descriptor.
+        /// among the shards. When another connection arrives, the node rejects the oldest unidentified connection of
+        /// the host that has the most. Each connection takes a file descriptor.
         unspoken_connections: usize = Node, Count(16, 5_000), Literal("512");
 
         /// Maximum number of sessions that one client connection can open in one partition within
@@ -371,10 +371,10 @@ configuration! {
         sessions_per_connection: usize = Node, Count(1, 1 << 20), Literal("256");
 
         /// Time without an append after which a session expires. From then on its requests are rejected, including
-        /// retries, and its slot is free. Expiry uses replicated time, so all replicas agree on it. The value is
-        /// written into the log when a session is opened, and applies for the lifetime of that session. While a
-        /// partition has more than 2048 sessions that cannot be evicted, new sessions get a shorter time, down to a
-        /// minute. Should be the same on all nodes, because the leader's value counts.
+        /// retries, and its slot is free. Expiry uses replicated time (the source of record timestamps), so all
+        /// replicas agree on it. The value is written into the log when a session is opened, and applies for the
+        /// lifetime of that session. While a partition has more than 2048 sessions that cannot be evicted, new sessions
+        /// get a shorter time, down to a minute. Should be the same on all nodes, because the leader's value counts.
         session_expiry: Duration = Node, Time(ms(1_000), TEN_YEARS), Literal("1h");
 
         /// Maximum bytes of records from peers that a shard buffers while its WAL has no room for them, because the
@@ -389,8 +389,8 @@ configuration! {
 
     /// Snapshots of state machines.
     snapshot: SnapshotSection {
-        /// Bytes of a partition's log after which its state machine takes a snapshot, or flushes if it keeps its state
-        /// on disk. A partition without a state machine has no snapshots.
+        /// Number of bytes appended to a partition's log after which its state machine takes a snapshot, or flushes if
+        /// it keeps its state on disk. A partition without a state machine has no snapshots.
         every: u64 = Node, Size(MIB, 1 << 40, 1), Literal("64MiB");
 
         /// Time after which a state machine takes a snapshot, if it has applied anything since the last one. With 0s,
@@ -400,9 +400,9 @@ configuration! {
 
     /// Retention of logs.
     retention: RetentionSection {
-        /// Age at which records of the log "default" are removed, in replicated time. The leader proposes to advance
-        /// the start of the log, so the start is the same on all replicas. 0s turns retention by age off. After the
-        /// bootstrap, only `tidelog log alter` changes the setting.
+        /// Age at which records of the log "default" are removed, measured in replicated time (the source of record
+        /// timestamps). The leader proposes to advance the start of the log, so the start is the same on all replicas.
+        /// 0s turns retention by age off. After the bootstrap, only `tidelog log alter` changes the setting.
         age: Duration = Bootstrap, Time(ms(0), TEN_YEARS), Literal("0s");
 
         /// Size of a partition of the log "default" above which its oldest records are removed, by advancing the start
@@ -412,11 +412,11 @@ configuration! {
         /// the setting.
         bytes: u64 = Bootstrap, Size(0, 1 << 50, 1), Literal("0B");
 
-        /// Maximum bytes of a partition's log that are retained for a lagging replica, although a snapshot or the start
-        /// of the log would free them. A follower retains as much, in case it is elected, until its leader reports that
-        /// all replicas have the entries. A replica that lags further restarts its log after the removed records; with
-        /// a state machine it needs a snapshot. These entries are freed when the disk is short of space, so you need
-        /// not provision space for them.
+        /// Maximum bytes of a partition's log that are retained for a lagging replica, even though a snapshot, a trim
+        /// or retention would otherwise free them. A follower retains the same amount, in case it is elected, until its
+        /// leader reports that all replicas have the entries. A replica that lags further discards its log and
+        /// continues after the removed records; if it has a state machine, it needs a snapshot. These entries are freed
+        /// when the disk is short of space, so you need not provision space for them.
         follower_bytes: u64 = Node, Size(0, 1 << 50, 1), Literal("64MiB");
 
         /// Longest time for which entries are retained for a lagging replica. After this time without a new
@@ -454,7 +454,7 @@ configuration! {
         listen: Option<Address> = Node, Address("none"), Literal("none");
 
         /// The latency at which a durable write counts as slow. The node raises the alarm disk_slow if most writes
-        /// within ten seconds are slow, or if slow writes take up three of these seconds.
+        /// within ten seconds are slow, or if slow writes add up to three of those ten seconds.
         slow_write: Duration = Node, Time(ms(1), TEN_YEARS), Literal("100ms");
 
         /// The node raises the alarm cursor_behind if a cursor retains this many bytes of a partition that the node
@@ -476,14 +476,15 @@ configuration! {
         listen: Option<Address> = Node, Address("none"), Literal("none");
 
         /// The address at which clients reach the gateway of any node. {host} stands for the host of that node's own
-        /// address, {id} for its id, {9091+id} for such a sum, and {port} for the port of kafka.listen on this node.
+        /// address, {id} for its id, {9091+id} for a number plus the id, and {port} for the port of kafka.listen on
+        /// this node.
         advertise: String = Node, Pattern, Literal("{host}:{port}");
 
         /// Number of threads that serve connections. They validate and copy every batch.
         threads: usize = Node, Count(1, 64), Literal("1");
 
         /// Maximum number of connections. A client that is not an admin may hold only as many connections as remain
-        /// free.
+        /// free, so a single client can use about half of them.
         connections: usize = Node, Count(2, 100_000), Literal("1024");
 
         /// Memory for requests and responses. Clients wait while it is exhausted.
@@ -498,7 +499,8 @@ configuration! {
         /// Time for which a new consumer group waits for another member before it rebalances.
         rebalance_delay: Duration = Node, Time(ms(0), TEN_YEARS), Literal("3s");
 
-        /// Time without members and commits after which a consumer group loses its offsets.
+        /// Time after which the committed offsets of a consumer group expire, if the group has had no members and no
+        /// commits.
         offsets_retention: Duration = Node, Time(ms(1000), TEN_YEARS), Literal("168h");
     }
 
@@ -525,8 +527,9 @@ configuration! {
         /// same value on all nodes.
         admins: Vec<String> = Node, Clients, Literal("admin");
 
-        /// The ID of a member that this node trusts based on its certificate alone, or 0. Set it for one start of a
-        /// node that was offline, if none of the members that it knows is running.
+        /// The ID of a member that this node trusts based on its certificate alone, or 0. A node that was offline
+        /// learns of new members only from a member that it already knows. If none of those is running, start the node
+        /// once with this key set to the ID of a new member.
         vouch_for: u64 = Node, Count(0, NodeId::MAX.0), Literal("0");
 
         /// Whether a node in the mode "tls" still accepts plaintext connections, which have all permissions. Use this

@@ -122,7 +122,7 @@ fn every_key_rejects_out_of_bounds_value_and_reports_bounds() {
                 vec![]
             }
             ValueKind::Clients(_) => {
-                assert!(single_diagnostic(key, "\"a,b c\"").problem.contains("letters"));
+                assert!(single_diagnostic(key, "\"a,b c\"").problem.contains("characters from A-Z"));
                 vec![]
             }
             ValueKind::Path(_) | ValueKind::File(_) => {
@@ -172,14 +172,14 @@ fn missing_required_keys_are_reported() {
 #[test]
 fn unknown_names_are_rejected_with_suggestion() {
     for (extra_toml, line, column, expected) in [
-        ("[wal]\nsegmentsize = \"16MiB\"\n", 2, 1, "is \"segment_size\" meant?"),
-        ("[wal]\nheartbeat = \"50ms\"\n", 2, 1, "it stands in [replication]"),
-        ("[wal]\nfsync = \"off\"\n", 2, 1, "is \"sync\" meant?"),
-        ("[wal]\nwhatever = 1\n", 2, 1, "there are segment_size, allocate_from, sync"),
+        ("[wal]\nsegmentsize = \"16MiB\"\n", 2, 1, "did you mean \"segment_size\"?"),
+        ("[wal]\nheartbeat = \"50ms\"\n", 2, 1, "it belongs in [replication]"),
+        ("[wal]\nfsync = \"off\"\n", 2, 1, "did you mean \"sync\"?"),
+        ("[wal]\nwhatever = 1\n", 2, 1, "valid keys: segment_size, allocate_from, sync"),
         // Nothing implements this section, so accepting it would mislead.
-        ("[trust]\nmode = \"tls\"\n", 1, 2, "there are admin, cluster, io"),
-        ("[wall]\n", 1, 2, "is [wal] meant?"),
-        ("[whatever]\n", 1, 2, "there are admin, cluster, io"),
+        ("[trust]\nmode = \"tls\"\n", 1, 2, "valid sections: admin, cluster, io"),
+        ("[wall]\n", 1, 2, "did you mean [wal]?"),
+        ("[whatever]\n", 1, 2, "valid sections: admin, cluster, io"),
     ] {
         let errors = diagnostics(&config_text(extra_toml));
         assert_eq!(errors.len(), 1, "{extra_toml}: {errors:?}");
@@ -191,7 +191,7 @@ fn unknown_names_are_rejected_with_suggestion() {
         );
     }
     let errors = diagnostics(&format!("heartbeat = \"50ms\"\n{}", config_text("")));
-    assert!(errors[0].problem.contains("stands in [replication]"), "{}", errors[0]);
+    assert!(errors[0].problem.contains("belongs in [replication]"), "{}", errors[0]);
 }
 
 #[test]
@@ -250,20 +250,20 @@ fn each_initial_member_is_validated() {
         ("{ address = \"127.0.0.1:7101\" }".into(), "id is missing"),
         ("{ id = 0, address = \"127.0.0.1:7101\" }".into(), "1 or more"),
         ("{ id = 1, address = \"node1\" }".into(), "IP:port or host:port"),
-        ("{ id = 1, address = 7101 }".into(), "must be a text"),
-        ("{ id = 1, addresses = [] }".into(), "must be a list of texts"),
+        ("{ id = 1, address = 7101 }".into(), "must be a string"),
+        ("{ id = 1, addresses = [] }".into(), "must be a list of strings"),
         ("{ id = 1, port = 7101, address = \"127.0.0.1:7101\" }".into(), "unknown key \"port\""),
         (
             "{ id = 1, address = \"127.0.0.1:7101\", addresses = [\"127.0.0.1:7101\"] }".into(),
             "both address and addresses",
         ),
-        (format!("{first_node}, {{ id = 1, address = \"127.0.0.1:7102\" }}"), "id 1 is there twice"),
+        (format!("{first_node}, {{ id = 1, address = \"127.0.0.1:7102\" }}"), "id 1 is listed twice"),
         (
             format!("{first_node}, {{ id = 2, address = \"127.0.0.1:7101\" }}"),
-            "127.0.0.1:7101 is there twice",
+            "127.0.0.1:7101 is listed twice",
         ),
-        (format!("{first_node}, {{ id = 2, address = \"0.0.0.0:7102\" }}"), "cannot be dialled"),
-        (format!("{first_node}, {{ id = 2, address = \"127.0.0.1:0\" }}"), "cannot be dialled"),
+        (format!("{first_node}, {{ id = 2, address = \"0.0.0.0:7102\" }}"), "not reachable by other nodes"),
+        (format!("{first_node}, {{ id = 2, address = \"127.0.0.1:0\" }}"), "not reachable by other nodes"),
     ] {
         let errors = diagnostics(&with_nodes(&nodes));
         assert_eq!(errors.len(), 1, "{nodes}: {errors:?}");
@@ -291,7 +291,7 @@ fn constraints_between_keys_are_enforced() {
             "node.listen",
             "set node.advertise",
         ),
-        ("", "", "replication = 5\n", "cluster.replication", "there are 3"),
+        ("", "", "replication = 5\n", "cluster.replication", "number of nodes, which is 3"),
         (
             "",
             "",
@@ -335,7 +335,7 @@ fn constraints_between_keys_are_enforced() {
 #[test]
 fn questionable_values_are_accepted_with_warning() {
     for (extra_toml, key, expected) in [
-        ("replication = 2\n", "cluster.replication", "than 1 do"),
+        ("replication = 2\n", "cluster.replication", "no more node failures than 1"),
         ("[replication]\nchannel_timeout = \"400ms\"\n", "replication.channel_timeout", "busy node"),
     ] {
         let config = Config::parse(&config_text(extra_toml), "node.toml").unwrap();
@@ -374,9 +374,9 @@ fn keys_override_profiles() {
 #[test]
 fn invalid_profile_lists_are_rejected() {
     for (profile, column, expected) in [
-        ("[\"laptop\", \"hdd\"]", 22, "second device profile beside \"laptop\""),
+        ("[\"laptop\", \"hdd\"]", 22, "second device profile, in addition to \"laptop\""),
         ("[\"tiny\", \"latency\"]", 20, "second goal profile"),
-        ("[\"turbo\"]", 12, "devices: laptop, cloud-ssd, nvme, hdd; goals: balanced"),
+        ("[\"turbo\"]", 12, "device profiles: laptop, cloud-ssd, nvme, hdd; goal profiles: balanced"),
         ("7", 11, "must be a list of names"),
         ("[7]", 11, "must be a list of names"),
     ] {
@@ -480,13 +480,13 @@ fn profile_files_override_built_in_profiles_and_earlier_files() {
 #[test]
 fn profile_file_accepts_only_valid_tunable_keys() {
     for (content, expected) in [
-        ("[node]\nid = 2\n", "p.toml:2:1: node.id: does not tune"),
-        ("[node]\nplace = \"unchecked\"\n", "does not tune"),
-        ("[retention]\nbytes = \"1GiB\"\n", "does not tune"),
-        ("[replication]\nlease_reads = \"on\"\n", "does not tune"),
-        ("profile = \"p.toml\"\n", "cannot name profiles"),
+        ("[node]\nid = 2\n", "p.toml:2:1: node.id: cannot be set in a profile"),
+        ("[node]\nplace = \"unchecked\"\n", "cannot be set in a profile"),
+        ("[retention]\nbytes = \"1GiB\"\n", "cannot be set in a profile"),
+        ("[replication]\nlease_reads = \"on\"\n", "cannot be set in a profile"),
+        ("profile = \"p.toml\"\n", "cannot include other profiles"),
         ("[wal]\nin_flight = 9\n", "p.toml:2:13: wal.in_flight = 9: must be within 1 to 4"),
-        ("[wal\n", "not TOML"),
+        ("[wal\n", "invalid TOML"),
         ("[replication]\nheartbeat = \"1s\"\n", "replication.heartbeat comes from profile p.toml:2:13"),
     ] {
         let message = load_with_files("\"p.toml\"", "", &[("p.toml", content)]).unwrap_err().to_string();
@@ -512,7 +512,7 @@ fn keys_are_set_and_read_by_name() {
         (config.get("node.data_dir").unwrap().as_str(), config.changed_tunables()),
         ("it's \"here\"", vec![])
     );
-    assert!(config.set("wal.inflight", "2").unwrap_err().to_string().contains("is wal.in_flight meant?"));
+    assert!(config.set("wal.inflight", "2").unwrap_err().to_string().contains("did you mean wal.in_flight?"));
     assert!(config.set("wal.in_flight", "5").unwrap_err().to_string().contains("1 to 4"));
     assert_same(&config, &original_config);
     config.set("replication.heartbeat", "20ms").unwrap();
@@ -642,7 +642,7 @@ fn duplicate_shard_address_is_rejected() {
         text.replacen(single_address, &format!("addresses = [{addresses}]"), 1)
     };
     let duplicate = &diagnostics(&with_addresses("\"127.0.0.1:7001\", \"127.0.0.1:7001\""))[0];
-    assert!(duplicate.key == "cluster.nodes" && duplicate.problem.contains("there twice"), "{duplicate:?}");
+    assert!(duplicate.key == "cluster.nodes" && duplicate.problem.contains("listed twice"), "{duplicate:?}");
     assert!(Config::parse(&with_addresses("\"127.0.0.1:7001\", \"127.0.0.1:7002\""), "node.toml").is_ok());
 }
 
@@ -748,5 +748,5 @@ fn wildcard_listen_address_is_never_advertised() {
     assert_eq!(addresses(2, "listen = '[::]:5'\nadvertise = 'db2:20'").unwrap(), "[::]:6 db2:20");
     assert!(addresses(2, "listen = '0.0.0.0:10'").unwrap_err().contains("set node.advertise"));
     assert!(addresses(1, "listen = '0.0.0.0:20'").unwrap_err().contains("set node.advertise"));
-    assert!(addresses(1, "advertise = '0.0.0.0:10'").unwrap_err().contains("cannot be dialled"));
+    assert!(addresses(1, "advertise = '0.0.0.0:10'").unwrap_err().contains("not reachable by other nodes"));
 }

@@ -66,7 +66,7 @@ pub enum UnitError {
         example: &'static str,
     },
     /// The value is not zero but would be rounded to zero, which often means "no limit".
-    #[error("{text:?} is too small, but not zero")]
+    #[error("{text:?} is too small: it would be rounded down to zero")]
     TooSmall {
         /// The text.
         text: String,

@@ -11,13 +11,13 @@ pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum DecodeError {
     /// The input is too short or too long.
-    #[error("a replica's state has another length than it says")]
+    #[error("the replica state is corrupt: its length does not match its contents")]
     Length,
     /// The bytes have an unknown format version.
-    #[error("version {0} of a replica's state is not known to this program")]
+    #[error("the replica state has unsupported format version {0}")]
     Version(u64),
     /// The named part is inconsistent with the rest of the state.
-    #[error("the {0} of a replica's state contradict the rest of it")]
+    #[error("the replica state is corrupt: inconsistent {0}")]
     Contradiction(&'static str),
 }
 
@@ -25,10 +25,10 @@ pub enum DecodeError {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LoadError {
     /// The state was written in another format version.
-    #[error("a saved replica of version {0} is not known to this version")]
+    #[error("the saved replica has unsupported format version {0}")]
     Version(u64),
     /// A field contradicts another, or is out of its range.
-    #[error("the {0} of a saved replica contradict it")]
+    #[error("the saved replica is corrupt: inconsistent {0}")]
     Contradiction(&'static str),
     /// An error in a section that snapshots also contain.
     #[error(transparent)]

@@ -17,19 +17,19 @@ pub(crate) fn check_write(operation: &'static str, offset: u64, data: &[Bytes]) 
         return invalid("the offset is not a multiple of 4096");
     }
     if data.is_empty() || data.len() > BUFFERS_MAX {
-        return invalid("between 1 and 1024 pieces can be written at once");
+        return invalid("a write must have 1 to 1024 buffers");
     }
     let mut total_bytes = 0;
     for buffer in data {
         if buffer.is_empty() || !buffer.len().is_multiple_of(PAGE_BYTES) || !is_aligned(buffer.as_ptr()) {
-            return invalid("a piece is empty, not aligned to 4096 or not a multiple of it long");
+            return invalid("a buffer is empty, or its address or length is not a multiple of 4096");
         }
         total_bytes += buffer.len();
     }
     if total_bytes > BYTES_MAX
         || offset.checked_add(total_bytes as u64).is_none_or(|end| end > i64::MAX as u64)
     {
-        return invalid("too large, or beyond any file's end");
+        return invalid("the write is too large, or ends past the maximum file offset");
     }
     Ok(total_bytes)
 }
@@ -44,7 +44,7 @@ pub(crate) fn check_read(offset: u64, buffer: &AlignedBuf) -> Result<(), IoError
         return invalid("the buffer's length is 0, above 1 GiB or not a multiple of 4096");
     }
     if offset.checked_add(buffer.len() as u64).is_none_or(|end| end > i64::MAX as u64) {
-        return invalid("beyond any file's end");
+        return invalid("the read ends past the maximum file offset");
     }
     Ok(())
 }

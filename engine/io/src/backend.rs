@@ -20,8 +20,8 @@ pub enum BackEndError {
     },
     /// The kernel has no io_uring, or a seccomp filter hides it.
     #[error(
-        "io_uring is not there (kernel {kernel}; a container's filter may hide it). Use Linux 5.11 or later, \
-         or set `backend = \"blocking\"` under [io] in the configuration"
+        "io_uring is not available (kernel {kernel}; a container's seccomp filter may hide it). Use Linux 5.11 or \
+         later, or set `backend = \"blocking\"` under [io] in the configuration"
     )]
     Absent {
         /// The kernel's release.
@@ -29,14 +29,14 @@ pub enum BackEndError {
     },
     /// The limit on locked memory is too low to create a ring.
     #[error(
-        "the kernel has no memory for an io_uring: raise the limit on locked memory (`ulimit -l`), or set \
-         `backend = \"blocking\"` under [io] in the configuration"
+        "not enough memory to set up io_uring: raise the limit on locked memory (`ulimit -l`), or set `backend = \
+         \"blocking\"` under [io] in the configuration"
     )]
     Memory,
     /// The kernel's io_uring is too old.
     #[error(
-        "the io_uring of kernel {kernel} lacks: {missing}. Use Linux 5.11 or later, or set `backend = \"blocking\"` \
-         under [io] in the configuration"
+        "io_uring in kernel {kernel} does not support: {missing}. Use Linux 5.11 or later, or set `backend = \
+         \"blocking\"` under [io] in the configuration"
     )]
     Missing {
         /// The kernel's release.
@@ -46,8 +46,8 @@ pub enum BackEndError {
     },
     /// This binary was built without the `uring` feature.
     #[error(
-        "this program was built without io_uring. Use one with it, or set `backend = \"blocking\"` under [io] in the \
-         configuration"
+        "this binary was built without io_uring. Use a build with io_uring, or set `backend = \"blocking\"` under [io] \
+         in the configuration"
     )]
     NotBuilt,
     /// The options cannot be satisfied.
@@ -71,10 +71,14 @@ impl BackEndError {
     pub(crate) fn cause(&self) -> String {
         match self {
             BackEndError::Forbidden { reason } => (*reason).into(),
-            BackEndError::Absent { kernel } => format!("kernel {kernel} lacks it, or a filter hides it"),
+            BackEndError::Absent { kernel } => {
+                format!("kernel {kernel} does not support it, or a seccomp filter hides it")
+            }
             BackEndError::Memory => "the limit on locked memory (`ulimit -l`) is too low".into(),
-            BackEndError::Missing { kernel, missing } => format!("that of kernel {kernel} lacks: {missing}"),
-            BackEndError::NotBuilt => "this program was built without it".into(),
+            BackEndError::Missing { kernel, missing } => {
+                format!("kernel {kernel} does not support: {missing}")
+            }
+            BackEndError::NotBuilt => "this binary was built without it".into(),
             BackEndError::Options { .. } | BackEndError::System { .. } => self.to_string(),
         }
     }

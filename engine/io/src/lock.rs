@@ -55,7 +55,9 @@ impl LockError {
     pub fn in_use_message(holder: Option<u32>) -> String {
         let holder_description = match holder {
             // A process in another container may have the same pid.
-            Some(pid) if pid == std::process::id() => format!("this process, or another with its pid {pid}"),
+            Some(pid) if pid == std::process::id() => {
+                format!("this process, or another process with the same pid {pid}")
+            }
             Some(pid) => format!("another process (pid {pid})"),
             None => "another process".into(),
         };

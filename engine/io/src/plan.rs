@@ -51,7 +51,7 @@ impl IoPlan {
         let sync_reason;
         (options.sync, sync_reason) = match options.sync {
             SyncMode::Auto => choose_sync(back_end, storage),
-            sync => (sync, "it is configured"),
+            sync => (sync, "set in the configuration"),
         };
         if options.polled
             && let Some(reason) = polling_unavailable_reason(back_end, options.sync, storage)
@@ -83,7 +83,7 @@ impl IoPlan {
             // rings since the plan probed io_uring.
             Err(error @ BackEndError::Memory) if self.is_auto => {
                 tracing::warn!(
-                    "io_uring is not available: {}. This shard uses blocking calls",
+                    "io_uring is not available: {}. This shard falls back to blocking I/O",
                     error.cause()
                 );
                 open(BackEnd::Blocking)
@@ -102,17 +102,25 @@ impl IoPlan {
 fn choose_sync(back_end: BackEnd, storage: &Storage) -> (SyncMode, &'static str) {
     let is_slow = |device: &&Device| matches!(device.kind, DeviceKind::Hdd | DeviceKind::Network);
     match &storage.device {
-        None => (SyncMode::Dsync, "the device is not known, and one operation costs less than two"),
+        None => (
+            SyncMode::Dsync,
+            "the device is unknown, and one O_DSYNC write costs less than a write and an fsync",
+        ),
         Some(device) if device.volatile_cache == Some(false) => {
             (SyncMode::Dsync, "the device has no volatile cache, so a write needs no flush")
         }
         Some(device) if device.fua == Some(true) => {
             (SyncMode::Dsync, "the device has FUA, so a write needs no flush")
         }
-        Some(device) if back_end == BackEnd::Uring && device.leaves().iter().any(is_slow) => {
-            (SyncMode::Fdatasync, "each write needs a slow flush, which then does not wait for a busy core")
-        }
-        Some(_) => (SyncMode::Dsync, "each write needs a flush, and one operation costs less than two"),
+        Some(device) if back_end == BackEnd::Uring && device.leaves().iter().any(is_slow) => (
+            SyncMode::Fdatasync,
+            "each write needs a slow flush, and a separate fdatasync starts it without waiting \
+                 for a busy CPU core",
+        ),
+        Some(_) => (
+            SyncMode::Dsync,
+            "each write needs a flush, and one O_DSYNC write costs less than a write and an fsync",
+        ),
     }
 }
 
@@ -123,7 +131,7 @@ fn polling_unavailable_reason(back_end: BackEnd, sync: SyncMode, storage: &Stora
     Some(match device {
         _ if back_end != BackEnd::Uring => "it needs io_uring",
         None => {
-            "the device has no poll queues; an NVMe disk gets them with the kernel parameter nvme.poll_queues"
+            "the device has no poll queues; for an NVMe disk, enable them with the kernel parameter nvme.poll_queues"
         }
         _ if !matches!(file_system, Some("ext4" | "xfs")) => "it needs ext4 or XFS",
         Some(device) if device.volatile_cache != Some(false) && device.fua != Some(true) => {

@@ -81,7 +81,7 @@ impl Resolver {
         let to_error = |reason: String| misuse("look up", &address, reason);
         let waiting_count = self.waiting.get(name).map_or(0, Vec::len);
         if waiting_count >= WAITING_MAX || waiting_count == 0 && self.waiting.len() >= LOOKUPS_MAX {
-            return Err(to_error("too many lookups wait for the name service".into()));
+            return Err(to_error("too many pending DNS lookups".into()));
         }
         if waiting_count == 0 {
             let (name, lookup, result_tx, waker) =
@@ -127,7 +127,7 @@ impl Resolver {
             for mut op in self.waiting.remove(&name).unwrap_or_default() {
                 match &addresses {
                     Ok(addresses) if addresses.is_empty() => {
-                        ready.push(op.failure("the name has no address".into()))
+                        ready.push(op.failure("the host name resolves to no address".into()))
                     }
                     Ok(addresses) => {
                         op.untried.clone_from(addresses);

@@ -41,7 +41,7 @@ pub fn on_termination(callback: impl Fn(u64) + Send + 'static) -> Result<(), IoE
     let fd = unsafe { OwnedFd::from_raw_fd(fd) };
     SIGNAL_EVENTFD
         .compare_exchange(-1, fd.as_raw_fd(), Ordering::AcqRel, Ordering::Acquire)
-        .map_err(|_| misuse("signal", "termination", "somebody listens already"))?;
+        .map_err(|_| misuse("signal", "termination", "a signal handler is already installed"))?;
     // Leak the descriptor, because the signal handler uses it for the rest of the process's lifetime.
     let fd = std::mem::ManuallyDrop::new(fd).as_raw_fd();
     std::thread::Builder::new()
@@ -114,7 +114,7 @@ pub fn send(pid: u32, signal: Signal) -> Result<(), IoError> {
     };
     // `kill` would interpret 0 and negative numbers as process groups.
     let pid = libc::pid_t::try_from(pid).ok().filter(|pid| *pid > 0);
-    let pid = pid.ok_or_else(|| misuse("signal", "process", "not a process id"))?;
+    let pid = pid.ok_or_else(|| misuse("signal", "process", "invalid process id"))?;
     // SAFETY: no memory is passed.
     check(unsafe { libc::kill(pid, number) }).map(drop).map_err(|errno| signal_error(errno, "process"))
 }

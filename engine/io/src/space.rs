@@ -21,14 +21,14 @@ pub struct Space {
 /// # Errors
 /// If `path` does not exist, or the query fails.
 pub fn space(path: &Path) -> Result<Space, IoError> {
-    let raw_path = c_path("ask for space of", path)?;
+    let raw_path = c_path("query free space of", path)?;
     // SAFETY: an all-zero statvfs is a valid value.
     let mut stats: libc::statvfs = unsafe { std::mem::zeroed() };
     retry_on_eintr(|| {
         // SAFETY: the path is a C string that outlives the call, `stats` is valid for writing during it.
         check(unsafe { libc::statvfs(raw_path.as_ptr(), &mut stats) })
     })
-    .map_err(|errno| file_error(errno, "ask for space of", path))?;
+    .map_err(|errno| file_error(errno, "query free space of", path))?;
     let to_bytes = |blocks: u64| blocks.saturating_mul(stats.f_frsize);
     Ok(Space { free_bytes: to_bytes(stats.f_bavail), total_bytes: to_bytes(stats.f_blocks) })
 }
@@ -45,7 +45,7 @@ impl SpaceQuery {
     /// Starts a query. After `waker` fires, [`Self::take_completion`] returns the result.
     pub(crate) fn begin(&mut self, tag: IoTag, path: PathBuf, waker: Waker) -> Result<(), IoError> {
         if self.in_flight {
-            return Err(misuse("ask for space of", path.display(), "another question is under way"));
+            return Err(misuse("query free space of", path.display(), "another query is in progress"));
         }
         let completions = Arc::clone(&self.completions);
         let subject = path.display().to_string();
@@ -59,7 +59,7 @@ impl SpaceQuery {
             })
             .map_err(|error| {
                 let errno = error.raw_os_error().unwrap_or(libc::EAGAIN);
-                misuse("ask for space of", subject, std::io::Error::from_raw_os_error(errno).to_string())
+                misuse("query free space of", subject, std::io::Error::from_raw_os_error(errno).to_string())
             })?;
         self.in_flight = true;
         Ok(())

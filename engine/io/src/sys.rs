@@ -82,7 +82,7 @@ pub(crate) fn file_error(errno: Errno, operation: &'static str, subject: &Path) 
     let mut error = error(kind, errno, operation, subject.display().to_string());
     if errno == libc::EFBIG {
         error.message.push_str(
-            ": files of this process may not be that large, raise the limit (`ulimit -f`, LimitFSIZE=)",
+            ": the file exceeds this process's file size limit; raise it (`ulimit -f`, LimitFSIZE=)",
         );
     }
     error
@@ -93,7 +93,7 @@ pub(crate) fn write_error(path: &Path, result: i32, bytes: usize) -> IoError {
     if result < 0 {
         return file_error(-result, "write", path);
     }
-    let message = format!("{result} of {bytes} bytes");
+    let message = format!("short write: {result} of {bytes} bytes");
     IoError { kind: IoErrorKind::ShortWrite, ..misuse("write", path.display(), message) }
 }
 
@@ -128,13 +128,16 @@ pub(crate) fn misuse(operation: &'static str, subject: impl ToString, message: i
 
 /// Returns the error for an operation that was cancelled by a close.
 pub(crate) fn cancelled(operation: &'static str, subject: impl ToString) -> IoError {
-    IoError { kind: IoErrorKind::Cancelled, ..misuse(operation, subject, "closed meanwhile") }
+    IoError {
+        kind: IoErrorKind::Cancelled,
+        ..misuse(operation, subject, "closed while the operation was in progress")
+    }
 }
 
 /// Converts a path to a C string.
 pub(crate) fn c_path(operation: &'static str, path: &Path) -> Result<CString, IoError> {
     CString::new(path.as_os_str().as_bytes())
-        .map_err(|_| misuse(operation, path.display(), "the path has a zero byte in it"))
+        .map_err(|_| misuse(operation, path.display(), "the path contains a NUL byte"))
 }
 
 fn read_clock(clock_id: libc::clockid_t) -> libc::timespec {
@@ -309,7 +312,8 @@ pub(crate) fn reject_self_connection(socket: &TcpStream, peer: SocketAddr) -> Re
     }
     let reset_on_close = libc::linger { l_onoff: 1, l_linger: 0 };
     set_option(socket.as_raw_fd(), libc::SOL_SOCKET, libc::SO_LINGER, reset_on_close).map_err(to_error)?;
-    let message = "nobody listens there: the socket had connected to itself".to_owned();
+    let message =
+        "connection refused: nothing listens on this port, and the socket connected to itself".to_owned();
     Err(IoError { message, ..to_error(libc::ECONNREFUSED) })
 }
 

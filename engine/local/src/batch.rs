@@ -84,7 +84,7 @@ impl Batch {
         }
         let (count, bytes) =
             (new_entries.len() as u64, new_entries.iter().map(|entry| entry.len() + OVERHEAD_BYTES).sum());
-        // The log corrects `chunks_per_entry` with `split_by_chunk_count` when the batch is written.
+        // The log corrects `chunks_per_entry` with `split_appends_for_chunk_size` when the batch is written.
         self.push(group, GroupChange::Append { first_index, count, chunks_per_entry: 1 }, bytes)
     }
 
@@ -153,7 +153,7 @@ impl Batch {
     }
 
     /// Splits the appends into ranges of entries that need the same number of chunks of `chunk_bytes`.
-    pub(crate) fn split_by_chunk_count(&mut self, chunk_bytes: usize) {
+    pub(crate) fn split_appends_for_chunk_size(&mut self, chunk_bytes: usize) {
         if self.entries.iter().all(|entry| entry.len() <= chunk_bytes) {
             return;
         }

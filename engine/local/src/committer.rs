@@ -90,7 +90,9 @@ impl Committer {
             if wal.last(partition).index.0 < group.last_chunk()
                 || wal.low_water(partition).0 > group.first_chunk()
             {
-                return Err(Error::corrupt(format!("the WAL lacks committed entries of group {id}")));
+                return Err(Error::corrupt(format!(
+                    "committed entries of group {id} are missing from the WAL"
+                )));
             }
             last_valid_indexes.insert(partition, group.last_chunk());
             due_releases.insert(partition, Release::Below(group.first_chunk()));
@@ -107,7 +109,7 @@ impl Committer {
                 last_valid_index if wal.last(partition).index.0 <= last_valid_index.unwrap_or(0) => {}
                 // Records beyond the valid ones were released, which happens only after a durable commit.
                 last_valid_index if wal.low_water(partition).0 > last_valid_index.unwrap_or(0) + 1 => {
-                    return Err(Error::corrupt("the WAL lacks a commit that was durable"));
+                    return Err(Error::corrupt("a durable commit is missing from the WAL"));
                 }
                 // The remaining records belong to a write that did not complete.
                 last_valid_index => {

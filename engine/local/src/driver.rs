@@ -138,7 +138,7 @@ impl Driver {
                 if let Some(Err(error)) = close_state.map(|close_state| self.record_clean_close(&close_state))
                 {
                     self.log.frontend.fail_close(Error::failed(format!(
-                        "all writes are durable, but their end was not recorded: {error}"
+                        "all writes are durable, but the clean shutdown could not be recorded: {error}"
                     )));
                 }
             }
@@ -224,7 +224,7 @@ impl Drop for Driver {
     /// `self.waiters` are an exception, because their writes are already durable.
     fn drop(&mut self) {
         notify(self.waiters.drain(..), &Ok(()));
-        self.log.stop(Error::failed("its thread has ended unexpectedly"));
+        self.log.stop(Error::failed("its background thread exited unexpectedly"));
     }
 }
 

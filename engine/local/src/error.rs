@@ -12,13 +12,13 @@ use tidelog_wal::OpenError;
 #[non_exhaustive]
 pub enum Error {
     /// A setting is out of range.
-    #[error("wrong setting: {description}")]
+    #[error("invalid setting: {description}")]
     Options {
         /// The setting and its valid range.
         description: &'static str,
     },
     /// The log is already open, in this process or in another.
-    #[error("{} is open already{}: close that log, or use another directory", dir.display(),
+    #[error("{} is already open{}: close that log, or use another directory", dir.display(),
         holder.map(|pid| format!(" in process {pid}")).unwrap_or_default())]
     Locked {
         /// The directory.
@@ -27,7 +27,11 @@ pub enum Error {
         holder: Option<u32>,
     },
     /// The directory contains files that do not belong to a local log. It was not modified.
-    #[error("{} has the file {name}, but no local log that this version can open: use an empty directory, or salvage the log if it has lost its file local-*", dir.display())]
+    #[error(
+        "{} contains the file {name}, but no local log that this version can open: use an empty directory, or salvage \
+         the log if its local-* file is lost",
+        dir.display()
+    )]
     Foreign {
         /// The directory.
         dir: PathBuf,
@@ -36,7 +40,7 @@ pub enum Error {
     },
     /// The directory contains an incomplete copy of a log, because a [salvage](crate::salvage::copy) (which copies the
     /// intact data out of a corrupt log) was interrupted.
-    #[error("the salvage into {} was interrupted: repeat it", dir.display())]
+    #[error("the salvage into {} was interrupted: run it again", dir.display())]
     UnfinishedSalvage {
         /// The directory.
         dir: PathBuf,
@@ -48,13 +52,16 @@ pub enum Error {
         message: String,
     },
     /// Data that was durable is corrupt or missing. [`salvage`](crate::salvage) recovers the rest.
-    #[error("the log is damaged: {message}. `tidelog wal repair` tells what can be salvaged")]
+    #[error("the log is corrupt: {message}. Run `tidelog wal repair` to see what can be salvaged")]
     Corrupt {
         /// The location and the kind of the corruption.
         message: String,
     },
     /// An append does not start at its group's next index.
-    #[error("group {group} continues at index {expected}, not at {index}: truncate or purge it first")]
+    #[error(
+        "non-contiguous append: the next index of group {group} is {expected}, not {index}; truncate or purge the \
+         group first"
+    )]
     NonContiguous {
         /// The group.
         group: u64,
@@ -64,13 +71,13 @@ pub enum Error {
         expected: u64,
     },
     /// An append would reach the index `u64::MAX`.
-    #[error("group {group} has no index left: an entry's index must be below 2^64 - 1")]
+    #[error("index overflow in group {group}: an entry's index must be below 2^64 - 1")]
     IndexOverflow {
         /// The group.
         group: u64,
     },
     /// A read begins before the group's first entry, typically because the earlier entries were purged.
-    #[error("group {group} has no entries below index {first}: read from there")]
+    #[error("group {group} has no entries below index {first}: start reading at that index")]
     Purged {
         /// The group.
         group: u64,
@@ -85,14 +92,14 @@ pub enum Error {
     /// The disk is full. Batches that only purge entries or drop groups are still accepted. So are small writes without
     /// entries, such as votes, until they have filled half a segment file. The log may detect a full disk only after it
     /// has accepted a write. In that case it stops with [`Error::Failed`]: reopen it, and purge.
-    #[error("the disk is full: purge entries or free other space, and write again")]
+    #[error("the disk is full: purge entries or free other disk space, and retry the write")]
     DiskFull,
     /// [`READS_MAX`] reads are already waiting for the disk.
-    #[error("{READS_MAX} reads wait for the disk: repeat this one when some have ended")]
+    #[error("too many pending disk reads (limit: {READS_MAX}): retry when some have completed")]
     TooManyReads,
     /// A callback of `Durable::then` made a call that waits for the log's thread. That would deadlock, because the
     /// callback runs on that thread.
-    #[error("a callback must not wait for its own log: hand the work to another thread")]
+    #[error("a callback that waits for its own log would deadlock: move the call to another thread")]
     WouldDeadlock,
     /// A write or an fsync has failed. Writes that were not reported durable may or may not be in the log.
     #[error("the log has failed: {message}. Close it and open it again")]
@@ -145,7 +152,7 @@ impl Error {
             OpenError::Io(_) | OpenError::NoSpace { .. } => Error::io(error),
             // The WAL's own messages for these errors mention nodes and votes, which a local log does not have.
             OpenError::WalMissing { dir } | OpenError::RolledBack { dir, .. } => {
-                Error::corrupt(format!("the newest segments are gone from {}", dir.display()))
+                Error::corrupt(format!("the newest segments are missing from {}", dir.display()))
             }
             _ => Error::corrupt(error),
         }

@@ -1,8 +1,9 @@
 //! The frontend: the state that the callers of a local log share with the log's thread, under one lock.
 //!
 //! The frontend orders writes, numbers them from 1, and makes them visible to readers immediately. For that it has a
-//! table of the log's *groups* (independent sequences of entries, with a few keys), and a cache of the newest entries.
-//! It performs no I/O. Wakers and callbacks are the caller's code, so they are run and dropped only outside the lock.
+//! table of the log's *groups*, and a cache of the newest entries. A group stores, for example, one Raft group: an
+//! independent sequence of entries, and a few key-value pairs for state such as the vote. The frontend performs no I/O.
+//! Wakers and callbacks are the caller's code, so they are run and dropped only outside the lock.
 //!
 //! A blocking caller with an *uncontended* write (no other writer is active) may perform the I/O *inline*, on its own
 //! thread, when it waits for the write. While callers do that, they do not wake the log's thread. That thread *polls*
@@ -242,7 +243,9 @@ impl Frontend {
         waker: &Waker,
         is_blocking: bool,
     ) -> Poll<Result<(u64, Option<UncontendedWrite>), Error>> {
-        batch.split_by_chunk_count(self.chunk_bytes);
+        // A large entry is stored as several WAL records (*chunks*) of at most `chunk_bytes`. The table requires all
+        // entries of one append to have the same number of chunks.
+        batch.split_appends_for_chunk_size(self.chunk_bytes);
         let mut guard = self.lock_open()?;
         let state = &mut *guard;
         if state.pending_bytes >= self.pending_bytes_max {

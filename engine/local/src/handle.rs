@@ -72,7 +72,7 @@ impl LocalLog {
             .map_err(Error::io)?;
         let log = receiver
             .recv()
-            .map_err(|_| Error::io("the log's thread has ended while it opened the log"))??;
+            .map_err(|_| Error::io("the log's background thread exited while opening the log"))??;
         Ok(LocalLog(Arc::new(LogOwner { log, thread: Mutex::new(Some(thread)), pid: std::process::id() })))
     }
 

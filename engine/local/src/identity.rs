@@ -79,7 +79,9 @@ impl StoreIdentity {
                 ))
             }
             find_result => Ok((
-                find_result?.ok_or(Error::Options { description: "dir must have a log, and is empty" })?,
+                find_result?.ok_or(Error::Options {
+                    description: "dir must contain an existing log, but it is empty",
+                })?,
                 false, // not reconstructed
             )),
         }
@@ -165,7 +167,7 @@ pub(crate) fn list_names(io: &mut dyn Io, dir: &Path) -> Result<Vec<String>, Err
     let Output::Names(mut names) =
         map_io_error(Foreground::new(io).run(Op::List { path: dir.to_path_buf() }))?
     else {
-        return Err(Error::io(format!("{} cannot be listed", dir.display())));
+        return Err(Error::io(format!("cannot list the directory {}", dir.display())));
     };
     names.retain(|name| !IGNORED_NAMES.contains(&name.as_str()));
     Ok(names)

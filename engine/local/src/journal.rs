@@ -54,7 +54,7 @@ impl CommitReader {
     /// error explains why the record is invalid.
     pub(crate) fn push_record(&mut self, record: &[u8]) -> Result<Option<Vec<(u64, GroupChange)>>, String> {
         let Some((&flag @ (FLAG_MORE | FLAG_LAST), fragment)) = record.split_first() else {
-            return Err("its first byte is unknown".into());
+            return Err("its first byte is not a known flag".into());
         };
         self.0.extend_from_slice(fragment);
         if flag == FLAG_MORE {
@@ -90,9 +90,9 @@ impl CommittedState {
 
     /// Decodes the state from a checkpoint, or returns the empty state if there is no checkpoint.
     pub(crate) fn load(saved: Option<&[u8]>) -> Result<CommittedState, Error> {
-        saved
-            .map_or(Ok(CommittedState::default()), postcard::from_bytes)
-            .map_err(|error| Error::corrupt(format!("the table of groups in the checkpoint: {error}")))
+        saved.map_or(Ok(CommittedState::default()), postcard::from_bytes).map_err(|error| {
+            Error::corrupt(format!("cannot decode the group table in the checkpoint: {error}"))
+        })
     }
 }
 
@@ -145,7 +145,7 @@ impl Journal {
             .filter_map(|(id, group)| Some((id, self.first_lost_entry(group, |_| true)?)));
         match corrupt_entries.min() {
             Some((group, index)) => {
-                Err(Error::corrupt(format!("group {group}, index {index}: the entry is not whole")))
+                Err(Error::corrupt(format!("group {group}, index {index}: the entry is not intact")))
             }
             None => Ok(state),
         }
@@ -168,7 +168,7 @@ impl Journal {
         let last_durable_record = self.last_durable_record.max(state.last_record);
         if last_found_record < last_durable_record {
             return Err(Error::corrupt(format!(
-                "its end is lost: the journal has {last_found_record} of {last_durable_record} records"
+                "the end of the journal is lost: found {last_found_record} of {last_durable_record} records"
             )));
         }
         // A torn commit is only detected while it is applied, so a dry run on a copy of the state finds the last valid
@@ -181,7 +181,7 @@ impl Journal {
             self.lost_ranges(JOURNAL).filter(|lost| !lost.suspect).map(|lost| lost.last.0);
         if state.last_record < corrupt_range_ends.fold(last_durable_record, u64::max) {
             return Err(Error::corrupt(format!(
-                "the commit after record {} of the journal is not whole",
+                "the commit after record {} of the journal is not intact",
                 state.last_record
             )));
         }

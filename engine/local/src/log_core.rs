@@ -131,7 +131,7 @@ impl LogCore {
         // forever.
         if is_wal_busy && wal.is_full() && wal.is_drained() {
             self.failure =
-                Some(Error::failed("the disk is full, and a write that was accepted earlier does not fit"));
+                Some(Error::failed("the disk is full, and an already accepted write does not fit"));
             return Wait::No;
         }
         let is_writing = wal.stats().in_flight > 0;

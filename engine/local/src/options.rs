@@ -51,11 +51,11 @@ impl Options {
     pub(crate) fn validate(&self) -> Result<(), Error> {
         if !is_valid_segment_size(self.segment_bytes) {
             return Err(Error::Options {
-                description: "segment_bytes: a multiple of 4 KiB, from 256 KiB to 4 GiB",
+                description: "segment_bytes must be a multiple of 4 KiB, from 256 KiB to 4 GiB",
             });
         }
         if self.pending_bytes_max == 0 {
-            return Err(Error::Options { description: "pending_bytes_max: not 0" });
+            return Err(Error::Options { description: "pending_bytes_max must be greater than 0" });
         }
         Ok(())
     }

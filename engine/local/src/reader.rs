@@ -110,7 +110,10 @@ impl EntryReadJob {
     fn translate_error(&self, error: ReadError) -> Error {
         let (group, extent) = (self.read.group, self.read.extents[0]);
         let ReadError::Corrupt { file, offset, index, reason, .. } = error else {
-            return Error::io(format!("group {group}, from index {} on: {error}", extent.first_index));
+            return Error::io(format!(
+                "cannot read group {group} from index {}: {error}",
+                extent.first_index
+            ));
         };
         let index = extent.first_index + index.0.saturating_sub(extent.first_chunk) / extent.chunks_per_entry;
         Error::corrupt(format!("group {group}, index {index}: {}, byte {offset}: {reason}", file.display()))

@@ -6,6 +6,8 @@
 //! A client is identified by the name in its TLS certificate, or by the [`PrincipalId`] that is derived from that name.
 //!
 //! The order of fields and variants is part of the serialization format.
+//!
+//! A *resource* is anything that applications lock, such as a device or a role.
 
 use crate::claim::Claim;
 use serde::{Deserialize, Serialize};
@@ -142,7 +144,8 @@ impl Quota {
     /// Returns the error message for a request that would exceed `limit`.
     pub fn exceeded_message(self, limit: u64) -> String {
         format!(
-            "this client's quota of {self} is {limit}, and is reached: free some, or raise it with `tidelog quota set`"
+            "quota exceeded: this client's quota of {self} is {limit}. Reduce its usage, or raise the quota with \
+             `tidelog quota set`"
         )
     }
 }
@@ -151,7 +154,7 @@ impl core::fmt::Display for Quota {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.write_str(match self {
             Quota::Connections => "connections",
-            Quota::BytesPerSecond => "bytes a second",
+            Quota::BytesPerSecond => "bytes per second",
             Quota::Logs => "logs",
             Quota::Partitions => "partitions",
             Quota::Sessions => "sessions",
@@ -290,10 +293,15 @@ impl Access {
         let mut account = match self.accounts.get(&id) {
             Some(existing) if existing.name == name => Account::clone(existing),
             Some(other) => {
-                return Err(format!("{name} has the same id as {}: choose another name", other.name));
+                return Err(format!(
+                    "the name {name} hashes to the same id as the existing client {}: choose another name",
+                    other.name
+                ));
             }
             None if self.accounts.len() < ACCOUNTS_MAX => empty_account.clone(),
-            None => return Err(format!("there are {ACCOUNTS_MAX} clients, as many as there may be")),
+            None => {
+                return Err(format!("too many clients: the cluster has reached its limit of {ACCOUNTS_MAX}"));
+            }
         };
         match change {
             AccountChange::Grant(_) if account.revoked => {
@@ -326,7 +334,8 @@ impl Access {
             })
         {
             return Err(format!(
-                "a client has at most {GRANTS_MAX} grants, with prefixes of at most {PREFIX_BYTES_MAX} bytes, or names of 1 to as many. The rights observe and admin have neither"
+                "a client can have at most {GRANTS_MAX} grants, each with a prefix or a non-empty name of at most \
+                 {PREFIX_BYTES_MAX} bytes. The permissions observe and admin take no prefix or name"
             ));
         }
         let accounts = Arc::make_mut(&mut self.accounts);

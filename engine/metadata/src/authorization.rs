@@ -2,6 +2,8 @@
 //!
 //! A client is bound by the ownership of leases and logs, and by its quotas and [fair shares](FairShare) of logs, keys
 //! and leases. A node may report only about itself and its own replicas.
+//!
+//! *The core* is the consistent core, the Raft group that stores the cluster's metadata.
 
 use crate::access::{PermissionKind, Quota};
 use crate::claim::Claim;
@@ -61,13 +63,16 @@ pub(crate) fn check(
             return Ok(());
         }
         Err(format!(
-            "this client has {} {description}, and {additional} more would exceed its share: {total_usage} of {capacity} are in use, and the rest is kept for others. Free some",
+            "fair share exceeded: this client has {} {description} and requests {additional} more, but {total_usage} \
+             of {capacity} are in use and the rest is reserved for other clients. Free some first",
             client_usage()
         ))
     };
     // A holder that already has a lease on the claim only renews it, so no quota applies.
     let check_claim = |claim: Claim, holder: &str, tasks: u32| match leases.held_by(&claim, holder) {
-        _ if !access.may_hold(client, &claim) => Err("this client may not hold the resource".into()),
+        _ if !access.may_hold(client, &claim) => {
+            Err("this client has no permission to hold the resource".into())
+        }
         Some(id) => check_lease_owner(id),
         None => {
             check_quota(client, Quota::Leases, &|| leases.leases_by_owner.get(client) + 1)?;
@@ -99,7 +104,8 @@ pub(crate) fn check(
             && client_usage() + u64::from(additional) > PARTITIONS_WITHOUT_QUOTA
         {
             return Err(format!(
-                "a client without a quota of partitions may have {PARTITIONS_WITHOUT_QUOTA}. An admin can give it more with `tidelog quota set`"
+                "a client without a partition quota can have at most {PARTITIONS_WITHOUT_QUOTA} partitions. An admin \
+                 can allow more with `tidelog quota set`"
             ));
         }
         check_fair_share(

@@ -72,7 +72,9 @@ pub struct LogInfo {
     pub name: String,
     /// The lifecycle stage.
     pub state: LogState,
-    /// The version of the settings. It increases with each alteration, even across recoveries of the consistent core.
+    /// The version of the settings. It increases with each alteration, even across forced recoveries of the consistent
+    /// core. A forced recovery is an operator's restart of a partition that has lost its quorum, which may lose the
+    /// tail of its log.
     pub version: u64,
     /// The settings.
     pub settings: LogSettings,
@@ -184,7 +186,7 @@ pub enum LogRejection {
     #[error("{0}")]
     BadName(String),
     /// Another log has the name.
-    #[error("the log {name} exists already")]
+    #[error("the log {name} already exists")]
     Exists {
         /// The name.
         name: String,
@@ -195,19 +197,21 @@ pub enum LogRejection {
     #[error("the log does not exist, or was deleted")]
     NotFound,
     /// The log is being deleted.
-    #[error("the log {name} is being deleted: wait until it is gone")]
+    #[error("the log {name} is being deleted: wait for the deletion to finish")]
     Deleting {
         /// The log's name.
         name: String,
     },
     /// The log's version differs from the expected one.
-    #[error("the log was altered meanwhile, and has version {version} now: read it again")]
+    #[error("the log was altered concurrently and now has version {version}: reload and retry")]
     VersionConflict {
         /// The log's current version.
         version: u64,
     },
     /// The cluster would have too many partitions.
-    #[error("the cluster has room for {free} more partitions, not for {requested}: delete a log first")]
+    #[error(
+        "too many partitions: {requested} requested, but the cluster has room for only {free} more; delete a log first"
+    )]
     TooManyPartitions {
         /// The requested number of new partitions.
         requested: u64,
@@ -215,7 +219,7 @@ pub enum LogRejection {
         free: u64,
     },
     /// The log would have more replicas than there are hosts.
-    #[error("{replicas} replicas need as many nodes on different hosts, and the cluster has {nodes}")]
+    #[error("{replicas} replicas need as many nodes on different hosts, but the cluster has only {nodes}")]
     TooFewNodes {
         /// The requested number of replicas.
         replicas: u32,
@@ -226,7 +230,7 @@ pub enum LogRejection {
     #[error("{0}")]
     Invalid(String),
     /// The command would add partitions to a sealed log.
-    #[error("the log {name} is sealed and takes no more partitions: create another log")]
+    #[error("the log {name} is sealed, so no partitions can be added: create another log")]
     Sealed {
         /// The log's name.
         name: String,

@@ -24,7 +24,8 @@ pub enum Claim {
 /// bit set.
 ///
 /// A resource that is created again after the core has lost the tail of its log gets its old id, so partitions still
-/// reject its earlier holders. It is infeasible to find a name whose id collides with that of another name.
+/// reject its earlier holders. It is infeasible to find a name whose id collides with that of another name. The core is
+/// the consistent core, the Raft group that stores the cluster's metadata.
 pub fn resource_id(name: &str) -> ResourceId {
     let hash = Sha256::digest(name);
     ResourceId::named(hash.iter().take(16).fold(0, |number, byte| number << 8 | u128::from(*byte)))
@@ -47,7 +48,8 @@ pub fn check_name(name: &str) -> Result<(), String> {
         name.len() <= NAME_BYTES_MAX && !is_number && !name.contains(|c: char| c.is_control() || c == '#');
     let reason = || {
         format!(
-            "a name has 1 to {NAME_BYTES_MAX} bytes, is no number, and has neither # nor control characters"
+            "a name must have 1 to {NAME_BYTES_MAX} bytes, must not be a number, and must not contain # or control \
+             characters"
         )
     };
     if is_valid { Ok(()) } else { Err(reason()) }

@@ -1,6 +1,8 @@
 //! The commands in the consistent core's log.
 //!
 //! The order of the variants is part of the serialization format, so new variants must be added at the end.
+//!
+//! A *resource* is anything that applications lock, such as a device or a role.
 
 use crate::access::AccountChange;
 use crate::catalog::{DesiredState, InitialCursors, LogSpec, OrphanPartition, Properties};
@@ -192,7 +194,8 @@ pub enum Command {
         /// The cursors (named offsets that keep records from being removed) that the added partitions start with.
         cursors: InitialCursors,
     },
-    /// Creates the log `default`. Only the first such command has an effect. Only the core's leader sends it.
+    /// Creates the cluster's initial log (named `default`). Only the first such command has an effect. Only the core's
+    /// leader sends it.
     Bootstrap {
         /// The log's id.
         log: LogId,

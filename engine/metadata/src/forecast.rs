@@ -234,7 +234,7 @@ mod tests {
         let command = Command::Move { partition: PartitionId(0), from: NodeId(1), to: NodeId(2) };
         assert_eq!(
             cluster(4).relocations_after([command]),
-            Err("node 2 has a replica of partition 0 already".into())
+            Err("node 2 already has a replica of partition 0".into())
         );
     }
 }

@@ -3,7 +3,8 @@
 //!
 //! Every change has a number, its *version*. All keys share one sequence of versions, so of two values the one with the
 //! higher version was written later. A change may name the version that the key must have, and is rejected otherwise
-//! (compare-and-swap), so two applications that change the same key detect the conflict.
+//! (compare-and-swap), so two applications that change the same key detect the conflict. *The core* is the consistent
+//! core, the Raft group that stores the cluster's metadata.
 
 use crate::fair_share::OwnershipCounts;
 use crate::history::{Change, ChangeHistory};
@@ -76,13 +77,14 @@ impl Keys {
     ) -> Outcome {
         if !(1..=KEY_BYTES_MAX).contains(&key.len()) {
             return Outcome::Rejected(format!(
-                "a key has 1 to {KEY_BYTES_MAX} bytes, and this one has {}",
+                "a key must have 1 to {KEY_BYTES_MAX} bytes, but this key has {}",
                 key.len()
             ));
         }
         if value.len() > VALUE_BYTES_MAX {
             return Outcome::Rejected(format!(
-                "a value has at most {VALUE_BYTES_MAX} bytes, and this one has {}: keep it in a partition, and its place here",
+                "a value can have at most {VALUE_BYTES_MAX} bytes, but this value has {}: append it to a log, and \
+                 store its offset under the key",
                 value.len()
             ));
         }
@@ -94,7 +96,8 @@ impl Keys {
         let new_total_bytes = self.bytes - freed_bytes + entry_size(&key, &value);
         if new_total_bytes > KEY_SPACE_BYTES_MAX && new_total_bytes > self.bytes {
             return Outcome::Rejected(format!(
-                "the key space is full: all keys and values have at most {KEY_SPACE_BYTES_MAX} bytes together. Delete some"
+                "the key space is full: keys and values are limited to {KEY_SPACE_BYTES_MAX} bytes in total. Delete \
+                 some keys"
             ));
         }
         if let Some(owner) = previous.map(|previous| previous.owner) {
@@ -200,12 +203,12 @@ mod tests {
         };
         assert_rejected(
             put(&mut keys, vec![], vec![], None),
-            "a key has 1 to 1024 bytes, and this one has 0",
+            "a key must have 1 to 1024 bytes, but this key has 0",
         );
-        assert_rejected(put(&mut keys, vec![1; 1025], vec![], None), "this one has 1025");
+        assert_rejected(put(&mut keys, vec![1; 1025], vec![], None), "this key has 1025");
         assert_rejected(
             put(&mut keys, vec![1], vec![0; VALUE_BYTES_MAX + 1], None),
-            "a value has at most 24576 bytes",
+            "a value can have at most 24576 bytes",
         );
         let mut key_count = 0u32;
         while let Outcome::Done { .. } =

@@ -13,7 +13,8 @@
 //! know that its lease has ended cannot write after the next holder has.
 //!
 //! A lease is for a [`Claim`]: either a resource, or the membership of a [task group](crate::groups). The *holder* is
-//! the name that the application chose for itself, and the *owner* is the authenticated client that sent the command.
+//! the name that the application chose for itself, and the *owner* is the authenticated client that sent the command. A
+//! *resource* is anything that applications lock, such as a device or a role.
 
 mod tasks;
 
@@ -217,7 +218,7 @@ fn lease_id_from_key(key: &[u8]) -> u64 {
 }
 
 fn reject_bad_ttl(ttl_ms: u32) -> Option<Outcome> {
-    let reason = "a lease has a time from 1 second to 1 hour";
+    let reason = "the TTL of a lease must be from 1 second to 1 hour";
     (!LEASE_TTL_MS.contains(&ttl_ms)).then(|| Outcome::Rejected(reason.into()))
 }
 
@@ -225,7 +226,7 @@ fn reject_bad_name(kind: &str, name: &str) -> Option<Outcome> {
     let reason = check_name(name).err()?;
     // Truncate the name, because the outcome must fit into the size limit of a result.
     let name = &name[..name.floor_char_boundary(NAME_BYTES_MAX)];
-    Some(Outcome::Rejected(format!("the {kind} {name:?} has no usable name: {reason}")))
+    Some(Outcome::Rejected(format!("invalid {kind} name {name:?}: {reason}")))
 }
 
 impl Leases {
@@ -346,7 +347,8 @@ impl Leases {
         while remaining_resources + additional > RESOURCES_MAX {
             let Some((key, claim)) = eviction_candidates.next() else {
                 return Err(Outcome::Rejected(format!(
-                    "programs hold {remaining_resources} resources, the tasks of groups included, and there can be {RESOURCES_MAX}: wait until some are free"
+                    "too many resources: {remaining_resources} are held, including the tasks of task groups, and the \
+                     limit is {RESOURCES_MAX}; wait until some are released"
                 )));
             };
             remaining_resources -= match claim {
@@ -387,7 +389,9 @@ impl Leases {
             return Err(rejected);
         }
         if self.lease_count >= LEASES_MAX {
-            return Err(Outcome::Rejected(format!("there are {LEASES_MAX} leases, as many as there may be")));
+            return Err(Outcome::Rejected(format!(
+                "too many leases: the cluster has reached its limit of {LEASES_MAX}"
+            )));
         }
         self.make_room(new_resources)?;
         let id = token_at(position);
@@ -441,7 +445,9 @@ impl Leases {
     /// left to expire, because their holders may still be acting on them.
     pub(crate) fn renew(&mut self, ids: &[u64], is_allowed: impl Fn(&Lease) -> bool) -> Outcome {
         if ids.len() > ITEMS_MAX {
-            return Outcome::Rejected(format!("one command keeps at most {ITEMS_MAX} leases: send several"));
+            return Outcome::Rejected(format!(
+                "one command can renew at most {ITEMS_MAX} leases: send several commands"
+            ));
         }
         let mut lost_leases = Vec::new();
         for id in ids {
@@ -501,14 +507,14 @@ impl Leases {
     pub(crate) fn attach(&mut self, id: u64, key: &[u8]) -> Result<(), Outcome> {
         let Some(lease) = self.leases.get(&lease_key(id)).filter(|_| !self.is_invalidated(id)) else {
             tidelog_types::Branch::AttachRejected.mark();
-            return Err(Outcome::Rejected(format!("there is no lease {id}: it has ended")));
+            return Err(Outcome::Rejected(format!("lease {id} does not exist or has ended")));
         };
         let total_key_bytes = lease.keys.iter().map(Vec::len).sum::<usize>() + key.len();
         if !lease.keys.contains(key)
             && (lease.keys.len() >= ATTACHED_KEYS_MAX || total_key_bytes > ATTACHED_BYTES_MAX)
         {
             return Err(Outcome::Rejected(format!(
-                "a lease has at most {ATTACHED_KEYS_MAX} keys, of {ATTACHED_BYTES_MAX} bytes together"
+                "a lease can have at most {ATTACHED_KEYS_MAX} attached keys, with {ATTACHED_BYTES_MAX} bytes in total"
             )));
         }
         self.leases.update(&lease_key(id), |lease| Arc::make_mut(&mut lease.keys).insert(key.to_vec()));

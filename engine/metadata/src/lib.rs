@@ -226,7 +226,7 @@ impl Core {
         self.keys.raise_floor(epoch_floor);
         self.leases.raise_floor(epoch_floor);
         let Some((command, principal)) = Command::decode_with_author(command) else {
-            return Outcome::Rejected("this program does not know the command".into());
+            return Outcome::Rejected("this version of Tidelog does not support the command".into());
         };
         if let Err(reason) = authorization::check(&self.map, &self.keys, &self.leases, principal, &command) {
             return Outcome::Denied(reason);
@@ -374,16 +374,19 @@ impl Core {
         if version != [SNAPSHOT_VERSION] {
             let [version] = version;
             return Err(invalid_data(format!(
-                "the state has version {version}, which this program does not know"
+                "the snapshot of the consistent core has unsupported format version {version}"
             )));
         }
-        let missing_chunk = || invalid_data("not a state of the core: a part is missing".into());
+        let missing_chunk =
+            || invalid_data("invalid snapshot of the consistent core: a chunk is missing".into());
         let mut map: PartitionMap = read_chunk(saved)?.ok_or_else(missing_chunk)?;
         let (first_skipped, version) = read_chunk(saved)?.ok_or_else(missing_chunk)?;
         let mut keys = Keys::at_version(version, read_chunk(saved)?.ok_or_else(missing_chunk)?);
         while let Some(page) = read_chunk(saved)? {
             if !keys.restore(page) {
-                return Err(invalid_data("not a state of the core: its keys are not in order".into()));
+                return Err(invalid_data(
+                    "invalid snapshot of the consistent core: its keys are not in order".into(),
+                ));
             }
         }
         let (last_token, min_valid_token, clock) = read_chunk(saved)?.ok_or_else(missing_chunk)?;
@@ -433,7 +436,9 @@ where
     let mut map = PagedMap::default();
     while let Some(page) = read_chunk(saved)? {
         if !map.append(page) {
-            return Err(invalid_data("not a state of the core: its parts are not in order".into()));
+            return Err(invalid_data(
+                "invalid snapshot of the consistent core: its chunks are not in order".into(),
+            ));
         }
     }
     Ok(map)
@@ -449,7 +454,9 @@ fn read_logs(saved: &mut dyn Read) -> io::Result<PagedMap<LogInfo, tidelog_types
             .zip(page_properties)
             .map(|((id, log), properties)| (id, LogInfo { properties, ..log }).into());
         if !lengths_match || !logs.append(page.collect()) {
-            return Err(invalid_data("not a state of the core: its logs are not in order".into()));
+            return Err(invalid_data(
+                "invalid snapshot of the consistent core: its logs are not in order".into(),
+            ));
         }
     }
     Ok(logs)
@@ -467,7 +474,7 @@ fn read_chunk<T: serde::de::DeserializeOwned>(saved: &mut dyn Read) -> io::Resul
     let mut bytes = Vec::new();
     saved.take(length as u64).read_to_end(&mut bytes)?;
     let part = postcard::from_bytes(&bytes)
-        .map_err(|error| invalid_data(format!("not a state of the core: {error}")))?;
+        .map_err(|error| invalid_data(format!("invalid snapshot of the consistent core: {error}")))?;
     Ok(Some(part))
 }
 

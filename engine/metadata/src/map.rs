@@ -323,7 +323,7 @@ impl PartitionMap {
             | Command::GrowLog { .. }
                 if self.ids.needs_random_start(0) =>
             {
-                return Err(Outcome::NotYet("the core's leader has yet to draw the ids of this era".into()));
+                return Err(Outcome::NotYet("the leader of the consistent core has not yet chosen the id range for this recovery epoch".into()));
             }
             Command::Plan(plans) => apply_each(plans, |planned| self.start_change(planned)),
             Command::Bootstrap { log, spec, nodes } => self.create_first_log(log, spec, &nodes),
@@ -554,7 +554,8 @@ impl PartitionMap {
         };
         if let MoveReason::Replaced(node) = request.reason {
             return Err(Outcome::Rejected(format!(
-                "partition {partition} gets its lost replica on node {node} back. To give the node up, use `tidelog node remove {node}`"
+                "the move cannot be cancelled, because it rebuilds the lost replica of partition {partition} on node \
+                 {node}. To remove the node for good, use `tidelog node remove {node}`"
             )));
         }
         let (from, confirmed) =
@@ -580,25 +581,26 @@ impl PartitionMap {
             return Ok(false);
         }
         if request.is_some() {
-            return rejected(format!("partition {partition} moves already"));
+            return rejected(format!("partition {partition} is already being moved"));
         }
         if !entry.reported {
             return Err(Outcome::NotYet(format!(
-                "the leader of partition {partition} has yet to say who its members are"
+                "the leader of partition {partition} has not reported its members yet"
             )));
         }
         if !entry.members.voters.contains(&from) {
-            return rejected(format!("node {from} has no replica of partition {partition} that votes"));
+            return rejected(format!("node {from} has no voting replica of partition {partition}"));
         }
         if entry.members.voters.contains(&to) {
-            return rejected(format!("node {to} has a replica of partition {partition} already"));
+            return rejected(format!("node {to} already has a replica of partition {partition}"));
         }
         if self.is_drained(to) {
             return rejected(format!("node {to} is drained, or has failed"));
         }
         if entry.state_machines.loses_state_copy(from, to) {
             return rejected(format!(
-                "partition {partition} feeds a state machine, and node {to} runs none for it: start the program that has it there, or choose another node"
+                "partition {partition} has a state machine that node {to} does not run: start the application on that \
+                 node, or choose another node"
             ));
         }
         if self.nodes.is_full(to) && !entry.members.contains(to) {
@@ -608,14 +610,17 @@ impl PartitionMap {
             && self.disk_forecast().available_bytes(to, DiskWatermark::High) < Some(entry.bytes);
         if is_short_of_space && !entry.members.contains(to) {
             return rejected(format!(
-                "partition {partition} would fill the disk of node {to} above {} %: free space there, or raise the mark with `tidelog cluster set --disk-high`",
+                "partition {partition} would fill the disk of node {to} above {} %: free space there, or raise the \
+                 watermark with `tidelog cluster set --disk-high`",
                 self.settings.disk_high_percent
             ));
         }
         let voters =
             Vec::from_iter(entry.members.voters.iter().copied().filter(|node| *node != from).chain([to]));
         if let Some(conflict) = self.nodes.new_host_conflict(&entry.members.voters, &voters) {
-            return rejected(format!("partition {partition} cannot have both: {conflict}"));
+            return rejected(format!(
+                "partition {partition} cannot have two replicas on one host: {conflict}"
+            ));
         }
         let learners = entry.members.learners.iter().copied().filter(|node| *node != to).collect();
         self.insert_move_request(partition, entry.members, (voters, learners), MoveReason::Operator);
@@ -701,11 +706,11 @@ mod tests {
             "the partition's leader has not reported yet"
         );
         report(&mut map, members(5, &[1, 2, 3], &[4]));
-        assert_rejected(&mut map, 5, 4, "node 5 has no replica");
-        assert_rejected(&mut map, 1, 3, "node 3 has a replica of partition 1 already");
+        assert_rejected(&mut map, 5, 4, "node 5 has no voting replica");
+        assert_rejected(&mut map, 1, 3, "node 3 already has a replica of partition 1");
         let first_outcome = map.apply(move_command(1, 4));
         assert_eq!(map.apply(move_command(1, 4)), first_outcome, "a retry changes nothing");
-        assert_rejected(&mut map, 2, 5, "moves already");
+        assert_rejected(&mut map, 2, 5, "is already being moved");
         let request = map.move_request(PARTITION).unwrap();
         assert_eq!((&request.to.voters, request.to.learners.len()), (&nodes(&[2, 3, 4]), 0));
         report(&mut map, members(7, &[2, 3, 4], &[]));

@@ -85,10 +85,10 @@ impl core::fmt::Display for MoveReason {
             MoveReason::Failed(node) => write!(f, "node {node} has failed"),
             MoveReason::DiskPressure(node) => write!(f, "the disk of node {node} is nearly full"),
             MoveReason::SharedHost => f.write_str("two replicas are on one host"),
-            MoveReason::Cancelled => f.write_str("the move is taken back"),
-            MoveReason::Operator => f.write_str("an operator wants it"),
+            MoveReason::Cancelled => f.write_str("the previous move was cancelled"),
+            MoveReason::Operator => f.write_str("an operator requested it"),
             MoveReason::Replaced(node) => write!(f, "node {node} has a new data directory"),
-            MoveReason::LogOnly(node) => write!(f, "node {node} runs no state machine for it"),
+            MoveReason::LogOnly(node) => write!(f, "node {node} does not run the partition's state machine"),
             MoveReason::SurplusReplica => f.write_str("the partition has too many replicas"),
         }
     }

@@ -32,7 +32,8 @@ pub struct NodeEntry {
     pub disk: Option<Disk>,
 }
 
-/// A node of the cluster, as the core's leader sees it.
+/// A node of the cluster, as the core's leader sees it. The core is the consistent core, the Raft group that stores the
+/// cluster's metadata.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PlacementNode {
     /// Whether the node is connected, or was a moment ago, and its disk has not been stalled for long.
@@ -95,7 +96,10 @@ impl NodeTable {
     pub fn new_host_conflict(&self, old_voters: &[NodeId], new_voters: &[NodeId]) -> Option<String> {
         new_voters.iter().filter(|added_voter| !old_voters.contains(added_voter)).find_map(|&added_voter| {
             let other = new_voters.iter().find(|other| self.share_host(added_voter, **other))?;
-            Some(format!("node {added_voter} and node {other} are on the host {}", self.host(added_voter)?))
+            Some(format!(
+                "node {added_voter} and node {other} are both on the host {}",
+                self.host(added_voter)?
+            ))
         })
     }
 
@@ -169,13 +173,13 @@ impl NodeTable {
         modify(&mut new_entry);
         let changed = old_entry != new_entry;
         if node == NodeId(0) {
-            return Err(Outcome::Rejected("no node has the id 0".into()));
+            return Err(Outcome::Rejected("0 is not a valid node id".into()));
         }
         if new_entry == NodeEntry::default() {
             self.0.remove(&node);
         } else if self.0.len() >= NODES_MAX && !self.0.contains_key(&node) {
             return Err(Outcome::Rejected(format!(
-                "{NODES_MAX} nodes have entries, and there can be no more"
+                "too many nodes: the cluster already tracks the maximum of {NODES_MAX}"
             )));
         } else {
             self.0.insert(node, new_entry);

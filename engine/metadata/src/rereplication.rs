@@ -46,12 +46,12 @@ impl ClusterSettings {
     /// A message that names the setting that is out of bounds.
     pub fn check(&self) -> Result<(), String> {
         if self.heal_after_ms != 0 && !(15_000..=7 * 86_400_000).contains(&self.heal_after_ms) {
-            return Err("heal-after is 15s to 7d, or 0s for no healing".into());
+            return Err("heal-after must be from 15s to 7d, or 0s to disable re-replication".into());
         }
         (30..=100)
             .contains(&self.disk_high_percent)
             .then_some(())
-            .ok_or("disk-high is 30 to 100 percent".into())
+            .ok_or("disk-high must be from 30 to 100 percent".into())
     }
 
     /// The time between two updates of the absence counters.

@@ -3,6 +3,8 @@
 //!
 //! A lease's id is also its fencing token, and is derived from the position of the entry that granted it. In a command,
 //! `lease: 0` means no lease.
+//!
+//! A *resource* is anything that applications lock, such as a device or a role.
 
 mod watches;
 
@@ -136,7 +138,7 @@ fn resource_has_one_holder_and_increasing_tokens() {
     // A resource's name must not be empty or a number.
     for invalid_name in ["17", "+17", "", "007"] {
         assert!(
-            matches!(harness.grant(invalid_name, "b"), Outcome::Rejected(reason) if reason.contains("is no number"))
+            matches!(harness.grant(invalid_name, "b"), Outcome::Rejected(reason) if reason.contains("must not be a number"))
         );
     }
 }
@@ -259,7 +261,8 @@ fn versions_lost_in_recovery_are_not_reused() {
     // Versions 2 to 4 are lost.
     let (outcome, recovered_core) = put(1 + RECOVERY_GENERATIONS, "a", Some(1));
     let Outcome::Done { version } = outcome else { panic!("{outcome:?}") };
-    // The recovery epoch is in the high bits of a version, so the versions have jumped past any that were lost.
+    // The recovery epoch is in the high bits of a version, so the versions have jumped past any that were lost. A
+    // recovery epoch is a number that rises whenever a log may have lost committed entries.
     assert!(version > 1 << 40 && recovered_core.map().version() > 1 << 40);
     put(1 + RECOVERY_GENERATIONS, "b", Some(version));
     assert_eq!(put(1 + RECOVERY_GENERATIONS, "late", Some(4)).0, Outcome::Conflict { version: version + 1 });
@@ -305,7 +308,7 @@ fn free_resources_are_evicted_when_table_is_full() {
         }
     };
     let is_table_full =
-        matches!(&rejected, Outcome::Rejected(reason) if reason.contains("wait until some are free"));
+        matches!(&rejected, Outcome::Rejected(reason) if reason.contains("wait until some are released"));
     assert!(
         is_table_full || matches!(&rejected, Outcome::Rejected(reason) if reason.contains("leases")),
         "{rejected:?}"
@@ -390,7 +393,9 @@ fn attached_keys_are_deleted_with_lease_in_one_change() {
         assert!(matches!(harness.put(key, lease), Outcome::Done { .. }));
     }
     assert_eq!(harness.put("a/2", 0), Outcome::Done { version: 4 }, "the key is now detached from the lease");
-    assert!(matches!(harness.put("c", lease + 1), Outcome::Rejected(reason) if reason.contains("no lease")));
+    assert!(
+        matches!(harness.put("c", lease + 1), Outcome::Rejected(reason) if reason.contains("does not exist or has ended"))
+    );
     assert_eq!(harness.changes("a/", 5), None, "nothing yet");
     harness.apply(&Command::Revoke(lease));
     let Some(QueryResponse::Changes { changes, next: 6 }) = harness.changes("", 5) else {

@@ -43,8 +43,9 @@ impl ClaimHistory {
         self.last_applied = index;
         let claim_of = |id: u64| Some(core.leases.leases.get(&leases::lease_key(id))?.claim.clone());
         let claims = match Command::decode_with_author(command).map(|(command, _)| command.truncated()) {
-            // Even a grant that fails can free the resource, because it first ends a lease that a recovery has
-            // invalidated.
+            // Even a grant that fails can free the resource, because it first ends a lease that a forced recovery has
+            // invalidated. A forced recovery is an operator's restart of a partition that has lost its quorum, which
+            // may lose the tail of its log.
             Some(Command::Grant { resource, .. }) => vec![Claim::Resource(resource)],
             Some(Command::Join { group, .. } | Command::ReleaseTask { group, .. }) => {
                 vec![Claim::Group(group)]

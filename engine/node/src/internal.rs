@@ -7,7 +7,7 @@ pub use crate::mailbox::inbox_receiver::InboxReceiver;
 pub use crate::model::data_dir::DataDir;
 pub use crate::model::options::Options;
 pub use crate::node::Node;
-pub use crate::node::directory_checks::MAP_VERSION;
+pub use crate::node::directory_checks::KEY_HASH_VERSION;
 pub use crate::shard::{Shard, TickOutcome};
 pub use tidelog_protocol as request;
 

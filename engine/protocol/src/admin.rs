@@ -106,8 +106,8 @@ impl Admin {
             Admin::Reconfigure { partition, .. } => ("change members", Always, Some(partition)),
             // The client repeats this request until the node is admitted, so it is audited once per connection.
             Admin::Admit { .. } => ("admit a node", Once, Some(PartitionId::CORE)),
-            Admin::Transfer { partition, .. } => ("transfer a leadership", Always, Some(partition)),
-            Admin::AcceptTime => ("accept the time", Always, None),
+            Admin::Transfer { partition, .. } => ("transfer leadership", Always, Some(partition)),
+            Admin::AcceptTime => ("accept a clock change", Always, None),
             Admin::Drain { .. } => ("drain a node", Always, None),
             Admin::Forget { partition } => ("drop a replica", Always, Some(partition)),
             Admin::PrepareRecovery { partition, .. } | Admin::Recover { partition, .. } => {

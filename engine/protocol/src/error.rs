@@ -37,7 +37,7 @@ pub enum Outcome {
 #[non_exhaustive]
 pub enum RequestError {
     /// This node is not the partition's leader. Send the request to the leader instead.
-    #[error("this node does not lead the partition{}", match .hint { Some(n) => format!(": ask node {n}"), None => ", and no leader is known: try again after an election".into() })]
+    #[error("this node is not the leader of the partition{}", match .hint { Some(n) => format!(": send the request to node {n}"), None => ", and no leader is known: try again after an election".into() })]
     NotLeader {
         /// The leader, if this node knows it.
         hint: Option<NodeId>,
@@ -55,8 +55,8 @@ pub enum RequestError {
     /// The writer has been fenced: another holder has since acquired the resource, and the log has seen its higher
     /// token. Nothing was appended.
     #[error(
-        "the token is too old: {}. Stop writing, and acquire the resource again",
-        match .newest { 0 => "its lease is over".into(), newest => format!("another holder has written under token {newest}") }
+        "the fencing token is stale: {}. Stop writing, and acquire the resource again",
+        match .newest { 0 => "its lease has ended".into(), newest => format!("another holder has written with token {newest}") }
     )]
     TokenTooOld {
         /// The resource's highest fencing token in the log, or 0 if the consistent core reports that the lease has
@@ -64,7 +64,7 @@ pub enum RequestError {
         newest: u64,
     },
     /// The partition already tracks the fencing tokens of as many resources as it may. Nothing was appended.
-    #[error("the partition has fences of {limit} resources, as many as it may have: use another partition")]
+    #[error("the partition has reached its limit of {limit} fenced resources: use another partition")]
     FencesFull {
         /// The limit.
         limit: u64,
@@ -72,22 +72,23 @@ pub enum RequestError {
     /// The append was conditional on the log's end offset (compare-and-set), and the log ends elsewhere. Nothing was
     /// appended.
     #[error(
-        "the log ends at offset {end}, not where the batch was to be appended: read what came since, and decide again"
+        "conditional append failed: the log ends at offset {end}, not at the expected offset. Read the latest records \
+         before retrying"
     )]
     Mismatch {
         /// The offset that the next record gets.
         end: Offset,
     },
     /// The records before `first` have been removed by a trim or by retention.
-    #[error("the records before offset {first} have been removed: go on from offset {first}")]
+    #[error(
+        "the records before offset {first} were removed by a trim or by retention: continue from offset {first}"
+    )]
     Truncated {
         /// The first retained offset.
         first: Offset,
     },
     /// The offset is past the end of the committed records. Nothing was changed.
-    #[error(
-        "offset {requested} lies behind the end of the log, which is at offset {end}: name an offset up to {end}"
-    )]
+    #[error("offset {requested} is past the end of the log (next offset: {end})")]
     BeyondEnd {
         /// The requested offset.
         requested: Offset,
@@ -103,17 +104,18 @@ pub enum RequestError {
         from: Offset,
     },
     /// The partition is sealed: it has been permanently closed for appends. Nothing was appended.
-    #[error("the log is sealed at offset {end} and takes no more records: append to another log")]
+    #[error("the log is sealed at offset {end} and accepts no more records: append to another log")]
     Sealed {
         /// The offset after the last record.
         end: Offset,
     },
     /// The log was deleted. Any log that now has the same name is a different log.
-    #[error("the log was deleted: create it again, or open the log that has its name now")]
+    #[error("the log was deleted: create it again, or reopen it by name if it has been recreated")]
     LogDeleted,
     /// The partition has reached the quota of its log. Nothing was appended.
     #[error(
-        "the partition has {bytes} bytes, and the quota of its log is {limit}: trim the log, or raise its quota"
+        "quota exceeded: the partition has {bytes} bytes, and its log's quota is {limit} bytes. Trim the log, or \
+         raise its quota"
     )]
     QuotaExceeded {
         /// The stored bytes of the partition.
@@ -125,12 +127,14 @@ pub enum RequestError {
     /// has acquired the partition's writer, or if the request changes a cursor that was set with a fencing token. After
     /// a restore from a backup, the writer must be acquired again. Nothing was changed.
     #[error(
-        "the request needs the current fence: take the partition over, or name the fence of its newest append"
+        "the request requires the current fencing token: acquire the partition's writer, or pass the fencing token of \
+         its latest append"
     )]
     FenceRequired,
     /// A cursor retains records that the trim would remove. Nothing was removed.
     #[error(
-        "the cursor {name} holds the records from offset {offset} on: trim up to there, or move or delete the cursor"
+        "cursor {name} protects the records at and after offset {offset}: trim only up to that offset, or move or \
+         delete the cursor"
     )]
     HeldByCursor {
         /// The cursor with the lowest offset.
@@ -139,7 +143,7 @@ pub enum RequestError {
         offset: Offset,
     },
     /// The partition's limit of cursors is reached. No cursor was set.
-    #[error("the partition has {limit} cursors, as many as it may have: delete one")]
+    #[error("the partition has reached its limit of {limit} cursors: delete an unused cursor")]
     CursorsFull {
         /// The limit.
         limit: u64,
@@ -147,16 +151,19 @@ pub enum RequestError {
     /// The record may or may not enter the log. A retry with the same session and sequence number resolves this, and
     /// appends the record at most once.
     #[error(
-        "outcome unknown: the record may or may not be in the log; read the log to tell, or send it again under the same session and sequence"
+        "outcome unknown: the record may or may not be in the log; read the log to find out, or retry with the same \
+         session and sequence number"
     )]
     Unknown,
     /// The session never existed, or has expired, been closed or been evicted.
     #[error(
-        "no such session in this partition: it has expired, was closed or evicted, or never existed. Open a new one"
+        "no such session in this partition: it has expired, was closed or evicted, or never existed. Open a new \
+         session"
     )]
     SessionExpired,
     /// The limit of open sessions is reached. No session was opened.
-    #[error("no session was opened: {scope} has reached the limit of {limit} sessions. An unused one expires in {} s at the earliest; try again then", .retry_after.as_secs())]
+    #[error("cannot open a session: {scope} has reached the limit of {limit} sessions. An idle session expires in {} \
+         s at the earliest; try again then", .retry_after.as_secs())]
     SessionsFull {
         /// Which session table is full.
         scope: SessionScope,
@@ -168,7 +175,8 @@ pub enum RequestError {
     /// The log already has a different payload with this sequence number. Nothing was appended, and this payload will
     /// never be appended with this sequence number.
     #[error(
-        "another batch has this sequence number already, at offset {offset}. Send this batch under the next sequence number"
+        "this sequence number was already used by a different batch, at offset {offset}. Send this batch with the \
+         next sequence number"
     )]
     SequenceReused {
         /// The first offset of the batch that has this sequence number.
@@ -184,10 +192,12 @@ pub enum RequestError {
     /// The request is a duplicate that is already in the log, but its offsets and payload are no longer known. A node
     /// remembers them for at most the latest 4096 sequence numbers of a session, and forgets the position of a removed
     /// record after 1024 further leader changes.
-    #[error("the record is in the log already, too long ago to tell its offset; do not send it again")]
+    #[error(
+        "duplicate request: it is already committed, but its offset is no longer retained; do not send it again"
+    )]
     SequenceTooOld,
     /// The batch, or one of its records, exceeds its size limit.
-    #[error("the payload has {bytes} bytes, and the limit is {limit}: split it into smaller ones")]
+    #[error("payload too large: {bytes} bytes, but the limit is {limit}. Split it into smaller payloads")]
     TooLarge {
         /// Size of the payload.
         bytes: u64,
@@ -195,15 +205,16 @@ pub enum RequestError {
         limit: u64,
     },
     /// The payload does not match its checksum.
-    #[error("the payload does not match its checksum: it was changed on the way. Send it again")]
+    #[error("the payload does not match its checksum: it was corrupted in transit. Send it again")]
     Checksum,
     /// The partition does not exist, or has no replica on this node.
-    #[error("this node has no partition {0}: `tidelog status --partitions` lists the partitions")]
+    #[error("this node has no partition {0}: list its partitions with `tidelog status --partitions`")]
     NoSuchPartition(PartitionId),
     /// The node has not yet committed the entry that the read requires, either by its consistency level or by its read
     /// token (a position from an earlier response, which the read must reflect).
     #[error(
-        "index {requested} is not committed yet: the last committed index is {high_water}. Try again later or at another node, or ask for less"
+        "index {requested} is not committed on this node yet (last committed index: {high_water}). Retry later or on \
+         another node, or use a weaker consistency level"
     )]
     Ahead {
         /// The index that the read requires.
@@ -212,7 +223,7 @@ pub enum RequestError {
         high_water: Index,
     },
     /// Leadership was not transferred as requested.
-    #[error("the leadership was not transferred: {message}")]
+    #[error("leadership transfer failed: {message}")]
     NotTransferred {
         /// The machine-readable reason.
         reason: TransferReason,
@@ -221,7 +232,7 @@ pub enum RequestError {
     },
     /// The node's cluster is not bootstrapped yet, or the node is shutting down or recovering its WAL. Nothing was
     /// appended.
-    #[error("the node cannot serve this now: {message}")]
+    #[error("the node cannot serve the request: {message}")]
     Unavailable {
         /// The machine-readable reason.
         reason: UnavailableReason,
@@ -244,7 +255,7 @@ pub enum RequestError {
         message: String,
     },
     /// The membership of the partition was not changed.
-    #[error("the members were not changed: {reason}")]
+    #[error("membership was not changed: {reason}")]
     MembersUnchanged {
         /// The id of the partition's current Raft configuration, which is the index of its log entry.
         current: Index,
@@ -259,11 +270,14 @@ pub enum RequestError {
 /// log cannot distinguish a recovery epoch that never existed from one whose records it has all lost.
 fn diverged_message(from: Offset) -> String {
     match from {
-        Offset::ZERO => "the position is not from this log's history: check its era. If the era is right, the log has lost \
-             those records: read it from its start"
-            .into(),
+        Offset::ZERO => {
+            "the position is not in this log's history: check its recovery epoch (`era`). If that is \
+             correct, the log has lost those records: read it from the start"
+                .into()
+        }
         _ => format!(
-            "the log has lost its records from offset {from} on in a recovery, so the position is not valid any more: go back to offset {from}"
+            "the position is no longer valid, because the log lost its records at and after offset {from} in a \
+             recovery: resume from offset {from}"
         ),
     }
 }

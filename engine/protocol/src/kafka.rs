@@ -22,13 +22,15 @@ const CODEC_MASK: u16 = 7;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum KafkaBatchError {
     /// A length, a count or an offset is wrong.
-    #[error("the records of the batch do not fit its head")]
+    #[error("malformed batch: its records do not match its header")]
     Malformed,
     /// The records exceed [`DECOMPRESSED_BYTES_MAX`], or there are too many of them.
-    #[error("the batch has more than 16 MiB of records, or more than 2^20: send smaller batches")]
+    #[error("the batch has more than 16 MiB of records, or more than 2^20 records: send smaller batches")]
     TooLarge,
     /// The compression codec is unknown, or is not included in this build.
-    #[error("the batch is compressed with codec {0}. The codecs 1 to 4 need the feature `compression`")]
+    #[error(
+        "unsupported compression codec {0}. Codecs 1 to 4 require a build with the `compression` feature"
+    )]
     Codec(u16),
 }
 

@@ -1,7 +1,7 @@
 //! Operations on the state of a partition, and their responses. Every operation is safe to retry.
 //!
-//! - A *fence* is a resource together with the caller's fencing token for it. A partition rejects a token that is lower
-//!   than one it has already seen.
+//! - A *fence* is a resource (anything that applications lock, such as a device or a role) together with the caller's
+//!   fencing token for it. A partition rejects a token that is lower than one it has already seen.
 //! - A partition's *writer* is the resource for exclusive write access. Acquiring it fences all earlier writers.
 //! - A *session* numbers a client's appends, which makes them idempotent.
 //! - A *cursor* is a named offset that protects the records from there on against trimming and retention.

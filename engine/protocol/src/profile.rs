@@ -152,9 +152,9 @@ impl Request {
                         {
                             // The fencing tokens of an application-numbered resource are not granted by the cluster.
                             // The client chooses its own token and could fence all other writers with it, so it must
-                            // own the log.
+                            // own the log. A resource is anything that applications lock, such as a device or a role.
                             Some(resource) if !resource.is_named() && resource != ResourceId::WRITER => {
-                                ("append under a numbered fence", OwnLog, Never)
+                                ("append with a self-assigned fencing token", OwnLog, Never)
                             }
                             Some(_) | None => ("append", AppendLog, Never),
                         };
@@ -188,7 +188,7 @@ impl Request {
                             | Operation::Seal { by: Authority::Admin }
                             | Operation::SetCursor { by: Authority::Admin, .. }
                             | Operation::DeleteCursor { by: Authority::Admin, .. } => {
-                                (("overrule a backup", Admin, Always), cost.urgent())
+                                (("override a backup's hold", Admin, Always), cost.urgent())
                             }
                             Operation::SetCursor { by: Authority::Force, .. } => {
                                 (("set a cursor", OwnLog, Always), cost.urgent())
@@ -206,12 +206,14 @@ impl Request {
                             }
                             Operation::Seal { .. } => (("seal", OwnLog, Always), cost),
                             Operation::AcquireWriter { .. } => {
-                                (("take over", OwnLog, Always), Cost::call(200))
+                                (("acquire the writer", OwnLog, Always), Cost::call(200))
                             }
                             Operation::CloseSession { .. } => {
                                 (("close a session", AppendLog, Never), cost.urgent())
                             }
-                            Operation::BeginRecoveryEpoch(_) => (("begin an era", Admin, Always), cost),
+                            Operation::BeginRecoveryEpoch(_) => {
+                                (("begin a recovery epoch", Admin, Always), cost)
+                            }
                         }
                     }
                 };
@@ -219,7 +221,7 @@ impl Request {
             }
             Request::Read(Read::Records { partition, bytes_max, wait_policy, .. }) => {
                 let access = match *partition {
-                    PartitionId::CORE => ("read the log of the core", Admin, Once),
+                    PartitionId::CORE => ("read the consistent core's log", Admin, Once),
                     PartitionId(_) => ("read", ReadLog, Never),
                 };
                 // A read that waits for an event reserves no memory for its response, because idle readers would
@@ -234,7 +236,7 @@ impl Request {
             Request::Read(Read::Query { partition, query, wait_policy, .. }) => {
                 let access = match *partition {
                     PartitionId::CORE => ("send this query", OfQuery(query), Never),
-                    PartitionId(_) => ("query a state", ReadLog, Never),
+                    PartitionId(_) => ("query a state machine", ReadLog, Never),
                 };
                 let pool = if wait_policy.until == Until::NonEmptyResult {
                     AdmissionPool::Wait
@@ -250,12 +252,12 @@ impl Request {
             // The client library sends this request without the application asking for it. It is urgent because
             // throttling it would delay a lease renewal or release that is queued after it.
             Request::Read(Read::Routes { .. }) => (
-                ("ask for routes", Any, Never),
+                ("request routes", Any, Never),
                 Cost { bytes: RESULT_BYTES_MAX, ..Cost::call(50).urgent() },
                 None,
             ),
             Request::Read(Read::Status { .. }) => (
-                ("ask for the status", Observe, Never),
+                ("request the status", Observe, Never),
                 Cost { response_bytes: STATUS_RESPONSE_BYTES, ..Cost::call(1000) },
                 None,
             ),

@@ -33,7 +33,7 @@ pub struct ReadToken {
 
 /// The error returned when a string is not a valid read token.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("this is no token: give back the whole text that an acknowledged append came with")]
+#[error("invalid read token: pass the complete token that an acknowledged append returned")]
 pub struct InvalidReadToken;
 
 impl ReadToken {

@@ -25,14 +25,12 @@ pub enum BusyReason {
 impl core::fmt::Display for BusyReason {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.write_str(match self {
-            BusyReason::Load => "too much is in flight",
-            BusyReason::Transferring => "the leadership is being transferred",
+            BusyReason::Load => "too many requests or bytes are in flight",
+            BusyReason::Transferring => "a leadership transfer is in progress",
             BusyReason::DiskFull => "the disk is full",
-            BusyReason::Waits => "this client has its share of the places for tails and watches",
-            BusyReason::Audit => "this client has had its share of audited requests in this second",
-            BusyReason::NotGranted => {
-                "the consistent core has not granted the token, as far as this node knows"
-            }
+            BusyReason::Waits => "this client has reached its limit of concurrent tail reads and watches",
+            BusyReason::Audit => "this client has reached its limit of audited requests per second",
+            BusyReason::NotGranted => "this node has not seen the consistent core grant this fencing token",
         })
     }
 }

@@ -68,10 +68,12 @@ pub enum Reply {
 pub enum NoResult {
     /// The partition has no state machine. This is also reported if it had none at the time when a `Writer` packed
     /// these records into one batch with the records of other calls.
-    #[error("the records are in the log, and have no result: the partition has no state machine")]
+    #[error("the records are in the log, but have no result: the partition has no state machine")]
     NoStateMachine = 0,
     /// The result is larger than 32 KiB.
-    #[error("the records are applied, but their result has more than 32 KiB: fetch it in pieces, by queries")]
+    #[error(
+        "the records were applied, but their result exceeds 32 KiB: fetch it in smaller parts with queries"
+    )]
     TooLarge = 1,
     /// The leader could not apply the entry because it was deposed or its state machine has stopped. A retry in the
     /// same session may return the result; a `Writer` has already tried that.
@@ -82,14 +84,14 @@ pub enum NoResult {
     /// The client's unread responses use up its share of the node's memory. A retry in the same session may return the
     /// result.
     #[error(
-        "the records are applied, but the node had no memory for their result: have fewer appends in flight"
+        "the records were applied, but the node had no memory for their result: reduce the number of appends in flight"
     )]
     NoMemory = 3,
     /// The request is a retry, and the leader no longer has the result. Each shard (a thread that owns partitions)
     /// caches the newest 16 MiB of results in memory. After a restart, the cache only holds the results of entries that
     /// the shard has applied again.
     #[error(
-        "the records were applied earlier, and their result is no longer kept: query the state for their effect"
+        "the records were applied earlier, and their result is no longer cached: query the state for their effect"
     )]
     Evicted = 4,
 }
@@ -301,7 +303,7 @@ impl TryFrom<&Records> for Page {
             if let CorruptResponse::Kafka(reason) = error {
                 return RequestError::invalid(crate::InvalidReason::Batch, reason.to_string());
             }
-            let reason = format!("a record of the answer is damaged: {error}");
+            let reason = format!("a record in the response is corrupt: {error}");
             RequestError::unavailable(UnavailableReason::Unreadable, reason)
         })?;
         let Records { bounds, high_water, staleness, .. } = *response;

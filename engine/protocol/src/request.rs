@@ -1,8 +1,8 @@
 //! Client requests, which are the same in process and over the network.
 //!
 //! - A *session* numbers a client's appends, so that a retried append enters the log only once.
-//! - A *fence* is a resource together with the writer's fencing token for it. A partition rejects a token that is lower
-//!   than one it has already seen.
+//! - A *fence* is a resource (anything that applications lock, such as a device or a role) together with the writer's
+//!   fencing token for it. A partition rejects a token that is lower than one it has already seen.
 //! - An `OffsetAndEpoch` is an offset with an optional *recovery epoch*, a number that rises whenever a recovery may
 //!   have lost records. It lets the node detect that records which the client saw are gone.
 

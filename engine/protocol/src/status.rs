@@ -52,7 +52,7 @@ pub struct NodeStatus {
     /// The reason why the node is not serving its log or not participating in the cluster. Empty if it does both.
     #[serde(default)]
     pub waiting: String,
-    /// The replication factor with which the log `default` was created.
+    /// The replication factor with which the cluster's initial log (named `default`) was created.
     #[serde(default)]
     pub replication: u32,
     /// The number of partitions with which the log `default` was created.

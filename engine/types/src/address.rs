@@ -32,7 +32,7 @@ enum AddressForm {
 
 /// The error returned when a string cannot be parsed as an [`Address`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("write IP:port or host:port, as in 10.0.0.1:7101, [::1]:7101 or db1.example.org:7101")]
+#[error("expected IP:port or host:port, for example 10.0.0.1:7101, [::1]:7101 or db1.example.org:7101")]
 pub struct InvalidAddress;
 
 impl Address {

@@ -17,13 +17,13 @@ pub struct BatchHead {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum BatchError {
     /// The batch has no record, or more than [`RECORDS_MAX`].
-    #[error("a batch has 1 to {RECORDS_MAX} records, and this one has {0}")]
+    #[error("a batch must have 1 to {RECORDS_MAX} records, but this batch has {0}")]
     Count(u32),
     /// The format is unknown to this version, or is not allowed in an append.
-    #[error("batch format {0} cannot be used here")]
+    #[error("batch format {0} is unknown, or not allowed in an append")]
     Format(u8),
     /// The record lengths do not add up to the length of the payload.
-    #[error("the payload of the batch does not consist of {0} records")]
+    #[error("malformed batch: the lengths of its {0} records do not add up to the payload length")]
     Framing(u32),
 }
 

@@ -19,13 +19,13 @@ use serde::de::DeserializeOwned;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum EnvelopeError {
     /// The input ends within the envelope's header.
-    #[error("it is cut short")]
+    #[error("it is truncated")]
     Short,
     /// The magic number belongs to a different kind of file.
-    #[error("it does not begin with the file's magic")]
+    #[error("it does not begin with the expected magic number")]
     Magic,
     /// The checksum does not match, so the bytes are corrupt.
-    #[error("its checksum is {found:#010x}, computed {computed:#010x}: it is damaged")]
+    #[error("it is corrupt: checksum mismatch (stored {found:#010x}, computed {computed:#010x})")]
     Checksum {
         /// The stored checksum.
         found: u32,
@@ -33,10 +33,10 @@ pub enum EnvelopeError {
         computed: u32,
     },
     /// The envelope is intact, but has a different version.
-    #[error("it has version {0}, which this program does not know")]
+    #[error("it has unsupported format version {0}")]
     Version(u32),
     /// The envelope is intact, but its length, its padding or its value is wrong.
-    #[error("its content does not have the format of its version")]
+    #[error("its content is not valid for its format version")]
     Content,
 }
 

@@ -1,4 +1,6 @@
 //! Offsets: the user-visible numbers of a partition's records.
+//!
+//! A *recovery epoch* is a number that rises whenever a log may have lost committed entries.
 
 use crate::Generation;
 use crate::ids::id;

@@ -26,7 +26,10 @@ impl Principal {
         if (1..=Principal::NAME_BYTES_MAX).contains(&name.len()) && name.chars().all(is_allowed) {
             return Ok(());
         }
-        Err(format!("a name has 1 to {} letters, digits, '-', '_' and '.'", Principal::NAME_BYTES_MAX))
+        Err(format!(
+            "a name must have 1 to {} characters from A-Z, a-z, 0-9, '-', '_' and '.'",
+            Principal::NAME_BYTES_MAX
+        ))
     }
 }
 

@@ -15,7 +15,8 @@
 //! - A *shard* is one thread of a node. It has one WAL, which all its partitions share.
 //! - A *generation* is Raft's term. *Replicated time* is the timestamp that a leader assigns to each entry.
 //! - A *session* numbers a client's appends, which makes them idempotent.
-//! - A *fence* is a resource together with the writer's fencing token for it.
+//! - A *fence* is a resource (anything that applications lock, such as a device or a role) together with the writer's
+//!   fencing token for it.
 //! - A *cursor* is a named offset that protects the records from there on against removal.
 //! - The *consistent core* is the Raft group that stores the cluster's metadata.
 
@@ -428,7 +429,7 @@ impl Control {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecordError {
     /// The input is shorter than the record.
-    #[error("record is cut short: {have} bytes of {need}")]
+    #[error("record is truncated: found {have} of {need} bytes")]
     Short {
         /// The available bytes.
         have: usize,
@@ -436,7 +437,7 @@ pub enum RecordError {
         need: usize,
     },
     /// The header's checksum does not match.
-    #[error("record header checksum is {found:#010x}, computed {computed:#010x}")]
+    #[error("record header checksum mismatch (stored {found:#010x}, computed {computed:#010x})")]
     HeaderChecksum {
         /// The stored checksum.
         found: u32,
@@ -444,7 +445,7 @@ pub enum RecordError {
         computed: u32,
     },
     /// The payload's checksum does not match.
-    #[error("record payload checksum is {found:#010x}, computed {computed:#010x}")]
+    #[error("record payload checksum mismatch (stored {found:#010x}, computed {computed:#010x})")]
     PayloadChecksum {
         /// The stored checksum.
         found: u32,
@@ -452,16 +453,16 @@ pub enum RecordError {
         computed: u32,
     },
     /// The record has a format version that this release does not know.
-    #[error("record version {0} is not known to this version")]
+    #[error("unsupported record version {0}")]
     Version(u8),
     /// The record has a kind that this release does not know, so the reader must stop.
-    #[error("record kind {0} is not known to this version")]
+    #[error("unknown record kind {0}")]
     Kind(u8),
     /// The record has unknown flags, or reserved bytes that are not zero.
     #[error("record has unknown flags or non-zero reserved bytes")]
     Reserved,
     /// The payload is larger than the limit.
-    #[error("record payload of {0} bytes is over the limit of {PAYLOAD_BYTES_MAX}")]
+    #[error("record payload of {0} bytes exceeds the limit of {PAYLOAD_BYTES_MAX} bytes")]
     TooLarge(u32),
 }
 

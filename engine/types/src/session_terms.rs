@@ -70,7 +70,8 @@ impl SessionTerms {
 pub struct ProducerSequence {
     /// The producer's sequence number of the first record, below 2³¹.
     pub first: u32,
-    /// Whether the batch may be the first of its session.
+    /// Whether the leader is allowed to accept this batch as the first of its session. A new session accepts any
+    /// sequence number, so this must be `false` while an earlier batch of the producer could still be retried.
     pub may_start_session: bool,
 }
 

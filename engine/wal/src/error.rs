@@ -12,11 +12,11 @@ use tidelog_types::{Index, Lsn, PartitionId, Position, RecordError};
 const DISPLAYED_SPANS_MAX: usize = 8;
 
 /// The description of a file that belongs to another WAL.
-pub(crate) const FOREIGN_FILE: &str = "the file is not the one that this data directory wrote";
+pub(crate) const FOREIGN_FILE: &str = "the file was not written by this data directory";
 
 /// The WAL rejected an append and wrote nothing. `reason` says when, and whether, to retry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the WAL takes no more now: {reason:?}, room for {room} bytes")]
+#[error("the WAL is busy ({reason:?}): it can accept only {room} more bytes now")]
 pub struct Busy {
     /// The cause of the rejection.
     pub reason: WalBusyReason,
@@ -61,7 +61,7 @@ pub struct WalError {
 }
 
 impl WalError {
-    pub(crate) const DELETION_CHECK: &str = "the check that the file was not deleted";
+    pub(crate) const DELETION_CHECK: &str = "checking that the file was not deleted";
 
     /// Whether the segment that was being written has been deleted externally.
     pub fn is_deletion(&self) -> bool {
@@ -81,13 +81,13 @@ pub enum ReadError {
         last: Position,
     },
     /// The entries were repeatedly truncated while they were read.
-    #[error("the entries were truncated while they were read")]
+    #[error("the entries were truncated while they were being read")]
     Truncated,
     /// Too many reads are in flight, or the entry's batch is not submitted yet. Retry later.
-    #[error("not to be read at this moment")]
+    #[error("the entries cannot be read yet: retry later")]
     Busy,
     /// The bytes on disk differ from those that were written.
-    #[error("{}: damaged at byte {offset}: partition {partition} index {index}: {reason}", file.display())]
+    #[error("{}: corrupt at byte {offset}: partition {partition} index {index}: {reason}", file.display())]
     Corrupt {
         /// The file.
         file: PathBuf,
@@ -145,8 +145,9 @@ pub enum BatchDefect {
     /// The batch header is not valid.
     #[error("batch header: {0}")]
     Header(FormatError),
-    /// The header is valid, but belongs to another position, incarnation, segment or WAL epoch.
-    #[error("a batch of another place or life lies there ({field} is {found}, expected {expected})")]
+    /// The header is valid, but belongs to another position, incarnation, segment or WAL epoch. An incarnation is the
+    /// random id of a data directory.
+    #[error("found a stale or misplaced batch ({field} is {found}, expected {expected})")]
     Misplaced {
         /// The field that does not match.
         field: &'static str,
@@ -164,7 +165,7 @@ pub enum BatchDefect {
         error: RecordError,
     },
     /// The records are valid, but do not match the batch header's checksum.
-    #[error("the records are not those of the header")]
+    #[error("the records do not match the checksum in the batch header")]
     Records,
     /// The device could not read the bytes.
     #[error("read error")]
@@ -182,7 +183,7 @@ pub enum BatchDefect {
     #[error("{FOREIGN_FILE}")]
     Foreign,
     /// The file is shorter than the segment's recorded length.
-    #[error("the file is cut short: its segment has {expected} bytes")]
+    #[error("the file is truncated: the segment should have {expected} bytes")]
     Short {
         /// The recorded length of the segment.
         expected: u64,
@@ -249,7 +250,7 @@ impl core::fmt::Display for Finding {
             && subject == "batch"
             && matches!(self.classification, Classification::Corrupt | Classification::Unknown)
         {
-            write!(f, "; what it held is not known: any partition of this shard")?;
+            write!(f, "; its contents are unknown, so any partition of this shard may be affected")?;
         }
         Ok(())
     }
@@ -259,7 +260,7 @@ impl core::fmt::Display for Finding {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum OpenError {
     /// A setting is out of its range.
-    #[error("wrong setting: {description}")]
+    #[error("invalid setting: {description}")]
     Options {
         /// The setting and its range.
         description: &'static str,
@@ -268,7 +269,11 @@ pub enum OpenError {
     #[error("{0}")]
     Io(#[from] IoError),
     /// There is no disk space for a new segment, and no spare (already prepared) segment.
-    #[error("no space for a segment of {segment_bytes} bytes in {}: {error}. Make room on that disk; the WAL is left as it is", dir.display())]
+    #[error(
+        "no space for a segment of {segment_bytes} bytes in {}: {error}. Free space on that disk; the WAL was not \
+         modified",
+        dir.display()
+    )]
     NoSpace {
         /// The directory.
         dir: PathBuf,
@@ -278,7 +283,7 @@ pub enum OpenError {
         error: IoError,
     },
     /// A file belongs to another node, shard or data directory.
-    #[error("{}: belongs to another {field}: it says {found}, expected {expected}", file.display())]
+    #[error("{}: belongs to another {field}: found {found}, expected {expected}", file.display())]
     Foreign {
         /// The file.
         file: PathBuf,
@@ -290,19 +295,27 @@ pub enum OpenError {
         expected: u64,
     },
     /// The WAL existed before, but is missing now.
-    #[error("the WAL is gone from {}: a node without its WAL must not vote. Restore the directory", dir.display())]
+    #[error(
+        "the WAL is missing from {}, and a node without its WAL must not vote. Restore the directory",
+        dir.display()
+    )]
     WalMissing {
         /// The directory.
         dir: PathBuf,
     },
     /// The caller does not [accept](crate::Replay::allows_recovery) what was replayed.
-    #[error("the WAL in {} lacks data that its owner needs", dir.display())]
+    #[error("the WAL in {} is missing data that is required to open it", dir.display())]
     Rejected {
         /// The directory.
         dir: PathBuf,
     },
     /// The WAL was rolled back to an older state.
-    #[error("the WAL in {} is an older state of itself: it ends with epoch {found}, and the directory's identity knows of epoch {known}. Its newest segments were removed, or an older copy was put in its place. It lacks what the node has confirmed since, so it must not vote. Bring the newest state back", dir.display())]
+    #[error(
+        "the WAL in {} was rolled back: it ends at WAL epoch {found}, but had reached {known}. Its newest segments \
+         were deleted or replaced by an older copy, so it has lost acknowledged writes and the node must not vote. \
+         Restore the newest files",
+        dir.display()
+    )]
     RolledBack {
         /// The directory.
         dir: PathBuf,
@@ -312,7 +325,10 @@ pub enum OpenError {
         known: u64,
     },
     /// Neither copy of a segment's header is valid.
-    #[error("{}: segment header: {error}; what the file held is not known: any partition of this shard", file.display())]
+    #[error(
+        "{}: segment header: {error}; the file's contents are unknown, so any partition of this shard may be affected",
+        file.display()
+    )]
     SegmentHeader {
         /// The file.
         file: PathBuf,
@@ -320,7 +336,7 @@ pub enum OpenError {
         error: FormatError,
     },
     /// A segment that other segments refer to is missing or too short.
-    #[error("a segment that held LSN {lsn} is missing or cut short in {}", dir.display())]
+    #[error("the segment that contains LSN {lsn} is missing or truncated in {}", dir.display())]
     SegmentMissing {
         /// The directory.
         dir: PathBuf,
@@ -328,7 +344,11 @@ pub enum OpenError {
         lsn: Lsn,
     },
     /// The older part of the WAL was reclaimed, and no checkpoint that replaces it is intact.
-    #[error("the checkpoint that ends at LSN {lsn} in {} is damaged ({reason}), and so is the one before it; what they held is not known: any partition of this shard", dir.display())]
+    #[error(
+        "the checkpoint that ends at LSN {lsn} in {} is corrupt ({reason}), and so is the previous one; any partition \
+         of this shard may be affected",
+        dir.display()
+    )]
     Checkpoint {
         /// The directory.
         dir: PathBuf,
@@ -338,7 +358,7 @@ pub enum OpenError {
         reason: String,
     },
     /// A newer version of Tidelog wrote the file, which is left untouched.
-    #[error("{}: byte {offset}: {description}: written by a newer version of this program", file.display())]
+    #[error("{}: byte {offset}: {description}: written by a newer version of Tidelog", file.display())]
     NewerVersion {
         /// The file.
         file: PathBuf,
@@ -351,7 +371,11 @@ pub enum OpenError {
     #[error("{0}")]
     Corrupt(Box<Finding>),
     /// A valid batch does not follow the previous one, so the batches between them are lost.
-    #[error("{}: batches are lost before byte {offset}; what they held is not known: any partition of this shard", file.display())]
+    #[error(
+        "{}: batches are lost before byte {offset}; their contents are unknown, so any partition of this shard may be \
+         affected",
+        file.display()
+    )]
     BatchesLost {
         /// The file.
         file: PathBuf,

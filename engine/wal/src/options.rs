@@ -1,4 +1,6 @@
 //! The configuration of one shard's WAL.
+//!
+//! A *control record* is a WAL record that is not a log entry, such as a vote or a truncation.
 
 use crate::error::OpenError;
 use crate::format::BATCHES_START;
@@ -118,25 +120,28 @@ impl Options {
         if !self.batch_bytes_max.is_multiple_of(PAGE_BYTES)
             || !(BATCH_BYTES_MIN..=BATCH_BYTES_MAX).contains(&self.batch_bytes_max)
         {
-            return invalid("batch_bytes_max: whole pages, 64 KiB to 4 MiB");
+            return invalid("batch_bytes_max must be a multiple of 4 KiB, from 64 KiB to 4 MiB");
         }
         if !self.segment_bytes.is_multiple_of(page)
             || self.segment_bytes > SEGMENT_BYTES_MAX
             || self.segment_bytes < BATCHES_START + 2 * self.batch_bytes_max as u64
         {
-            return invalid("segment_bytes: whole pages, at least two of the largest batches, at most 4 GiB");
+            return invalid(
+                "segment_bytes must be a multiple of 4 KiB, hold at least two batches of the maximum size, \
+                 and be at most 4 GiB",
+            );
         }
         if !(1..=IN_FLIGHT_LIMIT).contains(&self.in_flight_max) {
-            return invalid("in_flight_max: 1 to 4");
+            return invalid("in_flight_max must be from 1 to 4");
         }
         if !(1..=SPARES_LIMIT).contains(&self.spares) {
-            return invalid("spares: 1 to 64");
+            return invalid("spares must be from 1 to 64");
         }
         if self.checkpoint_every == 0 {
-            return invalid("checkpoint_every: not 0");
+            return invalid("checkpoint_every must be greater than 0");
         }
         if self.node.0 == 0 {
-            return invalid("node: not 0");
+            return invalid("node must not be 0");
         }
         Ok(())
     }

@@ -258,8 +258,9 @@ impl ClientRequest {
 
     /// Requests that a node persist a generation (Raft's term) in preparation for [`ClientRequest::recover`]. All
     /// surviving replicas must get the same generation, which is 131,072 above the highest that any of them has. A
-    /// recovery skips blocks of 65,536 generations, and a gap of two blocks ensures that a later recovery cannot be
-    /// mistaken for this one.
+    /// forced recovery skips blocks of 65,536 generations, and a gap of two blocks ensures that a later recovery cannot
+    /// be mistaken for this one. A forced recovery is an operator's restart of a partition that has lost its quorum,
+    /// which may lose the tail of its log.
     ///
     /// `chosen` is the node that will continue the partition, and it must be prepared first. The other nodes wait for
     /// it from then on. A node stops waiting when it is itself named as `chosen`, with a higher generation.

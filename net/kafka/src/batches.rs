@@ -41,15 +41,17 @@ pub(crate) fn validate(
     let (total_bytes, invalid) = (bytes.len(), |reason: &str| Code::INVALID_RECORD.with_message(reason));
     let too_large = || {
         Code::MESSAGE_TOO_LARGE
-            .with_message(format!("a batch and a record of this topic have at most {bytes_max} bytes"))
+            .with_message(format!("a batch or record exceeds this topic's limit of {bytes_max} bytes"))
     };
     if total_bytes < FRAMING_BYTES {
-        return Err(invalid("the request has no batch"));
+        return Err(invalid("the request contains no record batch"));
     }
     let (_offset, length, _epoch, magic, crc) =
         (bytes.get_i64(), bytes.get_u32(), bytes.get_i32(), bytes.get_u8(), bytes.get_u32());
     if magic != MAGIC || length as usize != total_bytes - LOG_OVERHEAD_BYTES {
-        return Err(invalid("a partition takes exactly one batch of version 2"));
+        return Err(invalid(
+            "a produce request must contain exactly one record batch (magic 2) per partition",
+        ));
     } else if total_bytes > bytes_max {
         return Err(too_large());
     } else if checksum(&bytes) != crc {
@@ -63,10 +65,10 @@ pub(crate) fn validate(
     // `APPEND_TIME` and all higher attribute bits, which include the transactional and control flags, must be clear.
     if batch.attributes >= KafkaBatch::APPEND_TIME {
         return Err(invalid(
-            "transactional and control batches are not supported, and only a broker sets the append time",
+            "transactional and control batches are not supported, and only the broker may set LogAppendTime",
         ));
     } else if batch.producer_id >= 0 && (batch.producer_epoch < 0 || batch.first_sequence < 0) {
-        return Err(invalid("the batch of a producer needs an epoch and a sequence"));
+        return Err(invalid("a batch with a producer ID must have a producer epoch and a sequence number"));
     }
     let mut largest_value_bytes = 0;
     batch
@@ -82,7 +84,7 @@ pub(crate) fn validate(
     if largest_value_bytes > bytes_max {
         return Err(too_large());
     } else if keyless_records.is_some_and(|errors| !errors.is_empty()) {
-        return Err(invalid("each record of a compacted topic needs a key"));
+        return Err(invalid("every record in a compacted topic must have a key"));
     }
     if let Some(append_time_ms) = append_ms {
         let mut stamped = bytes.to_vec();

@@ -48,7 +48,7 @@ impl<'a> Client<'a> {
             gateway.node.options.connections.saturating_sub(gateway.connections.load(Ordering::Relaxed));
         let free_after_connect = free_connections
             .checked_sub(1)
-            .ok_or("the Kafka port has all its connections: raise kafka.connections")?;
+            .ok_or("the Kafka port has reached its connection limit: raise kafka.connections")?;
         let port_client = RefCell::new(gate.connect(identity, remote, free_after_connect as u64)?);
         gateway.connections.fetch_add(1, Ordering::Relaxed);
         Ok(Client { gateway, remote, port_client, uncharged_time: Cell::default() })

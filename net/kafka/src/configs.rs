@@ -78,8 +78,10 @@ pub(crate) async fn alter(client: &Client<'_>, request: alter_configs::Request) 
     for alter_configs::Resource { kind, name, changes } in request.resources {
         let alter = async {
             if kind != RESOURCE_TOPIC {
-                return Err(Code::INVALID_REQUEST
-                    .with_message("only topics can be altered: a node has its configuration file"));
+                return Err(Code::INVALID_REQUEST.with_message(
+                    "only topic configs can be altered: change broker settings in the node's \
+                         configuration file",
+                ));
             }
             let log = owned_topic(client, &catalog, &name)?;
             let mut config = TopicConfig::from_log(log);

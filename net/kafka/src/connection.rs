@@ -84,7 +84,7 @@ impl Channel<'_> {
         self.fill(buffer, 2).await?;
         if !is_tls_handshake(buffer) {
             let reason =
-                || CloseReason::Rejected("the Kafka port needs TLS: set security.protocol=SSL".into());
+                || CloseReason::Rejected("the Kafka port requires TLS: set security.protocol=SSL".into());
             return self.gateway.accepts_plaintext.then_some(None).ok_or_else(reason);
         }
         let (mut tls, mut ciphertext) = (credentials.server_layer(), buffer.split());
@@ -166,13 +166,13 @@ impl Channel<'_> {
         let api = APIS
             .iter()
             .find(|api| api.key == key && (api.versions.contains(&version) || key == m::api_versions::KEY));
-        let api = api
-            .ok_or_else(|| format!("the Kafka port does not serve the request {key} in version {version}"))?;
+        let api =
+            api.ok_or_else(|| format!("unsupported Kafka request: API key {key}, version {version}"))?;
         let bytes_max = if key == m::produce::KEY { PRODUCE_BYTES_MAX } else { REQUEST_BYTES_MAX };
         let length = length
             .checked_sub(FIXED_HEADER_BYTES)
             .filter(|body_bytes| *body_bytes <= bytes_max)
-            .ok_or_else(|| format!("a Kafka request has {length} bytes, and the limit is {bytes_max}"))?;
+            .ok_or_else(|| format!("a Kafka request has {length} bytes, but the limit is {bytes_max}"))?;
         client.await_admission().await;
         let mut memory = [Pool::Uploads, Pool::Requests].map(|pool| client.new_reservation(pool));
         if length > BUFFER_BYTES {
@@ -195,7 +195,7 @@ impl Channel<'_> {
 }
 
 fn malformed(api: &Api) -> String {
-    format!("a Kafka request of the kind {} is malformed, or has too many elements", api.key)
+    format!("a Kafka request with API key {} is malformed, or has too many elements", api.key)
 }
 
 /// A request whose body is not decoded yet.

@@ -26,8 +26,9 @@ pub struct Port {
 /// permissions, so only loopback is allowed unless the operator has chosen plaintext mode.
 fn bind_rejection(config: &Config, address: SocketAddr) -> Option<&'static str> {
     let may_expose = config.security.certificate.is_some() || config.security.mode == SecurityMode::Plaintext;
-    (!may_expose && !address.ip().to_canonical().is_loopback())
-        .then_some("without TLS, only loopback is allowed. Set up TLS, or set security.mode = \"open\"")
+    (!may_expose && !address.ip().to_canonical().is_loopback()).then_some(
+        "without TLS, only loopback addresses are allowed. Set up TLS, or set security.mode = \"open\"",
+    )
 }
 
 impl Port {

@@ -135,7 +135,8 @@ impl Producer {
             client.partition(catalog, &[PermissionKind::AppendLogs], name, partition.index)?,
         );
         if name == LogName::GROUPS {
-            return Err(Code::INVALID_TOPIC.with_message("only coordinators write this topic"));
+            return Err(Code::INVALID_TOPIC
+                .with_message("this is an internal topic: only group coordinators can write to it"));
         }
         let append_ms = has_append_time(log).then(|| gateway.node.time.wall_ms().cast_signed());
         let (records, bytes_max) =

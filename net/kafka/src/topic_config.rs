@@ -111,7 +111,7 @@ impl TopicConfig {
     pub(crate) fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), Rejection> {
         let reject = |reason: String| Err(Code::INVALID_CONFIG.with_message(format!("{name:.64} {reason}")));
         let Some((.., valid_values)) = SETTINGS.iter().find(|setting| setting.0 == name) else {
-            return reject("is no setting that Tidelog supports".into());
+            return reject("is not a topic config that Tidelog supports".into());
         };
         let Some(value) = value.map(|value| value.replace(' ', "")) else {
             self.overrides.remove(name);
@@ -157,7 +157,9 @@ impl TopicConfig {
                 .join(",");
                 self.set(name, Some(&policies))
             }
-            _ => Err(Code::INVALID_CONFIG.with_message(format!("{name:.64} does not take this operation"))),
+            _ => {
+                Err(Code::INVALID_CONFIG.with_message(format!("{name:.64} does not support this operation")))
+            }
         }
     }
 

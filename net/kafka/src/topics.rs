@@ -25,7 +25,7 @@ use tidelog_types::{LogId, LogName, PrincipalId};
 
 /// Each creation or deletion waits for its partitions, so up to this many topics of a request are handled concurrently.
 const CONCURRENT_TOPICS_MAX: usize = 16;
-const NO_ASSIGNMENT_MESSAGE: &str = "the cluster places replicas itself: give only their number";
+const NO_ASSIGNMENT_MESSAGE: &str = "manual replica assignment is not supported: specify only the number of partitions and the replication factor";
 
 /// Kafka's ACL operations on a topic as bit masks, each with the permissions that allow it. In order: Read; Write;
 /// Create, Delete, Alter and AlterConfigs; Describe and DescribeConfigs.
@@ -105,7 +105,8 @@ pub(crate) fn owned_topic<'c>(
 ) -> Result<&'c LogInfo, Rejection> {
     let (log, _) = client.partition(catalog, &[PermissionKind::OwnLogs], name, 0)?;
     if name == LogName::GROUPS {
-        Err(Code::INVALID_TOPIC.with_message("only coordinators change this topic"))
+        Err(Code::INVALID_TOPIC
+            .with_message("this is an internal topic: only group coordinators can change it"))
     } else {
         Ok(log)
     }
@@ -302,9 +303,11 @@ async fn create_one(
     client.require(&[PermissionKind::OwnLogs], name)?;
     name.parse::<LogName>().map_err(Error::from)?;
     if catalog.topic(name).is_some() {
-        return Err(Code::TOPIC_ALREADY_EXISTS.with_message(format!("the topic {name} exists already")));
+        return Err(Code::TOPIC_ALREADY_EXISTS.with_message(format!("topic {name} already exists")));
     } else if name == LogName::GROUPS {
-        return Err(Code::INVALID_TOPIC.with_message("the first consumer group creates this topic"));
+        return Err(Code::INVALID_TOPIC.with_message(
+            "this is an internal topic, which is created automatically for the first consumer group",
+        ));
     } else if !requested.assignments.is_empty() {
         return Err(Code::INVALID_REPLICA_ASSIGNMENT.with_message(NO_ASSIGNMENT_MESSAGE));
     }
@@ -312,15 +315,16 @@ async fn create_one(
     let partitions = match requested.partitions {
         -1 => client.gateway.node.options.partitions,
         count @ 1.. => count.cast_unsigned(),
-        _ => return Err(Code::INVALID_PARTITIONS.with_message("a topic has at least one partition")),
+        _ => return Err(Code::INVALID_PARTITIONS.with_message("a topic must have at least one partition")),
     };
     let replicas_max = client.gateway.brokers.count().min(VOTERS_MAX) as u32;
     let replicas = match u32::try_from(requested.replicas) {
         _ if requested.replicas == -1 => None,
         Ok(count) if (1..=replicas_max).contains(&count) => Some(count),
         _ => {
-            return Err(Code::INVALID_REPLICATION_FACTOR
-                .with_message(format!("a topic of this cluster has 1 to {replicas_max} replicas")));
+            return Err(Code::INVALID_REPLICATION_FACTOR.with_message(format!(
+                "the replication factor must be between 1 and {replicas_max} in this cluster"
+            )));
         }
     };
     let mut config = TopicConfig::new(replicas.unwrap_or(replicas_max.min(3)));
@@ -392,8 +396,10 @@ pub(crate) async fn create_partitions(
         let add_partitions = async {
             let (log, partitions) = (owned_topic(client, &catalog, &name)?, count.try_into().unwrap_or(0));
             if partitions <= log.partitions.len() {
-                return Err(Code::INVALID_PARTITIONS
-                    .with_message(format!("the topic has {} partitions already", log.partitions.len())));
+                return Err(Code::INVALID_PARTITIONS.with_message(format!(
+                    "the topic already has {} partitions, and the new count must be higher",
+                    log.partitions.len()
+                )));
             } else if assignments.is_some_and(|assignments| !assignments.is_empty()) {
                 return Err(Code::INVALID_REPLICA_ASSIGNMENT.with_message(NO_ASSIGNMENT_MESSAGE));
             } else if request.validate_only {

@@ -90,7 +90,7 @@ impl Audit {
         self.period_end = now.after(PERIOD);
         for (who, activity) in std::mem::take(&mut self.by_principal) {
             for (count, what) in
-                [(activity.rejections, "refusals"), (activity.repetitions, "repetitions of its acts")]
+                [(activity.rejections, "rejections"), (activity.repetitions, "repeated actions")]
             {
                 if let Some(count @ 1..) = count.checked_sub(LINES_MAX) {
                     tracing::warn!(name: CLIENT_LINE, target: "audit", who, count, "further {what} are not listed");

@@ -362,11 +362,11 @@ impl Connections {
     ) -> Option<u64> {
         let remote = self.get(key)?.remote;
         if self.tls.is_some() {
-            self.audit_rejection(key, &format!("the {sender} does not speak this protocol: {error}"));
+            self.audit_rejection(key, &format!("the {sender} violated the Tidelog protocol: {error}"));
         } else if self.is_new_warning(remote.ip().to_string(), &error.to_string()) {
-            tracing::warn!(%remote, %error, "{sender} closed: it does not speak this protocol");
+            tracing::warn!(%remote, %error, "{sender} disconnected: it violated the Tidelog protocol");
         }
-        let reason = format!("{error}; this node speaks version {}", wire::VERSION);
+        let reason = format!("{error}; this node uses protocol version {}", wire::VERSION);
         self.reject(io, key, RejectionCode::Protocol, &reason)
     }
 

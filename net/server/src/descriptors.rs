@@ -88,10 +88,13 @@ pub(crate) fn check(config: &Config, limit: Limit) -> Result<usize, EngineError>
             (connection_descriptors - connection_descriptors / 4) / shards,
             connection_descriptors / 4
         ),
-        _ => "no number of clients fits beside the WAL:".to_owned(),
+        _ => "lowering the connection limits is not enough, so".to_owned(),
     };
     let reason = format!(
-        "this configuration needs {total} file descriptors, and this process may have {available}: {suggestion} raise the limit (ulimit -Hn, or LimitNOFILE= in a systemd unit). The need: {clients} for clients, {unidentified} for connections that have not identified themselves, {peers} for refusals and peers, {wal} for the WAL, {others} for others"
+        "this configuration needs {total} file descriptors, but the process limit is {available}: {suggestion} raise \
+         the limit (ulimit -Hn, or LimitNOFILE= in a systemd unit). Breakdown: {clients} for clients, {unidentified} \
+         for pending handshakes, {peers} for peers and rejected connections, {wal} for the WAL, {others} for other \
+         uses"
     );
     Err(EngineError::Host { reason })
 }
@@ -131,6 +134,6 @@ mod tests {
         config.limits.unspoken_connections = number("unspoken_connections = ");
         assert!(config.limits.client_connections > 100);
         assert_eq!(rejection_reason(&config, 1024), None, "the suggested values fit");
-        assert!(rejection_reason(&config, 256).is_some_and(|reason| reason.contains("no number of clients")));
+        assert!(rejection_reason(&config, 256).is_some_and(|reason| reason.contains("is not enough")));
     }
 }

@@ -110,7 +110,7 @@ impl Listener {
         let Some((.., key)) = oldest_per_host.max() else { return };
         let max = self.unidentified_max;
         let reason = format!(
-            "{max} connections have not identified themselves yet, which is the limit (limits.unspoken_connections)"
+            "too many connections have not completed their handshake (limits.unspoken_connections = {max})"
         );
         self.untrack(cx.connections, key);
         match cx.connections.tls {
@@ -155,7 +155,7 @@ impl Listener {
                 self.handshakes.push(HandshakeStep { key, received: None }, connection.claims_node);
                 return None;
             }
-            (true, None) => Some("the other end speaks TLS, and this node has no certificate"),
+            (true, None) => Some("the remote side uses TLS, but this node has no certificate configured"),
             (false, Some(true)) => Some(
                 "this node accepts only TLS: a client needs --tls-ca, --tls-cert and --tls-key, and a node needs security.mode = \"tls\"",
             ),
@@ -194,7 +194,7 @@ impl Listener {
 
     /// Returns the reason for closing an unidentified connection if it has timed out.
     pub(crate) fn check_timeout(&self, connection: &Connection, now: Monotonic) -> Option<&'static str> {
-        (connection.age(now) >= self.first_frame_timeout).then_some("no hello was received in time")
+        (connection.age(now) >= self.first_frame_timeout).then_some("timed out waiting for the handshake")
     }
 
     /// Closes an unidentified connection immediately.
@@ -254,7 +254,8 @@ pub(crate) fn listen(io: &mut dyn Io, address: &Address) -> Result<(ListenerId, 
             Ok(Output::Listening { listener, address }) => return Ok((listener, address)),
             Ok(_) => unreachable!("a listen returns a listener or an error"),
             Err(error) if error.kind == IoErrorKind::AddressInUse => {
-                "the address is in use by another process, perhaps by this node itself. Stop that process, or use another address".into()
+                "the address is in use by another process, possibly another instance of this node. Stop that process, \
+                 or use another address".into()
             }
             Err(error) => error.message,
         };

@@ -88,7 +88,8 @@ pub fn hosted(
     if clients < std::mem::replace(&mut config.limits.client_connections, clients) {
         tracing::warn!(
             clients,
-            "each shard admits fewer clients than usual. Raise the limit on descriptors (ulimit -Hn)"
+            "the file descriptor limit is low, so each shard accepts fewer client connections than the default. Raise \
+             the limit (ulimit -Hn)"
         );
     }
     let started_as_single_node = config.cluster.nodes.len() == 1 && !config.joins;
@@ -174,7 +175,8 @@ pub fn credentials(config: &Config) -> Result<Option<Arc<dyn LayerFactory>>, Eng
             let loaded = Credentials::load_node(Files { ca, certificate, key }, config.node.id);
             loaded.map(|credentials| Some(credentials as _)).map_err(|error| error.to_string())
         }
-        _ => Err("TLS needs security.ca, security.certificate and security.key, and the feature `tls` of tidelog-net".into()),
+        _ => Err("TLS needs security.ca, security.certificate and security.key, and a build with the `tls` feature of \
+             tidelog-net".into()),
     };
     loaded.map_err(|reason| EngineError::Host { reason })
 }

@@ -29,7 +29,7 @@ impl Authority {
     pub fn create(dir: &Path, cluster: &str) -> Result<Authority, TlsError> {
         Principal::check_name(cluster).map_err(TlsError::for_file(dir))?;
         if ["ca.key", "ca.pem"].iter().any(|name| dir.join(name).exists()) {
-            return Err(TlsError::for_file(dir)("it has a CA already: name another directory"));
+            return Err(TlsError::for_file(dir)("it already contains a CA: choose another directory"));
         }
         std::fs::DirBuilder::new()
             .recursive(true)

@@ -80,13 +80,13 @@ impl Credentials {
             let (new, old) = (TlsEndpoint::new(&self.files, &pems, self.node)?, self.endpoint());
             if new.name != old.name {
                 return Err(TlsError::for_file(&self.files.certificate)(format!(
-                    "it names {}, not {}",
+                    "the new certificate is for {}, but the current one is for {}",
                     new.name, old.name
                 )));
             }
             *self.endpoint.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
             *current_pems = pems;
-            tracing::info!(certificate = %self.files.certificate.display(), "the certificates are reloaded");
+            tracing::info!(certificate = %self.files.certificate.display(), "certificates reloaded");
         }
         Ok(())
     }

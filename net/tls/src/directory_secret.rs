@@ -26,7 +26,7 @@ impl DirectorySecret {
         }
         let corrupt_error = |_| {
             TlsError::for_file(path)(
-                "it is damaged: restore it, or replace the node (`tidelog node replace`)",
+                "the file is corrupt: restore it, or replace the node (`tidelog node replace`)",
             )
         };
         Ed25519KeyPair::from_pkcs8(&read_secret(path)?).map(DirectorySecret).map_err(corrupt_error)

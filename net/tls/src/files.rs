@@ -57,9 +57,8 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
 pub(crate) fn read_secret(path: &Path) -> Result<Vec<u8>, TlsError> {
     let mode = path.metadata().map_err(TlsError::for_file(path))?.permissions().mode() & 0o777;
     if mode & 0o007 != 0 {
-        let reason = format!(
-            "it is a private key, and others have access to it (mode {mode:04o}). Run chmod 600 on it"
-        );
+        let reason =
+            format!("this private key is accessible to other users (mode {mode:04o}). Run chmod 600 on it");
         return Err(TlsError::for_file(path)(reason));
     }
     read(path)

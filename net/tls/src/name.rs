@@ -29,7 +29,11 @@ impl CertificateName {
                 _ => None,
             };
         name.ok_or_else(|| {
-            format!("has no valid name: it needs one URI {SCHEME}CLUSTER/node/ID or {SCHEME}CLUSTER/client/NAME, or a SPIFFE ID that docs/security.md allows, as an alternative name")
+            format!(
+                "has no valid name: its subject alternative name (SAN) must have one URI of the form \
+                 {SCHEME}CLUSTER/node/ID or {SCHEME}CLUSTER/client/NAME, or a SPIFFE ID as described in \
+                 docs/security.md"
+            )
         })
     }
 

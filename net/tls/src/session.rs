@@ -73,7 +73,7 @@ impl TlsEndpoint {
         let (leaf, intermediates, now) = (&chain[0], &chain[1..], UnixTime::now());
         if let Some(node) = node {
             if name.principal != Principal::Node(node) {
-                return Err(certificate_error(format!("names {}, and this is node {node}", name.principal)));
+                return Err(certificate_error(format!("is for {}, but this is node {node}", name.principal)));
             }
             let verification = verifier
                 .verify_node_cert(leaf, intermediates, now)
@@ -82,7 +82,7 @@ impl TlsEndpoint {
         }
         let validity = verifier.validity(leaf, intermediates);
         let key = PrivateKeyDer::from_pem_slice(key)
-            .map_err(|_| "it has no unencrypted private key in the PEM format");
+            .map_err(|_| "it contains no unencrypted private key in PEM format");
         let key = key.map_err(TlsError::for_file(&files.key))?;
         if provider.key_provider.load_private_key(key.clone_key()).is_err() {
             return Err(TlsError::for_file(&files.key)(format!(
@@ -106,7 +106,7 @@ impl TlsEndpoint {
         };
         build().map_err(|error: Error| {
             TlsError::for_file(&files.key)(format!(
-                "it is not the key of {} ({error})",
+                "the key does not match the certificate {} ({error})",
                 files.certificate.display()
             ))
         })
@@ -138,7 +138,7 @@ fn parse_certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'sta
     let certificates: Vec<_> =
         CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().unwrap_or_default();
     if certificates.is_empty() {
-        Err(TlsError::for_file(path)("it is not a list of certificates in the PEM format"))
+        Err(TlsError::for_file(path)("it is not a list of certificates in PEM format"))
     } else {
         Ok(certificates)
     }
@@ -183,12 +183,12 @@ impl CertificateVerifier {
         let reason = match certificate_name(certificate) {
             Ok(peer_name) if !peer_name.shares_cluster(&self.local_name) => {
                 format!(
-                    "is for the cluster {:?}, and this end's is for {:?}",
+                    "is for cluster {:?}, but the local certificate is for {:?}",
                     peer_name.cluster, self.local_name.cluster
                 )
             }
             Ok(CertificateName { principal: client @ Principal::Client(_), .. }) if must_be_node => {
-                format!("names {client}, not a node")
+                format!("is for {client}, not for a node")
             }
             Ok(_) => return Ok(()),
             Err(reason) => reason,
@@ -271,7 +271,7 @@ fn check_chain_length(intermediates: &[CertificateDer<'_>]) -> Result<(), Reject
         return Ok(());
     }
     Err(RejectedCertificate(format!(
-        "comes with {} further certificates, and may have {INTERMEDIATES_MAX}",
+        "has {} intermediate certificates, but the limit is {INTERMEDIATES_MAX}",
         intermediates.len()
     )))
 }
@@ -389,8 +389,11 @@ impl TlsSession {
         if self.tls.alpn_protocol() != Some(NODE_PROTOCOL) {
             return Ok(TlsStage::Authenticated(VerifiedIdentity { principal, key: None }));
         }
-        let proof =
-            self.secret.as_ref().ok_or("this port is not one for nodes")?.prove(&self.challenge(true)?);
+        let proof = self
+            .secret
+            .as_ref()
+            .ok_or("this port does not accept connections from nodes")?
+            .prove(&self.challenge(true)?);
         self.tls.writer().write_all(&proof).map_err(|error| error.to_string())?;
         Ok(TlsStage::AwaitingProof(principal, Vec::new()))
     }
@@ -414,7 +417,11 @@ impl TlsSession {
                 && proof.len() == PROOF_BYTES
             {
                 let key = directory_secret::verify(proof, &self.challenge(false)?);
-                let key = key.ok_or_else(|| format!("{principal} has not proven its data directory"))?;
+                let key = key.ok_or_else(|| {
+                    format!(
+                        "{principal} failed to prove that it holds its data directory's key (directory.key)"
+                    )
+                })?;
                 self.stage = TlsStage::Authenticated(VerifiedIdentity {
                     principal: principal.clone(),
                     key: Some(key),
@@ -439,9 +446,7 @@ impl ByteLayer for TlsSession {
             if self.verified_identity().is_none() {
                 self.unauthenticated_bytes += bytes;
                 if self.unauthenticated_bytes > HANDSHAKE_BYTES_MAX {
-                    return Err(format!(
-                        "TLS: the other end's handshake has more than {HANDSHAKE_BYTES_MAX} bytes"
-                    ));
+                    return Err(format!("TLS: the remote handshake exceeds {HANDSHAKE_BYTES_MAX} bytes"));
                 }
             }
         }
@@ -486,7 +491,7 @@ fn describe_rejection(error: &Error) -> String {
         Error::InvalidCertificate(C::Expired) => "has expired: issue a new one".into(),
         Error::InvalidCertificate(C::NotValidYet) => "is not valid yet: check the clocks".into(),
         Error::InvalidCertificate(C::UnknownIssuer | C::BadSignature) => {
-            "is not signed by a CA that this end trusts: check the file of the CA".into()
+            "is not signed by a CA that is trusted here: check the local CA file".into()
         }
         Error::InvalidCertificate(C::InvalidPurpose) => {
             "is not meant for this use: its extendedKeyUsage needs clientAuth, and for a node also serverAuth"
@@ -503,17 +508,17 @@ fn describe_rejection(error: &Error) -> String {
 /// Describes why a connection failed, whichever end detected the failure.
 fn describe_error(error: &Error) -> String {
     use AlertDescription as A;
-    let rejected = |reason| format!("TLS: the other end refuses this end's certificate, which {reason}");
+    let rejected = |reason| format!("TLS: the remote side rejected the local certificate, which {reason}");
     match error {
         Error::InvalidCertificate(_) => {
-            format!("TLS: the other end's certificate {}", describe_rejection(error))
+            format!("TLS: the remote certificate {}", describe_rejection(error))
         }
         Error::NoCertificatesPresented => {
-            "TLS: the other end has no certificate, or one with an unsupported type of key".into()
+            "TLS: the remote side presented no certificate, or one with an unsupported key type".into()
         }
         Error::AlertReceived(A::CertificateExpired) => rejected("has expired or is not valid yet"),
         Error::AlertReceived(A::UnknownCA | A::DecryptError) => {
-            rejected("is not signed by a CA that it trusts")
+            rejected("is not signed by a CA that the remote side trusts")
         }
         Error::AlertReceived(A::CertificateUnknown | A::BadCertificate) => rejected(
             "has the wrong name, is for another cluster, or has a chain that is too long or not supported",
@@ -523,9 +528,9 @@ fn describe_error(error: &Error) -> String {
         }
         Error::InvalidMessage(
             InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion,
-        ) => "the other end does not speak TLS: check its [security] section".into(),
+        ) => "the remote side does not use TLS: check its [security] section".into(),
         Error::PeerIncompatible(reason) => {
-            format!("TLS: the other end needs TLS 1.3 with a common cipher ({reason:?})")
+            format!("TLS: the remote side must support TLS 1.3 with a common cipher suite ({reason:?})")
         }
         other => format!("TLS: {other}"),
     }

@@ -64,7 +64,11 @@ impl Identities {
     /// If a line is not a valid key, or the file has no key.
     pub fn parse(file: &[u8]) -> io::Result<Identities> {
         let keys = encryption::secret_keys(file)?;
-        if keys.is_empty() { Err(io::Error::other("it has no secret key")) } else { Ok(Identities(keys)) }
+        if keys.is_empty() {
+            Err(io::Error::other("it contains no secret key"))
+        } else {
+            Ok(Identities(keys))
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {

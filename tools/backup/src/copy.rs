@@ -186,7 +186,12 @@ impl<'a> PartitionCopy<'a> {
     /// Fails if the partition has moved to another recovery epoch, because it may then have lost records that were
     /// already copied.
     fn check_recovery_epoch(&self, recovery_epoch: RecoveryEpoch) -> Result<()> {
-        let reason = || format!("{} was recovered during the backup: run it again", self.remote.subject);
+        let reason = || {
+            format!(
+                "{} went through a disaster recovery during the backup: run the backup again",
+                self.remote.subject
+            )
+        };
         if recovery_epoch == self.saved.bounds.recovery_epoch {
             Ok(())
         } else {
@@ -242,7 +247,7 @@ impl<'a> PartitionCopy<'a> {
             Ok((ends, files)) => Some(SavedState { end: ends[0], chunk_files: files }),
             Err(error) if !error.is_invalid(InvalidReason::NoStateMachine) => return Err(error),
             Err(_) if has_state_machine => {
-                let reason = "feeds a state machine, and its leader runs none: run the backup again";
+                let reason = "has a state machine that its leader does not run: run the backup again";
                 return Err(Error::Rejected(format!("{} {reason}", remote.subject)));
             }
             Err(_) => None,

@@ -199,7 +199,7 @@ impl BackupAttempt<'_> {
         self.read_destination(&cluster).await?;
         if core.map().logs().count() > 0 && core.map().logs().all(|log| log.settings.is_restoring()) {
             return Err(Error::Rejected(
-                "the cluster is being restored: let `tidelog restore` end first".into(),
+                "the cluster is being restored: wait for `tidelog restore` to finish".into(),
             ));
         }
         for _ in 0..ROUNDS_MAX {
@@ -256,7 +256,8 @@ impl BackupAttempt<'_> {
             return Ok(None);
         }
         if let Err(error) = self.notify_cluster(&manifest).await {
-            self.warnings.push(format!("the backup is whole, but the cluster has not noted it: {error}"));
+            self.warnings
+                .push(format!("the backup is complete, but could not be recorded in the cluster: {error}"));
         }
         // The backup exists now. The remaining code only finds gaps and warnings to report.
         let mut coverage = Coverage::default();
@@ -280,7 +281,8 @@ impl BackupAttempt<'_> {
             match (previous_bounds.get(dir), earliest_starts.get(dir)) {
   (None, Some(&start)) if has_no_earlier_complete && start < bounds.start => gaps.push(Gap { log: log.into(), partition, start, end: bounds.start }),
   (Some((backup, old_bounds)), _) if old_bounds.end > Offset::ZERO && old_bounds.recovery_epoch != bounds.recovery_epoch || old_bounds.end > bounds.end => self.warnings.push(format!(
-   "partition {partition} of the log {log} was recovered or set back: backup {backup} may have the only copy of its lost records")),
+   "partition {partition} of the log {log} was recovered or rolled back: backup {backup} may have the only copy of its \
+    lost records")),
   _ => {}
  }
         }
@@ -290,7 +292,8 @@ impl BackupAttempt<'_> {
     /// Checks that the destination can accept this backup, and reads the earlier manifests.
     async fn read_destination(&mut self, cluster: &str) -> Result<()> {
         let store = self.history.store;
-        let reject = |reason: String| Err(Error::Rejected(format!("{} has {reason}", store.destination())));
+        let reject =
+            |reason: String| Err(Error::Rejected(format!("{} contains {reason}", store.destination())));
         // A destination belongs to one cluster. A restore uses its newest backup, so a new, empty cluster must not be
         // able to add a backup there.
         let existing_clusters = match self.history.cluster.clone() {
@@ -299,7 +302,7 @@ impl BackupAttempt<'_> {
         };
         if let Some(other_cluster) = existing_clusters.iter().find(|owner| *owner != cluster) {
             return reject(format!(
-                "the backups of another cluster ({other_cluster}): give this one a destination of its own"
+                "the backups of another cluster ({other_cluster}): use a separate destination for each cluster"
             ));
         }
         for &number in self.history.backups.iter().rev().take(EARLIER_MANIFESTS_MAX) {
@@ -482,7 +485,7 @@ async fn publish(history: &mut BackupHistory<'_>, manifest: &mut Manifest) -> Re
         (manifest.number, manifest.after_prune) = (history.next_number(), history.last_prune.number);
         if !manifest.is_valid() {
             return Err(Error::Rejected(
-                "the answers of the nodes contradict each other: run the backup again".into(),
+                "the nodes returned inconsistent responses: run the backup again".into(),
             ));
         } else if history.append(manifest).await? {
             return Ok(true);

@@ -13,7 +13,7 @@ pub(crate) fn public_key(text: &str) -> Result<PublicKey, &'static str> {
     match (text.parse::<age::x25519::Recipient>(), text.parse::<age::pq::Recipient>()) {
         (Ok(key), _) => Ok(Arc::new(key)),
         (_, Ok(key)) => Ok(Arc::new(key)),
-        _ => Err("this is no public key of age: `age-keygen -y FILE` prints one, which begins with age1"),
+        _ => Err("not an age public key: it must begin with age1, as printed by `age-keygen -y FILE`"),
     }
 }
 

@@ -45,7 +45,7 @@ impl Error {
     /// backups).
     pub(crate) fn too_many_conflicts(store: &Store) -> Error {
         Error::Rejected(format!(
-            "other backups or prunes of {} have ended first, again and again: repeat the command",
+            "too many conflicts with concurrent backups or prunes of {}: run the command again",
             store.destination()
         ))
     }

@@ -133,8 +133,8 @@ impl<'a> BackupHistory<'a> {
         );
         let advice = match requested {
             _ if !numbers.is_empty() => return Ok(numbers),
-            Some(number) => format!(" {number}: `tidelog backup list` shows those that it has"),
-            None => " that has ended: check the destination, or run `tidelog backup create`".into(),
+            Some(number) => format!(" {number}: `tidelog backup list` shows the available backups"),
+            None => " that has finished: check the destination, or run `tidelog backup create`".into(),
         };
         Err(Error::Rejected(format!("{} has no backup{advice}", self.store.destination())))
     }
@@ -144,7 +144,9 @@ impl<'a> BackupHistory<'a> {
         Ok(Error::catch_corruption(read_entry(self.store, number).await)?.and_then(|entry| match entry {
             Entry::Backup(manifest) if self.cluster.as_ref() == Some(&manifest.cluster) => Ok(manifest),
             // The entry is a prune, or belongs to another cluster.
-            _ => Err(self.store.corruption_error(&entry_path(number), "is no manifest of this cluster")),
+            _ => Err(self
+                .store
+                .corruption_error(&entry_path(number), "is not a backup manifest of this cluster")),
         }))
     }
 
@@ -181,7 +183,7 @@ impl<'a> BackupHistory<'a> {
             serde_json::to_string(entry).expect("an entry contains only numbers, strings and lists") + "\n";
         let bytes = Bytes::from(header_line(FORMAT_VERSION, body.as_bytes()) + &body);
         if bytes.len() as u64 > ENTRY_BYTES_MAX {
-            return Err(store.corruption_error(&entry_path(number), "would be too long"));
+            return Err(store.corruption_error(&entry_path(number), "would exceed the maximum size"));
         }
         let is_written = store.create_if_absent(&entry_path(number), bytes).await?;
         if is_written {
@@ -224,7 +226,7 @@ async fn read_entry(store: &Store, number: u64) -> Result<Entry> {
     let (first_line, body) =
         bytes.split_at(bytes.iter().position(|byte| *byte == b'\n').map_or(0, |index| index + 1));
     if !(1..=FORMAT_VERSION).any(|format| first_line == header_line(format, body).as_bytes()) {
-        return Err(store.corruption_error(&path, "is damaged, or was written by a later version"));
+        return Err(store.corruption_error(&path, "is corrupt, or was written by a newer version of Tidelog"));
     }
     let parse_prune = || {
         let is_valid = |it: &PruneEntry| it.number == number && it.kept.last() < Some(&number);
@@ -235,5 +237,5 @@ async fn read_entry(store: &Store, number: u64) -> Result<Entry> {
     manifest
         .map(Entry::Backup)
         .or_else(parse_prune)
-        .ok_or_else(|| store.corruption_error(&path, "describes what no cluster can have had"))
+        .ok_or_else(|| store.corruption_error(&path, "has invalid or inconsistent contents"))
 }

@@ -47,7 +47,7 @@ impl std::fmt::Display for Gap {
         let Gap { log, partition, start, end } = self;
         write!(
             f,
-            "partition {partition} of the log {log} has a gap: the offsets {start}..{end} are in no backup"
+            "partition {partition} of the log {log} has a gap: the offsets {start}..{end} are not in any backup"
         )
     }
 }

@@ -5,7 +5,8 @@
 //! identifies only the end of each chain, so its size does not depend on the number of chunks or of earlier backups.
 //!
 //! The *consistent core* is the Raft group that stores the cluster's metadata. The *recovery epoch* of the core or of a
-//! partition is a number that increases with each disaster recovery.
+//! partition is a number that increases with each disaster recovery. A *resource* is anything that applications lock,
+//! such as a device or a role.
 
 use crate::chain::Tip;
 use crate::file::{BackupFile, Chunk, Link};
@@ -197,7 +198,7 @@ impl Manifest {
     /// Returns a warning for each partition that is missing from a stale backup.
     pub(crate) fn lost_partition_warnings(&self) -> impl Iterator<Item = String> {
         self.named_partitions().filter(|(.., it)| it.lost).map(|(log, number, _)| {
-            format!("partition {number} of the log {log} is empty in this backup, because no node with a replica answered")
+            format!("partition {number} of the log {log} is empty in this backup, because none of its replicas responded")
         })
     }
 
@@ -226,7 +227,7 @@ impl Manifest {
         } else {
             postcard::from_bytes(&content)
         };
-        core.map_err(|_| store.corruption_error(&self.keys.0, "is no list of keys"))
+        core.map_err(|_| store.corruption_error(&self.keys.0, "is not a valid list of metadata keys"))
     }
 }
 

@@ -150,7 +150,8 @@ impl Plan {
                 core.accounts.iter().find(|it| it.revoked && options.caller.as_ref() == Some(&it.name))
             {
                 return Err(Error::Rejected(format!(
-                    "backup {backup} revokes the client {}. Nothing was changed. Restore with the certificate of another admin",
+                    "backup {backup} revokes the client {}, which is running this restore. Nothing was changed. \
+                     Restore with the certificate of another admin",
                     caller_account.name
                 )));
             }
@@ -164,20 +165,21 @@ impl Plan {
         let notices = [
             (
                 manifest.kind == BackupKind::Partial && core.is_some(),
-                "is partial: it lacks the logs that were skipped",
+                "is partial: it does not contain the logs that were skipped",
             ),
-            (manifest.kind == BackupKind::Stale, "is stale: it may lack acknowledged records"),
+            (manifest.kind == BackupKind::Stale, "is stale: acknowledged records may be missing from it"),
             (
                 has_newer_backups,
-                "is the newest complete one. Later ones are partial or stale, and need --backup",
+                "is the newest complete backup. Later backups are partial or stale; select one with --backup",
             ),
             (
                 manifest.is_version_0_1() && core.is_some(),
-                "is of version 0.1, which saved no rights, quotas or revocations",
+                "was written by version 0.1, which did not save permissions, quotas or revocations",
             ),
             (
                 options.until.is_some() && base.is_none(),
-                "has no backup before that time, so the keys, cursors, trims and deleted logs are those of its own, later time",
+                "has no predecessor from before the --until time, so keys, cursors, trims and log deletions are \
+                 restored as of this later backup",
             ),
         ];
         let notices = notices
@@ -224,14 +226,15 @@ async fn choose_backups(
             break;
         }
     }
-    let no_complete_backup = "has only partial or stale backups: name one with --backup";
+    let no_complete_backup = "has only partial or stale backups: select one with --backup";
     let mut chosen = newest
         .ok_or_else(|| Error::Rejected(format!("{} {no_complete_backup}", history.store.destination())))?;
     let Some(ReplicatedMs(until)) = options.until else { return Ok((chosen, None, Vec::new())) };
     if chosen.began_ms < until {
         let (number, time) = (chosen.number, iso_time(chosen.began_ms));
         return Err(Error::Rejected(format!(
-            "backup {number} has all records only up to {time}. Choose an earlier time, leave --until out, or take a backup first"
+            "backup {number} is only complete up to {time}. Choose an earlier time, omit --until, or take a new backup \
+             first"
         )));
     }
     // Walk back through the earlier backups. `intermediate_logs` collects the logs of those that lie between the base
@@ -252,8 +255,9 @@ async fn choose_backups(
                 let logs = intermediate.logs.into_iter().filter(|log| options.includes(log));
                 intermediate_logs.extend(logs.map(|log| (log.partitions[0].dir.clone(), (log.name, number))));
             }
-            Err(corruption) => gaps
-                .push(format!("backup {number} may have the logs and keys of that time, and {corruption}")),
+            Err(corruption) => gaps.push(format!(
+                "backup {number} may contain the logs and keys as of the --until time, but {corruption}"
+            )),
         }
     }
     // A log that only an intermediate backup has cannot be restored, so it counts as a gap.
@@ -262,7 +266,7 @@ async fn choose_backups(
         .flat_map(Manifest::partitions)
         .for_each(|it| _ = intermediate_logs.remove(&it.dir));
     gaps.extend(intermediate_logs.into_values().map(|(log, number)| {
-        format!("the log {log} may have existed at that time, and only backup {number} has it")
+        format!("the log {log} may have existed at the --until time, but only backup {number} contains it")
     }));
     Ok((chosen, base, gaps))
 }
@@ -316,7 +320,11 @@ impl Planner<'_> {
                 && self.options.log.is_some()
                 && plans.iter().all(|it| it.saved.bounds.end == Offset::ZERO)
             {
-                gaps.push(format!("the log {} has no record of that time, and a pruned backup may have had an earlier log of its name", log.name));
+                gaps.push(format!(
+                    "the log {} has no records as of the --until time, and a pruned backup may have \
+                     contained an earlier log with the same name",
+                    log.name
+                ));
             }
             logs.push(self.plan_log(log, plans));
         }
@@ -332,7 +340,7 @@ impl Planner<'_> {
             if logs.iter().all(|it| it.name != plan.name) {
                 let (name, later_backup) = (&log.name, self.manifest.number);
                 gaps.push(format!(
-                    "the log {name} was deleted before backup {later_backup}, so its last records are in no backup"
+                    "the log {name} was deleted before backup {later_backup}, so its last records are not in any backup"
                 ));
                 logs.push(plan);
             }
@@ -399,7 +407,9 @@ impl Planner<'_> {
         }
         plan.saved.bounds.start = saved.bounds.start.max(plan.first_offset());
         Ok(PartitionPlan {
-            gap_reason: Some(format!("lacks the file with its records below the offset {chain_start}")),
+            gap_reason: Some(format!(
+                "is missing the backup file with its records below offset {chain_start}"
+            )),
             ..plan
         })
     }
@@ -450,13 +460,13 @@ impl Planner<'_> {
             _ if first_offset > start => {
                 let covered_end =
                     base_partition.map(|it| it.bounds.end).filter(|end| *end < first_offset).unwrap_or(start);
-                Some(format!("has no backup that leads from the offset {covered_end} to {first_offset}"))
+                Some(format!("has no backup of the records from offset {covered_end} to {first_offset}"))
             }
-            _ if end < start || end == start && start > Offset::ZERO && self.base.is_none() => {
-                Some(format!("has no backup of its records of that time, which lie below the offset {start}"))
-            }
+            _ if end < start || end == start && start > Offset::ZERO && self.base.is_none() => Some(format!(
+                "has no backup of its records as of the --until time, which are below offset {start}"
+            )),
             Some(base_partition) if !self.continues_base(base_partition, &plan).await? => {
-                Some("has lost records between the backups before and after that time".into())
+                Some("lost records between the backups before and after the --until time".into())
             }
             _ => None,
         };
@@ -482,7 +492,8 @@ impl Planner<'_> {
             plan.saved.tokens.clone_from(&saved.tokens);
         } else if is_state_missing {
             return Err(Error::Rejected(format!(
-                "the log {log} has a state machine, and no snapshot from before that time leads to its records. Nothing was changed. Choose a later time, or leave --until out"
+                "the log {log} has a state machine, but no usable snapshot from before the --until time. Nothing was \
+                 changed. Choose a later time, or omit --until"
             )));
         } else {
             let SavedPartition { bounds, cursors, .. } = &mut plan.saved;
@@ -504,8 +515,8 @@ impl Planner<'_> {
         let epoch_delta = saved.bounds.recovery_epoch.0.saturating_sub(at_base.bounds.recovery_epoch.0);
         let was_recovered =
             epoch_delta > 0 && (base_partition.is_some() || epoch_delta < RECOVERY_EPOCHS_SKIPPED);
-        let recovery_warning =
-            "was recovered between the backups before and after that time, and may have lost records";
+        let recovery_warning = "went through a disaster recovery between the backups before and after the --until time, and may have lost \
+             records";
         Ok(PartitionPlan { gap_reason: gap.or(was_recovered.then(|| recovery_warning.into())), ..plan })
     }
 

@@ -53,7 +53,9 @@ impl CorePreview {
                 .map(|(node, _)| node)
                 .chain(nodes.statuses.keys().copied())
                 .collect(),
-            // After a recovery, the core's partition map still contains the lost nodes, but nothing is placed on them.
+            // After a forced recovery, the core's partition map still contains the lost nodes, but nothing is placed on
+            // them. A forced recovery is an operator's restart of a partition that has lost its quorum, which may lose
+            // the tail of its log.
             _ => nodes.core_members().await?,
         };
         let placement_nodes = BTreeMap::from_iter(
@@ -86,7 +88,7 @@ impl CorePreview {
             if let Outcome::LogRejected(reason) = outcome {
                 return reject(
                     format!("the log {name} cannot be created: {reason}"),
-                    "--log restores the others",
+                    "Use --log to restore the other logs one at a time",
                 );
             }
         }
@@ -101,9 +103,10 @@ impl CorePreview {
 
     fn apply(&mut self, command: &Command) -> Result<Outcome> {
         match self.core.apply(self.position, &command.encode()) {
-            Outcome::Rejected(reason) | Outcome::NotYet(reason) => {
-                reject(format!("the cluster would refuse the backup: {reason}"), "--log restores a log alone")
-            }
+            Outcome::Rejected(reason) | Outcome::NotYet(reason) => reject(
+                format!("the cluster would reject the restore: {reason}"),
+                "Use --log to restore a single log",
+            ),
             outcome => Ok(outcome),
         }
     }
@@ -157,7 +160,8 @@ impl CorePreview {
                 let (needed_mib, available_mib) = (needed_bytes.div_ceil(1 << 20), available >> 20);
                 return reject(
                     format!(
-                        "node {node} would get {needed_mib} MiB, and its disk has space for {available_mib} MiB below disk-high"
+                        "node {node} needs {needed_mib} MiB for the restore, but has only {available_mib} MiB free \
+                         below the disk-high watermark"
                     ),
                     "Free space, add nodes, or take the risk of a full disk with --ignore-space",
                 );
@@ -205,8 +209,11 @@ pub(crate) fn check_clocks(nodes: &ReachableNodes, plan: &Plan, options: &Restor
         if let Some(newest) = newest.filter(|newest| *newest > now + Import::AHEAD_MS_MAX / 2) {
             let (name, newest, now) = (&log.name, iso_time(newest), iso_time(now));
             return reject(
-                format!("the log {name} has records of {newest}, and the cluster's clocks show {now}"),
-                "Correct the clocks, or give these records the present time with --clamp-times",
+                format!(
+                    "the log {name} has records with timestamps in the future: the newest is {newest}, but the \
+                     cluster's time is {now}"
+                ),
+                "Correct the clocks, or give these records the current time with --clamp-times",
             );
         }
     }
@@ -250,7 +257,7 @@ pub(crate) async fn check_files(store: &Store, plan: &Plan, progress: &dyn Progr
         if is_consistent {
             Ok(())
         } else {
-            Err(store.corruption_error(&step.file.0, "does not fit its manifest"))
+            Err(store.corruption_error(&step.file.0, "does not match its manifest"))
         }
     });
     run_concurrently(COPIES_MAX, checks).await.map(drop)

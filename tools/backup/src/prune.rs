@@ -115,8 +115,8 @@ async fn plan_prune(
             Err(corruption) => unreadable.push((number, corruption)),
             Ok(manifest) if manifest.is_version_0_1() => {
                 return Err(reject(
-                    "version 0.1 has written these backups".into(),
-                    "Delete the destination as a whole",
+                    "these backups were written by version 0.1 and cannot be pruned".into(),
+                    "When you no longer need any of them, delete the entire destination",
                 ));
             }
             Ok(manifest) => {
@@ -145,17 +145,17 @@ async fn plan_prune(
         let numbers = Vec::from_iter(unreadable.iter().map(|(number, _)| number.to_string())).join(",");
         return Err(reject(
             corruption.to_string(),
-            &format!("Put the file back, or give it up with --forget {numbers}"),
+            &format!("Restore the file, or discard the affected backups with --forget {numbers}"),
         ));
     }
     let (Some(cluster), Some(&newest_backup)) = (history.cluster.clone(), retained.last()) else {
-        return Err(reject("no manifest can be read".into(), "Take a backup first"));
+        return Err(reject("no backup manifest is readable".into(), "Take a backup first"));
     };
     if let Some(other_cluster) =
         store.clusters().await?.iter().find(|other_cluster| **other_cluster != cluster)
     {
-        let reason = format!("{}/{other_cluster} has the files of another cluster", store.destination());
-        return Err(reject(reason, "Move that directory away"));
+        let reason = format!("{}/{other_cluster} contains the files of another cluster", store.destination());
+        return Err(reject(reason, "Move that directory out of the destination"));
     }
 
     let mut dirs = store.dirs(&cluster).await?;
@@ -167,7 +167,7 @@ async fn plan_prune(
         let (required, missing) = (listing.required_files(), Vec::from_iter(listing.missing_files(store)));
         if let Some((_, corruption)) = missing.iter().find(|(backup, _)| newest_complete == Some(*backup)) {
             return Err(reject(
-                format!("the newest complete backup is damaged: {corruption}"),
+                format!("the newest complete backup is corrupt: {corruption}"),
                 "Take a backup first",
             ));
         }

@@ -116,7 +116,10 @@ impl RemotePartition {
 
     /// Returns the error for a response that is corrupt or does not match its request.
     pub(crate) fn bad_response(&self) -> Error {
-        Error::Rejected(format!("{}: a node's answer is damaged. Run the command again", self.subject))
+        Error::Rejected(format!(
+            "{}: a node returned a corrupt or unexpected response. Run the command again",
+            self.subject
+        ))
     }
 
     /// Executes `operation`, and returns the partition's bounds (its start and end offsets).
@@ -258,7 +261,8 @@ impl RemotePartition {
         let chunks: Vec<_> = self.retry_snapshot(|| self.snapshot(end).try_collect()).await?;
         let bytes = Vec::from_iter(chunks.iter().map(|(_, chunk)| chunk.payload())).concat();
         let mut core = Core::default();
-        let version_error = |error| Error::Rejected(format!("{error}: use the version that the nodes run"));
+        let version_error =
+            |error| Error::Rejected(format!("{error}: use the same version of Tidelog as the nodes"));
         core.restore(&mut &bytes[..]).map_err(version_error)?;
         let (_, first_chunk) = &chunks[0];
         Ok((core, first_chunk.header))

@@ -111,7 +111,7 @@ impl<'a> DirectoryListing<'a> {
     }
 }
 
-const MISSING_MESSAGE: &str = "is missing, or has a wrong length";
+const MISSING_MESSAGE: &str = "is missing, or has the wrong size";
 
 /// Returns the corruption error for a chain of chunks that leads back only as far as `chain_start`. The missing chunk's
 /// full name is unknown, so the error gives a pattern with its end offset.

@@ -205,7 +205,8 @@ impl<'a> RestoreTarget<'a> {
             |name: &&&str| logs.iter().all(|log| log.name != **name || log.state == LogState::Deleting);
         if let Some(name) = plans.keys().filter(|_| was_restored).find(is_deleted) {
             return Err(Error::Rejected(format!(
-                "this backup was restored here before, and the log {name} was deleted since. Restore that log with --log"
+                "this backup was already restored into this cluster, and the log {name} has since been deleted. \
+                 Restore that log with --log"
             )));
         }
         if let Some(SavedCore { keys, .. }) = saved_core.filter(|_| !was_restored) {
@@ -362,7 +363,8 @@ async fn check_unused(client: &Client, log: &LogInfo) -> Result<()> {
         return Ok(());
     } else if log.settings.is_restoring() {
         return Err(Error::Rejected(format!(
-            "another restore has begun the log {0}. Repeat that one with its --backup and --until, or run `tidelog restore --abort`",
+            "the log {0} belongs to another, unfinished restore. Resume that restore with its --backup and --until, or \
+             run `tidelog restore --abort`",
             log.name
         )));
     } else if log.name == LogName::DEFAULT {
@@ -380,7 +382,8 @@ async fn check_unused(client: &Client, log: &LogInfo) -> Result<()> {
 
 fn conflict_error(conflicting_data: &str) -> Error {
     Error::Rejected(format!(
-        "the cluster has {conflicting_data} already, and a restore replaces no data. Restore into a new cluster, or restore one log under a free name with --log and --as"
+        "the cluster already has {conflicting_data}, and a restore never overwrites data. Restore into a new cluster, \
+         or restore one log under an unused name with --log and --as"
     ))
 }
 
@@ -458,11 +461,14 @@ impl<'a> PartitionRestore<'a> {
     /// warning.
     async fn await_snapshot_installed(&self, options: &RestoreOptions) -> Result<Option<String>> {
         let Some(state) = &self.plan.saved.state else { return Ok(None) };
-        let is_installed = self.remote.await_state(state.end).await.map_err(|error| Error::Rejected(format!("a state was not installed: {error}. Mend the program and repeat the restore, or run `tidelog restore --abort`")))?;
+        let is_installed = self.remote.await_state(state.end).await.map_err(|error| Error::Rejected(format!("a state \
+             machine snapshot was not installed: {error}. Fix the application and repeat the restore, or run `tidelog \
+             restore --abort`")))?;
         match is_installed {
             true => Ok(None),
             false if options.allow_missing_state => Ok(Some(format!(
-                "{} has a state, and no state machine has taken it. Until one has, backups of this cluster do not contain that state, and a trim deletes it",
+                "{} has a snapshot that no state machine has installed. Until it is installed, backups of this cluster \
+                 do not contain that state, and a trim deletes it",
                 self.remote.subject
             ))),
             false => Err(self.missing_state_machine_error()),

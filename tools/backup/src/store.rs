@@ -34,7 +34,7 @@ type Sleep = Box<dyn Fn(Duration) -> LocalBoxFuture<'static, ()>>;
 pub fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime
-        .map_err(|error| Error::Rejected(format!("the runtime cannot be started: {error}")))?
+        .map_err(|error| Error::Rejected(format!("cannot start the async runtime: {error}")))?
         .block_on(future)
 }
 
@@ -92,7 +92,8 @@ impl Store {
             first_component.contains(':') || destination.contains(":/") || destination.starts_with("s3//");
         if bucket_path.is_none() && (is_mistyped || destination.is_empty()) {
             return Err(Error::Rejected(format!(
-                "{destination:?} is no destination: write s3://BUCKET/PREFIX, or the path of a directory, such as ./backups"
+                "{destination:?} is not a valid destination: use s3://BUCKET/PREFIX, or the path of a directory, such \
+                 as ./backups"
             )));
         }
         let open = || -> std::result::Result<Store, Box<dyn std::error::Error>> {
@@ -227,7 +228,9 @@ impl Store {
         // The outer error is a failed request, which is retried. The inner error is corruption, which is not.
         let read = async || match self.objects.get(&path.into()).await {
             Err(object_store::Error::NotFound { .. }) => Ok(Err(self.corruption_error(path, "is missing"))),
-            Ok(object) if object.meta.size > bytes_max => Ok(Err(self.corruption_error(path, "is too long"))),
+            Ok(object) if object.meta.size > bytes_max => {
+                Ok(Err(self.corruption_error(path, "exceeds the maximum size")))
+            }
             object => object?.bytes().await.map(Ok),
         };
         self.request(path, read).await?
@@ -248,7 +251,8 @@ impl Store {
         self.identities.decode(file, self.read_verified(file).await?).map_err(|error| match error {
             DecodeError::Malformed => self.corruption_error(&file.0, "cannot be decoded"),
             DecodeError::NoKey => Error::Rejected(format!(
-                "the backup in {} is encrypted, and no given key opens it: name a file with all secret keys with --identity. `tidelog backup list` shows the public key",
+                "the backup in {} is encrypted, and no given key decrypts it: pass a file with all secret keys to \
+                 --identity. `tidelog backup list` shows the public key",
                 self.destination
             )),
         })
@@ -269,7 +273,9 @@ impl Store {
             .filter(|headers| {
                 Chunk::parse(file).map_or(headers.len() == 1, |chunk| chunk.matches_entries(headers))
             })
-            .ok_or_else(|| self.corruption_error(&file.0, "does not have the entries of its name"))
+            .ok_or_else(|| {
+                self.corruption_error(&file.0, "does not contain the entries that its file name describes")
+            })
     }
 
     /// Verifies a file as thoroughly as possible. Without secret keys, only the checksum of an encrypted file can be

@@ -56,9 +56,9 @@ pub struct LocalCluster {
 pub enum ClusterError {
     #[error("{}: {}", .0.display(), .1)]
     Io(PathBuf, io::Error),
-    #[error("node {node} did not become ready: {reason}; its log is {}", .log.display())]
+    #[error("node {node} did not become ready: {reason}; see its log file {}", .log.display())]
     NotReady { node: u64, reason: String, log: PathBuf },
-    #[error("node {node} ended with {status}; its log is {}", .log.display())]
+    #[error("node {node} exited with {status}; see its log file {}", .log.display())]
     Exited { node: u64, status: String, log: PathBuf },
 }
 
@@ -122,13 +122,15 @@ impl LocalCluster {
         match self.running[&node].stdout.readiness(timeout) {
             Readiness::Ready(_) => Ok(true),
             Readiness::Starting => Ok(false),
-            Readiness::Unexpected(line) => Err(self.not_ready(node, format!("it printed {line:?}"))),
+            Readiness::Unexpected(line) => {
+                Err(self.not_ready(node, format!("it printed the unexpected line {line:?}")))
+            }
             Readiness::Exited => {
                 let log = fs::read_to_string(self.log_path(node)).unwrap_or_default();
                 let last_line =
                     log.lines().rfind(|line| line.contains("error:")).or_else(|| log.lines().last());
                 Err(self
-                    .not_ready(node, format!("it ended; its last words: {}", last_line.unwrap_or("none"))))
+                    .not_ready(node, format!("it exited; last log message: {}", last_line.unwrap_or("none"))))
             }
         }
     }

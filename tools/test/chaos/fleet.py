@@ -159,7 +159,7 @@ async def brakes(rig):
     before = await until('the partitions to rest', stable_voters)
     await run_checked(*commands.line('cluster', 'set', heal_after=f'{HEAL_AFTER}s'))
     with rig.network.cut([pair for one in (3, 6) for other in (0, 1, 2, 4, 5) for pair in ((one, other), (other, one))]):
-        await expect_hold('too many are away')
+        await expect_hold('too many nodes are offline')
     await run_checked(*commands.line('cluster', 'health', wait='1min'))
     await run_checked(*commands.line('node', 'maintain', '4', '--for', '1h'))
     await rig.nodes[4].end(signal.SIGTERM)

@@ -158,7 +158,7 @@ class Run:
         await self.run_json('member remove 4 --timeout 60s')
         await self.settle()
         node.start()
-        await until('the refusal of the removed node', lambda: self.logged('refused', 'who="node 4"', 'is no member'))
+        await until('the refusal of the removed node', lambda: self.logged('refused', 'who="node 4"', 'is not a known member'))
         await node.end()
 
     async def settle(self):
@@ -170,7 +170,7 @@ class Run:
         state = {line: await self.run_json(line) for line in lines}
         state['entries'] = max(it['last'] for node in await self.run_json('status') for it in node['partitions'] if it['partition'] == self.p)
         # The command `acl list` above is audited too.
-        audited_actions = [line for line in self.logged('audit', 'allowed') if 'list rights and quotas' not in line]
+        audited_actions = [line for line in self.logged('audit', 'allowed') if 'list permissions and quotas' not in line]
         return state | {'acts': len(audited_actions), 'elections': len(self.logged(tidelog.ELECTED))}
 
     @contextlib.asynccontextmanager
@@ -190,7 +190,7 @@ class Run:
         steps = 'partition balance off', *(f'{step} --timeout 3s' for step in steps)
         async with self.unchanged():
             await until("the refusal of the stranger's node", lambda: self.logged('refused', 'anonymous', 'accepts only TLS'))
-            attackers = (None, 'accepts only TLS'), (self.issue('observe'), 'lacks the right'), (self.issue(66), 'only for the running member')
+            attackers = (None, 'accepts only TLS'), (self.issue('observe'), 'missing permission'), (self.issue(66), 'only be used by the running member')
             await asyncio.gather(*(self.expect_failure(identity, step, text) for identity, text in attackers for step in steps))
         rogue_node.cancel()
 
@@ -230,7 +230,7 @@ class Run:
         callers = [(f'client {role}', self.issue(role), 'denied', ' may ') for role in (*ROLES, 'elsewhere', 'nothing', 'admin')]
         callers += [('anonymous', None, 'shut out', 'accepts only TLS'), ('anonymous', Identity(self.rig.authority.ca, None, None), 'closed', 'no certificate')]
         # A member's certificate without its directory, and a removed node with both.
-        callers += [(f'node {id}', self.issue(id), 'shut out', 'only for the running member', self.removed_key) for id in (1, 4)]
+        callers += [(f'node {id}', self.issue(id), 'shut out', 'only be used by the running member', self.removed_key) for id in (1, 4)]
 
         async def send(address, rows):
             for request, roles in rows:
@@ -296,7 +296,7 @@ class Run:
         async def step():
             offsets = {node: os.path.getsize(node.log) for node in self.nodes.values()}
             yield
-            await until('a reload', lambda: all('certificates are reloaded' in node.output(at) for node, at in offsets.items()), 10)
+            await until('a reload', lambda: all('certificates reloaded' in node.output(at) for node, at in offsets.items()), 10)
             self.rig.enable_tls()
             await self.expect_served(self.issue('admin'))
             await self.clients.progress(5)
@@ -342,14 +342,14 @@ class Run:
             (*await pair(years=PAST), 'has expired'),
             (*await pair(years=FUTURE), 'is not valid yet'),
             (*await pair('chaos/wrong'), 'has no valid name'),
-            (*await pair('another'), 'is for the cluster'),
+            (*await pair('another'), 'is for cluster'),
             (*old, 'is not signed by a CA'),
         ]
         for as_client, _, reason in cases:
             await self.expect_rejected(self.ports[1], 'anonymous', as_client, self.read, 'closed', reason)
         for case in cases:
             await show(*case)
-        await self.expect_start_failure(self.issue(2), 'names node 2, and this is node 1')
+        await self.expect_start_failure(self.issue(2), 'is for node 2, but this is node 1')
 
     async def expect_start_failure(self, identity, reason):
         files = f'TIDELOG_SECURITY_CERTIFICATE={identity.certificate}', f'TIDELOG_SECURITY_KEY={identity.key}'
@@ -375,7 +375,7 @@ class Run:
             _, out, _ = await run('find', node.data, '-printf', '%y%m %P\n')
             require({line.split()[0] for line in out.splitlines()} == {'d700', 'f600'}, 'a data file is not private', out)
         os.chmod(readable := shutil.copy(self.issue(1).key, self.rig.root), 0o644)
-        await self.expect_start_failure(self.issue(1)._replace(key=readable), 'others have access')
+        await self.expect_start_failure(self.issue(1)._replace(key=readable), 'accessible to other users')
 
     async def change_to_plaintext(self):
         await self.restart_all(mode='tls', accept_plain=True)

@@ -120,8 +120,8 @@ impl Flood {
             Flood::OldWatches => watch_from(1),
             Flood::Leases => command(Command::Grant { resource: name, holder: NAME.into(), ttl_ms: 1000 }),
             Flood::Status => ClientRequest::status(Target::Node(NodeId(1 + n % NODES))),
-            // Partition 0 belongs to the log `default`, for which this client has no permission. `Handshakes` never
-            // gets here.
+            // Partition 0 belongs to the cluster's initial log (named `default`), for which this client has no
+            // permission. `Handshakes` never gets here.
             Flood::Denied | Flood::Handshakes => ClientRequest::append(PartitionId(0), record.clone()),
             // Even requests create a log. Odd requests delete the log that was created 201 requests earlier.
             Flood::Logs if n.is_multiple_of(2) => {

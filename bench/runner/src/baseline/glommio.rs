@@ -63,7 +63,7 @@ impl Target for GlommioTarget {
                 buffer.as_bytes_mut().copy_from_slice(&bytes);
                 let bytes_written = file.write_at(buffer, offset).await.map_err(map_error("write"))?;
                 if bytes_written != bytes.len() {
-                    return Err(BenchError::Target("a write to a file of zeros was short".into()));
+                    return Err(BenchError::Target("short write to the zero-filled file".into()));
                 }
                 file.fdatasync().await.map_err(map_error("sync"))
             })

@@ -45,7 +45,7 @@ impl RawTarget {
         depth: usize,
     ) -> Result<RawTarget, BenchError> {
         if !(1..=DEPTH_MAX).contains(&depth) {
-            return Err(BenchError::Options(format!("a depth of {depth}: 1 to {DEPTH_MAX} are possible")));
+            return Err(BenchError::Options(format!("--depth must be 1 to {DEPTH_MAX}, not {depth}")));
         }
         let mut io = open_back_end(back_end, &filled!(IoOptions { sync }))?;
         let scratch = ScratchFile::create(&mut *io, dir, FILE_BYTES)?;

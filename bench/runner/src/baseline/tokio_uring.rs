@@ -61,7 +61,7 @@ impl Target for TokioUringTarget {
             runtime.block_on(async {
                 let (write_result, _) = file.write_at(bytes, offset).submit().await;
                 if write_result.map_err(map_error("write"))? != batch_bytes {
-                    return Err(BenchError::Target("a write to a file of zeros was short".into()));
+                    return Err(BenchError::Target("short write to the zero-filled file".into()));
                 }
                 file.sync_data().await.map_err(map_error("sync"))
             })

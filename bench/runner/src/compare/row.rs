@@ -41,7 +41,7 @@ impl Display for ComparisonOutcome {
         f.pad(match self {
             ComparisonOutcome::Better => "better",
             ComparisonOutcome::Worse => "worse",
-            ComparisonOutcome::Mixed => "better in some figures and worse in others",
+            ComparisonOutcome::Mixed => "better in some metrics and worse in others",
             ComparisonOutcome::NoDifference => "no difference",
             ComparisonOutcome::TooFewRounds => "too few rounds",
         })
@@ -147,7 +147,7 @@ impl Display for Table<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         let Table([a, b], rows) = self;
         let width = rows.iter().map(|row| row.metric.len()).max().unwrap_or(0);
-        writeln!(f, "  {:width$} {a:>10} {b:>10}  {:28}  verdict", "", "change (interval)")?;
+        writeln!(f, "  {:width$} {a:>10} {b:>10}  {:28}  result", "", "change (interval)")?;
         for row in *rows {
             let (a, b) = (format_number(row.a), format_number(row.b));
             write!(
@@ -158,7 +158,9 @@ impl Display for Table<'_> {
                 row.outcome
             )?;
             match row.estimate.filter(|_| row.outcome == ComparisonOutcome::NoDifference) {
-                Some(estimate) => writeln!(f, " (would show {:.0} %)", estimate.resolution_percent.ceil())?,
+                Some(estimate) => {
+                    writeln!(f, " (detection limit: {:.0} %)", estimate.resolution_percent.ceil())?
+                }
                 None => writeln!(f)?,
             }
         }

@@ -103,7 +103,10 @@ fn reports_are_paired_by_load_and_then_by_name() {
     let comparison = Comparison::from_runs(&a, &b, 15.0).unwrap();
     let names: Vec<String> = comparison.loads.iter().map(|load| load.names.join(" ")).collect();
     assert_eq!(names, ["y y", "x z"]);
-    assert_eq!(comparison.notes, ["2 of the 4 reports of A have no partner"]);
+    assert_eq!(
+        comparison.notes,
+        ["2 of the 4 reports of A were skipped: the other file has no matching report"]
+    );
     assert_eq!(comparison.outcome, ComparisonOutcome::TooFewRounds);
     let other = Report { workload: Workload::Read, ..run("x", 1) };
     let message = Comparison::from_runs(&a, &[other], 15.0).unwrap_err().to_string();

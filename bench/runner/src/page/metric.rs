@@ -32,7 +32,7 @@ impl Metric {
             "p50" | "p90" | "p99" | "max" => format!("{stem} latency"),
             "p999" => "p99.9 latency".to_owned(),
             "cpu" => name.replace("cpu_us_per_", "CPU per "),
-            "gap" => "fail-over gap".to_owned(),
+            "gap" => "failover gap".to_owned(),
             "first_ack" => "first acknowledgement".to_owned(),
             "open" => "time to open".to_owned(),
             _ => stem.replace("_per_s", "/s").replace('_', " "),

@@ -29,7 +29,7 @@ pub(super) fn bars(title: &str, metrics: &[Metric], groups: &[PlotGroup<'_>]) ->
         metrics: metrics.iter().map(|metric| metric.spread(run.report)).collect(),
     };
     let has_baseline = groups.iter().flat_map(|(_, runs)| runs).any(|run| run.colour == Colour::GREY);
-    let grey_note = if has_baseline { " Grey: writes without an engine." } else { "" };
+    let grey_note = if has_baseline { " Grey: baseline writes, without a storage engine." } else { "" };
     let bars = Bars {
         caption: format!("{title}. Bar: median of the rounds. Whisker: their range.{grey_note}"),
         columns: metrics.iter().map(|metric| metric.column()).collect(),
@@ -112,7 +112,7 @@ fn raw_device_line<'a>(reports: impl Iterator<Item = &'a Report>) -> Option<Char
         write_reports.filter_map(|r| Some(r.device.as_ref()?.lone_write.as_ref()?.p50_us)).collect();
     let median = Spread::of(&medians)?.median;
     (median > 0.0)
-        .then(|| ChartSeries::reference(&format!("raw 4 KiB sync, {}", Unit::Micros.format(median)), median))
+        .then(|| ChartSeries::reference(&format!("raw 4 KiB fsync, {}", Unit::Micros.format(median)), median))
 }
 
 /// Draws the rate and the latency over time, with event marks, if any run has a timeline.

@@ -157,19 +157,21 @@ impl<'a> Section<'a> {
     fn explanation(&self) -> &'static str {
         match self.workload {
             _ if self.is_sweep => {
-                "Records are due by a schedule, and a latency counts from the intended start. The knee is the highest rate \
-                 at which the subject keeps up and its median latency stays near its lowest."
+                "Records are sent on a fixed schedule, and latency is measured from the scheduled time. The knee is \
+                 the highest rate at which the system keeps up and its median latency stays near its lowest."
             }
             Workload::Append => "A record counts when it is acknowledged as durable.",
-            Workload::Read => "A latency is the time from the request to its answer.",
-            Workload::Tail => "A latency is the time from the append to the arrival at a tail.",
+            Workload::Read => "Latency is the time from a request to its response.",
+            Workload::Tail => {
+                "Latency is the time from an append until a tailing reader receives the record."
+            }
             Workload::Mixed => {
                 "The rate and the latencies are those of appends, while scans read from the disk."
             }
             Workload::Failover => "The leader is killed once in each round.",
             Workload::Recovery => "A node is killed and started again in each round.",
             Workload::Demo => {
-                "A record counts in the interval in which it is acknowledged, with the time that it waited."
+                "Each record and its latency count in the interval in which the record is acknowledged."
             }
         }
     }

@@ -31,7 +31,10 @@ pub(super) fn summary(reports: &[Report]) -> String {
 pub(super) fn caveats(reports: &[Report]) -> Vec<String> {
     let mut caveats = Vec::new();
     if reports.iter().any(|report| report.build.optimised == Some(false)) {
-        caveats.push("A build is not optimised, so its figures say little. Build with --release.".to_owned());
+        caveats.push(
+            "A build is not optimised, so its results are not representative. Build with --release."
+                .to_owned(),
+        );
     }
     if distinct(hosts(reports).iter().map(|host| (&host.cpu, host.cores, &host.kernel))).len() > 1 {
         caveats.push("The runs come from different hosts.".to_owned());
@@ -54,10 +57,11 @@ pub(super) fn write(html: &mut Html, reports: &[Report]) {
     write_hosts(html, reports);
     write_builds(html, reports);
     if reports.iter().any(|report| report.rounds.len() > 1) {
-        let text = "A number in a table is the median of the rounds, and its small print is the lowest and the highest round. \
-                    Each group of bars has its own scale, which starts at 0. A whisker that ends in an arrow goes on. Curves \
-                    by percentile cover all rounds. Timelines leave out the pauses between rounds. The dashed line is the \
-                    median of one durable write of 4 KiB to the same device, without an engine.";
+        let text = "A number in a table is the median of the rounds, and its small print is the lowest and the \
+                    highest round. Each group of bars has its own scale, which starts at 0. A whisker that ends in an \
+                    arrow extends beyond the scale. Percentile curves cover all rounds. Timelines leave out the \
+                    pauses between rounds. The dashed line is the median latency of a durable 4 KiB write to the same \
+                    device, without a storage engine.";
         html.element("h2", "", "How to read this page");
         html.element("p", "dim", text);
     }
@@ -74,8 +78,8 @@ fn write_device(html: &mut Html, reports: &[Report]) {
         return;
     }
     html.element("h2", "", "The raw device");
-    let text = "Durable writes without an engine, one at a time, measured between the rounds. The small print is the range \
-                over the runs.";
+    let text = "Durable writes without a storage engine, one at a time, measured between the rounds. The small print \
+                is the range over the runs.";
     html.element("p", "dim", text);
     let sizes = distinct(appends().map(|append| append.bytes));
     let titles = |size: &usize| {
@@ -113,9 +117,8 @@ fn write_hosts(html: &mut Html, reports: &[Report]) {
         host.filesystem.is_none()
             && hosts.iter().any(|other| other.filesystem.is_some() && other.cpu == host.cpu)
     };
-    let mut rows = vec![
-        ["processor", "memory", "kernel", "device", "write cache", "file system"].map(Cell::new).to_vec(),
-    ];
+    let mut rows =
+        vec![["CPU", "memory", "kernel", "device", "write cache", "file system"].map(Cell::new).to_vec()];
     for host in hosts.iter().filter(|host| !is_redundant(host)) {
         let text = |value: &Option<String>| value.clone().unwrap_or_default();
         rows.push(vec![

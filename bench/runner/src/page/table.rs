@@ -27,7 +27,7 @@ pub(super) fn write(html: &mut Html, workload: Workload, groups: &[PlotGroup<'_>
     let extra_titles = [
         "slowest",
         "CPU per record",
-        if is_read_workload { "raw device reads" } else { "raw device syncs/s" },
+        if is_read_workload { "raw device reads" } else { "raw device fsyncs/s" },
         "other cores",
     ];
     let titles = metrics.iter().map(|metric| metric.title.trim_end_matches(" latency"));

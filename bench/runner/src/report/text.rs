@@ -70,7 +70,7 @@ impl Report {
         if self.cpu_us_per_record > 0.0 {
             writeln!(
                 f,
-                "  cpu µs/rec {:.2} (load generator {:.2}, servers {:.2}); others kept {:.2} cores busy",
+                "  cpu µs/rec {:.2} (load generator {:.2}, servers {:.2}); other processes kept {:.2} cores busy",
                 self.cpu_us_per_record,
                 self.cpu_load_us_per_record,
                 self.cpu_servers_us_per_record,
@@ -86,7 +86,7 @@ impl Report {
             }
             write!(f, ", {flushes} flushes")?;
             match self.records_per_batch {
-                Some(records) => writeln!(f, ", {records:.1} records a batch")?,
+                Some(records) => writeln!(f, ", {records:.1} records per batch")?,
                 None => writeln!(f)?,
             }
         }
@@ -96,14 +96,14 @@ impl Report {
         if let (Some(due), Some(late)) = (self.due, self.late) {
             writeln!(
                 f,
-                "  due        {due}, of which {late} were acknowledged only after the measured time"
+                "  scheduled  {due} records, of which {late} were acknowledged only after the measurement ended"
             )?;
         }
         if self.errors > 0 {
             let errors = &self.error_kinds;
             writeln!(
                 f,
-                "  not acked  {} (busy {}, refused {}, unknown {}, unanswered {}, unsent {})",
+                "  not acked  {} (busy {}, rejected {}, unknown {}, unanswered {}, unsent {})",
                 self.errors, errors.busy, errors.rejected, errors.unknown, errors.unanswered, errors.unsent
             )?;
         }

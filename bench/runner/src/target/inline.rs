@@ -144,7 +144,9 @@ impl Target for InlineTarget {
             };
             match self.node.tick(&mut *self.io, wait)? {
                 TickOutcome::WakeAt(wake_at) => self.next_tick_at = wake_at,
-                TickOutcome::Stopped => return Err(BenchError::Target("the shard stopped by itself".into())),
+                TickOutcome::Stopped => {
+                    return Err(BenchError::Target("the shard stopped unexpectedly".into()));
+                }
             }
             results.append(&mut self.mailbox.borrow_mut().results);
             if !results.is_empty() || clock::now() >= deadline {

@@ -50,7 +50,9 @@ impl ThreadsTarget {
         payload_bytes: usize,
     ) -> Result<ThreadsTarget, BenchError> {
         if !(1..=THREADS_MAX).contains(&writers) {
-            return Err(BenchError::Options(format!("{writers} threads: 1 to {THREADS_MAX} are possible")));
+            return Err(BenchError::Options(format!(
+                "the number of writer threads must be 1 to {THREADS_MAX}, not {writers}"
+            )));
         }
         Ok(ThreadsTarget { partitions, writers, payload_bytes })
     }
@@ -76,7 +78,7 @@ impl ThreadsTarget {
                 let phase = &phase;
                 std::thread::Builder::new()
                     .spawn_scoped(scope, move || run_writer(partition, writer, payloads, phase, window))
-                    .map_err(|e| BenchError::Target(format!("cannot start a writer's thread: {e}")))
+                    .map_err(|e| BenchError::Target(format!("cannot start a writer thread: {e}")))
             };
             let threads: Result<Vec<_>, BenchError> = (0..self.writers).map(spawn_writer).collect();
             if threads.is_ok() {

@@ -145,9 +145,10 @@ impl TuneResult {
         let evidence_for = |key: &str| {
             let winner = self.winners().rfind(|winner| winner.values.contains_key(key));
             let rows = winner.into_iter().flat_map(|winner| &winner.metrics);
-            rows.fold("In the search, against the best values before it:".to_owned(), |text, row| {
-                format!("{text}\n  {row}")
-            })
+            rows.fold(
+                "Measured during the search, compared with the best settings up to then:".to_owned(),
+                |text, row| format!("{text}\n  {row}"),
+            )
         };
         let evidence: Vec<String> = self.values.keys().map(|key| evidence_for(key)).collect();
         let values: Vec<_> = self
@@ -210,18 +211,18 @@ impl Display for TuneResult {
         writeln!(f, "build  {} {}", self.build.version, self.build.id)?;
         let base =
             if self.base.is_empty() { "the defaults".to_owned() } else { format_assignments(&self.base) };
-        writeln!(f, "start  {base}\n\nEach candidate against the best values before it:")?;
+        writeln!(f, "start  {base}\n\nEach candidate, compared with the best settings up to then:")?;
         self.attempts.iter().try_for_each(|attempt| writeln!(f, "  {attempt}"))?;
         writeln!(f)?;
         self.notes.iter().try_for_each(|note| writeln!(f, "note: {note}"))?;
         if self.attempts.iter().any(|attempt| attempt.outcome == RaceOutcome::OutOfTime) {
-            writeln!(f, "note: more --seconds would decide the remaining candidates")?;
+            writeln!(f, "note: raise --seconds to evaluate the remaining candidates")?;
         }
         if self.values.contains_key("node.shards") {
             writeln!(f, "note: the number of shards is fixed when a data directory is created")?;
         }
         if self.conclusion == Conclusion::NoWinner {
-            writeln!(f, "Before and after are the same:")?;
+            writeln!(f, "Results with the starting configuration, which is unchanged:")?;
             self.metrics
                 .iter()
                 .try_for_each(|row| writeln!(f, "  {} {}", row.metric, format_number(row.a)))?;
@@ -229,7 +230,7 @@ impl Display for TuneResult {
             let confidence = 100.0 * (1.0 - CONFIRMATION_ALPHA);
             writeln!(
                 f,
-                "The winners together, in {} new pairs of rounds, at {confidence:.0} % confidence:",
+                "All winning settings combined, in {} new pairs of rounds, at {confidence:.0} % confidence:",
                 self.pairs
             )?;
             write!(f, "{}", Table(["before", "after"], &self.metrics))?;
@@ -241,7 +242,9 @@ impl Display for TuneResult {
             Conclusion::WithinNoise => {
                 write!(f, "The gain is within the noise, so the profile sets no value.")
             }
-            Conclusion::Loss => write!(f, "A figure of the goal seems worse, so the profile sets no value."),
+            Conclusion::Loss => {
+                write!(f, "One of the goal's metrics appears to be worse, so the profile sets no value.")
+            }
             Conclusion::NoWinner => {
                 write!(f, "No candidate won by more than the noise, so the profile sets no value.")
             }

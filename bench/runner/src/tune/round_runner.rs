@@ -73,7 +73,8 @@ impl<'a> RoundRunner<'a> {
         let (offered_rate, best_rate) = (self.options.offered_per_s, reports[2].records_per_s);
         if kind == LoopKind::Open && best_rate < f64::from(offered_rate) / 2.0 {
             return Err(BenchError::Target(format!(
-                "the node acknowledged {best_rate:.0} of {offered_rate} records a second: give a lower rate, or more time"
+                "the node acknowledged only {best_rate:.0} of {offered_rate} records/s: lower --rate, or raise \
+                 --seconds"
             )));
         }
         let report = reports.swap_remove(1);

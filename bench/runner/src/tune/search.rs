@@ -220,9 +220,9 @@ impl<'a> Search<'a> {
                 && load_rows[0].gain().is_some_and(|[gain, _]| gain >= GAIN_MIN);
             if !is_steady {
                 let metric = &load_rows[0].metric;
-                tune_result
-                    .notes
-                    .push(format!("the rounds for {metric} were too short to show the reuse of segments"));
+                tune_result.notes.push(format!(
+                    "the rounds for {metric} were too short for the WAL to start reusing segments"
+                ));
             }
             rows.extend(load_rows);
             write_volume_rows.extend(kind.write_volume_row(&pairs));

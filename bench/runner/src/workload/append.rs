@@ -92,7 +92,7 @@ impl Append {
         run.validate()?;
         self.validate(&run.deployment)?;
         if self.path == AppendPath::Threads && run.start_at.is_some() {
-            return Err(BenchError::Options("blocking writers cannot start at a given time".into()));
+            return Err(BenchError::Options("--threads cannot be combined with --start-at".into()));
         }
         let mut driver = LoadDriver::new(self.pace, self.payload_bytes)?;
         let mut shape =
@@ -157,41 +157,43 @@ impl Append {
     fn validate(&self, deployment: &DeploymentSpec<'_>) -> Result<(), BenchError> {
         let invalid = |message: &str| Err(BenchError::Options(message.to_owned()));
         if !(1..=tidelog_types::limits::PARTITIONS_MAX).contains(&self.partitions.into()) {
-            return invalid("a log has 1 to 65536 partitions");
+            return invalid("the number of partitions must be 1 to 65536");
         }
         if self.connections == Some(0) {
-            return invalid("a client needs a connection to each node");
+            return invalid("--connections must be at least 1");
         }
         if !(1..=WORKERS_MAX.min(self.partitions).min(self.pace.in_flight_max().max(1)))
             .contains(&self.workers)
         {
             return invalid(
-                "a run has 1 to 256 workers, and each needs a partition and a record in flight: raise --partitions",
+                "--workers must be 1 to 256, and each worker needs a partition and a record in flight: lower \
+                 --workers, or raise --partitions",
             );
         }
         match (self.path, self.pace, deployment) {
             (AppendPath::Threads | AppendPath::Inline | AppendPath::Baseline { .. }, ..)
                 if self.workers > 1 =>
             {
-                invalid("blocking writers, an inline node and a baseline have no workers")
+                invalid("--threads, --inline and --baseline support only one worker: omit --workers")
             }
             (AppendPath::Threads, Pace::Open { .. }, _) => {
-                invalid("a thread for each writer needs a closed loop")
+                invalid("--threads requires a closed loop: add --closed")
             }
             (AppendPath::Inline, _, DeploymentSpec::Embedded(config)) if shard_count(config) > 1 => {
-                invalid("a node on the load generator's thread has one shard")
+                invalid("--inline supports only one shard: set node.shards to 1")
             }
             (
                 AppendPath::Inline | AppendPath::Baseline { .. },
                 _,
                 DeploymentSpec::Processes { .. } | DeploymentSpec::Cluster { .. },
-            ) => invalid("an inline node and a baseline run only in this process"),
+            ) => invalid("--inline and --baseline run only in this process: omit --cluster and --nodes"),
             // The run's administrative client needs a connection as well.
             (AppendPath::Appends, _, DeploymentSpec::Processes { config, .. })
                 if self.connections() as usize >= config.limits.client_connections =>
             {
                 invalid(
-                    "the connections must be fewer than the nodes' limits.client_connections: use a pipelined load",
+                    "the number of connections must be below the nodes' limits.client_connections: use --pipelined, \
+                     which needs few connections",
                 )
             }
             _ => check_size(self.retention_bytes),
@@ -299,7 +301,9 @@ fn wait_ready(target: &mut dyn Target, payload_bytes: usize) -> Result<(), Bench
         }
         match results.pop().map(|result| result.outcome) {
             Some(Outcome::Acked) => return Ok(()),
-            Some(Outcome::Rejected) => return Err(BenchError::Target("the first record was refused".into())),
+            Some(Outcome::Rejected) => {
+                return Err(BenchError::Target("the first record was rejected".into()));
+            }
             _ => clock::sleep(Duration::from_millis(20)),
         }
     }

@@ -41,7 +41,8 @@ impl Failover {
         run.validate()?;
         if !matches!(run.deployment, DeploymentSpec::Processes { nodes: 3.., .. }) {
             return Err(BenchError::Options(
-                "a fail-over needs three or more nodes that the run starts".into(),
+                "the failover benchmark must start three or more nodes itself: use --dir with --nodes 3"
+                    .into(),
             ));
         }
         // `RATE_MIN / 5.0` is the minimum of 20 records in each round.
@@ -49,7 +50,8 @@ impl Failover {
             || self.per_second * run.seconds / f64::from(run.rounds) < RATE_MIN / 5.0
         {
             return Err(BenchError::Options(
-                "a fail-over needs 100 records/s, and 20 records in each round".into(),
+                "the failover benchmark needs at least 100 records/s and 20 records per round: raise --rate"
+                    .into(),
             ));
         }
         let pace = Pace::open(self.per_second);
@@ -69,15 +71,23 @@ impl Failover {
         );
         let report = run.measure(description, Some(&system), |context| {
             let partition_info = partition.describe().wait().map_err(cannot("find the leader"))?;
-            let (leader, kill_at) = (partition_info.leader, clock::now().after(context.warm_up + context.window / 4));
-            let mut target =
-                LeaderKiller { writer: &mut writer, nodes, leader, freeze_leader: self.freeze_leader, kill_at, gap: None };
+            let (leader, kill_at) =
+                (partition_info.leader, clock::now().after(context.warm_up + context.window / 4));
+            let mut target = LeaderKiller {
+                writer: &mut writer,
+                nodes,
+                leader,
+                freeze_leader: self.freeze_leader,
+                kill_at,
+                gap: None,
+            };
             context.drive(&mut driver, &mut target)?;
             // The gap is meaningless if the writer has failed, because no acknowledgement would ever end it.
             let failed_records = context.measurements.errors.total();
             let gap = target.gap.filter(|_| failed_records == 0).ok_or_else(|| {
                 BenchError::Target(format!(
-                    "the writer did not go on after node {} was {fault}: {failed_records} records were not acknowledged",
+                    "the writer did not resume after node {} was {fault}: {failed_records} records were not \
+                     acknowledged",
                     leader.get()
                 ))
             })?;
@@ -88,11 +98,13 @@ impl Failover {
             nodes.restart()?;
             // A linearizable read on the restarted node waits until that node has caught up.
             let end = partition.describe().wait().map_err(cannot("find the new leader"))?.bounds.end;
-            let restarted_replica = partition.at(tidelog::reads::Target::Node(leader)).within(CATCH_UP_TIMEOUT);
-            restarted_replica.read_page(end.., ConsistencyLevel::Linearizable)
+            let restarted_replica =
+                partition.at(tidelog::reads::Target::Node(leader)).within(CATCH_UP_TIMEOUT);
+            restarted_replica
+                .read_page(end.., ConsistencyLevel::Linearizable)
                 .wait()
                 .map(drop)
-                .map_err(cannot("read at the restarted node"))
+                .map_err(cannot("read from the restarted node"))
         })?;
         system.close().map(|()| report)
     }

@@ -33,7 +33,7 @@ fn record_bytes(payload_bytes: usize) -> u64 {
 
 fn check_size(bytes: u64) -> Result<(), BenchError> {
     let out_of_range_error =
-        || BenchError::Options(format!("a size of {}: 1MiB to 1024GiB are possible", format_size(bytes)));
+        || BenchError::Options(format!("the log size must be 1MiB to 1024GiB, not {}", format_size(bytes)));
     LOG_BYTES_RANGE.contains(&bytes).then_some(()).ok_or_else(out_of_range_error)
 }
 
@@ -77,8 +77,9 @@ fn writer_target(
     let options = || WriterOptions::exclusive().buffer_bytes(buffer_bytes);
     let pending_writers: Vec<_> =
         partitions.iter().map(|partition| partition.writer_with(options())).collect();
-    let writers =
-        pending_writers.into_iter().map(|writer| writer.wait().map_err(cannot("take over a partition")));
+    let writers = pending_writers
+        .into_iter()
+        .map(|writer| writer.wait().map_err(cannot("acquire the writer of a partition")));
     Ok(HandleTarget::from_writers(writers.collect::<Result<_, _>>()?))
 }
 

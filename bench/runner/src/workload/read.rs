@@ -126,7 +126,7 @@ impl Read {
             fill_log(partition, &mut payloads, self.fill_bytes(run), run.progress)?;
         }
         let last_append = partition.append(payloads.generate(Stamp { writer: 0, sequence: 0 })).wait();
-        let last_append = last_append.map_err(cannot("append the record that is read"))?;
+        let last_append = last_append.map_err(cannot("append the record for the read benchmark"))?;
         let consistency = match self.consistency {
             ReadConsistency::Linearizable => ConsistencyLevel::Linearizable,
             ReadConsistency::Lease => ConsistencyLevel::Lease,
@@ -137,7 +137,7 @@ impl Read {
         // This read waits until the node has all records, and fails if there is no such node.
         let read =
             partition.at(node.clone()).read_page(last_append.offsets, ConsistencyLevel::Linearizable).wait();
-        read.map_err(cannot("read at the chosen node"))?;
+        read.map_err(cannot("read from the chosen node"))?;
         let record_bytes = record_bytes(self.payload_bytes);
         let record_count = self.scan_bytes.map_or(1, |bytes| bytes.div_ceil(self.payload_bytes as u64));
         let records_per_read = (SCAN_READ_BYTES / record_bytes).clamp(1, record_count);

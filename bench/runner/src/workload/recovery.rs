@@ -36,7 +36,9 @@ impl Recovery {
         run.validate()?;
         check_size(self.log_bytes)?;
         let DeploymentSpec::Processes { nodes: node_count, config, .. } = run.deployment else {
-            return Err(BenchError::Options("a recovery needs nodes that the run starts".into()));
+            return Err(BenchError::Options(
+                "the recovery benchmark must start its own node processes: use --dir with --nodes".into(),
+            ));
         };
         let append = Append::new(Pace::open(self.per_second), self.payload_bytes);
         let (mut driver, mut payloads) =
@@ -53,7 +55,8 @@ impl Recovery {
         let shape = load_shape(append.pace, self.payload_bytes, &[("size", format_size(self.log_bytes))]);
         let report = run.measure((Workload::Recovery, "tidelog", shape), Some(&system), |context| {
             context.drive(&mut driver, &mut *append.open_target(&system)?)?;
-            let end_before_kill = partition.describe().wait().map_err(cannot("find the end of the log"))?.bounds.end;
+            let end_before_kill =
+                partition.describe().wait().map_err(cannot("find the end of the log"))?.bounds.end;
             (1..=node_count).for_each(|node| nodes.kill(NodeId(node.into())));
             let restart_time = clock::now();
             nodes.restart()?;
@@ -65,7 +68,8 @@ impl Recovery {
             context.record_metric("first_ack_ms", clock::now().since(restart_time).as_secs_f64() * 1e3);
             if first_new_offset < end_before_kill {
                 return Err(BenchError::Target(format!(
-                    "the log ended at offset {end_before_kill} before the kill, and at {first_new_offset} after it"
+                    "records were lost: the log ended at offset {end_before_kill} before the kill, but at \
+                     {first_new_offset} after the restart"
                 )));
             }
             Ok(())

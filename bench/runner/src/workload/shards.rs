@@ -32,7 +32,10 @@ impl Shards {
     /// As [`Append::run`], and if the deployment is a running cluster.
     pub fn run(&self, run: &Run<'_>) -> Result<Vec<Report>, BenchError> {
         let Some(base_config) = run.deployment.config() else {
-            return Err(BenchError::Options("the shards of a running cluster are fixed: give --dir".into()));
+            return Err(BenchError::Options(
+                "cannot vary the number of shards of a running cluster: use --dir instead of --cluster"
+                    .into(),
+            ));
         };
         let cores = std::thread::available_parallelism().map_or(1, usize::from) as u32;
         let pinned_cores = base_config.node.cores.len() as u32;
@@ -59,7 +62,7 @@ impl Shards {
             report.shape.parameters.insert(SHARDS_PARAMETER.into(), shards.to_string());
             if 2 * shards > cores {
                 report.notes.push(format!(
-                    "{shards} shards and their load share {cores} cores, which limits the rate"
+                    "{shards} shards and the load generator share {cores} cores, which limits the rate"
                 ));
             }
             Ok(report)

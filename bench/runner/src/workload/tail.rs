@@ -36,7 +36,7 @@ impl Tail {
     pub fn run(&self, run: &Run<'_>) -> Result<Report, BenchError> {
         run.validate()?;
         if !(1..=TAILS_MAX).contains(&self.tails) {
-            return Err(BenchError::Options(format!("{} tails: 1 to {TAILS_MAX} are possible", self.tails)));
+            return Err(BenchError::Options(format!("--tails must be 1 to {TAILS_MAX}, not {}", self.tails)));
         }
         let pace = Pace::open(self.per_second);
         let mut driver = LoadDriver::new(pace, self.payload_bytes)?;
@@ -53,7 +53,7 @@ impl Tail {
         // This read waits until the node has the first record, and fails if there is no such node.
         let read =
             partition.at(node.clone()).read_page(first_append.offsets, ConsistencyLevel::Linearizable).wait();
-        read.map_err(cannot("read at the chosen node"))?;
+        read.map_err(cannot("read from the chosen node"))?;
         let start_position = (partition.id(), first_append.end());
         let mut target =
             TailsTarget::open(&system.cluster, start_position, node, self.tails, pace.in_flight_max())?;

@@ -6,9 +6,10 @@
 //! [`crate::RoundKind::LogEnd`] round. Admission sees only the checksum of a payload, not its bytes.
 //!
 //! That round is an exchange of heartbeats that confirms the leadership and waits for the end of the log to commit. A
-//! *fence* is a resource with its holder's fencing token, a *seal* closes the log to further records, and a *cursor* is
-//! a named offset that protects records from trims. A client *acquires the writer* to get exclusive write access to the
-//! partition. A *ticket* is the sequence number of a write to the WAL, reported back once the write is durable.
+//! *fence* is a resource (anything that applications lock, such as a device or a role) with its holder's fencing token,
+//! a *seal* closes the log to further records, and a *cursor* is a named offset that protects records from trims. A
+//! client *acquires the writer* to get exclusive write access to the partition. A *ticket* is the sequence number of a
+//! write to the WAL, reported back once the write is durable.
 
 use super::Replica;
 use super::log::control_entry;
@@ -417,7 +418,8 @@ impl Replica {
     }
 
     /// Returns the position of the entry that opened a session. The generation is 0 if the entry is so many generations
-    /// before the log's snapshot point that its generation is no longer known: see [`crate::SessionIds::for_client`].
+    /// before the log's snapshot point that its generation is no longer known: see [`crate::SessionIds::for_client`]. A
+    /// snapshot point is the last entry before the retained log, together with the log's state at that entry.
     fn session_position(&self, index: Index) -> Position {
         Position::new(
             index,

@@ -79,30 +79,36 @@ impl Replica {
         } else if let Control::LogStart { offset, .. } = backup_entry.control {
             return rules.check_trim(offset.into(), Index::ZERO, Authority::Force, self.last_timestamp());
         }
-        require(PartitionLog::is_valid_entry(backup_entry), "an entry does not have the fields of its kind")?;
+        require(
+            PartitionLog::is_valid_entry(backup_entry),
+            "an entry has fields that are invalid for its kind",
+        )?;
         if backup_entry.batch.count > 0 {
-            require(state.sealed().is_none(), "records follow the seal")?;
+            require(
+                state.sealed().is_none(),
+                "the backup has records after the point at which the log was sealed",
+            )?;
             let has_all_chunks = imported.received == imported.chunks;
             require(
                 has_all_chunks || backup_entry.offsets().end <= imported.end,
-                "records pass the announced snapshot",
+                "records extend past the snapshot's end offset before all its chunks were imported",
             )?;
         }
         match backup_entry.control {
             Control::None if backup_entry.kind == RecordKind::Data => {
                 require(
                     backup_entry.timestamp >= self.last_timestamp(),
-                    "a record is older than the one before it",
+                    "a record's timestamp is earlier than that of the previous record",
                 )?;
                 let is_timestamp_plausible =
                     backup_entry.timestamp.0 <= clock.wall.0.saturating_add(Import::AHEAD_MS_MAX);
                 require(
                     is_timestamp_plausible,
-                    "a record is from the future: check the clocks of this cluster",
+                    "a record's timestamp is in the future: check the clocks of this cluster",
                 )?;
             }
             Control::Import(Import::Gap { .. }) => {
-                require(state.start() == end, "a gap follows records")?;
+                require(state.start() == end, "an offset gap is only allowed before the first record")?;
                 require(
                     imported.chunks > 0 || !self.raft.environment().has_state_machine,
                     "the partition has a state machine, and the backup has neither its snapshot nor its first records",
@@ -112,19 +118,28 @@ impl Replica {
                 if imported == (ImportedState { end: snapshot_end, chunks, received: 0 }) {
                     return Ok(None);
                 }
-                require(end == Offset::ZERO && imported.chunks == 0, "a snapshot is announced too late")?;
+                require(
+                    end == Offset::ZERO && imported.chunks == 0,
+                    "a snapshot must be announced only once, before the first record",
+                )?;
             }
             Control::Import(Import::SnapshotChunk { number }) if number < imported.received => {
                 return Ok(None);
             }
             Control::Import(Import::SnapshotChunk { number }) => {
-                require(end == imported.end && number < imported.chunks, "a piece belongs to no snapshot")?;
+                require(
+                    end == imported.end && number < imported.chunks,
+                    "a snapshot chunk does not match an announced snapshot",
+                )?;
                 if number > imported.received {
                     return Err(Rejection::Mismatch { end });
                 }
             }
             Control::Import(Import::Token(fence @ Fence { resource, token })) => {
-                require(!resource.is_named(), "only the consistent core grants the tokens of its leases")?;
+                require(
+                    !resource.is_named(),
+                    "fencing tokens of leases cannot be imported, because only the consistent core grants them",
+                )?;
                 if resource == ResourceId::WRITER {
                     return Ok((Some(token) > state.writer()).then_some(backup_entry.control));
                 } else if token <= self.raft.log().newest_token(resource) {
@@ -136,7 +151,7 @@ impl Replica {
                 rules.check_cursor_position(name.unpack(), offset.map(Into::into), self.last_timestamp())?;
             }
             Control::Seal => return rules.check_seal(Authority::Force),
-            _ => return Err(Rejection::Import("a backup has no entry of this kind")),
+            _ => return Err(Rejection::Import("entries of this kind are not allowed in a backup")),
         }
         Ok(Some(backup_entry.control))
     }
@@ -167,7 +182,7 @@ impl Replica {
         {
             return Err(NOT_RESTORING);
         } else if recovery_epoch > Import::RECOVERY_EPOCH_MAX {
-            return Err(Rejection::Import("the era is too high"));
+            return Err(Rejection::Import("the recovery epoch exceeds the maximum"));
         }
         let next_epoch =
             recovery_epoch.0.min(self.raft.generation().recovery_epoch().0 + RECOVERY_EPOCH_STEP_MAX);

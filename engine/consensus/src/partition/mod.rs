@@ -147,7 +147,8 @@ impl Replica {
 
     /// Appends the replica's persistent state for a checkpoint: generation, vote, the log's snapshot point, end and
     /// generations, sessions, log starts, watermarks and replicated time. The state assumes that every log operation
-    /// emitted so far is durable, so all of those operations must precede the checkpoint in the WAL.
+    /// emitted so far is durable, so all of those operations must precede the checkpoint in the WAL. A snapshot point
+    /// is the last entry before the retained log, together with the log's state at that entry.
     pub fn save(&self, out: &mut Vec<u8>) {
         let (log, generation, status) = (self.raft.log(), self.raft.generation(), self.raft.status());
         let (snapshot, snapshot_point) = self.raft.marks_when_durable();

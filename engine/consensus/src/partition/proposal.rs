@@ -4,6 +4,8 @@
 //! to get exclusive write access to the partition. A *cursor* is a named offset that protects the records at and after
 //! it from trims and retention. A *location* is an offset together with its recovery epoch, a counter that grows when a
 //! recovery may have lost committed records, so that a reused offset is not mistaken for the lost one.
+//!
+//! A *resource* is anything that applications lock, such as a device or a role.
 
 use crate::partition::log::sessions::{FENCES_MAX, SESSIONS_MAX};
 use crate::raft::Unavailable;
@@ -131,23 +133,23 @@ pub struct Receipt {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Rejection {
     /// This replica is not the leader.
-    #[error("not the leader{}", hint.map(|node| format!("; node {node} is")).unwrap_or_default())]
+    #[error("not the leader{}", hint.map(|node| format!("; the leader is node {node}")).unwrap_or_default())]
     NotLeader {
         /// The leader, if it is known here.
         hint: Option<NodeId>,
     },
     /// Too many requests are pending. Try again later.
-    #[error("busy: too many requests wait")]
+    #[error("busy: too many pending requests")]
     Busy,
     /// A leadership transfer is in progress. The new leader will accept appends shortly.
     #[error("busy: the leadership is being transferred")]
     Transferring,
     /// The session is unknown to this log or has expired. The client must open a new one.
-    #[error("the session is not known, or expired")]
+    #[error("the session is unknown or has expired")]
     SessionExpired,
     /// The limit on open sessions is reached, and no session may be evicted.
     #[error(
-        "the partition has {SESSIONS_MAX} sessions, as many as it may have: none expires within {} ms",
+        "too many sessions: the partition has reached its limit of {SESSIONS_MAX}, and none expires within {} ms",
         until_ms
     )]
     SessionsFull {
@@ -155,47 +157,47 @@ pub enum Rejection {
         until_ms: u64,
     },
     /// The sequence number is already in the log with a different payload.
-    #[error("the sequence is in the log at offset {offset}, with another payload")]
+    #[error("sequence number reused: it is already in the log at offset {offset} with a different payload")]
     SequenceReused {
         /// The first offset of that entry.
         offset: Offset,
     },
     /// An earlier request of the session is missing, and must be sent first.
-    #[error("the session is at sequence {expected}")]
+    #[error("out-of-order sequence number: the session expects {expected}")]
     SequenceGap {
         /// The next expected sequence number.
         expected: Sequence,
     },
     /// The log does not end at the expected offset.
-    #[error("the log ends at offset {end}")]
+    #[error("offset mismatch: the log ends at offset {end}")]
     Mismatch {
         /// The log's end.
         end: Offset,
     },
     /// The log has a higher fencing token for the resource, or another client has acquired the writer.
-    #[error("the token of the resource is {newest} by now")]
+    #[error("fenced: the resource has a newer fencing token ({newest})")]
     TokenTooOld {
         /// The resource's highest fencing token.
         newest: u64,
     },
     /// The limit on fenced resources is reached.
-    #[error("the partition has fences of {FENCES_MAX} resources, as many as it may have")]
+    #[error("too many fenced resources: the partition has reached its limit of {FENCES_MAX}")]
     FencesFull,
     /// The request is a duplicate, but it was appended so long ago that its position is no longer retained.
-    #[error("the request was appended too long ago to know where")]
+    #[error("duplicate request: it is already in the log, but its offset is no longer retained")]
     SequenceTooOld,
     /// A writer acquisition uses the key of a session that was not opened by a writer acquisition.
-    #[error("a session is open under this key: choose another key for the take-over")]
+    #[error("the session key is in use by another session: acquire the writer with a different key")]
     KeyInUse,
     /// A recovery has lost records before the given location.
-    #[error("a recovery has lost the records from offset {end} on")]
+    #[error("the log has diverged: a recovery lost the records from offset {end} onward")]
     Diverged {
         /// The records that the caller saw below this offset are still in the log.
         end: Offset,
     },
     /// The request is missing a required fencing token. Or it carries a writer's token, but nobody has acquired the
     /// writer since the partition was created or restored.
-    #[error("the request needs a fence: take the partition over first")]
+    #[error("the request requires a fencing token: acquire the partition's writer first")]
     FenceRequired,
     /// The partition is sealed.
     #[error("the partition is sealed at offset {end}")]
@@ -207,33 +209,36 @@ pub enum Rejection {
     #[error("the partition is deleted")]
     Deleted,
     /// The partition has reached its quota.
-    #[error("the partition has reached its quota of {quota} bytes: trim it")]
+    #[error(
+        "quota exceeded: the partition has reached its quota of {quota} bytes; trim the log to free space"
+    )]
     QuotaExceeded {
         /// The quota in bytes.
         quota: u64,
     },
     /// A log with a size limit has too many entries that hold no records, such as cursor updates and sessions.
     #[error(
-        "the partition has {entries} entries of cursors and sessions, too many for its size limit: append a record, trim the log, or raise the limit"
+        "the partition has too many cursor and session entries ({entries}) for its size limit: append a record, trim \
+         the log, or raise the limit"
     )]
     Overhead {
         /// A lower bound on the number of such entries.
         entries: u64,
     },
     /// A trim or a cursor refers to an offset past the log's end.
-    #[error("the log ends at offset {end}")]
+    #[error("the offset is past the end of the log (next offset: {end})")]
     BeyondEnd {
         /// The log's end.
         end: Offset,
     },
     /// A cursor refers to a record that has been trimmed.
-    #[error("the log starts at offset {start}")]
+    #[error("the offset is before the start of the log (first offset: {start})")]
     BelowStart {
         /// The log's start.
         start: Offset,
     },
     /// A trim would remove records that a cursor retains.
-    #[error("the cursor {name} holds the records from offset {offset} on")]
+    #[error("cursor {name} retains the records from offset {offset} onward")]
     HeldByCursor {
         /// The cursor that retains the most records.
         name: CursorName,
@@ -241,15 +246,15 @@ pub enum Rejection {
         offset: Offset,
     },
     /// The limit on cursors is reached.
-    #[error("the partition has {CURSORS_MAX} cursors, as many as it may have")]
+    #[error("too many cursors: the partition has reached its limit of {CURSORS_MAX}")]
     CursorsFull,
     /// The log is being restored.
     #[error(
-        "the log is being restored: wait for the end of `tidelog restore`, or run it again if it was interrupted"
+        "the log is being restored: wait for `tidelog restore` to finish, or run it again if it was interrupted"
     )]
     Restoring,
     /// An entry from a backup cannot be imported, for the given reason.
-    #[error("the import is refused: {0}")]
+    #[error("import rejected: {0}")]
     Import(&'static str),
 }
 

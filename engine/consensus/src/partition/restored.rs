@@ -21,7 +21,7 @@ use tidelog_types::{Control, EntryMeta, Generation, Index, NodeId, Position, Rec
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RestoreFault {
     /// The entry does not directly follow the last entry of the log.
-    #[error("{found:?} does not follow {last:?}")]
+    #[error("entry {found:?} does not follow the last entry {last:?}")]
     Entry {
         /// The log's end.
         last: Position,
@@ -29,7 +29,9 @@ pub enum RestoreFault {
         found: Position,
     },
     /// The entry's generation is higher than that of the hard state that precedes it.
-    #[error("{found:?} was written under a generation above the promised {hard_state_generation}")]
+    #[error(
+        "entry {found:?} has a higher generation than the preceding hard state ({hard_state_generation})"
+    )]
     AboveHardState {
         /// The generation of the hard state.
         hard_state_generation: Generation,
@@ -45,7 +47,10 @@ pub enum RestoreFault {
         fault: SessionFault,
     },
     /// A hard state with a lower generation, or with another vote in the same generation.
-    #[error("hard state ({found}, {vote:?}) after generation {hard_state_generation}")]
+    #[error(
+        "hard state (generation {found}, vote {vote:?}) conflicts with the previous one of generation \
+         {hard_state_generation}"
+    )]
     HardState {
         /// The generation of the previous hard state.
         hard_state_generation: Generation,
@@ -55,7 +60,9 @@ pub enum RestoreFault {
         vote: Option<NodeId>,
     },
     /// A truncation at an entry that is not in the log, or of committed entries.
-    #[error("truncation to {keep:?} of a log that ends at {last:?} with high-water mark {high_water}")]
+    #[error(
+        "invalid truncation to {keep:?}: the log ends at {last:?}, and its high-water mark is {high_water}"
+    )]
     Truncate {
         /// The last entry to keep.
         keep: Position,
@@ -65,7 +72,7 @@ pub enum RestoreFault {
         high_water: Index,
     },
     /// A log start that lies after its own entry.
-    #[error("entry {index} lets the log begin at {first}, behind itself")]
+    #[error("entry {index} moves the log start to {first}, which is after the entry itself")]
     LogStart {
         /// The entry.
         index: Index,
@@ -73,13 +80,17 @@ pub enum RestoreFault {
         first: Index,
     },
     /// A configuration that does not follow the previous one, or a configuration entry without valid content.
-    #[error("entry {index} changes the members from what they were not")]
+    #[error(
+        "the membership change in entry {index} is invalid or does not follow the previous configuration"
+    )]
     Configuration {
         /// The entry.
         index: Index,
     },
     /// A new replica that was not added later than the previous replica on this node.
-    #[error("the replica that {found:?} added begins after the one that {previous:?} added")]
+    #[error(
+        "the replica added by entry {found:?} is not newer than the previous replica, added by entry {previous:?}"
+    )]
     Replica {
         /// The entry that added the previous replica.
         previous: Position,
@@ -88,7 +99,7 @@ pub enum RestoreFault {
     },
     /// A snapshot mark that names no entry of the log, or is lower than the previous one.
     #[error(
-        "a snapshot covers {found:?}, after one that covers {previous:?}, of a log that ends at {last:?}"
+        "invalid snapshot at {found:?}: the previous snapshot is at {previous:?}, and the log ends at {last:?}"
     )]
     Snapshot {
         /// The previous snapshot mark.
@@ -99,7 +110,7 @@ pub enum RestoreFault {
         last: Position,
     },
     /// A snapshot point that is invalid, or does not fit the preceding log.
-    #[error("the log is to begin behind {start:?}, after one that ends at {last:?}")]
+    #[error("invalid snapshot point {start:?}: the preceding log ends at {last:?}")]
     SnapshotPoint {
         /// The entry after which the log should begin.
         start: Position,
@@ -107,7 +118,10 @@ pub enum RestoreFault {
         last: Position,
     },
     /// A low-water mark that decreases, passes the log's end, or removes entries that nothing covers.
-    #[error("low-water mark {found} after {previous}: a snapshot covers {covered}, the log ends at {last:?}")]
+    #[error(
+        "invalid low-water mark {found}: the previous mark is {previous}, a snapshot covers {covered}, and the log \
+         ends at {last:?}"
+    )]
     LowWater {
         /// The previous low-water mark.
         previous: Index,
@@ -119,7 +133,7 @@ pub enum RestoreFault {
         last: Position,
     },
     /// A high-water mark past the log's end, which means that committed entries are missing.
-    #[error("high-water mark {found} behind {last:?}")]
+    #[error("committed entries are missing: high-water mark {found} is past the end of the log at {last:?}")]
     HighWater {
         /// The log's end.
         last: Position,
@@ -237,7 +251,7 @@ impl RestoredState {
         let reconfiguration = Reconfiguration::decode(payload).ok();
         let is_recovered_here = reconfiguration
             .as_ref()
-            .is_some_and(|next| next.is_recovery && next.configuration.is_voter(node));
+            .is_some_and(|next| next.is_forced_recovery && next.configuration.is_voter(node));
         self.replay_entry(entry, reconfiguration);
         if is_recovered_here && self.fault.is_none() {
             // After a recovery from a lost quorum, the replica is a new member from this entry on, unless it was added

@@ -64,7 +64,8 @@ fn snapshot_resolves_unknown_entry_below_low_water_mark() {
 }
 
 /// After a restart, the replica no longer knows that the log start in entry 3 was committed. It has already removed
-/// entries 1 and 2, so it must still offer a snapshot point in their place.
+/// entries 1 and 2, so it must still offer a snapshot point in their place. A snapshot point is the last entry before
+/// the retained log, together with the log's state at that entry.
 #[test]
 fn snapshot_point_exists_when_log_start_commit_is_lost() {
     let mut restored = two_entries();

@@ -1,4 +1,6 @@
 //! The outputs of a replica: everything that it asks its shard (the event loop that hosts it) to do.
+//!
+//! A *ticket* is the sequence number of a WAL write, by which the WAL reports the write as durable.
 
 use crate::raft::membership::Member;
 use crate::raft::message::{AssertingMessage, ImmediateMessage};

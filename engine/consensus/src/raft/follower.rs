@@ -151,7 +151,7 @@ impl<S: DerivedState> Raft<S> {
             self.save_hard_state(clock, generation, None, effects);
         }
         if self.contact.leader().is_some_and(|leader| leader != from) {
-            self.incidents.record_malformed("a second leader of one generation");
+            self.incidents.record_malformed("a second leader in the same generation");
             return false;
         }
         self.timer.end_expediting();

@@ -37,7 +37,8 @@ pub enum Input<'a, D> {
     /// A peer has sent these verified entries. Those that are corrupt locally become [`crate::raft::LogOpKind::Repair`]
     /// operations, for which the caller has the bytes.
     Repair(Entries<'a, D>),
-    /// A peer has sent the [requested](Raft::needed_snapshot_point) snapshot point.
+    /// A peer has sent the [requested](Raft::needed_snapshot_point) snapshot point. A snapshot point is the last entry
+    /// before the retained log, together with the log's state at that entry.
     SnapshotPoint(&'a SnapshotPoint<D>),
     /// No peer has the first corrupt entry. A sole voter then truncates a torn last write and begins a new recovery
     /// epoch: it skips a range of generations, because the truncated entries may have been committed.

@@ -56,13 +56,20 @@ const PREPARED_TIMEOUTS: u32 = 10;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecoveryRejected {
     /// The partition has a leader, or had one a moment ago.
-    #[error("node {0} leads the partition: it needs no recovery")]
+    #[error("the partition needs no recovery, because node {0} is its leader")]
     HasLeader(NodeId),
     /// An election may still succeed.
-    #[error("it has had no leader for only {0:.1?}, and a recovery needs ten election time-outs without one")]
+    #[error(
+        "the partition has had no leader for only {0:.1?}, and a recovery requires ten election timeouts without a \
+         leader"
+    )]
     TooEarly(Duration),
     /// The log has changed since the recovery was planned.
-    #[error("the log ends at entry {} of generation {}, not where the plan says: make a new plan", .0.index, .0.generation)]
+    #[error(
+        "the log has changed since the recovery was planned, and now ends at entry {} of generation {}: create a new \
+         plan",
+        .0.index, .0.generation
+    )]
     LogChanged(Position),
     /// Committed entries are corrupt or have unknown effects, and cannot be skipped.
     #[error(
@@ -73,13 +80,15 @@ pub enum RecoveryRejected {
     #[error("a corrupt entry cannot be skipped safely, because {0}")]
     UnsafeSkip(&'static str),
     /// More members are to be retained than a configuration can have learners.
-    #[error("a partition has at most {LEARNERS_MAX} learners: keep fewer replicas")]
+    #[error("a partition can have at most {LEARNERS_MAX} learners: keep fewer replicas")]
     TooManyLearners,
     /// The replica's generation differs from the prepared generation.
-    #[error("its generation {0} was not prepared for this recovery: another one may be under way")]
+    #[error(
+        "the replica's generation {0} is not the one prepared for this recovery: another recovery may be in progress"
+    )]
     Unprepared(Generation),
     /// The replica was removed, or was excluded because it lost acknowledged entries.
-    #[error("this replica takes no part any more: it was removed, or it is an older state of itself")]
+    #[error("this replica is excluded: it was removed, or it has lost acknowledged entries")]
     Excluded,
 }
 
@@ -228,7 +237,7 @@ impl<S: DerivedState> Raft<S> {
         }
         self.enter_leader_state(clock, &Votes::default(), effects);
         let replaces = self.log.configured_at();
-        let reconfiguration = Reconfiguration { replaces, configuration, is_recovery: true };
+        let reconfiguration = Reconfiguration { replaces, configuration, is_forced_recovery: true };
         self.append_reconfiguration(clock, reconfiguration, effects);
         if skips_entries && let Ok(entry) = self.log.derived().entry_after_skip(self.log.newest_timestamp()) {
             self.append_control_entry(clock, entry, effects);

@@ -10,6 +10,8 @@
 //! a leader's heartbeats. A [`SnapshotPoint`] stands in for the entries that a log has removed.
 //!
 //! The order of variants and fields is part of the wire format (`docs/formats/wire.md`). New variants come last.
+//!
+//! A *snapshot point* is the last entry before the retained log, together with the log's state at that entry.
 
 use crate::raft::disk::DiskState;
 use crate::raft::log::snapshot_point::SnapshotPoint;

@@ -309,7 +309,7 @@ impl<S: DerivedState> Raft<S> {
         effects: &mut Effects,
     ) {
         if from.node == self.settings.node {
-            return self.incidents.record_malformed("it comes from this node's own id");
+            return self.incidents.record_malformed("a message from this node's own id");
         }
         if self.log.is_corrupt() && self.log.configurations().is_newest_unknown() {
             self.incidents.possible_repair_source = Some(from);
@@ -384,7 +384,7 @@ impl<S: DerivedState> Raft<S> {
             return false;
         }
         if message.generation().0 > NUMBER_MAX {
-            self.incidents.record_malformed("its generation is one that no partition reaches");
+            self.incidents.record_malformed("a message whose generation is out of range");
             return false;
         }
         self.mark_round_sent();

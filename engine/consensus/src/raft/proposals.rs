@@ -6,6 +6,8 @@
 //!
 //! A caller first calls [`Raft::begin_proposals`], and then, for each entry, [`Raft::check_capacity`] and one of the
 //! methods that append. No other input may come between these calls, because it could invalidate the checks.
+//!
+//! A *ticket* is the sequence number of a WAL write, by which the WAL reports the write as durable.
 
 use super::{DerivedState, Raft, RoleState, Settings, Unavailable};
 use crate::raft::effects::{Effects, LogOpKind};

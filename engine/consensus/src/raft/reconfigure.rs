@@ -146,7 +146,7 @@ impl<S: DerivedState> Raft<S> {
         }
         validate_members(voters, learners).map_err(ChangeRejected::Invalid)?;
         if !proposed.round_trips() {
-            return Err(ChangeRejected::Invalid("a member has no usable id or data directory"));
+            return Err(ChangeRejected::Invalid("a member has an invalid node id or data directory id"));
         }
         let is_caught_up = |node: NodeId| self.has_caught_up(node, clock);
         for &node in voters.iter().filter(|node| !current.is_voter(**node)) {
@@ -179,7 +179,7 @@ impl<S: DerivedState> Raft<S> {
         let replaces = self.log.configured_at();
         self.append_reconfiguration(
             clock,
-            Reconfiguration { replaces, configuration, is_recovery: false },
+            Reconfiguration { replaces, configuration, is_forced_recovery: false },
             effects,
         )
     }
@@ -434,20 +434,19 @@ impl<S: DerivedState> Raft<S> {
 }
 
 /// The error message for a change that would move a voter to another data directory.
-const VOTER_DIRECTORY_CHANGED: &str =
-    "a voter cannot go on with another data directory: make the node a learner, and name the directory then";
+const VOTER_DIRECTORY_CHANGED: &str = "a voter cannot change its data directory: make the node a learner first, and then specify the new directory";
 
 /// Checks the counts and the order of the requested members.
 fn validate_members(voters: &[NodeId], learners: &[NodeId]) -> Result<(), &'static str> {
     let is_valid_list = |nodes: &[NodeId]| nodes.is_sorted_by(|a, b| a < b) && !nodes.contains(&NodeId(0));
     if !(1..=VOTERS_MAX).contains(&voters.len()) {
-        Err("a partition has 1 to 9 voters")
+        Err("a partition must have 1 to 9 voters")
     } else if learners.len() > LEARNERS_MAX {
-        Err("a partition has at most 120 learners")
+        Err("a partition can have at most 120 learners")
     } else if !is_valid_list(voters) || !is_valid_list(learners) {
-        Err("members are named once, in ascending order")
+        Err("node ids must be non-zero, unique and in ascending order")
     } else if learners.iter().any(|node| voters.contains(node)) {
-        Err("a node is either a voter or a learner")
+        Err("a node cannot be both a voter and a learner")
     } else {
         Ok(())
     }

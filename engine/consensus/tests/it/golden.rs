@@ -69,7 +69,7 @@ fn sample_state() -> RestoredState {
     let initial = Configuration::new(vec![NodeId(1), NodeId(2), NodeId(3)]);
     let position = Position::new(Index(6), Generation(3));
     let configuration = initial.with_members(position, initial.voters(), &[NodeId(4)]);
-    let change = Reconfiguration { replaces: Position::ZERO, configuration, is_recovery: false };
+    let change = Reconfiguration { replaces: Position::ZERO, configuration, is_forced_recovery: false };
     restored.configuration(NodeId(1), &entry(RecordKind::Configuration, 6, 10, (3, 3)), &change.encode());
     restored.corrupt_range(range(4, 4));
     restored.suspect_range(range(7, 8));
@@ -185,7 +185,7 @@ fn configuration_payload_matches_documented_example() {
     let configuration =
         Configuration::new(nodes(&[1, 2, 3])).with_members(position, &nodes(&[2, 3, 4]), &nodes(&[1, 5]));
     let replaces = Position::new(Index(7), Generation(2));
-    let change = Reconfiguration { replaces, configuration, is_recovery: false };
+    let change = Reconfiguration { replaces, configuration, is_forced_recovery: false };
     assert_matches_example(RECORD, CONFIGURATION_EXAMPLE, &change.encode());
 
     let bytes = example(RECORD, CONFIGURATION_EXAMPLE);
@@ -197,7 +197,8 @@ fn configuration_payload_matches_documented_example() {
     assert_eq!(Reconfiguration::decode(&bytes), Ok(change));
 }
 
-/// Checks the payload of a snapshot point record against `docs/formats/record.md`.
+/// Checks the payload of a snapshot point record against `docs/formats/record.md`. A snapshot point is the last entry
+/// before the retained log, together with the log's state at that entry.
 #[test]
 fn snapshot_point_payload_matches_documented_example() {
     const RECORD: &str = include_str!("../../../../docs/formats/record.md");

@@ -201,7 +201,7 @@ fn changes(entries: &[EntryMeta]) -> Vec<(Index, Reconfiguration)> {
         };
         let position = Position::new(Index(index.0.clamp(1, 1 << 40)), Generation(1));
         let configuration = initial.with_members(position, &voters, &[NodeId(5)]);
-        (index, Reconfiguration { replaces: Position::ZERO, configuration, is_recovery: false })
+        (index, Reconfiguration { replaces: Position::ZERO, configuration, is_forced_recovery: false })
     };
     configuration_entries.map(change_for).collect()
 }

@@ -173,7 +173,7 @@ impl BlockingIo {
             Op::Send { conn: ConnId(id), data } | Op::SendQuietly { conn: ConnId(id), data } => {
                 let conn = self.established_conn("send", id)?;
                 if conn.send.is_some() {
-                    return Err(misuse("send", conn.peer, "a send is in flight"));
+                    return Err(misuse("send", conn.peer, "another send is in flight"));
                 }
                 if data.iter().all(|buffer| buffer.is_empty()) {
                     self.complete(tag, Ok(Output::Done));
@@ -186,10 +186,10 @@ impl BlockingIo {
             Op::Recv { conn: ConnId(id), buffer } => {
                 let conn = self.established_conn("receive", id)?;
                 if conn.receive.is_some() {
-                    return Err(misuse("receive", conn.peer, "a receive is in flight"));
+                    return Err(misuse("receive", conn.peer, "another receive is in flight"));
                 }
                 if buffer.free() == 0 {
-                    return Err(misuse("receive", conn.peer, "there is no room in the buffer"));
+                    return Err(misuse("receive", conn.peer, "the buffer is full"));
                 }
                 conn.receive = Some((tag, buffer));
                 self.queue_conn(id);
@@ -228,7 +228,7 @@ impl BlockingIo {
         if self.pending_connects < usize::from(IoOptions::PENDING_CONNECTS_MAX) {
             return Ok(());
         }
-        Err(misuse(operation, subject, "too many connections are being made"))
+        Err(misuse(operation, subject, "too many pending connection attempts"))
     }
 
     /// Returns an established connection. A connection that is still connecting counts as not open, because the

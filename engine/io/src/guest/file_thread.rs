@@ -47,13 +47,13 @@ impl FileThread {
 
     fn send(&mut self, tag: IoTag, op: Op) -> Result<(), IoError> {
         if self.in_flight >= IoOptions::BACKLOG_MAX {
-            return Err(misuse("submit", "files", "too many operations are waiting in line"));
+            return Err(misuse("submit", "files", "too many queued operations"));
         }
         if self.jobs.is_none() {
             self.start().map_err(|reason| misuse("start a thread for", "files", reason))?;
         }
         let send_result = self.jobs.as_ref().and_then(|jobs| jobs.send((tag, op)).ok());
-        send_result.ok_or_else(|| misuse("submit", "files", "their thread has ended"))?;
+        send_result.ok_or_else(|| misuse("submit", "files", "the file I/O thread has exited"))?;
         self.in_flight += 1;
         Ok(())
     }

@@ -110,7 +110,7 @@ impl UringIo {
             self.backlog.push_back((tag, submitted_op));
         } else {
             self.release_file(&submitted_op);
-            return Err(misuse("submit", "files", "too many operations are waiting in line"));
+            return Err(misuse("submit", "files", "too many queued operations"));
         }
         Ok(())
     }

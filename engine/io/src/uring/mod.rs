@@ -254,7 +254,7 @@ impl UringIo {
     fn out_of_memory_error(&self, operation: &'static str, file: u64) -> IoError {
         let path = self.files.get(file).map_or(PathBuf::new(), |file| file.path.clone());
         let message = format!(
-            "the kernel has had no memory for io_uring_enter for {:?}",
+            "io_uring_enter has failed for {:?} because the kernel is out of memory",
             self.options.out_of_memory_timeout
         );
         IoError { kind: IoErrorKind::Device, operation, subject: path.display().to_string(), message }

@@ -43,7 +43,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(50);
 /// The maximum number of submission entries in a ring.
 const ENTRIES_MAX: usize = 1 << 15;
-const UNSUPPORTED_REASON: &str = "this kernel does not know it";
+const UNSUPPORTED_REASON: &str = "not supported by this kernel";
 
 /// A file descriptor as operations address it: by its number, or by its index in the registered table.
 #[derive(Clone, Copy)]
@@ -104,7 +104,7 @@ impl Ring {
         if entries > ENTRIES_MAX {
             return Err(BackEndError::Options {
                 message: format!(
-                    "a ring of {entries} entries is needed, {ENTRIES_MAX} are possible: fewer connections"
+                    "io_uring would need {entries} entries, but the maximum is {ENTRIES_MAX}: allow fewer connections"
                 ),
             });
         }
@@ -136,8 +136,10 @@ impl Ring {
         };
         // The kernel has two limits: one for workers that do file I/O, and one for those that may block indefinitely.
         if let Err(error) = ring.submitter().register_iowq_max_workers(&mut [WORKERS_MAX; 2]) {
-            disabled_features
-                .push(DisabledFeature { name: "a bound on kernel workers", reason: error.to_string() });
+            disabled_features.push(DisabledFeature {
+                name: "a limit on kernel worker threads",
+                reason: error.to_string(),
+            });
         }
         Ok((Ring::new(ring, file_table_len), features, disabled_features))
     }
@@ -162,7 +164,7 @@ impl Ring {
             return None;
         }
         let mut size = bytes;
-        let mut reason = format!("less than {ARENA_BYTES_MIN} bytes are not worth it");
+        let mut reason = format!("the size is below the minimum of {ARENA_BYTES_MIN} bytes");
         while size >= ARENA_BYTES_MIN {
             let arena = match Arena::new(size) {
                 Ok(arena) => arena,
@@ -178,8 +180,9 @@ impl Ring {
             match unsafe { self.ring.submitter().register_buffers(&[span]) } {
                 Ok(()) => {
                     if size < bytes {
-                        let reason =
-                            format!("{len} of {bytes} bytes: the limit on locked memory (ulimit -l)");
+                        let reason = format!(
+                            "only {len} of {bytes} bytes fit within the limit on locked memory (ulimit -l)"
+                        );
                         disabled_features
                             .push(DisabledFeature { name: "a part of the registered memory", reason });
                     }
@@ -374,13 +377,13 @@ fn build_ring(
 ) -> Result<(IoUring, TaskWork), BackEndError> {
     type Configure = fn(&mut Builder) -> &mut Builder;
     let modes: [(TaskWork, &'static str, Configure); 3] = [
-        (TaskWork::Deferred, "deferred work of a single issuer (Linux 6.1)", |builder| {
+        (TaskWork::Deferred, "deferred task work (IORING_SETUP_DEFER_TASKRUN, Linux 6.1)", |builder| {
             builder.setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag().setup_submit_all()
         }),
-        (TaskWork::Cooperative, "cooperative work (Linux 5.19)", |builder| {
+        (TaskWork::Cooperative, "cooperative task work (IORING_SETUP_COOP_TASKRUN, Linux 5.19)", |builder| {
             builder.setup_coop_taskrun().setup_taskrun_flag().setup_submit_all()
         }),
-        (TaskWork::Interrupting, "a plain ring", |builder| builder),
+        (TaskWork::Interrupting, "a ring without setup flags", |builder| builder),
     ];
     let mut last_errno = libc::EINVAL;
     for (mode, name, configure) in modes.into_iter().filter(|(mode, ..)| *mode <= best_mode) {
@@ -406,7 +409,10 @@ fn setup_error(errno: Errno) -> BackEndError {
             let sysctl = std::fs::read_to_string("/proc/sys/kernel/io_uring_disabled");
             let reason = match sysctl.as_deref().map(str::trim) {
                 Ok("2") => "the sysctl kernel.io_uring_disabled is 2",
-                Ok("1") => "the sysctl kernel.io_uring_disabled is 1 and this process is not in its group",
+                Ok("1") => {
+                    "the sysctl kernel.io_uring_disabled is 1 and this process is not in the group \
+                     kernel.io_uring_group"
+                }
                 _ => "a seccomp filter forbids it, as container runtimes often do",
             };
             BackEndError::Forbidden { reason }
@@ -427,7 +433,7 @@ fn check_operations(ring: &IoUring) -> Result<Probe, BackEndError> {
     }
     let mut probe = Probe::new();
     ring.submitter().register_probe(&mut probe).map_err(|error| BackEndError::System {
-        operation: "asking io_uring for its operations",
+        operation: "probing the supported io_uring operations",
         message: error.to_string(),
     })?;
     let mut missing: Vec<&'static str> = REQUIRED_OPCODES
@@ -437,10 +443,10 @@ fn check_operations(ring: &IoUring) -> Result<Probe, BackEndError> {
         .collect();
     let parameters = ring.params();
     for (name, is_supported) in [
-        ("waits with a time-out", parameters.is_feature_ext_arg()),
-        ("completions that are never dropped", parameters.is_feature_nodrop()),
-        ("arguments read at submission", parameters.is_feature_submit_stable()),
-        ("polling of sockets", parameters.is_feature_fast_poll()),
+        ("waits with a timeout (IORING_FEAT_EXT_ARG)", parameters.is_feature_ext_arg()),
+        ("lossless completions (IORING_FEAT_NODROP)", parameters.is_feature_nodrop()),
+        ("stable submissions (IORING_FEAT_SUBMIT_STABLE)", parameters.is_feature_submit_stable()),
+        ("socket polling (IORING_FEAT_FAST_POLL)", parameters.is_feature_fast_poll()),
     ] {
         if !is_supported {
             missing.push(name);

@@ -94,7 +94,7 @@ impl UringIo {
             Op::Send { conn: ConnId(id), data } | Op::SendQuietly { conn: ConnId(id), data } => {
                 let conn = self.usable_conn("send", id)?;
                 if conn.is_sending {
-                    return Err(misuse("send", conn.peer, "a send is in flight"));
+                    return Err(misuse("send", conn.peer, "another send is in flight"));
                 }
                 let bytes = data.iter().map(|buffer| buffer.len()).sum();
                 if bytes == 0 {
@@ -108,10 +108,10 @@ impl UringIo {
             Op::Recv { conn: ConnId(id), buffer } => {
                 let conn = self.usable_conn("receive", id)?;
                 if conn.is_receiving {
-                    return Err(misuse("receive", conn.peer, "a receive is in flight"));
+                    return Err(misuse("receive", conn.peer, "another receive is in flight"));
                 }
                 if buffer.free() == 0 {
-                    return Err(misuse("receive", conn.peer, "there is no room in the buffer"));
+                    return Err(misuse("receive", conn.peer, "the buffer is full"));
                 }
                 conn.is_receiving = true;
                 SubmittedOp::Recv { conn: id, buffer }
@@ -143,7 +143,7 @@ impl UringIo {
         if self.pending_connects < usize::from(IoOptions::PENDING_CONNECTS_MAX) {
             return Ok(());
         }
-        Err(misuse(operation, subject, "too many connections are being made"))
+        Err(misuse(operation, subject, "too many pending connection attempts"))
     }
 
     fn usable_conn(&mut self, operation: &'static str, id: u64) -> Result<&mut Conn, IoError> {

@@ -83,7 +83,7 @@ fn capabilities_report_disabled_features() {
     );
     assert_eq!(ring.registered_files, !is_disabled("registered files"));
     assert_eq!(ring.zero_copy_sends, !is_disabled("zero-copy sends"));
-    assert_eq!(ring.task_work == TaskWork::Deferred, !is_disabled("deferred work"));
+    assert_eq!(ring.task_work == TaskWork::Deferred, !is_disabled("deferred task work"));
     assert_eq!(capabilities.sync, SyncMode::Dsync);
     let io_without_registered_memory = UringIo::open(&IoOptions::small()).expect("io_uring is available");
     assert_eq!(io_without_registered_memory.capabilities().ring.map(|ring| ring.registered_bytes), Some(0));
@@ -99,7 +99,7 @@ fn oversized_ring_is_rejected() {
 #[test]
 fn forbidden_uring_error_gives_cause_and_fix() {
     for (errno, expected_text) in
-        [(libc::EPERM, "seccomp"), (libc::ENOSYS, "is not there"), (libc::ENOMEM, "ulimit -l")]
+        [(libc::EPERM, "seccomp"), (libc::ENOSYS, "is not available"), (libc::ENOMEM, "ulimit -l")]
     {
         let message = std::thread::spawn(move || {
             forbid(IO_URING_SETUP, errno);
@@ -123,11 +123,11 @@ fn auto_falls_back_to_blocking_only_without_uring() {
     assert_eq!(plan().disabled_features, []);
     for (call, errno, expected_text) in [
         (IO_URING_SETUP, libc::EPERM, "seccomp"),
-        (IO_URING_SETUP, libc::ENOSYS, "lacks it"),
+        (IO_URING_SETUP, libc::ENOSYS, "does not support it"),
         (IO_URING_SETUP, libc::ENOMEM, "ulimit -l"),
         (libc::SYS_io_uring_enter, libc::EPERM, "seccomp"),
         // Before Linux 5.6, a ring cannot be probed for its opcodes.
-        (libc::SYS_io_uring_register, libc::EINVAL, "asking io_uring"),
+        (libc::SYS_io_uring_register, libc::EINVAL, "probing the supported io_uring"),
     ] {
         std::thread::spawn(move || {
             forbid(call, errno);

@@ -53,7 +53,7 @@ impl CorruptLog {
             Err(error @ OpenError::NewerVersion { .. }) => return Err(Error::from_open_error(error)),
             Err(error) => (None, Some(Error::from_open_error(error))),
             Ok(()) if is_reconstructed => {
-                (None, Some(Error::corrupt("the file with its identity is missing")))
+                (None, Some(Error::corrupt("its identity file (local-*) is missing")))
             }
             Ok(()) => {
                 (journal.last_valid_state().ok().map(|state| state.last_record), journal.validate().err())

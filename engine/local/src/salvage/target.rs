@@ -42,7 +42,7 @@ impl NewLog {
             ))?;
         } else if !names.iter().any(|name| name == UNFINISHED_SALVAGE) {
             return Err(Error::Options {
-                description: "the target of a salvage: a missing or empty directory",
+                description: "the target directory of a salvage must be empty or not exist",
             });
         }
         for name in names.iter().filter(|name| *name != UNFINISHED_SALVAGE) {

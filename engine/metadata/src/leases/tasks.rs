@@ -25,13 +25,14 @@ impl Leases {
         let claim = Claim::Group(name.clone());
         let (resource, membership_key) = (resource_id(&name), member_key(&name, &holder));
         // Each task of a new group counts as a new resource. An existing group without members is a candidate for
-        // eviction, and `free_since` is then the version under which it is listed in `self.free`.
+        // eviction, and `free_since` is then the version under which it is listed in `self.free`. A resource is
+        // anything that applications lock, such as a device or a role.
         let (new_resources, free_since) = match self.groups.get(name.as_bytes()) {
             Some(group) => {
                 let task_count = group.tasks.len();
                 if tasks != 0 && tasks as usize != task_count {
                     return Outcome::Rejected(format!(
-                        "the group has {task_count} tasks, and keeps that number"
+                        "the task group has {task_count} tasks, and that number cannot be changed"
                     ));
                 }
                 if let Some(id) = self.members.get(&membership_key).copied() {
@@ -39,13 +40,13 @@ impl Leases {
                     return Outcome::Granted { lease: id, resource };
                 }
                 if group.members.len() >= TASKS_MAX as usize {
-                    return Outcome::Rejected(format!("a group has at most {TASKS_MAX} members"));
+                    return Outcome::Rejected(format!("a task group can have at most {TASKS_MAX} members"));
                 }
                 (0, group.members.is_empty().then_some(group.version))
             }
             None if !(1..=TASKS_MAX).contains(&tasks) => {
                 return Outcome::Rejected(format!(
-                    "there is no such group: a new one has 1 to {TASKS_MAX} tasks"
+                    "the task group does not exist: to create it, specify 1 to {TASKS_MAX} tasks"
                 ));
             }
             None => (tasks.into(), None),
@@ -125,7 +126,7 @@ impl Leases {
         });
         match group_found {
             Some(()) => Outcome::Done { version },
-            None => Outcome::Rejected(format!("there is no group {name:?}")),
+            None => Outcome::Rejected(format!("the task group {name:?} does not exist")),
         }
     }
 
@@ -180,7 +181,9 @@ mod tests {
     fn tasks_are_balanced_over_live_members() {
         let mut leases = Leases::default();
         let rejected = leases.join(at(1), "jobs".into(), 0, ("a".into(), Default::default()), 1000);
-        assert!(matches!(rejected, Outcome::Rejected(reason) if reason.contains("no such group")));
+        assert!(
+            matches!(rejected, Outcome::Rejected(reason) if reason.contains("the task group does not exist"))
+        );
         let lease_a = join(&mut leases, 2, "a");
         assert_eq!(settle(&mut leases, 10), (vec![lease_a; 7], 0));
         let lease_b = join(&mut leases, 20, "b");

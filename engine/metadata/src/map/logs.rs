@@ -5,7 +5,9 @@
 //! part of the format: every version must choose the same replicas.
 //!
 //! The [catalog](crate::catalog) holds the desired state of each log. A partition is *pending* until it has reported
-//! that it has committed that state to its own Raft log.
+//! that it has committed that state to its own Raft log. *The core* is the consistent core, the Raft group that stores
+//! the cluster's metadata. A *forced recovery* is an operator's restart of a partition that has lost its quorum, which
+//! may lose the tail of its log.
 
 use super::PartitionMap;
 use crate::catalog::{
@@ -47,7 +49,8 @@ impl PartitionMap {
         result.map_or_else(Outcome::LogRejected, |log| Outcome::Log(self.log_view(&log)))
     }
 
-    /// Creates the log `default`, once in the lifetime of a cluster. Returns whether the map changed.
+    /// Creates the cluster's initial log (named `default`), once in the lifetime of a cluster. Returns whether the map
+    /// changed.
     pub(super) fn create_first_log(&mut self, id: LogId, spec: LogSpec, nodes: &[NodeId]) -> bool {
         if self.is_bootstrapped() {
             return false;
@@ -57,8 +60,8 @@ impl PartitionMap {
         let hosts = self.candidate_host_count(&placement_nodes);
         self.replication = spec.replicas.unwrap_or(REPLICAS_DEFAULT).min(hosts).max(1);
         self.version += 1;
-        // A recovery may have lost the first such command, so the id counter may need a random start. The log id is
-        // random, and its truncation is intended.
+        // A forced recovery may have lost the first such command, so the id counter may need a random start. The log id
+        // is random, and its truncation is intended.
         self.ids.seed(id.0 as u64);
         let spec = LogSpec { replicas: Some(self.replication), ..spec };
         // The spec was validated as part of the configuration. Ignore a rejection, because it must not prevent other
@@ -92,7 +95,9 @@ impl PartitionMap {
             Some(log) => return Err(LogRejection::Exists { name, log: log.id }),
             None if self.catalog.was_deleted(id) => return Err(LogRejection::NotFound),
             None if self.catalog.get(id).is_some() => {
-                return Err(LogRejection::Invalid("another log has this id: draw a new one".into()));
+                return Err(LogRejection::Invalid(
+                    "another log has this id: retry with a new random id".into(),
+                ));
             }
             None => {}
         }
@@ -215,7 +220,7 @@ impl PartitionMap {
                 self.table.insert(partition, entry);
             }
         }
-        // Skip one version, which is reserved for suspending the retention after a recovery.
+        // Skip one version, which is reserved for suspending the retention after a forced recovery.
         log.version = self.version.max(log.version.saturating_add(2));
         (log.settings, log.replicas, log.pending) = (spec.settings, replicas, spec.partitions);
         self.catalog.put(log.clone());
@@ -228,11 +233,11 @@ impl PartitionMap {
         let invalid = |reason: String| Err(LogRejection::Invalid(reason));
         let (old_partition_count, replicas) = (log.partitions.len(), spec.replicas.unwrap_or(log.replicas));
         if spec.partitions == 0 {
-            return invalid("a log has at least one partition".into());
+            return invalid("a log must have at least one partition".into());
         }
         let Some(added) = spec.partitions.checked_sub(old_partition_count) else {
             return invalid(format!(
-                "the log {} has {old_partition_count} partitions, and none can be removed",
+                "the log {} has {old_partition_count} partitions, and that number cannot be reduced",
                 log.name
             ));
         };
@@ -240,18 +245,24 @@ impl PartitionMap {
             return Err(LogRejection::Sealed { name: log.name.clone() });
         }
         if added > 0 && !log.partitions.can_grow() {
-            return invalid(format!("partitions were added to the log {} too often", log.name));
+            return invalid(format!(
+                "the log {} has reached the limit on how many times partitions can be added",
+                log.name
+            ));
         }
         if !(1..=VOTERS_MAX).contains(&(replicas as usize)) {
-            return invalid(format!("a log has 1 to {VOTERS_MAX} replicas, not {replicas}"));
+            return invalid(format!("a log must have 1 to {VOTERS_MAX} replicas, not {replicas}"));
         }
         // A restore suspends some functions of a new log. An alteration may lift a suspension, but never extend it.
         if spec.settings.suspended > log.settings.suspended {
-            return invalid(format!("the log {} exists, and only a new log can be restored", log.name));
+            return invalid(format!(
+                "the log {} already exists, and only a new log can be restored",
+                log.name
+            ));
         }
         if log.is_compact() && spec.settings.has_retention() {
             return invalid(format!(
-                "the log {} has cleanup.policy=compact, so it keeps every record: change that first",
+                "the log {} has cleanup.policy=compact, which does not allow retention limits: change the policy first",
                 log.name
             ));
         }
@@ -262,12 +273,12 @@ impl PartitionMap {
             .sum::<usize>()
             > PROPERTY_BYTES_MAX
         {
-            return invalid(format!("the properties of a log have at most {PROPERTY_BYTES_MAX} bytes"));
+            return invalid(format!("the properties of a log can have at most {PROPERTY_BYTES_MAX} bytes"));
         }
         let record_bytes_max = spec.settings.record_bytes_max;
         if !(1..=PAYLOAD_BYTES_MAX).contains(&(record_bytes_max as usize)) {
             return invalid(format!(
-                "the largest record of a log has 1 to {PAYLOAD_BYTES_MAX} bytes, not {record_bytes_max}"
+                "the maximum record size of a log must be 1 to {PAYLOAD_BYTES_MAX} bytes, not {record_bytes_max}"
             ));
         }
         if replicas > hosts && (added > 0 || replicas > log.replicas) {

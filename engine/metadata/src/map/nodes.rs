@@ -2,6 +2,7 @@
 //!
 //! A node's data directory is identified by its *incarnation*, a random id that changes when the directory is wiped.
 //! The [registry](crate::registry) records which directory is *admitted* for each node, that is, may act as that node.
+//! *The core* is the consistent core, the Raft group that stores the cluster's metadata.
 
 use super::PartitionMap;
 use crate::disk_forecast::DiskForecast;
@@ -118,7 +119,8 @@ impl PartitionMap {
         let change = |entry: &mut NodeEntry| {
             let disk = entry.disk.get_or_insert_default();
             disk.report = report;
-            // The node may know of moves that were lost in a recovery of the core.
+            // The node may know of moves that were lost in a forced recovery of the core. A forced recovery is an
+            // operator's restart of a partition that has lost its quorum, which may lose the tail of its log.
             disk.moved.added = disk.moved.added.max(report.included_moves.added);
             disk.moved.removed = disk.moved.removed.max(report.included_moves.removed);
             disk.update_pressure(high_percent);
@@ -158,7 +160,9 @@ impl PartitionMap {
             .iter()
             .find(|node| self.registry.get(**node).is_none_or(|registered_node| registered_node.has_left))
         {
-            return Err(Outcome::Rejected(format!("node {node} is no member of a cluster of several nodes")));
+            return Err(Outcome::Rejected(format!(
+                "node {node} is not a member of the cluster, or the cluster has only one node"
+            )));
         }
         let interval = self.settings.interval();
         nodes.iter().try_fold(false, |changed, node| {
@@ -210,11 +214,11 @@ impl PartitionMap {
         let Registration { version, address, topology, key } = registration;
         if !topology.is_valid() {
             return Err(Outcome::Rejected(format!(
-                "the name of a zone or a host has at most {ZONE_BYTES_MAX} bytes, and a node at most {SHARDS_MAX} shards"
+                "a zone or host name can have at most {ZONE_BYTES_MAX} bytes, and a node at most {SHARDS_MAX} shards"
             )));
         }
         if !self.registry.has_room_for(node) {
-            return Err(Outcome::Rejected("the register of nodes is full".into()));
+            return Err(Outcome::Rejected("the node registry is full".into()));
         }
         self.update_node(node, |entry| entry.topology = topology)?;
         self.registry
@@ -236,12 +240,12 @@ impl PartitionMap {
             || self.registry.is_replaced(node, incarnation, joined)
         {
             return Err(Outcome::Rejected(format!(
-                "another data directory of node {node} was admitted meanwhile"
+                "another data directory of node {node} was admitted in the meantime"
             )));
         }
         if incarnation == Incarnation(0) || self.joining.len() >= NODES_MAX {
             return Err(Outcome::Rejected(format!(
-                "node {node} names no data directory, or too many nodes are joining"
+                "node {node} did not identify its data directory, or too many nodes are joining"
             )));
         }
         let stored_registration = self.registration(node).filter(|_| is_same_directory);

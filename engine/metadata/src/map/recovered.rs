@@ -61,13 +61,13 @@ impl PartitionMap {
         check_log_name(&name)?;
         let invalid = |reason: String| Err(LogRejection::Invalid(reason));
         let (Some(first_orphan), ..=ITEMS_MAX) = (orphans.first(), orphans.len()) else {
-            return invalid(format!("name 1 to {ITEMS_MAX} orphans at a time"));
+            return invalid(format!("one command must list 1 to {ITEMS_MAX} orphaned partitions"));
         };
         let mut log = match self.catalog.get_by_name(&name) {
             Some(log) if log.state == LogState::Deleting => return Err(LogRejection::Deleting { name }),
             Some(log) => log.clone(),
             None if self.catalog.get(id).is_some() => {
-                return invalid("another log has this id: draw a new one".into());
+                return invalid("another log has this id: retry with a new random id".into());
             }
             // Every version that a partition has written is higher than 1, so the catalog adopts the settings from the
             // partitions' reports.
@@ -114,7 +114,10 @@ impl PartitionMap {
                 || !can_append
                 || !entry.members.is_valid()
             {
-                return invalid(format!("partition {} is no orphan that can be number {number}", orphan.id));
+                return invalid(format!(
+                    "partition {} is not an orphan, or cannot become partition number {number} of the log",
+                    orphan.id
+                ));
             }
             log.partitions.push(orphan.id, 1);
             entries.push((orphan.id, entry));

@@ -139,7 +139,8 @@ impl Backend for EmbeddedBackend {
             return forwarder.forward(request, send_options, responder);
         }
         if !matches!(send_options.target, Target::Leader) && self.inbox.lifecycle().outcome().is_none() {
-            let reason = "this handle reaches only its own node: use the default target, or open the node with tidelog_net::open";
+            let reason = "this handle can only reach its own node: use the default target, or open the node with \
+                 tidelog_net::open";
             responder.fail(RequestError::invalid(InvalidReason::UnknownNode, reason));
             return None;
         }

@@ -66,7 +66,8 @@ impl Engine {
         machines: MachineFactory,
     ) -> Result<(Opening, Vec<UnstartedShard>), Error> {
         if config.cluster.nodes.len() > 1 {
-            let reason = "[cluster] nodes lists several nodes, which need the network: open this node with tidelog_net::open";
+            let reason = "[cluster] nodes lists several nodes, which requires networking: open this node with \
+                 tidelog_net::open";
             return Err(Error::Config { reason: reason.into() });
         }
         config.node.create = true;
@@ -163,7 +164,7 @@ impl Future for Opening {
             };
             return Poll::Ready(Ok(engine.get_or_init(create_engine).clone()));
         }
-        let stopped_error = || Error::Host { reason: "the node ended while opening".into() };
+        let stopped_error = || Error::Host { reason: "the node stopped during startup".into() };
         outcome.map_or(Poll::Pending, |outcome| Poll::Ready(Err(outcome.err().unwrap_or_else(stopped_error))))
     }
 }

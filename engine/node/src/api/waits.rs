@@ -35,7 +35,8 @@ pub(crate) fn wait_for_leader(replica: Arc<EmbeddedBackend>) -> Pending<NodeId> 
     });
     Pending::from_future(leadership).with_timeout_error(|timeout| {
         let reason = format!(
-            "this node has not learned the leader of the partition within {timeout:?}: a majority of the partition's nodes must run and be connected"
+            "timed out after {timeout:?} waiting for the partition to have a leader: a majority of its nodes must be \
+             running and connected"
         );
         RequestError::unavailable(UnavailableReason::TimedOut, reason).into()
     })
@@ -81,8 +82,9 @@ impl<F: FnMut(&str)> WaitServing<F> {
     pub fn wait_timeout(mut self, timeout: Duration) -> Result<(), tidelog_api::Error> {
         assert_may_block("WaitServing::wait");
         wait_on_this_thread(Some(timeout), |cx| Pin::new(&mut self).poll(cx)).unwrap_or_else(|| {
-            let reason = self.reason.as_deref().unwrap_or("it is starting");
-            let reason = format!("this node has not served its log within {timeout:?}: {reason}");
+            let reason = self.reason.as_deref().unwrap_or("the node is still starting");
+            let reason =
+                format!("timed out after {timeout:?} waiting for this node to serve its log: {reason}");
             Err(RequestError::unavailable(UnavailableReason::TimedOut, reason).into())
         })
     }

@@ -7,6 +7,9 @@
 //!
 //! The incarnation of a data directory is never revealed to clients, so the leader has to look it up itself. The
 //! operator's command retries until the lookup has completed.
+//!
+//! A *forced recovery* is an operator's restart of a partition that has lost its quorum, which may lose the tail of its
+//! log.
 
 use super::view::joined_node_in;
 use super::{ClusterNodes, ReplicaView};
@@ -96,7 +99,7 @@ impl Admission {
             Err(RequestError::MembersUnchanged { current: position.index, retryable, reason })
         };
         let is_member = configuration.member(node).is_some();
-        // A node that has left the cluster, or that a recovery has dropped, may rejoin with any data directory.
+        // A node that has left the cluster, or that a forced recovery has dropped, may rejoin with any data directory.
         let directory = match self.identify(now, (node, address, replace || !is_member), nodes, action) {
             Ok(directory) => directory,
             Err(NotFound { is_retryable: retryable, reason }) => return reject(retryable, reason),
@@ -105,19 +108,20 @@ impl Admission {
         let Some(map) = map else {
             return Err(RequestError::unavailable(
                 UnavailableReason::Recovering,
-                "the state of the core is being restored",
+                "the state of the consistent core is being restored",
             ));
         };
         let is_joining = map.joining().any(|other| other == node);
         if replace && !is_member && !is_joining && !map.has_replicas_on(node) {
             let reason = format!(
-                "node {node} is no member of the cluster: `tidelog node add {node} --address {address}` adds it"
+                "node {node} is not a member of the cluster: add it with `tidelog node add {node} --address \
+                 {address}`"
             );
             return reject(false, reason);
         }
         if map.registry().is_replaced(node, directory.incarnation, directory.joined) {
             let reason = format!(
-                "node {node} runs on a data directory that was replaced: start it on the one that replaced it"
+                "node {node} is running on a data directory that was replaced: start it on the replacement directory"
             );
             return reject(false, reason);
         }
@@ -135,7 +139,7 @@ impl Admission {
             if let Some(reason) = size_limit_error(&Vec::from_iter(
                 shard_counts.chain([directory.registration.topology.shards.max(1)]),
             )) {
-                return reject(false, format!("node {node} is not admitted: {reason}"));
+                return reject(false, format!("node {node} cannot be admitted: {reason}"));
             }
             let replaces = map.registry().get(node).map(|registered| registered.incarnation);
             *action = Some(AdmissionAction::Record(Command::Admit { registration: directory, replaces }));
@@ -180,7 +184,8 @@ impl Admission {
                 return Ok(local_registration.clone());
             }
             return Err(permanent_error(format!(
-                "node {node} leads the consistent core: it is a member, and runs at another address than {address}. A node states its own address (node.advertise)"
+                "node {node} is already a member and leads the consistent core, but its address is not {address}. To \
+                 change its address, set node.advertise on that node"
             )));
         }
         let connected_directory = nodes.peers.directory(node);
@@ -194,13 +199,14 @@ impl Admission {
         {
             // The node was admitted and has yet to connect, or it has been wiped since, so look it up again.
             self.lookups.remove(&node);
-            let reason = format!("node {node} was admitted, and is not connected to the leader yet");
+            let reason = format!("node {node} was admitted, but is not connected to the leader yet");
             return Err(NotFound { is_retryable: true, reason });
         }
         let incarnation = match (pending_directory, connected_directory) {
             (Some(pending_directory), Some(running_directory)) if pending_directory != running_directory => {
                 let reason = format!(
-                    "node {node} runs already, on another data directory than the node that waits at {address}. Give the new node another id. If it is to take the place of the other one, stop that one first"
+                    "node {node} is already running, with a different data directory than the new node at {address}. \
+                     Give the new node a different id, or stop the old node first if you are replacing it"
                 );
                 // Allow a retry, because the connection to a node that lost power stays open for a while.
                 return Err(NotFound { is_retryable: true, reason });
@@ -208,7 +214,8 @@ impl Admission {
             (Some(incarnation), _) | (None, Some(incarnation)) => incarnation,
             (None, None) => {
                 let reason = format!(
-                    "node {node} runs at {address}, does not wait to be admitted, and is not connected to the leader. A node of this cluster connects by itself. If this lasts, check the address: it may be that of a node of another cluster"
+                    "node {node} at {address} is neither waiting to join nor connected to the leader. Members \
+                     reconnect automatically; if this persists, check whether the address belongs to another cluster"
                 );
                 return Err(NotFound { is_retryable: true, reason });
             }
@@ -216,14 +223,15 @@ impl Admission {
         if nodes.initial_directory(node) == Some(incarnation) {
             return Ok(DirectoryRegistration { node, incarnation, joined: false, registration });
         }
-        // A connected directory was admitted before, even if a recovery of the core has lost that admission.
+        // A connected directory was admitted before, even if a forced recovery of the core has lost that admission.
         let has_other_directory = match nodes.addresses.joined_node(node) {
             Some(joined_node) => joined_node.incarnation != incarnation,
             None => nodes.initial_directory(node).is_some(),
         };
         if has_other_directory && !replace && connected_directory != Some(incarnation) {
             return Err(permanent_error(format!(
-                "node {node} is a member with another data directory. If that is lost, `tidelog node replace {node}` gives its place to the new one"
+                "node {node} is already a member, with a different data directory. If that directory is lost, run \
+                 `tidelog node replace {node}`"
             )));
         }
         Ok(DirectoryRegistration { node, incarnation, joined: true, registration })
@@ -260,7 +268,7 @@ impl Admission {
         }
         let in_progress_error = || NotFound {
             is_retryable: true,
-            reason: format!("node {node} is being looked for at {address}"),
+            reason: format!("still trying to reach node {node} at {address}"),
         };
         match (fresh_result.flatten(), previous_result) {
             // A permanent error is reported only once, because the operator may fix its cause and retry.
@@ -296,17 +304,18 @@ pub(crate) fn check_members(
     let replication = log_replication.or(core_replication).unwrap_or(current.voters().len());
     if voters.len() < replication.min(current.voters().len()) && !force {
         return reject(format!(
-            "partition {partition} would have fewer voters than its {replication} replicas. If that is meant, add --force"
+            "partition {partition} would have fewer voters than its replication factor of {replication}. If that is \
+             intended, add --force"
         ));
     }
     if let Some(conflict) = map.and_then(|map| map.nodes().new_host_conflict(current.voters(), voters)) {
-        return reject(format!("partition {partition} cannot have both as voters: {conflict}"));
+        return reject(format!("partition {partition} cannot have two voters on the same host: {conflict}"));
     }
     let all_members = || voters.iter().chain(learners).copied();
     let new_members = || all_members().filter(|node| current.member(*node).is_none());
     if let Some(node) = new_members().find(|node| map.is_some_and(|map| map.is_leaving(*node))) {
         return reject(format!(
-            "node {node} was removed from the cluster: `tidelog node add {node}` adds it again"
+            "node {node} was removed from the cluster: add it again with `tidelog node add {node}`"
         ));
     }
     if let Some(node) =
@@ -314,16 +323,15 @@ pub(crate) fn check_members(
     {
         return Err(RequestError::invalid(
             InvalidReason::UnknownNode,
-            format!(
-                "node {node} is not known here: `tidelog node add {node} --address ADDRESS` says where it is"
-            ),
+            format!("unknown node {node}: add it with `tidelog node add {node} --address ADDRESS`"),
         ));
     }
     // A new member that is not connected could not catch up, so the leader would only have to retain its log for it.
     if let Some(offline_node) =
         new_members().find(|node| *node != nodes.local_node && nodes.peers.directory(*node).is_none())
     {
-        let reason = format!("node {offline_node} is not connected to the leader: start it");
+        let reason =
+            format!("node {offline_node} is not connected to the leader: check that the node is running");
         return Err(RequestError::MembersUnchanged {
             current: leader.configured_at().index,
             retryable: true,

@@ -29,7 +29,7 @@ impl FeatureUpgrade {
     ) -> Result<(), RequestError> {
         let local_node = nodes.local_node;
         if let Some(reason) = self.failure.take() {
-            let reason = format!("node {local_node} cannot write its file `identity`: {reason}");
+            let reason = format!("node {local_node} cannot write its `identity` file: {reason}");
             return Err(RequestError::unavailable(UnavailableReason::Other, reason));
         }
         let replicas = replicas.into_iter().flat_map(|replicas| replicas.all());
@@ -40,11 +40,14 @@ impl FeatureUpgrade {
         let blocking_reason = |node: NodeId| match nodes.peers.feature_level(node) {
             None => Some(format!("node {node} is not connected to node {local_node}")),
             Some(supported_level) => (supported_level < new_level).then(|| {
-                format!("node {node} runs an earlier program, which speaks level {supported_level}")
+                format!(
+                    "node {node} runs an older version of Tidelog, which only supports feature level \
+                     {supported_level}"
+                )
             }),
         };
         if let Some(reason) = members.into_iter().find_map(blocking_reason) {
-            let reason = format!("the feature level is not raised to {new_level}: {reason}");
+            let reason = format!("cannot raise the feature level to {new_level}: {reason}");
             return Err(RequestError::invalid(InvalidReason::NotPermitted, reason));
         }
         self.accepted_level = (new_level > current_level).then_some(new_level);

@@ -164,7 +164,8 @@ impl MoveExecutor {
                 });
             }
             let Some(current) = replica.members_if_leader() else {
-                progress.blocker = Some(Blocker::Rejected("the change before is not committed".into()));
+                progress.blocker =
+                    Some(Blocker::Rejected("the previous membership change is not committed yet".into()));
                 continue;
             };
             let Some(next) = map.next_step(partition, &current) else {
@@ -270,11 +271,11 @@ impl MoveExecutor {
                 Some(now.since(progress.started_at)).filter(|waited| *waited >= BLOCKED_STATUS_DELAY)?;
             let blocker = progress.blocker.as_ref()?;
             let waits_for = match blocker {
-                Blocker::AwaitingCore => "an answer of the consistent core".to_owned(),
+                Blocker::AwaitingCore => "a response from the consistent core".to_owned(),
                 Blocker::Disconnected(node) => format!("a connection to node {node}"),
                 Blocker::Lagging(node) => format!("node {node} to catch up with the log"),
                 Blocker::TooFewStateCopies(reason) => format!("a usable copy of the state ({reason})"),
-                Blocker::Rejected(reason) => format!("its leader to accept it ({reason})"),
+                Blocker::Rejected(reason) => format!("the leader to accept the change ({reason})"),
             };
             // The CLI command that the status suggests to the operator.
             let command = match (blocker, map.move_request(*partition).map(|request| request.reason)) {
@@ -296,7 +297,7 @@ impl MoveExecutor {
             Some(filled!(WaitStatus {
                 kind: "move".to_owned(),
                 partition: Some(*partition),
-                subject: format!("the change of the members of partition {partition}"),
+                subject: format!("the membership change of partition {partition}"),
                 waits_for,
                 waited_ms: u64::try_from(waited.as_millis()).unwrap_or(u64::MAX),
                 command,

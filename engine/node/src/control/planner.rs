@@ -3,7 +3,9 @@
 //! replicas). The placement rules are in `tidelog-metadata`; this module tells them which nodes are up.
 //!
 //! The *initial members* are the nodes that bootstrapped the cluster. A *directory tag* is a short identifier of a
-//! node's data directory, which shows whether a node still runs on the directory with which it became a member.
+//! node's data directory, which shows whether a node still runs on the directory with which it became a member. A
+//! *forced recovery* is an operator's restart of a partition that has lost its quorum, which may lose the tail of its
+//! log.
 
 use super::absences::AbsenceCounter;
 use super::stalls::StallTracker;
@@ -210,10 +212,10 @@ impl Planner {
 }
 
 /// Returns the initial members, which join the core without being admitted, or no nodes if the core's configuration at
-/// `position` dates from a recovery or later. After the core has lost its quorum, the initial members may run on data
-/// directories that an operator has abandoned.
+/// `position` dates from a forced recovery or later. After the core has lost its quorum, the initial members may run on
+/// data directories that an operator has abandoned.
 fn implicitly_admitted(position: Position, initial_members: &[NodeId]) -> &[NodeId] {
-    // A recovery skips this many generations, which ordinary elections are not expected to reach.
+    // A forced recovery skips this many generations, which ordinary elections are not expected to reach.
     let is_after_recovery = position.generation.0 > RECOVERY_GENERATION_GAP;
     if is_after_recovery { &[] } else { initial_members }
 }

@@ -46,10 +46,10 @@ impl StallTracker {
                            (since, first_partition, count): (Monotonic, PartitionId, usize),
                            waits_for,
                            command| {
-            let others_suffix = if count > 1 { format!(" and of {} more", count - 1) } else { String::new() };
+            let others_suffix = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
             filled!(WaitStatus {
                 kind: kind.to_owned(),
-                subject: format!("the change of the members of partition {first_partition}{others_suffix}"),
+                subject: format!("the membership change of partition {first_partition}{others_suffix}"),
                 waits_for,
                 waited_ms: u64::try_from(now.since(since).as_millis()).unwrap_or(u64::MAX),
                 command,
@@ -68,8 +68,13 @@ impl StallTracker {
                 Stall::NoTarget(node) => (
                     "no_place",
                     format!(
-                        "another node that is up and has room for the replicas of node {node}, on a host that has none of them{}",
-                        if map.is_auto_drained(node) { " and in a zone that keeps them spread" } else { "" }
+                        "another node that is up and has room for the replicas of node {node}, on a host that does \
+                         not already hold them{}",
+                        if map.is_auto_drained(node) {
+                            " and in a zone that keeps the replicas spread across zones"
+                        } else {
+                            ""
+                        }
                     ),
                     remedy_command(node),
                 ),
@@ -85,7 +90,7 @@ impl StallTracker {
                 ),
                 Stall::Frozen => (
                     "balancing_off",
-                    "balancing, without which no missing replica is added".into(),
+                    "balancing to be turned on, so that missing replicas can be added".into(),
                     "tidelog partition balance on".into(),
                 ),
                 Stall::Offline(node) => {
@@ -96,9 +101,11 @@ impl StallTracker {
                 }
                 Stall::RereplicationOnHold(node, hold) => {
                     let event = match hold {
-                        RereplicationHold::Maintenance => "the end of its maintenance",
-                        RereplicationHold::BalancingOff => "balancing, which is off",
-                        RereplicationHold::Outage => "the other absent nodes: too many are away for healing",
+                        RereplicationHold::Maintenance => "its maintenance window to end",
+                        RereplicationHold::BalancingOff => "balancing to be turned on",
+                        RereplicationHold::Outage => {
+                            "other nodes to return (re-replication is on hold because too many nodes are offline)"
+                        }
                     };
                     (
                         "healing_held",
@@ -108,19 +115,22 @@ impl StallTracker {
                 }
                 Stall::SharedHost => (
                     "shared_host",
-                    "balancing and a further host, because two voters are on one".into(),
+                    "balancing and an additional host, because two voters share a host".into(),
                     add_command.into(),
                 ),
                 Stall::DiskPressure(node) => (
                     "disk_high",
                     format!(
-                        "balancing and a node with room, because the disk of node {node} is above disk-high"
+                        "balancing and a node with free space, because the disk of node {node} is above the disk-high \
+                         watermark"
                     ),
                     add_command.into(),
                 ),
-                Stall::Unreported => {
-                    ("unreported", "a leader that reports the members".into(), recover_command.into())
-                }
+                Stall::Unreported => (
+                    "unreported",
+                    "a partition leader to report the current membership".into(),
+                    recover_command.into(),
+                ),
             };
             waits.push(wait_status(kind, *partitions, waits_for, command));
         }

@@ -155,7 +155,7 @@ impl Lifecycle {
 /// Returns the message of a panic.
 pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
-    text.unwrap_or("a panic without words").to_owned()
+    text.unwrap_or("(no panic message)").to_owned()
 }
 
 #[cfg(test)]

@@ -110,7 +110,7 @@ impl AtomicFile {
                     kind: IoErrorKind::Other,
                     operation: "open",
                     subject: self.temporary_path.display().to_string(),
-                    message: format!("{bytes} bytes are there, {written} were written"),
+                    message: format!("the file has {bytes} bytes, but {written} were written"),
                 });
             }
         }

@@ -64,7 +64,7 @@ pub struct Hello {
     pub shard_count: u32,
     /// The ports of the shards. Empty for a node with one shard, and until all shards are listening.
     pub ports: Vec<u16>,
-    /// The version of the hash that maps routing keys to partitions ([`crate::internal::MAP_VERSION`]).
+    /// The version of the hash that maps routing keys to partitions ([`crate::internal::KEY_HASH_VERSION`]).
     pub key_hash: u32,
     /// The format's limit on the size of a payload, in bytes.
     pub payload_bytes_max: u32,
@@ -93,7 +93,8 @@ pub struct Hello {
 pub enum HelloRejected {
     /// The cluster names differ.
     #[error(
-        "node {node} belongs to the cluster {theirs:?}, and this node to {ours:?}: correct [cluster] name or the addresses in [cluster] nodes on one of them"
+        "node {node} belongs to cluster {theirs:?}, but this node belongs to {ours:?}: correct [cluster] name or the \
+         addresses in [cluster] nodes on one of them"
     )]
     ClusterName {
         /// The rejected node.
@@ -105,7 +106,8 @@ pub enum HelloRejected {
     },
     /// The cluster ids differ.
     #[error(
-        "node {node} belongs to another cluster with the same name: it runs on the wrong data directory, or its address in [cluster] nodes is wrong"
+        "node {node} belongs to a different cluster with the same name: it is using the wrong data directory, or its \
+         address in [cluster] nodes is wrong"
     )]
     ClusterId {
         /// The rejected node.
@@ -113,7 +115,9 @@ pub enum HelloRejected {
     },
     /// The node is not a member, or uses a member's id with another directory.
     #[error(
-        "node {node} runs on another data directory than the one that joined the cluster. It is refused, because a wiped or foreign directory must not vote. Start it on its own directory. If that is lost, start it with `tidelog serve --join` on an empty one, and give `tidelog node replace {node}`"
+        "node {node} is rejected because its data directory is not the one it joined with (a wiped or foreign \
+         directory must not vote). Start it on its original directory. If that is lost, run `tidelog serve --join` on \
+         an empty directory, then `tidelog node replace {node}`"
     )]
     Incarnation {
         /// The rejected node.
@@ -121,7 +125,8 @@ pub enum HelloRejected {
     },
     /// Another directory has replaced the node's directory.
     #[error(
-        "the data directory of node {node} was replaced: another one has taken its place in the cluster, and this one takes no part any more. Stop the process that runs on it, and remove the directory"
+        "the data directory of node {node} was replaced, so the old directory is no longer part of the cluster. Stop \
+         the process that uses the old directory, and remove that directory"
     )]
     Replaced {
         /// The rejected node.
@@ -129,7 +134,8 @@ pub enum HelloRejected {
     },
     /// The node is waiting to be admitted, and the local node registry does not list it.
     #[error(
-        "node {node} was started with --join, and the cluster has not admitted it yet, as far as this node knows: `tidelog node add` or `tidelog node replace` admits it"
+        "node {node} was started with --join, but is not known to have been admitted yet: admit it with `tidelog \
+         node add` or `tidelog node replace`"
     )]
     NotAdmitted {
         /// The rejected node.
@@ -137,7 +143,9 @@ pub enum HelloRejected {
     },
     /// The node has a valid certificate, but its data directory is not on the peer allowlist.
     #[error(
-        "node {node} has a valid certificate, but is no member as far as this node knows. If it was removed, `tidelog node add {node}` adds it again. If it has lost its file directory.key, restore that, or start it on an empty directory and give `tidelog node replace {node}`"
+        "node {node} has a valid certificate, but is not a known member. If it was removed, run `tidelog node add \
+         {node}`. If it lost its directory.key file, restore the file, or start the node on an empty directory and \
+         run `tidelog node replace {node}`"
     )]
     NotMember {
         /// The rejected node.
@@ -145,7 +153,8 @@ pub enum HelloRejected {
     },
     /// The node is meant to join a cluster, but was started without `--join` and is waiting for a bootstrap.
     #[error(
-        "node {node} was started without --join, so it waits until a new cluster is bootstrapped. Stop it, empty its data directory, start it with `tidelog serve --join`, and give the command again"
+        "node {node} was started without --join, so it is waiting to bootstrap a new cluster. Stop it, empty its data \
+         directory, start it with `tidelog serve --join`, and retry"
     )]
     WithoutJoin {
         /// The rejected node.
@@ -153,7 +162,9 @@ pub enum HelloRejected {
     },
     /// The node's directory was rolled back to an older state.
     #[error(
-        "the data directory of node {node} is an older state of itself: {reason}. It is refused, because it may lack records that the node has confirmed. Restore the newest state, or empty the directory, start the node with `tidelog serve --join`, and give `tidelog node replace {node}`"
+        "the data directory of node {node} was rolled back to an older state: {reason}. The node is rejected because \
+         it may be missing acknowledged records. Restore the latest state, or empty the directory and run `tidelog \
+         serve --join`, then `tidelog node replace {node}`"
     )]
     RolledBack {
         /// The rejected node.
@@ -164,17 +175,19 @@ pub enum HelloRejected {
     /// Either the hello was delayed, or the directory was rolled back. Only the node itself knows whether that hello is
     /// its current one.
     #[error(
-        "a hello of node {node} is out of date: {reason}. This is harmless if the hello was only delayed. Otherwise the log of node {node} says what to do"
+        "outdated handshake from node {node}: {reason}. This is harmless if the handshake was only delayed; otherwise \
+         see the log output of node {node}"
     )]
     Outdated {
         /// The rejected node.
         node: NodeId,
-        /// The later WAL epoch that this node remembers.
+        /// The later WAL epoch that this node remembers. A WAL epoch lasts from one open of the WAL to the next.
         reason: Contradiction,
     },
     /// The node is excluded, because its directory is missing data that it once acknowledged.
     #[error(
-        "node {node} takes no part in the cluster: its data directory was replaced, or lacks an entry that it had confirmed, for example because it is an older copy. The node's own log and `tidelog status` say which"
+        "node {node} is excluded from the cluster: its data directory was replaced, or is missing an acknowledged \
+         entry (for example, it is an older copy). See `tidelog status` on that node for the cause"
     )]
     Excluded {
         /// The excluded node.
@@ -182,7 +195,8 @@ pub enum HelloRejected {
     },
     /// The peer's cluster was bootstrapped with different nodes than the configuration lists.
     #[error(
-        "node {node} belongs to a cluster with other members than those in [cluster] nodes of this node: correct that list"
+        "node {node} belongs to a cluster whose initial members differ from [cluster] nodes on this node: correct \
+         that list"
     )]
     Members {
         /// The rejected node.
@@ -190,7 +204,8 @@ pub enum HelloRejected {
     },
     /// Two initial members are on the same host.
     #[error(
-        "node {node} is on the host {host}, as this node is, and both are in [cluster] nodes. List one node of each host there. Empty the data directories of the others, and let them join with `tidelog init --join`"
+        "node {node} and this node are both on host {host}, but [cluster] nodes may list only one node per host. \
+         Remove the extra nodes from the list, empty their data directories, and add them with `tidelog init --join`"
     )]
     SharedHost {
         /// The rejected node.
@@ -200,21 +215,22 @@ pub enum HelloRejected {
     },
     /// The peer claims this node's id.
     #[error(
-        "another process says that it is node {node}, as this node is: two nodes have the same [node] id. Correct one of them"
+        "duplicate node id: another process also claims to be node {node}. Change [node] id on one of them"
     )]
     DuplicateId {
         /// The id.
         node: NodeId,
     },
     /// The node is not in the configuration.
-    #[error("node {node} is not listed in [cluster] nodes of this node")]
+    #[error("node {node} is not listed in [cluster] nodes on this node")]
     UnknownNode {
         /// The rejected node.
         node: NodeId,
     },
     /// The node's binary does not support the feature level that the cluster uses.
     #[error(
-        "the program of node {node} is too old: it speaks feature level {theirs}, and the cluster uses {ours} (`tidelog cluster finalize-upgrade`). Start the node with a newer version"
+        "node {node} runs a version of Tidelog that is too old: it supports feature level {theirs}, but the cluster \
+         was raised to level {ours}. Upgrade that node"
     )]
     TooOld {
         /// The rejected node.
@@ -226,7 +242,8 @@ pub enum HelloRejected {
     },
     /// A setting that must agree on all nodes differs.
     #[error(
-        "node {node} has {setting} = {theirs}, and this node has {ours}. All nodes must have the value with which the cluster was created"
+        "node {node} has {setting} = {theirs}, but this node has {ours}. All nodes must use the value with which the \
+         cluster was created"
     )]
     Mismatch {
         /// The rejected node.
@@ -275,7 +292,7 @@ fn check_compatible(local: &Hello, peer: &Hello) -> Result<(), HelloRejected> {
         return Err(HelloRejected::DuplicateId { node });
     }
     for (setting, theirs, ours) in [
-        ("version of the key hash", u64::from(peer.key_hash), u64::from(local.key_hash)),
+        ("key hash version", u64::from(peer.key_hash), u64::from(local.key_hash)),
         ("payload limit", u64::from(peer.payload_bytes_max), u64::from(local.payload_bytes_max)),
     ] {
         if theirs != ours {
@@ -346,10 +363,12 @@ impl Hello {
 pub(crate) fn size_limit_error(shard_counts: &[u32]) -> Option<String> {
     let channels = channels_per_shard(shard_counts) as usize;
     match shard_counts.len() > NODES_MAX {
-        true => Some(format!("a cluster has at most {NODES_MAX} nodes. Stripe several drives under one node")),
+        true => Some(format!("a cluster can have at most {NODES_MAX} nodes. Instead of one node per drive, stripe \
+             several drives under one node")),
         false => (channels > CHANNELS_MAX).then(|| {
             format!(
-                "a shard would need {channels} channels, and has at most {CHANNELS_MAX}. Choose a node.shards that has more in common with the other nodes' numbers"
+                "a shard would need {channels} peer connections, but the limit is {CHANNELS_MAX}. Set node.shards to \
+                 the same value as on the other nodes, or to one with a larger common divisor"
             )
         }),
     }
@@ -366,7 +385,7 @@ pub(crate) fn layout_error<'a>(
         let other =
             hellos_with_host.clone().find(|other| other.node > first.node && other.host() == first.host())?;
         Some(format!(
-            "the initial members {} and {} are on the host {}. List one node of each host in [cluster] nodes",
+            "the initial members {} and {} are both on host {}. List only one node per host in [cluster] nodes",
             first.node,
             other.node,
             first.host()

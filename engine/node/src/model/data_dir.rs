@@ -133,7 +133,7 @@ impl DataDir {
 
     /// The error for a directory that cannot be created or written to.
     pub(crate) fn unusable(&self, reason: &dyn std::fmt::Display) -> Error {
-        self.rejection(format!("{reason}. Set [node] data_dir to a directory to which this user may write"))
+        self.rejection(format!("{reason}. Set [node] data_dir to a directory that this user can write to"))
     }
 
     fn lock_error(&self, error: LockError) -> Error {

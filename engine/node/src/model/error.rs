@@ -40,7 +40,8 @@ pub enum Error {
     },
     /// The WAL failed repeatedly.
     #[error(
-        "the WAL failed three times within ten minutes, the node stops: {reason}. Check the disk and the kernel's log; the data is left as it is"
+        "the node is stopping because its WAL failed three times within ten minutes: {reason}. The data is left \
+         unchanged. Check the disk and the kernel log"
     )]
     WalFailed {
         /// The last failure.
@@ -48,7 +49,8 @@ pub enum Error {
     },
     /// A state machine returned a fatal error.
     #[error(
-        "the state machine of partition {partition} cannot go on at entry {index}: {reason}. The entries stay in the log, and the next start gives them to the state machine again; requests under way are unknown"
+        "the state machine of partition {partition} failed at entry {index}: {reason}. The entries remain in the log \
+         and are applied again at the next start; the outcome of in-flight requests is unknown"
     )]
     StateMachine {
         /// The partition.
@@ -60,7 +62,8 @@ pub enum Error {
     },
     /// The node was stopped, but a call to a state machine did not return. The data directory has been unlocked.
     #[error(
-        "the node has ended, but the call `{call}` of the state machine of partition {partition} did not return within {} s. Its thread still runs: end this process before the state is opened again", .waited.as_secs()
+        "the node has stopped, but the state machine of partition {partition} did not return from `{call}` within {} \
+         s. Its thread is still running: exit this process before reopening the state", .waited.as_secs()
     )]
     StateMachineHangs {
         /// The partition.
@@ -72,7 +75,8 @@ pub enum Error {
     },
     /// The node was stopped, but its disk did not finish a write. Acknowledged records are in the log.
     #[error(
-        "the node has ended, but the disk did not finish {unfinished} operations on {} within {} s: the directory stays locked until this process ends. Check the disk and the kernel's log", .path.display(), .waited.as_secs()
+        "the node has stopped, but the disk did not complete {unfinished} operations on {} within {} s: the directory \
+         stays locked until this process exits. Check the disk and the kernel log", .path.display(), .waited.as_secs()
     )]
     DiskHangs {
         /// The data directory. No engine of this process can open it again.
@@ -85,7 +89,8 @@ pub enum Error {
     /// A panic on the node's thread, caused by a state machine, by one of the application's wakers, or by a bug in the
     /// engine.
     #[error(
-        "the node's thread panicked: {message}. What was acknowledged is in the log; requests under way are unknown. Open the engine again"
+        "the node's thread panicked: {message}. Acknowledged records are in the log; the outcome of in-flight \
+         requests is unknown. Reopen the engine"
     )]
     Panicked {
         /// The panic message.
@@ -94,7 +99,8 @@ pub enum Error {
     /// A state machine or a waker tried to wait for the node to stop. Both run on the node's own thread, so this would
     /// deadlock.
     #[error(
-        "the node's own thread cannot wait for the node's end: call close() or join() on another thread, or stop(), which does not wait"
+        "waiting for the node to stop on its own thread would deadlock: call close() or join() on another thread, or \
+         call stop(), which does not block"
     )]
     OwnThread,
     /// A child that was forked without exec tried to close its parent's node, or to wait for it.
@@ -103,7 +109,8 @@ pub enum Error {
     /// The application dropped a [`Shard`](crate::hosting::Shard) or an
     /// [`UnstartedShard`](crate::hosting::UnstartedShard) before it had stopped. Acknowledged records are in the log.
     #[error(
-        "shard {shard} was dropped before it had ended: call stop(), and turn every shard until it has ended"
+        "shard {shard} was dropped before it had stopped: call stop(), then keep ticking every shard until it has \
+         stopped"
     )]
     Dropped {
         /// The shard's number.

@@ -31,7 +31,7 @@ pub struct Identity {
     pub incarnation: Incarnation,
     /// Number of shards, each with its own WAL. Fixed at creation.
     pub shard_count: u32,
-    /// The version of the hash that maps routing keys to partitions ([`crate::internal::MAP_VERSION`]).
+    /// The version of the hash that maps routing keys to partitions ([`crate::internal::KEY_HASH_VERSION`]).
     pub key_hash: u32,
     /// Set once the cluster is bootstrapped.
     pub bootstrapped: Option<BootstrapRecord>,
@@ -81,9 +81,10 @@ impl ExclusionReason {
     pub(crate) fn advice(&self) -> &'static str {
         match self {
             ExclusionReason::MissingEntry { .. } | ExclusionReason::RolledBack { .. } => {
-                "Restore the directory, or move it away, start the node with `tidelog serve --join`, and run `tidelog node replace`"
+                "Restore the latest state of the directory, or move it aside and run `tidelog serve --join`, then \
+                 `tidelog node replace`"
             }
-            ExclusionReason::Replaced => "Stop it and remove the directory",
+            ExclusionReason::Replaced => "Stop the node and remove the directory",
         }
     }
 }
@@ -93,15 +94,17 @@ impl std::fmt::Display for ExclusionReason {
         match self {
             ExclusionReason::MissingEntry { partition, confirmed: Position { index, generation } } => write!(
                 f,
-                "this data directory lacks entry {index} of generation {generation} of partition {partition}, which the node had confirmed: the directory was restored to an older state, or the disk lost writes that it had reported as durable"
+                "this data directory is missing entry {index} (generation {generation}) of partition {partition}, \
+                 which the node had acknowledged: the directory was restored to an older state, or the disk lost \
+                 fsynced writes"
             ),
-            ExclusionReason::Replaced => write!(
-                f,
-                "this data directory was replaced: another one has taken its place in the cluster (`tidelog node replace`)"
-            ),
+            ExclusionReason::Replaced => {
+                write!(f, "this data directory was replaced by another one with `tidelog node replace`")
+            }
             ExclusionReason::RolledBack { by } => write!(
                 f,
-                "this data directory is an older state of itself, as node {by} remembers it: the directory or its disk was restored, or the disk lost writes that it had reported as durable"
+                "this data directory was rolled back to an older state than node {by} has seen: the directory or its \
+                 disk was restored, or the disk lost fsynced writes"
             ),
         }
     }
@@ -114,10 +117,10 @@ pub enum IdentityError {
     #[error("it has {0} bytes instead of {PAGE_BYTES}")]
     Size(usize),
     /// The magic number is wrong.
-    #[error("it does not begin with the identity file's magic")]
+    #[error("it does not begin with the magic number of an identity file")]
     Magic,
     /// The checksum does not match.
-    #[error("its checksum is {found:#010x}, computed {computed:#010x}: the file is damaged")]
+    #[error("it is corrupt (stored checksum {found:#010x}, computed {computed:#010x})")]
     Checksum {
         /// The stored checksum.
         found: u32,
@@ -128,10 +131,10 @@ pub enum IdentityError {
     #[error("it cannot be read: {0}")]
     Unreadable(String),
     /// The format version is unknown.
-    #[error("it has version {0}, which this program does not know")]
+    #[error("it has format version {0}, which this version of Tidelog does not support")]
     Version(u32),
     /// A field is out of bounds.
-    #[error("its {0} is out of bounds")]
+    #[error("its {0} is invalid")]
     Field(&'static str),
 }
 
@@ -191,8 +194,8 @@ impl Identity {
             self.bootstrapped.as_ref().is_none_or(BootstrapRecord::is_valid),
             "cluster id or member count",
         )?;
-        require(self.epoch_history.len() <= EPOCH_HISTORY_MAX, "number of openings")?;
-        require(self.skip_recovery_epochs <= 7, "number of eras to skip")
+        require(self.epoch_history.len() <= EPOCH_HISTORY_MAX, "number of WAL epochs")?;
+        require(self.skip_recovery_epochs <= 7, "number of recovery epochs to skip")
     }
 }
 

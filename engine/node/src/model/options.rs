@@ -76,7 +76,8 @@ pub struct Options {
     /// The maximum drift of any node's clock in parts per million, if lease reads are allowed.
     pub lease_drift_ppm: Option<u32>,
     /// The number of resources per partition whose fencing tokens are remembered. Beyond that, tokens that the
-    /// consistent core has granted are evicted, because the core knows them.
+    /// consistent core has granted are evicted, because the core knows them. A resource is anything that applications
+    /// lock, such as a device or a role.
     pub fences_retained: usize,
     /// The maximum artificial delay of a state machine call on a node without threads. Simulations set it.
     pub call_delay_max: Duration,
@@ -156,7 +157,8 @@ impl Options {
             return Ok(());
         }
         let reason = format!(
-            "node.cores names cores that this process may not use: {unusable_cores:?}. It may use {usable_cores:?}: correct the list, or set \"any\""
+            "node.cores lists CPU cores that are not available to this process: {unusable_cores:?} (available: \
+             {usable_cores:?}). Correct the list, or set it to \"any\""
         );
         Err(Error::Host { reason })
     }

@@ -68,13 +68,13 @@ pub struct SnapshotTotals {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FormatError {
     /// The file is too short.
-    #[error("the file ends at byte {offset} within a part of it")]
+    #[error("the file is truncated at byte {offset}")]
     Truncated {
         /// The byte offset.
         offset: u64,
     },
     /// The magic number of a header, chunk or trailer is wrong.
-    #[error("there is no {part} at byte {offset}")]
+    #[error("expected a {part} at byte {offset}, but the magic number is wrong")]
     Magic {
         /// The byte offset.
         offset: u64,
@@ -90,7 +90,7 @@ pub enum FormatError {
         part: &'static str,
     },
     /// A newer version of Tidelog wrote the file.
-    #[error("version {0} of a snapshot is not known to this version")]
+    #[error("unsupported snapshot format version {0}")]
     Version(u32),
     /// The file holds a different snapshot than expected.
     #[error("it is a snapshot of {found:?}, not of {expected:?}")]
@@ -101,7 +101,7 @@ pub enum FormatError {
         expected: SnapshotHeader,
     },
     /// The checksum matches, but the parts are inconsistent with each other.
-    #[error("the {part} at byte {offset} contradicts what is before it")]
+    #[error("the {part} at byte {offset} is inconsistent with the data before it")]
     Inconsistent {
         /// The byte offset.
         offset: u64,
@@ -110,10 +110,10 @@ pub enum FormatError {
     },
     /// The file has only metadata, because the state machine stores its state on its own disk, but the reader needs the
     /// state itself.
-    #[error("it holds no state, because the state machine had kept that on its own disk")]
+    #[error("it contains only metadata, because the state machine stored its state on disk itself")]
     Stateless,
     /// Bytes follow the trailer.
-    #[error("the file has {bytes} bytes, its trailer says {expected_bytes}")]
+    #[error("the file has {bytes} bytes, but its trailer says {expected_bytes}")]
     Length {
         /// The actual length.
         bytes: u64,

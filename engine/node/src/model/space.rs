@@ -93,14 +93,16 @@ impl SpaceRequirement {
         let available_bytes = space.free_bytes.saturating_add(wal_file_bytes);
         if available_bytes < self.min_bytes {
             return Some(format!(
-                "too small: the WAL needs at least {} for its segments, and the disk has {}. Use a larger disk, or a smaller wal.segment_size",
+                "too small: the WAL needs at least {} for its segments, but the disk has only {}. Use a larger disk, \
+                 or a smaller wal.segment_size",
                 format_size(self.min_bytes),
                 format_rounded_size(available_bytes)
             ));
         }
         (available_bytes < self.bytes()).then(|| {
             format!(
-                "too small for the records to be kept: they need {}, and the disk has {}. Use a larger disk, or a smaller retention.bytes",
+                "too small for the configured retention: it needs {}, but the disk has only {}. Use a larger disk, or \
+                 a smaller retention.bytes",
                 format_rounded_size(self.bytes()),
                 format_rounded_size(available_bytes)
             )
@@ -112,12 +114,12 @@ impl SpaceRequirement {
         let retained = match self.retained_bytes {
             Some(retained) => {
                 format!(
-                    "{} with what retention.bytes keeps ({})",
+                    "{} including retention.bytes ({})",
                     format_rounded_size(self.bytes()),
                     format_rounded_size(retained)
                 )
             }
-            None => format!("{} and what is kept", format_size(self.min_bytes)),
+            None => format!("{} plus the retained records", format_size(self.min_bytes)),
         };
         format!(
             "{} of {} free, needed: {retained}",
@@ -127,7 +129,7 @@ impl SpaceRequirement {
     }
 }
 
-/// Returns this shard's even share of the replicas of the log `default`.
+/// Returns this shard's even share of the replicas of the cluster's initial log (named `default`).
 fn replicas_per_shard(options: &Options) -> u64 {
     let shards = options.nodes.len().max(options.replicas) as u64 * u64::from(options.shards.max(1));
     (options.partitions * options.replicas as u64).div_ceil(shards)
@@ -181,7 +183,7 @@ mod tests {
         assert_eq!(bounded.describe_shortfall(free(580), 0), None);
         assert_eq!(
             bounded.summary(free(600)),
-            "600 MiB of 4096 MiB free, needed: 580 MiB with what retention.bytes keeps (400 MiB)"
+            "600 MiB of 4096 MiB free, needed: 580 MiB including retention.bytes (400 MiB)"
         );
     }
 }

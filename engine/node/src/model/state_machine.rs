@@ -149,7 +149,9 @@ pub trait StateMachine: Any + Send {
     /// # Errors
     /// If the state could not be made durable. The entries stay in the log.
     fn flush(&mut self) -> Result<()> {
-        Err(MachineError::StopNode("a state on disk must implement `flush`".into()))
+        Err(MachineError::StopNode(
+            "a state machine that stores its state on disk must implement `flush`".into(),
+        ))
     }
 
     /// Returns a snapshot of the current state. The node reads the snapshot while it applies further entries. [`files`]
@@ -250,7 +252,9 @@ impl Applied {
     /// [`MachineError::Rebuild`] if the length or the checksum is wrong.
     pub fn from_bytes(bytes: &[u8]) -> Result<Applied> {
         if bytes.len() != Applied::BYTES || u32_at(bytes, 0) != crc32c::crc32c(&bytes[4..]) {
-            return Err(MachineError::Rebuild("the stored position of the state is damaged".into()));
+            return Err(MachineError::Rebuild(
+                "the applied position stored with the state is corrupt".into(),
+            ));
         }
         Ok(Applied {
             cluster: u32_at(bytes, 4),
@@ -308,7 +312,8 @@ impl<'a> Entry<'a> {
             return Ok(());
         }
         Err(MachineError::StopPartition(
-            "the log has records of a Kafka client: run no state machine on it".into(),
+            "the log contains records from a Kafka client, which a state machine cannot apply: use this log without a \
+             state machine".into(),
         ))
     }
 
@@ -399,7 +404,9 @@ impl<E: std::error::Error> From<E> for MachineError {
 impl std::fmt::Display for MachineError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            MachineError::RetryAfter(delay) => write!(f, "it asks for another try after {delay:?}"),
+            MachineError::RetryAfter(delay) => {
+                write!(f, "the state machine requested a retry after {delay:?}")
+            }
             MachineError::Rebuild(reason)
             | MachineError::StopPartition(reason)
             | MachineError::StopNode(reason) => f.write_str(reason),
@@ -459,7 +466,7 @@ pub fn files_below(dir: &Path, paths: impl IntoIterator<Item = impl AsRef<Path>>
 fn insert_name(names: &mut BTreeSet<PathBuf>, name: &Path) -> io::Result<()> {
     let reason = match name.components().all(|part| matches!(part, Component::Normal(_))) {
         true if names.insert(name.into()) => return Ok(()),
-        true => "names two files of a snapshot: list each once, and use `files_below` for directories",
+        true => "appears twice in the snapshot: list each file once, and use `files_below` for directories",
         false => "must be a relative path without `.` and `..`",
     };
     Err(io::Error::new(io::ErrorKind::InvalidFilename, format!("{} {reason}", name.display())))
@@ -489,7 +496,9 @@ impl Read for SnapshotFileStream {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         while let Some((header, file)) = self.0.last_mut().filter(|_| !out.is_empty()) {
             match header.chain(&mut *file).read(out)? {
-                0 if file.limit() > 0 => return Err(io::Error::other("a file of the snapshot has shrunk")),
+                0 if file.limit() > 0 => {
+                    return Err(io::Error::other("a snapshot file shrank while it was being read"));
+                }
                 0 => self.0.pop(),
                 bytes => return Ok(bytes),
             };

@@ -13,6 +13,8 @@
 //! which a node introduces itself. A data directory is identified by its [`Incarnation`], a random ID that it gets when
 //! it is created. A node is *excluded* when it may no longer vote or acknowledge entries, because its directory was
 //! replaced or has lost acknowledged data. A client's *account* tracks its resource usage against its quotas.
+//!
+//! A *WAL epoch* lasts from one open of the WAL to the next.
 
 use crate::config::Config;
 use crate::model::address_book::{AddressBook, DirectoryRegistration, Registration};

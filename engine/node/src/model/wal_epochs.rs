@@ -55,20 +55,21 @@ pub(crate) fn begin_epoch(
 pub enum Contradiction {
     /// The history ends before the remembered epoch. This proves nothing, because a hello from before that epoch can
     /// arrive after a hello from it.
-    #[error("the node has started since that hello's state (opening {epoch} of its WAL)")]
+    #[error("the node has already run in a later WAL epoch ({epoch})")]
     StaleHistory {
         /// The epoch that the peer remembers.
         epoch: u32,
     },
     /// The directory has continued from a state before the remembered epoch.
-    #[error("the node has started since on a newer state of that directory (opening {epoch} of its WAL)")]
+    #[error("the node has already run on a newer state of that directory (WAL epoch {epoch})")]
     Diverged {
         /// The epoch that the peer remembers.
         epoch: u32,
     },
     /// The WAL lost its tail.
     #[error(
-        "batch {durable} of its WAL was durable in opening {epoch}, and the next opening found no more than batch {recovered_batch}"
+        "batch {durable} was durable in WAL epoch {epoch}, but the next recovery only found batches up to \
+         {recovered_batch}"
     )]
     LostTail {
         /// The epoch whose tail was lost.

@@ -49,7 +49,7 @@ pub struct Adoption {
 pub fn adopt(io: &mut dyn Io, dir: &Path, apply: bool, lift_exclusion: bool) -> Result<Adoption, Error> {
     let (mut fg, dir) = (Foreground::new(io), &DataDir::new(dir));
     let Some(LoadedIdentity { content, file_identity }) = Identity::load(&mut fg, dir)? else {
-        let reason = "it has no file `identity`, so it is not the data directory of a node. Use the path in [node] data_dir";
+        let reason = "it has no `identity` file, so it is not a node's data directory. Use the path in [node] data_dir";
         return Err(dir.rejection(reason.into()));
     };
     let mut identity = content.identity;

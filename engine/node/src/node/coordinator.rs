@@ -84,7 +84,7 @@ impl Coordinator {
         let shared_view = inbox.shared_view.clone();
         let other_shards = (1..identity.shard_count).filter(|_| shared_view.is_some());
         let closed_wal_reasons = other_shards
-            .map(|shard_number| (ShardId(shard_number), format!("shard {shard_number} opens its WAL")))
+            .map(|shard_number| (ShardId(shard_number), format!("shard {shard_number} is opening its WAL")))
             .collect();
         let mut shard = Shard::new(io, options.clone(), transport, inbox, machines);
         shard.load_saved_time(io)?;
@@ -177,7 +177,7 @@ impl Coordinator {
             ShardEvent::Rejected(node, reason) => _ = self.rejections.insert(node, (io.clock().now, reason)),
             ShardEvent::Excluded(excluded) if self.shard_identity.identity.excluded.is_none() => {
                 tracing::error!(
-                    "{excluded}. The node no longer votes or confirms records, also after a restart. {}",
+                    "{excluded}. The node no longer votes or acknowledges records, even after a restart. {}",
                     excluded.advice()
                 );
                 self.shard_identity.identity.excluded = Some(excluded);
@@ -189,7 +189,7 @@ impl Coordinator {
                     std::mem::replace(&mut self.shard_identity.identity.feature_level, level);
                 if let Err(error) = self.shard_identity.store(io, shard) {
                     self.shard_identity.identity.feature_level = previous_level;
-                    tracing::warn!(%error, level, "cannot raise the feature level, because the file `identity` cannot be written");
+                    tracing::warn!(%error, level, "cannot raise the feature level, because the `identity` file cannot be written");
                     shard.on_feature_level_raise_failed(error.to_string());
                     return Ok(());
                 }
@@ -429,7 +429,7 @@ impl Coordinator {
     fn not_serving_reason(&self, shard: &Shard) -> Option<String> {
         if let Some(excluded) = &self.shard_identity.identity.excluded {
             return Some(format!(
-                "{excluded}. The node no longer votes or confirms records. {}",
+                "{excluded}. The node no longer votes or acknowledges records. {}",
                 excluded.advice()
             ));
         }
@@ -449,14 +449,12 @@ impl Coordinator {
             return match (is_connected, self.rejections.is_empty()) {
                 (true, _) => None,
                 (false, false) => Some(rejection_summary()),
-                (false, true) => just_started().then(|| "no peer has been heard yet".to_owned()),
+                (false, true) => just_started().then(|| "no peer has connected yet".to_owned()),
             };
         }
         if self.shard_identity.identity.bootstrapped.is_some() {
             let reason = shard.status().describe_space_shortage();
-            return Some(
-                reason.unwrap_or_else(|| "the WAL is being opened again after a failure".to_owned()),
-            );
+            return Some(reason.unwrap_or_else(|| "the WAL is being reopened after a failure".to_owned()));
         }
         if self.shard_identity.identity.joined {
             let node = self.options.node;
@@ -471,10 +469,12 @@ impl Coordinator {
                 && !self.options.seeds.is_empty()
             {
                 let seeds: Vec<String> = self.options.seeds.iter().map(Address::to_string).collect();
-                return Some(format!("no node of a cluster answers at {}", seeds.join(", ")));
+                return Some(format!("no cluster node responds at {}", seeds.join(", ")));
             }
             return Some(format!(
-                "this node joins a running cluster, and no partition has it as a member yet: give `tidelog node add {node}{address_flag}`, or `tidelog node replace {node}{address_flag}` if it takes the place of a lost node with its id{rejections_suffix}"
+                "this node is waiting to be added to the cluster: run `tidelog node add {node}{address_flag}`, or \
+                 `tidelog node replace {node}{address_flag}` if it replaces a lost node with the same \
+                 id{rejections_suffix}"
             ));
         }
         if !self.rejections.is_empty() {
@@ -489,11 +489,13 @@ impl Coordinator {
             .collect();
         Some(match missing_nodes.is_empty() {
             true => {
-                "the cluster is not bootstrapped yet: the initial member with the lowest id bootstraps it"
+                "the cluster is not bootstrapped yet: waiting for the initial member with the lowest id to bootstrap \
+                 it"
                     .to_owned()
             }
             false => format!(
-                "the cluster is not bootstrapped yet: all nodes in [cluster] nodes must run and be connected at the same time. Not connected: {}",
+                "the cluster is not bootstrapped yet: all nodes in [cluster] nodes must be running and connected at \
+                 the same time. Not connected: {}",
                 missing_nodes.join(", ")
             ),
         })

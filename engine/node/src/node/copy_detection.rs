@@ -17,7 +17,9 @@ pub(super) fn check_not_copied(
     match identity.file_identity {
         Some(recorded) if options.reject_copied_dir && !is_same_file(recorded, file_identity) => Err(options.data_dir.rejection(
             format!(
-                "it was copied or restored: its file `{}` was written at {}, and is at {} now. A copy lacks the records that node {} has confirmed since the copy was made, so the node does not start on it: use the original. If the directory was moved and the original is gone for good, run `tidelog node adopt {}`",
+                "it was copied or restored: its file `{}` was originally {}, but is now {}. A copy is missing any \
+                 records that node {} has acknowledged since, so start the node on the original. If the directory was \
+                 moved and the original is permanently gone, run `tidelog node adopt {}`",
                 file_name(shard),
                 describe_file_identity(recorded),
                 describe_file_identity(file_identity),
@@ -40,7 +42,7 @@ pub fn describe_file_identity(file_identity: FileIdentity) -> String {
     match file_identity.created_ns {
         Some(created_ns) => {
             format!(
-                "inode {}, made at {}.{:09}",
+                "inode {}, created at {}.{:09}",
                 file_identity.inode,
                 created_ns / 1_000_000_000,
                 created_ns % 1_000_000_000

@@ -18,9 +18,8 @@ use std::path::Path;
 use tidelog_io::{BackEnd, FileIdentity, Foreground, Io, IoErrorKind, IoOptions, Op, Output, open_back_end};
 use tidelog_types::{Incarnation, ShardId};
 
-/// The version of the mapping from keys to replicas. The low half is the version of the key hash, the high half that of
-/// the placement. It is fixed when a cluster is created.
-pub const MAP_VERSION: u32 = tidelog_metadata::KEY_HASH_VERSION;
+/// The version of the hash that maps routing keys to partitions. It is fixed when a cluster is created.
+pub const KEY_HASH_VERSION: u32 = tidelog_metadata::KEY_HASH_VERSION;
 
 /// Reads the identity of the configured data directory, and checks that it belongs to this node and is not a copy. An
 /// empty directory gets a new identity if the options allow that. An identity file with only one intact copy is
@@ -82,7 +81,9 @@ pub(crate) fn check_may_create(options: &Options) -> Result<(), Error> {
         ""
     };
     let reason = format!(
-        "it is missing or empty. {relative_hint}If the node had data, mount its volume or correct [node] data_dir. For a new cluster, run `tidelog init --config FILE` on each node, or set [node] create = true. For a new or emptied node of a running cluster, run `tidelog init --config FILE --join ADDRESS`"
+        "it is missing or empty. {relative_hint}If the node had data, mount its volume or correct [node] data_dir. For a \
+         new cluster, run `tidelog init --config FILE` on each node, or set [node] create = true. To join a running \
+         cluster, run `tidelog init --config FILE --join ADDRESS`"
     );
     reject(options, reason)
 }
@@ -118,7 +119,8 @@ pub fn init(config: &Config) -> Result<(), Error> {
         };
         let (node, cluster) = (identity.node, identity.cluster_name);
         let reason = format!(
-            "it is the data directory of node {node} of the cluster {cluster:?} already. Nothing was changed. `tidelog serve` starts the node"
+            "it is already initialized for node {node} of cluster {cluster:?}. Nothing was changed. Start the node \
+             with `tidelog serve`"
         );
         reject(&options, reason)
     };
@@ -247,7 +249,8 @@ pub(super) fn check_feature_level(identity: &Identity, options: &Options) -> Res
     // The WAL may hold records of that level, and a node without peers has no other node to reject it.
     if identity.feature_level > options.feature_level {
         let reason = format!(
-            "this program is too old: it speaks feature level {}, and the directory uses {} (`tidelog cluster finalize-upgrade`). Start the node with a newer version",
+            "this version of Tidelog is too old: it supports feature level {}, but the directory was raised to level \
+             {}. Start the node with a newer version",
             options.feature_level, identity.feature_level
         );
         return reject(options, reason);
@@ -258,14 +261,16 @@ pub(super) fn check_feature_level(identity: &Identity, options: &Options) -> Res
 fn check_matches_config(identity: &Identity, options: &Options) -> Result<(), Error> {
     if identity.cluster_name != options.cluster_name {
         let reason = format!(
-            "it belongs to the cluster {:?}, but the configuration names the cluster {:?}: correct [cluster] name, or use another [node] data_dir",
+            "it belongs to cluster {:?}, but the configuration is for cluster {:?}: correct [cluster] name, or use \
+             another [node] data_dir",
             identity.cluster_name, options.cluster_name
         );
         return reject(options, reason);
     }
     if identity.node != options.node {
         let reason = format!(
-            "it belongs to node {}, but the configuration is that of node {}: correct [node] id, or use that node's own directory",
+            "it belongs to node {}, but the configuration is for node {}: correct [node] id, or use that node's own \
+             directory",
             identity.node, options.node
         );
         return reject(options, reason);
@@ -274,13 +279,14 @@ fn check_matches_config(identity: &Identity, options: &Options) -> Result<(), Er
     let shards = if options.shards == 0 { identity.shard_count } else { options.shards };
     let shards = u64::from(shards);
     for (setting, stored, configured) in [
-        ("version of the key hash", u64::from(identity.key_hash), u64::from(MAP_VERSION)),
+        ("key hash version", u64::from(identity.key_hash), u64::from(KEY_HASH_VERSION)),
         ("[node] shards", u64::from(identity.shard_count), shards),
     ] {
         if stored != configured {
             let advice = match identity.bootstrapped {
                 Some(_) if setting == "[node] shards" => {
-                    "This cannot be changed later: correct the configuration, or replace the node by one with an empty directory (`tidelog serve --join`, then `tidelog node replace`)"
+                    "This cannot be changed later: correct the configuration, or replace the node using an empty \
+                     directory (`tidelog serve --join`, then `tidelog node replace`)"
                 }
                 Some(_) => "This cannot be changed later: correct the configuration",
                 None => {
@@ -341,7 +347,7 @@ fn create(fg: &mut Foreground<'_>, options: &Options, incarnation: Incarnation) 
         node: options.node,
         incarnation,
         shard_count: options.shard_count_for_new_dir(),
-        key_hash: MAP_VERSION,
+        key_hash: KEY_HASH_VERSION,
         bootstrapped: None,
         wal_epoch: 0,
         epoch_history: Vec::new(),

@@ -60,7 +60,8 @@ impl ShardIdentity {
         drop(fg.finish());
         let Some(LoadedIdentity { content, file_identity: current_file_identity }) = loaded else {
             let reason = format!(
-                "its file `{}` is missing, which says how new the WAL of shard {} is. Restore it from a backup of this directory, or replace the node",
+                "its file `{}` is missing, so the node cannot verify that the WAL of shard {} is up to date. Restore \
+                 it from a backup of this directory, or replace the node",
                 file_name(options.shard),
                 options.shard
             );
@@ -75,7 +76,8 @@ impl ShardIdentity {
             content.identity;
         if incarnation != node_identity.incarnation && wal_epoch > 0 {
             let reason = format!(
-                "its file `{}` belongs to another data directory. Restore the file of this directory, or replace the node",
+                "its file `{}` belongs to another data directory. Restore this directory's own file, or replace the \
+                 node",
                 file_name(options.shard)
             );
             return Err(options.data_dir.rejection(reason));
@@ -173,7 +175,7 @@ impl ShardIdentity {
                     shard.close_unused(io, opened_wal, error.to_string());
                     return Ok(());
                 }
-                tracing::warn!(%error, "cannot record the new WAL epoch in the file `identity`");
+                tracing::warn!(%error, "cannot record the new WAL epoch in the `identity` file");
             }
             Err(error) => return Err(error),
         }

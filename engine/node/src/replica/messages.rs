@@ -65,7 +65,7 @@ impl PartitionReplica {
 
     fn report_malformed(&self, cx: &mut Context<'_>, from: NodeId) {
         let reason = self.replica.status().malformed_reason;
-        tracing::warn!(partition = %self.id, %from, reason, "a message that no correct peer sends; dropped");
+        tracing::warn!(partition = %self.id, %from, reason, "dropped a peer message that violates the protocol");
         cx.outbox.report_violation(from, self.id, reason);
     }
 

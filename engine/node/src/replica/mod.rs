@@ -253,7 +253,7 @@ impl PartitionReplica {
         if let Some(to) = self.replica.status().stall_transfer_target
             && previous_target != Some(to)
         {
-            tracing::warn!(partition = %self.id, %to, "the disk has stalled: the leadership is transferred to that node");
+            tracing::warn!(partition = %self.id, %to, "the disk has stalled: transferring leadership to another node");
         }
         self.process_effects(cx, AppendSource::None);
         self.transfers.poll(&mut cx.network.clients(), &self.replica, cx.clock.now);
@@ -433,7 +433,7 @@ impl PartitionReplica {
         if !retains_entries {
             tracing::info!(
                 partition = %self.id, first = %covered_index.next(),
-                "this replica is missing entries that its leader has removed: its log begins anew after them"
+                "this replica is missing entries that its leader has removed: its log restarts after them"
             );
         }
         if !retains_entries && !has_snapshot {
@@ -590,7 +590,7 @@ impl PartitionReplica {
 
     /// Records whether any node runs a state machine for this partition. If one does and this node does not, this
     /// replica is log-only.
-    pub(crate) fn set_partition_has_machine(&mut self, has_state_machine: bool) {
+    pub(crate) fn set_partition_has_state_machine(&mut self, has_state_machine: bool) {
         self.replica.environment_mut().is_log_only = has_state_machine && self.applier.machine().is_none();
     }
 

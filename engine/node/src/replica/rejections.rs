@@ -40,9 +40,10 @@ pub(super) fn request_error(
             retry_after: Duration::from_millis(until_ms),
         },
         Rejection::FencesFull => RequestError::FencesFull { limit: NUMBERED_FENCES_MAX as u64 },
-        Rejection::KeyInUse => {
-            RequestError::invalid(InvalidReason::Other, "another session has this key: draw a new key")
-        }
+        Rejection::KeyInUse => RequestError::invalid(
+            InvalidReason::Other,
+            "the session key is already used by another session: generate a new key",
+        ),
         Rejection::SessionExpired => RequestError::SessionExpired,
         Rejection::SequenceGap { expected } => RequestError::SequenceGap { expected },
         Rejection::SequenceTooOld => RequestError::SequenceTooOld,

@@ -158,7 +158,10 @@ impl PartitionReplica {
             _ => {
                 cx.respond(
                     reply_to,
-                    Err(RequestError::invalid(InvalidReason::Other, "not a request to a log")),
+                    Err(RequestError::invalid(
+                        InvalidReason::Other,
+                        "this type of request cannot be sent to a partition",
+                    )),
                 );
             }
         }

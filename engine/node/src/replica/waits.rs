@@ -14,10 +14,11 @@ const RECOVER_PLAN_COMMAND: &str = "tidelog recover plan";
 pub(crate) fn stall_reason(local_replica: &PartitionReplica, now: Monotonic) -> Option<&'static str> {
     let is_hung = local_replica.applier.machine().is_some_and(|machine| machine.stalled_for(now).is_some());
     if is_hung || local_replica.machine().is_blocked() || local_replica.machine().stall().is_some() {
-        return Some("its state machine applies nothing");
+        return Some("its state machine is not applying entries");
     }
     let since = local_replica.replicator.uncommitted_since()?;
-    (now.since(since) >= COMMIT_STALL_THRESHOLD).then_some("no majority writes its entries")
+    (now.since(since) >= COMMIT_STALL_THRESHOLD)
+        .then_some("its entries are not being written by a majority of voters")
 }
 
 /// Describes what a replica is waiting for, once it has waited longer than an election or a write would explain.
@@ -45,7 +46,7 @@ pub(crate) fn wait_status(
         return Some(make_status("state_machine", Duration::ZERO, waits_for, "tidelog status".into()));
     }
     if let Some(waited) = local_replica.applier.machine().and_then(|machine| machine.stalled_for(now)) {
-        let waits_for = "its state machine, whose call hangs or keeps asking for another try".into();
+        let waits_for = "its state machine, which is hung in a call or keeps requesting retries".into();
         return Some(make_status("state_machine", waited, waits_for, "tidelog status".into()));
     }
     if !status.leaderless {
@@ -57,23 +58,24 @@ pub(crate) fn wait_status(
         let lagging_nodes: Vec<u64> = lagging.map(|follower| follower.node.get()).collect();
         let first_uncommitted = status.high_water.next();
         let waits_for = format!(
-            "a majority to write entry {first_uncommitted}. If the disks of the nodes {lagging_nodes:?} are full, free space or run `tidelog log trim`. Otherwise mend them, or stop these nodes"
+            "a majority to write entry {first_uncommitted}. If the disks of nodes {lagging_nodes:?} are full, free \
+             space or run `tidelog log trim`. Otherwise fix or stop those nodes"
         );
         return Some(make_status("commit", now.since(since), waits_for, RECOVER_PLAN_COMMAND.into()));
     }
     let (kind, waits_for, command) = match &status.corruption {
         _ if status.excluded => (
             "replacement",
-            "a new data directory of this node".into(),
+            "this node's data directory to be replaced".into(),
             format!("tidelog node replace {node}"),
         ),
         _ if status.awaits_recovery => {
-            ("recovery", "the recovery that it was prepared for".into(), RECOVER_PLAN_COMMAND.into())
+            ("recovery", "the prepared quorum recovery to be completed".into(), RECOVER_PLAN_COMMAND.into())
         }
         _ if !status.removal_reported_by.is_empty() => (
             "removal",
             format!(
-                "a confirmation that this replica was removed, as the nodes {:?} say",
+                "an operator to confirm the removal of this replica, which nodes {:?} report",
                 node_ids(&status.removal_reported_by)
             ),
             format!("tidelog partition forget {partition} {node}"),
@@ -86,17 +88,17 @@ pub(crate) fn wait_status(
         Some(corruption) if corruption.generation_before.is_none() && local_replica.replica.is_sole_member() => (
             "backup",
             format!(
-                "the bytes of the committed entry {}, which only a backup has",
+                "an intact copy of committed entry {}, which only a backup can provide",
                 corruption.index
             ),
             "tidelog restore --from DESTINATION --log NAME --as NEW".into(),
         ),
         Some(corruption) => {
-            ("entry", format!("a replica that has the damaged entry {}", corruption.index), RECOVER_PLAN_COMMAND.into())
+            ("entry", format!("a replica with an intact copy of corrupt entry {}", corruption.index), RECOVER_PLAN_COMMAND.into())
         }
         None => (
             "leader",
-            format!("a leader, which a majority of the voters {:?} must elect", node_ids(&status.voters)),
+            format!("a leader to be elected by a majority of the voters {:?}", node_ids(&status.voters)),
             RECOVER_PLAN_COMMAND.into(),
         ),
     };

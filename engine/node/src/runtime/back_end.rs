@@ -42,8 +42,8 @@ pub(super) fn plan(config: &Config) -> IoPlan {
     for DisabledFeature { name: feature, reason } in &plan.disabled_features {
         if *feature == DisabledFeature::URING {
             tracing::warn!(
-                "io_uring is not available: {reason}. The node uses blocking calls, which are equally durable, but a slow \
-                 disk then delays the network. Allow io_uring, or set `backend = \"blocking\"` under [io]"
+                "io_uring is not available: {reason}. The node uses blocking calls, which are equally durable, but a \
+                 slow disk then delays network I/O. Allow io_uring, or set `backend = \"blocking\"` under [io]"
             );
         } else {
             tracing::warn!("the node runs without {feature}: {reason}");

@@ -57,7 +57,8 @@ pub(super) fn run(
     let has_address = config.advertised_address().is_some();
     if !has_address {
         let reason = format!(
-            "node {} is not among [cluster] nodes and has no address: set [node] listen, or start it with `tidelog serve --listen`",
+            "node {} is not listed in [cluster] nodes and has no address: set [node] listen, or start it with \
+             `tidelog serve --listen`",
             options.node
         );
         on_failure(Error::Config { reason })?;

@@ -108,8 +108,8 @@ impl ShardRunner {
         if let Err(error) = &outcome {
             tracing::error!(shard = %self.shard, %error, "shutting down the node after an error");
         }
-        let machines_outcome = node.shutdown_state_machines(io);
-        outcome.and(machines_outcome)
+        let state_machines_outcome = node.shutdown_state_machines(io);
+        outcome.and(state_machines_outcome)
     }
 
     /// Runs the shard's event loop until the shard exits.

@@ -38,7 +38,8 @@ impl DiskWatch {
             Some(DiskChange::Stalled { oldest_write_age }) => {
                 tracing::warn!(
                     oldest_ms = oldest_write_age.as_millis() as u64,
-                    "the disk has stalled: it reports no error, and does not complete the oldest write. Partitions that this node leads are transferred to nodes with healthy disks"
+                    "the disk has stalled: the oldest write has neither completed nor failed. This node is \
+                     transferring its partition leaderships to nodes with healthy disks"
                 );
                 events.publish(crate::mailbox::events::Event::DiskStalled { oldest: oldest_write_age });
                 open.replicas.on_disk_stall(self.health.disk_state());
@@ -47,7 +48,7 @@ impl DiskWatch {
                 tracing::warn!(
                     stalled_ms = stalled_for.as_millis() as u64,
                     ranks_behind_ms = deprioritized_for.as_millis() as u64,
-                    "the disk takes writes again"
+                    "the disk is completing writes again"
                 );
                 events.publish(crate::mailbox::events::Event::DiskSteady { stalled: stalled_for });
             }
@@ -119,7 +120,7 @@ impl DiskWatch {
         match requirement.describe_shortfall(space, wal_bytes) {
             None => tracing::info!("disk space: {}", requirement.summary(space)),
             Some(shortfall) => {
-                tracing::warn!("disk space: {}. It is {shortfall}", requirement.summary(space))
+                tracing::warn!("disk space: {}. The disk is {shortfall}", requirement.summary(space))
             }
         }
     }
@@ -127,7 +128,7 @@ impl DiskWatch {
     /// Leaves the WAL closed until there is space.
     pub(super) fn wait_for_space(&mut self, now: Monotonic, wal: &mut OfflineWal, reason: String) {
         if wal.space_wait().is_none() {
-            tracing::warn!(%reason, "the WAL cannot be opened for lack of disk space. It is opened when there is space");
+            tracing::warn!(%reason, "the WAL cannot be opened for lack of disk space. It will be opened once space is freed");
         }
         self.space.query_soon(now);
         wal.wait_for_space(now, reason);

@@ -47,14 +47,17 @@ impl Shard {
             }
             Err(error @ OpenError::RolledBack { .. }) => {
                 let reason = format!(
-                    "{error}. If the newer state is gone for good and no other node has the records, run `tidelog node adopt {} --lift-exclusion`",
+                    "{error}. If the newer state is permanently lost and no other node has the records, run `tidelog \
+                     node adopt {} --lift-exclusion`",
                     self.base.options.data_dir.path().display()
                 );
                 Err(Error::recovery(RecoveryReason::from(&error), reason))
             }
             Err(error) if RecoveryReason::from(&error) == RecoveryReason::Corrupt => {
                 let reason = format!(
-                    "{error}. The node may have lost a vote or a confirmed entry, so it stays down. Move its directory away, start it with `tidelog serve --join`, and run `tidelog node replace {}`. If no other node has the records, restore a backup",
+                    "{error}. The node may have lost a vote or an acknowledged entry, so it will not start. Move its \
+                     directory aside and run `tidelog serve --join`, then `tidelog node replace {}`. If no other \
+                     node has the records, restore a backup",
                     self.base.options.node
                 );
                 Err(Error::recovery(RecoveryReason::Corrupt, reason))

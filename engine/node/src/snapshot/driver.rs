@@ -276,7 +276,7 @@ impl Snapshots {
                 self.job = None;
                 self.in_flight = close_op.map(|op| (self.tags.submit(cx.storage.io, op), now));
                 for requester in requesters {
-                    let reason = "the partition has no replica on this node any more";
+                    let reason = "this node no longer has a replica of the partition";
                     cx.respond(requester, Err(RequestError::unavailable(UnavailableReason::Other, reason)));
                 }
                 continue;
@@ -360,7 +360,8 @@ impl Snapshots {
             }
             SnapshotStart::NoStateMachine => {
                 let reason = format!(
-                    "partition {id} has no state machine on this node, so there is nothing to take a snapshot of. The settings of its log decide which of its records are kept"
+                    "partition {id} has no state machine on this node, so there is nothing to snapshot. Its log's \
+                     retention settings determine which records are kept"
                 );
                 for requester in requesters {
                     cx.respond(
@@ -404,7 +405,7 @@ impl Snapshots {
         tracing::warn!(%partition, %reason, "snapshot failed; it will be retried later");
         self.not_before.insert(partition, cx.clock.now.after(RETRY_AFTER));
         for requester in requesters {
-            let reason = format!("no snapshot of partition {partition} was taken: {reason}");
+            let reason = format!("cannot take a snapshot of partition {partition}: {reason}");
             cx.respond(requester, Err(RequestError::unavailable(UnavailableReason::NoSnapshot, reason)));
         }
         self.schedule(partition);

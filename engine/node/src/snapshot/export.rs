@@ -101,13 +101,12 @@ impl Exports {
         check_leader(cx, replica, end)?;
         let applied_end_offset = applied_end(replica)?;
         if chunk_number > 0 {
-            return Err(restart_error("this node has not begun it, or has dropped it"));
+            return Err(restart_error("this node never started the export, or has discarded it"));
         }
         if self.0.len() >= STREAMS_MAX {
             return Err(RequestError::busy(RETRY_AFTER));
         }
-        let reason =
-            "the state machine gives no snapshot now: it is behind, is being rebuilt, or has stopped";
+        let reason = "the state machine cannot provide a snapshot now: it is lagging, is being rebuilt, or has stopped";
         let input = (Some(applied_end_offset) >= end)
             .then(|| replica.snapshots().begin_stream(Index::ZERO))
             .flatten()
@@ -166,7 +165,7 @@ impl ExportStream {
         }
         let outcome = match &self.chunk {
             _ if cx.clock.now.since(self.last_request_at) >= IDLE_TIMEOUT => {
-                Some(Err("the state machine is too slow".into()))
+                Some(Err("timed out waiting for the state machine".into()))
             }
             ExportChunk::Requested => None,
             ExportChunk::Reading(task) => task.take(),
@@ -192,7 +191,8 @@ impl ExportStream {
         let extension = Control::Import(Import::SnapshotChunk { number: self.chunk_number }).extension();
         let (header, remainder) = (RecordHeader { extension, ..self.header }, self.remainder.clone());
         ExportChunk::Reading(self.lane.spawn("read", move |caller| {
-            let (mut state, mut buffer) = (state?.ok_or("it has no state")?, vec![0; Import::CHUNK_BYTES]);
+            let (mut state, mut buffer) =
+                (state?.ok_or("the snapshot contains no state")?, vec![0; Import::CHUNK_BYTES]);
             let len =
                 fill(&mut state, &mut buffer, caller.shutdown_flag()).map_err(|error| error.to_string())?;
             remainder.set(Ok(Some(state)));
@@ -225,8 +225,7 @@ fn check_leader(
 /// The offset after the last record that the replica's state machine has applied.
 fn applied_end(replica: &PartitionReplica) -> Result<Offset, RequestError> {
     if replica.replica().environment().is_log_only {
-        let reason =
-            "the leader runs no state machine for the partition, and no voter with the state has taken over";
+        let reason = "the leader does not run the partition's state machine, and no voter that has the state has become leader";
         return Err(RequestError::unavailable(UnavailableReason::NoSnapshot, reason));
     }
     let Some(applied) = replica.machine().applied_end() else {
@@ -276,5 +275,5 @@ fn entries_response(entries: Bytes) -> Response {
 
 /// The error that tells the client to restart the export from its first chunk.
 fn restart_error(reason: &str) -> RequestError {
-    RequestError::invalid(InvalidReason::Other, format!("the snapshot must begin anew: {reason}"))
+    RequestError::invalid(InvalidReason::Other, format!("the snapshot export must be restarted: {reason}"))
 }

@@ -588,7 +588,7 @@ impl FetchJob {
                     expected_header,
                     collect_meta,
                 ) {
-                    Err(error) => return Err(format!("read back: {error}")),
+                    Err(error) => return Err(format!("verification after writing failed: {error}")),
                     Ok(_) if self.meta.len() > META_BYTES_MAX => {
                         return Err("the snapshot metadata is too long".into());
                     }

@@ -191,7 +191,9 @@ impl SnapshotJob {
         };
         self.stage = match std::mem::replace(&mut self.stage, JobStage::Done) {
             JobStage::ListOld => {
-                let Output::Names(names) = result else { return Err("listing gave no names".into()) };
+                let Output::Names(names) = result else {
+                    return Err("unexpected I/O result when listing old snapshots".into());
+                };
                 let current_name = files::file_name(self.covered);
                 // Keep any later snapshot, which was or is being received from a peer.
                 let is_older =
@@ -223,7 +225,9 @@ impl SnapshotJob {
 
     /// Uses the checksums to verify that the bytes read back are those that were written.
     fn verify(&mut self, result: Output) -> Result<(), String> {
-        let Output::Read { buffer, bytes } = result else { return Err("reading gave no bytes".into()) };
+        let Output::Read { buffer, bytes } = result else {
+            return Err("unexpected I/O result when reading the snapshot back".into());
+        };
         match self.verifier.verify_all(
             buffer.get(..bytes).unwrap_or_default(),
             self.expected_header,
@@ -236,8 +240,11 @@ impl SnapshotJob {
                 self.file.verified();
                 Ok(())
             }
-            Ok(true) => Err("read back, it is another file".into()),
-            Err(error) => Err(format!("read back, it is not what was written: {error}")),
+            Ok(true) => {
+                Err("verification after writing failed: the file differs from the one that was written"
+                    .into())
+            }
+            Err(error) => Err(format!("verification after writing failed: {error}")),
         }
     }
 

@@ -123,7 +123,7 @@ pub(crate) struct Process {
     pub(crate) io: SimIo,
     pub(crate) node: Node,
     pub(crate) inbox: Inbox,
-    machine: RecordingMachine,
+    state_machine: RecordingMachine,
     pub(crate) wait: Wait,
 }
 
@@ -135,28 +135,29 @@ impl Process {
         options: Options,
         has_state_machines: bool,
     ) -> Option<Result<Process, Error>> {
-        Process::open_with_machine(world, options, has_state_machines, RecordingMachine::default())
+        Process::open_with_state_machine(world, options, has_state_machines, RecordingMachine::default())
     }
 
-    fn open_with_machine(
+    fn open_with_state_machine(
         world: &World,
         options: Options,
         has_state_machines: bool,
-        machine: RecordingMachine,
+        state_machine: RecordingMachine,
     ) -> Option<Result<Process, Error>> {
         let mut io = world.boot(1);
         let (inbox, commands) = inbox(256, tidelog_io::Io::waker(&io), Arc::default());
-        let machine_of_p = machine.clone();
+        let state_machine_of_p = state_machine.clone();
         let factory = Box::new(move |name: &crate::embedded::PartitionName| {
-            let machine = if name.id == P { machine_of_p.clone() } else { RecordingMachine::default() };
-            has_state_machines.then(|| Box::new(machine) as Box<dyn StateMachine>)
+            let state_machine =
+                if name.id == P { state_machine_of_p.clone() } else { RecordingMachine::default() };
+            has_state_machines.then(|| Box::new(state_machine) as Box<dyn StateMachine>)
         });
         let node = Node::open(&mut io, options, Box::new(NoTransport), commands, factory);
         if !io.is_alive() {
             return None;
         }
         let mut process = match node {
-            Ok(node) => Process { io, node, inbox, machine, wait: Wait::No },
+            Ok(node) => Process { io, node, inbox, state_machine, wait: Wait::No },
             Err(error) => return Some(Err(error)),
         };
         while !process.node.shard().is_settled() {
@@ -334,7 +335,7 @@ fn open_error(world: &World) -> String {
 
 /// Checks what must hold after any restart: all acknowledged entries were applied exactly once and in order.
 fn assert_acked_applied(process: &Process, acked_indexes: &[u64]) {
-    let applied = process.machine.0.lock().unwrap();
+    let applied = process.state_machine.0.lock().unwrap();
     for (number, (acked_index, entry)) in acked_indexes.iter().zip(&applied.entries).enumerate() {
         assert_eq!((*acked_index, &payload(number)), (entry.0, &entry.1), "record {number}");
     }
@@ -379,7 +380,7 @@ fn restart_recovers_from_snapshot() {
     assert_acked_applied(&process, &acked_indexes);
     assert_eq!((process.snapshot_index(), process.low_water()), (covered_index.0, covered_index.0 + 1));
     assert_eq!(
-        process.machine.0.lock().unwrap().applied_since_start,
+        process.state_machine.0.lock().unwrap().applied_since_start,
         entries_after_snapshot,
         "entries that the snapshot covers are not applied again"
     );
@@ -483,7 +484,7 @@ fn power_loss_at_any_operation_leaves_old_or_new_snapshot() {
             }
             // The node keeps working from there.
             let mut acked_indexes: Vec<u64> = process
-                .machine
+                .state_machine
                 .0
                 .lock()
                 .unwrap()

@@ -141,7 +141,8 @@ fn directory_in_earlier_format_is_rejected_unmodified() {
         let files_before = files();
         for joins in [false, true] {
             let message = start(&world, Options { joins, ..options() }).unwrap_err();
-            let parts = [&format!("format {version} of an earlier version"), "Nothing was changed", DIR];
+            let parts =
+                [&format!("an older version of Tidelog in format {version}"), "Nothing was changed", DIR];
             assert!(parts.iter().all(|part| message.contains(part)), "{message}");
         }
         assert!(adopt(&mut world.boot(NODE), Path::new(DIR), true, true).is_err());
@@ -207,7 +208,7 @@ fn wal_older_than_identity_is_rejected_until_operator_overrides() {
     for _ in 0..3 {
         let message = start(&world, without_copy_check()).unwrap_err();
         assert!(
-            message.contains("an older state of itself") && message.contains("--lift-exclusion"),
+            message.contains("was rolled back") && message.contains("--lift-exclusion"),
             "{message}"
         );
     }

@@ -14,7 +14,7 @@ pub(crate) fn config(dir: &Path) -> Config {
 }
 
 /// Returns a state machine that runs on the shard's thread and calls `apply` for each record. Its snapshots are empty.
-pub(crate) fn on_shard_machine(apply: impl FnMut(&[u8]) + Send + 'static) -> Box<dyn StateMachine> {
+pub(crate) fn on_shard_state_machine(apply: impl FnMut(&[u8]) + Send + 'static) -> Box<dyn StateMachine> {
     Box::new(FnMachine(apply))
 }
 

@@ -1,6 +1,6 @@
 //! Tests how an embedded node shuts down, for each order in which its handles may be used and dropped.
 
-use crate::fixtures::{config, drain, on_shard_machine, poll};
+use crate::fixtures::{config, drain, on_shard_state_machine, poll};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -21,7 +21,7 @@ fn open(dir: &TempDir) -> Engine {
 }
 
 fn open_with(dir: &TempDir, apply: impl FnMut(&[u8]) + Send + 'static) -> Engine {
-    let mut machine = Some(on_shard_machine(apply));
+    let mut machine = Some(on_shard_state_machine(apply));
     Engine::open_with(config(dir.path()), Box::new(move |_: &PartitionName| machine.take())).unwrap()
 }
 
@@ -235,9 +235,9 @@ fn close_inside_waker_is_rejected_and_engine_stops() {
 fn wait_inside_apply_panics_instead_of_deadlocking() {
     let dir = TempDir::new().unwrap();
     let handle = Arc::<Mutex<Option<tidelog::LocalReplica>>>::default();
-    let machine_handle = Arc::clone(&handle);
+    let state_machine_handle = Arc::clone(&handle);
     let engine = open_with(&dir, move |_| {
-        if let Some(log) = machine_handle.lock().unwrap().take() {
+        if let Some(log) = state_machine_handle.lock().unwrap().take() {
             drop(log.append("from apply").wait());
         }
     });

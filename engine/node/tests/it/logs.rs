@@ -171,7 +171,7 @@ fn records_before_corrupt_trim_are_not_served() {
         for consistency in [ConsistencyLevel::Local, ConsistencyLevel::Linearizable] {
             match node.sim.run(node.log.read_page(.., consistency)) {
                 Ok(page) => assert_eq!((offsets(&page.records), trims_again), (vec![7, 8, 9], true)),
-                Err(error) => assert!(!trims_again && error.to_string().contains("is damaged"), "{error}"),
+                Err(error) => assert!(!trims_again && error.to_string().contains("is corrupt"), "{error}"),
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Tests an embedded node with several shards: its threads, its WALs and its shutdown.
 
-use crate::fixtures::{drain, on_shard_machine};
+use crate::fixtures::{drain, on_shard_state_machine};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
@@ -137,11 +137,11 @@ fn shard_count_is_fixed_and_shard_identities_are_checked() {
 fn state_machines_of_different_shards_run_at_the_same_time() {
     let dir = tempfile::tempdir().unwrap();
     let barrier = Arc::new(Barrier::new(2));
-    let machines = move |partition: &PartitionName| {
+    let state_machines = move |partition: &PartitionName| {
         let barrier = Arc::clone(&barrier);
-        (partition.number < 2).then(|| on_shard_machine(move |_| _ = barrier.wait()))
+        (partition.number < 2).then(|| on_shard_state_machine(move |_| _ = barrier.wait()))
     };
-    let engine = Engine::open_with(config(dir.path(), 2), Box::new(machines)).unwrap();
+    let engine = Engine::open_with(config(dir.path(), 2), Box::new(state_machines)).unwrap();
     let [one, other] = [0, 1].map(|id| engine.replica(PartitionId(id)).append("together"));
     one.wait_timeout(Duration::from_secs(60)).unwrap();
     other.wait_timeout(Duration::from_secs(60)).unwrap();
@@ -151,10 +151,10 @@ fn state_machines_of_different_shards_run_at_the_same_time() {
 #[test]
 fn failed_shard_stops_node_and_unlocks_directory() {
     let dir = tempfile::tempdir().unwrap();
-    let machines = |partition: &PartitionName| {
-        (partition.id == PartitionId(3)).then(|| on_shard_machine(|_| panic!("deliberate panic")))
+    let state_machines = |partition: &PartitionName| {
+        (partition.id == PartitionId(3)).then(|| on_shard_state_machine(|_| panic!("deliberate panic")))
     };
-    let engine = Engine::open_with(config(dir.path(), SHARDS), Box::new(machines)).unwrap();
+    let engine = Engine::open_with(config(dir.path(), SHARDS), Box::new(state_machines)).unwrap();
     engine.replica(PartitionId(0)).append("kept").wait().unwrap();
     drop(engine.replica(PartitionId(3)).append("the end"));
     let outcome = engine.ended().wait_timeout(Duration::from_secs(60)).expect("the node exits by itself");

@@ -1,7 +1,7 @@
 //! Tests that a slow state machine on the shard's thread delays only its own partition, and neither other partitions
 //! nor the node's shutdown.
 
-use crate::fixtures::on_shard_machine;
+use crate::fixtures::on_shard_state_machine;
 use crate::sim_node::{self, CpuTime, SimNode};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +24,7 @@ struct SlowMachine {
 impl SlowMachine {
     fn machine(&self) -> Box<dyn StateMachine> {
         let slow = self.clone();
-        on_shard_machine(move |_| {
+        on_shard_state_machine(move |_| {
             slow.cpu_time.spend(slow.time_per_entry);
             slow.applied.fetch_add(1, Ordering::Relaxed);
         })

@@ -304,7 +304,7 @@ fn single_node_exits_when_lost_state_cannot_be_rebuilt() {
     let (mut node, _) = open_on_disk(4, options());
     node.append(50);
     node.trim(50);
-    node.restart(options(), &Store::default()).assert_state_rejected("No other replica can help");
+    node.restart(options(), &Store::default()).assert_state_rejected("no other replica to recover from");
 }
 
 #[test]
@@ -343,7 +343,7 @@ fn state_that_diverges_from_restored_backup_is_rejected() {
         let expected_text = if appends_after_restore == 0 {
             "the log of this node ends at"
         } else {
-            "this log does not have"
+            "which is not in this log"
         };
         node.restart(options(), &store).assert_state_rejected(expected_text);
     }
@@ -368,7 +368,7 @@ fn persistent_retry_after_is_reported_in_status() {
         store.shared().fail_next = Some(("apply", MachineError::RetryAfter(SECOND)));
         node.run_for(SECOND / 2);
     }
-    assert!(node.node.status().waits[0].waits_for.contains("another try"));
+    assert!(node.node.status().waits[0].waits_for.contains("requesting retries"));
     assert!(node.run(append).is_ok() && node.node.status().waits.is_empty());
 }
 

@@ -265,7 +265,7 @@ impl FrameHeader {
         let header = FrameHeader { kind, meta_len, meta_crc, payload_len, fields };
         header.check_lengths()?;
         if header.meta_len == 0 && header.meta_crc != 0 {
-            return Err(WireError::Field("checksum of no metadata"));
+            return Err(WireError::Field("checksum of empty metadata"));
         }
         Ok(Some(header))
     }

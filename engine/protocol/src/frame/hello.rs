@@ -60,7 +60,7 @@ impl Rejection {
     /// If the frame is not valid.
     pub fn decode(header: &FrameHeader, meta: &[u8]) -> Result<Rejection, WireError> {
         let [code, shard, 0, 0, 0] = header.fields else {
-            return Err(WireError::Field("unused fields of a refusal"));
+            return Err(WireError::Field("unused fields of a rejection"));
         };
         let code = match code {
             1 => Some(RejectionCode::Identity),
@@ -103,7 +103,7 @@ pub fn put_client_hello(out: &mut Vec<u8>, cluster_name: &str) {
 /// If the frame is not valid.
 pub fn decode_client_hello(header: &FrameHeader, meta: &[u8]) -> Result<String, WireError> {
     if header.fields != [0; 5] {
-        return Err(WireError::Field("unused fields of a client's hello"));
+        return Err(WireError::Field("unused fields of a client handshake"));
     }
     text(meta, "cluster name")
 }

@@ -54,11 +54,12 @@ pub enum WireError {
     #[error("not a Tidelog frame")]
     Magic,
     /// The frame has an unsupported version.
-    #[error("frame version {0} is not known to this version ({VERSION})")]
+    #[error("unsupported frame version {0} (supported: {VERSION})")]
     Version(u8),
     /// A peer runs a version of Tidelog whose format for frames between nodes (the peer format) is incompatible.
     #[error(
-        "nodes with the peer formats {found} and {local} cannot run together (version 0.1 has format 0). Run `tidelog backup create` with the older version, and `tidelog restore` into a new cluster of the newer one"
+        "nodes with peer protocol formats {found} and {local} are incompatible (version 0.1 has format 0). Run \
+         `tidelog backup create` with the older version, then `tidelog restore` into a new cluster of the newer one"
     )]
     PeerFormat {
         /// The peer's format.
@@ -67,13 +68,13 @@ pub enum WireError {
         local: u64,
     },
     /// The frame has a kind that this version does not know.
-    #[error("frame kind {0} is not known to this version")]
+    #[error("unknown frame kind {0}")]
     Kind(u8),
     /// The frame's kind is not valid at this point of the connection.
-    #[error("{0:?} frame where it does not belong")]
+    #[error("unexpected {0:?} frame")]
     Unexpected(FrameKind),
     /// The bytes were corrupted in transit.
-    #[error("{part} checksum is {found:#010x}, computed {computed:#010x}")]
+    #[error("{part} checksum mismatch: received {found:#010x}, computed {computed:#010x}")]
     Checksum {
         /// The part of the frame that failed the check.
         part: &'static str,
@@ -83,7 +84,7 @@ pub enum WireError {
         computed: u32,
     },
     /// A length exceeds its limit.
-    #[error("{kind:?} frame with {len} bytes of {part}: over the limit of {max}")]
+    #[error("{kind:?} frame with {len} bytes of {part} exceeds the limit of {max}")]
     TooLong {
         /// The frame's kind.
         kind: FrameKind,
@@ -95,12 +96,12 @@ pub enum WireError {
         max: u32,
     },
     /// The frame's envelope (a checksum, a version and a length around a serialized value) is not valid.
-    #[error("envelope of a frame: {0}")]
+    #[error("invalid frame envelope: {0}")]
     Envelope(#[from] tidelog_types::envelope::EnvelopeError),
     /// The named field or part of the frame has an invalid value.
-    #[error("{0} out of bounds")]
+    #[error("invalid frame field: {0}")]
     Field(&'static str),
     /// The metadata is truncated.
-    #[error("metadata is cut short")]
+    #[error("frame metadata is truncated")]
     Truncated,
 }

@@ -326,7 +326,7 @@ fn decode_wait_policy(
         1 => Until::FirstRecord,
         2 => Until::Applied,
         3 => Until::NonEmptyResult,
-        _ => return Err(WireError::Field("what a read waits for")),
+        _ => return Err(WireError::Field("wait condition of a read")),
     };
     let token = [cluster, partition, generation, index];
     let consistency = match consistency {
@@ -335,11 +335,11 @@ fn decode_wait_policy(
         4 if staleness == 0 && token == [0; 4] => ConsistencyLevel::Lease,
         2 if token == [0; 4] => ConsistencyLevel::Stale(Duration::from_micros(staleness)),
         3 if staleness == 0 => {
-            let cluster = u32::try_from(cluster).map_err(|_| WireError::Field("cluster of a token"))?;
+            let cluster = u32::try_from(cluster).map_err(|_| WireError::Field("cluster of a read token"))?;
             let position = Position::new(Index(index), Generation(generation));
             ConsistencyLevel::Session(ReadToken::new(cluster, PartitionId(partition), position))
         }
-        _ => return Err(WireError::Field("level of a read")),
+        _ => return Err(WireError::Field("consistency level of a read")),
     };
     Ok((consistency, WaitPolicy { time: Duration::from_micros(time), until }, recovery_epoch))
 }
@@ -375,7 +375,7 @@ pub fn decode_request(
             || head.format != BatchHead::FRAMED
             || !(1..=COALESCED_APPENDS_MAX).contains(&batch.len())
         {
-            return Err(WireError::Field("fields of a run"));
+            return Err(WireError::Field("fields of coalesced appends"));
         }
         batch = batch.into_coalesced();
     }
@@ -400,7 +400,7 @@ fn decode_non_append(header: &FrameHeader, payload: Bytes) -> Result<DecodedRequ
             // frame.
             let terms = SessionTerms::from_word(field4)
                 .filter(|terms| terms.key != tidelog_types::KeyKind::Producer)
-                .ok_or(WireError::Field("terms of a session"))?;
+                .ok_or(WireError::Field("session parameters"))?;
             Request::Write(Write::OpenSession {
                 partition,
                 key: SessionKey(u128::from(field3) << 64 | u128::from(field2)),
@@ -442,8 +442,8 @@ fn decode_non_append(header: &FrameHeader, payload: Bytes) -> Result<DecodedRequ
             // `field2` is the number of partitions requested, where 0 means as many as possible.
             let max = u64::from(STATUS_PARTITIONS_MAX);
             let requested = if field2 == 0 { max } else { field2.min(max) };
-            let partitions_max =
-                u32::try_from(requested).map_err(|_| WireError::Field("count of a status"))?;
+            let partitions_max = u32::try_from(requested)
+                .map_err(|_| WireError::Field("partition count of a status request"))?;
             Request::Read(Read::Status { first: partition, partitions_max })
         }
         FrameKind::Import if [field2, field3, field4] == [0; 3] => {

@@ -232,7 +232,7 @@ fn to_bytes(body: &impl serde::Serialize) -> Vec<u8> {
 /// Decodes the `extra` bytes of a response. Ignores trailing fields that a later release may have added
 /// (`docs/formats/envelope.md`).
 fn from_bytes<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
-    postcard::from_bytes(bytes).map_err(|_| WireError::Field("answer to an operation"))
+    postcard::from_bytes(bytes).map_err(|_| WireError::Field("response to an operation"))
 }
 
 /// The size of an append response without a result.
@@ -252,7 +252,7 @@ fn decode_response(reader: &mut Reader<'_>) -> Result<DecodedResponse, WireError
     let extra_len = reader.len()?;
     let (a, b) = (reader.u64()?, reader.u64()?);
     let extra = reader.bytes(extra_len)?;
-    reader.zeros(extra_len.next_multiple_of(8) - extra_len, "padding of an answer")?;
+    reader.zeros(extra_len.next_multiple_of(8) - extra_len, "response padding")?;
     // For each code: how many of the words `a` and `b` it uses, and the maximum length of `extra`.
     let (words_used, extra_max) = match code {
         codes::APPENDED => (2, OFFSET_BYTES + 1),
@@ -293,7 +293,7 @@ fn decode_response(reader: &mut Reader<'_>) -> Result<DecodedResponse, WireError
         || extra_len > extra_max
         || (count != 0 && !matches!(code, codes::APPENDED | codes::APPENDED_WITH_RESULT))
     {
-        return Err(WireError::Field("unused parts of an answer"));
+        return Err(WireError::Field("unused fields of a response"));
     }
     let position = Position::new(Index(a), Generation(b));
     let response = match code {
@@ -374,7 +374,7 @@ fn decode_response(reader: &mut Reader<'_>) -> Result<DecodedResponse, WireError
             reason: WireReason::from_code(a).unwrap_or_default(),
             message: text(extra, "reason")?,
         }),
-        _ => return Err(WireError::Field("code of an answer")),
+        _ => return Err(WireError::Field("response code")),
     };
     Ok(DecodedResponse { request_id, response })
 }
@@ -409,7 +409,7 @@ pub fn decode_records(
     let (log_start, committed_end, recovery_epoch, sealed) =
         (reader.u64()?, reader.u64()?, reader.u64()?, reader.u64()?);
     if start > end || log_start > committed_end || sealed > 1 || !reader.is_empty() {
-        return Err(WireError::Field("offsets of an answer"));
+        return Err(WireError::Field("response offsets"));
     }
     let bounds = Bounds {
         start: Offset(log_start),

@@ -32,13 +32,13 @@ pub(crate) use summary::{summary_groups, visit_group};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FormatError {
     /// The input is too short.
-    #[error("cut short")]
+    #[error("truncated")]
     Short,
     /// The input does not begin with the structure's magic.
-    #[error("no magic")]
+    #[error("no magic number")]
     Magic,
     /// The checksum does not match.
-    #[error("checksum is {found:#010x}, computed {computed:#010x}")]
+    #[error("checksum mismatch (stored {found:#010x}, computed {computed:#010x})")]
     Checksum {
         /// The stored checksum.
         found: u32,
@@ -46,7 +46,7 @@ pub enum FormatError {
         computed: u32,
     },
     /// The checksum is valid but the version is unknown, so a newer version of Tidelog wrote the bytes.
-    #[error("format version {0} is not known to this version")]
+    #[error("unsupported format version {0}")]
     Version(u32),
     /// The checksum is valid but a field is out of range.
     #[error("field `{0}` is out of range")]

@@ -97,7 +97,7 @@ impl SummaryHeader {
         let (chunk, chunk_count) = (fields.u32()?, fields.u32()?);
         fields.expect_zeros::<4>()?;
         if chunk >= chunk_count {
-            return Err(FormatError::Field("piece"));
+            return Err(FormatError::Field("chunk"));
         }
         Ok(SummaryHeader {
             incarnation: Incarnation(fields.u64()?),

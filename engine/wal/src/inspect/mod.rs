@@ -8,6 +8,8 @@
 //!
 //! On a running node, the end of the log moves during the walk. A batch that is being written looks torn or suspect
 //! (see [`Classification`]), and a batch that looks corrupt is read a second time before it is reported.
+//!
+//! *Suspect* data is unreadable, and may be either a torn write or durable data that was corrupted later.
 
 mod before_checkpoint;
 mod record_files;

@@ -110,7 +110,7 @@ impl CheckpointSearch {
                         }
                         None => reason,
                     };
-                    tracing::warn!(lsn = batch_lsn.0, %reason, "a checkpoint is bad");
+                    tracing::warn!(lsn = batch_lsn.0, %reason, "skipping a corrupt checkpoint");
                     self.corrupt.push((batch_lsn, reason));
                 }
             }
@@ -210,7 +210,7 @@ pub(crate) fn load(
     let first_page = read_at(disk, segments, batch_lsn, PAGE_BYTES)?;
     let header = match BatchHeader::decode(&first_page) {
         Ok(header) if header.lsn == batch_lsn && header.incarnation == incarnation => header,
-        Ok(_) => return invalid("another batch lies where its last one should"),
+        Ok(_) => return invalid("found a different batch at the position of its last batch"),
         Err(error) => return Ok(Err(format!("its last batch: {error}"))),
     };
     let bytes = read_at(disk, segments, batch_lsn, (header.total_len as usize).min(BATCH_BYTES_MAX))?;
@@ -228,9 +228,9 @@ pub(crate) fn load(
             end
         }
         Some(Err(error)) if error.is_newer() => return Err(newer_format_error(error)),
-        Some(Err(error)) => return Ok(Err(format!("its end: {error}"))),
-        Some(Ok(_)) => return invalid("its end is another one's"),
-        None => return invalid("its last batch has no end of a checkpoint"),
+        Some(Err(error)) => return Ok(Err(format!("its end record: {error}"))),
+        Some(Ok(_)) => return invalid("its end record belongs to another checkpoint"),
+        None => return invalid("its last batch has no checkpoint end record"),
     };
     // The checkpoint's chunks may have been reclaimed, which is not corruption.
     if is_reclaimed(segments, end.lsn) {
@@ -257,13 +257,16 @@ pub(crate) fn load(
                 content.extend_from_slice(payload);
             }
             Ok(_) => {
-                return Ok(Err(format!("another record lies where its chunk {} should", chunk_index + 1)));
+                return Ok(Err(format!(
+                    "found a different record at the position of its chunk {}",
+                    chunk_index + 1
+                )));
             }
             Err(error) => return Ok(Err(format!("its chunk {}: {error}", chunk_index + 1))),
         }
     }
     if content.len() as u64 != end.bytes || crc32c::crc32c(&content) != end.crc {
-        return invalid("its chunks are not those of its end");
+        return invalid("its chunks do not match the length or checksum in its end record");
     }
     let content = match checkpoint::decode(&content) {
         Ok(content) => content,

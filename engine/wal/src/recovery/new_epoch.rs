@@ -219,7 +219,8 @@ impl WalOpener<'_, '_> {
         }
         // A reset discards a partition's entries, so the records before the partition's last reset need no rewrite,
         // except for its hard state. A snapshot point is a reset too, but the replica is still the one that joined, so
-        // its membership record is preserved.
+        // its membership record is preserved. A snapshot point is the last entry before the retained log, together with
+        // the log's state at that entry.
         let resets = last_records_of_kinds(&batches, &RESET_KINDS);
         let membership_changes = last_records_of_kinds(&batches, &[RecordKind::Joined, RecordKind::Left]);
         // Preserve the last `Joined` record, so that the WAL still says which replica has left.

@@ -28,6 +28,8 @@
 //! batch that the WAL continues after goes through the same queue of unconfirmed batches as the valid batches. It stays
 //! in place only if the footer that describes it stays too, because the next recovery would otherwise not know its
 //! contents.
+//!
+//! A *control record* is a WAL record that is not a log entry, such as a vote or a truncation.
 
 use crate::batch::frozen::BatchLink;
 use crate::error::{Classification, Finding, OpenError};

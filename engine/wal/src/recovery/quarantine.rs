@@ -51,7 +51,8 @@ fn create_copy(
     disk.run(Op::SyncDir { path: options.dir.clone() })?;
     let epoch = scanner.current_source().map_or(0, |s| s.header.epoch);
     let path = dir.join(format!("{epoch:016x}-{:016x}.bytes", invalid_batch.lsn.0));
-    // Make room for the new file. The names begin with the WAL epoch and the LSN, so the oldest files sort first.
+    // Make room for the new file. The names begin with the WAL epoch and the LSN, so the oldest files sort first. A WAL
+    // epoch lasts from one open of the WAL to the next.
     let names = disk.list(&dir)?;
     for name in names.iter().take((names.len() + 1).saturating_sub(FILES_MAX)) {
         disk.run(Op::Remove { path: dir.join(name) })?;

@@ -102,6 +102,6 @@ fn unexpected_output(operation: &'static str, path: &Path) -> IoError {
         kind: IoErrorKind::Other,
         operation,
         subject: path.display().to_string(),
-        message: "the back-end answered with something else".into(),
+        message: "the I/O backend returned an unexpected result".into(),
     }
 }

@@ -79,7 +79,7 @@ impl RecordWalk {
             if unread_bytes.len() < self.bytes_needed.min(bytes_to_end) {
                 // If not even the first record is complete, reading again would make no progress.
                 if self.lsn == start {
-                    self.stop("the file is cut short".into());
+                    self.stop("the file is truncated".into());
                 }
                 return;
             }

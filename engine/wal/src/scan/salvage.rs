@@ -8,6 +8,8 @@
 //!
 //! The salvaged items are in the order of the spans. A partition's log can be replayed in that order, because a span of
 //! entries never extends across a truncation.
+//!
+//! A *control record* is a WAL record that is not a log entry, such as a vote or a truncation.
 
 use crate::format::{BATCH_HEADER_BYTES, Span};
 use std::collections::BTreeMap;
@@ -26,7 +28,8 @@ pub struct LostEntries {
     /// Whether their write is not known to have become durable, and so may have been incomplete.
     pub suspect: bool,
     /// The kind of a single entry that has [a span of its own](Span::kind), and otherwise `Data`. Among suspect
-    /// entries, only a membership change is guaranteed to keep its kind.
+    /// entries, only a membership change is guaranteed to keep its kind. Suspect data is unreadable, and may be either
+    /// a torn write or durable data that was corrupted later.
     pub kind: RecordKind,
 }
 
@@ -43,7 +46,8 @@ pub(crate) enum SalvagedContent {
     /// A control record, rebuilt from its span.
     Control(RecordHeader),
     /// A control record with a payload, at `offset` in the batch: a snapshot point, or the `Created` record of a
-    /// partition. If the payload is corrupt, `record` has none.
+    /// partition. If the payload is corrupt, `record` has none. A snapshot point is the last entry before the retained
+    /// log, together with the log's state at that entry.
     ControlWithPayload { offset: usize, record: RecordHeader },
     /// An entry at `offset` in the batch. If `moved`, it is the newest copy of an entry that is already in the log.
     Entry { offset: usize, record: RecordHeader, moved: bool },

@@ -833,7 +833,7 @@ impl SegmentAllocator {
             AllocatorJob::SyncReclaimedName { .. } | AllocatorJob::SyncRemoval { .. } => {
                 "syncing the directory"
             }
-            _ => "making a segment",
+            _ => "creating a segment",
         };
         JobOutcome::Failed(WalError { file: path, offset: 0, operation, error })
     }

@@ -28,7 +28,7 @@ pub(crate) enum Layout {
 pub(crate) struct SegmentStats {
     pub(crate) layout: Layout,
     /// The total size of the entries that were written to the file, in bytes. For a segment of an earlier WAL epoch,
-    /// some entries may not be counted.
+    /// some entries may not be counted. A WAL epoch lasts from one open of the WAL to the next.
     pub(crate) stored_bytes: u64,
     /// The bytes that would be live if the file had no garbage.
     pub(crate) capacity_bytes: u64,

@@ -36,7 +36,7 @@ pub(crate) struct InvalidBatch<'b> {
 }
 
 /// The payload of a snapshot point or a `Created` record, or `None` if it is corrupt, in which case salvage leaves it
-/// empty.
+/// empty. A snapshot point is the last entry before the retained log, together with the log's state at that entry.
 fn intact_payload(payload: &[u8]) -> Option<&[u8]> {
     (!payload.is_empty()).then_some(payload)
 }
@@ -185,13 +185,13 @@ impl ReplayedState {
         let log = self.partitions.get_or_create(record.partition);
         if moved {
             if record.index < log.low_water || log.generation_at(record.index) != Some(record.generation) {
-                return Err("a moved entry is not one of the log: entries are lost");
+                return Err("a relocated entry is not in the log: entries are lost");
             }
             log.relocate(record, lsn, batch_lsn, &mut self.files);
             replay.moved(record.partition, &record.meta(), payload);
         } else {
             if record.index != log.last.index.next() || record.prev_generation != log.last.generation {
-                return Err("an entry does not follow the one before it: entries are lost");
+                return Err("an entry does not follow the previous entry: entries are lost");
             }
             let bytes = record.record_bytes() as u32; // a record's length fits in `u32`
             log.append(record.position(), Boundary::before(record), lsn, bytes, batch_lsn, &mut self.files);
@@ -235,7 +235,9 @@ impl ReplayedState {
             RecordKind::Truncate => {
                 if record.index > log.last.index || log.generation_at(record.index) != Some(record.generation)
                 {
-                    return Err(Some("a truncation does not keep an entry of the log: entries are lost"));
+                    return Err(Some(
+                        "a truncation refers to an entry that is not in the log: entries are lost",
+                    ));
                 }
                 if record.index < log.high_water {
                     return Err(Some("a truncation goes below the high-water mark"));
@@ -256,14 +258,16 @@ impl ReplayedState {
             }
             RecordKind::LowWater => {
                 if record.index < log.low_water || record.index > log.last.index.next() {
-                    return Err(Some("a low-water mark goes back or beyond the log's end"));
+                    return Err(Some("a low-water mark decreases, or is past the end of the log"));
                 }
                 log.trim(record.index, &mut self.files);
                 replay.low_water(record.partition, log.low_water);
             }
             RecordKind::SnapshotMark => {
                 if record.index > log.last.index {
-                    return Err(Some("a snapshot mark names no entry of the log: entries are lost"));
+                    return Err(Some(
+                        "a snapshot mark refers to an entry that is not in the log: entries are lost",
+                    ));
                 }
                 log.snapshot = record.position();
                 replay.snapshot_mark(record.partition, log.snapshot);
@@ -274,11 +278,13 @@ impl ReplayedState {
                     lost_entries_range(record).filter(|(first, _)| *first == log.last.index.next())
                 else {
                     return Err(Some(
-                        "lost entries do not follow the one before them: other entries are lost",
+                        "a range marked as lost does not follow the previous entry: other entries are lost as well",
                     ));
                 };
                 if generation < log.last.generation {
-                    return Err(Some("lost entries of an older generation than the one before them"));
+                    return Err(Some(
+                        "a range marked as lost has an older generation than the previous entry",
+                    ));
                 }
                 log.append_corrupt(first, Position::new(last, generation), batch_lsn, &mut self.files);
                 let kind = match record.kind {
@@ -290,12 +296,14 @@ impl ReplayedState {
             RecordKind::LostCopies => {
                 let (partition, generation) = (record.partition, record.generation);
                 let Some((first, last)) = lost_entries_range(record) else {
-                    return Err(Some("lost copies of no entries"));
+                    return Err(Some("a record of lost copies has an invalid index range"));
                 };
                 for index in first.0..=last.0 {
                     let index = Index(index);
                     if log.generation_at(index) != Some(generation) {
-                        return Err(Some("a lost copy of an entry that is not in the log: entries are lost"));
+                        return Err(Some(
+                            "a record of lost copies refers to an entry that is not in the log: entries are lost",
+                        ));
                     }
                     if index >= log.low_water {
                         log.mark_corrupt(Position::new(index, generation), batch_lsn, &mut self.files);
@@ -317,14 +325,16 @@ impl ReplayedState {
             RecordKind::Removed => replay.removed(record.partition, record.position()),
             RecordKind::SnapshotPoint => {
                 if record.index <= log.high_water {
-                    return Err(Some("a base replaces entries at or below the high-water mark"));
+                    return Err(Some("a snapshot point replaces entries at or below the high-water mark"));
                 }
                 log.restart_after(record.position(), &mut self.files);
                 replay.snapshot_point(record.partition, record.position(), false, intact_payload(payload));
             }
             RecordKind::KnownSnapshotPoint => {
                 if record.index > log.last.index || record.index.next() < log.low_water {
-                    return Err(Some("a base names no entry of the log: entries are lost"));
+                    return Err(Some(
+                        "a snapshot point refers to an entry that is not in the log: entries are lost",
+                    ));
                 }
                 log.trim_through(record.index, &mut self.files);
                 replay.snapshot_point(record.partition, record.position(), true, intact_payload(payload));
@@ -413,7 +423,7 @@ impl ReplayedState {
                             return Err(inconsistent(
                                 0,
                                 index,
-                                "a lost copy of an entry that is not in the log",
+                                "a lost copy belongs to an entry that is not in the log",
                             ));
                         }
                         let older_copy_lsn = match log.find(index) {
@@ -438,7 +448,7 @@ impl ReplayedState {
                         first == log.last.index.next() && generation >= log.last.generation && first <= last;
                     if !follows {
                         let reason =
-                            "a lost entry does not follow the one before it: other entries are lost as well";
+                            "a lost entry does not follow the previous entry: other entries are lost as well";
                         return Err(inconsistent(0, first, reason));
                     }
                     let lost = LostEntries { first, last, generation, suspect, kind: *kind };
@@ -506,7 +516,7 @@ fn decode_error((file, offset): (&Path, u64), record: &RecordHeader, error: &For
             description: format!("a record of kind {kind:?}: {error}"),
         };
     }
-    let reason = "not the end of a checkpoint";
+    let reason = "invalid checkpoint end record";
     OpenError::Inconsistent { file, offset, partition, index, description: reason }
 }
 

@@ -1,4 +1,7 @@
 //! The callbacks through which a caller rebuilds its state while the WAL is recovered.
+//!
+//! The WAL can hold several copies of one entry, because repairs and garbage collection write an entry again at the end
+//! of the WAL. The newest copy is the one that counts.
 
 use crate::scan::salvage::LostEntries;
 use tidelog_types::{EntryMeta, Generation, Index, NodeId, PartitionId, Position};
@@ -78,8 +81,11 @@ pub trait Replay {
         let _ = (partition, last_covered);
     }
     /// Whether recovery may continue. This is called once, after the last record and before the WAL is modified.
-    /// Rewriting the tail can turn corrupt entries into suspect ones (possibly torn writes), so a caller without peers
-    /// must return `false` here if it needs those entries.
+    ///
+    /// Recovery then rewrites the WAL's tail (the last batches, which are not known to be durable) into a new segment.
+    /// An entry that is reported as certainly corrupt now may afterwards be only *suspect*, which means that it could
+    /// be a torn write that was never acknowledged. The loss would then go unnoticed, so a caller that needs such an
+    /// entry and has no peer to repair it from must return `false` here.
     fn allows_recovery(&mut self) -> bool {
         true
     }

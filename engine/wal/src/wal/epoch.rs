@@ -5,6 +5,8 @@
 //! into the growing batch (the next batch to be written) like any others, and update the index with their new LSNs.
 //! They count as control records, so they may use the whole batch. None of this takes effect until the last batch of
 //! the recovery is durable.
+//!
+//! A *control record* is a WAL record that is not a log entry, such as a vote or a truncation.
 
 use super::Wal;
 use crate::batch::builder::RecordPlacement;

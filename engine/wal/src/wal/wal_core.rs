@@ -7,7 +7,8 @@
 //!
 //! A *prepared* segment is preallocated but not yet in use: either the next segment or a *spare*. Disk space is *tight*
 //! when a full set of prepared segments would no longer fit. A record's [`RecordClass`] decides whether it may use the
-//! space that is reserved in each batch and among the prepared segments.
+//! space that is reserved in each batch and among the prepared segments. A *control record* is a WAL record that is not
+//! a log entry, such as a vote or a truncation.
 
 use super::bad_files::{BadFile, BadFiles, is_access_error};
 use super::disk_pressure::DiskPressure;

@@ -59,7 +59,8 @@ impl BatchWrites {
         self.growing_since.get_or_insert(now);
     }
 
-    /// Registers a submitted batch. Returns whether it carries a ticket.
+    /// Registers a submitted batch. Returns whether it carries a ticket. A ticket is the sequence number of a WAL
+    /// write, by which the WAL reports the write as durable.
     #[inline]
     pub(super) fn register(
         &mut self,

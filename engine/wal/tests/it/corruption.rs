@@ -12,7 +12,8 @@
 //! are *unknown*, recovery fails. The unreadable entries of corrupt and suspect batches are *lost*: they keep their
 //! positions in the log until a peer repairs them.
 //!
-//! Each recovery begins a new *WAL epoch* in a new segment. `verify` predicts the result of recovery offline.
+//! Each recovery begins a new *WAL epoch* in a new segment. `verify` predicts the result of recovery offline. A
+//! *control record* is a WAL record that is not a log entry, such as a vote or a truncation.
 
 use crate::common;
 use crate::common::{ModelHarness, NODE, no_checkpoint_options, segments};

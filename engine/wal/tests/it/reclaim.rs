@@ -5,6 +5,8 @@
 //! only if neither of them needs it. *Spares* are files that are kept ready to become segments. On a full disk, the
 //! last spares are a *reserve* for control records, checkpoints and recovery. The *scrubber* reads the WAL in the
 //! background to find corruption.
+//!
+//! A *control record* is a WAL record that is not a log entry, such as a vote or a truncation.
 
 use crate::common::scripts::append_and_trim;
 use crate::common::{DIR, ModelHarness, NODE, batches, checkpoints, tiny_options};

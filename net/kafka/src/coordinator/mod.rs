@@ -33,7 +33,9 @@ const BYTES_MAX: usize = 32 << 20;
 const REWRITE_AFTER_RECORDS: u64 = 16 << 10;
 /// How long an empty group without offsets is retained. This is also the longest interval between two *sweeps*, the
 /// scans of all groups for expired offsets.
-const EMPTY_RETENTION_MS: u64 = 600_000;
+const EMPTY_GROUP_RETENTION_MS: u64 = 600_000;
+/// How long after its commit an offset is retained even if its topic has been deleted or recreated.
+const ORPHANED_OFFSET_RETENTION_MS: u64 = 600_000;
 
 /// The loaded coordinator, if any, for each partition of `__consumer_offsets`.
 #[derive(Default)]
@@ -172,7 +174,7 @@ impl Coordinator {
         while self.is_active() {
             let cx = Context { now: node.now(), wall_ms: node.time.wall_ms(), available_bytes: 0 };
             let is_sweep_due = cx.wall_ms.abs_diff(last_sweep_ms)
-                >= EMPTY_RETENTION_MS.min(node.options.offsets_retention.as_millis() as u64);
+                >= EMPTY_GROUP_RETENTION_MS.min(node.options.offsets_retention.as_millis() as u64);
             let catalog = if is_sweep_due {
                 last_sweep_ms = cx.wall_ms;
                 Some(node.fresh_catalog().await)
@@ -308,22 +310,22 @@ impl GroupTable {
     }
 }
 
-/// Deletes the group if it has had no members and no commits for `retention`, and otherwise drops its offsets of
-/// deleted topics.
+/// Deletes the group if it has had no members and no commits for `retention`, or for `EMPTY_GROUP_RETENTION_MS` if it
+/// has no offsets either. Otherwise drops its offsets of deleted topics.
 fn expire(group: &mut Group, cx: Context, catalog: &Catalog, retention: Duration) {
     let (age_ms, stored) = (|time_ms| cx.wall_ms.saturating_sub(time_ms), &group.stored);
     let last_used_ms =
         stored.offsets.values().map(|commit| commit.time_ms).fold(stored.membership.time_ms, u64::max);
     if group.is_empty()
         && age_ms(last_used_ms)
-            >= if stored.offsets.is_empty() { EMPTY_RETENTION_MS } else { retention.as_millis() as u64 }
+            >= if stored.offsets.is_empty() { EMPTY_GROUP_RETENTION_MS } else { retention.as_millis() as u64 }
     {
         return group.delete();
     }
     // An offset is dropped only if an up-to-date catalog shows that its topic was deleted or recreated.
     let orphaned_offsets = stored.offsets.iter().filter(|((topic, _), commit)| {
         catalog.is_fresh
-            && age_ms(commit.time_ms) >= EMPTY_RETENTION_MS
+            && age_ms(commit.time_ms) >= ORPHANED_OFFSET_RETENTION_MS
             && catalog.topic(topic).is_none_or(|log| log.topic_id() != commit.topic)
     });
     Vec::from_iter(orphaned_offsets.map(|(key, _)| GroupRecord::Offset(key.clone(), None)))

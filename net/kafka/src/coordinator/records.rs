@@ -188,7 +188,8 @@ pub fn read_groups(partition: &Partition) -> tidelog_node::Pending<BTreeMap<Stri
                 Ok((group, change)) => groups.entry(group).or_default().apply(change),
                 Err(_) => {
                     let reason = format!(
-                        "the record at offset {} of the groups' log is not of this version: upgrade this program",
+                        "the record at offset {} of the consumer groups log has an unknown format: upgrade Tidelog on \
+                         this node",
                         record.offset
                     );
                     return Err(RequestError::invalid(InvalidReason::Batch, reason).into());

@@ -81,7 +81,7 @@ pub(crate) async fn find_coordinator(
         // Key type 0 is a consumer group, and 1 is a transactional ID.
         if request.key_type != 0 {
             return Err(Code::TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-                .with_message("Tidelog has no transactions: leave transactional.id out"));
+                .with_message("Tidelog does not support transactions: unset transactional.id"));
         }
         client.require(DESCRIBE_GROUP, &request.key)?;
         if gateway.node.catalog().topic(LogName::GROUPS).is_none() {

@@ -98,7 +98,7 @@ impl PortGate {
         self.accounts.set_limits(client.account, self.gate.account_limits(&client.caller));
         match (&client.caller.permissions, self.gate.current_map()) {
             (CallerPermissions::Trusted, _) | (_, Some(_)) => Ok(()),
-            _ => Err(metadata_not_ready("the newest rights of clients").to_string()),
+            _ => Err(metadata_not_ready("the latest client permissions").to_string()),
         }
     }
 
@@ -119,7 +119,7 @@ impl PortGate {
         self.audit_rejection(
             Some(client),
             client.caller.remote,
-            &format!("a Kafka request needs the right {grant}"),
+            &format!("a Kafka request requires the permission {grant}"),
         );
     }
 

@@ -165,7 +165,7 @@ impl AccessGate {
             (CallerPermissions::Client(old_account), CallerPermissions::Client(account))
                 if !old_account.grants.is_subset(&account.grants) =>
             {
-                return Err(format!("client {} has lost a right: connect again", account.name));
+                return Err(format!("client {} had a permission revoked: reconnect", account.name));
             }
             (_, permissions) => caller.permissions = permissions,
         }
@@ -179,7 +179,8 @@ impl AccessGate {
                 let is_member =
                     key.is_some() && (key == self.local_key || self.allowlist.directory(node, key).is_some());
                 return is_member.then_some(CallerPermissions::Trusted).ok_or_else(|| {
-                    format!("the certificate of node {node} counts only for the running member with that id: use that of a client")
+                    format!("the certificate of node {node} can only be used by the running member with that id: use \
+                         a client certificate")
                 });
             }
             Some(VerifiedIdentity { principal: Principal::Client(name), .. }) => name,
@@ -242,7 +243,7 @@ impl AccessGate {
             }
             (CallerPermissions::Trusted, _) => true,
             (CallerPermissions::Unknown, _) | (_, None) => {
-                return Err(metadata_not_ready("the newest rights of clients"));
+                return Err(metadata_not_ready("the latest client permissions"));
             }
             (CallerPermissions::Client(account), _)
                 if account.has_permission(PermissionKind::Admin, None) =>
@@ -373,7 +374,7 @@ fn check_permissions(
         GrantSubject::Partition(id) if name.is_none() && is_allowed => match map.lifecycle(id) {
             PartitionLifecycle::Deleted => return Err(RequestError::LogDeleted),
             PartitionLifecycle::Live => PermissionKind::Admin, // the consistent core's own log
-            _ => return Err(metadata_not_ready("the log of this partition")),
+            _ => return Err(metadata_not_ready("this partition's metadata")),
         },
         _ if is_allowed => return Ok(()),
         _ => requirement.permissions[0],
@@ -392,9 +393,11 @@ fn check_permissions(
     } else {
         String::new()
     };
-    let alternatives = if requirement.permissions.len() > 1 { ", and the others that would do" } else { "" };
+    let alternatives =
+        if requirement.permissions.len() > 1 { " (or an alternative that allows this)" } else { "" };
     let reason = format!(
-        "client {} may not {}{partition_suffix}: it lacks the right {grant}{alternatives}. An admin can give it with `tidelog acl grant`",
+        "client {} may not {}{partition_suffix}: missing permission {grant}{alternatives}. An admin can grant it with \
+         `tidelog acl grant`",
         account.name, requirement.verb
     );
     Err(RequestError::Denied { reason })
@@ -418,7 +421,7 @@ fn truncated_name(bytes: &[u8]) -> String {
 fn metadata_not_ready(missing: &str) -> RequestError {
     RequestError::unavailable(
         UnavailableReason::Other,
-        format!("it has not learned {missing} from the consistent core yet"),
+        format!("this node has not received {missing} from the consistent core yet"),
     )
 }
 

@@ -139,7 +139,7 @@ fn for_command(command: Command, map: Option<&PartitionMap>) -> Requirement {
             .urgent(),
         Command::Revoke(_) => Requirement {
             audit_policy: AuditPolicy::ForAdmins,
-            ..require("end a lease", &[WriteResources], GrantSubject::Any).urgent()
+            ..require("revoke a lease", &[WriteResources], GrantSubject::Any).urgent()
         },
         // A log that starts out fully suspended is the target of a restore from a backup.
         Command::CreateLog { spec, .. } | Command::CreateTopic { spec, .. }
@@ -160,23 +160,25 @@ fn for_command(command: Command, map: Option<&PartitionMap>) -> Requirement {
             require_owner("alter a log", GrantSubject::Log(log), partition_count(log))
         }
         Command::SealLog { log } => require_owner("seal a log", GrantSubject::Log(log), 0),
-        Command::RecordBackup { .. } => require_admin("note a backup"),
+        Command::RecordBackup { .. } => require_admin("record a backup"),
         Command::RestoreKey { .. } => {
             Requirement { audit_policy: AuditPolicy::Once, ..require_admin("restore") }
         }
-        Command::RestoreOwner { .. } => require_admin("restore an owner"),
+        Command::RestoreOwner { .. } => require_admin("restore a log's owner"),
         Command::Drain { .. } => require_admin("drain a node"),
-        Command::SetMaintenance { .. } => require_admin("announce a maintenance"),
-        Command::SetClusterSettings { .. } => require_admin("change the settings of the cluster"),
+        Command::SetMaintenance { .. } => require_admin("announce maintenance"),
+        Command::SetClusterSettings { .. } => require_admin("change cluster settings"),
         Command::Remove { .. } => require_admin("remove a node"),
-        Command::Move { .. } | Command::CancelMove(_) | Command::Freeze(_) => require_admin("direct moves"),
-        Command::NameOrphans { .. } => require_admin("name orphans"),
-        Command::ForgetStateMachine(_) => require_admin("give up a state"),
+        Command::Move { .. } | Command::CancelMove(_) | Command::Freeze(_) => {
+            require_admin("manage partition moves")
+        }
+        Command::NameOrphans { .. } => require_admin("assign orphaned partitions to a log"),
+        Command::ForgetStateMachine(_) => require_admin("give up a state machine's state"),
         Command::Skip(_) => require_admin("skip an entry"),
         Command::Account {
             change: AccountChange::Grant(grants) | AccountChange::Withdraw(grants), ..
-        } if grants.len() > GRANTS_MAX => forbidden("change more grants than a client can have"),
-        Command::Account { .. } => require_admin("change rights or quotas"),
+        } if grants.len() > GRANTS_MAX => forbidden("change more grants at once than the per-client limit"),
+        Command::Account { .. } => require_admin("change permissions or quotas"),
         Command::ReportMembers(_)
         | Command::Plan(_)
         | Command::NodeLeft(_)
@@ -195,7 +197,7 @@ fn for_command(command: Command, map: Option<&PartitionMap>) -> Requirement {
         | Command::Admit { .. }
         | Command::ConfirmMoves(_)
         | Command::ReportStateMachines { .. }
-        | Command::ReportCommittedState(_) => forbidden("send a command of the nodes"),
+        | Command::ReportCommittedState(_) => forbidden("send an internal node command"),
     }
 }
 
@@ -206,7 +208,7 @@ fn for_query(query: Query, map: Option<&PartitionMap>) -> Requirement {
     match query {
         // Real keys are never empty. A watch starts with this query to get the current version.
         Query::Get(key) if key.is_empty() => {
-            require("ask for the version of the keys", &[ReadKeys], GrantSubject::Any)
+            require("read the key store version", &[ReadKeys], GrantSubject::Any)
         }
         Query::Get(key) => require("read keys", &[ReadKeys], named(key)),
         Query::List { prefix, .. } => {
@@ -232,14 +234,14 @@ fn for_query(query: Query, map: Option<&PartitionMap>) -> Requirement {
             require("open a log", SEE_LOG, GrantSubject::Log(log))
                 .with_work_us(describe_work_us(map.and_then(|map| map.log(log))))
         }
-        Query::LastGrowthVersion => require("ask for added partitions", ANY_PERMISSION, GrantSubject::Any),
+        Query::LastGrowthVersion => require("check for added partitions", ANY_PERMISSION, GrantSubject::Any),
         Query::Logs { .. } => require("list the logs", &[Observe], GrantSubject::Any).with_work_us(LIST_US),
         Query::Partitions(_) | Query::Nodes(_) | Query::FullNodes | Query::Lifecycles(_) => {
             see_map().with_work_us(LIST_US)
         }
         Query::Progress(_) => see_map().with_work_us(map.map_or(0, |map| map.partition_count() as u64 / 16)),
         Query::Accounts(_) => {
-            Requirement { audit_policy: AuditPolicy::Once, ..require_admin("list rights and quotas") }
+            Requirement { audit_policy: AuditPolicy::Once, ..require_admin("list permissions and quotas") }
         }
     }
 }

@@ -205,7 +205,7 @@ impl ClientConnection {
                 let bytes = page.records.iter().map(Bytes::len).sum();
                 if bytes > APPEND_BYTES_MAX {
                     let reason =
-                        format!("an answer of {bytes} bytes is over the limit of {APPEND_BYTES_MAX}");
+                        format!("a response of {bytes} bytes exceeds the limit of {APPEND_BYTES_MAX}");
                     return self.queue_small_response(request_id, &failure(reason));
                 }
                 let (fields, meta) = records_head(request_id, &page);
@@ -218,7 +218,10 @@ impl ClientConnection {
             Ok(Reply::Status(status)) => match encode_status(&status) {
                 Some(json) => LargeResponse::Status { request_id, json },
                 None => {
-                    let reason = format!("the status of {} partitions is too large", status.partitions.len());
+                    let reason = format!(
+                        "the status response for {} partitions is too large",
+                        status.partitions.len()
+                    );
                     return self.queue_small_response(request_id, &failure(reason));
                 }
             },

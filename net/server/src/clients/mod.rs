@@ -223,7 +223,8 @@ impl ClientServer {
             && !self.evict(cx, account)
         {
             rejection = Some(format!(
-                "node {} has reached its limit of {} client connections (limits.client_connections), and none of them is idle or beyond its client's share",
+                "node {} has reached its limit of {} client connections (limits.client_connections), and none can be \
+                 evicted, because none is idle or exceeds its client's share",
                 local_hello.node,
                 self.clients.len()
             ));
@@ -310,8 +311,13 @@ impl ClientServer {
             return false;
         };
         let reason = match idle_since {
-            Some(since) => format!("closed for a new connection, because it was idle for the longest time ({} s)", now.since(since).as_secs()),
-            None => "closed for a new connection, because this client has more than its share of limits.client_connections".into(),
+            Some(since) => format!(
+                "connection closed to make room for a new one, because it was idle the longest ({} s)",
+                now.since(since).as_secs()
+            ),
+            None => "connection closed to make room for a new one, because this client exceeds its share of \
+                 limits.client_connections"
+                .into(),
         };
         self.accounts.record_throttle(evicted_account, Limit::Connections);
         cx.connections.reject(cx.io, key, RejectionCode::TooManyConnections, &reason);
@@ -450,7 +456,7 @@ impl ClientServer {
         let (account, client_ref) = (client.account, |request| ClientRef { connection: key.0, request });
         if header.kind == FrameKind::Cancel {
             let [request_id, 0, 0, 0, 0] = header.fields else {
-                return Err(WireError::Field("unused fields of a cancel"));
+                return Err(WireError::Field("unused fields of a cancel request"));
             };
             match client.requests.pending.cancel(request_id) {
                 Some(Cancelled::AtShard(request)) => {
@@ -901,7 +907,7 @@ impl ClientServer {
         // This timeout also applies to a connection that is waiting for memory, because the clients that hold the
         // memory may be stuck too.
         if is_frame_overdue && (pipe.is_receiving() || *pause_reason == PauseReason::UploadMemory) {
-            return Some("a frame was not completed in time");
+            return Some("timed out waiting for the rest of a frame");
         }
         if since_received >= limits.idle_timeout
             && requests.in_flight() == 0
@@ -910,7 +916,7 @@ impl ClientServer {
             return Some("idle");
         }
         if since_sent >= limits.send_timeout && pipe.is_sending() {
-            return Some("the client does not read its responses");
+            return Some("the client is not reading its responses");
         }
         let is_memory_needed = || {
             self.wait_queues
@@ -919,7 +925,7 @@ impl ClientServer {
         };
         if since_sent >= limits.memory_pressure_send_timeout && pipe.is_sending() && is_memory_needed() {
             return Some(
-                "the client does not read its responses, and the memory is needed for other clients",
+                "the client is not reading its responses, and the memory is needed for other clients",
             );
         }
         // A client that is waiting for memory gets a keepalive too. The write also detects whether it is still

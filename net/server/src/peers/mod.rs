@@ -249,7 +249,7 @@ impl PeerNetwork {
                     // The peer considers the channel established but this node does not, so a hello was lost.
                     tracing::debug!(
                         node = channel.node().map(NodeId::get),
-                        "message before the channel is up; connection closed"
+                        "received a message before the handshake completed; connection closed"
                     );
                     self.close(cx, key);
                     break;
@@ -328,7 +328,7 @@ impl PeerNetwork {
             cx,
             key,
             RejectionCode::ProtocolViolation,
-            &format!("a message that no correct node sends: {reason}"),
+            &format!("protocol violation: {reason}"),
         );
         let (now, random) = (cx.io.clock().now, cx.io.random());
         if let Some(peer) = self.peers.get_mut(&endpoint) {
@@ -577,7 +577,10 @@ impl PeerNetwork {
         let node = received.hello.node;
         if let Some(identity) = cx.connections.identity(key).filter(|identity| identity.node() != Some(node))
         {
-            let reason = format!("the certificate names {}, and the hello node {node}", identity.principal);
+            let reason = format!(
+                "the certificate is for {}, but the handshake claims to be from node {node}",
+                identity.principal
+            );
             let jitter = cx.connections.deny(cx.io, key, &reason);
             return self.remove(cx, key, jitter);
         }
@@ -591,7 +594,8 @@ impl PeerNetwork {
             channel.node().or(channel.dialled_node).filter(|expected_node| *expected_node != node);
         if let Some(expected_node) = expected_node {
             let reason = format!(
-                "node {expected_node} is looked for at {remote}, but node {node} answers there. If this lasts, correct [cluster] nodes"
+                "expected node {expected_node} at {remote}, but found node {node}. If this persists, correct \
+                 [cluster] nodes"
             );
             // The two nodes may have swapped addresses, so report this address as a hint for the node that responded.
             if received.hello.shard == 0
@@ -613,7 +617,10 @@ impl PeerNetwork {
         }
         let shard = ShardId(received.hello.shard);
         if channel.dialled_node.is_some() && channel.dialled_shard != shard {
-            let reason = format!("{remote} answers as shard {shard}, not {}", channel.dialled_shard);
+            let reason = format!(
+                "{remote} identifies as shard {shard}, but shard {} was expected",
+                channel.dialled_shard
+            );
             return self.reject(cx, key, node, RejectionCode::WrongShard, &reason);
         }
         let endpoint = (node, shard);
@@ -643,7 +650,8 @@ impl PeerNetwork {
             || received.to_process != 0 && received.to_process != channel.local_nonce;
         if is_other_process {
             let reason = format!(
-                "this hello was said to an earlier process of node {}, or by one of node {node}",
+                "stale handshake: it was sent to an earlier process of node {}, or by an earlier process of node \
+                 {node}",
                 local.node
             );
             return self.reject(cx, key, node, RejectionCode::Identity, &reason);
@@ -703,7 +711,7 @@ impl PeerNetwork {
     fn register(&mut self, cx: &mut NetContext<'_>, key: SlabKey, endpoint: PeerEndpoint) -> bool {
         let node = endpoint.0;
         if !self.ensure_peer(cx.io, endpoint) {
-            let reason = format!("node {} knows as many nodes as it can", self.options.node);
+            let reason = format!("node {} has reached its limit of known peers", self.options.node);
             self.reject(cx, key, node, RejectionCode::TooManyConnections, &reason);
             return false;
         }
@@ -726,11 +734,13 @@ impl PeerNetwork {
                         cx,
                         key,
                         RejectionCode::Duplicate,
-                        "another connection of this pair stays",
+                        "duplicate connection: another connection between these shards is kept",
                     );
                 } else {
                     let reason = format!(
-                        "node {} has a working connection to another process of node {node}, and refuses this one. If two processes run on the same data directory or on copies of it, stop one of them. After a restart of node {node} the old connection expires in {} ms",
+                        "node {} is already connected to another process of node {node}. If two processes use the \
+                         same data directory or copies of it, stop one of them. If node {node} just restarted, the \
+                         old connection expires in {} ms",
                         self.options.node,
                         timeout.as_millis()
                     );
@@ -742,7 +752,7 @@ impl PeerNetwork {
                 cx,
                 old_key,
                 RejectionCode::Duplicate,
-                "another connection of this pair stays",
+                "duplicate connection: another connection between these shards is kept",
             );
         }
         if let Some(peer) = self.peers.get_mut(&endpoint) {
@@ -820,7 +830,7 @@ impl PeerNetwork {
         // hello against it. The next connection carries the current hello.
         let is_stale = channel.has_sent_stale_hello && rejection.code == Some(RejectionCode::RolledBack);
         if channel.probe.is_some() {
-            return self.finish_probe(cx, key, Err(format!("it refuses this node: {}", rejection.reason)));
+            return self.finish_probe(cx, key, Err(format!("it rejects this node: {}", rejection.reason)));
         }
         self.close(cx, key);
         if is_stale || rejection.code == Some(RejectionCode::Duplicate) {
@@ -854,7 +864,7 @@ impl PeerNetwork {
                     Some(RejectionCode::Identity | RejectionCode::DuplicateProcess | RejectionCode::Denied)
                 ))
         {
-            let reason = format!("it refuses this node: {}", rejection.reason);
+            let reason = format!("it rejects this node: {}", rejection.reason);
             cx.events.push(TransportEvent::Rejected {
                 node,
                 reason,
@@ -880,14 +890,14 @@ impl PeerNetwork {
         let dialled_endpoint =
             self.channels.get(key).and_then(|channel| Some((channel.dialled_node?, channel.dialled_shard)));
         if cx.connections.is_new_warning(format!("node {peer_node}"), reason) {
-            tracing::warn!(%remote, reason, "peer refused");
+            tracing::warn!(%remote, reason, "peer rejected");
         }
         if dialled_endpoint.is_none() && cx.connections.identity(key).is_some() {
             cx.connections.audit_rejection(key, reason);
         }
         self.close_with_reason(cx, key, code, reason);
         if matches!(code, RejectionCode::Identity | RejectionCode::Replaced | RejectionCode::RolledBack) {
-            let reason = format!("this node refuses it: {reason}");
+            let reason = format!("this node rejects it: {reason}");
             cx.events.push(TransportEvent::Rejected { node: peer_node, reason, exclusion: None });
         }
         let (now, random) = (cx.io.clock().now, cx.io.random());
@@ -954,7 +964,7 @@ impl PeerNetwork {
                 cx,
                 probe,
                 address,
-                "the connection ended before the node said who it is",
+                "the connection closed before the handshake completed",
             );
         }
         let now = cx.io.clock().now;
@@ -990,7 +1000,7 @@ impl PeerNetwork {
         let (channel, connection) = (self.channels.get_mut(key)?, cx.connections.get(key)?);
         let (pipe, timeout) = (&connection.pipe, self.options.channel_timeout);
         if channel.probe.is_some() {
-            return (connection.age(now) >= timeout).then_some("no hello was received in time");
+            return (connection.age(now) >= timeout).then_some("timed out waiting for the handshake");
         }
         let peer_heartbeat_ms = channel.hello.as_ref().map_or(0, |hello| hello.heartbeat_ms);
         let peer_timeout = CHANNEL_TIMEOUT_HEARTBEATS
@@ -999,7 +1009,7 @@ impl PeerNetwork {
             return Some("nothing was received within the channel timeout");
         }
         if channel.lanes.shard_heartbeat_count() > SHARD_HEARTBEATS_MAX {
-            return Some("the peer does not read its messages");
+            return Some("the peer is not reading its messages");
         }
         if !channel.established
             && channel.hello.is_some()
@@ -1057,7 +1067,7 @@ impl PeerNetwork {
     ) {
         if !self.probes.has_room_for_admission() {
             let result =
-                Err(NotFound { is_retryable: true, reason: "too many nodes are being looked for".into() });
+                Err(NotFound { is_retryable: true, reason: "too many node lookups are in progress".into() });
             return self.deferred_events.push(TransportEvent::Probed { node, result });
         }
         self.start_probe(io, ProbePurpose::Admission { node, is_advertised }, address);
@@ -1149,7 +1159,9 @@ impl PeerNetwork {
                 cx.connections.mark_dirty(key);
             }
             Ok(_) => {}
-            Err(error) => on_probe_failed(cx, purpose, &address, &format!("nobody answers there: {error}")),
+            Err(error) => {
+                on_probe_failed(cx, purpose, &address, &format!("cannot connect to that address: {error}"))
+            }
         }
     }
 
@@ -1208,7 +1220,7 @@ impl PeerNetwork {
                 self.on_admission_response(cx, (node, is_advertised), &address, &hello);
             }
             _ if non_member.is_some() => {
-                on_probe_failed(cx, purpose, &address, "the node that answers there is no member");
+                on_probe_failed(cx, purpose, &address, "the node at that address is not a member");
             }
             ProbePurpose::DialBack(node) => {
                 let Some(peer_hello) =
@@ -1225,7 +1237,9 @@ impl PeerNetwork {
                     Some(advertised) => {
                         cx.events.push(TransportEvent::AddressUpdate(AddressUpdate::Registration(advertised)))
                     }
-                    None => on_probe_failed(cx, purpose, &address, "another process answers there"),
+                    None => {
+                        on_probe_failed(cx, purpose, &address, "a different process responds at that address")
+                    }
                 }
             }
             ProbePurpose::Seed(_) => {
@@ -1249,7 +1263,9 @@ impl PeerNetwork {
     ) {
         let Some(local) = &self.hello else { return };
         let result = match (validate_introduction(local, hello), hello.registration.clone()) {
-            _ if node != hello.node => Err(format!("node {} answers there, not node {node}", hello.node)),
+            _ if node != hello.node => {
+                Err(format!("found node {} at that address, not node {node}", hello.node))
+            }
             (Err(rejection), _) => Err(rejection.to_string()),
             (Ok(pending_directory), Some(registration))
                 if registration.address == *address && hello.shard == 0 =>
@@ -1259,9 +1275,9 @@ impl PeerNetwork {
             (Ok(_), Some(registration)) if !is_advertised && registration.is_dialable() => {
                 return self.probe_for_admission(cx.io, node, registration.address, true);
             }
-            (Ok(_), _) => {
-                Err(format!("node {node} states no address at which it answers: set its node.advertise"))
-            }
+            (Ok(_), _) => Err(format!(
+                "node {node} does not advertise a reachable address: set node.advertise on that node"
+            )),
         };
         cx.events.push(TransportEvent::Probed {
             node,

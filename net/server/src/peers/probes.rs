@@ -81,7 +81,9 @@ pub(super) fn on_probe_failed(
     match purpose {
         ProbePurpose::Admission { node, is_advertised } => {
             let reason = match is_advertised {
-                true => format!("node {node} states the address {address} (node.advertise), and {reason}"),
+                true => format!(
+                    "node {node} advertises the address {address} (node.advertise), which failed a check: {reason}"
+                ),
                 false => reason.to_owned(),
             };
             cx.events
@@ -90,7 +92,8 @@ pub(super) fn on_probe_failed(
         ProbePurpose::DialBack(node)
             if cx.connections.is_new_warning(format!("node {node} at {address}"), reason) =>
         {
-            tracing::warn!(%node, %address, reason, "a node states an address at which it is not reached, and the address is not adopted: check its node.advertise");
+            tracing::warn!(%node, %address, reason, "ignoring a node's advertised address because the node is not \
+                 reachable there: check its node.advertise");
         }
         ProbePurpose::DialBack(_) | ProbePurpose::Seed(_) => {
             tracing::debug!(%address, reason, "a probe has failed")

@@ -61,7 +61,7 @@ impl PeerHello {
         if found != local {
             return Err(WireError::PeerFormat { found, local });
         }
-        require(header.fields == HEADER_FIELDS, "unused fields of a hello")?;
+        require(header.fields == HEADER_FIELDS, "unused fields of a handshake")?;
         let (hello, _tail) = envelope::decode::<PeerHello>(FORMAT_VERSION, meta)?;
         hello.validate().map(|()| hello)
     }
@@ -69,8 +69,8 @@ impl PeerHello {
     fn validate(&self) -> Result<(), WireError> {
         let hello = &self.hello;
         require(hello.bootstrapped.as_ref().is_none_or(BootstrapRecord::is_valid), "cluster id or members")?;
-        require(hello.epoch_history.len() <= EPOCH_HISTORY_MAX, "number of openings")?;
-        require(hello.epoch_history.is_sorted_by_key(|wal_epoch| wal_epoch.epoch), "order of openings")?;
+        require(hello.epoch_history.len() <= EPOCH_HISTORY_MAX, "number of WAL epochs")?;
+        require(hello.epoch_history.is_sorted_by_key(|wal_epoch| wal_epoch.epoch), "order of WAL epochs")?;
         require(
             hello.shard < hello.shard_count.max(1) && hello.shard_count <= SHARDS_MAX,
             "number of shards",
@@ -81,10 +81,10 @@ impl PeerHello {
         require(hello.feature_level.max(hello.feature_level_used) <= FEATURE_LEVEL_MAX, "feature level")?;
         require(
             hello.registration.as_ref().is_none_or(|registration| registration.topology.is_valid()),
-            "site",
+            "topology",
         )?;
         require(self.known_nodes.len() <= KNOWN_NODES_MAX, "number of known nodes")?;
-        require(self.allowlist.is_valid(), "number of nodes on the roster")?;
+        require(self.allowlist.is_valid(), "size of the peer allowlist")?;
         let is_identity_valid = match self.is_introduction {
             true => {
                 hello.process_nonce == 0

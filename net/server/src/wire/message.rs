@@ -166,7 +166,7 @@ pub(super) fn decode_health(code: u64) -> Result<DiskHealth, WireError> {
         0 => Ok(DiskHealth::Steady),
         1 => Ok(DiskHealth::Deprioritized),
         2 => Ok(DiskHealth::Stalled),
-        _ => Err(WireError::Field("health of a disk")),
+        _ => Err(WireError::Field("disk health")),
     }
 }
 
@@ -182,7 +182,7 @@ fn take_addressed(slots: &mut &[u8]) -> Result<(AddressedMessage, usize), WireEr
         replicas = decode_replica_pair(slot)?;
         slot = take_slot(slots)?;
         if word(slot, 1) != partition {
-            return Err(WireError::Field("message behind its replicas"));
+            return Err(WireError::Field("partition of the message after a replica pair"));
         }
     }
     let (partition, share) =
@@ -208,7 +208,7 @@ fn word(slot: &[u8; SLOT_BYTES], index: usize) -> u64 {
 fn take_unshared(slots: &mut &[u8]) -> Result<AddressedMessage, WireError> {
     match take_addressed(slots)? {
         (addressed, 0) => Ok(addressed),
-        _ => Err(WireError::Field("share of a message")),
+        _ => Err(WireError::Field("payload length of a message")),
     }
 }
 
@@ -352,7 +352,8 @@ pub fn decode_fetched(mut meta: &[u8]) -> Result<AddressedMessage, WireError> {
 ///
 /// # Errors
 /// The iterator ends with an error at the first message that is neither an append nor a snapshot point, or whose share
-/// does not fit the payload.
+/// does not fit the payload. A snapshot point is the last entry before the retained log, together with the log's state
+/// at that entry.
 #[inline]
 pub fn decode_appends(
     meta: &[u8],
@@ -372,7 +373,7 @@ pub fn decode_appends(
         match slots.is_empty() {
             true if share == 0 => Ok((addressed, std::mem::take(&mut payload))),
             false if (1..payload.len()).contains(&share) => Ok((addressed, payload.split_to(share))),
-            _ => Err(WireError::Field("share of a message")),
+            _ => Err(WireError::Field("payload length of a message")),
         }
     })
 }

@@ -24,7 +24,7 @@ const _: () = assert!(
 );
 
 /// Returns the header fields of the frame. The first two, the sender's WAL epoch and last durable batch, are common to
-/// all frames between replicas.
+/// all frames between replicas. A WAL epoch lasts from one open of the WAL to the next.
 pub fn shard_heartbeat_fields(durable_position: [u64; 2], heartbeat: &ShardHeartbeat) -> [u64; 5] {
     [durable_position[0], durable_position[1], heartbeat.wal_epoch, heartbeat.number, heartbeat.acked_number]
 }
@@ -91,7 +91,7 @@ pub fn decode_shard_heartbeat(header: &FrameHeader, meta: &[u8]) -> Result<Shard
         });
     }
     if watermarks.len() > LEADER_WATERMARKS_MAX {
-        return Err(WireError::Field("marks of a shard heartbeat"));
+        return Err(WireError::Field("watermarks of a shard heartbeat"));
     }
     Ok(ShardHeartbeat { wal_epoch, number, acked_number, wall, disk, ended, watermarks, lease_promise })
 }

@@ -204,7 +204,7 @@ fn duplicate_process_is_rejected_while_first_is_alive() {
             .iter()
             .find(|(node, _)| *node == peer)
             .expect("each peer sends the reason for its rejection");
-        for part in ["a working connection to another process of node 2", "stop one of them"] {
+        for part in ["already connected to another process of node 2", "stop one of them"] {
             assert!(reason.contains(part), "{reason:?}");
         }
     }

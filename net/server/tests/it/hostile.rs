@@ -213,7 +213,7 @@ fn longest_idle_client_is_evicted_for_new_client() {
     cluster.raw_endpoint_mut(RAW_ENDPOINT).send(4, &client_hello());
     cluster.run(100 * MS);
     let reason = rejection(&cluster, 4).expect("the connection limit is reached").reason;
-    assert!(reason.contains("none of them is idle"), "{reason}");
+    assert!(reason.contains("none is idle"), "{reason}");
     cluster.run(1500 * MS);
     // All three raw clients are idle now. Connection 1 sends a request, so connection 2 has been idle for the longest.
     let keepalive = FrameHeader::new(FrameKind::Keepalive, [0; 5]).encode();
@@ -225,7 +225,7 @@ fn longest_idle_client_is_evicted_for_new_client() {
     cluster.raw_endpoint_mut(RAW_ENDPOINT).send(5, &client_hello());
     cluster.run(SECOND);
     let reason = rejection(&cluster, 2).expect("a keepalive does not count as activity").reason;
-    assert!(reason.contains("closed for a new connection"), "{reason}");
+    assert!(reason.contains("closed to make room for a new one"), "{reason}");
     let is_open = |n: u64| rejection(&cluster, n).is_none() && !cluster.is_closed(RAW_ENDPOINT, n);
     assert!(is_open(1) && is_open(3) && is_open(5));
     assert_healthy(&mut cluster);

@@ -141,9 +141,9 @@ fn waiting_node_is_found_admitted_and_replaced() {
     let (address_4, address_2) = (cluster.address(4), cluster.address(2));
     assert_eq!(probe(&mut cluster, 4, address_4), Ok(Some(DIRECTORY)));
     assert_eq!(probe(&mut cluster, 2, address_2), Ok(None), "a member does not reveal its directory");
-    assert!(probe(&mut cluster, 5, address_4).unwrap_err().contains("node 4 answers there"));
+    assert!(probe(&mut cluster, 5, address_4).unwrap_err().contains("found node 4 at that address"));
     let unused_address = cluster.world.address(2, 9);
-    assert!(probe(&mut cluster, 4, unused_address).unwrap_err().contains("nobody answers there"));
+    assert!(probe(&mut cluster, 4, unused_address).unwrap_err().contains("cannot connect to that address"));
     assert!(
         (1..=3).all(|n| cluster.nodes[&n].up_count == 2 && cluster.nodes[&n].down_count == 0),
         "probes do not disturb existing channels"
@@ -255,7 +255,7 @@ fn concurrent_probes_are_bounded() {
         let results = cluster.nodes[&1].probe_results.iter();
         results.filter(|(_, result)| result.as_ref().is_err_and(|e| e.reason.contains(text))).count()
     };
-    assert_eq!((count_errors("too many"), count_errors("node 4 answers there")), (14, 16));
+    assert_eq!((count_errors("too many"), count_errors("found node 4 at that address")), (14, 16));
 }
 
 /// A node that was suspended reconnects before its old connection is known to be dead. Regression test: if no

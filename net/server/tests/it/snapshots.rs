@@ -60,10 +60,10 @@ impl StateMachine for DigestMachine {
 
 /// Starts a node with an empty state machine, and returns that state machine.
 fn start(nodes: &mut Nodes, id: u64) -> DigestMachine {
-    let machine = DigestMachine::default();
-    let shared = machine.clone();
+    let state_machine = DigestMachine::default();
+    let shared = state_machine.clone();
     nodes.open_with(id, tidelog::machines(move |_| Some(shared.clone())));
-    machine
+    state_machine
 }
 
 /// Returns the status of a node's replica.
@@ -71,8 +71,8 @@ fn status(nodes: &Nodes, id: u64) -> Option<PartitionStatus> {
     nodes.engine(id).status().wait().ok()?.partitions.into_iter().find(|it| it.partition == PARTITION)
 }
 
-fn have_equal_state(machines: &[&DigestMachine]) -> bool {
-    let digests = Vec::from_iter(machines.iter().map(|machine| *machine.0.lock().unwrap()));
+fn have_equal_state(state_machines: &[&DigestMachine]) -> bool {
+    let digests = Vec::from_iter(state_machines.iter().map(|state_machine| *state_machine.0.lock().unwrap()));
     digests.iter().all(|digest| *digest == digests[0])
 }
 
@@ -82,7 +82,7 @@ fn lagging_state_machine_catches_up_from_snapshot() {
         (config.retention.bytes, config.retention.follower_bytes) = (64 << 10, 64 << 10);
         config.retention.follower_age = Duration::from_secs(1);
     });
-    let machines = [1, 2, 3].map(|id| start(&mut nodes, id));
+    let state_machines = [1, 2, 3].map(|id| start(&mut nodes, id));
     let client = nodes.client();
     // A busy host may cause an election, after which the outcome of an append is unknown.
     let append = || {
@@ -95,7 +95,7 @@ fn lagging_state_machine_catches_up_from_snapshot() {
     let lagging_node = leader % 3 + 1;
     // The three node IDs add up to 6.
     let other_nodes = [leader, 6 - leader - lagging_node];
-    let [leader_machine, third_machine] = other_nodes.map(|id| &machines[id as usize - 1]);
+    let [leader_state_machine, third_state_machine] = other_nodes.map(|id| &state_machines[id as usize - 1]);
     let last_index = wait_for("the lagging node's replica", || status(&nodes, lagging_node)).last;
     nodes.stop(lagging_node);
 
@@ -104,7 +104,7 @@ fn lagging_state_machine_catches_up_from_snapshot() {
         let has_trimmed = |id| status(&nodes, id).is_some_and(|status| status.low_water > last_index.next());
         other_nodes.into_iter().all(has_trimmed).then_some(())
     });
-    let lagging_machine = start(&mut nodes, lagging_node);
+    let lagging_state_machine = start(&mut nodes, lagging_node);
     let mut polls = 0;
     wait_for("the state machines to be the same", || {
         // Followers learn the commit index only with the leader's next message or heartbeat. So append only on every
@@ -113,7 +113,7 @@ fn lagging_state_machine_catches_up_from_snapshot() {
             append();
         }
         polls += 1;
-        have_equal_state(&[leader_machine, third_machine, &lagging_machine]).then_some(())
+        have_equal_state(&[leader_state_machine, third_state_machine, &lagging_state_machine]).then_some(())
     });
     let status = status(&nodes, lagging_node).unwrap();
     assert!(
@@ -123,11 +123,11 @@ fn lagging_state_machine_catches_up_from_snapshot() {
 
     // The fetched snapshot works like a local one: the node restarts from it, and forms a quorum with one other node.
     nodes.stop(lagging_node);
-    let restarted_machine = start(&mut nodes, lagging_node);
+    let restarted_state_machine = start(&mut nodes, lagging_node);
     nodes.stop(leader);
     append();
     wait_for("both state machines to apply the append", || {
-        have_equal_state(&[third_machine, &restarted_machine]).then_some(())
+        have_equal_state(&[third_state_machine, &restarted_state_machine]).then_some(())
     });
     drop(client);
     nodes.close();

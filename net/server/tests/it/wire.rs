@@ -410,7 +410,7 @@ proptest! {
         let disk = DiskState { oldest_write_age_ms: wall, health: DiskHealth::Deprioritized };
         let heartbeat = ShardHeartbeat { wal_epoch, number, acked_number, wall: WallMs(wall), disk, ended, watermarks, lease_promise: Duration::from_micros(lease_micros) };
         // `[1, 2]` are arbitrary values for the sender's WAL epoch and last durable batch, which every peer frame
-        // carries.
+        // carries. A WAL epoch lasts from one open of the WAL to the next.
         let header = FrameHeader::new(FrameKind::ShardHeartbeat, wire::shard_heartbeat_fields([1, 2], &heartbeat));
         let mut meta = Vec::new();
         wire::encode_shard_heartbeat(&heartbeat, &mut meta);

@@ -186,7 +186,7 @@ fn partial_backup_is_restored_only_by_number() {
     assert_eq!((outcome.summary.logs, outcome.left_out), (vec!["default".into()], vec!["scratch".into()]));
     assert_eq!(destination.prune(&[]).unwrap().kept, [1, 2].into());
     for (backup, expected_log_count, expected_warning) in
-        [(None, 2, "need --backup"), (Some(2), 1, "is partial")]
+        [(None, 2, "select one with --backup"), (Some(2), 1, "is partial")]
     {
         let restored = destination
             .restore(
@@ -233,7 +233,7 @@ fn mistyped_url_is_not_treated_as_directory() {
         "gs://bucket",
         "",
     ] {
-        assert_fails_with(Store::open(destination, false).map(drop), "is no destination");
+        assert_fails_with(Store::open(destination, false).map(drop), "is not a valid destination");
     }
 }
 

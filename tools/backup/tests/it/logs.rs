@@ -150,7 +150,8 @@ fn restored_records_do_not_expire_until_retention_is_resumed() {
     let log = create_log(&mut source, "events", options.clone());
     append_batches(&mut source, &log, 3, 10);
     destination.back_up(&mut source);
-    // The records are older than the retention by the target's clock. `logs[1]` is `events`, after `default`.
+    // The records are older than the retention by the target's clock. `logs[1]` is `events`, after the cluster's
+    // initial log `default`.
     assert!(destination.restore(&mut target, RestoreOptions::default()).unwrap().logs[1].retention_suspended);
     let restored = create_log(&mut target, "events", options);
     target.run_for(3 * SECOND);
@@ -183,7 +184,7 @@ fn interrupted_restore_rejects_requests_and_resumes_despite_power_loss() {
     assert_fails_with(target.run(Destination::new().backup_future(&target)), "being restored");
     let other_restore =
         destination.restore(&mut target, RestoreOptions { backup: Some(1), ..RestoreOptions::default() });
-    assert_fails_with(other_restore, "another restore");
+    assert_fails_with(other_restore, "another, unfinished restore");
     // The log had one replica in the source. With three, it survives the loss of its leader below.
     target.run(target.client().cluster().alter_log("default", LogChange::new().replicas(3))).unwrap();
     target.run_for(5 * SECOND);

@@ -39,7 +39,7 @@ fn time_before_trim_restores_start_and_keys_from_base_backup() {
     });
     assert_fails_with(
         destination.restore(&mut target, options_until(ReplicatedMs(last_backup.summary.began_ms + 1))),
-        "only up to",
+        "only complete up to",
     );
     // Record 12 begins the third round. The base is backup 2, which starts at offset 6 and has the key of round 1.
     let restored = destination.restore(&mut target, options_until(all_records[12].timestamp)).unwrap();
@@ -100,7 +100,7 @@ fn time_covered_only_by_pruned_backups_is_rejected() {
     destination.prune(&[]).unwrap();
     assert_fails_with(
         destination.restore(&mut source, RestoreOptions { until, ..single_log("default", "copy") }),
-        "below the offset 6",
+        "below offset 6",
     );
 }
 
@@ -118,9 +118,9 @@ fn log_only_in_lost_or_partial_backup_is_reported() {
     (0..2).for_each(|_| drop(destination.back_up(&mut source)));
     // Backups 1, 3 and 4 are complete, and backup 2 is partial. Deleting `NUMBER.json` loses a backup's manifest.
     destination.set_file(&destination.file("4.json").0, None);
-    assert_fails_with(destination.restore(&mut source, options.clone()), "only backup 2 has it");
+    assert_fails_with(destination.restore(&mut source, options.clone()), "only backup 2 contains it");
     destination.set_file(&destination.file("2.json").0, None);
-    assert_fails_with(destination.restore(&mut source, options), "backup 2 may have the logs and keys");
+    assert_fails_with(destination.restore(&mut source, options), "backup 2 may contain the logs and keys");
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn records_on_both_sides_of_lost_file_can_be_salvaged() {
         assert_fails_with(destination.restore(&mut source, options.clone()), "is missing");
         let restored =
             destination.restore(&mut source, RestoreOptions { allow_gaps: true, ..options }).unwrap();
-        assert!(restored.warnings.concat().contains("below the offset 6"));
+        assert!(restored.warnings.concat().contains("below offset 6"));
         let copy = open_log(&mut source, name);
         assert_eq!(log_content(&mut source, &copy), expected_records);
     }
@@ -223,7 +223,9 @@ fn prune_does_not_hide_log_saved_only_by_partial_backup() {
 
     // The first prune keeps the partial backup 1, and the second removes it. In both cases the restore must fail
     // instead of using the later log with the same name.
-    for (keep, expected_error) in [(keep, "only backup 1 has it"), (Default::default(), "a pruned backup")] {
+    for (keep, expected_error) in
+        [(keep, "only backup 1 contains it"), (Default::default(), "a pruned backup")]
+    {
         let options = tidelog_backup::PruneOptions { keep, now_ms: u64::MAX, ..Default::default() };
         run_without_cluster(tidelog_backup::prune(&destination.store, &options, &destination)).unwrap();
         assert_fails_with(

@@ -50,7 +50,7 @@ fn corruption_or_foreign_files_stop_prune() {
         (destination.file("records"), destination.file("2.json"));
     // The faults are a missing chunk, a file of another cluster, and a corrupt manifest. `None` deletes the file.
     for (path, faulty_content, repaired_content, expected_error) in [
-        (&*chunk_path, None, Some(chunk_content), "the newest complete backup is damaged"),
+        (&*chunk_path, None, Some(chunk_content), "the newest complete backup is corrupt"),
         ("0badf00d/core/keys", Some("keys".into()), None, "another cluster"),
         (&manifest_path, Some(manifest_content.slice(1..)), None, "--forget 2"),
     ] {

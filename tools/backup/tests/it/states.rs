@@ -4,8 +4,8 @@
 //! `Import::CHUNK_BYTES`. A *log-only* node stores a partition's records but runs no state machine.
 //!
 //! `start_cluster` takes the number of nodes and the cluster's age in seconds. `append_batches` takes the number of
-//! batches, of three records each, and the record size in bytes. `hash_machines` takes the snapshot size in bytes, and
-//! `run_until_copied` pauses a backup or restore after the given number of files.
+//! batches, of three records each, and the record size in bytes. `hash_state_machines` takes the snapshot size in
+//! bytes, and `run_until_copied` pauses a backup or restore after the given number of files.
 
 use crate::harness::{
     Destination, SECOND, append_batches, assert_fails_with, create_log, log_content, no_state_machines,
@@ -26,7 +26,7 @@ use tidelog_testing::TestCluster;
 use tidelog_types::{Import, checksum};
 
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum MachineKind {
+enum StateMachineKind {
     /// Loses its state on a restart.
     InMemory,
     /// Like `InMemory`, but runs on the thread that owns the partition instead of on a separate thread.
@@ -50,7 +50,7 @@ type Disks = Arc<Mutex<BTreeMap<(NodeId, PartitionId), HashState>>>;
 /// A state machine that hashes all records and their timestamps. Its snapshot is the hash, repeated to fill
 /// `snapshot_bytes`.
 struct HashMachine {
-    kind: MachineKind,
+    kind: StateMachineKind,
     snapshot_bytes: usize,
     state: HashState,
     disks: Disks,
@@ -66,7 +66,7 @@ impl HashMachine {
 impl StateMachine for HashMachine {
     fn open(&mut self) -> Result<Stored> {
         self.state = self.disks.lock().unwrap().get(&self.disk_key).copied().unwrap_or_default();
-        Ok(if self.kind == MachineKind::OnDisk {
+        Ok(if self.kind == StateMachineKind::OnDisk {
             self.state.applied.map_or(Stored::Empty, Stored::At)
         } else {
             Stored::InMemory
@@ -89,7 +89,7 @@ impl StateMachine for HashMachine {
     }
 
     fn snapshot(&mut self) -> io::Result<Snapshot> {
-        if let MachineKind::FailsSnapshots(failures @ 1..) = &mut self.kind {
+        if let StateMachineKind::FailsSnapshots(failures @ 1..) = &mut self.kind {
             *failures -= 1;
             return Err(io::Error::other("not now"));
         }
@@ -114,11 +114,14 @@ impl StateMachine for HashMachine {
     }
 
     fn runs_on_shard(&self) -> bool {
-        self.kind == MachineKind::OnShard
+        self.kind == StateMachineKind::OnShard
     }
 }
 
-fn hash_machines(kind: MachineKind, snapshot_bytes: usize) -> impl FnMut(NodeId) -> MachineFactory {
+fn hash_state_machines(
+    kind: StateMachineKind,
+    snapshot_bytes: usize,
+) -> impl FnMut(NodeId) -> MachineFactory {
     let disks = Disks::default();
     move |node| {
         let disks = disks.clone();
@@ -145,11 +148,14 @@ fn every_replica_recovers_state_of_trimmed_log_despite_power_loss() {
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
     // The snapshot either ends exactly at a chunk boundary, or extends into a second chunk.
     for (kind, extra_bytes) in
-        [(MachineKind::InMemory, 0), (MachineKind::OnShard, 400), (MachineKind::OnDisk, 400)]
+        [(StateMachineKind::InMemory, 0), (StateMachineKind::OnShard, 400), (StateMachineKind::OnDisk, 400)]
     {
-        let machines = || hash_machines(kind, Import::CHUNK_BYTES + extra_bytes);
-        let (mut source, mut target, destination) =
-            (start_cluster(3, 0, machines()), start_cluster(3, 3, machines()), Destination::new());
+        let state_machines = || hash_state_machines(kind, Import::CHUNK_BYTES + extra_bytes);
+        let (mut source, mut target, destination) = (
+            start_cluster(3, 0, state_machines()),
+            start_cluster(3, 3, state_machines()),
+            Destination::new(),
+        );
         let log = create_log(&mut source, "sums", LogOptions::until_trimmed());
         append_batches(&mut source, &log, 4, 10);
         source.run(log.trim(Offset(7))).unwrap();
@@ -191,7 +197,7 @@ fn every_replica_recovers_state_of_trimmed_log_despite_power_loss() {
 #[test]
 fn replica_takes_no_snapshot_before_imported_state_arrives() {
     let (mut source, destination, node) = (
-        start_cluster(1, 0, hash_machines(MachineKind::InMemory, 2 * Import::CHUNK_BYTES)),
+        start_cluster(1, 0, hash_state_machines(StateMachineKind::InMemory, 2 * Import::CHUNK_BYTES)),
         Destination::new(),
         NodeId(1),
     );
@@ -213,8 +219,11 @@ fn replica_takes_no_snapshot_before_imported_state_arrives() {
 
 #[test]
 fn point_in_time_restore_requires_earlier_snapshot() {
-    let (mut source, destination, node) =
-        (start_cluster(1, 0, hash_machines(MachineKind::InMemory, 4)), Destination::new(), NodeId(1));
+    let (mut source, destination, node) = (
+        start_cluster(1, 0, hash_state_machines(StateMachineKind::InMemory, 4)),
+        Destination::new(),
+        NodeId(1),
+    );
     let log = create_log(&mut source, "sums", LogOptions::until_trimmed());
     append_batches(&mut source, &log, 3, 10);
     source.run(log.trim(Offset(3))).unwrap();
@@ -226,7 +235,7 @@ fn point_in_time_restore_requires_earlier_snapshot() {
     let until_record =
         |index: usize| RestoreOptions { until: Some(records[index].timestamp), ..single_log("sums", "cut") };
     // The first records are trimmed, so the state cannot be rebuilt by replay for a time before the first snapshot.
-    assert_fails_with(destination.restore(&mut source, until_record(0)), "no snapshot from before");
+    assert_fails_with(destination.restore(&mut source, until_record(0)), "no usable snapshot from before");
     destination.restore(&mut source, until_record(records.len() - 1)).unwrap();
     let restored = open_log(&mut source, "cut");
     assert_eq!(query_hash(&mut source, &restored, node), expected_hash);
@@ -240,7 +249,7 @@ fn state_machine_rejects_trimmed_log_without_snapshot() {
     source.run(log.trim(Offset(3))).unwrap();
     destination.back_up(&mut source);
     let result = destination.restore(
-        &mut start_cluster(1, 5, hash_machines(MachineKind::InMemory, 4)),
+        &mut start_cluster(1, 5, hash_state_machines(StateMachineKind::InMemory, 4)),
         RestoreOptions::default(),
     );
     assert_fails_with(result, "neither its snapshot nor its first records");
@@ -249,9 +258,9 @@ fn state_machine_rejects_trimmed_log_without_snapshot() {
 #[test]
 fn restored_snapshot_does_not_count_towards_retention() {
     // The snapshot is four times the retention limit. If it counted, the restored records would be removed.
-    let machines = || hash_machines(MachineKind::OnDisk, 64 << 10);
+    let state_machines = || hash_state_machines(StateMachineKind::OnDisk, 64 << 10);
     let (mut source, mut target, destination) =
-        (start_cluster(1, 0, machines()), start_cluster(1, 3, machines()), Destination::new());
+        (start_cluster(1, 0, state_machines()), start_cluster(1, 3, state_machines()), Destination::new());
     let log = create_log(&mut source, "sums", LogOptions::until_trimmed().retention_bytes(16 << 10));
     append_batches(&mut source, &log, 4, 10);
     source.run(log.trim(Offset(3))).unwrap();
@@ -269,20 +278,23 @@ fn restored_snapshot_does_not_count_towards_retention() {
 /// Regression test: the backup was reported as complete although it did not contain the state.
 #[test]
 fn backup_via_log_only_leader_includes_state_or_fails() {
-    let (mut hash_factory, stateful_node) = (hash_machines(MachineKind::InMemory, 4), NodeId(1));
-    let machines =
+    let (mut hash_factory, stateful_node) = (hash_state_machines(StateMachineKind::InMemory, 4), NodeId(1));
+    let state_machines =
         move |node| if node == stateful_node { hash_factory(node) } else { no_state_machines(node) };
-    let (mut source, destination) = (start_cluster(3, 0, machines), Destination::new());
+    let (mut source, destination) = (start_cluster(3, 0, state_machines), Destination::new());
     let log = create_log(&mut source, "sums", LogOptions::until_trimmed());
     append_batches(&mut source, &log, 4, 10);
     source.run(log.trim(Offset(7))).unwrap();
     source.run_for(SECOND);
     source.kill(stateful_node);
-    assert_fails_with(source.run(destination.backup_future(&source)), "runs no state machine");
+    assert_fails_with(
+        source.run(destination.backup_future(&source)),
+        "does not run the partition's state machine",
+    );
 
     source.start(stateful_node);
     destination.back_up(&mut source);
-    let mut target = start_cluster(1, 30, hash_machines(MachineKind::InMemory, 4));
+    let mut target = start_cluster(1, 30, hash_state_machines(StateMachineKind::InMemory, 4));
     destination.restore(&mut target, single_log("sums", "sums")).unwrap();
     let restored = open_log(&mut target, "sums");
     assert_eq!(
@@ -293,13 +305,15 @@ fn backup_via_log_only_leader_includes_state_or_fails() {
 
 #[test]
 fn backup_waits_for_snapshot_and_restore_waits_for_install() {
-    let (mut source, destination) =
-        (start_cluster(1, 0, hash_machines(MachineKind::FailsSnapshots(12), 4)), Destination::new());
+    let (mut source, destination) = (
+        start_cluster(1, 0, hash_state_machines(StateMachineKind::FailsSnapshots(12), 4)),
+        Destination::new(),
+    );
     let log = open_log(&mut source, "default");
     append_batches(&mut source, &log, 2, 10);
     destination.back_up(&mut source);
     // The target's state machine expects another snapshot size, so it fails to install the snapshot.
-    let mut target = start_cluster(1, 5, hash_machines(MachineKind::InMemory, 8));
+    let mut target = start_cluster(1, 5, hash_state_machines(StateMachineKind::InMemory, 8));
     assert_fails_with(destination.restore(&mut target, RestoreOptions::default()), "another format");
     assert!(target.run(target.client().cluster().list_logs()).unwrap()[0].settings.is_restoring());
 }
@@ -308,8 +322,11 @@ fn backup_waits_for_snapshot_and_restore_waits_for_install() {
 /// state.
 #[test]
 fn restore_does_not_open_log_until_state_machine_runs() {
-    let (mut source, first_destination, node) =
-        (start_cluster(1, 0, hash_machines(MachineKind::InMemory, 4)), Destination::new(), NodeId(1));
+    let (mut source, first_destination, node) = (
+        start_cluster(1, 0, hash_state_machines(StateMachineKind::InMemory, 4)),
+        Destination::new(),
+        NodeId(1),
+    );
     let log = create_log(&mut source, "sums", LogOptions::until_trimmed());
     append_batches(&mut source, &log, 4, 10);
     source.run(log.trim(Offset(7))).unwrap();
@@ -317,12 +334,12 @@ fn restore_does_not_open_log_until_state_machine_runs() {
 
     // The target starts as a log-only node, and gets its state machine at a later restart.
     let (enable_state_machine, mut hash_factory) =
-        (Arc::new(AtomicBool::new(false)), hash_machines(MachineKind::InMemory, 4));
+        (Arc::new(AtomicBool::new(false)), hash_state_machines(StateMachineKind::InMemory, 4));
     let runs_state_machine = enable_state_machine.clone();
-    let machines = move |node| {
+    let state_machines = move |node| {
         if runs_state_machine.load(Ordering::Relaxed) { hash_factory(node) } else { no_state_machines(node) }
     };
-    let (mut target, second_destination) = (start_cluster(1, 5, machines), Destination::new());
+    let (mut target, second_destination) = (start_cluster(1, 5, state_machines), Destination::new());
     assert_fails_with(
         first_destination.restore(&mut target, single_log("sums", "sums")),
         "no replica runs the state machine",
@@ -335,7 +352,7 @@ fn restore_does_not_open_log_until_state_machine_runs() {
     first_destination.restore(&mut target, single_log("sums", "sums")).unwrap();
     // A backup of the restored log must contain the state, which a second restore proves.
     second_destination.back_up(&mut target);
-    let mut second_target = start_cluster(1, 10, hash_machines(MachineKind::InMemory, 4));
+    let mut second_target = start_cluster(1, 10, hash_state_machines(StateMachineKind::InMemory, 4));
     second_destination.restore(&mut second_target, single_log("sums", "sums")).unwrap();
     let restored = open_log(&mut second_target, "sums");
     assert_eq!(query_hash(&mut second_target, &restored, node), query_hash(&mut source, &log, node));
@@ -344,7 +361,7 @@ fn restore_does_not_open_log_until_state_machine_runs() {
 #[test]
 fn restore_without_state_machine_requires_allow_missing_state() {
     let (mut source, destination) =
-        (start_cluster(1, 0, hash_machines(MachineKind::InMemory, 4)), Destination::new());
+        (start_cluster(1, 0, hash_state_machines(StateMachineKind::InMemory, 4)), Destination::new());
     let log = create_log(&mut source, "sums", LogOptions::until_trimmed());
     append_batches(&mut source, &log, 2, 10);
     let records = log_content(&mut source, &log);
@@ -359,7 +376,7 @@ fn restore_without_state_machine_requires_allow_missing_state() {
             .restore(&mut target, RestoreOptions { allow_missing_state: true, ..options })
             .unwrap();
         assert_eq!(
-            restored.warnings.iter().any(|it| it.contains("no state machine has taken it")),
+            restored.warnings.iter().any(|it| it.contains("no state machine has installed")),
             expects_warning
         );
     }

@@ -85,7 +85,7 @@ fn invalid_config_exits_2_and_lists_every_error() {
         for part in [
             "node.toml:11:16: wal.segment_size = \"1MiB\"",
             "node.toml:12:1:",
-            "is \"sync\" meant?",
+            "did you mean \"sync\"?",
             "next: ",
         ] {
             assert!(stderr.contains(part), "{part}: {stderr}");

@@ -116,7 +116,7 @@ fn log_lifecycle_from_create_to_delete() {
 
     run_ok(&cluster, "cursor set billing --log orders --offset 3");
     try_run(&cluster, "log trim orders --before 4")
-        .assert_failure(1, &["the cursor billing holds the records from offset 3 on"]);
+        .assert_failure(1, &["cursor billing protects the records at and after offset 3"]);
     assert_eq!(run_ok(&cluster, "log trim orders --before 3")[0]["start"], 3);
     assert_eq!(read(&cluster, "--log orders"), "d e", "a trim is exact inside a batch");
     let cursors = run_ok(&cluster, "cursor list --log orders");
@@ -125,7 +125,8 @@ fn log_lifecycle_from_create_to_delete() {
     assert!(run_ok(&cluster, "cursor list --log orders").is_empty());
 
     run_ok(&cluster, "log create fenced --require-fence");
-    // `7:3` is a fence: the resource 7 with the fencing token 3.
+    // `7:3` is a fence: the resource 7 with the fencing token 3. A resource is anything that applications lock, such as
+    // a device or a role.
     run_ok(&cluster, "cursor set a --log fenced --offset 0 --fence 7:3");
     for line in ["cursor delete a --log fenced", "log trim fenced --before 0", "log seal fenced"] {
         try_run(&cluster, line).assert_failure(1, &["protected by a fence", "--force"]);
@@ -230,25 +231,25 @@ fn invalid_input_gives_clear_error_and_changes_nothing() {
         ("log create b --quota 0", 2, "`none` means no limit"),
         ("log alter a", 2, "nothing to change"),
         ("read --log a --from 2 --to 1", 2, "--from 2 is behind --to 1"),
-        ("log create b --partitions 65536", 1, "more partitions, not for 65536"),
+        ("log create b --partitions 65536", 1, "too many partitions: 65536 requested"),
         (
             "log create b --replicas 2",
             1,
-            "2 replicas need as many nodes on different hosts, and the cluster has 1",
+            "2 replicas need as many nodes on different hosts, but the cluster has only 1",
         ),
         ("log alter a --replicas 2", 1, "2 replicas need as many nodes"),
-        ("log alter sealed --partitions 2", 1, "the log sealed is sealed and takes no more partitions"),
+        ("log alter sealed --partitions 2", 1, "the log sealed is sealed, so no partitions can be added"),
         // `1@7` is offset 1 in recovery epoch 7. That counter advances when a log loses records, which this log never
         // has.
-        ("read --log a --from 1@7", 1, "the position is not from this log's history"),
-        ("log trim a --before 2@7", 1, "the position is not from this log's history"),
-        ("log create a --partitions 2", 1, "the log a exists already"),
-        ("read --log a --from 3", 1, "offset 3 lies behind the end of the log, which is at offset 2"),
-        ("read --log a --from 0", 1, "the records before offset 1 have been removed"),
+        ("read --log a --from 1@7", 1, "the position is not in this log's history"),
+        ("log trim a --before 2@7", 1, "the position is not in this log's history"),
+        ("log create a --partitions 2", 1, "the log a already exists"),
+        ("read --log a --from 3", 1, "offset 3 is past the end of the log (next offset: 2)"),
+        ("read --log a --from 0", 1, "the records before offset 1 were removed"),
         ("read --log a --partition 1", 1, "the log a has no partition 1"),
-        ("log trim a --before 3", 1, "offset 3 lies behind the end of the log"),
-        ("cursor set c --log a --offset 3", 1, "offset 3 lies behind the end of the log"),
-        ("cursor set c --log a --offset 0", 1, "the records before offset 1 have been removed"),
+        ("log trim a --before 3", 1, "offset 3 is past the end of the log"),
+        ("cursor set c --log a --offset 3", 1, "offset 3 is past the end of the log"),
+        ("cursor set c --log a --offset 0", 1, "the records before offset 1 were removed"),
         ("append --log gone", 1, "log \"gone\" does not exist"),
         ("read --log gone", 1, "log \"gone\" does not exist"),
         ("log trim gone --before 0", 1, "log \"gone\" does not exist"),
@@ -262,8 +263,8 @@ fn invalid_input_gives_clear_error_and_changes_nothing() {
         (record_of_kib(1) + &record_of_kib(1537), "--log a --batch 2", "the limit is 1572864"),
         (record_of_kib(1), "--log a --expect 3", "the log ends at offset 2"),
         (record_of_kib(1), "--log sealed", "the log is sealed at offset 0"),
-        (record_of_kib(1), "--log fenced", "needs the current fence"),
-        (record_of_kib(1), "--log full", "the quota of its log is 1"),
+        (record_of_kib(1), "--log fenced", "requires the current fencing token"),
+        (record_of_kib(1), "--log full", "its log's quota is 1"),
     ] {
         let reason = append_rejected(&cluster, &lines, flags);
         assert!(reason.contains(expected_text), "{flags}: {reason}");

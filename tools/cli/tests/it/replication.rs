@@ -121,7 +121,7 @@ fn invalid_requests_are_rejected_with_message() {
     cluster.append_acked("here\n", &[]);
     cluster
         .subcommand("read", &["--from", "1000"])
-        .assert_failure(1, &["offset 1000 lies behind the end of the log"]);
+        .assert_failure(1, &["offset 1000 is past the end of the log"]);
     cluster
         .subcommand("read", &["--partition", "2"])
         .assert_failure(1, &["the log default has no partition 2"]);

@@ -67,7 +67,7 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
     for line in ["init", "issue node 1", "issue client admin shop"] {
         assert_output(&run_without_certificate(&format!("pki {line} --dir .")), 0, "wrote");
     }
-    assert_output(&run_without_certificate("pki init --dir ."), 1, "has a CA already");
+    assert_output(&run_without_certificate("pki init --dir ."), 1, "already contains a CA");
     std::fs::create_dir(dir.path().join("data")).unwrap();
     let mut serve = tidelog_command(dir.path(), &format!("serve --dev --dir data --listen {address}"));
     let certificate_files = [("CA", "ca.pem"), ("CERTIFICATE", "node-1.pem"), ("KEY", "node-1.key")];
@@ -76,13 +76,13 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
     let mut node = node::spawn(serve);
     let admin_port = node.wait_ready()["admin"].as_str().unwrap().to_owned();
 
-    assert_output(&run_as("shop", "read"), 1, "lacks the right read --log ");
+    assert_output(&run_as("shop", "read"), 1, "missing permission read --log ");
     // `append` is a permission on logs, so it cannot be granted for metadata keys.
     assert_output(&run_as("admin", "acl grant shop append --keys k"), 2, "do not fit");
-    // `--log` grants access to exactly one name, so `def` does not cover the log `default`. `--logs` below takes a
-    // prefix.
+    // `--log` grants access to exactly one name, so `def` does not cover the cluster's initial log (named `default`).
+    // `--logs` below takes a prefix.
     assert_output(&run_as("admin", "acl grant shop read --log def --wait 60s"), 0, "has read --log \"def\"");
-    assert_output(&run_as("shop", "read"), 1, "lacks the right");
+    assert_output(&run_as("shop", "read"), 1, "missing permission");
     // The admin (HTTP) port does not show the names of logs and clients to a request without a certificate.
     for page in ["logs", "clients"] {
         let (mut plaintext, mut response) =
@@ -102,9 +102,9 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
     assert_output(&run_as("shop", "log seal default"), 1, "may not seal");
     // The audit log records both allowed and denied requests.
     node.wait_logged(&["allowed who=\"client admin\" from=127.", "refused who=\"client shop\" from=127."]);
-    assert_output(&run_as("shop", "partition members"), 1, "lacks the right observe");
+    assert_output(&run_as("shop", "partition members"), 1, "missing permission observe");
     assert_output(&run_as("admin", "acl grant shop observe --wait 60s"), 0, "has observe");
-    assert_output(&run_as("shop", "cluster accept-time"), 1, "lacks the right admin");
+    assert_output(&run_as("shop", "cluster accept-time"), 1, "missing permission admin");
     // A debug bundle has the metrics for both clients, but the node's log only for the admin.
     for (name, sees_log) in [("admin", true), ("shop", false)] {
         run_as(name, &format!("debug bundle --out {name}.gz --admin {admin_port}"));
@@ -115,14 +115,14 @@ fn permissions_are_granted_enforced_audited_and_revoked() {
     }
     node.wait_logged(&["what=\"the admin port: /debug/log\""]);
     assert_output(&run_as("admin", "acl list"), 0, "shop");
-    node.wait_logged(&["list rights and quotas"]);
+    node.wait_logged(&["list permissions and quotas"]);
     // A certificate for `admin` from another CA is rejected.
     assert_output(&run_without_certificate("pki init --dir other"), 0, "wrote");
     assert_output(&run_without_certificate("pki issue client admin --dir other"), 0, "wrote");
     let [ca, certificate, key] =
         ["ca.pem", "other/client-admin.pem", "other/client-admin.key"].map(|it| dir.path().join(it));
     tls_handshake(&admin_port, Files { ca, certificate, key });
-    node.wait_logged(&["the admin port: TLS: the other end's certificate is not signed by a CA"]);
+    node.wait_logged(&["the admin port: TLS: the remote certificate is not signed by a CA"]);
     assert_output(&run_as("admin", "acl revoke admin"), 2, "cannot revoke itself");
     assert_output(&run_as("admin", "acl revoke shop --wait 60s"), 0, "is revoked");
     assert_output(&run_as("shop", "read"), 1, "client shop is revoked");

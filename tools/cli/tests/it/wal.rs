@@ -525,7 +525,7 @@ fn write_identity(data_dir: &Path, node_count: u64) {
         node: NodeId(1),
         incarnation: Incarnation(7),
         shard_count: 1,
-        key_hash: tidelog::internal::MAP_VERSION,
+        key_hash: tidelog::internal::KEY_HASH_VERSION,
         bootstrapped: Some(BootstrapRecord {
             cluster: tidelog_types::ClusterId(5),
             members: members.collect(),

@@ -169,7 +169,7 @@ pub(crate) fn read_partition(cluster: &Cluster, node: u64, partition: u64, from:
         let output = cluster.subcommand("read", &args);
         // Retention may remove the beginning of the log between two requests of the read. The read is then repeated.
         let records_were_removed =
-            from.is_none() && output.code == 1 && output.stderr.contains("have been removed");
+            from.is_none() && output.code == 1 && output.stderr.contains("were removed by a trim");
         (!records_were_removed).then_some(output)
     });
     assert_eq!((output.code, output.stderr.as_str()), (0, ""), "node {node}");

@@ -144,7 +144,7 @@ fn bench_rejects_small_disk_and_unwritable_output_at_once() {
     let disk = Disk::tmpfs(32 << 20).expect(NEEDS_ROOT);
     for line in ["append", "append --baseline raw", "sweep", "failover", "read --scan 1GiB"] {
         bench(&disk.mount_point, line)
-            .assert_failure(1, &["has 32 MiB free, and the run needs", "another --dir"]);
+            .assert_failure(1, &["has 32 MiB free, but the run needs", "another --dir"]);
     }
     bench(&disk.mount_point, "append --save /no/such/directory/results.json")
         .assert_failure(1, &["cannot write /no/such/directory"]);

@@ -112,7 +112,7 @@ fn demo_page_shows_timeline_and_kill() {
     let (timeline, percentiles) = (&findings["plots"][0], &findings["plots"][1]);
     // The timeline labels the leader's kill, and shows the raw disk's fsync latency for comparison.
     assert!(
-        contains_text(timeline, ") killed; fail-over: ") && contains_text(timeline, "raw 4 KiB sync"),
+        contains_text(timeline, ") killed; fail-over: ") && contains_text(timeline, "raw 4 KiB fsync"),
         "{timeline}"
     );
     assert!(
@@ -164,7 +164,7 @@ fn rejected_report_leaves_no_file() {
     std::fs::write(&valid, &text).expect("a file");
     std::fs::write(&truncated, &text[..text.len() / 2]).expect("a file");
     let report = |args: &[&str]| tidelog(&[&["bench", "report", &valid], args].concat());
-    report(&[&truncated, "--out", &page]).assert_failure(1, &[&truncated, "damaged"]);
+    report(&[&truncated, "--out", &page]).assert_failure(1, &[&truncated, "corrupt"]);
     report(&[]).assert_failure(2, &["--out"]);
     // The page must not overwrite a file that is not an earlier page.
     for input_file in [&valid, &truncated] {

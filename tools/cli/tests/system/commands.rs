@@ -119,7 +119,7 @@ fn inspection_commands_report_required_disk_space() {
             assert!(output.stdout.contains(part), "{args:?}: {part:?} is not in {}", output.stdout);
         }
     };
-    let too_small_warning = "too small for the records to be kept: they need 1250000 GiB";
+    let too_small_warning = "too small for the configured retention: it needs 1250000 GiB";
     assert_prints(
         &["config", "check", &config],
         &["disk space: ", "free, needed: 1250000 GiB", too_small_warning],

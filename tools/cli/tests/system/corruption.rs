@@ -36,7 +36,7 @@ pub(crate) struct BatchLocation {
 fn dump(dir: &Path) -> Vec<Value> {
     let output = tidelog(&["wal", "dump", "--output", "json", dir.to_str().expect("UTF-8")]).assert_success();
     // The only permitted warning is about a bad checkpoint, which the dump does not need.
-    let is_checkpoint_warning = |line: &str| line.contains("a checkpoint is bad");
+    let is_checkpoint_warning = |line: &str| line.contains("skipping a corrupt checkpoint");
     assert!(output.stderr.lines().all(is_checkpoint_warning), "{}", output.stderr);
     output.json()
 }
@@ -183,7 +183,7 @@ fn scrubber_finds_and_repairs_unread_corruption() {
     // The counter also includes intact entries of the consistent core that shared a corrupt batch.
     assert_eq!(repaired_after_two_passes(), repaired_after_two_passes(), "nothing is repaired again");
     assert_eq!(
-        cluster.node(2).log().matches("damage found;").count(),
+        cluster.node(2).log().matches("corruption found;").count(),
         corrupt_indexes.len(),
         "each corruption is logged once"
     );

@@ -198,7 +198,7 @@ fn directory_of_same_named_cluster_is_rejected() {
         (cluster.paths(3).data_str().to_owned(), other_cluster.paths(3).data_str().to_owned());
     cluster.paths(3).edit_config(&own_dir, &foreign_dir);
     cluster.spawn_node(3);
-    let reason = ["belongs to another cluster with the same name"];
+    let reason = ["belongs to a different cluster with the same name"];
     cluster.node(3).wait_logged(&reason);
     cluster.node(3).wait_not_ready_because(&reason);
     for node in [1, 2] {
@@ -233,7 +233,7 @@ fn wiped_node_neither_joins_nor_votes() {
     let saved_dir = cluster.paths(3).data.with_extension("kept");
     std::fs::rename(&cluster.paths(3).data, &saved_dir).expect("a rename");
     cluster.spawn_node(3);
-    let reason = ["runs on another data directory than the one that joined", "must not vote"];
+    let reason = ["data directory is not the one it joined with", "must not vote"];
     cluster.node(3).wait_not_ready_because(&reason);
     for node in [1, 2, 3] {
         cluster.node(node).wait_logged(&reason);
@@ -275,7 +275,7 @@ fn directory_without_wal_is_rejected() {
     let wal_dir = cluster.paths(1).data.join("shard-0000");
     let saved_dir = cluster.paths(1).data.with_extension("kept");
     std::fs::rename(&wal_dir, &saved_dir).expect("a rename");
-    assert_rejected_unchanged(&cluster, 1, &["the WAL is gone", "must not vote", "Restore"]);
+    assert_rejected_unchanged(&cluster, 1, &["the WAL is missing", "must not vote", "Restore"]);
     assert_tools_report_missing_wal(&cluster);
     // A WAL directory with only spare segments (preallocated files without records) is rejected too.
     std::fs::create_dir_all(&wal_dir).expect("a directory");
@@ -286,7 +286,7 @@ fn directory_without_wal_is_rejected() {
             std::fs::copy(&path, wal_dir.join(name)).expect("a copy");
         }
     }
-    assert_rejected_unchanged(&cluster, 1, &["the WAL is gone", "must not vote", "Restore"]);
+    assert_rejected_unchanged(&cluster, 1, &["the WAL is missing", "must not vote", "Restore"]);
     assert_tools_report_missing_wal(&cluster);
     std::fs::remove_dir_all(&wal_dir).expect("the removal succeeds");
     std::fs::rename(&saved_dir, &wal_dir).expect("a rename");
@@ -311,7 +311,7 @@ fn corrupt_missing_or_foreign_identity_is_rejected() {
     let too_long = [intact_file.as_slice(), &[0; 4096]].concat();
     for (bytes, expected_text) in [
         (both_copies_corrupt.as_slice(), "checksum"),
-        (mixed_copies.as_slice(), "both whole, but differ"),
+        (mixed_copies.as_slice(), "are intact, but differ"),
         (too_long.as_slice(), "12288 bytes"),
         (&intact_file[..100], "100 bytes"),
         (&[], "0 bytes"),
@@ -367,10 +367,13 @@ fn identity_with_one_intact_copy_is_repaired_at_startup() {
     };
     type CorruptFn<'a> = &'a dyn Fn(Vec<u8>) -> Vec<u8>;
     let corruptions: [(CorruptFn<'_>, &str); 4] = [
-        (&|intact| flip_bit(intact, 40), "the first of its two copies is not whole"),
-        (&|intact| flip_bit(intact, 4096 + 40), "the second of its two copies is not whole"),
-        (&|intact| intact[..5000].to_vec(), "the second of its two copies is not whole"),
-        (&|intact| intact[..4096].to_vec(), "the second of its two copies is not whole"),
+        (&|intact| flip_bit(intact, 40), "the first of the two copies in the identity file is corrupt"),
+        (
+            &|intact| flip_bit(intact, 4096 + 40),
+            "the second of the two copies in the identity file is corrupt",
+        ),
+        (&|intact| intact[..5000].to_vec(), "the second of the two copies in the identity file is corrupt"),
+        (&|intact| intact[..4096].to_vec(), "the second of the two copies in the identity file is corrupt"),
     ];
     for (corrupt, message) in corruptions {
         let intact = std::fs::read(&path).expect("the identity");
@@ -413,7 +416,7 @@ fn identity_file_of_additional_shard_is_verified() {
     let mut bytes = std::fs::read(&path).expect("the file");
     bytes[40] ^= 0x10;
     std::fs::write(&path, bytes).expect("a file");
-    assert_verify_reports(&cluster, "the first of its two copies");
+    assert_verify_reports(&cluster, "the first of the two copies");
     cluster.start_node(1);
     cluster.node(1).wait_logged(&["identity-0001", "Check the disk"]);
     cluster.stop();

@@ -37,11 +37,11 @@ fn doctor_rejects_what_serve_rejects() {
         format!("export TIDELOG_NODE_CREATE=false TIDELOG_NODE_DATA_DIR={}/absent", data.display());
     for (setup, reason) in [
         ("ulimit -n 1024", "file descriptors"),
-        ("export TIDELOG_NODE_CORES=1022-1023", "may not use"),
-        ("export TIDELOG_CLUSTER_NAME=other", "belongs to the cluster"),
+        ("export TIDELOG_NODE_CORES=1022-1023", "not available to this process"),
+        ("export TIDELOG_CLUSTER_NAME=other", "belongs to cluster"),
         ("export TIDELOG_NODE_SHARDS=1", "created with [node] shards = 2"),
         ("export TIDELOG_NODE_LISTEN=192.0.2.1:7101", "192.0.2.1"),
-        ("export TIDELOG_NODE_DATA_DIR=/dev/null/data", "to which this user may write"),
+        ("export TIDELOG_NODE_DATA_DIR=/dev/null/data", "that this user can write to"),
         (&missing_dir_setup, "missing or empty"),
     ] {
         assert_both_reject(&config, setup, reason);
@@ -55,7 +55,7 @@ fn doctor_rejects_what_serve_rejects() {
         .expect("the identity of shard 1");
     assert_eq!(doctor().json()[0]["refusals"].as_array().map(Vec::len), Some(2));
     drop(listener);
-    assert_both_reject(&config, ":", "how new the WAL of shard 1 is");
+    assert_both_reject(&config, ":", "the WAL of shard 1 is up to date");
 }
 
 /// The file size limit is smaller than a WAL segment, so a node would wait for space and never become ready.

@@ -298,7 +298,7 @@ fn node_with_full_disk_repairs_its_consistent_core() {
     // Wait only for the repair, and not for the replica to catch up, because a node with a full disk accepts no
     // ordinary new entries.
     wait_for("the repair of the core", || {
-        cluster.node(3).log().contains("the log is whole again partition=core").then_some(())
+        cluster.node(3).log().contains("the log is intact again partition=core").then_some(())
     });
     cluster.stop();
 }

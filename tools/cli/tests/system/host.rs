@@ -162,7 +162,7 @@ fn serve_rejects_unwritable_directory() {
         chmod(&file, 0o444);
     }
     chmod(&paths.data, 0o555);
-    serve().assert_failure(1, &[paths.data_str(), "Permission denied", "this user may write"]);
+    serve().assert_failure(1, &[paths.data_str(), "Permission denied", "this user can write"]);
     chmod(&paths.data, 0o755);
     chmod(&paths.data.join("LOCK"), 0o644);
     // Now only the WAL's files are inaccessible to this user.
@@ -183,7 +183,7 @@ fn serve_rejects_unwritable_directory() {
 
     for dir in ["/proc/tidelog", "/dev/null/tidelog"] {
         paths.edit_config(paths.data_str(), dir);
-        serve().assert_failure(1, &[dir, "this user may write"]);
+        serve().assert_failure(1, &[dir, "this user can write"]);
         paths.edit_config(dir, paths.data_str());
     }
 }

@@ -108,8 +108,8 @@ fn peers_detect_wrongly_adopted_older_copy() {
     // `in_place` means that there is nothing left to adopt.
     assert_eq!(adopt(&copy, &[])["in_place"], true);
     cluster.spawn_node(victim);
-    cluster.node(leader).wait_logged(&["peer refused", "is an older state of itself"]);
-    cluster.node(victim).wait_logged(&["no longer votes or confirms", "tidelog node replace"]);
+    cluster.node(leader).wait_logged(&["peer rejected", "was rolled back to an older state"]);
+    cluster.node(victim).wait_logged(&["no longer votes or acknowledges", "tidelog node replace"]);
     let wait_reason = cluster.status(victim).expect("the node responds")["waiting"].clone();
     assert!(
         wait_reason.as_str().is_some_and(|reason| reason.contains("tidelog node replace")),
@@ -123,7 +123,9 @@ fn peers_detect_wrongly_adopted_older_copy() {
     // The exclusion survives a restart, so the node does not vote for the only remaining node.
     cluster.take(victim).kill();
     cluster.spawn_node(victim);
-    cluster.node(victim).wait_not_ready_because(&["no longer votes or confirms", "tidelog node replace"]);
+    cluster
+        .node(victim)
+        .wait_not_ready_because(&["no longer votes or acknowledges", "tidelog node replace"]);
     cluster.take(leader).kill();
     assert_eq!(cluster.append("nowhere\n", &["--timeout", "2s"]).code, 1, "a single node is not a quorum");
     cluster.start_node(leader);
@@ -168,8 +170,10 @@ fn peers_detect_older_state_restored_in_place() {
     restore_in_place(&older_copy, &data);
     let identity = std::fs::read(data.join("identity")).expect("an identity");
     cluster.spawn_node(victim);
-    cluster.node(victim).wait_logged(&["is an older state of itself", "no longer votes or confirms"]);
-    cluster.node(leader).wait_logged(&["peer refused", "was durable in opening"]);
+    cluster
+        .node(victim)
+        .wait_logged(&["was rolled back to an older state", "no longer votes or acknowledges"]);
+    cluster.node(leader).wait_logged(&["peer rejected", "was durable in WAL epoch"]);
     // The node does not help to elect a leader that is missing the ten records.
     cluster.start_node(other_follower);
     cluster.wait_leader_among(0, &[leader, other_follower]);
@@ -183,11 +187,14 @@ fn peers_detect_older_state_restored_in_place() {
     // `lost` lists the followers that the leader has found to be missing acknowledged entries.
     assert_eq!(cluster.partition_status(leader, 0).expect("the node responds")["lost"], json!([]));
     cluster.spawn_node(victim);
-    cluster.node(victim).wait_logged(&["this data directory lacks entry", "no longer votes or confirms"]);
+    cluster
+        .node(victim)
+        .wait_logged(&["this data directory is missing entry", "no longer votes or acknowledges"]);
     // The consistent core (the Raft group that stores the cluster's metadata) may have lost an entry too, and may have
     // another leader. Whichever leader first notices a loss excludes the node from all partitions.
-    let mut has_noticed =
-        |node: &u64| cluster.node(*node).log().contains("a follower lacks an entry that it had confirmed");
+    let mut has_noticed = |node: &u64| {
+        cluster.node(*node).log().contains("a follower is missing an entry that it had acknowledged")
+    };
     let detecting_leader = wait_for("a leader that notices the loss", || {
         [leader, other_follower].into_iter().find(&mut has_noticed)
     });
@@ -201,7 +208,11 @@ fn peers_detect_older_state_restored_in_place() {
 /// logs `reason`. The node then rejoins with an empty directory.
 fn assert_rejected_then_replace(cluster: &mut Cluster, victim: u64, reason: &str, last_index: u64) {
     cluster.spawn_node(victim);
-    cluster.node(victim).wait_logged(&["is an older state of itself", reason, "tidelog node replace"]);
+    cluster.node(victim).wait_logged(&[
+        "was rolled back to an older state",
+        reason,
+        "tidelog node replace",
+    ]);
     cluster.wipe(victim);
     cluster.spawn_joining(victim);
     let (node, contact) = (victim.to_string(), cluster.cluster_addresses());
@@ -228,7 +239,7 @@ fn peers_detect_older_disk_image() {
     cluster.wait_high_water(1, 0, last_index);
     cluster.take(1).kill();
     disk.restore_image().expect("the image");
-    assert_rejected_then_replace(&mut cluster, 1, "has started since", last_index);
+    assert_rejected_then_replace(&mut cluster, 1, "has already run", last_index);
 }
 
 /// A WAL whose newest segments were deleted looks like a WAL that ends earlier, so the node cannot detect the loss
@@ -251,7 +262,7 @@ fn peers_detect_loss_of_newest_segments() {
     segments.sort();
     assert!(segments.len() > 1, "{segments:?}");
     segments[1..].iter().for_each(|path| std::fs::remove_file(path).expect("the removal succeeds"));
-    assert_rejected_then_replace(&mut cluster, victim, "was durable in opening", last_index);
+    assert_rejected_then_replace(&mut cluster, victim, "was durable in WAL epoch", last_index);
 }
 
 /// Regression: two processes on two copies of one directory were both accepted, and both counted towards the quorum.
@@ -281,7 +292,8 @@ fn second_process_on_copied_directory_is_rejected() {
         .expect("a configuration");
     let duplicate_process = node::serve(&config, &[]);
     duplicate_process.wait_logged(&["place = \"unchecked\" is set", "would not notice"]);
-    duplicate_process.wait_not_ready_because(&["older state of itself", "no longer votes or confirms"]);
+    duplicate_process
+        .wait_not_ready_because(&["rolled back to an older state", "no longer votes or acknowledges"]);
     let last_index =
         cluster.append_acked(&"on\n".repeat(20), &[]).pop().expect("the index of the last record");
     cluster.wait_high_water(victim, 0, last_index);

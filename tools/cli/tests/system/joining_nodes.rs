@@ -28,7 +28,7 @@ fn wiped_node_rejoins_under_its_old_id() {
     // forgotten its earlier votes. The other nodes reject it, and explain what to do.
     cluster.spawn_node(3);
     cluster.node(3).wait_not_ready_because(&[
-        "another data directory",
+        "not the one it joined with",
         "tidelog serve --join",
         "tidelog node replace 3",
     ]);
@@ -36,11 +36,14 @@ fn wiped_node_rejoins_under_its_old_id() {
 
     // The node is not admitted yet, so it waits. `node add` rejects it, because its id already belongs to a member.
     cluster.spawn_joining(3);
-    cluster.node(3).wait_not_ready_because(&["joins a running cluster", "tidelog node replace 3"]);
-    let address = cluster.address(3).to_string();
     cluster
-        .command(&["node", "add", "3", "--address", &address])
-        .assert_failure(1, &["node 3 is a member with another data directory", "tidelog node replace 3"]);
+        .node(3)
+        .wait_not_ready_because(&["waiting to be added to the cluster", "tidelog node replace 3"]);
+    let address = cluster.address(3).to_string();
+    cluster.command(&["node", "add", "3", "--address", &address]).assert_failure(
+        1,
+        &["node 3 is already a member, with a different data directory", "tidelog node replace 3"],
+    );
     // Retry, because the plan is computed from the consistent core's map of partitions to nodes, and a partition that
     // has just elected its leader may not have reported its members to the core yet.
     wait_for("a plan that copies both replicas", || {
@@ -138,9 +141,10 @@ fn failed_join_reports_its_reason() {
 
     // There is no node at the address, or a different node.
     add(&cluster, 4, &free_address().to_string())
-        .assert_failure(1, &["nobody answers", "give the command again"]);
+        .assert_failure(1, &["cannot connect to that address", "give the command again"]);
     let address = cluster.address(follower).to_string();
-    add(&cluster, 4, &address).assert_failure(1, &[&format!("node {follower} answers there, not node 4")]);
+    add(&cluster, 4, &address)
+        .assert_failure(1, &[&format!("found node {follower} at that address, not node 4")]);
 
     // The new node is configured with the id of a running node.
     let fourth_node = cluster.prepare_joining_node();
@@ -151,10 +155,10 @@ fn failed_join_reports_its_reason() {
     paths.edit_config(&format!("  {},\n", member_entry(follower)), "");
     paths.edit_config(&format!("{{ id = {fourth_node}, "), &format!("{{ id = {follower}, "));
     cluster.spawn_joining(fourth_node);
-    cluster.node(fourth_node).wait_not_ready_because(&["joins a running cluster"]);
+    cluster.node(fourth_node).wait_not_ready_because(&["waiting to be added to the cluster"]);
     let address = cluster.address(fourth_node).to_string();
     add(&cluster, follower, &address)
-        .assert_failure(1, &[&format!("node {follower} runs already"), "another id"]);
+        .assert_failure(1, &[&format!("node {follower} is already running"), "a different id"]);
     cluster.take(fourth_node).kill();
     std::fs::remove_dir_all(&paths.data).expect("the removal succeeds");
 
@@ -162,9 +166,9 @@ fn failed_join_reports_its_reason() {
     let fifth_node = cluster.prepare_joining_node();
     cluster.paths(fifth_node).edit_config("\"acceptance\"", "\"other\"");
     cluster.spawn_joining(fifth_node);
-    cluster.node(fifth_node).wait_not_ready_because(&["belongs to the cluster", "correct [cluster] name"]);
+    cluster.node(fifth_node).wait_not_ready_because(&["belongs to cluster", "correct [cluster] name"]);
     add(&cluster, fifth_node, &cluster.address(fifth_node).to_string())
-        .assert_failure(1, &["belongs to the cluster", "\"other\""]);
+        .assert_failure(1, &["belongs to cluster", "\"other\""]);
     cluster.take(fifth_node).kill();
 
     cluster.append_acked("here\n", &[]);
@@ -183,7 +187,7 @@ fn discarding_only_replica_requires_force() {
     last_line(&cluster, &["log", "create", "single", "--partitions", "3", "--replicas", "1"]);
     cluster.wipe(3);
     cluster.spawn_joining(3);
-    cluster.node(3).wait_not_ready_because(&["joins a running cluster"]);
+    cluster.node(3).wait_not_ready_because(&["waiting to be added to the cluster"]);
     cluster.command(&["node", "replace", "3"]).assert_failure(1, &["the only full replica", "--force"]);
     // With `--force`, the node is admitted. The command still times out, because the lost replica cannot be copied.
     wait_for("the replacement in the consistent core", || {

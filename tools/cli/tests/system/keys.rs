@@ -40,10 +40,10 @@ fn keys_are_set_read_listed_deleted_and_watched() {
     let get = tidelog(&["core", "get", "other", "--cluster", &contact]);
     assert_eq!((get.code, get.stdout.as_str()), (0, "a\nb\n"), "the value is printed verbatim");
     core(&cluster, &["put", "big", &"x".repeat(24577)])
-        .assert_failure(1, &["a value has at most 24576 bytes"]);
+        .assert_failure(1, &["a value can have at most 24576 bytes"]);
     let oversized_put =
         tidelog_with_stdin(&["core", "put", "big", "-", "--cluster", &contact], "x".repeat(1 << 20).into());
-    oversized_put.assert_failure(1, &["a value has at most 24576 bytes, and this one has 1048576"]);
+    oversized_put.assert_failure(1, &["a value can have at most 24576 bytes, but this value has 1048576"]);
     let missing_key = core(&cluster, &["get", "big"]);
     missing_key.assert_failure(1, &["there is no key \"big\""]);
     assert_eq!(

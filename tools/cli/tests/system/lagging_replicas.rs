@@ -56,7 +56,7 @@ fn lagging_follower_catches_up_despite_repeated_kills() {
         let last_index = last_index_on_disk(&cluster, lagging_node);
         wait_removed(&cluster, last_index);
         cluster.spawn_node(lagging_node);
-        cluster.node(lagging_node).wait_logged(&["its log begins anew"]);
+        cluster.node(lagging_node).wait_logged(&["its log restarts after them"]);
         cluster.take(lagging_node).kill();
         cluster.verify(lagging_node).assert_success();
     }

@@ -126,7 +126,7 @@ fn partitions_recover_after_two_of_five_nodes_are_destroyed() {
     // New directories replace the lost nodes.
     for node in [4, 5] {
         cluster.spawn_joining(node);
-        cluster.node(node).wait_not_ready_because(&["joins a running cluster"]);
+        cluster.node(node).wait_not_ready_because(&["waiting to be added to the cluster"]);
         let id = node.to_string();
         // The node is still a member of the partitions that kept their majority.
         cluster.command(&["node", "replace", &id]).assert_success();
@@ -228,7 +228,7 @@ fn restore_and_member_add_account_for_recovery_losses() {
 
     run(&cluster, "backup create --to DEST").assert_success();
     let restore = format!("restore --from DEST --log default --as copy --until @{lost_record_time}");
-    run(&cluster, &restore).assert_failure(1, &["was recovered between the backups"]);
+    run(&cluster, &restore).assert_failure(1, &["a disaster recovery between the backups"]);
     let restored = run(&cluster, &format!("{restore} --allow-gaps"));
     assert_eq!(restored.code, 0, "{restored:?}");
     assert_eq!(restored.json()[0]["logs"][0]["replicas"], 1);

@@ -132,12 +132,12 @@ fn single_peer_cannot_make_node_delete_its_replica() {
     let indexes = cluster.append_acked("one\ntwo\n", &[]);
     cluster.wait_confirmed(offline_node, 0, indexes[1]);
     let forget = |node: u64| command(&contact, &["partition", "forget", "0", &node.to_string()]);
-    forget(offline_node).assert_failure(1, &["no other node says that it was removed", "node remove"]);
+    forget(offline_node).assert_failure(1, &["no other node confirms its removal", "node remove"]);
 
     cluster.take(offline_node).kill();
     let args = ["partition", "reconfigure", "0", "--expect", "0", "--voters", &remaining_node.to_string()];
     command(&cluster.cluster_addresses(), &args)
-        .assert_failure(1, &["fewer voters than its 3 replicas", "--force"]);
+        .assert_failure(1, &["fewer voters than its replication factor of 3", "--force"]);
     command(&cluster.cluster_addresses(), &[&args[..], &["--force"]].concat()).assert_success();
     cluster.start_node(offline_node);
     wait_for("the replica to learn of its removal", || {

@@ -29,7 +29,7 @@ fn read_accepts_every_consistency_level() {
     assert!(stale_read.last().expect("an end")["staleness_ms"].is_u64(), "{stale_read:?}");
     let invalid_args: [(&[&str], &str); 4] = [
         (&["--consistency", "session"], "--token"),
-        (&["--token", "t1-0"], "no token"),
+        (&["--token", "t1-0"], "invalid read token"),
         (
             &["--consistency", "linearizable", "--max-staleness", "1s"],
             "--max-staleness is for --consistency stale",
@@ -67,7 +67,8 @@ fn tail_of_one_node_waits_while_it_has_no_replica() {
     assert_eq!(tail.next_line()["event"], "caught_up");
     cluster.wipe(3);
     cluster.spawn_joining(3);
-    // At first, the node must serve without a replica of partition 0.
+    // At first, the node must serve without a replica of partition 0. For `reconfigure`, `--expect` is the id of the
+    // Raft configuration to replace, and the initial configuration has the id 0.
     run(&["partition", "balance", "off"]);
     run(&["partition", "reconfigure", "0", "--expect", "0", "--voters", "1,2", "--force"]);
     run(&["node", "replace", "3"]);

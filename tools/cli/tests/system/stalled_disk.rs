@@ -47,7 +47,7 @@ fn leader_with_stalled_disk_transfers_leadership() {
     let stalls_before = status_field(cluster.status(leader), "stalls");
     let mount_point = &disks[usize::try_from(leader - 1).expect("a small number")].mount_point;
     let frozen = FrozenFileSystem::new(mount_point).expect(NEEDS_ROOT);
-    cluster.node(leader).wait_logged(&["the disk has stalled", "the leadership is transferred to that node"]);
+    cluster.node(leader).wait_logged(&["the disk has stalled", "transferring leadership to another node"]);
     let others: Vec<u64> = cluster.nodes().filter(|node| *node != leader).collect();
     let next_leader = cluster.wait_leader_among(0, &others);
     load.wait_acked(1000);
@@ -59,7 +59,7 @@ fn leader_with_stalled_disk_transfers_leadership() {
     assert_eq!(status_field(cluster.status(next_leader), "stalled_ms"), 0);
 
     drop(frozen);
-    cluster.node(leader).wait_logged(&["the disk takes writes again"]);
+    cluster.node(leader).wait_logged(&["the disk is completing writes again"]);
     let recovered_status =
         wait_for("the disk to recover", || cluster.status(leader).filter(|status| status["stalled_ms"] == 0));
     assert!(

@@ -42,7 +42,10 @@ fn transfer_waits_for_its_target() {
         "both partition 0 and the metadata partition must move: {transfers:?}"
     );
     let output = cluster.command(&["partition", "transfer-leader", "--partition", "0", "--to", "9"]);
-    assert!(output.code == 1 && output.stdout.contains("node 9 is no voter of the partition"), "{output:?}");
+    assert!(
+        output.code == 1 && output.stdout.contains("node 9 is not a voter of the partition"),
+        "{output:?}"
+    );
 }
 
 /// Draining a node moves its leaderships to other nodes. After the undrain, leader balancing (which starts after

@@ -215,7 +215,8 @@ pub fn identity(data: &[u8]) {
 }
 
 /// Fuzzes a checkpoint's end record, the replica state that a checkpoint stores, and two payloads that share parts of
-/// that encoding: a snapshot point and a membership change.
+/// that encoding: a snapshot point and a membership change. A snapshot point is the last entry before the retained log,
+/// together with the log's state at that entry.
 pub fn checkpoint(data: &[u8]) {
     if let Ok(end) = CheckpointEnd::decode(data) {
         assert_eq!(end.encode(), data);

@@ -198,8 +198,8 @@ impl Cluster {
                 id,
                 boots,
                 partitions,
-                self.profile.machine_profile.state_loss_node == Some(id)
-                    || self.profile.machine_profile.is_log_only(id),
+                self.profile.state_machine_profile.state_loss_node == Some(id)
+                    || self.profile.state_machine_profile.is_log_only(id),
                 sender.handles_with(other_senders).seeded(id << 32 | boots),
                 random,
             )

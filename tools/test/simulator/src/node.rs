@@ -5,7 +5,7 @@
 //! *WAL epoch* of a shard is a number that rises each time the shard's WAL is opened.
 
 use crate::profile::Profile;
-use crate::state_machine::{Journal, MachineStep};
+use crate::state_machine::{Journal, StateMachineStep};
 use crate::tap::{SentMessages, TapIo, TapTransport};
 use std::any::Any;
 use std::cell::Cell;
@@ -51,7 +51,7 @@ impl Node {
             sent: SentMessages::default(),
             late_responses: Rc::default(),
             dropped_partition: Rc::default(),
-            journal: Journal::new(profile.machine_profile, id, seed),
+            journal: Journal::new(profile.state_machine_profile, id, seed),
         }
     }
 
@@ -106,7 +106,7 @@ impl Node {
     }
 
     /// Takes the steps that the node's state machines applied since the last call.
-    pub(crate) fn take_applied(&self) -> Vec<MachineStep> {
+    pub(crate) fn take_applied(&self) -> Vec<StateMachineStep> {
         self.journal.take()
     }
 

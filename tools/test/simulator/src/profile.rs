@@ -4,7 +4,7 @@
 //! A *log-only* node runs no state machines. A *scenario* is a test that takes a cluster through a fixed sequence of
 //! events. `default` is the name of the log that the cluster creates when it bootstraps.
 
-use crate::state_machine::MachineProfile;
+use crate::state_machine::StateMachineProfile;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tidelog::config::Config;
@@ -94,7 +94,7 @@ pub(crate) struct Profile {
     election_extra_percent: Vec<u32>,
     /// Whether replicas have state machines.
     pub(crate) state_machines: bool,
-    pub(crate) machine_profile: MachineProfile,
+    pub(crate) state_machine_profile: StateMachineProfile,
     /// The maximum payload length in bytes.
     pub(crate) payload_max: usize,
     /// The minimum payload length. It is 0 unless a script needs to fill disks.
@@ -126,7 +126,8 @@ pub(crate) struct Profile {
     /// How long the logs of removed replicas are retained.
     pub(crate) removed_age: Duration,
     pub(crate) session_expiry: Duration,
-    /// The number of resources whose fencing tokens a partition remembers.
+    /// The number of resources whose fencing tokens a partition remembers. A resource is anything that applications
+    /// lock, such as a device or a role.
     fences_retained: usize,
     /// Whether clients write into each other's sessions, which deduplicate the retried appends of a producer.
     pub(crate) shared_sessions: bool,
@@ -203,7 +204,7 @@ impl Profile {
             heartbeat: Duration::from_millis(election_timeout_ms / random.between((5, 10))),
             election_extra_percent: Profile::draw_election_extra_percent(random, nodes.len()),
             state_machines: random.below(4) != 0,
-            machine_profile: MachineProfile::default(),
+            state_machine_profile: StateMachineProfile::default(),
             payload_max: if large_batches { 1 << 20 } else { 80 << 10 },
             payload_min: 0,
             batches_in_flight: if random.below(4) == 0 { 2 } else { 1 },
@@ -315,13 +316,13 @@ impl Profile {
 
     /// Draws the kinds of state machines. In some clusters one node loses its state, or the last node runs no state
     /// machines.
-    pub(crate) fn draw_machine_profile(&mut self, random: &mut Random) {
+    pub(crate) fn draw_state_machine_profile(&mut self, random: &mut Random) {
         // Such a node needs a peer that has the state, and disk space for that peer's snapshot.
         let has_peers = self.replication >= 3
             && !self.has_hostile_member
             && !self.can_lose_majority()
             && self.disk_bytes.is_none();
-        self.machine_profile = MachineProfile {
+        self.state_machine_profile = StateMachineProfile {
             on_disk: [0, 2, 4, 4][random.below(4) as usize],
             on_shard: [0, 0, 2, 4][random.below(4) as usize],
             delay_max: Duration::from_micros([0, 200, 2_000, 20_000][random.below(4) as usize]),
@@ -331,10 +332,10 @@ impl Profile {
         };
         if self.state_machines
             && has_peers
-            && self.machine_profile.state_loss_node.is_none()
+            && self.state_machine_profile.state_loss_node.is_none()
             && random.below(3) != 0
         {
-            self.machine_profile.log_only_from = self.nodes.last().copied();
+            self.state_machine_profile.log_only_from = self.nodes.last().copied();
         }
     }
 
@@ -349,7 +350,7 @@ impl Profile {
     }
 
     /// Adds two log owners, and space for their logs on small disks.
-    pub(crate) fn add_owners(&mut self) {
+    pub(crate) fn add_log_owners(&mut self) {
         self.owners = 2;
         let extra_bytes = 6 * self.segment_bytes();
         self.disk_bytes = self.disk_bytes.map(|bytes| bytes + extra_bytes);
@@ -362,7 +363,7 @@ impl Profile {
 
     /// Whether the replicas on a node have state machines.
     pub(crate) fn has_state_machines(&self, node: u64) -> bool {
-        self.state_machines && !self.machine_profile.is_log_only(node)
+        self.state_machines && !self.state_machine_profile.is_log_only(node)
     }
 
     /// Returns the number of shards of a node.
@@ -722,7 +723,7 @@ impl Profile {
             lease_drift_ppm: self.lease_drift_ppm,
             fences_retained: self.fences_retained,
             feature_level: tidelog::internal::feature_level::SUPPORTED,
-            call_delay_max: self.machine_profile.delay_max,
+            call_delay_max: self.state_machine_profile.delay_max,
             core_fault: self.failing_cores.contains(&node).then_some(self.core_fault),
             retention: self.retention_options(),
         }

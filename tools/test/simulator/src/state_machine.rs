@@ -16,7 +16,7 @@ use tidelog_types::limits::RESULT_BYTES_MAX;
 
 /// The kinds of state machines in a cluster, and the faults that they suffer.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct MachineProfile {
+pub(crate) struct StateMachineProfile {
     /// Out of four replicas, how many on average keep their state on disk.
     pub(crate) on_disk: u64,
     /// Out of four replicas, how many on average run on the shard's thread.
@@ -31,15 +31,15 @@ pub(crate) struct MachineProfile {
     pub(crate) log_only_from: Option<u64>,
 }
 
-impl MachineProfile {
+impl StateMachineProfile {
     pub(crate) fn is_log_only(&self, node: u64) -> bool {
         self.log_only_from.is_some_and(|first| node >= first)
     }
 }
 
-/// The kind of a [`MachineStep`].
+/// The kind of a [`StateMachineStep`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum MachineStepKind {
+pub(crate) enum StateMachineStepKind {
     Opened,
     Installed,
     Applied,
@@ -47,7 +47,7 @@ pub(crate) enum MachineStepKind {
 
 /// One applied record, or a state that was opened or installed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct MachineStep {
+pub(crate) struct StateMachineStep {
     pub(crate) partition: u64,
     pub(crate) index: u64,
     pub(crate) generation: u64,
@@ -56,7 +56,7 @@ pub(crate) struct MachineStep {
     pub(crate) ends_batch: bool,
     /// The CRC32C of the payload. For an opened or installed state, this is the hash over all payloads so far.
     pub(crate) payload_crc: u32,
-    pub(crate) kind: MachineStepKind,
+    pub(crate) kind: StateMachineStepKind,
 }
 
 /// Extends the hash over all payloads by one payload.
@@ -83,16 +83,16 @@ pub(crate) struct Journal(Arc<Mutex<JournalState>>);
 
 #[derive(Debug)]
 struct JournalState {
-    profile: MachineProfile,
+    profile: StateMachineProfile,
     /// Whether this node is the profile's `state_loss_node`.
     loses_state: bool,
     /// Decides the kind of each partition's state machine, which never changes.
     seed: u64,
     random: Random,
     /// The steps since the last `take`.
-    steps: Vec<MachineStep>,
+    steps: Vec<StateMachineStep>,
     /// The on-disk state of each partition, as (current state, state at the last flush).
-    disk: BTreeMap<PartitionId, (MachineState, MachineState)>,
+    disk: BTreeMap<PartitionId, (StateMachineState, StateMachineState)>,
     /// The partitions whose snapshots fail.
     failing_snapshots: Vec<PartitionId>,
     /// Whether state machines fail with `StopPartition` instead of opening or applying.
@@ -102,7 +102,7 @@ struct JournalState {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct MachineState {
+struct StateMachineState {
     /// The position of the last applied entry, or `None` for an empty state.
     at: Option<Applied>,
     hash: u32,
@@ -118,7 +118,7 @@ impl JournalState {
 }
 
 impl Journal {
-    pub(crate) fn new(profile: MachineProfile, node: u64, seed: u64) -> Journal {
+    pub(crate) fn new(profile: StateMachineProfile, node: u64, seed: u64) -> Journal {
         let (seed, (steps, disk, failing_snapshots, counts)) = (seed ^ node << 48, Default::default());
         let (loses_state, random) = (profile.state_loss_node == Some(node), Random::new(seed));
         Journal(Arc::new(Mutex::new(JournalState {
@@ -135,7 +135,7 @@ impl Journal {
     }
 
     /// Takes the steps since the last call.
-    pub(crate) fn take(&self) -> Vec<MachineStep> {
+    pub(crate) fn take(&self) -> Vec<StateMachineStep> {
         std::mem::take(&mut self.lock().steps)
     }
 
@@ -185,7 +185,7 @@ impl Journal {
             partition,
             on_disk,
             on_shard,
-            state: MachineState::default(),
+            state: StateMachineState::default(),
             journal: self.clone(),
         })
     }
@@ -200,7 +200,7 @@ struct RecordingStateMachine {
     partition: PartitionId,
     on_disk: bool,
     on_shard: bool,
-    state: MachineState,
+    state: StateMachineState,
     journal: Journal,
 }
 
@@ -221,16 +221,16 @@ impl RecordingStateMachine {
         Ok(())
     }
 
-    fn set_state(&mut self, state: MachineState) {
+    fn set_state(&mut self, state: StateMachineState) {
         self.state = state;
         if self.on_disk {
             self.journal.lock().disk.entry(self.partition).or_default().0 = state;
         }
     }
 
-    fn report_state(&self, kind: MachineStepKind) {
+    fn report_state(&self, kind: StateMachineStepKind) {
         let (partition, index) = (self.partition.0, self.state.at.map_or(0, |at| at.position.index.0));
-        let step = MachineStep {
+        let step = StateMachineStep {
             partition,
             index,
             generation: 0,
@@ -249,7 +249,7 @@ impl StateMachine for RecordingStateMachine {
         self.maybe_request_retry(8)?;
         self.state =
             self.journal.lock().disk.get(&self.partition).map(|(current, _)| *current).unwrap_or_default();
-        self.report_state(MachineStepKind::Opened);
+        self.report_state(StateMachineStepKind::Opened);
         Ok(if self.on_disk { self.state.at.map_or(Stored::Empty, Stored::At) } else { Stored::InMemory })
     }
 
@@ -263,16 +263,18 @@ impl StateMachine for RecordingStateMachine {
         for entry in batch {
             for (offset, record) in entry.offsets.into_iter().zip(entry.records()) {
                 let payload_crc = crc32c::crc32c(record);
-                state =
-                    MachineState { at: Some(entry.applied()), hash: extend_hash(state.hash, payload_crc) };
-                journal.steps.push(MachineStep {
+                state = StateMachineState {
+                    at: Some(entry.applied()),
+                    hash: extend_hash(state.hash, payload_crc),
+                };
+                journal.steps.push(StateMachineStep {
                     partition: self.partition.0,
                     index: entry.index.0,
                     generation: entry.generation.0,
                     offset: offset.0,
                     ends_batch: offset.next() == entry.offsets.end,
                     payload_crc,
-                    kind: MachineStepKind::Applied,
+                    kind: StateMachineStepKind::Applied,
                 });
             }
             result.clear();
@@ -309,8 +311,8 @@ impl StateMachine for RecordingStateMachine {
         if u64::from_le_bytes(end) != at.end.0 {
             return Err(MachineError::StopNode("the snapshot holds other records than it covers".into()));
         }
-        self.set_state(MachineState { at: Some(at), hash: u32::from_le_bytes(hash) });
-        self.report_state(MachineStepKind::Installed);
+        self.set_state(StateMachineState { at: Some(at), hash: u32::from_le_bytes(hash) });
+        self.report_state(StateMachineStepKind::Installed);
         Ok(())
     }
 

@@ -98,8 +98,9 @@ impl TailChecker {
                 self.next = Some(first.0);
             }
             // Seeds 7610407, 7610702 and 7610772: the tail started at an offset without a recovery epoch and no leader
-            // supplied one, so the tail assumed the epoch of a replica from before the recovery. This checker cannot
-            // see whether a leader responded; the tail's own tests cover that.
+            // supplied one, so the tail assumed the epoch of a replica from before the forced recovery. This checker
+            // cannot see whether a leader responded; the tail's own tests cover that. A forced recovery is an
+            // operator's restart of a partition that has lost its quorum, which may lose the tail of its log.
             Err(TailError::Diverged { next: end })
                 if self.is_recovery_epoch_unknown
                     && !self.caught_up

@@ -64,7 +64,8 @@ pub(crate) mod kind {
     pub(crate) const JOINED: u8 = 77;
     pub(crate) const LEFT: u8 = 78;
     /// A snapshot point. With `SNAPSHOT_POINT` the log restarts after that entry; with `KNOWN_SNAPSHOT_POINT` the log
-    /// already contains the entry.
+    /// already contains the entry. A snapshot point is the last entry before the retained log, together with the log's
+    /// state at that entry.
     pub(crate) const SNAPSHOT_POINT: u8 = 79;
     pub(crate) const KNOWN_SNAPSHOT_POINT: u8 = 80;
     /// The partition's log is deleted, and the WAL drops all its state.
@@ -113,7 +114,8 @@ pub(crate) struct Record {
     pub(crate) timestamp: u64,
     /// (session, sequence) of a data entry.
     pub(crate) session: Option<(u64, u64)>,
-    /// The resource and the fencing token with which a data entry was appended.
+    /// The resource and the fencing token with which a data entry was appended. A resource is anything that
+    /// applications lock, such as a device or a role.
     pub(crate) fence: Option<Fence>,
     /// The offset of the entry's first record, and the number of offsets that it takes.
     pub(crate) offset: u64,

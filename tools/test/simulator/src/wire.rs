@@ -9,7 +9,8 @@ const METADATA_LEN_AT: usize = 12;
 const PAYLOAD_LEN_AT: usize = 20;
 
 const KIND_SHARD_HEARTBEAT: u8 = 7;
-/// In a shard heartbeat, the offset of the sender's WAL epoch, which is 0 if its WAL is closed.
+/// In a shard heartbeat, the offset of the sender's WAL epoch, which is 0 if its WAL is closed. A WAL epoch lasts from
+/// one open of the WAL to the next.
 const WAL_EPOCH_AT: usize = 40;
 /// In a shard heartbeat, the offset of the number of roles (as leader or follower of a partition) that have ended.
 const ENDED_ROLES_AT: usize = HEADER_BYTES + 32;

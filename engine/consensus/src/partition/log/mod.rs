@@ -5,9 +5,9 @@
 //! this state, and has the queries that need both.
 //!
 //! An entry is *unknown* if it was corrupt before this replica read it, so that its offsets and effects are not known.
-//! A *fence* is a resource with its holder's fencing token, and a *cursor* is a named offset that protects the records
-//! at and after it from removal. A *log start* is an entry that moves the beginning of the log, and the *snapshot
-//! point* is the last entry before the retained log.
+//! A *fence* is a resource (anything that applications lock, such as a device or a role) with its holder's fencing
+//! token, and a *cursor* is a named offset that protects the records at and after it from removal. A *log start* is an
+//! entry that moves the beginning of the log, and the *snapshot point* is the last entry before the retained log.
 //!
 //! | File | Holds |
 //! |---|---|
@@ -17,6 +17,8 @@
 //! | `log_size` | samples of the age, size and offset along the log |
 //! | `sessions` | the indexes and offsets of each session's requests, when a session expires, and the fencing tokens |
 //! | `snapshot` | all of this as of one committed entry, for a snapshot |
+//!
+//! A *recovery epoch* is a number that rises whenever a log may have lost committed entries.
 
 pub(crate) mod end_offsets;
 pub(crate) mod history;
@@ -250,15 +252,16 @@ impl DerivedState for PartitionLog {
         self.sessions.skip_unknown(high_water);
     }
 
-    /// Returns an entry that sets a cursor at the start of the log, which the operator deletes later. An unknown
-    /// entry that a recovery has skipped may have set a cursor, and without a replacement, retention would immediately
-    /// remove the records that this cursor protected.
+    /// Returns an entry that sets a cursor at the start of the log, which the operator deletes later. An unknown entry
+    /// that a forced recovery has skipped may have set a cursor, and without a replacement, retention would immediately
+    /// remove the records that this cursor protected. A forced recovery is an operator's restart of a partition that
+    /// has lost its quorum, which may lose the tail of its log.
     fn entry_after_skip(&self, now: ReplicatedMs) -> Result<EntryMeta, &'static str> {
         const _: () = assert!(CURSORS_MAX == 64, "the error message states this limit");
         let name: CursorName = "tidelog-recovery".parse().expect("the name is valid");
         let state = self.history.newest();
         if !state.has_room_for(name, now) {
-            return Err("the partition has 64 cursors and the recovery needs one more");
+            return Err("the partition has reached its limit of 64 cursors, and the recovery needs one more");
         }
         Ok(control_entry(Control::Cursor {
             name: name.pack(),

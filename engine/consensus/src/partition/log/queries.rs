@@ -1,8 +1,9 @@
 //! The queries about a partition's log that concern its records, sessions and fences, rather than Raft.
 //!
-//! A *fence* is a resource with its holder's fencing token. An entry is *unknown* if it was corrupt before this replica
-//! read it, and the *snapshot point* is the last entry before the retained log. Sizes and ages are estimated from
-//! samples, because the log keeps no metadata for each entry in memory.
+//! A *fence* is a resource (anything that applications lock, such as a device or a role) with its holder's fencing
+//! token. An entry is *unknown* if it was corrupt before this replica read it, and the *snapshot point* is the last
+//! entry before the retained log. Sizes and ages are estimated from samples, because the log keeps no metadata for each
+//! entry in memory.
 
 use super::Log;
 use super::log_size::LogSize;
@@ -38,10 +39,11 @@ impl Log {
     /// Like `end_after`, but returns a lower bound if the offset is not remembered.
     #[inline]
     pub fn end_at_least(&self, index: Index) -> Offset {
-        self.derived()
-            .end_offsets
-            .end_of(index)
-            .unwrap_or_else(|| self.derived().boundary_up_to(Index(index.0.saturating_add(1))).1)
+        self.derived().end_offsets.end_of(index).unwrap_or_else(|| {
+            // Offsets never decrease, so the first offset of the next entry, or of any earlier one, is a lower bound.
+            let (_, first_offset) = self.derived().boundary_up_to(Index(index.0.saturating_add(1)));
+            first_offset
+        })
     }
 
     /// Returns an entry at or before the one that holds `offset`, such that no earlier entry has a record at or after
@@ -132,11 +134,14 @@ impl Log {
             .map_or(Index::ZERO, |time| self.derived().size.first_newer_than(ReplicatedMs(time)))
     }
 
-    /// Returns an unknown entry that may have removed the records of the entry `from`. A trim removes only records
-    /// before itself, and a later trim supersedes it.
+    /// Returns the first unknown entry at or after `from` that may be a *trim*, an entry that removes the records
+    /// before some offset. If there is one, the records of the entry `from` may have been removed. Earlier entries do
+    /// not matter, because a trim removes only records before itself. An unknown entry that is followed by a committed
+    /// trim does not matter either, because the later trim supersedes it.
     pub fn unknown_trim_from(&self, mut from: Index) -> Option<Index> {
         loop {
-            let trim_index = self.corruption().trim_from(self.unknown_from(from)?, self.high_water())?;
+            let trim_index =
+                self.corruption().possible_trim_from(self.unknown_from(from)?, self.high_water())?;
             if !self.is_known(trim_index) && !self.derived().history.is_trimmed_after(trim_index) {
                 return Some(trim_index);
             }

@@ -20,7 +20,7 @@ use tidelog_types::{
 /// The maximum number of recovery epochs whose first offsets are retained. A position from an older epoch counts as
 /// diverged.
 const RECOVERY_EPOCHS_MAX: usize = 256;
-const INVALID: DecodeError = DecodeError::Contradiction("start, settings, cursors or eras");
+const INVALID: DecodeError = DecodeError::Contradiction("log start, settings, cursors or recovery epochs");
 
 /// A named offset that protects the records at and after it from trims and retention.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

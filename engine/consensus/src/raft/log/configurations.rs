@@ -88,8 +88,10 @@ impl Configurations {
             return true; // its predecessor may be the unknown entry
         }
         let previous = self.newest().map(|(_, configuration)| &**configuration).or(initial);
+        // In a forced recovery, an operator makes one member the only voter after the quorum was lost. The old voters
+        // cannot agree to that, so the usual rules for the next configuration do not apply.
         let is_valid_successor =
-            |previous: &Configuration| next.is_recovery || previous.may_precede(&next.configuration);
+            |previous: &Configuration| next.is_forced_recovery || previous.may_precede(&next.configuration);
         next.replaces == self.newest_at() && previous.is_none_or(is_valid_successor)
     }
 
@@ -219,7 +221,7 @@ mod tests {
         let second = first.with_members(position(8), &voters, &learners);
         for (at, replaces, configuration) in [(5, 0, first), (8, 5, second)] {
             let replaces = if replaces == 0 { Position::ZERO } else { position(replaces) };
-            let next = Reconfiguration { replaces, configuration, is_recovery: false };
+            let next = Reconfiguration { replaces, configuration, is_forced_recovery: false };
             assert!(configurations.accepts(&next, Some(&initial())));
             configurations.push(position(at), next.configuration.clone());
             assert!(

@@ -8,7 +8,8 @@
 //! from leading.
 //!
 //! A *suspect* entry is a corrupt entry that may never have been durable, because it may be part of a torn write. This
-//! module does not know where the repaired bytes come from; `raft/repair.rs` does.
+//! module does not know where the repaired bytes come from; `raft/repair.rs` does. A *ticket* is the sequence number of
+//! a WAL write, by which the WAL reports the write as durable.
 
 use crate::codec::{DecodeError, NumberReader};
 use crate::raft::log::index_set::IndexSet;
@@ -100,7 +101,7 @@ impl Corruption {
 
     /// The first corrupt entry at or after `from` that may have removed records. The kind of a suspect entry is not
     /// recorded, so every suspect entry counts once it is committed.
-    pub(crate) fn trim_from(&self, from: Index, high_water: Index) -> Option<Index> {
+    pub(crate) fn possible_trim_from(&self, from: Index, high_water: Index) -> Option<Index> {
         let suspect = self.suspect_from(from).filter(|first| *first <= high_water);
         self.trims.first_from(from).map(|(first, _)| first).into_iter().chain(suspect).min()
     }

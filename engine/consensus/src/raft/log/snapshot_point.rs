@@ -131,7 +131,7 @@ impl<D: SnapshotData> SnapshotPoint<D> {
         let is_start_valid =
             start.index > Index::ZERO && in_order(start, point.snapshot_meta.position) && generation_matches;
         if !is_start_valid || log_start > start.index.next() {
-            return Err(DecodeError::Contradiction("base"));
+            return Err(DecodeError::Contradiction("snapshot point"));
         }
         if !in_order(configured_at, start) || !in_order(configured_at, point.snapshot_meta.configuration.0) {
             return Err(DecodeError::Contradiction("members"));

@@ -17,7 +17,7 @@ pub struct Reconfiguration {
     pub configuration: Configuration,
     /// Whether this entry recovers from a lost quorum: an operator made one member the only voter, without the others'
     /// consent. From this entry on, that member is a new replica of its node.
-    pub is_recovery: bool,
+    pub is_forced_recovery: bool,
 }
 
 impl Reconfiguration {
@@ -25,7 +25,7 @@ impl Reconfiguration {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let Position { index, generation } = self.replaces;
-        for number in [VERSION, u64::from(self.is_recovery), index.0, generation.0] {
+        for number in [VERSION, u64::from(self.is_forced_recovery), index.0, generation.0] {
             put_u64(&mut out, number);
         }
         self.configuration.encode(&mut out);
@@ -48,16 +48,16 @@ impl Reconfiguration {
         if version != VERSION {
             return Err(DecodeError::Version(version));
         }
-        let is_recovery = input.flag("members")?;
+        let is_forced_recovery = input.flag("members")?;
         let replaces = Position::new(Index(input.number()?), Generation(input.number()?));
         let configuration = Configuration::decode(&mut input)?;
         if !input.is_empty() {
             return Err(DecodeError::Length);
         }
-        if is_recovery && !configuration.is_single_added_voter() {
+        if is_forced_recovery && !configuration.is_single_added_voter() {
             return Err(DecodeError::Contradiction("members"));
         }
-        Ok(Reconfiguration { replaces, configuration, is_recovery })
+        Ok(Reconfiguration { replaces, configuration, is_forced_recovery })
     }
 }
 
@@ -82,25 +82,25 @@ pub struct MembershipChange {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ChangeRejected {
     /// This replica is not the leader.
-    #[error("not the leader{}", hint.map(|node| format!("; node {node} is")).unwrap_or_default())]
+    #[error("not the leader{}", hint.map(|node| format!("; the leader is node {node}")).unwrap_or_default())]
     NotLeader {
         /// The leader, if it is known here.
         hint: Option<NodeId>,
     },
     /// This leader has not committed an entry yet, so it does not know the configuration for certain. Retry later.
-    #[error("the leader was just elected, and has committed nothing yet: ask again")]
+    #[error("the leader was just elected and has not committed an entry yet: retry shortly")]
     LeaderNotReady,
     /// Another change is still in progress. Retry later.
-    #[error("the change of entry {index} is not finished: ask again")]
+    #[error("another membership change (entry {index}) is in progress: retry when it has finished")]
     InProgress {
         /// The index of that change's entry.
         index: Index,
     },
     /// A leadership transfer is in progress. Retry later.
-    #[error("the leadership is being transferred: ask again")]
+    #[error("the leadership is being transferred: retry shortly")]
     Transferring,
     /// The current configuration is not the one that the request expects.
-    #[error("the configuration is {current}, not {expected}: look at it, and name it")]
+    #[error("membership changed: expected version {expected}, found {current}; reload and retry")]
     ConfigurationMismatch {
         /// The index of the current configuration.
         current: Index,
@@ -111,7 +111,7 @@ pub enum ChangeRejected {
     #[error("{0}")]
     Invalid(&'static str),
     /// A node can only become a voter once it is a learner that has nearly all of the log.
-    #[error("node {node} cannot vote yet: {}", if *is_learner { "it has not caught up with the log; ask again" } else { "add it as a learner first" })]
+    #[error("node {node} cannot vote yet: {}", if *is_learner { "it has not caught up with the log; retry later" } else { "add it as a learner first" })]
     NotCaughtUp {
         /// The node.
         node: NodeId,
@@ -119,10 +119,12 @@ pub enum ChangeRejected {
         is_learner: bool,
     },
     /// Too few of the new voters are recently active and nearly caught up, so nothing could be committed.
-    #[error("no majority of the new voters has caught up and answers: nothing could be committed with them")]
+    #[error(
+        "no quorum: a majority of the new voters must be reachable and caught up, or nothing could be committed"
+    )]
     NoMajority,
     /// The leader's log is corrupt, and a replica that leaves may have the only intact copy. Retry later.
-    #[error("the log of the leader is damaged, and is being repaired: ask again")]
+    #[error("the leader's log is corrupt and is being repaired: retry later")]
     Corrupt,
     /// Too few of the new voters have a usable copy of the state machine's state. The shard checks this, not the
     /// replica.
@@ -166,7 +168,7 @@ mod tests {
             &nodes(&[1, 5]),
         );
         let replaces = Position::new(Index(7), Generation(2));
-        Reconfiguration { replaces, configuration, is_recovery: false }
+        Reconfiguration { replaces, configuration, is_forced_recovery: false }
     }
 
     #[test]
@@ -189,7 +191,7 @@ mod tests {
         let with_joined_node = Reconfiguration { configuration, ..sample() };
         let mut bytes = with_joined_node.encode();
         assert_eq!(Reconfiguration::decode(&bytes), Ok(with_joined_node));
-        bytes[8] = 2; // the `is_recovery` flag, which must be 0 or 1
+        bytes[8] = 2; // the `is_forced_recovery` flag, which must be 0 or 1
         assert_eq!(Reconfiguration::decode(&bytes), Err(DecodeError::Contradiction("members")));
         bytes[0] = 4; // the format version
         assert_eq!(Reconfiguration::decode(&bytes), Err(DecodeError::Version(4)));
@@ -199,7 +201,7 @@ mod tests {
     fn recovery_entry_has_single_new_voter() {
         let at = Position::new(Index(12), Generation(70_000));
         let configuration = sample().configuration.after_recovery(at, NodeId(3), &[]);
-        let recovery = Reconfiguration { configuration, is_recovery: true, ..sample() };
+        let recovery = Reconfiguration { configuration, is_forced_recovery: true, ..sample() };
         assert_eq!(Reconfiguration::decode(&recovery.encode()), Ok(recovery.clone()));
         let member = recovery.configuration.member(NodeId(3)).unwrap();
         assert_eq!((recovery.configuration.members(), member.added_at), (vec![NodeId(3)], at));
@@ -220,9 +222,9 @@ mod tests {
                 .iter()
                 .all(|node| configuration.member(*node) == old_configuration.member(*node))
         );
-        let with_learners = Reconfiguration { configuration, is_recovery: true, ..sample() };
+        let with_learners = Reconfiguration { configuration, is_forced_recovery: true, ..sample() };
         assert_eq!(Reconfiguration::decode(&with_learners.encode()), Ok(with_learners));
-        let many_voters = Reconfiguration { is_recovery: true, ..sample() };
+        let many_voters = Reconfiguration { is_forced_recovery: true, ..sample() };
         assert_eq!(
             Reconfiguration::decode(&many_voters.encode()),
             Err(DecodeError::Contradiction("members"))

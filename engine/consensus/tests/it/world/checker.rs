@@ -3,6 +3,9 @@
 //!
 //! The failure messages cite the invariants of `docs/INVARIANTS.md` by their numbers, and the requirements of
 //! `docs/requirements.md` as R10, R12 and so on.
+//!
+//! A *resource* is anything that applications lock, such as a device or a role. A *snapshot point* is the last entry
+//! before the retained log, together with the log's state at that entry.
 
 use super::disk::{Disk, StoredEntry};
 use super::last_applicable;
@@ -141,7 +144,7 @@ impl Checker {
     /// committed (invariant 15).
     fn check_reconfiguration(&self, disk: &Disk, entry: &StoredEntry, event: &str) {
         let Some(change) = entry.reconfiguration() else { return };
-        if change.is_recovery {
+        if change.is_forced_recovery {
             return; // an operator has declared the majority lost
         }
         let entry_index = entry.meta.position.index;

@@ -160,7 +160,7 @@ fn recovery_entry(op: &DiskOp, node: u64) -> Option<Position> {
     let is_recovery_entry = |entry: &&StoredEntry| {
         entry
             .reconfiguration()
-            .is_some_and(|change| change.is_recovery && change.configuration.is_voter(NodeId(node)))
+            .is_some_and(|change| change.is_forced_recovery && change.configuration.is_voter(NodeId(node)))
     };
     entries.iter().find(is_recovery_entry).map(|entry| entry.meta.position)
 }

@@ -103,7 +103,8 @@ pub struct World {
     /// Rejections that wait for the leader to confirm that they are final, by node and request id.
     pending_rejections: BTreeMap<(u64, u64), PendingRejection>,
     last_rejection_id: u64,
-    /// The fence (a resource and its fencing token) and the expected log end for the next proposed append.
+    /// The fence (a resource and its fencing token) and the expected log end for the next proposed append. A resource
+    /// is anything that applications lock, such as a device or a role.
     pub next_conditions: (Option<Fence>, Option<OffsetAndEpoch>),
     /// The session expiry for nodes that start from now on.
     pub session_expiry: Duration,
@@ -607,7 +608,8 @@ impl World {
         });
     }
 
-    /// Crashes a node in the middle of a write. See [`Disk::crash_suspect`].
+    /// Crashes a node in the middle of a write. See [`Disk::crash_suspect`]. Suspect data is unreadable, and may be
+    /// either a torn write or durable data that was corrupted later.
     pub fn crash_suspect(&mut self, id: u64) {
         let node = self.nodes.get_mut(&id).unwrap();
         node.disk.crash_suspect(&mut |disk| self.checker.on_durable(id, disk));

@@ -54,7 +54,8 @@ impl World {
         })
     }
 
-    /// Prepares node `id` for a recovery on node `recovering_node`.
+    /// Prepares node `id` for a forced recovery on node `recovering_node`. A forced recovery is an operator's restart
+    /// of a partition that has lost its quorum, which may lose the tail of its log.
     pub fn prepare_recovery(
         &mut self,
         id: u64,

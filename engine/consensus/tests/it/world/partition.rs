@@ -96,7 +96,8 @@ impl ModelHistory {
 
     /// Checks the committed end offset and state of a replica. After installing a snapshot point, the replica's state
     /// may be that of a later entry (`may_be_ahead`). If corruption hides the contents of a committed entry, the state
-    /// is not compared, and the end offset may be too low.
+    /// is not compared, and the end offset may be too low. A snapshot point is the last entry before the retained log,
+    /// together with the log's state at that entry.
     pub fn check(&self, replica: &Replica, may_be_ahead: bool, event: &str) {
         let (models, log, marks) =
             (self.states_from(replica.watermarks().high_water), replica.log(), replica.watermarks());

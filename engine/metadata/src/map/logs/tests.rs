@@ -6,7 +6,7 @@ use crate::{
 use std::num::NonZeroU64;
 use tidelog_types::{Generation, Index, LogSettings, Position, RecoveryEpoch, Suspended};
 
-/// A core whose log `default` has two partitions on nodes 1 to 3.
+/// A core whose initial log (named `default`) has two partitions on nodes 1 to 3.
 #[derive(Clone)]
 struct Cluster {
     core: Core,
@@ -70,7 +70,8 @@ impl Cluster {
     }
 
     /// Continues in the next recovery epoch, as after a recovery in which the core may have lost the tail of its log.
-    /// Tests model the lost entries by applying them only to a clone of the cluster.
+    /// Tests model the lost entries by applying them only to a clone of the cluster. The core is the consistent core,
+    /// the Raft group that stores the cluster's metadata.
     fn recover(&mut self) {
         self.position.generation = self.position.generation.plus_recovery_epochs(1);
         self.apply(Command::SeedPartitionIds(0));
@@ -318,7 +319,8 @@ fn new_partitions_are_placed_by_health_zone_and_load() {
     assert_eq!(cluster.initial_replicas(&log.unwrap()), [[2, 3, 5, 1]]);
 }
 
-/// Node 2 replaces its data directory from bootstrap (incarnation 0) with directory 77, between two creations.
+/// Node 2 replaces its data directory from bootstrap (incarnation 0) with directory 77, between two creations. An
+/// incarnation is the random id of a data directory.
 #[test]
 fn replica_starts_only_on_directory_named_at_creation() {
     let mut cluster = Cluster::new(3);

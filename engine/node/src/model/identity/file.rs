@@ -65,7 +65,7 @@ pub struct LoadedIdentity {
 
 /// The corruption of one copy in a file whose other copy is readable.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the {copy} of its two copies is not whole: {reason}")]
+#[error("the {copy} of the two copies in the identity file is corrupt: {reason}")]
 pub struct CopyCorruption {
     /// The corrupt copy.
     pub copy: IdentityCopy,
@@ -77,10 +77,10 @@ pub struct CopyCorruption {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FileError {
     /// The file is too large.
-    #[error("it has {0} bytes, more than its two copies")]
+    #[error("it has {0} bytes, which is too large for an identity file")]
     Size(u64),
     /// Neither copy is intact.
-    #[error("neither of its two copies is whole; the first: {first}; the second: {second}")]
+    #[error("both copies in the file are corrupt (first: {first}; second: {second})")]
     BothCorrupt {
         /// What is wrong with the first copy.
         first: IdentityError,
@@ -88,10 +88,10 @@ pub enum FileError {
         second: IdentityError,
     },
     /// Both copies are intact but differ, as if two files had been combined.
-    #[error("its two copies are both whole, but differ")]
+    #[error("the two copies in the file are intact, but differ")]
     CopiesDiffer,
     /// A copy is intact but cannot be interpreted, probably because another version of Tidelog wrote it.
-    #[error("the {copy} of its two copies is whole, but {reason}")]
+    #[error("the {copy} of the two copies in the file is intact, but {reason}")]
     Unsupported {
         /// The copy.
         copy: IdentityCopy,
@@ -200,14 +200,17 @@ impl Identity {
             let advice = match reason {
                 FileError::Unsupported { reason: IdentityError::Version(found_version @ ..VERSION), .. } => {
                     let reason = format!(
-                        "it has the format {found_version} of an earlier version of tidelog, and this version reads only format {VERSION}. Nothing was changed. Run `tidelog backup create` with the version that wrote it, and `tidelog restore` into a new cluster of this version"
+                        "it was written by an older version of Tidelog in format {found_version}, but this version \
+                         only reads format {VERSION}. Nothing was changed. Run `tidelog backup create` with the older \
+                         version, then `tidelog restore` into a new cluster of this version"
                     );
                     return directory.rejection(reason);
                 }
                 FileError::Unsupported { reason: IdentityError::Version(_), .. } => {
-                    "A later version of tidelog has used this directory: start the node with that version"
+                    "A newer version of Tidelog has used this directory: start the node with that version"
                 }
-                _ => "Restore it from a backup of this directory. Do not create a new one: the other nodes would refuse this node",
+                _ => "Restore it from a backup of this directory. Do not create a new one: the other nodes would \
+                     reject this node",
             };
             let reason = format!("the file `{name}` is not valid: {reason}. {advice}");
             directory.rejection(reason)
@@ -272,7 +275,8 @@ fn no_space(mut error: IoError) -> IoError {
     if matches!(error.kind, IoErrorKind::NoSpace | IoErrorKind::ShortWrite) {
         error.kind = IoErrorKind::NoSpace;
         error.message.push_str(
-            ". There is no space for the identity file, which takes 8 KiB. Make room on that file system, and start the node again. The previous file is unchanged",
+            ". There is no disk space for the identity file (8 KiB); the previous file is unchanged. Free some space \
+             on that file system, and restart the node",
         );
     }
     error
@@ -442,7 +446,7 @@ mod tests {
                 let store_result =
                     other_identity().store(&mut Foreground::new(&mut world.boot(NODE)), &DataDir::new(DIR));
                 let Err(Error::Io(error)) = store_result else { continue };
-                if error.to_string().contains("Make room on that file system") {
+                if error.to_string().contains("Free some space on that file system") {
                     assert_eq!(error.kind, IoErrorKind::NoSpace);
                     assert_eq!(load(&world).unwrap().unwrap().identity, sample());
                     no_space_reports += 1;

@@ -485,13 +485,13 @@ fn execute_query(machine: &dyn StateMachine, id: PartitionId, query: &[u8]) -> R
     let is_supported =
         catch_unwind(AssertUnwindSafe(|| machine.query(query, &mut result))).map_err(|panic| {
             let reason = format!(
-                "the state machine of partition {id} has panicked at this query: {}",
+                "the state machine of partition {id} panicked on this query: {}",
                 panic_message(&*panic)
             );
             RequestError::invalid(InvalidReason::Other, reason)
         })?;
     if !is_supported {
-        let reason = format!("the state machine of partition {id} does not answer this question");
+        let reason = format!("the state machine of partition {id} does not support this query");
         Err(RequestError::invalid(InvalidReason::NotPermitted, reason))
     } else if result.len() > RESULT_BYTES_MAX {
         Err(RequestError::TooLarge { bytes: result.len() as u64, limit: RESULT_BYTES_MAX as u64 })

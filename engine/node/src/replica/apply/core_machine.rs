@@ -53,7 +53,8 @@ impl CoreMachine {
         &self.core
     }
 
-    /// The resources and task groups that have changed recently, for watch queries.
+    /// The resources and task groups that have changed recently, for watch queries. A resource is anything that
+    /// applications lock, such as a device or a role.
     pub(crate) fn claims(&self) -> &ClaimHistory {
         &self.claims
     }
@@ -88,7 +89,7 @@ impl CoreMachine {
         if let Some(first) = Command::skipped_by(command).filter(|first| *first != self.core.first_skipped())
         {
             return Err(MachineError::StopPartition(format!(
-                "it skips entry {first}, which this node has applied"
+                "the command skips entry {first}, which this node has already applied"
             )));
         }
         let outcome = catch_unwind(AssertUnwindSafe(|| {

@@ -121,7 +121,9 @@ impl Read for ChunkReader<'_, '_> {
             let (file, number, buffer) =
                 (self.file, self.unread_chunks.start, self.fg.io().buffers().take(SLOT_BYTES));
             let corruption_error = || {
-                io::Error::other(format!("the copy of piece {number} of the restored snapshot is damaged"))
+                io::Error::other(format!(
+                    "the local copy of chunk {number} of the restored snapshot is corrupt"
+                ))
             };
             let read = run_op(self.fg, Op::Read { file, offset: number * SLOT_BYTES as u64, buffer })?;
             let Output::Read { buffer, bytes } = read else { return Err(corruption_error()) };

@@ -303,10 +303,10 @@ impl Machine {
         match &self.health {
             MachineHealth::Stopped(reason) => Some(format!("has stopped until the node restarts: {reason}")),
             MachineHealth::Corrupt(reason) => {
-                Some(format!("is rebuilt from the snapshot of a peer: {reason}"))
+                Some(format!("is being rebuilt from a peer's snapshot: {reason}"))
             }
             _ if self.needs_peer_snapshot(snapshot_mark, log_floor) => Some(format!(
-                "has the entries up to {}, and the log begins at {}. It is rebuilt from the snapshot of a peer",
+                "has applied entries up to {}, but the log starts at {}, so it is being rebuilt from a peer's snapshot",
                 self.applied,
                 log_floor.next()
             )),
@@ -418,7 +418,7 @@ impl Machine {
             MachineError::Rebuild(reason) => {
                 tracing::warn!(%partition, call, %reason, "the state machine requests a rebuild from a peer's snapshot");
                 self.unusable_snapshot =
-                    (replica.log().snapshot().index, format!("`{call}` reports damage: {reason}"));
+                    (replica.log().snapshot().index, format!("`{call}` reported corruption: {reason}"));
                 self.unmarked_snapshot = None;
                 self.is_on_disk.get_or_insert(true);
                 (self.health, self.unverified_entry, self.is_ahead_of_log) =
@@ -429,7 +429,7 @@ impl Machine {
                 self.health = MachineHealth::Stopped(reason);
             }
             MachineError::StopNode(reason) => {
-                let reason = format!("`{call}` has failed: {reason}");
+                let reason = format!("`{call}` failed: {reason}");
                 self.health = MachineHealth::Failed(Some(Error::StateMachine { partition, index, reason }));
             }
         }
@@ -451,7 +451,8 @@ impl Machine {
             return;
         }
         let reason = format!(
-            "the state machine holds the state of partition {} of cluster {:08x}, and this is cluster {:08x}. Start with the state that belongs to this log, or with an empty state",
+            "the state machine holds the state of partition {} of cluster {:08x}, but this is cluster {:08x}. Start \
+             with the state that belongs to this log, or with an empty state",
             state.partition, state.cluster, self.cluster
         );
         self.fail_recovery(RecoveryReason::StateMachine, reason);
@@ -479,20 +480,22 @@ impl Machine {
         let has_different_end = log.end_after(position.index).is_some_and(|end| end != state.end);
         if position.index > log.last().index {
             let reason = format!(
-                "the state machine has applied entries up to {}, but the log of this node ends at {}. It holds a newer state of this log. Start with the log that belongs to this state, or with an empty state",
+                "the state machine has applied entries up to {}, but the log of this node ends at {}. The state is \
+                 newer than the log. Start with the log that belongs to this state, or with an empty state",
                 position.index,
                 log.last().index
             );
             self.fail_recovery(RecoveryReason::StateMachine, reason);
         } else if self.is_ahead_of_log || has_different_end || matches!(lineage, Lineage::Diverged { .. }) {
             let reason = format!(
-                "the state machine has applied entry {} of generation {}, which this log does not have. A recovery or a restored backup has lost that entry. Start with an empty state",
+                "the state machine has applied entry {} of generation {}, which is not in this log: the entry was \
+                 lost in a recovery or a restore from backup. Start with an empty state",
                 position.index, position.generation
             );
             self.fail_recovery(RecoveryReason::StateMachine, reason);
         } else if lineage == Lineage::LaterEpoch {
             self.health = MachineHealth::Corrupt(
-                "the log no longer tells whether it had the entries of the state".into(),
+                "the log no longer has enough history to verify that the state matches it".into(),
             );
         }
         (self.unverified_entry, self.is_ahead_of_log) = (None, false);
@@ -559,16 +562,16 @@ impl Machine {
     /// Stops the node, because neither the log nor a snapshot can restore the state, and there is no peer.
     fn fail_unrecoverable(&mut self, snapshot_mark: Index, log_floor: Index) {
         let progress = format!(
-            "the state machine has the entries up to {}, the log begins at {}",
+            "the state machine has applied entries up to {}, but the log starts at {}",
             self.applied,
             log_floor.next()
         );
         let (reason, message) = match &self.health {
             MachineHealth::Corrupt(message) => {
-                (RecoveryReason::StateMachine, format!("the state is damaged: {message}"))
+                (RecoveryReason::StateMachine, format!("the state is corrupt: {message}"))
             }
             _ if snapshot_mark < log_floor => {
-                (RecoveryReason::StateMachine, format!("{progress}, and no snapshot covers those between"))
+                (RecoveryReason::StateMachine, format!("{progress}, and no snapshot covers the gap"))
             }
             _ if self.is_on_disk() => {
                 (RecoveryReason::StateMachine, format!("{progress}, and {}", self.unusable_snapshot.1))
@@ -580,7 +583,7 @@ impl Machine {
         } else {
             "Restore the state from a backup"
         };
-        self.fail_recovery(reason, format!("{message}. No other replica can help. {advice}"));
+        self.fail_recovery(reason, format!("{message}. There is no other replica to recover from. {advice}"));
     }
 
     fn on_installed(&mut self, covered_index: Index, outcome: InstallOutcome) -> Result<()> {
@@ -596,7 +599,7 @@ impl Machine {
                 self.bytes_since_snapshot = if self.is_on_disk() { SNAPSHOT_DUE } else { 0 };
             }
             InstallOutcome::Unusable { reason, has_begun } => {
-                tracing::warn!(partition = %self.partition, %reason, "the state machine needs the log or the snapshot of a peer");
+                tracing::warn!(partition = %self.partition, %reason, "the state machine must be rebuilt from the log or from a peer's snapshot");
                 if has_begun {
                     self.health = MachineHealth::Corrupt(reason.clone());
                 }
@@ -795,7 +798,7 @@ impl Machine {
             } else if can_progress && self.applied == covered_index {
                 self.capture(purpose, captured);
             } else {
-                captured.set(Err(format!("the state machine has not stopped at entry {covered_index}")));
+                captured.set(Err(format!("the state machine did not pause at entry {covered_index}")));
             }
             // The waiting snapshot is woken when a call completes, so spawn an empty call in case the result was
             // produced on the shard.
@@ -810,7 +813,7 @@ impl Machine {
         }
         self.pending_flush = Some(self.slot.call("flush", move |guarded| {
             let flushed = guarded.flush();
-            let result = flushed.clone().map_err(|error| format!("`flush` has failed: {error}"));
+            let result = flushed.clone().map_err(|error| format!("`flush` failed: {error}"));
             captured.set(result.map(|()| None));
             flushed
         }));

@@ -58,8 +58,11 @@ impl GuardedMachine {
     /// Captures a snapshot. Fails unless the state has applied every entry that was passed to it.
     pub(super) fn snapshot(&mut self) -> std::result::Result<Snapshot, String> {
         match &self.failure {
-            Some(failure) => Err(format!("the state machine has not applied its last batch: {failure}")),
-            None => self.machine.snapshot().map_err(|error| format!("the state machine gives none: {error}")),
+            Some(failure) => Err(format!("the state machine failed to apply its last batch: {failure}")),
+            None => self
+                .machine
+                .snapshot()
+                .map_err(|error| format!("the state machine failed to create a snapshot: {error}")),
         }
     }
 }

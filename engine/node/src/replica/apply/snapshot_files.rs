@@ -37,9 +37,9 @@ pub(crate) enum SnapshotFileError {
     Format(#[from] FormatError),
     #[error("{0}")]
     Meta(#[from] tidelog_consensus::DecodeError),
-    #[error("it covers {found:?}, the WAL's mark says {marked:?}")]
+    #[error("it covers {found:?}, but the WAL expects {marked:?}")]
     WrongPosition { found: Position, marked: Position },
-    #[error("the system answered {0} with something else")]
+    #[error("unexpected result from I/O operation {0}")]
     UnexpectedOutput(&'static str),
     #[error("the node is stopping")]
     Stopping,

@@ -53,7 +53,8 @@ impl CoreStall {
     fn message(&self) -> String {
         let CoreStall { index, reason, .. } = self;
         format!(
-            "the consistent core cannot apply entry {index} on this node: {reason}. The node waits for the snapshot of a peer. If `tidelog status` shows this on all nodes, run `tidelog recover skip-entry {index}`"
+            "the consistent core cannot apply entry {index} on this node: {reason}. The node is waiting for a peer's \
+             snapshot. If `tidelog status` shows this on all nodes, run `tidelog recover skip-entry {index}`"
         )
     }
 
@@ -69,7 +70,7 @@ impl CoreStall {
             kind: "core_entry".into(),
             partition: None,
             subject: "the state machine of the consistent core".into(),
-            waits_for: format!("the snapshot of a node that can apply entry {index} ({reason})"),
+            waits_for: format!("a snapshot from a node that can apply entry {index} ({reason})"),
             waited_ms: u64::try_from(now.since(*since).as_millis()).unwrap_or(u64::MAX),
             command: format!("tidelog recover skip-entry {index}"),
         })

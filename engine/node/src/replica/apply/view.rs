@@ -47,7 +47,7 @@ impl<'a> MachineView<'a> {
         let is_deferring = self.applier.machine()?.is_deferring();
         self.applier
             .blocked_reason(self.replica)
-            .or_else(|| is_deferring.then(|| "keeps asking for another try".into()))
+            .or_else(|| is_deferring.then(|| "keeps requesting retries".into()))
     }
 
     /// Whether the state machine waits for a peer's snapshot, because neither the log nor this node's snapshot can
@@ -82,7 +82,8 @@ impl<'a> MachineView<'a> {
             (_, Command::Skip(index)) => Some(RequestError::invalid(
                 InvalidReason::NotPermitted,
                 format!(
-                    "the leader of the consistent core has not failed at entry {index}: see `tidelog status`"
+                    "the leader of the consistent core is not stuck at entry {index}, so the entry cannot be skipped: \
+                     see `tidelog status`"
                 ),
             )),
             (stall, _) => stall.map(CoreStall::rejection),

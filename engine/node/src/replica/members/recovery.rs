@@ -27,7 +27,8 @@ impl<'a> RecoveryHandler<'a> {
         if is_last_copy {
             let (node, id) = (self.replica.member().node, self.id);
             let reason = format!(
-                "node {node} keeps its replica of partition {id}, because no member runs its state machine. `tidelog partition forget-state {id}` gives the state up"
+                "node {node} cannot drop its replica of partition {id}, because no member runs the partition's state \
+                 machine. To give up that state, run `tidelog partition forget-state {id}`"
             );
             return Err(RequestError::invalid(InvalidReason::NotPermitted, reason));
         }
@@ -35,8 +36,8 @@ impl<'a> RecoveryHandler<'a> {
             return Ok(Reply::Admin(AdminReply::Forgotten));
         }
         let reason = format!(
-            "node {} keeps its replica of partition {}: no other node says that it was removed, or a leader counts it as a member. \
-             `tidelog node remove` removes a member",
+            "node {} cannot drop its replica of partition {}: no other node confirms its removal, or a leader still \
+             lists it as a member. To remove a member, run `tidelog node remove`",
             self.replica.member().node,
             self.id
         );
@@ -55,7 +56,7 @@ impl<'a> RecoveryHandler<'a> {
             Err(reason) => {
                 let node = self.replica.member().node;
                 let reason =
-                    format!("node {node} does not prepare the recovery of partition {}: {reason}", self.id);
+                    format!("node {node} cannot prepare the recovery of partition {}: {reason}", self.id);
                 Err(RequestError::invalid(InvalidReason::NotPermitted, reason))
             }
         }
@@ -87,7 +88,8 @@ impl<'a> RecoveryHandler<'a> {
                 Ok(Reply::Admin(AdminReply::Reconfigured { position }))
             }
             Err(reason) => {
-                let reason = format!("node {node} does not go on alone with partition {}: {reason}", self.id);
+                let reason =
+                    format!("node {node} cannot become the only voter of partition {}: {reason}", self.id);
                 Err(RequestError::invalid(InvalidReason::NotPermitted, reason))
             }
         }

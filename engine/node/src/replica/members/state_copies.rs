@@ -273,10 +273,10 @@ fn validate_transitions(
     };
     let node = member.node;
     let reason = match member.copy {
-        None => format!("node {node} has not said whether it has the state"),
-        Some(StateCopy::LogOnly) => format!("node {node} runs no state machine for the partition"),
-        Some(StateCopy::Stopped) => format!("the state machine on node {node} has stopped or hangs"),
-        Some(_) => format!("node {node} does not have the whole state yet"),
+        None => format!("node {node} has not reported whether it has the state"),
+        Some(StateCopy::LogOnly) => format!("node {node} does not run the partition's state machine"),
+        Some(StateCopy::Stopped) => format!("the state machine on node {node} has stopped or is hung"),
+        Some(_) => format!("node {node} does not have the complete state yet"),
     };
     let is_retryable = members.iter().any(|member| matches!(member.copy, None | Some(StateCopy::Incomplete)));
     Err(ChangeRejected::TooFewStateCopies { reason, is_retryable })

@@ -39,7 +39,7 @@ impl Transfers {
         target: NodeId,
         now: Monotonic,
     ) {
-        self.fail(clients, TransferReason::ChangeInProgress, "another transfer has begun");
+        self.fail(clients, TransferReason::ChangeInProgress, "a newer transfer request superseded this one");
         tracing::info!(partition = %replica.partition(), %target, "leadership transfer started");
         // Five election timeouts allow for the target to catch up and to campaign, plus another election if it fails.
         let deadline = now.after(replica.status().election_timeout * 5);
@@ -115,7 +115,7 @@ impl PendingTransfer {
             ),
             None if now >= self.deadline => (
                 TransferReason::TimedOut,
-                "this node leads no more, and no new leader is known to it yet".into(),
+                "this node is no longer the leader, and does not know the new leader yet".into(),
             ),
             None => return None,
         };

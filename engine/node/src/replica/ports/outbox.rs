@@ -140,21 +140,23 @@ impl Outbox {
         match *problem {
             Anomaly::Contradicted { leader, generation, index, high_water } => tracing::error!(
                 %partition, %leader, %generation, %index, %high_water,
-                "the leader sent another entry for an index at which this node has a committed one. This node will not follow that leader, and retains its records. A node that voted for the leader has lost records that it had acknowledged"
+                "the leader sent an entry that conflicts with a committed entry, so a node that voted for it has lost \
+                 acknowledged records. This node keeps its records and will not follow that leader"
             ),
             Anomaly::PeerLostEntries { node, confirmed, end } => tracing::error!(
                 %partition, %node, confirmed = %confirmed.index, generation = %confirmed.generation, %end,
-                "a follower lacks an entry that it had confirmed: its directory was restored to an older state, or its disk lost writes. It no longer counts towards the quorum"
+                "a follower is missing an entry that it had acknowledged: its directory was restored to an older \
+                 state, or its disk lost writes. It no longer counts towards the quorum"
             ),
             Anomaly::Excluded { confirmed } => {
                 self.exclude(ExclusionReason::MissingEntry { partition, confirmed });
             }
             Anomaly::Removed { entry } => {
-                tracing::info!(%partition, by = %entry.index, "the partition has no replica on this node any more");
+                tracing::info!(%partition, by = %entry.index, "this node no longer has a replica of the partition");
                 self.report_removed(partition);
             }
             Anomaly::GenerationJump { from, generation } => tracing::debug!(
-                %partition, %from, %generation, "rejected a generation jump that no election explains"
+                %partition, %from, %generation, "rejected a message whose generation (Raft term) is implausibly far ahead"
             ),
         }
     }

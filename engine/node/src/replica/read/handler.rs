@@ -74,10 +74,15 @@ impl ReadHandler<'_> {
                     (self.replica.watermarks().high_water, token.position);
                 let invalid_token = |reason| Err(RequestError::invalid(InvalidReason::Token, reason));
                 if token.cluster != self.cluster_tag {
-                    self.clients.respond_to_readers(read, invalid_token("the token is of another cluster"));
+                    self.clients.respond_to_readers(
+                        read,
+                        invalid_token("the read token is from a different cluster"),
+                    );
                 } else if token.partition != self.id {
-                    let reason =
-                        format!("the token is of partition {}, and not of {}", token.partition, self.id);
+                    let reason = format!(
+                        "the read token is for partition {}, not partition {}",
+                        token.partition, self.id
+                    );
                     self.clients
                         .respond_to_readers(read, Err(RequestError::invalid(InvalidReason::Token, reason)));
                 } else if index > high_water {
@@ -85,7 +90,7 @@ impl ReadHandler<'_> {
                 } else if self.replica.log().generation_at(index).is_some_and(|found| found != generation) {
                     self.clients.respond_to_readers(
                         read,
-                        invalid_token("the log has another record in the place of the token's"),
+                        invalid_token("the read token does not match the log, which has a different record at that position"),
                     );
                 } else {
                     self.read_at_index(read, index);
@@ -234,7 +239,8 @@ impl ReadHandler<'_> {
                 self.began_round = true;
             }
             Err(Unavailable::NotLeader { .. }) if matches!(read.consistency, ConsistencyLevel::Stale(_)) => {
-                let reason = "this node does not know how old its state is: it does not lead, and the read may not wait. Let it wait, or read from the leader";
+                let reason = "this node is not the leader and cannot tell how stale its state is without waiting. \
+                     Allow the read to wait, or read from the leader";
                 self.clients.respond_to_readers(
                     read,
                     Err(RequestError::unavailable(UnavailableReason::TimedOut, reason)),
@@ -407,7 +413,8 @@ impl ReadHandler<'_> {
             |reason: String| Err(RequestError::unavailable(UnavailableReason::TimedOut, reason));
         let response = match condition {
             Condition::Round => timeout_error(format!(
-                "no leader of partition {} has confirmed in time how much the read must reflect. Its log is committed up to index {}",
+                "timed out waiting for a leader of partition {} to confirm the read with a quorum (committed index on \
+                 this node: {}). Check that a majority of its nodes is reachable",
                 self.id, marks.high_water
             )),
             _ if Condition::NEEDS_STATE_MACHINE.contains(&condition) && self.applier.is_unavailable() => {
@@ -428,13 +435,16 @@ impl ReadHandler<'_> {
                         .unwrap_or(Ok(Reply::QueryResult { result: Bytes::new() })),
                 }
             }
-            Condition::QueryExecuted => timeout_error("the state machine has not answered in time".into()),
+            Condition::QueryExecuted => {
+                timeout_error("timed out waiting for the state machine to answer the query".into())
+            }
             Condition::Applied => timeout_error(format!(
-                "the state machine has applied entries up to index {}, and the read must reflect those up to {index}",
+                "timed out waiting for the state machine: it has applied entries up to index {}, but the read \
+                 requires index {index}",
                 marks.applied
             )),
             Condition::Durable => timeout_error(format!(
-                "entry {index} is committed, and the disk of this node has not taken it yet"
+                "entry {index} is committed, but is not yet durable on this node's disk"
             )),
             Condition::TokenCommitted => {
                 Err(RequestError::Ahead { requested: index, high_water: marks.high_water })
@@ -491,7 +501,8 @@ impl ReadHandler<'_> {
 
     /// Returns the error for a read that depends on the end of the log while corruption hides the last committed
     /// entries or the content of the snapshot point. A reader would otherwise mistake the lower bound for the end, and
-    /// miss acknowledged records. A local read gets the intact records.
+    /// miss acknowledged records. A local read gets the intact records. A snapshot point is the last entry before the
+    /// retained log, together with the log's state at that entry.
     fn unknown_end_error(&self, read: &PendingRead, bounds: Bounds) -> Option<RequestError> {
         let (log, high_water) = (self.replica.log(), self.replica.watermarks().high_water);
         if !log.is_corrupt() && log.is_known(high_water) || log.end_after(high_water).is_some() {
@@ -588,7 +599,8 @@ impl ReadHandler<'_> {
             (read.from, read.min_offset) = (Start::First, start);
             return self.schedule(read);
         }
-        let reason = format!("the WAL has not found the record at offset {start} of partition {}", self.id);
+        let reason =
+            format!("the record at offset {start} of partition {} was not found in the WAL", self.id);
         self.clients
             .respond_to_readers(read, Err(RequestError::unavailable(UnavailableReason::Unreadable, reason)));
     }

@@ -113,7 +113,7 @@ impl Repairer {
             self.missing_on = Default::default();
             tracing::error!(
                 partition = %id, first = %range.first, last = %range.last, generation = %range.generation, corrupt,
-                "damage found; the corrupt entries are not served{}",
+                "corruption found; the corrupt entries are not served{}",
                 if replica.is_sole_member() { ", and there is no other replica to fetch them from" } else { ", and will be fetched from the other replicas" }
             );
         }
@@ -148,16 +148,18 @@ impl Repairer {
                 .log()
                 .end_after(last)
                 .map_or("after this record".into(), |offset| format!("at offset {offset}"));
-            &format!("no replica has an intact copy; continue {resume_position}, or trim the log up to there")
+            &format!(
+                "no replica has an intact copy; continue {resume_position}, or trim the log up to that point"
+            )
         } else if replica.is_sole_member() {
-            "there is no other replica to fetch it from; `tidelog recover plan` shows what can be done"
+            "there is no other replica to fetch it from; run `tidelog recover plan` to see the options"
         } else {
             "it is being fetched from the other replicas"
         };
         RequestError::unavailable(
             UnavailableReason::Unreadable,
             format!(
-                "partition {} index {index}{more_suffix} is damaged on this node: {advice}. {location}",
+                "partition {} index {index}{more_suffix} is corrupt on this node: {advice}. {location}",
                 id
             ),
         )
@@ -226,7 +228,7 @@ impl Repairer {
         let corrupt_count = replica.log().corrupt_entries();
         if corrupt_count != self.corrupt_count {
             if corrupt_count == 0 {
-                tracing::info!(partition = %id, "the log is whole again");
+                tracing::info!(partition = %id, "the log is intact again");
                 self.location.clear();
                 self.clear_outstanding(reads, now);
             }

@@ -86,7 +86,7 @@ impl Headers {
                     if header.kind == RecordKind::Data
                         && let Err(error) = header.batch.check_stored(payload)
                     {
-                        tracing::warn!(partition = %id, %from, %error, "append carries a bad batch; dropped");
+                        tracing::warn!(partition = %id, %from, %error, "dropped a peer's append message with an invalid batch");
                         return false;
                     }
                     metas.push(header.meta());
@@ -98,11 +98,11 @@ impl Headers {
                     }
                 }
                 Ok((_, header, _)) => {
-                    tracing::warn!(partition = %id, %from, found = %header.partition, "append carries a record of another partition or cluster; dropped");
+                    tracing::warn!(partition = %id, %from, found = %header.partition, "dropped a peer's append message with a record of another partition or cluster");
                     return false;
                 }
                 Err(error) => {
-                    tracing::warn!(partition = %id, %from, %error, "append carries a bad record; dropped");
+                    tracing::warn!(partition = %id, %from, %error, "dropped a peer's append message with an invalid record");
                     return false;
                 }
             }

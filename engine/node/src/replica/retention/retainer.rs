@@ -123,11 +123,11 @@ impl Retainer {
                 .may_expire()
                 .then(|| self.last_check_at.after(self.check_interval(view)).max(next_maintenance));
         };
-        self.machine_deadline(view, machine, next_maintenance)
+        self.state_machine_deadline(view, machine, next_maintenance)
     }
 
     /// The deadline of a replica that has a state machine and no removable entries.
-    fn machine_deadline(
+    fn state_machine_deadline(
         &self,
         view: RetentionView<'_>,
         machine: &Machine,

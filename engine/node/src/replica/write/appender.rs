@@ -183,7 +183,8 @@ fn append_rejection(
         Ok(largest_record_bytes) => largest_record_bytes as u64,
         // Only a request from this process has no checksum. The Kafka gateway has already validated its records.
         Err(_) if batch.is_checksum_missing() && batch.head().check_stored(batch.payload()).is_ok() => {
-            let reason = "the partition has a state machine, which takes no records of Kafka clients";
+            let reason =
+                "the partition has a state machine, so it does not accept records from Kafka clients";
             return has_state_machine.then(|| RequestError::invalid(InvalidReason::NotPermitted, reason));
         }
         Err(reason) => return Some(RequestError::invalid(InvalidReason::Batch, reason.to_string())),
@@ -193,7 +194,7 @@ fn append_rejection(
             .and_then(|request| log.session_owner(request.session))
             .is_some_and(|owner| owner != principal)
         {
-            let reason = "the session of the append belongs to another principal".into();
+            let reason = "the append's session belongs to another principal".into();
             return Some(RequestError::Denied { reason });
         }
         if let Err(denied) = check_holder(fence, principal, granted_tokens) {

@@ -144,7 +144,7 @@ impl OperationHandler<'_> {
             _ => payload.is_empty(),
         };
         if !is_valid {
-            Err(Rejection::Import("an entry does not have the payload of its kind"))
+            Err(Rejection::Import("an entry's payload does not match its type"))
         } else if self.writer.is_blocked() || payload.len().max(1) > self.wal.room() {
             Err(Rejection::Busy)
         } else {
@@ -165,8 +165,8 @@ impl OperationHandler<'_> {
     /// Returns the error for an operation that must be rejected for a reason outside the protocol.
     fn operation_rejection(&self, operation: &Operation) -> Option<RequestError> {
         if self.id == PartitionId::CORE {
-            let reason =
-                "the consistent core manages its own log: it takes no trim, seal, take-over or cursor";
+            let reason = "the consistent core manages its own log: trimming, sealing, acquiring the writer and cursors are not \
+                 allowed";
             return Some(RequestError::invalid(InvalidReason::NotPermitted, reason));
         }
         if self.replica.log().newest_state().is_deleted() {

@@ -173,7 +173,7 @@ impl SteadyClock {
             kind: "time".into(),
             subject: "the node's time".into(),
             waits_for: format!(
-                "a correction of the wall clock, which is {hours:.1} hours {direction}, or the confirmation that the clock is right"
+                "the wall clock, which is {hours:.1} hours {direction}, to be corrected or confirmed by an operator"
             ),
             waited_ms: u64::try_from(self.host.now.since(since).as_millis()).unwrap_or(u64::MAX),
             command: "tidelog cluster accept-time".into(),

@@ -114,7 +114,7 @@ impl ReplayCollector {
         let restored = self.partitions.remove(&id).unwrap_or_default();
         restored
             .check()
-            .map_err(|e| corruption_error(format!("the log of partition {id} contradicts itself: {e}")))?;
+            .map_err(|e| corruption_error(format!("the log of partition {id} is inconsistent: {e}")))?;
         Ok(restored)
     }
 
@@ -173,7 +173,7 @@ impl Replay for ReplayCollector {
             return; // the partition had no replica here
         }
         let Some((origin, state)) = PartitionOrigin::load(state) else {
-            self.load_errors.insert(partition, "its origin is not valid".to_owned());
+            self.load_errors.insert(partition, "the partition's creation metadata is invalid".to_owned());
             return;
         };
         self.origins.extend(origin.map(|origin| (partition, origin)));
@@ -319,7 +319,7 @@ pub(crate) fn describe(report: &RecoveryReport) -> String {
         summary.push_str(&format!("; from the checkpoint at LSN {lsn}"));
     }
     for (lsn, reason) in &report.bad_checkpoints {
-        summary.push_str(&format!("; the checkpoint that ends at LSN {lsn} is bad: {reason}"));
+        summary.push_str(&format!("; the checkpoint that ends at LSN {lsn} is invalid: {reason}"));
     }
     for finding in &report.findings {
         summary.push_str(&format!("; {finding}"));

@@ -166,7 +166,7 @@ impl PartitionOrigin {
         let initial_replicas =
             (0..replica_count).map(|_| Some((NodeId(reader.u64().ok()?), Incarnation(reader.u64().ok()?))));
         let initial_replicas = initial_replicas.collect::<Option<_>>()?;
-        let log = reader.text(name_bytes.into(), "name of a log").ok()?.parse().ok()?;
+        let log = reader.text(name_bytes.into(), "log name").ok()?.parse().ok()?;
         Some((
             PartitionOrigin { log, number, has_state_machine, initial_replicas }.validated()?,
             remaining_bytes,

@@ -116,7 +116,8 @@ impl ReplicaManager {
                 }
                 Some(_) => {} // there was never a replica here
                 None => {
-                    tracing::warn!(partition = %id, "the WAL has lost the partition's origin. Its replica starts when the consistent core has supplied it");
+                    tracing::warn!(partition = %id, "the partition's creation metadata is missing from the WAL. The \
+                         replica will start once the consistent core has supplied it");
                     replicas.dormant.insert(id, restored);
                 }
             }
@@ -261,7 +262,7 @@ impl ReplicaManager {
         }
         open.replicas.origins.insert(id, origin.clone());
         if let Some(replica) = open.replicas.touch(id) {
-            replica.set_partition_has_machine(origin.has_state_machine);
+            replica.set_partition_has_state_machine(origin.has_state_machine);
         }
         let local_node = (self.options.node, open.replicas.directory());
         let restored = open.replicas.dormant.remove(&id);

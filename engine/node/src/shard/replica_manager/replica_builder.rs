@@ -93,7 +93,7 @@ impl ReplicaBuilder<'_> {
         watermarks.set_cluster(self.cluster_tag);
         let mut partition =
             PartitionReplica::new(id, replica, machine, watermarks, self.options.retention, self.clock);
-        partition.set_partition_has_machine(origin.has_state_machine);
+        partition.set_partition_has_state_machine(origin.has_state_machine);
         if self.is_excluded {
             partition.observe(self.clock.now, Observation::Excluded);
         }
@@ -115,7 +115,8 @@ pub(super) fn apply_snapshot_meta(
     let corruption_error = |fault: files::SnapshotFileError| {
         let file = dir.join(files::file_name(covered));
         let reason = format!(
-            "partition {partition} is damaged: its snapshot {}, which replaces the log up to entry {}, cannot be used: {fault}. Nothing was changed. Restore this file from a backup, or replace this node",
+            "partition {partition} is corrupt: its snapshot {}, which replaces the log up to entry {}, cannot be \
+             used: {fault}. Nothing was changed. Restore this file from a backup, or replace this node",
             file.display(),
             covered.index
         );
@@ -133,7 +134,8 @@ pub(super) fn apply_snapshot_meta(
         && !replica.resolve_from_snapshot(&snapshot_meta)
     {
         let reason = format!(
-            "the snapshot {} contradicts the log of partition {partition}. Nothing was changed. Restore the data directory from a backup, or replace this node",
+            "the snapshot {} is inconsistent with the log of partition {partition}. Nothing was changed. Restore the \
+             data directory from a backup, or replace this node",
             dir.join(files::file_name(covered)).display()
         );
         return Err(Error::recovery(RecoveryReason::Snapshot, reason));

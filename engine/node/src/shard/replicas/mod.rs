@@ -704,7 +704,7 @@ impl Replicas {
                         local_replica.with_reader(cx, |reader| reader.on_disk_read(pending_read, result))
                     }
                     None => {
-                        let reason = "the partition has no replica on this node any more";
+                        let reason = "this node no longer has a replica of the partition";
                         cx.network.clients().respond_to_readers(
                             pending_read,
                             Err(RequestError::unavailable(UnavailableReason::Other, reason)),
@@ -800,7 +800,7 @@ impl Replicas {
                 continue;
             }
             let Some(local_replica) = self.partitions.get_mut(id) else {
-                let reason = "the partition has no replica on this node any more";
+                let reason = "this node no longer has a replica of the partition";
                 cx.network.clients().respond_to_readers(
                     read,
                     Err(RequestError::unavailable(UnavailableReason::Other, reason)),
@@ -1120,7 +1120,7 @@ impl Replicas {
     /// Drops a replica, if there is one, and fails the requests that are waiting for it. Returns its state machine.
     fn drop_replica(&mut self, cx: &mut Context<'_>, id: PartitionId) -> Option<Machine> {
         let mut partition = self.partitions.remove(id)?;
-        let reason = "the partition has no replica on this node any more";
+        let reason = "this node no longer has a replica of the partition";
         partition.fail_pending(cx, UnavailableReason::Other, reason);
         for reply_to in self.writes.abandon_replica(id) {
             cx.respond(reply_to, Err(RequestError::unavailable(UnavailableReason::Other, reason)));

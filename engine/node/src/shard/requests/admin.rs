@@ -108,7 +108,8 @@ impl AdminHandler<'_> {
         missing_shards: usize,
     ) -> Response {
         if missing_shards > 0 {
-            let reason = "a shard of this node does not answer: it may be opening its WAL. Try again";
+            let reason =
+                "a shard of this node is not responding, possibly because it is opening its WAL. Try again";
             return Err(RequestError::unavailable(UnavailableReason::Recovering, reason));
         }
         let other_replies = responses.into_iter().collect::<Result<Vec<_>, _>>()?;
@@ -149,7 +150,10 @@ impl AdminHandler<'_> {
             | Admin::Forget { .. }
             | Admin::PrepareRecovery { .. }
             | Admin::Recover { .. } => {
-                return Err(RequestError::invalid(InvalidReason::Other, "not a request to a node"));
+                return Err(RequestError::invalid(
+                    InvalidReason::Other,
+                    "this type of request must be sent to a partition, not to a node",
+                ));
             }
         }))
     }

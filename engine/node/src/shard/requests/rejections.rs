@@ -172,16 +172,18 @@ impl Rejections<'_> {
             return stopped_error();
         }
         let (reason, detail) = match (wal.space_wait(), request) {
-            (Some(_), Request::Read(Read::Records { .. })) => {
-                (UnavailableReason::Recovering, "the WAL is not open: there is no space for its next segment")
-            }
+            (Some(_), Request::Read(Read::Records { .. })) => (
+                UnavailableReason::Recovering,
+                "the WAL is not open: there is no disk space for its next segment",
+            ),
             (Some(_), _) => return DISK_FULL,
             (None, _) if self.node.bootstrapped.is_some() => {
-                (UnavailableReason::Recovering, "the shard's WAL is being opened again")
+                (UnavailableReason::Recovering, "the shard's WAL is being reopened")
             }
             (None, _) => (
                 UnavailableReason::NotBootstrapped,
-                "the cluster is not bootstrapped yet: all nodes in [cluster] nodes must run and be connected at the same time",
+                "the cluster is not bootstrapped yet: all nodes in [cluster] nodes must be running and connected at \
+                 the same time",
             ),
         };
         RequestError::unavailable(reason, detail)
@@ -209,13 +211,13 @@ pub(super) fn check_core_request(
             | Write::OpenSession { partition: PartitionId::CORE, .. }
             | Write::Operate { partition: PartitionId::CORE, .. },
         ) => {
-            "the consistent core takes no records and no sessions: use its own commands, such as `tidelog kv put`"
+            "the consistent core does not accept appends or sessions: use its own commands, such as `tidelog kv put`"
         }
         Request::Write(Write::Command { command }) => {
             match Command::decode_with_author(command).map(|(command, _)| command) {
-                None => "not a command that the consistent core of this version knows",
+                None => "unknown command: this version of the consistent core does not support it",
                 Some(command) if !command.is_for_clients() && matches!(reply_to, ReplyTo::Client(_)) => {
-                    "only nodes send this command"
+                    "this command is internal and cannot be sent by clients"
                 }
                 Some(command) => return core?.machine().command_rejection(&command),
             }

@@ -355,7 +355,7 @@ impl RunningShard<'_> {
         let idle_period_ended = replicas.poll_touched(&mut cx, leader_first, |id, change| match change {
             ReplicaChange::Leadership(Leadership { generation, leader, role }) => {
                 // Events and metrics only cover partitions to which applications can have handles, which excludes the
-                // core.
+                // core. The core is the consistent core, the Raft group that stores the cluster's metadata.
                 if id != PartitionId::CORE {
                     let events = &base.inbox.lifecycle.events;
                     events.publish(Event::Leadership { partition: id, generation, leader, role });

@@ -19,10 +19,10 @@ impl RunningShard<'_> {
         base.inbox.lifecycle.events.publish(Event::ShardFailed { reason: reason.clone() });
         let is_out_of_space = error.error.kind == IoErrorKind::NoSpace;
         if is_out_of_space {
-            tracing::warn!(%reason, "no space: nothing is acknowledged until the WAL is open again");
+            tracing::warn!(%reason, "out of disk space: no writes are acknowledged until the WAL is reopened");
             base.services.modify().disk.space.start_backoff(base.clock.now);
         } else {
-            tracing::error!(%reason, "the shard has failed: nothing is acknowledged until its WAL is open again");
+            tracing::error!(%reason, "the shard has failed: no writes are acknowledged until its WAL is reopened");
         }
         let is_fatal = base.services.modify().disk.health.record_failure(base.clock.now, is_out_of_space);
         self.abandon_requests(io, UnavailableReason::Recovering, "the shard is being recovered");

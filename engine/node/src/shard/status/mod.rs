@@ -233,8 +233,8 @@ impl<'a> StatusView<'a> {
         });
         let is_full = self.state.as_open().is_some_and(|open| open.wal.is_full());
         match (is_full, shortfall) {
-            (true, Some(shortfall)) => Some(format!("full: appends are refused; {shortfall}")),
-            (true, None) => Some("full: appends are refused until there is space".to_owned()),
+            (true, Some(shortfall)) => Some(format!("full: appends are rejected; {shortfall}")),
+            (true, None) => Some("full: appends are rejected until disk space is freed".to_owned()),
             (false, shortfall) => shortfall,
         }
     }
@@ -251,7 +251,7 @@ impl<'a> StatusView<'a> {
             .map(|since| u64::try_from(self.clock.now.since(since).as_millis()).unwrap_or(u64::MAX));
         let stalled_ms = Some(status.stalled_ms).filter(|ms| *ms > 0);
         for (kind, waited_ms, awaited_event) in
-            [("space", full_ms, "free disk space"), ("disk", stalled_ms, "a write to end")]
+            [("space", full_ms, "free disk space"), ("disk", stalled_ms, "a disk write to complete")]
         {
             waits.extend(waited_ms.map(|waited_ms| {
                 filled!(WaitStatus {

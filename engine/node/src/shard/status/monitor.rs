@@ -164,7 +164,7 @@ impl Monitor {
                 AlarmKind::DiskFull,
                 inputs.is_disk_full.then(|| {
                     format!(
-                        "the disk is full ({} free), so appends are refused",
+                        "the disk is full ({} free), so appends are rejected",
                         format_rounded_size(free_bytes)
                     )
                 }),
@@ -191,10 +191,9 @@ impl Monitor {
             ),
             (
                 AlarmKind::AcceptsPlaintext,
-                report
-                    .traffic
-                    .accepts_plaintext
-                    .then(|| "security.accept_plain gives all rights to anybody without TLS".into()),
+                report.traffic.accepts_plaintext.then(|| {
+                    "security.accept_plain grants all permissions to anyone who connects without TLS".into()
+                }),
             ),
             (AlarmKind::QuotaReached, self.check_quota(inputs)),
             (AlarmKind::BackupOld, self.check_backup_age(&report, inputs)),
@@ -271,7 +270,7 @@ impl Monitor {
         let late_count = (history.late % (1 << WINDOW_REPORTS)).count_ones();
         let was_slow = self.last_report.alarms.iter().any(|alarm| alarm.peer == Some(node));
         let (kind, text) = if history.missed.trailing_ones() >= MISSES_MAX {
-            (AlarmKind::PeerUnreachable, format!("node {node} does not answer heartbeats"))
+            (AlarmKind::PeerUnreachable, format!("node {node} is not responding to heartbeats"))
         } else if was_slow && late_count >= MISSES_MAX / 2
             || history.missed & 1 == 0 && late_count >= MISSES_MAX
         {
@@ -298,14 +297,15 @@ impl Monitor {
         let lost_seconds = self.lost_time(AlarmKind::NodeSlow, |delays| delays.slow_tick_time)?.as_secs_f64();
         let longest_ms = self.delays.iter().map(|delays| delays.longest_tick).max()?.as_millis();
         Some(format!(
-            "the process is slow: shard {shard} has lately stood still for {lost_seconds:.1} s, up to {longest_ms} ms at a time"
+            "the process is slow: shard {shard} recently stalled for {lost_seconds:.1} s, up to {longest_ms} ms at a \
+             time"
         ))
     }
 
     fn check_slow_writes(&self, report: &ShardReport, is_responsive: bool) -> Option<String> {
         if report.metrics.stalled_ms > 0 {
             return Some(format!(
-                "the disk is slow: a write has waited for {} ms",
+                "the disk is slow: a write has been pending for {} ms",
                 report.metrics.stalled_ms
             ));
         }
@@ -329,13 +329,12 @@ impl Monitor {
         }
         let (shard, entries) = (report.shard, report.replicas.corrupt_entries);
         if entries > 0 {
-            return Some(format!(
-                "the WAL of shard {shard} is damaged; entries that are not repaired: {entries}"
-            ));
+            return Some(format!("the WAL of shard {shard} is corrupt; entries not yet repaired: {entries}"));
         }
         self.corruption_at.filter(|at| now.since(*at) < CORRUPTION_ALARM_DURATION)?;
         Some(format!(
-            "the WAL of shard {shard} was damaged, and no entry is corrupt any more; findings since the start: {}",
+            "the WAL of shard {shard} had corruption, but no corrupt entries remain; corruptions found since startup: \
+             {}",
             report.corruption_found
         ))
     }
@@ -362,7 +361,7 @@ impl Monitor {
             stuck_move = stuck_move.or(Some(wait).filter(|_| stalled_for >= MOVE_STALL_MAX));
         }
         let WaitStatus { subject, waits_for, waited_ms, command, .. } = stuck_move?;
-        Some(format!("{subject} has waited {} s for {waits_for}; way out: `{command}`", waited_ms / 1000))
+        Some(format!("{subject} has waited {} s for {waits_for}; to resolve: `{command}`", waited_ms / 1000))
     }
 
     fn check_quota(&self, inputs: &AlarmInputs<'_>) -> Option<String> {
@@ -370,7 +369,7 @@ impl Monitor {
         let origin = inputs.open?.replicas.origins.get(&id)?;
         let (log, number) = (&origin.log, origin.number);
         Some(format!(
-            "partition {number} of the log {log} has reached its quota of {}, and refuses appends",
+            "partition {number} of log {log} has reached its quota of {}, so appends are rejected",
             format_rounded_size(quota)
         ))
     }
@@ -390,7 +389,7 @@ impl Monitor {
         let origin = inputs.open?.replicas.origins.get(&id)?;
         let (log, number) = (&origin.log, origin.number);
         Some(format!(
-            "the cursor {name} holds {} of partition {number} of the log {log}",
+            "cursor {name} prevents {} from being trimmed in partition {number} of log {log}",
             format_rounded_size(bytes)
         ))
     }
@@ -400,8 +399,8 @@ fn check_inaccessible_files(open: &OpenWal) -> Option<String> {
     let mut files = open.wal.bad_files();
     let error = &files.next()?.error;
     Some(match files.len() {
-        0 => format!("a file of the WAL is inaccessible: {error}"),
-        other_count => format!("{} files of the WAL are inaccessible; the first: {error}", other_count + 1),
+        0 => format!("a WAL file is inaccessible: {error}"),
+        other_count => format!("{} WAL files are inaccessible; first error: {error}", other_count + 1),
     })
 }
 

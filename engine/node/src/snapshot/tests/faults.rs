@@ -98,7 +98,7 @@ fn snapshot_survives_fault_at_every_operation() {
                     let dir = DataDir::new(DIR).snapshots(P).display().to_string();
                     let names_dir = reason.contains(&dir) || reason.contains(DIR);
                     assert!(
-                        reason.contains("no snapshot of partition 0 was taken") && names_dir,
+                        reason.contains("cannot take a snapshot of partition 0") && names_dir,
                         "{context}: {reason}"
                     );
                     assert_eq!(

@@ -48,36 +48,36 @@ impl SimNode {
         SimNode::open_with(world, options, no_machines())
     }
 
-    pub(crate) fn open_with(world: World, options: Options, machines: MachineFactory) -> SimNode {
-        SimNode::open_with_cpu_time(world, options, machines, &CpuTime::default())
+    pub(crate) fn open_with(world: World, options: Options, state_machines: MachineFactory) -> SimNode {
+        SimNode::open_with_cpu_time(world, options, state_machines, &CpuTime::default())
     }
 
     /// Opens a node whose state machines take simulated time, which they add to `cpu_time`.
     pub(crate) fn open_with_cpu_time(
         world: World,
         options: Options,
-        machines: MachineFactory,
+        state_machines: MachineFactory,
         cpu_time: &CpuTime,
     ) -> SimNode {
-        let mut sim = SimNode::start_with_cpu_time(world, options, machines, cpu_time);
+        let mut sim = SimNode::start_with_cpu_time(world, options, state_machines, cpu_time);
         sim.run_until(|node| node.shard().is_settled().then_some(()));
         sim
     }
 
     /// Opens the node without waiting for anything.
-    pub(crate) fn start(world: World, options: Options, machines: MachineFactory) -> SimNode {
-        SimNode::start_with_cpu_time(world, options, machines, &CpuTime::default())
+    pub(crate) fn start(world: World, options: Options, state_machines: MachineFactory) -> SimNode {
+        SimNode::start_with_cpu_time(world, options, state_machines, &CpuTime::default())
     }
 
     fn start_with_cpu_time(
         world: World,
         options: Options,
-        machines: MachineFactory,
+        state_machines: MachineFactory,
         cpu_time: &CpuTime,
     ) -> SimNode {
         let mut io = CpuTimeIo::new(world.boot(NODE), cpu_time.clone());
         let (handle_source, commands) = command_channel(options.limits.inbox, io.waker());
-        let node = Node::open(&mut io, options, Box::new(NoTransport), commands, machines).unwrap();
+        let node = Node::open(&mut io, options, Box::new(NoTransport), commands, state_machines).unwrap();
         let handles = handle_source.handles();
         SimNode { world, handles, io, node, wait: Wait::No }
     }

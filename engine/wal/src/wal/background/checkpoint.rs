@@ -12,7 +12,8 @@
 //!
 //! Because files are freed only through checkpoints, checkpoints must still be possible on a full disk. They may then
 //! use the *reserve*: the preallocated segments that ordinary entries may not use. Disk space is *tight* when less is
-//! free than a full set of preallocated segments takes, and the disk is *full* once entries are rejected.
+//! free than a full set of preallocated segments takes, and the disk is *full* once entries are rejected. A *WAL epoch*
+//! lasts from one open of the WAL to the next.
 
 use crate::batch::frozen::BatchLink;
 use crate::batch::layout::{RecordClass, RecordShape};
@@ -511,7 +512,7 @@ impl Checkpoints {
             && !self.has_work(core)
             && self.frees_space(core)
         {
-            self.abandon(core, "it exceeds the reserve of the full disk");
+            self.abandon(core, "the disk is full, and it does not fit into the reserved space");
         }
     }
 

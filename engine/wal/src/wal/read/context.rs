@@ -45,7 +45,7 @@ impl ReadContext<'_> {
             partition: job.partition,
             index: job.first,
             through: last.min(job.last).max(job.first),
-            reason: "its bytes were lost when the WAL was opened".into(),
+            reason: "it was found corrupt or missing when the WAL was opened".into(),
         };
         self.deliver(job, Err(error));
     }

@@ -305,7 +305,7 @@ impl ReadJob {
                 let index = expected_index.max(next_index);
                 let corruption = |reason: String| CorruptEntries { lsn, index, last: span.last(), reason };
                 if offset >= end {
-                    return Err(corruption("the record is not there".into()));
+                    return Err(corruption("the record is missing".into()));
                 }
                 let remaining_bytes = bytes.get(offset..end.min(bytes.len())).unwrap_or_default();
                 // Return the intact entries before a corrupt entry on their own. The next read reports the corruption.

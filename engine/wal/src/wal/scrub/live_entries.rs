@@ -7,7 +7,8 @@
 //! reported. The index is consulted again after each read, because entries may have been truncated, trimmed or moved.
 //!
 //! Rewriting an entry, also called *moving* it, appends a copy to the WAL and points the index at the copy. The copies
-//! go to the front of an empty batch, one read's worth at a time, like other background work.
+//! go to the front of an empty batch, one read's worth at a time, like other background work. A *control record* is a
+//! WAL record that is not a log entry, such as a vote or a truncation.
 
 use super::{CHUNK_BYTES, RETRY_DELAY, ScrubPhase, Scrubber};
 use crate::batch::layout::{RecordClass, RecordShape};

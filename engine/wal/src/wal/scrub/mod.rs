@@ -26,6 +26,8 @@
 //! An entry is reported as corrupt only if the index still pointed to the corrupt bytes after they were read. The
 //! scrubber pins nothing between two reads, and skips a segment that is reclaimed meanwhile. A restart begins a new
 //! scrub pass.
+//!
+//! A *WAL epoch* lasts from one open of the WAL to the next.
 
 pub(crate) mod header;
 pub(crate) mod live_entries;
@@ -403,7 +405,7 @@ impl Scrubber {
         for (copy, page) in pages.into_iter().enumerate() {
             let header = page.and_then(|page| match SegmentHeader::decode(&page) {
                 Ok(header) if is_same_segment(&header, &expected) => Ok((header, page)),
-                Ok(_) => Err("another segment's".to_owned()),
+                Ok(_) => Err("it belongs to another segment".to_owned()),
                 Err(error) => Err(error.to_string()),
             });
             match header {

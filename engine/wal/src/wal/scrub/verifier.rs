@@ -323,7 +323,9 @@ impl Verifier {
         };
         let footer = footer_of(bytes, &header);
         if current.crc != header.records_crc {
-            current.defect.get_or_insert("the records are not those of the header".to_owned());
+            current
+                .defect
+                .get_or_insert("the records do not match the checksum in the batch header".to_owned());
         }
         let end = header.end();
         if self.unreadable_pages.iter().any(|page| *page >= header.lsn && *page < end) {
@@ -337,7 +339,7 @@ impl Verifier {
             self.findings.push(gap);
         }
         let footer_only = current.defect.is_none();
-        let reason = current.defect.or_else(|| footer.is_none().then(|| "its footer is bad".to_owned()));
+        let reason = current.defect.or_else(|| footer.is_none().then(|| "its footer is corrupt".to_owned()));
         if let Some(reason) = reason {
             let spans = footer.map(|f| f.current);
             self.findings.push(ScrubCorruption {

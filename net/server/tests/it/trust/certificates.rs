@@ -63,15 +63,15 @@ fn node_rejects_unusable_certificate_files() {
         Duration::from_millis(validity.start.get())..Duration::from_millis(validity.end.get()),
         ALWAYS_VALID
     );
-    assert_fails_with(load(pki.issue(&node(2), ALWAYS_VALID)), "names node 2, and this is node 1");
+    assert_fails_with(load(pki.issue(&node(2), ALWAYS_VALID)), "is for node 2, but this is node 1");
     assert_fails_with(load(pki.issue(&node(1), years(1)..years(2))), "has expired");
     assert_fails_with(
         load(Files { key: pki.issue(&node(1), ALWAYS_VALID).key, ..files.clone() }),
-        "not the key of",
+        "does not match the certificate",
     );
     assert_fails_with(load(Files { certificate: files.ca.clone(), ..files.clone() }), "has no valid name");
     std::fs::set_permissions(&files.key, PermissionsExt::from_mode(0o644)).unwrap();
-    assert_fails_with(load(files), "others have access");
+    assert_fails_with(load(files), "accessible to other users");
 }
 
 #[test]
@@ -194,6 +194,6 @@ fn handshake_limits_chain_length_and_size() {
         acceptor
     };
     with_chain(4).unwrap();
-    assert_fails_with(with_chain(5), "comes with 5 further certificates");
-    assert_fails_with(with_chain(100), "handshake has more than");
+    assert_fails_with(with_chain(5), "has 5 intermediate certificates");
+    assert_fails_with(with_chain(100), "handshake exceeds");
 }

@@ -3,7 +3,8 @@
 //!
 //! Two kinds of request wait at the node, where they are *parked*: a *tail* read waits for the next record of a log,
 //! and a *watch* waits for a change in the key-value store of the consistent core (the Raft group that stores the
-//! cluster's metadata). The hostile client has permissions on names that start with `def`, such as the log `default`.
+//! cluster's metadata). The hostile client has permissions on names that start with `def`, such as the cluster's
+//! initial log (named `default`).
 
 use super::permissions::{PREFIX_PERMISSIONS, requests_by_permission};
 use super::*;

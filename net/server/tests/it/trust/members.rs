@@ -56,7 +56,7 @@ impl Cluster {
         assert!(!self.run_until(8 * SECOND, |c| c.peers_of(1).contains(&id)));
         self.connect(Some(tls.layer_factory));
         let node_1 = Target::Address(self.world.address(1, PORT).into());
-        assert_fails_with(self.request(ClientRequest::status(node_1)), "only for the running member");
+        assert_fails_with(self.request(ClientRequest::status(node_1)), "only be used by the running member");
         self.act_as(ADMIN);
     }
 }
@@ -75,7 +75,7 @@ fn plaintext_client_is_rejected_and_tls_client_never_downgrades() {
     cluster.restart_with(1, Security::default());
     assert_eq!(cluster.append(PARTITION, "plain"), Ok(1));
     cluster.connect(Some(pki.credentials(&client("admin"))));
-    assert_fails_with(cluster.append(PARTITION, "secret"), "does not speak TLS");
+    assert_fails_with(cluster.append(PARTITION, "secret"), "does not use TLS");
 }
 
 #[test]

@@ -15,9 +15,9 @@ use tidelog_types::*;
 pub(super) const PREFIX_PERMISSIONS: [PermissionKind; 7] =
     [ReadLogs, AppendLogs, OwnLogs, ReadKeys, WriteKeys, ReadResources, WriteResources];
 
-/// Returns groups of requests about names that start with `def`, such as the log `default`, whose ID is `log`. Each
-/// group comes with a list of permissions, any one of which allows its requests. `Admin` allows everything, and is not
-/// listed.
+/// Returns groups of requests about names that start with `def`, such as the cluster's initial log (named `default`),
+/// whose ID is `log`. Each group comes with a list of permissions, any one of which allows its requests. `Admin` allows
+/// everything, and is not listed.
 pub(super) fn requests_by_permission(log: LogId) -> Vec<(&'static [PermissionKind], Vec<ClientRequest>)> {
     use ClientRequest as R;
     const CORE: PartitionId = PartitionId::CORE;
@@ -361,7 +361,7 @@ fn node_stops_using_permissions_known_to_be_stale() {
     (1..=5).filter(|id| *id != stale_node).for_each(|id| cluster.crash(id));
     [1, stale_node].into_iter().for_each(|id| cluster.boot(id));
     cluster.until("the peer allowlist", |c| c.allowlist(stale_node) == c.allowlist(1));
-    assert_fails_with(cluster.request(read), "has not learned the newest rights");
+    assert_fails_with(cluster.request(read), "has not received the latest client permissions");
 }
 
 /// A node cannot authorize a command about a log that it does not know yet, so the core checks the permission again.

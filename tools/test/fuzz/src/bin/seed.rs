@@ -137,7 +137,7 @@ fn main() {
         node: NodeId(2),
         incarnation: Incarnation(72),
         shard_count: 1,
-        key_hash: tidelog::internal::MAP_VERSION,
+        key_hash: tidelog::internal::KEY_HASH_VERSION,
         bootstrapped: Some(BootstrapRecord { cluster: ClusterId(5), members: (1..=3).map(member).collect() }),
         wal_epoch: 1,
         file_identity: None,

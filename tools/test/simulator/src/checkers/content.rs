@@ -22,7 +22,8 @@ pub(crate) struct EntryContent {
     pub(crate) timestamp: u64,
     /// The session and the sequence number of a data entry.
     pub(crate) session: Option<(u64, u64)>,
-    /// The resource and the fencing token under which a data entry was appended.
+    /// The resource and the fencing token under which a data entry was appended. A resource is anything that
+    /// applications lock, such as a device or a role.
     pub(crate) fence: Option<Fence>,
     /// The first offset, and the offset after the last record.
     pub(crate) offset: u64,
@@ -282,7 +283,8 @@ impl Contents {
     }
 
     /// Returns the entries up to `index`, as far back as they are known, which a snapshot point at `index` replaces.
-    /// Each comes with whether it is a membership change.
+    /// Each comes with whether it is a membership change. A snapshot point is the last entry before the retained log,
+    /// together with the log's state at that entry.
     pub(crate) fn prefix(&self, partition: u64, index: u64, generation: u64) -> Vec<(StoredEntry, bool)> {
         let unknown = StoredEntry { generation, hash: UNKNOWN_HASH, batch: 0, bytes: 0, lost: false };
         let mut prefix = vec![(unknown, false); usize::try_from(index).unwrap_or_default()];

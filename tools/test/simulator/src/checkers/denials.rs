@@ -4,6 +4,8 @@
 //! A truncation must be justified by denials that were actually sent (invariant 8). They must come from so many voters
 //! that no majority can have the entry, and each voter's hard state must have the generation in which the truncation
 //! happens.
+//!
+//! A *WAL epoch* lasts from one open of the WAL to the next.
 
 use super::content::Contents;
 use super::durable_log::DurableLog;

@@ -196,7 +196,8 @@ impl ElectionChecker {
             replica.log().generation_at(watermarks.durable).map(|g| g.0),
             durable.generation_at(watermarks.durable.0),
         );
-        // While a snapshot point is being written, the watermarks still refer to the previous log.
+        // While a snapshot point is being written, the watermarks still refer to the previous log. A snapshot point is
+        // the last entry before the retained log, together with the log's state at that entry.
         let is_resetting = believed_generation.is_none() && replica.status().low_water_pending;
         ensure(9, believed_generation == stored_generation || is_resetting, || {
             format!(

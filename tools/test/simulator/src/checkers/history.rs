@@ -32,7 +32,8 @@ pub(crate) struct AwaitedAppend {
     pub(crate) session: Option<(u64, u64)>,
     /// The offset at which the log must end for a conditional append to succeed.
     pub(crate) expected: Option<OffsetAndEpoch>,
-    /// The resource and the fencing token that the append is sent with.
+    /// The resource and the fencing token that the append is sent with. A resource is anything that applications lock,
+    /// such as a device or a role.
     pub(crate) fence: Option<Fence>,
     /// The highest index acknowledged to any client when the append was first submitted.
     pub(crate) acked_index: u64,
@@ -338,7 +339,7 @@ impl HistoryChecker {
         let (end, min_end) = (bounds.end.0, commits.end_at(partition, min_index));
         ensure(14, end >= min_end, || format!("{}, and must see the records below {min_end}", context()))?;
         // A replica that was reset to a snapshot point may know of a log start inside a batch that it does not have
-        // yet.
+        // yet. A snapshot point is the last entry before the retained log, together with the log's state at that entry.
         ensure(
             40,
             end == bounds.start.0 || commits.has_evidence(partition, |(_, entry_end, _)| entry_end == end),

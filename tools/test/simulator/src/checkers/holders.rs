@@ -2,6 +2,8 @@
 //!
 //! At any time, at most one client considers itself the holder of a resource. Later holders have higher fencing tokens,
 //! and an append with a token that was never granted is never acknowledged.
+//!
+//! A *resource* is anything that applications lock, such as a device or a role.
 
 use super::{CheckResult, ensure};
 use std::collections::{BTreeMap, BTreeSet};

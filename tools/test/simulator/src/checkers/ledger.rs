@@ -143,7 +143,8 @@ impl Ledger {
     }
 
     /// Checks that a replica has the state that the entries up to its high-water mark define, or a later state, which a
-    /// snapshot point may have given it. `now` is the newest committed timestamp.
+    /// snapshot point may have given it. `now` is the newest committed timestamp. A snapshot point is the last entry
+    /// before the retained log, together with the log's state at that entry.
     pub(crate) fn check_replica(
         &self,
         replica: &Replica,

@@ -60,7 +60,7 @@ use crate::key_history::KeyHistories;
 use crate::members::{Members, replica_number};
 use crate::node::{Node, Process};
 use crate::profile::Profile;
-use crate::state_machine::{MachineStep, MachineStepKind};
+use crate::state_machine::{StateMachineStep, StateMachineStepKind};
 use crate::wal_reader::{self, Item, NodeShard, Segment};
 pub(crate) use batch_location::BatchLocation;
 use catalog::CatalogChecker;
@@ -166,7 +166,7 @@ impl Checkers {
             commits: Commits::new(profile.replication, &profile.nodes),
             history: HistoryChecker::new(
                 profile.state_machines,
-                profile.machine_profile.log_only_from,
+                profile.state_machine_profile.log_only_from,
                 profile.extreme_drift_ppm,
             ),
             retention: RetentionChecker::default(),
@@ -577,18 +577,18 @@ impl Checkers {
         for batch in steps.chunk_by(|one, next| {
             !one.ends_batch && (one.partition, one.index) == (next.partition, next.index)
         }) {
-            let MachineStep { partition, index, generation, payload_crc, kind, ends_batch, .. } =
+            let StateMachineStep { partition, index, generation, payload_crc, kind, ends_batch, .. } =
                 batch[batch.len() - 1];
             let key = (node.id, partition);
             let previous_index =
                 self.applied.get(&key).filter(|(boot, _)| *boot == run_id.0).map_or(0, |(_, last)| *last);
             // The node itself validates an opened state against its log. The entries applied next must continue from
             // that state.
-            if kind == MachineStepKind::Opened {
+            if kind == StateMachineStepKind::Opened {
                 self.applied.insert(key, (run_id.0, index));
                 continue;
             }
-            let is_from_snapshot = kind == MachineStepKind::Installed;
+            let is_from_snapshot = kind == StateMachineStepKind::Installed;
             if self.single_node.is_some() {
                 ensure(
                     5,

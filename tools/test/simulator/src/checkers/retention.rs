@@ -5,7 +5,8 @@
 //! relies must be intact on its disk.
 //!
 //! The *log start* is replicated: it is the first entry that readers may still need. The *low-water mark* is local: it
-//! is the first entry that a replica still stores.
+//! is the first entry that a replica still stores. A *snapshot point* is the last entry before the retained log,
+//! together with the log's state at that entry.
 
 use super::commit::Commits;
 use super::violation::{CheckResult, ensure, violated};

@@ -61,9 +61,9 @@ async fn create(owner: &OwnerState, name: &'static str) {
         // A node that loses its state machine's state needs peers that still have it.
         let min_replicas = if owner
             .profile
-            .machine_profile
+            .state_machine_profile
             .state_loss_node
-            .or(owner.profile.machine_profile.log_only_from)
+            .or(owner.profile.state_machine_profile.log_only_from)
             .is_some()
         {
             3

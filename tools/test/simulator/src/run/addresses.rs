@@ -1,4 +1,6 @@
 //! Nodes that restart with a different address or zone, and node IDs that leave the cluster and join it again.
+//!
+//! *The core* is the consistent core, the Raft group that stores the cluster's metadata.
 
 use super::disk_replacement::CatchUpDeadline;
 use super::identity::read_identity;
@@ -96,9 +98,11 @@ impl Run {
     pub(super) fn remove_and_rejoin_node(&mut self) -> CheckResult {
         let nodes = self.profile.nodes.clone();
         let can_remove_node = self.profile.can_add_nodes() && nodes.len() > self.profile.replication;
-        // A node that holds a copy of a state machine's state cannot leave if only log-only nodes could replace it.
-        let log_only_nodes =
-            Vec::from_iter(nodes.iter().copied().filter(|id| self.profile.machine_profile.is_log_only(*id)));
+        // A node that holds a copy of a state machine's state cannot leave if only log-only nodes could replace it. A
+        // log-only node stores a partition's log, but does not run its state machine.
+        let log_only_nodes = Vec::from_iter(
+            nodes.iter().copied().filter(|id| self.profile.state_machine_profile.is_log_only(*id)),
+        );
         let candidates =
             if log_only_nodes.is_empty() || nodes.len() - log_only_nodes.len() > self.profile.replication {
                 &nodes
@@ -136,7 +140,7 @@ mod tests {
     #[test]
     fn rejoin_spares_nodes_with_needed_state_copy() {
         let mut run = Run::warmed_up(1, |profile| {
-            (profile.state_machines, profile.joined_node, profile.machine_profile.log_only_from) =
+            (profile.state_machines, profile.joined_node, profile.state_machine_profile.log_only_from) =
                 (true, Some(4), Some(4));
             (profile.membership_changes, profile.adds_nodes_despite_snapshots) = (true, true);
         });

@@ -149,9 +149,13 @@ impl Run {
             if entry.members.voters.len() < entry.replicas as usize {
                 return Err(format!("partition {partition} is missing a replica: {entry:?}"));
             }
-            // A log-only node gets only the replicas that no other node can take, so it is left out.
-            for &node in
-                self.profile.nodes.iter().filter(|node| !self.profile.machine_profile.is_log_only(**node))
+            // A log-only node gets only the replicas that no other node can take, so it is left out. A log-only node
+            // stores a partition's log, but does not run its state machine.
+            for &node in self
+                .profile
+                .nodes
+                .iter()
+                .filter(|node| !self.profile.state_machine_profile.is_log_only(**node))
             {
                 let shards = self.profile.shards_of(node);
                 let voters_by_node = loads.entry((shards, partition.get() % u64::from(shards))).or_default();

@@ -4,6 +4,10 @@
 //! at once, so independent random choices seldom reach them. A seed therefore first picks a focus, and then generates
 //! profiles until one is compatible with it. All other choices stay random, so the feature still interacts with the
 //! other features and with all faults.
+//!
+//! *The core* is the consistent core, the Raft group that stores the cluster's metadata. It also offers leases and a
+//! small key-value store (the *key space*). *Core apps* are the simulated applications that use these two services, and
+//! *log owners* are those that create, write, trim and delete logs.
 
 use super::triggered_faults::FaultTrigger;
 use crate::faults::{InjectedFault, Schedule};
@@ -29,7 +33,7 @@ pub(super) enum Focus {
     Corruption,
     /// A disk loses the tail of a log that few other nodes have.
     LoneTail,
-    /// Applications write more than the change history of the core's key space retains.
+    /// Core apps change keys so often that the key space drops old changes from the history that it keeps for watchers.
     KeyFlood,
     /// Logs are created, written and deleted, and nodes fail in each step.
     Logs,
@@ -62,12 +66,12 @@ impl Focus {
         }
         // Each of these draws uses its own random stream, so that it does not change the other draws of the seed.
         profile.draw_failing_core(&mut Random::new(random.clone().bits() ^ 0xC04E));
-        profile.draw_machine_profile(&mut Random::new(random.clone().bits() ^ 0x57A7));
+        profile.draw_state_machine_profile(&mut Random::new(random.clone().bits() ^ 0x57A7));
         profile.draw_tuning(&mut Random::new(random.clone().bits() ^ 0x7E5E));
         profile.draw_wal_budget(&mut Random::new(random.clone().bits() ^ 0x5027));
         profile.certificates = Random::new(random.clone().bits() ^ 0x715).below(3) == 0;
         if self == Focus::Logs || random.coin() {
-            profile.add_owners();
+            profile.add_log_owners();
         }
         profile
     }

@@ -57,7 +57,7 @@ impl Run {
     }
 
     /// Checks that every partition has committed the settings of its log. Because later trials take nodes down, each
-    /// log is also either deleted or given as many replicas as the log `default`.
+    /// log is also either deleted or given as many replicas as the cluster's initial log (named `default`).
     fn check_catalog_settled(&mut self) -> Result<(), String> {
         let map = self.leader_map().ok_or("the core has no leader")?;
         let replicas = self.profile.replication as u32;

@@ -263,7 +263,7 @@ fn lost_tail_is_truncated_when_no_follower_has_it() {
         script.run_for(20 * election_timeout_ms);
         script.run.boot(old_leader).unwrap();
         // Skip seeds in which an interrupted write left another suspect batch, or in which another node has the lost
-        // entry.
+        // entry. Suspect data is unreadable, and may be either a torn write or durable data that was corrupted later.
         let only_on_leader = [first_follower, second_follower]
             .iter()
             .all(|id| Index(script.run.checkers.disk((*id, 0)).unwrap().log(0).last()) < lost_entry.index);

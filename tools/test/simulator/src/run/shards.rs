@@ -3,7 +3,7 @@
 use super::{Run, SECOND};
 use tidelog_sim::DiskFault;
 
-/// Returns the WAL epoch of each of node 1's two shards.
+/// Returns the WAL epoch of each of node 1's two shards. A WAL epoch lasts from one open of the WAL to the next.
 fn epochs(run: &Run) -> Vec<u64> {
     (0..2).map(|shard| run.cluster.nodes[&1].run_id_of(shard).1).collect()
 }

@@ -130,15 +130,15 @@ mod tests {
         let failure = |seed| {
             let mut run = Run::warmed_up(seed, |profile| {
                 profile.state_machines = true;
-                profile.draw_machine_profile(&mut tidelog_sim::Random::new(seed));
+                profile.draw_state_machine_profile(&mut tidelog_sim::Random::new(seed));
             });
             let (node, factor) = (run.checkers.leader(0).unwrap(), Schedule::draw_slowdown(&mut run.random));
             run.workload.add_appender(node, run.profile.stall_timeout() * 2, &mut run.random);
             run.world.slow_disk(node, factor);
             let violation = run.check_acks_continue(2 * run.ack_gap_max(), node, true).err()?;
-            let (machine_profile, nodes) = (run.profile.machine_profile, run.cluster.describe());
+            let (state_machine_profile, nodes) = (run.profile.state_machine_profile, run.cluster.describe());
             Some(format!(
-                "seed {seed}, {factor} times slower, {machine_profile:?}: {}; {nodes:?}",
+                "seed {seed}, {factor} times slower, {state_machine_profile:?}: {}; {nodes:?}",
                 violation.message
             ))
         };

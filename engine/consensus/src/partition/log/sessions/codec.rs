@@ -126,7 +126,8 @@ impl Sessions {
         unknown: IndexSet,
     ) -> Result<Sessions, DecodeError> {
         let mut table = Sessions { pruned_to: Index(input.number()?), unknown, ..Sessions::default() };
-        // A log that starts at a snapshot point may not yet have all entries that the table covers.
+        // A log that starts at a snapshot point may not yet have all entries that the table covers. A snapshot point is
+        // the last entry before the retained log, together with the log's state at that entry.
         let last = last.max(table.pruned_to);
         table.timestamps = take_timestamps(input, 1, last)?;
         let mut previous_id = 0;

@@ -15,7 +15,8 @@
 //! resource that is not in the table, the consistent core must confirm that it is the newest token. Replicas therefore
 //! need not evict the same resources.
 //!
-//! An entry is *unknown* if it was corrupt before this replica read it. Its fence is inserted once it is repaired.
+//! An entry is *unknown* if it was corrupt before this replica read it. Its fence is inserted once it is repaired. A
+//! *resource* is anything that applications lock, such as a device or a role.
 
 use super::SessionFault;
 use crate::codec::{DecodeError, NumberReader, put_u64};

@@ -25,7 +25,9 @@
 //! that it covers ([`crate::raft::log::snapshot_meta`]).
 //!
 //! [`session`] implements a single session, and [`codec`] encodes the table. [`unknown`] handles *unknown entries*,
-//! which became corrupt before this replica had read them, and [`pruning`] bounds the size of the table.
+//! which became corrupt before this replica had read them, and [`pruning`] bounds the size of the table. A *resource*
+//! is anything that applications lock, such as a device or a role. A *snapshot point* is the last entry before the
+//! retained log, together with the log's state at that entry.
 
 mod codec;
 mod eviction;
@@ -98,7 +100,7 @@ pub enum SessionFault {
         session: SessionId,
     },
     /// The sequence number is already in the log, or an earlier one is missing.
-    #[error("session {session} is at sequence {expected}, the entry has {found}")]
+    #[error("session {session} expects sequence number {expected}, but the entry has {found}")]
     Sequence {
         /// The session.
         session: SessionId,
@@ -108,7 +110,7 @@ pub enum SessionFault {
         found: Sequence,
     },
     /// The log has a higher fencing token for the resource before the entry, or a lower one after it.
-    #[error("the token of resource {resource} is {newest}, the entry has {found}")]
+    #[error("the fencing token of resource {resource} is {newest}, but the entry has {found}")]
     Fence {
         /// The resource.
         resource: ResourceId,
@@ -118,7 +120,7 @@ pub enum SessionFault {
         found: u64,
     },
     /// The entry does not begin where the previous entry ends, or does not end where the next entry begins.
-    #[error("the log is at offset {expected}, the entry has {found}")]
+    #[error("the log expects offset {expected}, but the entry has {found}")]
     Offset {
         /// The offset that the log requires.
         expected: Offset,
@@ -126,7 +128,7 @@ pub enum SessionFault {
         found: Offset,
     },
     /// A session with this key is already open.
-    #[error("session {session} has this key already")]
+    #[error("session {session} already uses this session key")]
     KeyInUse {
         /// The session that holds the key.
         session: SessionId,

@@ -7,6 +7,8 @@
 //! [`Sessions::resolve_prefix`] resolves a whole prefix from a table of that prefix. Once the last entry is resolved,
 //! the table equals that of a log without unknown entries, and is strict again. No request is admitted against a table
 //! with unknown entries.
+//!
+//! A *resource* is anything that applications lock, such as a device or a role.
 
 use super::session::{RequestDigest, Session};
 use super::{SEQUENCE_RANGES_MAX, SequenceRange, SessionFault, Sessions, resource_fence};

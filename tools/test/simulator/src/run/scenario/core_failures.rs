@@ -49,7 +49,7 @@ fn operator_skips_entry_that_no_node_can_apply() {
         let core = client.core();
         s.wait(core.put("before", "1")).unwrap();
         let error = s.wait(core.skip_entry(Index(1))).unwrap_err();
-        assert!(error.to_string().contains("has not failed at entry 1"), "{error}");
+        assert!(error.to_string().contains("is not stuck at entry 1"), "{error}");
         let put = |key: &str| client.spawn(core.put(key, "1"));
         for failing_put in [put("poison"), put("poison too"), put("lost")] {
             assert!(s.wait(failing_put).is_err());

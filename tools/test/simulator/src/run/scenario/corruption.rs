@@ -323,7 +323,7 @@ fn state_machine_survives_corruption_of_applied_record() {
     for on_disk in [0, 4] {
         let configure = |profile: &mut Profile| {
             profile.scrub_often();
-            (profile.state_machines, profile.machine_profile.on_disk) = (true, on_disk);
+            (profile.state_machines, profile.state_machine_profile.on_disk) = (true, on_disk);
         };
         on_one_and_three_nodes(configure, |s, id| {
             let corrupt_append = append(s, id, 5);

@@ -93,7 +93,7 @@ fn undeletable_file_raises_alarm_until_fixed() {
     scenario_with(configure, |s| {
         let (client, text) = (s.client(), "x".repeat(50_000));
         // Pick the segment that is written next. The first segment is never deleted, because it contains the core's
-        // entries.
+        // entries. The core is the consistent core, the Raft group that stores the cluster's metadata.
         let segments =
             s.world.files(1).into_iter().filter(|(path, _)| crate::wal_reader::segment_base(path).is_some());
         let (file, _) = segments.max().unwrap();

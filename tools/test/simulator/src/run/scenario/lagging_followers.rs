@@ -178,7 +178,7 @@ fn replica_with_corrupt_snapshot_point_reports_no_stale_end() {
             )))
         };
         let rejection = read_end().unwrap_err().to_string();
-        assert!(rejection.contains("is damaged on this node"), "{rejection}");
+        assert!(rejection.contains("is corrupt on this node"), "{rejection}");
         s.heal();
         let last_append = s.wait(client.append(P0)).unwrap();
         s.wait_for_convergence();

@@ -11,7 +11,7 @@ const ALL_PARTITIONS: [PartitionId; 3] = [P0, PartitionId(1), LAST_PARTITION];
 /// Configures three partitions whose state machines all keep their state on disk (`on_disk` counts out of four).
 fn states_on_disk(profile: &mut Profile) {
     profile.limit_follower_lag();
-    (profile.partitions, profile.state_machines, profile.machine_profile.on_disk) = (3, true, 4);
+    (profile.partitions, profile.state_machines, profile.state_machine_profile.on_disk) = (3, true, 4);
 }
 
 fn fail_snapshots(s: &Scenario, node: u64, partition: PartitionId) {

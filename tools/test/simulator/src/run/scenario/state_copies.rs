@@ -13,8 +13,11 @@ use tidelog_net::reads::Target;
 fn log_only_from(first: u64) -> impl Fn(&mut Profile) {
     move |profile| {
         profile.limit_follower_lag();
-        (profile.state_machines, profile.machine_profile.on_disk, profile.machine_profile.log_only_from) =
-            (true, 2, Some(first));
+        (
+            profile.state_machines,
+            profile.state_machine_profile.on_disk,
+            profile.state_machine_profile.log_only_from,
+        ) = (true, 2, Some(first));
     }
 }
 
@@ -82,7 +85,7 @@ fn assert_has_state(s: &Scenario, node: u64, id: PartitionId) {
 /// Restarts `node`, which then runs state machines only if its id is below `first_log_only`.
 fn restart_with_log_only_from(s: &Scenario, node: u64, first_log_only: u64) {
     s.stop(node);
-    s.run.borrow_mut().cluster.profile.machine_profile.log_only_from = Some(first_log_only);
+    s.run.borrow_mut().cluster.profile.state_machine_profile.log_only_from = Some(first_log_only);
     s.start(node);
 }
 
@@ -106,7 +109,7 @@ fn log_only_node_gets_state_only_once_it_runs_state_machine() {
         });
         let core = s.client().core();
         let error = s.wait(core.move_replica(ids[0], NodeId(1), NodeId(4))).unwrap_err().to_string();
-        assert!(error.contains("node 4 runs none"), "{error}");
+        assert!(error.contains("a state machine that node 4 does not run"), "{error}");
         s.wait(core.remove(NodeId(1))).unwrap();
         assert!(find_wait_status(s, "no_machine").waits_for.contains("node 1"));
         ids.iter().for_each(|id| assert_has_state(s, 1, *id));
@@ -176,10 +179,20 @@ fn forced_change_cannot_remove_last_state_copy() {
                 ClientRequest::change_members(id, s.configuration(id), vec![NodeId(2), NodeId(3)], vec![]);
             s.retry_request(request.forced())
         };
-        assert!(force_remove_node_1().unwrap_err().to_string().contains("runs no state machine"));
+        assert!(
+            force_remove_node_1()
+                .unwrap_err()
+                .to_string()
+                .contains("does not run the partition's state machine")
+        );
         // The state remains on the node's disk even when the node restarts without its state machine.
         restart_with_log_only_from(s, 1, 1);
-        assert!(force_remove_node_1().unwrap_err().to_string().contains("runs no state machine"));
+        assert!(
+            force_remove_node_1()
+                .unwrap_err()
+                .to_string()
+                .contains("does not run the partition's state machine")
+        );
         s.wait(s.client().core().forget_state(id)).unwrap();
         s.wait_until(WAIT_TIMEOUT, "no replica reports missing state", || {
             (1..=3).all(|node| !status(s, node, id).missing_state)
@@ -208,7 +221,8 @@ fn log_only_replicas_retain_entries_missing_from_last_state() {
 }
 
 /// A snapshot point at the log start would let another log-only replica lead with a log that begins too late for the
-/// state machine to catch up from.
+/// state machine to catch up from. A snapshot point is the last entry before the retained log, together with the log's
+/// state at that entry.
 #[test]
 fn log_only_snapshot_point_precedes_all_retained_entries() {
     scenario_with(log_only_from(2), |s| {

@@ -40,7 +40,7 @@ fn leadership_is_transferred_on_request() {
         // The cluster has no node 9.
         let (reason, message) = transfer_rejection(s, 9);
         assert_eq!(reason, TransferReason::NotVoter);
-        assert!(message.contains("node 9 is no voter of the partition"), "{message}");
+        assert!(message.contains("node 9 is not a voter of the partition"), "{message}");
     });
 }
 

@@ -1,7 +1,7 @@
 //! Scripted runs with state machines that store their state on disk.
 
 use super::*;
-use crate::state_machine::MachineProfile;
+use crate::state_machine::StateMachineProfile;
 
 /// A snapshot file above this size contains a full state, which the simulated state machine pads to this many bytes.
 const FULL_STATE_BYTES: u64 = 700_000;
@@ -13,8 +13,8 @@ const WITHOUT_STATE_BYTES_MAX: u64 = 100_000;
 fn cluster_with_on_disk_states() -> ScriptedRun {
     ScriptedRun::with_profile(7, |profile| {
         profile.limit_follower_lag();
-        (profile.state_machines, profile.machine_profile) =
-            (true, MachineProfile { on_disk: 4, ..MachineProfile::default() });
+        (profile.state_machines, profile.state_machine_profile) =
+            (true, StateMachineProfile { on_disk: 4, ..StateMachineProfile::default() });
     })
 }
 
