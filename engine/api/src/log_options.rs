@@ -13,7 +13,7 @@ use tidelog_types::{LogSettings, Suspended};
 /// use std::time::Duration;
 /// let events = tidelog_api::LogOptions::until_trimmed().partitions(8).retention_age(Duration::from_secs(3600));
 /// ```
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 #[must_use]
 pub struct LogOptions(LogChange);
 
@@ -21,7 +21,22 @@ impl LogOptions {
     /// A log with one partition and the cluster's default number of replicas. It retains every record until it is
     /// trimmed.
     pub fn until_trimmed() -> LogOptions {
-        LogOptions::default()
+        LogOptions(LogChange::new())
+    }
+
+    /// A log for a state machine, with one partition and the cluster's default number of replicas. Its disk use does not
+    /// grow with its history, because it removes the records that a snapshot (or the flush of an on-disk state) covers.
+    ///
+    /// The leader removes records once its own snapshot covers them, and a majority of the voters could rebuild the state
+    /// from their own disks. The state therefore survives the loss of any minority, as the log does. Each replica frees
+    /// the space when its own snapshot covers the records. Nothing is removed while no majority runs the state machine.
+    ///
+    /// Cursors still protect the records at and after them. Records that are appended and removed between two backups
+    /// are in neither backup, so a point-in-time restore needs `tidelog log alter LOG --wait-for-backup`.
+    ///
+    /// A cluster that was upgraded from version 0.2 accepts such a log after `tidelog cluster finalize-upgrade`.
+    pub fn until_snapshotted() -> LogOptions {
+        LogOptions(LogChange::new().until_snapshotted(true))
     }
 
     /// Sets the number of partitions.
@@ -36,6 +51,8 @@ impl LogOptions {
 
     /// Removes records that are older than this, unless a cursor (a durable, named position in a partition) is at or
     /// before them.
+    ///
+    /// This cannot be combined with [`Self::until_snapshotted`].
     pub fn retention_age(self, age: Duration) -> LogOptions {
         LogOptions(self.0.retention_age(Some(age)))
     }
@@ -80,6 +97,7 @@ pub struct LogChange {
     quota_bytes: Option<Option<u64>>,
     record_bytes_max: Option<u32>,
     require_fence: Option<bool>,
+    until_snapshotted: Option<bool>,
     resumes_retention: bool,
 }
 
@@ -104,6 +122,11 @@ impl LogChange {
     pub fn retention_age(self, age: Option<Duration>) -> LogChange {
         let age_ms = age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
         LogChange { retention_age_ms: Some(age_ms), ..self }
+    }
+
+    /// Sets whether records are removed once a snapshot covers them. See [`LogOptions::until_snapshotted`].
+    pub fn until_snapshotted(self, enabled: bool) -> LogChange {
+        LogChange { until_snapshotted: Some(enabled), ..self }
     }
 
     /// Sets the size above which the oldest records are removed.
@@ -150,6 +173,7 @@ impl LogChange {
             quota_bytes: merge_limit(self.quota_bytes, old.quota_bytes, "the quota")?,
             record_bytes_max: self.record_bytes_max.unwrap_or(old.record_bytes_max),
             require_fence: self.require_fence.unwrap_or(old.require_fence),
+            until_snapshotted: self.until_snapshotted.unwrap_or(old.until_snapshotted),
             suspended: match old.suspended {
                 Suspended::Everything if self.resumes_retention => {
                     return Err(LogRejection::Invalid(
@@ -161,6 +185,11 @@ impl LogChange {
                 suspended => suspended,
             },
         };
+        if settings.until_snapshotted && settings.retention_age_ms.is_some() {
+            let reason =
+                "a log cannot have both a retention age and the retention until snapshotted: turn one off";
+            return Err(LogRejection::Invalid(reason.into()).into());
+        }
         Ok(LogSpec {
             partitions: self.partitions.unwrap_or(spec.partitions),
             // The cluster keeps the current number of replicas if this is `None`.

@@ -395,6 +395,19 @@ impl Command {
         )
     }
 
+    /// Returns the settings that the command gives to a log, if it does so.
+    pub fn log_settings(&self) -> Option<tidelog_types::LogSettings> {
+        match self {
+            Command::CreateLog { spec, .. }
+            | Command::AlterLog { spec, .. }
+            | Command::GrowLog { spec, .. }
+            | Command::Bootstrap { spec, .. }
+            | Command::CreateTopic { spec, .. } => Some(spec.settings),
+            Command::AlterTopic { settings, .. } => Some(*settings),
+            _ => None,
+        }
+    }
+
     /// Returns the entry that a payload skips, if it is a [`Command::Skip`].
     pub fn skipped_by(payload: &[u8]) -> Option<Index> {
         // A skip consists of two varints, its variant tag and its index. They take at most 20 bytes, so longer commands

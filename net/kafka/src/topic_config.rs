@@ -184,6 +184,8 @@ impl TopicConfig {
                 retention_age_ms: limit(RETENTION_MS),
                 retention_bytes: limit(RETENTION_BYTES),
                 record_bytes_max,
+                // An age takes the place of this setting.
+                until_snapshotted: current.until_snapshotted && limit(RETENTION_MS).is_none(),
                 ..current
             },
             properties,

@@ -231,6 +231,9 @@ async def compatibility(rig, release='target/release-53ea3c73/tidelog'):
     await cluster.switch(BIN, {first: clean, second: kill, third: clean})
 
     before = (await rig.commands.status())[0]['feature_level']
+    create_kv = 'log', 'create', 'kv', '--until-snapshotted'
+    code, _, err = await tidelog.run(*cluster.cli(BIN).line(*create_kv))
+    require(code == 1 and 'feature level 2' in err, 'a setting of level 2 was accepted at level 1', code, err)
     if max(it['level'] for it in await cluster.cli(BIN).run_json('cluster', 'raise')) == before:
         await cluster.switch(release, {first: clean})
     else:
@@ -240,4 +243,9 @@ async def compatibility(rig, release='target/release-53ea3c73/tidelog'):
         rig.counts['rollback rejected'] += 1
         first.start()
         await cluster.settle()
+        # The CLI of the release does not know the setting, but must be able to alter the log without losing it.
+        await cluster.cli(BIN).run_json(*create_kv)
+        await cluster.cli(release).run_json('log', 'alter', 'kv', quota='1GiB')
+        (log,) = await cluster.cli(BIN).run_json('log', 'describe', 'kv')
+        require(log['settings']['until_snapshotted'] and log['settings']['quota_bytes'], 'the release has lost a setting', log)
     await cluster.clients.finish()

@@ -22,7 +22,21 @@ pub const RECLAIM_RATIO_MIN: u64 = 2;
 impl Replica {
     /// Proposes a later log start if the log's settings require one, and adds its log operation to `effects`. Only a
     /// leader proposes, one log start at a time, only over committed entries, and only if the log has client entries.
-    pub fn apply_retention(&mut self, clock: Clock, effects: &mut Effects) -> Option<EntryMeta> {
+    ///
+    /// A log that retains its records [until they are snapshotted](tidelog_types::LogSettings::until_snapshotted) may
+    /// remove the entries up to `last_snapshotted`. Other logs ignore it.
+    pub fn apply_retention(
+        &mut self,
+        clock: Clock,
+        last_snapshotted: Index,
+        effects: &mut Effects,
+    ) -> Option<EntryMeta> {
+        let log_start = self.next_log_start(clock, last_snapshotted)?;
+        Some(self.raft.append_control_entry(clock, control_entry(log_start), effects))
+    }
+
+    /// Returns the log start that [`Self::apply_retention`] would propose.
+    pub fn next_log_start(&mut self, clock: Clock, last_snapshotted: Index) -> Option<Control> {
         let now = self.raft.replicated_time(clock)?;
         if self.raft.log().log_starts().is_pending() || self.raft.check_capacity(0).is_err() {
             return None;
@@ -34,12 +48,13 @@ impl Replica {
         let first_by_age = settings
             .retention_age_ms
             .map(|ms| self.raft.log().first_younger_at(now, Duration::from_millis(ms.get())));
+        let first_by_snapshot = settings.until_snapshotted.then(|| last_snapshotted.next());
         let first_uncommitted = self.raft.log().high_water().next();
         // A log that holds many entries but no records is trimmed completely.
         let target_index = if Overhead(self.raft.log()).is_releasable() {
             first_uncommitted
         } else {
-            first_by_size.max(first_by_age)?.min(first_uncommitted)
+            first_by_size.max(first_by_age).max(first_by_snapshot)?.min(first_uncommitted)
         };
         let (mut index, mut offset) = self.raft.log().derived().boundary_up_to(target_index);
         let current_start = self.raft.log_start().max(self.raft.watermarks().low_water);
@@ -54,12 +69,7 @@ impl Replica {
             }
         }
         // A trim may have moved the start offset into a later entry than the one that its log start names.
-        let offset = offset.max(state.start());
-        Some(self.raft.append_control_entry(
-            clock,
-            control_entry(Control::LogStart { index, offset }),
-            effects,
-        ))
+        Some(Control::LogStart { index, offset: offset.max(state.start()) })
     }
 
     /// Whether [`Self::apply_retention`] may find entries to remove.
@@ -68,8 +78,7 @@ impl Replica {
         self.has_active_retention() || Overhead(self.raft.log()).is_releasable()
     }
 
-    /// Whether the settings limit the log's age or size, and the log has client entries that a later log start could
-    /// remove.
+    /// Whether the settings have a retention, and the log has client entries that a later log start could remove.
     #[inline]
     fn has_active_retention(&self) -> bool {
         let state = self.raft.log().newest_state();

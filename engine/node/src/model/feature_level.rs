@@ -4,15 +4,22 @@
 //! own. The cluster *uses* a level once an operator has raised it, and that request is rejected while any member
 //! supports only a lower level. From then on, a binary that does not support the level is rejected.
 //!
-//! This version has one level. The first record or message that a later version adds will come with level 2. Tests set
-//! [`Options::feature_level`](crate::internal::Options::feature_level) to a level that no release has yet.
+//! | Level | Version | What it allows |
+//! |---|---|---|
+//! | 1 | 0.2 | the formats of that version |
+//! | 2 | 0.3 | logs that retain their records until they are snapshotted |
+//!
+//! Tests set [`Options::feature_level`](crate::internal::Options::feature_level) to a level that no release has yet.
 //!
 //! A new cluster uses the highest level that all initial members support.
 
 use super::bootstrap::Hello;
 
 /// The highest level that this binary supports.
-pub const SUPPORTED: u32 = 1;
+pub const SUPPORTED: u32 = 2;
+/// The level that a log with `LogSettings::until_snapshotted` needs. A leader of an earlier version would not remove its
+/// records.
+pub(crate) const UNTIL_SNAPSHOTTED: u32 = 2;
 /// The level of a directory before its cluster is bootstrapped.
 pub(crate) const INITIAL_LEVEL: u32 = 1;
 

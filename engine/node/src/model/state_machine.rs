@@ -10,8 +10,8 @@
 //! | Before old entries are removed | produces a snapshot, which the node stores | [flushes](StateMachine::flush) |
 //! | For a replica that is too far behind | the node sends the stored snapshot | produces a snapshot, which the node streams to the replica |
 //!
-//! A snapshot does not remove any record from a log that is retained until it is trimmed. To free space, trim the log
-//! or give it a retention limit.
+//! Create the log with [`LogOptions::until_snapshotted`](crate::LogOptions::until_snapshotted), so that it removes the
+//! records that snapshots cover. Any other log keeps them until they are trimmed or expire.
 //!
 //! # Examples
 //! A counter that is stored on disk. With a database, `apply` would write the position in the same transaction as the

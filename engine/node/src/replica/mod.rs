@@ -627,7 +627,7 @@ impl PartitionReplica {
         true
     }
 
-    /// Proposes a later log start if the log is too old or too long, and releases entries that are no longer needed.
+    /// Proposes a later log start if the retention requires one, and releases entries that are no longer needed.
     pub(crate) fn enforce_retention(&mut self, cx: &mut Context<'_>) {
         let (id, now) = (self.id, cx.clock.now);
         // A full disk is no reason to wait, because advancing the log start frees space.
@@ -638,17 +638,28 @@ impl PartitionReplica {
         if may_write
             && retainer.begin_check(view, now)
             && !CatalogProgress::of(&self.replica).lags_catalog(cx.cluster.catalog, cx.storage.wal.is_full())
-            && self.replica.apply_retention(cx.clock, &mut cx.scratch.effects).is_some()
         {
-            let start = self.replica.log().newest_state().start();
-            tracing::info!(partition = %id, %start, "proposing to advance the log start");
-            self.process_effects(cx, AppendSource::None);
+            self.advance_log_start(cx);
         }
         let PartitionReplica { replica, applier, retainer, repairer, copies, .. } = self;
         let view = RetentionView { replica, applier, repairer, copies };
         let first_being_read = || cx.storage.reads.first_client_read_index(id);
         if let Some(first) = retainer.next_low_water(view, now, first_being_read) {
             self.handle(cx, Input::RaiseLowWater(first));
+        }
+    }
+
+    /// Proposes the log start that the log's retention requires, if this replica leads.
+    fn advance_log_start(&mut self, cx: &mut Context<'_>) {
+        let last_in_snapshot = self.retention_view().snapshot_index();
+        let last_snapshotted = self.copies.last_snapshotted(self.machine(), last_in_snapshot, cx.clock.now);
+        if self.replica.apply_retention(cx.clock, last_snapshotted, &mut cx.scratch.effects).is_some() {
+            let start = self.replica.log().newest_state().start();
+            tracing::info!(partition = %self.id, %start, "proposing to advance the log start");
+            self.process_effects(cx, AppendSource::None);
+        } else if self.replica.next_log_start(cx.clock, last_in_snapshot).is_some() {
+            // Only the other copies are in doubt. The next check has their responses.
+            self.probe_state_copies(cx);
         }
     }
 

@@ -207,10 +207,7 @@ fn wal_older_than_identity_is_rejected_until_operator_overrides() {
     let without_copy_check = || Options { reject_copied_dir: false, ..options() };
     for _ in 0..3 {
         let message = start(&world, without_copy_check()).unwrap_err();
-        assert!(
-            message.contains("was rolled back") && message.contains("--lift-exclusion"),
-            "{message}"
-        );
+        assert!(message.contains("was rolled back") && message.contains("--lift-exclusion"), "{message}");
     }
     let (apply, lift_exclusion) = (true, true);
     adopt(&mut world.boot(NODE), Path::new(DIR), apply, lift_exclusion).unwrap();

@@ -104,7 +104,7 @@ impl TidelogWal {
         };
         let description =
             self.retry().run(|| partition.describe()).await.map_err(|error| to_wal_error(error.into()))?;
-        if description.settings.retention_age_ms.is_some() || description.settings.retention_bytes.is_some() {
+        if description.settings.has_retention() {
             return Err(to_wal_error(AdapterError::HasRetention));
         }
         if description.bounds.end.0 < required_end {

@@ -126,6 +126,9 @@ pub(crate) struct SettingsArgs {
     /// Remove the oldest records of a partition that is larger than this
     #[arg(long, value_name = "B|none", value_parser = flag::bytes_limit)]
     retention_bytes: Option<Limit<u64>>,
+    /// Remove records once a snapshot of the application's state machine covers them
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    until_snapshotted: Option<bool>,
     /// Reject appends to a partition that has reached this size
     #[arg(long, value_name = "B|none", value_parser = flag::bytes_limit, help_heading = "Advanced")]
     quota: Option<Limit<u64>>,
@@ -164,7 +167,11 @@ fn set_if_given<B, T>(builder: B, flag: Option<T>, set: fn(B, T) -> B) -> B {
 
 impl SettingsArgs {
     fn options(&self) -> LogOptions {
-        let mut options = set_if_given(LogOptions::until_trimmed(), self.partitions, LogOptions::partitions);
+        let mut options = match self.until_snapshotted {
+            Some(true) => LogOptions::until_snapshotted(),
+            _ => LogOptions::until_trimmed(),
+        };
+        options = set_if_given(options, self.partitions, LogOptions::partitions);
         options = set_if_given(options, self.replicas, LogOptions::replicas);
         options =
             set_if_given(options, self.retention_age.and_then(|limit| limit.0), LogOptions::retention_age);
@@ -214,6 +221,7 @@ impl SettingsArgs {
         change = set_if_given(change, self.retention_bytes.map(|limit| limit.0), LogChange::retention_bytes);
         change = set_if_given(change, self.quota.map(|limit| limit.0), LogChange::quota);
         change = set_if_given(change, self.record_bytes_max.map(Some), LogChange::record_bytes_max);
+        change = set_if_given(change, self.until_snapshotted, LogChange::until_snapshotted);
         set_if_given(change, self.require_fence, LogChange::require_fence)
     }
 }
@@ -367,7 +375,9 @@ pub(crate) fn describe_settings(settings: &LogSettings) -> String {
     let age = settings
         .retention_age_ms
         .map(|ms| tidelog::config::unit::format_duration(Duration::from_millis(ms.get())));
-    let retention_limits: Vec<String> = age.into_iter().chain(settings.retention_bytes.map(size)).collect();
+    let snapshot = settings.until_snapshotted.then(|| "until snapshotted".to_owned());
+    let retention_limits: Vec<String> =
+        age.or(snapshot).into_iter().chain(settings.retention_bytes.map(size)).collect();
     let record_bytes_max = settings.record_bytes_max;
     let parts = [
         Some(if retention_limits.is_empty() {

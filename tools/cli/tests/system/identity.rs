@@ -123,9 +123,7 @@ fn peers_detect_wrongly_adopted_older_copy() {
     // The exclusion survives a restart, so the node does not vote for the only remaining node.
     cluster.take(victim).kill();
     cluster.spawn_node(victim);
-    cluster
-        .node(victim)
-        .wait_not_ready_because(&["no longer votes or acknowledges", "tidelog node replace"]);
+    cluster.node(victim).wait_not_ready_because(&["no longer votes or acknowledges", "tidelog node replace"]);
     cluster.take(leader).kill();
     assert_eq!(cluster.append("nowhere\n", &["--timeout", "2s"]).code, 1, "a single node is not a quorum");
     cluster.start_node(leader);
@@ -208,11 +206,7 @@ fn peers_detect_older_state_restored_in_place() {
 /// logs `reason`. The node then rejoins with an empty directory.
 fn assert_rejected_then_replace(cluster: &mut Cluster, victim: u64, reason: &str, last_index: u64) {
     cluster.spawn_node(victim);
-    cluster.node(victim).wait_logged(&[
-        "was rolled back to an older state",
-        reason,
-        "tidelog node replace",
-    ]);
+    cluster.node(victim).wait_logged(&["was rolled back to an older state", reason, "tidelog node replace"]);
     cluster.wipe(victim);
     cluster.spawn_joining(victim);
     let (node, contact) = (victim.to_string(), cluster.cluster_addresses());

@@ -36,9 +36,7 @@ fn wiped_node_rejoins_under_its_old_id() {
 
     // The node is not admitted yet, so it waits. `node add` rejects it, because its id already belongs to a member.
     cluster.spawn_joining(3);
-    cluster
-        .node(3)
-        .wait_not_ready_because(&["waiting to be added to the cluster", "tidelog node replace 3"]);
+    cluster.node(3).wait_not_ready_because(&["waiting to be added to the cluster", "tidelog node replace 3"]);
     let address = cluster.address(3).to_string();
     cluster.command(&["node", "add", "3", "--address", &address]).assert_failure(
         1,

@@ -52,7 +52,7 @@ impl Partition {
 
     fn apply_retention(&mut self) -> Option<Control> {
         let mut effects = Effects::default();
-        let entry = self.replica.apply_retention(self.clock, &mut effects);
+        let entry = self.replica.apply_retention(self.clock, Index::ZERO, &mut effects);
         self.commit(&effects);
         entry.map(|entry| entry.control)
     }

@@ -223,8 +223,10 @@ impl World {
 
     /// Applies the log's retention limits on node `id`.
     pub fn apply_retention(&mut self, id: u64) -> bool {
-        self.input(id, &[], |replica, clock, effects| replica.apply_retention(clock, effects).is_some())
-            .unwrap_or(false)
+        self.input(id, &[], |replica, clock, effects| {
+            replica.apply_retention(clock, Index::ZERO, effects).is_some()
+        })
+        .unwrap_or(false)
     }
 
     /// Asks node `id` to transfer its leadership.

@@ -7,6 +7,8 @@
 //!
 //! - A leader changes the membership only if enough usable copies remain ([`validate_transitions`]).
 //! - A *log-only* replica, whose node does not run the state machine, removes only entries that a usable copy has.
+//! - A leader removes the records that its snapshot covers only if a majority of the voters are usable copies that have
+//!   them ([`StateCopies::last_snapshotted`]).
 //! - A log-only leader transfers its leadership to a usable copy.
 //!
 //! Probes and responses may be lost. A replica that does not respond is never relied on.
@@ -52,6 +54,27 @@ impl StateCopies {
     /// The first entry that a log-only replica must retain.
     pub(crate) fn first_needed(&self) -> Index {
         self.last_usable_index.next()
+    }
+
+    /// Returns the last entry that a leader may remove from a log that is retained until snapshotted: its own durable
+    /// snapshot covers the entry (`last_in_snapshot`), and a majority of the voters could rebuild the state up to there
+    /// from their own disks. Each of these voters retains the entries after its own snapshot, wherever the log starts, so
+    /// the state survives the loss of any minority.
+    pub(crate) fn last_snapshotted(
+        &self,
+        leader: MachineView<'_>,
+        last_in_snapshot: Index,
+        now: Monotonic,
+    ) -> Index {
+        let members = leader.replica.configuration();
+        let last_in_copy = |node: NodeId| {
+            let copy = match node == leader.replica.member().node {
+                true => Some(local_copy(leader, now)),
+                false => members.member(node).and_then(|member| self.response_of(member, now)),
+            };
+            if let Some(StateCopy::Usable(last)) = copy { last } else { Index::ZERO }
+        };
+        last_in_snapshot.min(members.majority_value(last_in_copy))
     }
 
     /// Whether a member has recently reported that its state machine has stopped.

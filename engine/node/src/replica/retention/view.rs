@@ -23,7 +23,7 @@ impl RetentionView<'_> {
     }
 
     /// The last entry that the local snapshot covers, if the snapshot is usable.
-    pub(super) fn snapshot_index(&self) -> Index {
+    pub(crate) fn snapshot_index(&self) -> Index {
         let snapshot_mark = self.replica.log().snapshot().index;
         self.machine().map_or(snapshot_mark, |machine| machine.flushed(snapshot_mark))
     }

@@ -40,7 +40,8 @@ impl AdminHandler<'_> {
         reply_to: ReplyTo,
         request: Request,
     ) -> Option<(ReplyTo, Request)> {
-        if let Some(error) = check_core_request(open.and_then(OpenWal::core), &reply_to, &request) {
+        let (core, level_in_use) = (open.and_then(OpenWal::core), self.router.node.feature_level);
+        if let Some(error) = check_core_request(core, level_in_use, &reply_to, &request) {
             self.router.network.respond(reply_to, Err(error));
             return None;
         }

@@ -54,7 +54,7 @@ fn node_with_snapshot(seed: u64) -> (World, Process, Vec<u64>) {
     assert!(process.request_snapshot().is_ok());
     append_records(&mut process, &mut acked_indexes, 20).unwrap();
     process.trim_all();
-    process.machine.0.lock().unwrap().padding = 1200 << 10;
+    process.state_machine.0.lock().unwrap().padding = 1200 << 10;
     (world, process, acked_indexes)
 }
 
@@ -294,7 +294,7 @@ fn wal_failure_during_snapshot_preserves_previous_snapshot() {
             );
             process.crash(&world);
             let process = open_node(&world, default_retention());
-            let applied = process.machine.0.lock().unwrap();
+            let applied = process.state_machine.0.lock().unwrap();
             let mut entries = applied.entries.iter();
             for acked_index in &acked_indexes {
                 assert!(
@@ -393,7 +393,7 @@ fn failed_wal_on_hung_disk_does_not_block_node() {
         world.resume_disk(1);
         process.run_for(Duration::from_secs(2)).unwrap();
         append_records(&mut process, &mut acked_indexes, 3).unwrap();
-        let applied = process.machine.0.lock().unwrap();
+        let applied = process.state_machine.0.lock().unwrap();
         let is_applied =
             |(number, acked_index): (usize, &u64)| applied.entries.contains(&(*acked_index, payload(number)));
         assert!(acked_indexes.iter().enumerate().all(is_applied), "seed {seed}");

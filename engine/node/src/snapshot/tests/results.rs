@@ -19,7 +19,7 @@ fn entry_committed_before_wal_failure_is_acknowledged_without_result() {
             on_shard: true,
             ..AppliedEntries::default()
         })));
-        let mut process = Process::open_with_machine(&world, options, true, machine).unwrap().unwrap();
+        let mut process = Process::open_with_state_machine(&world, options, true, machine).unwrap().unwrap();
         append_records(&mut process, &mut Vec::new(), 3).unwrap();
         let append = |process: &mut Process| {
             let pending = process.inbox.request(append(None, &vec![7; PAYLOAD_BYTES_MAX]));

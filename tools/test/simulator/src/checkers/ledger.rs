@@ -19,6 +19,9 @@ use tidelog_types::{Authority, Fence, ReplicatedMs, ResourceId};
 /// The name of a cursor, in the packed form that entries store.
 type CursorKey = [u64; 4];
 
+/// The maximum age in a settings entry that stands for the retention until snapshotted (`docs/formats/record.md`).
+const AGE_UNTIL_SNAPSHOTTED: u64 = 0xffff_ffff_534e_4150;
+
 /// The replicated state of a partition after some entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct LedgerState {
@@ -86,6 +89,8 @@ pub(crate) struct Ledger {
     pub(crate) forced_trims: BTreeSet<u64>,
     /// Whether a client has requested a forced seal, which is valid regardless of the current writer.
     pub(crate) forced_seal: bool,
+    /// The offset below which the retention until snapshotted may remove records.
+    pub(super) snapshotted_end: u64,
     /// The requests that are not forced, as (the offset of a trim or `None` for a seal, the writer's fencing token in
     /// the request).
     unforced_requests: BTreeSet<(Option<u64>, Option<u64>)>,
@@ -322,7 +327,8 @@ impl Ledger {
                 >= max_bytes
         };
         let is_requested = self.forced_trims.contains(&offset) || self.requested_by_writer(Some(offset));
-        ensure(42, is_requested || exceeds_age || max_bytes > 0 && exceeds_size(), || {
+        let is_snapshotted = max_age == AGE_UNTIL_SNAPSHOTTED && offset <= self.snapshotted_end;
+        ensure(42, is_requested || is_snapshotted || exceeds_age || max_bytes > 0 && exceeds_size(), || {
             let (start, settings) = (state.start, state.settings);
             format!(
                 "{} removes {start}..{offset}; no client with authority requested that trim, and the settings are {settings:?}",

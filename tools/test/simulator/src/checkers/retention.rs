@@ -28,6 +28,8 @@ struct ObservedRetention {
     snapshot: Position,
     log_start: Index,
     high_water: Index,
+    /// Whether the replica runs a state machine, and does not wait for the snapshot of a peer.
+    has_state: bool,
 }
 
 /// Holds the last observed retention state of every replica.
@@ -98,6 +100,17 @@ impl RetentionChecker {
                 )
             },
         )?;
+        // After a restart, the state machine installs its snapshot, and applies all entries after it again.
+        let environment = replica.environment();
+        let has_state = environment.has_state_machine && !environment.missing_state;
+        if has_state && previous.has_state && low_water.0 > previous.low_water {
+            ensure(10, low_water <= snapshot.index.next(), || {
+                format!(
+                    "{}: it removes entries below {low_water}, which its snapshot of {snapshot:?} needs",
+                    context()
+                )
+            })?;
+        }
         if snapshot > previous.snapshot {
             verify_snapshot(world, node, partition, snapshot).or_else(|reason| {
                 violated(10, format!("{}: its snapshot of {snapshot:?}: {reason}", context()))
@@ -114,6 +127,7 @@ impl RetentionChecker {
             snapshot,
             log_start,
             high_water: watermarks.high_water,
+            has_state,
         };
         Ok(())
     }

@@ -53,7 +53,10 @@ fn random_age(owner: &OwnerState) -> Duration {
 
 /// Creates a log with random options, or opens the existing log with that name.
 async fn create(owner: &OwnerState, name: &'static str) {
-    let mut options = LogOptions::until_trimmed().require_fence(owner.one_in(6));
+    let is_until_snapshotted = owner.profile.state_machines && owner.one_in(2);
+    let retention =
+        if is_until_snapshotted { LogOptions::until_snapshotted() } else { LogOptions::until_trimmed() };
+    let mut options = retention.require_fence(owner.one_in(6));
     if owner.one_in(3) {
         options = options.partitions(owner.between((2, PARTITIONS_MAX.into())) as u32);
     }
@@ -73,7 +76,7 @@ async fn create(owner: &OwnerState, name: &'static str) {
         options = options.replicas(owner.between((min_replicas, owner.profile.nodes.len() as u64)) as u32);
     }
     options = match owner.below(6) {
-        0 => options.retention_age(random_age(owner)),
+        0 if !is_until_snapshotted => options.retention_age(random_age(owner)),
         1 => options.retention_bytes(owner.between(SIZE_LIMIT_BYTES)),
         2 => options.record_bytes_max(owner.between(RECORD_BYTES) as u32),
         _ => options,
@@ -145,6 +148,9 @@ async fn alter(owner: &OwnerState, name: &'static str) {
         0 => change.partitions(owner.between((1, PARTITIONS_MAX.into())) as u32),
         // With fewer replicas, the only remaining copy might be corrupt.
         1 => change.replicas(owner.between((node_count.min(3), node_count)) as u32),
+        2 if owner.profile.state_machines && owner.one_in(2) => {
+            change.retention_age(None).until_snapshotted(owner.one_in(2))
+        }
         2 => change.retention_age(owner.one_in(2).then(|| random_age(owner))),
         3 => change.retention_bytes(bytes.filter(|_| owner.one_in(2))),
         4 => change.quota(bytes.filter(|_| owner.profile.disk_bytes.is_some() || owner.one_in(2))),

@@ -31,6 +31,7 @@ mod snapshot_fairness;
 mod state_copies;
 mod time;
 mod transfer;
+mod until_snapshotted;
 
 use super::{Run, test_rounds};
 use crate::checkers::{CheckResult, MapChecker};

@@ -35,7 +35,7 @@ fn reconfigure(s: &Scenario, voters: &[u64], learners: &[u64], force: bool) -> R
 }
 
 /// Kills a node, and restarts it immediately with an empty disk.
-fn restart_wiped(s: &Scenario, node: u64) {
+pub(super) fn restart_wiped(s: &Scenario, node: u64) {
     s.kill(node);
     s.wipe(node);
     s.start(node);
