@@ -1,7 +1,7 @@
 //! A replicated state machine with almost no work of its own, so that the benchmark counts only Tidelog's cost of
 //! calling it.
 
-use std::io::{self, Cursor, Read};
+use std::io::{Cursor, Read};
 use tidelog::StateMachine;
 use tidelog::state_machine::{Applied, Entry, Result, Results, Snapshot};
 
@@ -18,7 +18,7 @@ impl StateMachine for RecordCounter {
         Ok(())
     }
 
-    fn snapshot(&mut self) -> io::Result<Snapshot> {
+    fn snapshot(&mut self) -> Result<Snapshot> {
         Ok(Box::new(Cursor::new(self.0.to_le_bytes())))
     }
 

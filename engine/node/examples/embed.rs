@@ -26,7 +26,7 @@ impl StateMachine for Store {
         Ok(())
     }
 
-    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+    fn snapshot(&mut self) -> state_machine::Result<Snapshot> {
         // A few keys can be serialized at once. A large state would clone a persistent map instead, or be stored on
         // disk.
         let lines: String = self.0.iter().map(|(key, value)| format!("{key}={value}\n")).collect();

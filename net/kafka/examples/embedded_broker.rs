@@ -19,7 +19,7 @@ impl StateMachine for Digest {
         Ok(())
     }
 
-    fn snapshot(&mut self) -> io::Result<Snapshot> {
+    fn snapshot(&mut self) -> state_machine::Result<Snapshot> {
         Ok(Box::new(io::Cursor::new(self.0)))
     }
 
@@ -27,9 +27,8 @@ impl StateMachine for Digest {
         Ok(snapshot.read_exact(&mut self.0)?)
     }
 
-    fn query(&self, _: &[u8], response: &mut Vec<u8>) -> bool {
-        response.extend(self.0);
-        true
+    fn query(&self, _: &[u8]) -> state_machine::Result<Vec<u8>> {
+        Ok(self.0.into())
     }
 }
 

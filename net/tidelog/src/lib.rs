@@ -78,11 +78,10 @@
 //!         }
 //!         Ok(())
 //!     }
-//!     fn query(&self, _: &[u8], answer: &mut Vec<u8>) -> bool {
-//!         answer.extend(self.0.to_string().bytes());
-//!         true
+//!     fn query(&self, _: &[u8]) -> Result<Vec<u8>> {
+//!         Ok(self.0.to_string().into())
 //!     }
-//!     fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+//!     fn snapshot(&mut self) -> Result<Snapshot> {
 //!         Ok(Box::new(std::io::Cursor::new(self.0.to_string())))
 //!     }
 //!     fn install(&mut self, _: Applied, snapshot: &mut dyn std::io::Read) -> Result<()> {

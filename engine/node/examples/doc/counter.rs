@@ -16,12 +16,14 @@ impl tidelog::StateMachine for Counter {
         Ok(())
     }
 
-    fn query(&self, query: &[u8], answer: &mut Vec<u8>) -> bool {
-        answer.extend(self.0.to_string().bytes());
-        query == b"count"
+    fn query(&self, query: &[u8]) -> tidelog::state_machine::Result<Vec<u8>> {
+        match query {
+            b"count" => Ok(self.0.to_string().into()),
+            _ => Err(tidelog::state_machine::MachineError::Failed("the only query is `count`".into())),
+        }
     }
 
-    fn snapshot(&mut self) -> std::io::Result<tidelog::state_machine::Snapshot> {
+    fn snapshot(&mut self) -> tidelog::state_machine::Result<tidelog::state_machine::Snapshot> {
         Ok(Box::new(std::io::Cursor::new(self.0.to_le_bytes())))
     }
 

@@ -18,7 +18,7 @@
 //! changes.
 //! ```
 //! use std::fs::{self, File};
-//! use std::io::{self, Cursor, Read};
+//! use std::io::{Cursor, Read};
 //! use tidelog::state_machine::{Applied, Entry, Result, Results, Snapshot, StateMachine, Stored};
 //!
 //! struct Counter { dir: std::path::PathBuf, count: u64, at: Option<Applied> }
@@ -43,7 +43,7 @@
 //!         fs::rename(draft, self.dir.join("state"))?;
 //!         Ok(File::open(&self.dir)?.sync_all()?)
 //!     }
-//!     fn snapshot(&mut self) -> io::Result<Snapshot> {
+//!     fn snapshot(&mut self) -> Result<Snapshot> {
 //!         Ok(Box::new(Cursor::new(self.count.to_le_bytes())))
 //!     }
 //!     fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()> {
@@ -84,7 +84,7 @@ pub type Snapshot = Box<dyn Read + Send>;
 ///
 /// # Examples
 /// ```
-/// use std::io::{self, Cursor, Read};
+/// use std::io::{Cursor, Read};
 /// use tidelog::state_machine::{Applied, Entry, Result, Results, Snapshot};
 /// use tidelog::{Engine, PartitionId, StateMachine, config::Config};
 ///
@@ -100,7 +100,7 @@ pub type Snapshot = Box<dyn Read + Send>;
 ///         }
 ///         Ok(())
 ///     }
-///     fn snapshot(&mut self) -> io::Result<Snapshot> {
+///     fn snapshot(&mut self) -> Result<Snapshot> {
 ///         Ok(Box::new(Cursor::new(self.0.to_le_bytes())))
 ///     }
 ///     fn install(&mut self, _: Applied, snapshot: &mut dyn Read) -> Result<()> {
@@ -158,8 +158,10 @@ pub trait StateMachine: Any + Send {
     /// builds a snapshot from files.
     ///
     /// # Errors
-    /// If no snapshot can be taken now. The call is retried later.
-    fn snapshot(&mut self) -> io::Result<Snapshot>;
+    /// After [`MachineError::Failed`], which `?` produces, or [`MachineError::RetryAfter`], the node keeps running and
+    /// asks for a snapshot again later. Until then it removes no entries that the snapshot would have covered. The
+    /// other variants have the same effect as in [`Self::apply`].
+    fn snapshot(&mut self) -> Result<Snapshot>;
 
     /// Replaces the state with a snapshot from this node or from a peer. The snapshot covers the entries up to `at`.
     ///
@@ -172,15 +174,19 @@ pub trait StateMachine: Any + Send {
     /// snapshot of a peer.
     fn install(&mut self, at: Applied, snapshot: &mut dyn Read) -> Result<()>;
 
-    /// Answers a query about the current state, sent with [`crate::Partition::query`]. `response` is empty on entry,
-    /// and may be filled with at most 32 KiB. Returns `false` if the query is not understood, which is reported to the
-    /// caller.
+    /// Responds to a query about the current state, sent with [`crate::Partition::query`]. The response may have at
+    /// most 32 KiB. Applying entries waits for a running query, but not for queued queries.
     ///
-    /// Encode a failure that the caller may retry in the response. A panic fails only this query. Applying entries
-    /// waits for a running query, but not for queued queries.
-    fn query(&self, query: &[u8], response: &mut Vec<u8>) -> bool {
-        let _ = (query, response);
-        false
+    /// An outcome that the caller expects, such as "no such key", belongs in the response.
+    ///
+    /// # Errors
+    /// An error or a panic fails only this query, and never stops or rebuilds anything, because any client can send any
+    /// bytes. After [`MachineError::RetryAfter`] the caller gets [`RequestError::Busy`](crate::RequestError::Busy), which
+    /// a remote client retries. After any other error it gets [`RequestError::Invalid`](crate::RequestError::Invalid)
+    /// with the error's text. If a query finds that the state is corrupt, report that from the next [`Self::apply`].
+    fn query(&self, query: &[u8]) -> Result<Vec<u8>> {
+        let _ = query;
+        Err(MachineError::Failed("it does not implement `query`".into()))
     }
 
     /// The last call, made when the replica has moved to another node or its log was deleted. An on-disk state machine
@@ -376,13 +382,25 @@ impl Results {
     }
 }
 
-/// A failure of a state machine on this node, and how the node should react. The text appears in logs and in the node's
-/// status.
+/// The error of every [`StateMachine`] method: a failure on this node, and how the node should react. The text appears
+/// in logs and in the node's status.
 ///
-/// The operator `?` turns any other error into [`MachineError::StopNode`].
+/// The operator `?` turns any other error into [`MachineError::Failed`].
+///
+/// | | `open`, `apply`, `flush`, `install` | `snapshot` | `query` |
+/// |---|---|---|---|
+/// | `Failed` | the node stops | the call is repeated later | the query is rejected |
+/// | `RetryAfter` | the call is repeated | the call is repeated later | the caller is told to retry |
+/// | `Rebuild` | a peer's snapshot is installed | the same | the query is rejected |
+/// | `StopPartition` | the state machine stops | the same | the query is rejected |
+/// | `StopNode` | the node stops | the same | the query is rejected |
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum MachineError {
+    /// The call has failed. If the method changes the state, that state is now unknown, so the node stops as for
+    /// [`Self::StopNode`]. [`StateMachine::snapshot`] and [`StateMachine::query`] change nothing, so the node keeps
+    /// running.
+    Failed(String),
     /// The call has changed nothing. The node retries it after this delay, possibly with a longer batch.
     RetryAfter(Duration),
     /// The state is corrupt. The node transfers the partition's leadership and installs a snapshot from a peer. If the
@@ -397,7 +415,7 @@ pub enum MachineError {
 
 impl<E: std::error::Error> From<E> for MachineError {
     fn from(error: E) -> MachineError {
-        MachineError::StopNode(error.to_string())
+        MachineError::Failed(error.to_string())
     }
 }
 
@@ -407,9 +425,10 @@ impl std::fmt::Display for MachineError {
             MachineError::RetryAfter(delay) => {
                 write!(f, "the state machine requested a retry after {delay:?}")
             }
-            MachineError::Rebuild(reason)
+            MachineError::Failed(reason)
+            | MachineError::Rebuild(reason)
             | MachineError::StopPartition(reason)
-            | MachineError::StopNode(reason) => f.write_str(reason),
+            | MachineError::StopNode(reason) => f.pad(reason),
         }
     }
 }

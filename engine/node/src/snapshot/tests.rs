@@ -67,7 +67,7 @@ impl StateMachine for RecordingMachine {
         }
         Ok(())
     }
-    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+    fn snapshot(&mut self) -> state_machine::Result<Snapshot> {
         let mut out = Vec::new();
         for (index, payload) in &self.0.lock().unwrap().entries {
             out.extend_from_slice(&index.to_le_bytes());

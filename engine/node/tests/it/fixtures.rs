@@ -28,7 +28,7 @@ impl<F: FnMut(&[u8]) + Send + 'static> StateMachine for FnMachine<F> {
     fn runs_on_shard(&self) -> bool {
         true
     }
-    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+    fn snapshot(&mut self) -> Result<Snapshot> {
         Ok(Box::new(std::io::empty()))
     }
     fn install(&mut self, _: Applied, _: &mut dyn std::io::Read) -> Result<()> {

@@ -448,7 +448,7 @@ impl StateMachine for OffsetRecorder {
         }
         Ok(())
     }
-    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+    fn snapshot(&mut self) -> state_machine::Result<Snapshot> {
         Ok(Box::new(std::io::empty()))
     }
     fn install(&mut self, _: Applied, _: &mut dyn Read) -> state_machine::Result<()> {

@@ -55,15 +55,15 @@ impl StateMachine for Echo {
         Ok(())
     }
     #[allow(clippy::disallowed_methods, reason = "the query must be slow on a real thread")]
-    fn query(&self, query: &[u8], _: &mut Vec<u8>) -> bool {
+    fn query(&self, query: &[u8]) -> state_machine::Result<Vec<u8>> {
         self.payloads.lock().unwrap().push(query.into());
         std::thread::sleep(Duration::from_millis(50));
-        true
+        Ok(Vec::new())
     }
     fn runs_on_shard(&self) -> bool {
         self.on_shard
     }
-    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+    fn snapshot(&mut self) -> state_machine::Result<Snapshot> {
         Ok(Box::new(Cursor::new(Vec::new())))
     }
     fn install(&mut self, _: Applied, _: &mut dyn Read) -> state_machine::Result<()> {

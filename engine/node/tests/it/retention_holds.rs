@@ -22,7 +22,7 @@ impl StateMachine for Counter {
         self.0 += batch.len() as u64;
         Ok(())
     }
-    fn snapshot(&mut self) -> Result<Snapshot> {
+    fn snapshot(&mut self) -> state_machine::Result<Snapshot> {
         Ok(Box::new(Cursor::new(self.0.to_le_bytes())))
     }
     fn install(&mut self, _: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {

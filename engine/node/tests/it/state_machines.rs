@@ -119,8 +119,8 @@ impl StateMachine for Store {
         Ok(())
     }
 
-    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
-        let records = self.enter_call("snapshot").unwrap().visible.records;
+    fn snapshot(&mut self) -> Result<Snapshot> {
+        let records = self.enter_call("snapshot")?.visible.records;
         Ok(Box::new(Cursor::new(records.to_le_bytes()).chain(self.clone())))
     }
 
@@ -132,9 +132,8 @@ impl StateMachine for Store {
         Ok(())
     }
 
-    fn query(&self, _: &[u8], answer: &mut Vec<u8>) -> bool {
-        answer.extend(self.enter_call("query").unwrap().visible.records.to_string().bytes());
-        true
+    fn query(&self, _: &[u8]) -> Result<Vec<u8>> {
+        Ok(self.enter_call("query")?.visible.records.to_string().into())
     }
 
     fn removed(self: Box<Self>) {
@@ -415,6 +414,61 @@ fn failed_flush_releases_no_entry() {
     assert!(node.run(node.log().snapshot()).is_err());
     node.run_for(20 * SECOND);
     assert_eq!((store.call_count("flush"), node.log().watermarks().low_water), (1, Index(1)));
+}
+
+/// The error that `?` makes of an I/O error.
+fn io_failure() -> MachineError {
+    std::io::Error::other("EIO").into()
+}
+
+#[test]
+fn failed_snapshot_is_repeated_and_node_keeps_running() {
+    for error in [io_failure(), MachineError::RetryAfter(SECOND)] {
+        let store = Store::in_memory();
+        let mut node = SimNode::open_with(World::new(13), options(), store.factory());
+        store.shared().fail_next = Some(("snapshot", error));
+        assert_eq!(node.append(25), "25");
+        node.run_for(60 * SECOND);
+        assert_eq!((store.call_count("snapshot"), node.snapshot_files().len()), (2, 1));
+        assert_eq!(node.append(1), "26");
+    }
+}
+
+#[test]
+fn snapshot_can_stop_its_partition() {
+    let store = Store::in_memory();
+    let mut node = SimNode::open_with(World::new(14), options(), store.factory());
+    node.append(3);
+    store.shared().fail_next = Some(("snapshot", MachineError::StopPartition("its disk is gone".into())));
+    assert!(node.run(node.log().snapshot()).is_err());
+    node.run_for(SECOND);
+    let error = node.run(node.log().query("", ConsistencyLevel::Local)).unwrap_err();
+    assert!(error.to_string().contains("disk is gone"), "{error}");
+}
+
+#[test]
+fn query_error_fails_only_that_query() {
+    let (mut node, store) = open_on_disk(15, options());
+    node.append(3);
+    let mut query_failing_with = |error| {
+        store.shared().fail_next = Some(("query", error));
+        let failure = node.run(node.log().query("", ConsistencyLevel::Local)).unwrap_err();
+        assert_eq!(node.run(node.log().query("", ConsistencyLevel::Local)).unwrap(), "3");
+        failure
+    };
+    assert_eq!(query_failing_with(MachineError::RetryAfter(SECOND)), RequestError::busy(SECOND).into());
+    let variants = [MachineError::Rebuild, MachineError::StopPartition, MachineError::StopNode];
+    for error in variants.map(|variant| variant("EIO".into())).into_iter().chain([io_failure()]) {
+        let failure = query_failing_with(error);
+        let Some(RequestError::Invalid { reason, message }) = failure.rejection() else {
+            panic!("{failure}")
+        };
+        assert!(
+            *reason == tidelog::errors::InvalidReason::NotPermitted && message.ends_with("EIO"),
+            "{failure}"
+        );
+    }
+    assert_eq!(node.append(1), "4");
 }
 
 #[test]

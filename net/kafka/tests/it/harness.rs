@@ -274,7 +274,7 @@ impl tidelog::StateMachine for NoopMachine {
     fn apply(&mut self, _: &[machine::Entry<'_>], _: &mut machine::Results) -> machine::Result<()> {
         Ok(())
     }
-    fn snapshot(&mut self) -> io::Result<machine::Snapshot> {
+    fn snapshot(&mut self) -> machine::Result<machine::Snapshot> {
         Ok(Box::new(io::empty()))
     }
     fn install(&mut self, _: machine::Applied, _: &mut dyn io::Read) -> machine::Result<()> {

@@ -118,7 +118,7 @@ impl StateMachine for Echo {
         Ok(())
     }
 
-    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+    fn snapshot(&mut self) -> state_machine::Result<Snapshot> {
         Ok(Box::new(std::io::empty()))
     }
 

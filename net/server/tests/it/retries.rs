@@ -19,7 +19,7 @@ impl StateMachine for PreviousPayload {
         }
         Ok(())
     }
-    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+    fn snapshot(&mut self) -> state_machine::Result<Snapshot> {
         Ok(Box::new(Cursor::new(self.0.clone())))
     }
     fn install(&mut self, _: Applied, snapshot: &mut dyn std::io::Read) -> state_machine::Result<()> {

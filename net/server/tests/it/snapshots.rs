@@ -35,7 +35,7 @@ impl StateMachine for DigestMachine {
         Ok(())
     }
 
-    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+    fn snapshot(&mut self) -> state_machine::Result<Snapshot> {
         let digest = *self.0.lock().unwrap();
         let numbers =
             [digest.last_index, digest.entries, u64::from(digest.crc)].map(u64::to_le_bytes).concat();

@@ -4,7 +4,7 @@
 
 use replicated_sqlite::Database;
 use std::collections::VecDeque;
-use std::io::{self, Read};
+use std::io::{Read};
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -41,14 +41,14 @@ impl StateMachine for DelayedDatabase {
     fn flush(&mut self) -> state_machine::Result<()> {
         self.0.flush()
     }
-    fn snapshot(&mut self) -> io::Result<Snapshot> {
+    fn snapshot(&mut self) -> state_machine::Result<Snapshot> {
         self.0.snapshot()
     }
     fn install(&mut self, applied: Applied, snapshot: &mut dyn Read) -> state_machine::Result<()> {
         self.0.install(applied, snapshot)
     }
-    fn query(&self, sql: &[u8], response: &mut Vec<u8>) -> bool {
-        self.0.query(sql, response)
+    fn query(&self, sql: &[u8]) -> state_machine::Result<Vec<u8>> {
+        self.0.query(sql)
     }
 }
 

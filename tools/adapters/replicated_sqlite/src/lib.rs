@@ -162,7 +162,7 @@ impl StateMachine for Database {
 
     /// After a SQLite checkpoint, the database file contains all data. An open read transaction then prevents later
     /// checkpoints from changing the file.
-    fn snapshot(&mut self) -> io::Result<Snapshot> {
+    fn snapshot(&mut self) -> Result<Snapshot> {
         let checkpoint = "PRAGMA wal_checkpoint(TRUNCATE)";
         let checkpoint_and_pin = || {
             let is_busy: bool = self.db().query_row(checkpoint, [], |row| row.get(0))?;
@@ -170,7 +170,7 @@ impl StateMachine for Database {
             reader.execute_batch("BEGIN; SELECT 1 FROM _tidelog LIMIT 0")?;
             Ok::<_, Error>((!is_busy).then_some(reader))
         };
-        let reader = checkpoint_and_pin().map_err(io::Error::other)?.ok_or(io::ErrorKind::ResourceBusy)?;
+        let reader = checkpoint_and_pin()?.ok_or(io::Error::from(io::ErrorKind::ResourceBusy))?;
         Ok(Box::new(PinnedSnapshot(files([self.dir.join("db")])?, reader)))
     }
 
@@ -194,11 +194,9 @@ impl StateMachine for Database {
         Ok(self.connect().map(drop)?)
     }
 
-    fn query(&self, sql: &[u8], response: &mut Vec<u8>) -> bool {
+    fn query(&self, sql: &[u8]) -> Result<Vec<u8>> {
         let rows = self.run(sql, /* is_write */ false);
-        response.extend(rows.map_or_else(|error| format!("ERROR {error}"), |it| format!("OK {it}")).bytes());
-        // `true` tells Tidelog that this state machine supports queries.
-        true
+        Ok(rows.map_or_else(|error| format!("ERROR {error}"), |it| format!("OK {it}")).into())
     }
 
     /// Deletes the database, because this node no longer has a replica of the partition.

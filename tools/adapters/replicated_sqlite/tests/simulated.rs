@@ -8,7 +8,7 @@
 use replicated_sqlite::Database;
 use rusqlite::functions::FunctionFlags;
 use std::collections::HashSet;
-use std::io::{self, Read};
+use std::io::{Read};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use tidelog_net::state_machine::{self, Applied, Entry, Result, Results, Snapshot, StateMachine, Stored};
@@ -134,7 +134,7 @@ impl StateMachine for BuggyDatabase {
         if self.bug == Bug::FlushNotDurable { Ok(()) } else { self.database.flush() }
     }
 
-    fn snapshot(&mut self) -> io::Result<Snapshot> {
+    fn snapshot(&mut self) -> Result<Snapshot> {
         if self.bug != Bug::SnapshotMissingTable {
             return self.database.snapshot();
         }
@@ -144,7 +144,7 @@ impl StateMachine for BuggyDatabase {
         let db = rusqlite::Connection::open(copy.join("db")).unwrap();
         db.execute_batch("DROP TABLE IF EXISTS notes").unwrap();
         drop(db);
-        state_machine::files([copy.join("db")])
+        Ok(state_machine::files([copy.join("db")])?)
     }
 
     fn install(&mut self, applied: Applied, snapshot: &mut dyn Read) -> Result<()> {

@@ -88,10 +88,10 @@ impl StateMachine for HashMachine {
         Ok(())
     }
 
-    fn snapshot(&mut self) -> io::Result<Snapshot> {
+    fn snapshot(&mut self) -> Result<Snapshot> {
         if let StateMachineKind::FailsSnapshots(failures @ 1..) = &mut self.kind {
             *failures -= 1;
-            return Err(io::Error::other("not now"));
+            return Err(io::Error::other("not now").into());
         }
         Ok(Box::new(Cursor::new(self.encode_snapshot())))
     }
@@ -108,9 +108,8 @@ impl StateMachine for HashMachine {
         }
     }
 
-    fn query(&self, _: &[u8], response: &mut Vec<u8>) -> bool {
-        response.extend(self.state.hash.to_le_bytes());
-        true
+    fn query(&self, _: &[u8]) -> Result<Vec<u8>> {
+        Ok(self.state.hash.to_le_bytes().into())
     }
 
     fn runs_on_shard(&self) -> bool {

@@ -81,7 +81,7 @@ impl StateMachine for DigestMachine {
         Ok(std::fs::rename(temp_file, file)?)
     }
 
-    fn snapshot(&mut self) -> io::Result<Snapshot> {
+    fn snapshot(&mut self) -> state_machine::Result<Snapshot> {
         Ok(Box::new(io::Cursor::new(self.digest.encode())))
     }
 
@@ -92,9 +92,8 @@ impl StateMachine for DigestMachine {
         Ok(())
     }
 
-    fn query(&self, _: &[u8], response: &mut Vec<u8>) -> bool {
-        response.extend(self.digest.encode());
-        true
+    fn query(&self, _: &[u8]) -> state_machine::Result<Vec<u8>> {
+        Ok(self.digest.encode().into())
     }
 
     fn removed(self: Box<Self>) {

@@ -292,9 +292,9 @@ impl StateMachine for RecordingStateMachine {
         Ok(())
     }
 
-    fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+    fn snapshot(&mut self) -> Result<Snapshot> {
         if self.journal.lock().failing_snapshots.contains(&self.partition) {
-            return Err(std::io::Error::other("the test refuses it"));
+            return Err(MachineError::Failed("the test refuses it".into()));
         }
         // Pad the snapshot, so that its transfer takes more than one chunk.
         let mut bytes = self.state.at.map_or(0, |at| at.end.0).to_le_bytes().to_vec();

@@ -4,7 +4,7 @@ use crate::checker::{COPY_NODE, Checker, DETERMINISM_ADVICE, ReplicaName};
 use crate::files::FileTracker;
 use crate::lock;
 use crate::subject::Subject;
-use std::io::{self, Read};
+use std::io::Read;
 use std::sync::{Arc, Mutex};
 use tidelog::NodeId;
 use tidelog::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine, Stored};
@@ -105,7 +105,7 @@ impl<S: Subject> StateMachine for CheckedMachine<S> {
         Ok(())
     }
 
-    fn snapshot(&mut self) -> io::Result<Snapshot> {
+    fn snapshot(&mut self) -> Result<Snapshot> {
         self.call("snapshot", StateMachine::snapshot)
     }
 
@@ -120,8 +120,8 @@ impl<S: Subject> StateMachine for CheckedMachine<S> {
         Ok(())
     }
 
-    fn query(&self, query: &[u8], response: &mut Vec<u8>) -> bool {
-        lock(&self.machine).query(query, response)
+    fn query(&self, query: &[u8]) -> Result<Vec<u8>> {
+        lock(&self.machine).query(query)
     }
 
     fn runs_on_shard(&self) -> bool {

@@ -19,7 +19,7 @@ use super::waiters::{Waiter, WaitingList};
 use crate::mailbox::inbox::RETRY_AFTER;
 use crate::mailbox::lifecycle::panic_message;
 use crate::mailbox::watermarks::Watermarks;
-use crate::model::state_machine::{Results, StateMachine};
+use crate::model::state_machine::{MachineError, Results, StateMachine};
 use crate::request::{InvalidReason, NoResult, Reply, RequestError, Response, UnavailableReason};
 use crate::services::CallHandle;
 use bytes::Bytes;
@@ -479,24 +479,24 @@ impl Applier {
 }
 
 fn execute_query(machine: &dyn StateMachine, id: PartitionId, query: &[u8]) -> Response {
-    let mut result = Vec::new();
     // A query changes nothing, so a panic leaves the state intact. The rejection is final, so that the client does not
     // retry the query on the next node.
-    let is_supported =
-        catch_unwind(AssertUnwindSafe(|| machine.query(query, &mut result))).map_err(|panic| {
-            let reason = format!(
-                "the state machine of partition {id} panicked on this query: {}",
-                panic_message(&*panic)
-            );
-            RequestError::invalid(InvalidReason::Other, reason)
-        })?;
-    if !is_supported {
-        let reason = format!("the state machine of partition {id} does not support this query");
-        Err(RequestError::invalid(InvalidReason::NotPermitted, reason))
-    } else if result.len() > RESULT_BYTES_MAX {
-        Err(RequestError::TooLarge { bytes: result.len() as u64, limit: RESULT_BYTES_MAX as u64 })
-    } else {
-        Ok(Reply::QueryResult { result: result.into() })
+    let response = catch_unwind(AssertUnwindSafe(|| machine.query(query))).map_err(|panic| {
+        let reason =
+            format!("the state machine of partition {id} panicked on this query: {}", panic_message(&*panic));
+        RequestError::invalid(InvalidReason::Other, reason)
+    })?;
+    match response {
+        Ok(result) if result.len() > RESULT_BYTES_MAX => {
+            Err(RequestError::TooLarge { bytes: result.len() as u64, limit: RESULT_BYTES_MAX as u64 })
+        }
+        Ok(result) => Ok(Reply::QueryResult { result: result.into() }),
+        Err(MachineError::RetryAfter(delay)) => Err(RequestError::busy(delay)),
+        Err(error) => {
+            // The application's text may quote the query, so its length is bounded.
+            let reason = format!("the state machine of partition {id} rejected the query: {error:.512}");
+            Err(RequestError::invalid(InvalidReason::NotPermitted, reason))
+        }
     }
 }
 
@@ -504,7 +504,7 @@ fn execute_query(machine: &dyn StateMachine, id: PartitionId, query: &[u8]) -> R
 mod tests {
     use super::*;
     use crate::mailbox::reply_to::ReplyTo;
-    use crate::model::state_machine::{Applied, Entry, MachineError, Result, Snapshot};
+    use crate::model::state_machine::{Applied, Entry, Result, Snapshot};
     use crate::replica::apply::AwaitedEntry;
     use crate::replica::testing::{ID, entry_range, follower};
     use crate::services::ApplyThreads;
@@ -520,7 +520,7 @@ mod tests {
             if entry.index.0 == self.0 { Err(MachineError::StopNode("as planned".into())) } else { Ok(()) }
         }
 
-        fn snapshot(&mut self) -> std::io::Result<Snapshot> {
+        fn snapshot(&mut self) -> Result<Snapshot> {
             unreachable!("no test takes a snapshot")
         }
 

@@ -6,7 +6,7 @@
 
 use crate::mailbox::lifecycle::panic_message;
 use crate::model::state_machine::{Applied, Entry, MachineError, Result, Results, Snapshot, StateMachine};
-use std::io::{self, Read};
+use std::io::Read;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tidelog_metadata::{ClaimHistory, Command, Core, Query};
 use tidelog_types::{Index, Position};
@@ -126,14 +126,15 @@ impl StateMachine for CoreMachine {
     }
 
     /// Rejects a query that panics, because its client would otherwise crash one node after another by retrying it.
-    fn query(&self, query: &[u8], output: &mut Vec<u8>) -> bool {
-        let Some(query) = Query::decode(query) else { return false };
-        let result = catch_unwind(AssertUnwindSafe(|| self.core.query(&query)));
-        result.iter().flatten().for_each(|result| output.extend(result.encode()));
-        result.is_ok()
+    fn query(&self, query: &[u8]) -> Result<Vec<u8>> {
+        let failure = |reason: &str| MachineError::Failed(reason.into());
+        let query = Query::decode(query).ok_or_else(|| failure("this version does not know the query"))?;
+        let response = catch_unwind(AssertUnwindSafe(|| self.core.query(&query)));
+        let response = response.map_err(|panic| failure(&panic_message(&*panic)))?;
+        Ok(response.map(|response| response.encode()).unwrap_or_default())
     }
 
-    fn snapshot(&mut self) -> io::Result<Snapshot> {
+    fn snapshot(&mut self) -> Result<Snapshot> {
         Ok(Box::new(self.core.save()))
     }
 

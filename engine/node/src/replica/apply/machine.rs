@@ -86,8 +86,8 @@ pub(crate) struct Machine {
     unmarked_snapshot: Option<Position>,
     health: MachineHealth,
     call: Option<MachineCall>,
-    /// The result of the last flush, until it has been handled.
-    pending_flush: Option<CallHandle<Result<()>>>,
+    /// The name and the result of each call of `flush` or `snapshot`, until the result has been handled.
+    pending_captures: Vec<(&'static str, CallHandle<Result<()>>)>,
     /// The snapshots to capture when the state reaches their entries, in order. A batch ends at the first of these
     /// entries.
     scheduled_snapshots: Vec<(Index, SnapshotPurpose, CallHandle<CapturedState>)>,
@@ -155,7 +155,7 @@ impl Machine {
             unusable_snapshot: Default::default(),
             unmarked_snapshot: None,
             health: MachineHealth::Healthy,
-            pending_flush: None,
+            pending_captures: Vec::new(),
             scheduled_snapshots: Vec::new(),
             retry_at: None,
             bytes_since_snapshot: 0,
@@ -361,11 +361,13 @@ impl Machine {
     /// Collects the result of the call in flight, and starts any call that must precede further entries. Returns the
     /// results of a batch that has completed.
     pub(super) fn advance(&mut self, replica: &Replica, log_floor: Index, now: Monotonic) -> Option<Results> {
-        if let Some(flushed) = self.pending_flush.as_ref().and_then(CallHandle::take) {
-            self.pending_flush = None;
-            // The snapshot task retries a flush by itself.
-            if let Some(error) = flushed.err().filter(|error| !matches!(error, MachineError::RetryAfter(_))) {
-                self.handle_machine_error("flush", error, replica, now);
+        while let Some((call, result)) =
+            self.pending_captures.first().and_then(|(call, handle)| Some((*call, handle.take()?)))
+        {
+            self.pending_captures.remove(0);
+            // The snapshot task retries these calls by itself.
+            if let Some(error) = result.err().filter(|error| !matches!(error, MachineError::RetryAfter(_))) {
+                self.handle_machine_error(call, error, replica, now);
             }
         }
         let results = self.poll_call(replica, now);
@@ -428,7 +430,7 @@ impl Machine {
                 tracing::error!(%partition, call, %reason, "the state machine has stopped and will not be called until the node restarts");
                 self.health = MachineHealth::Stopped(reason);
             }
-            MachineError::StopNode(reason) => {
+            MachineError::Failed(reason) | MachineError::StopNode(reason) => {
                 let reason = format!("`{call}` failed: {reason}");
                 self.health = MachineHealth::Failed(Some(Error::StateMachine { partition, index, reason }));
             }
@@ -807,16 +809,21 @@ impl Machine {
     }
 
     fn capture(&mut self, purpose: SnapshotPurpose, captured: CallHandle<CapturedState>) {
-        if purpose == SnapshotPurpose::Peer || !self.is_on_disk() {
-            self.slot.call("snapshot", move |guarded| captured.set(guarded.snapshot().map(Some)));
-            return;
-        }
-        self.pending_flush = Some(self.slot.call("flush", move |guarded| {
-            let flushed = guarded.flush();
-            let result = flushed.clone().map_err(|error| format!("`flush` failed: {error}"));
-            captured.set(result.map(|()| None));
-            flushed
-        }));
+        let is_flush = purpose != SnapshotPurpose::Peer && self.is_on_disk();
+        let call = if is_flush { "flush" } else { "snapshot" };
+        let result = self.slot.call(call, move |guarded| {
+            if is_flush {
+                let flushed = guarded.flush();
+                let result = flushed.clone().map_err(|error| format!("`flush` failed: {error}"));
+                captured.set(result.map(|()| None));
+                return flushed;
+            }
+            // An earlier failure is handled with the call that caused it.
+            let was_healthy = guarded.failure.is_none();
+            captured.set(guarded.snapshot().map(Some));
+            if was_healthy { guarded.check() } else { Ok(()) }
+        });
+        self.pending_captures.push((call, result));
     }
 }
 
@@ -831,7 +838,10 @@ fn install(
     guarded: &mut GuardedMachine,
     caller: &mut crate::services::CallingThread<'_, '_>,
 ) -> InstallOutcome {
-    if let Err(stop @ (MachineError::StopPartition(_) | MachineError::StopNode(_))) = guarded.check() {
+    if let Err(
+        stop @ (MachineError::Failed(_) | MachineError::StopPartition(_) | MachineError::StopNode(_)),
+    ) = guarded.check()
+    {
         return InstallOutcome::Rejected(stop);
     }
     let stopping = caller.shutdown_flag();

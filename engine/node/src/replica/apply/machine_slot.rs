@@ -55,15 +55,19 @@ impl GuardedMachine {
         })
     }
 
-    /// Captures a snapshot. Fails unless the state has applied every entry that was passed to it.
+    /// Captures a snapshot. Fails unless the state has applied every entry that was passed to it. An error that asks for
+    /// a rebuild or a stop is remembered, but a plain failure is not, because the call does not change the state.
     pub(super) fn snapshot(&mut self) -> std::result::Result<Snapshot, String> {
-        match &self.failure {
-            Some(failure) => Err(format!("the state machine failed to apply its last batch: {failure}")),
-            None => self
-                .machine
-                .snapshot()
-                .map_err(|error| format!("the state machine failed to create a snapshot: {error}")),
+        if let Some(failure) = &self.failure {
+            return Err(format!("the state machine failed to apply its last batch: {failure}"));
         }
+        self.machine.snapshot().map_err(|error| {
+            let reason = format!("the state machine failed to create a snapshot: {error}");
+            if !matches!(error, MachineError::Failed(_) | MachineError::RetryAfter(_)) {
+                self.failure = Some(error);
+            }
+            reason
+        })
     }
 }
 

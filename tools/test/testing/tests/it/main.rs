@@ -91,8 +91,8 @@ impl StateMachine for SumMachine {
         Ok(if self.bug == Bug::FlushSkipsFsync { Ok(()) } else { self.file()?.sync_data() }?)
     }
 
-    fn snapshot(&mut self) -> io::Result<Snapshot> {
-        self.retry_if_blocked("snapshot").map_err(|_| io::ErrorKind::WouldBlock)?;
+    fn snapshot(&mut self) -> Result<Snapshot> {
+        self.retry_if_blocked("snapshot")?;
         let sum = if self.bug == Bug::SnapshotOmitsSum { 0 } else { self.sum };
         Ok(match self.bug {
             Bug::SnapshotReadsLiveFile => Box::new(std::fs::File::open(&self.path)?),
@@ -113,10 +113,9 @@ impl StateMachine for SumMachine {
         Ok(self.store(at)?)
     }
 
-    fn query(&self, query: &[u8], response: &mut Vec<u8>) -> bool {
+    fn query(&self, query: &[u8]) -> Result<Vec<u8>> {
         assert!(query.is_empty(), "a bug in the query");
-        response.extend(self.sum.to_string().bytes());
-        true
+        Ok(self.sum.to_string().into())
     }
 }
 
